@@ -11,7 +11,7 @@ from tests.static.sources import ROOT, imports_of, name_of, sources
 IMPORTERS: dict[str, tuple[str, ...]] = {
     "aio_pika": ("tq/integrations/rustq/rabbitmq/connection.py",),
     "aiormq": ("tq/integrations/rustq/",),
-    "amqp": ("tq/integrations/celery/channel.py",),
+    "amqp": ("tq/integrations/celery/channels/channel.py",),
     "asgiref": ("tq/integrations/django/connections.py",),
     "asyncpg": ("tq/broker/stackduck/stores/",),
     "bcrypt": ("tq/admin/key_hashes.py", "tq/broker/auth/api_keys.py"),

@@ -14,11 +14,11 @@ from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from tq import BadRequest, Outcome, PayloadTooLarge, QueueFull, TqError
-from tq.integrations.celery.background_result import BACKGROUND_RESULT, VALUE_BYTES_MAX
-from tq.integrations.celery.cancellations import Cancellations
-from tq.integrations.celery.chords import Chords
 from tq.integrations.celery.endpoint import endpoint_of, split_key, with_key
-from tq.integrations.celery.result_consumer import ResultConsumer
+from tq.integrations.celery.results.background_result import BACKGROUND_RESULT, VALUE_BYTES_MAX
+from tq.integrations.celery.results.cancellations import Cancellations
+from tq.integrations.celery.results.chords import Chords
+from tq.integrations.celery.results.result_consumer import ResultConsumer
 
 STORE_SECONDS = 120.0
 """Deadline for storing a result. It is long, because giving up fails a task that has already run."""

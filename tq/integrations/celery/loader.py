@@ -11,6 +11,6 @@ def load(import_target: Callable[[], object]) -> object:
     base = sys.modules.get("celery.app.base")
     if base is None or not isinstance(found, base.Celery):
         return found
-    from tq.integrations.celery.worker import CeleryApp
+    from tq.integrations.celery.tq_worker.app import CeleryApp
 
     return CeleryApp(found)

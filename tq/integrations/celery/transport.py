@@ -11,11 +11,11 @@ from celery import signals
 from kombu.transport import base
 
 from tq import BadRequest, BrokerUnavailable, OutcomeUnknown, QueueFull, RateLimited
-from tq.integrations.celery import stock_worker
-from tq.integrations.celery.channel import Channel
+from tq.integrations.celery.channels import stock_worker
+from tq.integrations.celery.channels.channel import Channel
+from tq.integrations.celery.channels.exchanges import Binding, Exchanges
+from tq.integrations.celery.channels.inbox import Inbox
 from tq.integrations.celery.endpoint import endpoint_of, split_key, with_key
-from tq.integrations.celery.exchanges import Binding, Exchanges
-from tq.integrations.celery.inbox import Inbox
 from tq.version import VERSION
 
 # Celery resolves its transport before it sends `worker_init`, but may create no instance until later.

@@ -17,11 +17,11 @@ from lab.ports import ReservedPort
 from tests.system.integrations.celery.conftest import ADMIN_KEY, KEY, TIMEOUT_S
 from tests.system.integrations.celery.shop import make_app
 from tq import AuthenticationFailed, BadRequest
+from tq.integrations.celery.channels.exchanges import Binding
 from tq.integrations.celery.endpoint import endpoint_of
-from tq.integrations.celery.exchanges import Binding
-from tq.integrations.celery.revocations import RECENT_KEY, Revocations
+from tq.integrations.celery.messages.revocations import RECENT_KEY, Revocations
+from tq.integrations.celery.messages.submission import submit
 from tq.integrations.celery.settings import check_settings, check_tq_worker_settings
-from tq.integrations.celery.submission import submit
 
 
 @pytest.fixture

@@ -23,21 +23,25 @@ from kombu.serialization import prepare_accept_content
 from tq import Cause, Client, Snooze, TqError, current
 from tq.app.context import TaskContext
 from tq.errors import Outcome as ErrorOutcome
-from tq.integrations.celery import envelope as envelopes
-from tq.integrations.celery.background_result import BACKGROUND_RESULT, BackgroundResult
-from tq.integrations.celery.lease import Lease
-from tq.integrations.celery.message import Message
-from tq.integrations.celery.outcomes import REQUEUED, Outcome, failure
-from tq.integrations.celery.requests import RequestTracker, track_requests
-from tq.integrations.celery.revocations import Revocations
-from tq.integrations.celery.start_records import LOST, StartRecords
-from tq.integrations.celery.task_limits import enforce_time_limits, stop_attempt, wait_for_rate_limit
+from tq.integrations.celery.leases.lease import Lease
+from tq.integrations.celery.leases.message import Message
+from tq.integrations.celery.leases.outcomes import REQUEUED, Outcome, failure
+from tq.integrations.celery.leases.requests import RequestTracker, track_requests
+from tq.integrations.celery.leases.start_records import LOST, StartRecords
+from tq.integrations.celery.messages import envelope as envelopes
+from tq.integrations.celery.messages.revocations import Revocations
+from tq.integrations.celery.results.background_result import BACKGROUND_RESULT, BackgroundResult
+from tq.integrations.celery.tq_worker.task_limits import (
+    enforce_time_limits,
+    stop_attempt,
+    wait_for_rate_limit,
+)
 from tq.retry import DELAY_MS_MAX
 from tq.worker.attempt import AttemptResult
 from tq.worker.deferred import DeferredResult
 
 if TYPE_CHECKING:
-    from tq.integrations.celery.worker import WorkerInfo
+    from tq.integrations.celery.tq_worker.app import WorkerInfo
 
 REQUEUE_SECONDS = 1.0
 """Delay for a task that could not start because the broker was unavailable."""

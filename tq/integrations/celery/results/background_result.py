@@ -12,7 +12,7 @@ from concurrent.futures import Future
 from contextvars import ContextVar
 from typing import Any
 
-from tq.integrations.celery.outcomes import Outcome, failure
+from tq.integrations.celery.leases.outcomes import Outcome, failure
 
 VALUE_BYTES_MAX = 16 * 1024
 """A larger result is stored at once, which bounds the memory that unsent results take."""

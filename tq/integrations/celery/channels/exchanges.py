@@ -10,7 +10,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from tq import Client
-from tq.integrations.celery.envelope import Envelope, encode
+from tq.integrations.celery.messages.envelope import Envelope, encode
 
 CACHE_SECONDS = 1.0
 """How long the bindings of an exchange are reused for transient messages, such as events."""

@@ -16,9 +16,9 @@ from celery.exceptions import NotRegistered
 from celery.worker import state
 
 from tq import Cause
-from tq.integrations.celery.lease import Lease
-from tq.integrations.celery.outcomes import REQUEUED, Outcome, failure, outcome_of
-from tq.integrations.celery.start_records import LOST_TEXT
+from tq.integrations.celery.leases.lease import Lease
+from tq.integrations.celery.leases.outcomes import REQUEUED, Outcome, failure, outcome_of
+from tq.integrations.celery.leases.start_records import LOST_TEXT
 
 DELIVERING: ContextVar[Lease | None] = ContextVar("tq_celery_delivering", default=None)
 """The lease whose message Celery is receiving. Some signals fire before there is a request."""

@@ -11,7 +11,7 @@ from typing import Any
 
 from tq import BadRequest, Client, PermissionDenied, TaskNotFound, TqError
 from tq.integrations.celery.endpoint import endpoint_of, is_tq_url
-from tq.integrations.celery.submission import latest_task_id
+from tq.integrations.celery.messages.submission import latest_task_id
 
 LOOKUP_SECONDS = 1.0
 

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Any
 
 import kombu.message
 
-from tq.integrations.celery.envelope import Envelope
-from tq.integrations.celery.outcomes import failure
+from tq.integrations.celery.leases.outcomes import failure
+from tq.integrations.celery.messages.envelope import Envelope
 
 if TYPE_CHECKING:
-    from tq.integrations.celery.lease import Lease
+    from tq.integrations.celery.leases.lease import Lease
 
 
 class Message(kombu.message.Message):  # type: ignore[misc]

@@ -11,7 +11,7 @@ import json
 from billiard.exceptions import WorkerLostError
 
 from tq import Cause, Client, ids
-from tq.integrations.celery.outcomes import Outcome, failure
+from tq.integrations.celery.leases.outcomes import Outcome, failure
 from tq.messages import Delivery
 
 STARTED_SECONDS = 60 * 86_400

@@ -14,18 +14,18 @@ from kombu.exceptions import DecodeError
 
 from tq import Cause, TqError, ids
 from tq.errors import Outcome as ErrorOutcome
-from tq.integrations.celery import envelope as envelopes
-from tq.integrations.celery import stock_worker
+from tq.integrations.celery.channels import stock_worker
+from tq.integrations.celery.channels.inbox import Inbox
+from tq.integrations.celery.channels.session import SessionThread
 from tq.integrations.celery.endpoint import Endpoint
-from tq.integrations.celery.inbox import Inbox
-from tq.integrations.celery.lease import Lease
-from tq.integrations.celery.message import Message
-from tq.integrations.celery.outcomes import REQUEUED, Outcome, failure
-from tq.integrations.celery.requests import DELIVERING, track_requests
-from tq.integrations.celery.revocations import Revocations
-from tq.integrations.celery.session import SessionThread
-from tq.integrations.celery.start_records import LOST, StartRecords
-from tq.integrations.celery.submission import eta_ms
+from tq.integrations.celery.leases.lease import Lease
+from tq.integrations.celery.leases.message import Message
+from tq.integrations.celery.leases.outcomes import REQUEUED, Outcome, failure
+from tq.integrations.celery.leases.requests import DELIVERING, track_requests
+from tq.integrations.celery.leases.start_records import LOST, StartRecords
+from tq.integrations.celery.messages import envelope as envelopes
+from tq.integrations.celery.messages.revocations import Revocations
+from tq.integrations.celery.messages.submission import eta_ms
 from tq.limits import CAPACITY_MAX
 from tq.messages import Delivery
 from tq.worker.session import LeaseKey, Session

@@ -17,9 +17,9 @@ from kombu.common import Broadcast
 from tq import App, BadRequest
 from tq.app.definition import Kind, Registry
 from tq.integrations.celery.endpoint import endpoint_of, is_tq_url
-from tq.integrations.celery.remote_control import RemoteControl
-from tq.integrations.celery.runner import Runner
 from tq.integrations.celery.settings import check_settings, check_tq_worker_settings
+from tq.integrations.celery.tq_worker.remote_control import RemoteControl
+from tq.integrations.celery.tq_worker.runner import Runner
 
 SWITCH_INTERVAL_S = 0.005
 """Python's default, as in `celery worker`. tq's shorter one preempts a thread in most Celery tasks, often

@@ -10,9 +10,9 @@ from functools import partial
 from kombu.exceptions import DecodeError
 
 from tq import Client
-from tq.integrations.celery.envelope import Envelope, decode
-from tq.integrations.celery.exchanges import Binding, topic_of
-from tq.integrations.celery.inbox import Inbox
+from tq.integrations.celery.channels.exchanges import Binding, topic_of
+from tq.integrations.celery.channels.inbox import Inbox
+from tq.integrations.celery.messages.envelope import Envelope, decode
 from tq.messages import TopicMessage
 
 BUFFERED_MAX = 10_000

@@ -10,16 +10,16 @@ from amqp.protocol import queue_declare_ok_t
 from kombu.transport import base
 
 from tq import Unsupported, ids
-from tq.integrations.celery.envelope import Envelope
-from tq.integrations.celery.exchanges import Binding, is_mailbox
-from tq.integrations.celery.message import Message
-from tq.integrations.celery.revocations import record_command
-from tq.integrations.celery.submission import submit
-from tq.integrations.celery.subscriptions import TopicQueue
+from tq.integrations.celery.channels.exchanges import Binding, is_mailbox
+from tq.integrations.celery.channels.subscriptions import TopicQueue
+from tq.integrations.celery.leases.message import Message
+from tq.integrations.celery.messages.envelope import Envelope
+from tq.integrations.celery.messages.revocations import record_command
+from tq.integrations.celery.messages.submission import submit
 
 if TYPE_CHECKING:
-    from tq.integrations.celery.consumer import QueueConsumer
-    from tq.integrations.celery.lease import Lease
+    from tq.integrations.celery.channels.consumer import QueueConsumer
+    from tq.integrations.celery.leases.lease import Lease
     from tq.integrations.celery.transport import Transport
 
 _NONCE = "tq_nonce"
@@ -162,7 +162,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
             self._topic_queues[queue].consume(lambda envelope: callback(Message(envelope, self)))
         else:
             # Deferred: producers need none of the worker's modules.
-            from tq.integrations.celery.consumer import Handler, QueueConsumer
+            from tq.integrations.celery.channels.consumer import Handler, QueueConsumer
 
             if self._consumer is None:
                 transport = self._transport

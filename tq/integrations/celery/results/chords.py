@@ -23,7 +23,7 @@ from celery.result import GroupResult, allow_join_result, result_from_tuple
 from celery.utils.functional import _regen
 
 from tq import ids
-from tq.integrations.celery.submission import once_name, submit_once
+from tq.integrations.celery.messages.submission import once_name, submit_once
 
 if TYPE_CHECKING:
     from tq.integrations.celery.backend import Backend

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 
-from tq.integrations.celery.inbox import Inbox
+from tq.integrations.celery.channels.inbox import Inbox
 from tq.worker.session import FLUSH_SECONDS, Session
 
 CLOSE_SECONDS = FLUSH_SECONDS + 5

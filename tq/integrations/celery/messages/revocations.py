@@ -10,7 +10,7 @@ from kombu.utils import json
 
 from tq import Client
 from tq.client.changes import Change
-from tq.integrations.celery.envelope import Envelope
+from tq.integrations.celery.messages.envelope import Envelope
 from tq.messages import Delivery
 
 RECENT_KEY, ARCHIVE_KEY = "celery:revoked", "celery:revoked:archive"

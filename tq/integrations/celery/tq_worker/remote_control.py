@@ -20,8 +20,8 @@ from celery.worker import control, state
 from kombu.utils.functional import maybe_list
 
 from tq import TaskNotFound, ids
-from tq.integrations.celery import envelope as envelopes
-from tq.integrations.celery.runner import Runner
+from tq.integrations.celery.messages import envelope as envelopes
+from tq.integrations.celery.tq_worker.runner import Runner
 from tq.messages import ListTasks, TaskPage, WorkerView
 from tq.task import IN_PROGRESS
 

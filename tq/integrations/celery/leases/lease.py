@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Protocol
 
-from tq.integrations.celery.outcomes import ACKNOWLEDGED, REJECTED, REQUEUED, Outcome
+from tq.integrations.celery.leases.outcomes import ACKNOWLEDGED, REJECTED, REQUEUED, Outcome
 from tq.messages import Delivery
 
 

@@ -13,7 +13,7 @@ from math import ceil
 from typing import Any, cast
 
 from tq import BadRequest, Client, PermissionDenied, QueueFull, TaskNotFound, ids
-from tq.integrations.celery.envelope import Envelope, encode
+from tq.integrations.celery.messages.envelope import Envelope, encode
 from tq.messages import Submit, Submitted
 from tq.task import DEFAULT_PRIORITY, PRIORITY_MAX, TIMEOUT_MS_MAX, TaskSpec
 

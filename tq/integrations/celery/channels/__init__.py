@@ -1,0 +1,1 @@
+"""The channels of the kombu transport: routing, and consuming under `celery worker`."""

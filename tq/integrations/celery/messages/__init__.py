@@ -1,0 +1,1 @@
+"""Celery messages as tq tasks: their payload, their submission and their revocation."""

@@ -1,0 +1,1 @@
+"""The parts of the result backend: waiting, chords, cancellations and background writes."""

@@ -1,0 +1,1 @@
+"""Runs a Celery application under `tq-worker`."""
