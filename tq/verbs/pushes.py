@@ -1,5 +1,3 @@
 """Alias of `tq.messages.pushes`, kept for programs written against 0.1.0."""
 
-from tq.messages.pushes import Abort, Deliver, Drain, Draining, TaskEnded
-
-__all__ = ["Abort", "Deliver", "Drain", "Draining", "TaskEnded"]
+from tq.messages.pushes import *  # noqa: F403

@@ -1,5 +1,3 @@
 """Alias of `tq.app.control`, kept for programs written against 0.1.0."""
 
-from tq.app.control import Fatal, RetryLater, Snooze, Stopped
-
-__all__ = ["Fatal", "RetryLater", "Snooze", "Stopped"]
+from tq.app.control import *  # noqa: F403

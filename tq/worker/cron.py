@@ -1,5 +1,3 @@
 """Alias of `tq.app.cron`, kept for programs written against 0.1.0."""
 
-from tq.app.cron import FIELDS, Cron
-
-__all__ = ["Cron", "FIELDS"]
+from tq.app.cron import *  # noqa: F403

@@ -1,5 +1,3 @@
 """Alias of `tq.app.middleware`, kept for programs written against 0.1.0."""
 
-from tq.app.middleware import AsyncCall, AsyncMiddleware, SyncCall, SyncMiddleware, wrap_async, wrap_sync
-
-__all__ = ["AsyncCall", "AsyncMiddleware", "SyncCall", "SyncMiddleware", "wrap_async", "wrap_sync"]
+from tq.app.middleware import *  # noqa: F403
