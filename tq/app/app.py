@@ -51,7 +51,7 @@ from tq.task import TaskSpec
 if TYPE_CHECKING:
     from tq.app.schedules import AppSchedules
     from tq.client.schedule_info import Missed, Overlap
-    from tq.timing import Cron, Interval
+    from tq.schedules.timing import Cron, Interval
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -188,7 +188,7 @@ class App(AppConnection):
         **options: Unpack[TaskOptions],
     ) -> Decorator:
         """Like `cron`, with a run every `interval`, which is at least one second."""
-        from tq.timing import Interval  # deferred, as in `cron`
+        from tq.schedules.timing import Interval  # deferred, as in `cron`
 
         timing = Interval.parse(interval)
         return cast(
@@ -214,7 +214,7 @@ class App(AppConnection):
         cron: Cron | Interval | None = None,
     ) -> Callable[[Callable[..., object]], TaskFunction[..., Any, Any]]:
         if cron is not None:
-            from tq.schedule import check_policies  # deferred, as in `cron`
+            from tq.schedules.rules import check_policies  # deferred, as in `cron`
 
             check_policies(*policies)
         defaults: dict[str, Any] = dict(options)

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, cast, overl
 from tq import ids
 from tq.app.control import Stopped, Suspended
 from tq.app.running import RUNNING
-from tq.client.durations import Duration, duration_ms
 from tq.clock import Clock, SystemClock
 from tq.limits import PROGRESS_CHARS_MAX
 from tq.messages import Delivery
 from tq.messages.workflows import CALL, SIGNAL, SLEEP
+from tq.parsing import Duration, duration_ms
 from tq.task import DEFAULT_PRIORITY, TIMEOUT_MS_MAX, lease_ms
 from tq.telemetry.task_logger import TaskLogger
 from tq.telemetry.trace_context import trace_of

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from tq.client.durations import Duration, duration_ms
 from tq.errors import BadRequest
+from tq.parsing import Duration, duration_ms
 from tq.retry import DELAY_MS_MAX
 
 E = TypeVar("E", bound=BaseException)

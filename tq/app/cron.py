@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from datetime import tzinfo
 
-from tq import timing
 from tq.app.hints import warn_once
 from tq.errors import BadRequest
-from tq.timing import FIELDS as FIELDS
+from tq.schedules import timing
+from tq.schedules.timing import FIELDS as FIELDS
 
 
 class Cron(timing.Cron):
-    """A `tq.timing.Cron` that logs a warning about a likely mistake."""
+    """A `tq.schedules.timing.Cron` that logs a warning about a likely mistake."""
 
     def __init__(self, expression: str, tz: str | tzinfo = "UTC") -> None:
         if not isinstance(expression, str):

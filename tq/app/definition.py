@@ -22,7 +22,7 @@ from tq.task import DEFAULT_QUEUE, NAME_CHARS_MAX
 if TYPE_CHECKING:
     from tq.app.json_arguments import JsonArguments
     from tq.client.schedule_info import Missed, Overlap
-    from tq.timing import Cron, Interval
+    from tq.schedules.timing import Cron, Interval
 
 Kind = Literal["auto", "async", "thread", "process"]
 _MSGPACK_PREFIXES = (b"\x92", b"\xdc", b"\xdd")

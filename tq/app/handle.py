@@ -8,7 +8,7 @@ from tq.app.hints import missing_attribute, warn_once
 from tq.app.running import RUNNING
 from tq.app.serialization import STANDARD_TYPES, pack_step_value, unpack_result
 from tq.app.value_types import ValueTypes
-from tq.client.durations import Duration
+from tq.parsing import Duration
 
 if TYPE_CHECKING:
     from tq.client.aio import AsyncClient

@@ -9,11 +9,11 @@ from typing import Any, Literal, Protocol, TypeAlias, TypedDict
 from uuid import UUID
 
 from tq.app.hints import CELERY_OPTIONS, warn_once
-from tq.client.durations import Duration, Timestamp, duration_ms, from_epoch_ms
 from tq.client.flow import ConcurrencyLike, DebounceLike, RateLike
 from tq.client.task import PriorityLike, RetryLike, Task
 from tq.clock import Clock
 from tq.errors import BadRequest
+from tq.parsing import Duration, Timestamp, duration_ms, from_epoch_ms
 from tq.retry import CUSTOM_DELAYS_MAX, STRATEGIES, RetryPolicy
 from tq.task import DEFAULT_MAX_RETRIES, DEFAULT_PRIORITY, DEFAULT_QUEUE
 from tq.task_options import OPTIONS

@@ -19,7 +19,7 @@ from tq.client.task import Task
 from tq.clock import SystemClock
 from tq.errors import BadRequest
 from tq.messages import ScheduleSpec
-from tq.timing import Interval
+from tq.schedules.timing import Interval
 
 
 class ScheduleApp(ClientProvider, Protocol):

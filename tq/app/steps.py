@@ -46,8 +46,8 @@ from tq.protocol.validate import check_request
 from tq.task import NAME_CHARS_MAX
 
 if TYPE_CHECKING:
-    from tq.client.durations import Duration
     from tq.client.info import TaskInfo
+    from tq.parsing import Duration
 
 T = TypeVar("T")
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from tq.app.definition import Definition
     from tq.app.key_templates import KeyTemplates
     from tq.app.options import SubmitOptions
-    from tq.client.durations import Duration, Timestamp
+    from tq.parsing import Duration, Timestamp
 
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)

@@ -16,7 +16,6 @@ from tq.client.aio_kv import AsyncKeyValue
 from tq.client.aio_schedules import AsyncSchedules
 from tq.client.aio_topics import AsyncTopics
 from tq.client.chunking import chunk_submits, submit_error, submitted_ids, to_specs
-from tq.client.durations import Duration, Timestamp, duration_ms, duration_s
 from tq.client.flow import ConcurrencyLike, DebounceLike, RateLike, clear_request, flow_spec, set_request
 from tq.client.info import SearchResult, TaskInfo, TaskList, state_of
 from tq.client.routing import parse_addresses
@@ -29,7 +28,7 @@ from tq.client.transport.aio_waits import clock, current_scope, is_scope_closed
 from tq.client.workflows import part_error, traced
 from tq.clock import SystemClock
 from tq.errors import BadRequest, OutcomeUnknown, TqError
-from tq.parsing import to_epoch_ms
+from tq.parsing import Duration, Timestamp, duration_ms, duration_s, to_epoch_ms
 from tq.protocol.validate import check_request
 from tq.task import (
     CANCELLED,

@@ -7,13 +7,13 @@ from collections.abc import Callable, Iterable
 from typing import cast
 
 from tq.client.changes import Change, next_read
-from tq.client.durations import Duration, duration_ms
 from tq.client.transport.aio_stream import AsyncWatch
 from tq.client.transport.aio_transport import ClientTransport
 from tq.client.transport.aio_waits import Future
 from tq.errors import BadRequest
 from tq.limits import KV_ITEMS_MAX
 from tq.messages import Done, KvDelete, KvGet, KvItem, KvPage, KvPut, KvWritten
+from tq.parsing import Duration, duration_ms
 from tq.protocol.validate import check_request
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import cast
 
-from tq.client.durations import Duration
 from tq.client.transport.aio_stream import AsyncSubscription
 from tq.client.transport.aio_transport import ClientTransport
 from tq.messages import Publish, Published, TopicMessage
+from tq.parsing import Duration
 
 
 class AsyncTopics:

@@ -6,9 +6,8 @@ from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from tq import ids
-from tq.client.durations import from_epoch_ms
 from tq.errors import TaskFailed
-from tq.parsing import parse_status
+from tq.parsing import from_epoch_ms, parse_status
 from tq.task import COMPLETED, Attempt, Cause, Counters, State, TaskView
 
 

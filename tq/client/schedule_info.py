@@ -6,10 +6,10 @@ from datetime import datetime, tzinfo
 from typing import Literal, NamedTuple, TypedDict, Unpack
 
 from tq import ids
-from tq.client.durations import Duration, duration_ms, from_epoch_ms
 from tq.client.task import Task
 from tq.errors import BadRequest
 from tq.messages.schedules import TEMPLATE_ID, ScheduleSpec, ScheduleView
+from tq.parsing import Duration, duration_ms, from_epoch_ms
 from tq.task import STATUS_OF_STATE
 
 Overlap = Literal["allow", "skip"]
@@ -84,8 +84,8 @@ def schedule_info(view: ScheduleView) -> ScheduleInfo:
 
 def schedule_spec(name: str, task: Task, **options: Unpack[ScheduleOptions]) -> ScheduleSpec:
     """Validate a schedule. Raises BadRequest or PayloadTooLarge."""
-    from tq.schedule import check_schedule  # deferred: loads time zone support
-    from tq.timing import Interval
+    from tq.schedules.rules import check_schedule  # deferred: loads time zone support
+    from tq.schedules.timing import Interval
 
     if unknown := sorted(options.keys() - ScheduleOptions.__annotations__.keys()):
         valid = ", ".join(ScheduleOptions.__annotations__)

@@ -16,7 +16,6 @@ from uuid import UUID
 
 from tq import ids, messages
 from tq.client.chunking import chunk_submits, submit_error, submitted_ids, to_specs
-from tq.client.durations import Duration, Timestamp, duration_ms, duration_s
 from tq.client.flow import ConcurrencyLike, DebounceLike, RateLike, clear_request, flow_spec, set_request
 from tq.client.info import SearchResult, TaskInfo, TaskList, state_of
 from tq.client.routing import parse_addresses
@@ -32,7 +31,7 @@ from tq.client.transport.sync_waits import clock, current_scope, is_scope_closed
 from tq.client.workflows import part_error, traced
 from tq.clock import SystemClock
 from tq.errors import BadRequest, OutcomeUnknown, TqError
-from tq.parsing import to_epoch_ms
+from tq.parsing import Duration, Timestamp, duration_ms, duration_s, to_epoch_ms
 from tq.protocol.validate import check_request
 from tq.task import (
     CANCELLED,

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import cast
 
-from tq.client.durations import Duration
 from tq.client.transport.sync_stream import Subscription
 from tq.client.transport.sync_transport import ClientTransport
 from tq.messages import Publish, Published, TopicMessage
+from tq.parsing import Duration
 
 
 class Topics:

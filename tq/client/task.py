@@ -7,10 +7,9 @@ from typing import Protocol, TypeAlias
 from uuid import UUID
 
 from tq import ids
-from tq.client.durations import Duration, Timestamp, duration_ms, to_epoch_ms
 from tq.client.flow import ConcurrencyLike, DebounceLike, RateLike, flow_spec
 from tq.errors import BadRequest, PayloadTooLarge
-from tq.parsing import parse_priority
+from tq.parsing import Duration, Timestamp, duration_ms, parse_priority, to_epoch_ms
 from tq.retry import CUSTOM, CUSTOM_DELAYS_MAX, DELAY_MS_MAX, RetryPolicy
 from tq.task import (
     DEFAULT_MAX_RETRIES,

@@ -21,13 +21,13 @@ from tq.app.schedules import AppSchedules, declared_spec
 from tq.app.serialization import STANDARD_TYPES, unpack_arguments, unpack_result
 from tq.app.task_function import TaskFunction
 from tq.client.aio import AsyncClient
-from tq.client.durations import Duration, duration_ms
 from tq.client.info import TaskInfo
 from tq.client.sync import Client
 from tq.client.transport.aio_connection import ClientConnection
 from tq.clock import Clock
 from tq.errors import BadRequest
 from tq.messages import Claim, Claimed, DeclareSchedules, Delivery, Deregister, Register, Settle, SettleItem
+from tq.parsing import Duration, duration_ms
 from tq.testing.memory_broker import MemoryBroker
 from tq.version import VERSION
 from tq.worker.attempt import AttemptResult

@@ -18,9 +18,9 @@ from tq.broker.replication.memory import MemoryLog
 from tq.broker.service import Service
 from tq.broker.storage.disk import DiskThread
 from tq.broker.storage.memory import MemoryStore
-from tq.client.durations import Duration, duration_ms
 from tq.clock import ManualClock, SystemClock
 from tq.errors import BrokerUnavailable
+from tq.parsing import Duration, duration_ms
 
 START_SECONDS = 10.0
 CALL_SECONDS = 60.0

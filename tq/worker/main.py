@@ -51,7 +51,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     from tq.telemetry.logs import configure
     from tq.worker.runtime import EXIT_USAGE
     from tq.worker.serve import serve
-    from tq.worker.supervised import inherited_link
+    from tq.worker.supervision.supervised import inherited_link
 
     app_path = flags.pop("app") or os.environ.get("TQ_APP", "")
     file, check, dev, brokers = (flags.pop(name) for name in ("config", "check", "dev", "broker"))
@@ -109,10 +109,10 @@ def _supervise(section: WorkerSection, arguments: Sequence[str], *, dev: bool) -
     import asyncio
 
     if dev:
-        from tq.worker.dev import run_dev
+        from tq.worker.supervision.dev import run_dev
 
         return asyncio.run(run_dev(section, arguments))
-    from tq.worker.supervisor import Supervisor
+    from tq.worker.supervision.supervisor import Supervisor
 
     return asyncio.run(Supervisor(section, arguments).run())
 

@@ -20,12 +20,12 @@ from tq.client.task import Task
 from tq.clock import Clock
 from tq.errors import BadRequest, PayloadTooLarge, TqError, Unsupported
 from tq.messages import DeclareSchedules, ScheduleSpec
-from tq.schedule import declared_run_id
+from tq.schedules.rules import declared_run_id
 from tq.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
     from tq.client.aio import AsyncClient
-    from tq.timing import Cron, Interval
+    from tq.schedules.timing import Cron, Interval
 
 log = get_logger("worker")
 

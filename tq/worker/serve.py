@@ -21,7 +21,7 @@ from tq.worker import checks, signals
 from tq.worker.connection import ConnectOptions
 from tq.worker.runtime import EXIT_CHECK_FAILED, EXIT_FAILED, EXIT_OK, EXIT_USAGE, Worker, WorkerOptions
 from tq.worker.settings import connect_options, startup_settings, worker_options
-from tq.worker.supervised import SupervisedWorker
+from tq.worker.supervision.supervised import SupervisedWorker
 
 log = get_logger("worker")
 

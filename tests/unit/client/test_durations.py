@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tq.client.durations import duration_ms, duration_s, from_epoch_ms, to_epoch_ms
 from tq.errors import BadRequest
+from tq.parsing import duration_ms, duration_s, from_epoch_ms, to_epoch_ms
 
 
 @pytest.mark.parametrize(

@@ -45,7 +45,7 @@ def set_schedule(
     ] = "once",
 ) -> None:
     """Create or replace a schedule."""
-    from tq.schedule import check_schedule  # deferred: loads time zone support
+    from tq.schedules.rules import check_schedule  # deferred: loads time zone support
 
     task = TaskSpec(ids.new_id(), task_type, values.payload(text=payload, file=None, source=None), queue)
     spec = ScheduleSpec(name, task, cron, tz, values.duration_ms(every) if every else 0, overlap, missed)

@@ -16,11 +16,10 @@ from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TextBlock
 from tq.admin.output.printer import Result, show
 from tq.admin.session import call, connected_for_write, options_of
 from tq.errors import BadRequest, TaskNotFound, Unsupported
-from tq.json_values import pack_value, parse_json
 from tq.limits import PAGE_NODES_MAX
 from tq.messages import GetWorkflow, NodeView, Signal, Step, TaskRef, WorkflowTree
 from tq.messages.workflows import FAILED, GROUP, SIGNAL, SLEEP, TASK, WAITING
-from tq.payloads import readable_result
+from tq.payloads import pack_value, parse_json, readable_result
 from tq.protocol.validate import check_request
 from tq.task import COMPLETED, STATUS_OF_STATE
 from tq.workflow import NAME_OF_ROLE

@@ -15,9 +15,9 @@ import msgpack
 
 from tq import ids
 from tq.errors import BadRequest, OutcomeUnknown
-from tq.json_values import pack_call, parse_json
 from tq.messages import TaskRef
 from tq.messages.workflows import AS_ARGUMENT, CHAIN, SubmitWorkflow
+from tq.payloads import pack_call, parse_json
 from tq.protocol.validate import check_request
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 from tq.telemetry.tracing import with_trace_headers

@@ -15,11 +15,11 @@ from types import TracebackType
 from typing import Any, Generic, Protocol, Self, TypeVar
 
 from tq.client.changes import Change
-from tq.client.durations import Duration, duration_s
 from tq.client.transport.sync_waits import Signal, clock, current_scope
 from tq.errors import BadRequest, TqError
 from tq.limits import NAMES_MAX
 from tq.messages import KvWatch, Subscribe, TopicMessage
+from tq.parsing import Duration, duration_s
 from tq.protocol.validate import check_request
 
 QUEUE_BYTES_MAX = 16 * 1024 * 1024

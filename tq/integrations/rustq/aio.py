@@ -9,7 +9,6 @@ from types import TracebackType
 from typing import Self
 
 from tq import ids
-from tq.client.durations import Duration, duration_s
 from tq.errors import BadRequest
 from tq.integrations.rustq.aio_runner import Runner
 from tq.integrations.rustq.engine import Engine, EngineOptions, NewJob, WorkerEngine, WorkerMetrics
@@ -18,6 +17,7 @@ from tq.integrations.rustq.job import Job, JobStatus, encode_data
 from tq.integrations.rustq.options import DEFAULT_OPTIONS, DEFAULT_WORKER, JobOptions, WorkerOptions
 from tq.integrations.rustq.plugins import engine_of, job_types
 from tq.integrations.rustq.storage import JobStorage
+from tq.parsing import Duration, duration_s
 from tq.task import NAME_CHARS_MAX
 
 CALL_SECONDS = 30.0

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Self
 
-from tq.client.durations import Duration, duration_ms
 from tq.errors import BadRequest
+from tq.parsing import Duration, duration_ms
 from tq.retry import CUSTOM, CUSTOM_DELAYS_MAX, DELAY_MS_MAX, EXPONENTIAL, FIXED, RetryPolicy
 
 DELAY_MS_CAP = 2**32 - 1

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from tq.client.durations import Duration, duration_ms
 from tq.client.task import PriorityLike, priority_number
 from tq.errors import BadRequest
 from tq.integrations.rustq.backoff import DEFAULT_BACKOFF, DELAY_MS_CAP, BackoffStrategy
+from tq.parsing import Duration, duration_ms
 from tq.task import RETRIES_MAX, TIMEOUT_MS_MAX, Priority
 
 DEFAULT_RETRIES = 3

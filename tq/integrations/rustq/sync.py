@@ -12,7 +12,6 @@ from types import TracebackType
 from typing import Self
 
 from tq import ids
-from tq.client.durations import Duration, duration_s
 from tq.errors import BadRequest
 from tq.integrations.rustq.engine import Engine, EngineOptions, NewJob, WorkerEngine, WorkerMetrics
 from tq.integrations.rustq.handlers import AsyncHandler, Decode, Handlers, SyncHandler, is_async_handler
@@ -21,6 +20,7 @@ from tq.integrations.rustq.options import DEFAULT_OPTIONS, DEFAULT_WORKER, JobOp
 from tq.integrations.rustq.plugins import engine_of, job_types
 from tq.integrations.rustq.storage import JobStorage
 from tq.integrations.rustq.sync_runner import Runner
+from tq.parsing import Duration, duration_s
 from tq.task import NAME_CHARS_MAX
 
 CALL_SECONDS = 30.0

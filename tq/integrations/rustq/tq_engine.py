@@ -10,7 +10,6 @@ from tq import ids
 from tq.app.app import App
 from tq.app.control import Fatal
 from tq.client.aio import AsyncClient
-from tq.client.durations import duration_s
 from tq.client.info import TaskInfo
 from tq.client.routing import parse_addresses
 from tq.client.task import Task
@@ -22,6 +21,7 @@ from tq.integrations.rustq.job import Additions, Job, JobStatus
 from tq.integrations.rustq.names import names_of
 from tq.integrations.rustq.options import JobOptions, WorkerOptions
 from tq.integrations.rustq.storage import JobStorage
+from tq.parsing import duration_s
 from tq.task import TIMEOUT_MS_MAX, State
 from tq.worker.connection import ConnectOptions
 from tq.worker.runtime import EXIT_OK, EXIT_REFUSED, Worker

@@ -17,7 +17,7 @@ from tq.broker.machine.commands import (
 )
 from tq.errors import BadRequest, ScheduleNotFound
 from tq.messages import Changed, ScheduleSpec
-from tq.schedule import declared_run_id
+from tq.schedules.rules import declared_run_id
 from tq.task import TaskSpec
 
 SPEC = ScheduleSpec("s", TaskSpec(bytes(16), "t", b"x", metadata={"a": "b"}), every_ms=1_000, missed="all")

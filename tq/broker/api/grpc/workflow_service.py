@@ -16,10 +16,9 @@ from tq.broker.api.grpc.runtime.call import Handler
 from tq.broker.api.parser_process import ParserProcess
 from tq.broker.api.workflows import INLINE_BYTES_MAX, PlannedWorkflow, derived_ids, plan_workflow, send_parts
 from tq.errors import BadRequest, PayloadTooLarge, TqError
-from tq.json_values import pack_value, parse_json
 from tq.messages import GetWorkflow, ListSteps, Signal, Step, StepPage, SubmitWorkflow, TaskRef, WorkflowTree
 from tq.messages.workflows import AS_ARGUMENT, AS_PAYLOAD, CHAIN, GROUP, NO_INPUT
-from tq.payloads import readable_result
+from tq.payloads import pack_value, parse_json, readable_result
 from tq.proto import workflows_pb2 as pb
 from tq.proto.taskqueue_pb2 import TaskStatus
 from tq.retry import DELAY_MS_MAX

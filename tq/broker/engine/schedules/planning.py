@@ -5,7 +5,7 @@ from __future__ import annotations
 from tq.broker.machine.commands import FireSchedule
 from tq.broker.machine.schedules import Schedule
 from tq.limits import SCHEDULE_BACKLOG_MAX
-from tq.schedule import declared_run_id, named_run_id, timing_of
+from tq.schedules.rules import declared_run_id, named_run_id, timing_of
 
 LATE_MS = 60_000
 """With `missed="skip"`, a run expires this long after its due time, or at the next one if that is sooner."""

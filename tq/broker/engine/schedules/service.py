@@ -38,7 +38,7 @@ from tq.messages import (
     SetSchedule,
     TriggerSchedule,
 )
-from tq.schedule import check_schedule
+from tq.schedules.rules import check_schedule
 
 
 class ScheduleService(Component):

@@ -12,7 +12,6 @@ from contextlib import suppress
 from typing import Any
 
 from tq.cancelling import cancel_all
-from tq.client.durations import duration_s
 from tq.client.routing import Rng
 from tq.clock import Clock
 from tq.errors import BadRequest, BrokerUnavailable, OutcomeUnknown
@@ -27,6 +26,7 @@ from tq.integrations.rustq.rabbitmq.dispatcher import JobDispatcher
 from tq.integrations.rustq.rabbitmq.publisher import Publisher
 from tq.integrations.rustq.rabbitmq.recovery import Recovery
 from tq.integrations.rustq.storage import RENEW_SECONDS, JobStorage
+from tq.parsing import duration_s
 from tq.telemetry.logs import get_logger
 
 log = get_logger("rustq")

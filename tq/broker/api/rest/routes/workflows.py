@@ -25,9 +25,9 @@ from tq.broker.api.rest.openapi import route_spec
 from tq.broker.api.workflows import INLINE_BYTES_MAX, send_parts
 from tq.errors import BadRequest, InvalidStatus, QueueFull, TaskNotFound
 from tq.ids import to_text
-from tq.json_values import pack_value
 from tq.limits import GROUP_MEMBERS_MAX, PAGE_NODES_MAX, SIGNALS_MAX, STEP_BYTES_MAX, STEPS_MAX
 from tq.messages import GetWorkflow, ListSteps, Signal, StepPage, SubmitWorkflow, TaskRef, WorkflowTree
+from tq.payloads import pack_value
 from tq.protocol.validate import check_request
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 

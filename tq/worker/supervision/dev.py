@@ -21,7 +21,7 @@ from tq.config import WorkerSection
 from tq.errors import BadRequest
 from tq.telemetry.logs import get_logger
 from tq.worker.runtime import EXIT_FAILED, EXIT_USAGE
-from tq.worker.supervisor import Supervisor
+from tq.worker.supervision.supervisor import Supervisor
 
 log = get_logger("dev")
 

@@ -8,7 +8,7 @@ from functools import lru_cache
 from tq.errors import BadRequest, PayloadTooLarge
 from tq.limits import SCHEDULE_BYTES_MAX
 from tq.messages.schedules import MISSED_POLICIES, OVERLAP_POLICIES, TEMPLATE_ID, ScheduleSpec
-from tq.timing import Cron, Interval
+from tq.schedules.timing import Cron, Interval
 
 PARSED_CRONS_MAX = 4_096
 

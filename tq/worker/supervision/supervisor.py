@@ -21,7 +21,7 @@ from tq.worker.executors.child_process import describe_exit
 from tq.worker.executors.pipe import MessageBuffer
 from tq.worker.runtime import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_RESTART, EXIT_USAGE
 from tq.worker.signals import STOP_SIGNALS
-from tq.worker.supervised import LINK_VARIABLE, STOP_NOW, StatusReport
+from tq.worker.supervision.supervised import LINK_VARIABLE, STOP_NOW, StatusReport
 
 log = get_logger("worker")
 

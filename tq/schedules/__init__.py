@@ -1,0 +1,1 @@
+"""Schedules as clients, workers and the broker share them: due times, validation and the ids of runs."""

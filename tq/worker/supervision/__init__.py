@@ -1,0 +1,1 @@
+"""Runs workers as child processes: `--processes` and `--dev`."""
