@@ -46,8 +46,8 @@ class TqError(Exception):
         return _rebuild, (type(self), self.text, self.retry_after_ms, self.leader)
 
 
-def _rebuild(kind: type[TqError], text: str, retry_after_ms: int, leader: str) -> TqError:
-    return kind(text, retry_after_ms=retry_after_ms, leader=leader)
+def _rebuild(cls: type[TqError], text: str, retry_after_ms: int, leader: str) -> TqError:
+    return cls(text, retry_after_ms=retry_after_ms, leader=leader)
 
 
 class BadRequest(TqError):
@@ -215,7 +215,7 @@ def _tree(base: type[TqError]) -> list[type[TqError]]:
     return [base] + [found for child in base.__subclasses__() for found in _tree(child)]
 
 
-BY_CODE: dict[str, type[TqError]] = {kind.code: kind for kind in _tree(TqError)}
+BY_CODE: dict[str, type[TqError]] = {cls.code: cls for cls in _tree(TqError)}
 """The error class for each code."""
 
 

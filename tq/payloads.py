@@ -157,22 +157,22 @@ def _display(value: Any, depth: int) -> Any:
     """Convert to JSON types. Maps arrive as tuples of pairs, because their keys may be unhashable."""
     if depth > DISPLAY_DEPTH_MAX:
         raise ValueError("nested too deeply")
-    kind = type(value)
-    if kind is list:
+    cls = type(value)
+    if cls is list:
         if len(value) == 2 and type(value[0]) is msgpack.ExtType and value[0].code in TAGS:
             return _display_tagged(value[0].data, _display(value[1], depth + 1))
         return [_display(item, depth + 1) for item in value]
-    if kind is tuple:
+    if cls is tuple:
         return {_display_key(key, depth + 1): _display(item, depth + 1) for key, item in value}
-    if kind is str:
+    if cls is str:
         return value if value.isascii() else value.encode(errors="replace").decode()
-    if kind is bytes:
+    if cls is bytes:
         return {"base64": b64encode(value).decode()}
-    if kind is msgpack.ExtType:
+    if cls is msgpack.ExtType:
         return _display_scalar(value.code, value.data)
-    if kind is msgpack.Timestamp:
+    if cls is msgpack.Timestamp:
         return value.to_datetime().isoformat()
-    return str(value) if kind is float and not math.isfinite(value) else value
+    return str(value) if cls is float and not math.isfinite(value) else value
 
 
 def _display_key(key: Any, depth: int) -> str:

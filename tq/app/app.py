@@ -35,7 +35,7 @@ from tq import ids
 from tq.app.connection import DEFAULT_BROKER as DEFAULT_BROKER
 from tq.app.connection import AppConnection, ConnectionSettings, newest_with_tasks
 from tq.app.context import CURRENT
-from tq.app.definition import FALLBACK_NAME, Definition, Kind, Registry, define, in_lane_of
+from tq.app.definition import FALLBACK_NAME, Definition, ExecutorKind, Registry, define, in_lane_of
 from tq.app.handle import Handle
 from tq.app.hints import warn_once
 from tq.app.middleware import AsyncMiddleware, SyncMiddleware
@@ -120,7 +120,7 @@ class App(AppConnection):
         /,
         *,
         name: str | None = None,
-        kind: Kind = "auto",
+        kind: ExecutorKind = "auto",
         aliases: Sequence[str] = (),
         **options: Unpack[TaskOptions],
     ) -> Decorator: ...
@@ -129,7 +129,7 @@ class App(AppConnection):
         function: Callable[..., Any] | str | None = None,
         *,
         name: str | None = None,
-        kind: Kind = "auto",
+        kind: ExecutorKind = "auto",
         aliases: Sequence[str] = (),
         **options: Unpack[TaskOptions],
     ) -> Any:
@@ -159,7 +159,7 @@ class App(AppConnection):
         overlap: Overlap = "allow",
         missed: Missed = "once",
         name: str | None = None,
-        kind: Kind = "auto",
+        kind: ExecutorKind = "auto",
         aliases: Sequence[str] = (),
         **options: Unpack[TaskOptions],
     ) -> Decorator:
@@ -183,7 +183,7 @@ class App(AppConnection):
         overlap: Overlap = "allow",
         missed: Missed = "once",
         name: str | None = None,
-        kind: Kind = "auto",
+        kind: ExecutorKind = "auto",
         aliases: Sequence[str] = (),
         **options: Unpack[TaskOptions],
     ) -> Decorator:
@@ -205,7 +205,7 @@ class App(AppConnection):
     def _decorator(
         self,
         name: str | None,
-        kind: Kind,
+        kind: ExecutorKind,
         aliases: Sequence[str],
         options: TaskOptions,
         policies: tuple[Overlap, Missed] = ("allow", "once"),
@@ -245,7 +245,7 @@ class App(AppConnection):
         self,
         task_type: str,
         *,
-        kind: Kind = "auto",
+        kind: ExecutorKind = "auto",
         aliases: Sequence[str] = (),
         **options: Unpack[TaskOptions],
     ) -> Callable[[Callable[[bytes], Any]], TaskFunction[[bytes], Any, bytes]]:
@@ -260,10 +260,10 @@ class App(AppConnection):
     def fallback(self, function: RawHandler, /) -> RawHandler: ...
     @overload
     def fallback(
-        self, *, kind: Kind = "auto", queues: Sequence[str] = ()
+        self, *, kind: ExecutorKind = "auto", queues: Sequence[str] = ()
     ) -> Callable[[RawHandler], RawHandler]: ...
     def fallback(
-        self, function: RawHandler | None = None, *, kind: Kind = "auto", queues: Sequence[str] = ()
+        self, function: RawHandler | None = None, *, kind: ExecutorKind = "auto", queues: Sequence[str] = ()
     ) -> Any:
         """Register a raw handler for every task type that has no handler; see `current().task_type`.
 
@@ -317,7 +317,7 @@ class App(AppConnection):
         """All task definitions in registration order, without duplicates for aliases."""
         return list(dict.fromkeys(self._definitions.values()))
 
-    def registry(self, kind: Kind = "auto") -> Registry:
+    def registry(self, kind: ExecutorKind = "auto") -> Registry:
         """Map each task type and alias to its definition.
 
         `kind` is the worker's --kind and applies to tasks declared `auto`. A sync function stays in a thread

@@ -24,7 +24,9 @@ if TYPE_CHECKING:
     from tq.client.schedule_info import Missed, Overlap
     from tq.schedules.timing import Cron, Interval
 
-Kind = Literal["auto", "async", "thread", "process"]
+ExecutorKind = Literal["auto", "async", "thread", "process"]
+Kind = ExecutorKind
+"""Its name until 0.2.0."""
 _MSGPACK_PREFIXES = (b"\x92", b"\xdc", b"\xdd")
 """First byte of a two-element msgpack array. JSON starts with none of these."""
 FALLBACK_NAME = "*"
@@ -48,7 +50,7 @@ class Definition:
 
     name: str
     function: Callable[..., object]
-    kind: Kind
+    kind: ExecutorKind
     lane: str
     is_coroutine: bool
     is_raw: bool
@@ -148,7 +150,7 @@ def define(
     function: Callable[..., object],
     *,
     name: str | None,
-    kind: Kind,
+    kind: ExecutorKind,
     is_raw: bool,
     options: SubmitOptions,
     aliases: tuple[str, ...] = (),
@@ -195,10 +197,10 @@ def define(
 
 
 def _exception_types(name: str, option: str, given: ExceptionTypes) -> tuple[type[BaseException], ...]:
-    kinds = tuple(given) if isinstance(given, Sequence | set) else (given,)
-    if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
+    classes = tuple(given) if isinstance(given, Sequence | set) else (given,)
+    if not all(isinstance(cls, type) and issubclass(cls, BaseException) for cls in classes):
         raise BadRequest(f"task {name!r}: {option} is {given!r}; it must be one or more exception classes")
-    return kinds
+    return classes
 
 
 def _check_function(name: str, function: Callable[..., object]) -> None:
@@ -222,8 +224,8 @@ def _check_no_arguments(name: str, function: Callable[..., object]) -> None:
 
 def lane_of(name: str, kind: str, is_coroutine: bool) -> str:
     """Resolve `kind` to an executor. Raises BadRequest if it is unknown or cannot run the function."""
-    if kind not in get_args(Kind):
-        raise BadRequest(f"task {name!r}: kind {kind!r} is not one of {', '.join(get_args(Kind))}")
+    if kind not in get_args(ExecutorKind):
+        raise BadRequest(f"task {name!r}: kind {kind!r} is not one of {', '.join(get_args(ExecutorKind))}")
     if kind == "auto":
         return "async" if is_coroutine else "thread"
     if kind == "async" and not is_coroutine:
@@ -233,7 +235,7 @@ def lane_of(name: str, kind: str, is_coroutine: bool) -> str:
     return kind
 
 
-def in_lane_of(definition: Definition, kind: Kind) -> Definition:
+def in_lane_of(definition: Definition, kind: ExecutorKind) -> Definition:
     """Apply the worker's --kind to a task declared `auto`, if that executor can run it."""
     if definition.kind != "auto" or kind == "auto" or (kind == "async" and not definition.is_coroutine):
         return definition

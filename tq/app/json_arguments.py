@@ -92,9 +92,9 @@ class JsonArguments:
     def _is_whole_record(self, name: str, document: dict[str, Any]) -> bool:
         """Whether the object is the parameter's value. A model would ignore keys that it does not know."""
         hint = self._hints.get(name, Any)
-        for kind in get_args(hint) if get_origin(hint) in (Union, UnionType, Annotated) else (hint,):
-            fields = getattr(kind, "model_fields", None)
-            if fields is not None and kind.model_config.get("extra") != "allow":
+        for cls in get_args(hint) if get_origin(hint) in (Union, UnionType, Annotated) else (hint,):
+            fields = getattr(cls, "model_fields", None)
+            if fields is not None and cls.model_config.get("extra") != "allow":
                 return document.keys() <= {*fields, *(field.alias for field in fields.values())}
         return hint not in _NOT_CONTAINERS
 
@@ -162,21 +162,21 @@ class JsonArguments:
             return Annotated[Any, PlainValidator(partial(self._build, hint, class_hints(hint)))]
         return hint
 
-    def _build(self, kind: Any, hints: dict[str, Any], fields: Any) -> Any:
+    def _build(self, cls: Any, hints: dict[str, Any], fields: Any) -> Any:
         """Construct a record. pydantic reports only ValueError as invalid input."""
         if not isinstance(fields, dict):
-            raise ValueError(f"expected an object for {kind.__qualname__}")
+            raise ValueError(f"expected an object for {cls.__qualname__}")
         values = dict(fields)
         for name in fields.keys() & hints.keys():
             hint = getattr(hints[name], "type", None) if isinstance(hints[name], InitVar) else hints[name]
             if get_origin(hint) in (Required, NotRequired):
                 (hint,) = get_args(hint)
             try:
-                values[name] = self._validate((kind, name), hint, fields[name])
+                values[name] = self._validate((cls, name), hint, fields[name])
             except ValidationError as error:
                 raise ValueError(f"{name}: {error.errors()[0]['msg']}") from None
         try:
-            return kind(**values)
+            return cls(**values)
         except TypeError as error:
             raise ValueError(str(error)) from None
 

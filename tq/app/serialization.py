@@ -136,19 +136,19 @@ def unpack_result(result: bytes, types: ValueTypes = STANDARD_TYPES) -> object:
 
 def _encode(types: ValueTypes, value: Any) -> Any:
     """Replace a value that msgpack cannot encode. Raises TypeError with the remedy."""
-    kind = type(value)
-    if kind is tuple:
+    cls = type(value)
+    if cls is tuple:
         return list(value)
-    if scalar := SCALARS.get(kind):
+    if scalar := SCALARS.get(cls):
         return ExtType(scalar.code, scalar.format(value).encode())
-    if encoder := types.encoder(kind):
+    if encoder := types.encoder(cls):
         return [encoder[0], _keep_tuples(encoder[1](value))]
     if isinstance(value, set | frozenset):
         return [_SET if isinstance(value, set) else _FROZENSET, list(value)]
-    for base in kind.__mro__:
+    for base in cls.__mro__:
         if base in _TO_PLAIN:
             if isinstance(value, Enum):
-                warn_once(f"{kind.__qualname__} is sent as a plain {base.__name__}; name it in an annotation")
+                warn_once(f"{cls.__qualname__} is sent as a plain {base.__name__}; name it in an annotation")
             return _TO_PLAIN[base](value)
         if (scalar := SCALARS.get(base)) and scalar.parse(text := scalar.format(value)) == value:
             return ExtType(scalar.code, text.encode())
@@ -159,19 +159,19 @@ def _encode(types: ValueTypes, value: Any) -> Any:
             return item
         if type(item) in SCALARS and type(item) is not int:
             return _encode(types, item)
-    if builtin_converter(kind):
+    if builtin_converter(cls):
         raise TypeError("name the class in the task's annotations, or pass it to app.register_type")
     raise TypeError("convert it, or call app.register_type(cls, encode, decode)")
 
 
 def _keep_tuples(value: Any) -> Any:
     """Tag the tuples inside a record, which would otherwise decode as lists."""
-    kind = type(value)
-    if kind is dict and not _CONTAINERS.isdisjoint(map(type, value.values())):
+    cls = type(value)
+    if cls is dict and not _CONTAINERS.isdisjoint(map(type, value.values())):
         return {key: _keep_tuples(item) for key, item in value.items()}
-    if kind is list and not _CONTAINERS.isdisjoint(map(type, value)):
+    if cls is list and not _CONTAINERS.isdisjoint(map(type, value)):
         return [_keep_tuples(item) for item in value]
-    return [_TUPLE, _keep_tuples(list(value))] if kind is tuple else value
+    return [_TUPLE, _keep_tuples(list(value))] if cls is tuple else value
 
 
 def _first_problem(named: list[tuple[str, object]], types: ValueTypes) -> str:
@@ -181,19 +181,19 @@ def _first_problem(named: list[tuple[str, object]], types: ValueTypes) -> str:
 
 
 def _problems(path: str, value: Any, types: ValueTypes, depth_left: int) -> Iterator[str]:
-    kind = type(value)
-    if kind is str and value.encode(errors="replace").decode() != value:
+    cls = type(value)
+    if cls is str and value.encode(errors="replace").decode() != value:
         yield f"{path} is not valid Unicode; send it as bytes"
-    elif kind in _PLAIN:
+    elif cls in _PLAIN:
         return
     elif depth_left == 0:
         yield f"{path} is nested more than {DEPTH_MAX} deep or contains itself"
-    elif kind is list and value and type(value[0]) is ExtType and value[0].code in TAGS:
+    elif cls is list and value and type(value[0]) is ExtType and value[0].code in TAGS:
         yield from _problems(path, value[-1], types, depth_left - 1)
-    elif kind is list:
+    elif cls is list:
         for position, item in enumerate(value):
             yield from _problems(f"{path}[{position}]", item, types, depth_left - 1)
-    elif kind is dict:
+    elif cls is dict:
         for key, item in value.items():
             yield from _problems(f"a key of {path}", key, types, depth_left - 1)
             yield from _problems(f"{path}[{key!r}]", item, types, depth_left - 1)
@@ -201,7 +201,7 @@ def _problems(path: str, value: Any, types: ValueTypes, depth_left: int) -> Iter
         try:
             encoded = _encode(types, value)
         except Exception as error:  # noqa: BLE001  a registered encoder may raise anything
-            name = f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
+            name = f"{cls.__module__}.{cls.__qualname__}".removeprefix("builtins.")
             yield f"cannot serialize {path} ({name}); {error}"
         else:
             yield from _problems(path, encoded, types, depth_left - 1)

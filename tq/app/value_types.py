@@ -75,26 +75,26 @@ class ValueTypes:
         """Clear the caches after a registration."""
         self._encoders, self._decoders, self._extensions = {}, {}, {}
 
-    def encoder(self, kind: type) -> tuple[ExtType, Callable[[Any], Any]] | None:
+    def encoder(self, cls: type) -> tuple[ExtType, Callable[[Any], Any]] | None:
         """Return the tag and encoder of a class, or None if it is not available."""
         encoders = self._encoders
-        if kind not in encoders:
+        if cls not in encoders:
             # A custom converter also covers subclasses.
-            base = next((each for each in kind.__mro__ if self.registered.get(each)), kind)
+            base = next((each for each in cls.__mro__ if self.registered.get(each)), cls)
             converter = self._converter(base)
             if converter and base in self._classes():
-                encoders[kind] = ExtType(Tag.OBJECT, _name(base).encode()), converter.encode
+                encoders[cls] = ExtType(Tag.OBJECT, _name(base).encode()), converter.encode
             else:
-                encoders[kind] = None
-        return encoders[kind]
+                encoders[cls] = None
+        return encoders[cls]
 
     def decoder(self, tag: bytes) -> Callable[[Any], Any]:
         """Return the decoder for a tag. A class may have moved if its name is unique. Raises ValueError."""
         decoders = self._decoders
         if tag not in decoders:
             name = tag.decode()
-            found = [kind for kind in self._classes() if kind.__qualname__ == name.partition(":")[2]]
-            found = [kind for kind in found if _name(kind) == name][:1] or found
+            found = [cls for cls in self._classes() if cls.__qualname__ == name.partition(":")[2]]
+            found = [cls for cls in found if _name(cls) == name][:1] or found
             converter = self._converter(found[0]) if len(found) == 1 else None
             if converter is None:
                 raise ValueError(
@@ -103,8 +103,8 @@ class ValueTypes:
             decoders[tag] = converter.decode
         return decoders[tag]
 
-    def _converter(self, kind: type) -> Converter | None:
-        return self.registered.get(kind) or builtin_converter(kind)
+    def _converter(self, cls: type) -> Converter | None:
+        return self.registered.get(cls) or builtin_converter(cls)
 
     def _classes(self) -> dict[type, None]:
         pending: list[Any] = []
@@ -135,8 +135,8 @@ def _is_class(value: object) -> bool:
     return issubclass(type(value), type)
 
 
-def _name(kind: type) -> str:
-    return f"{kind.__module__}:{kind.__qualname__}"
+def _name(cls: type) -> str:
+    return f"{cls.__module__}:{cls.__qualname__}"
 
 
 def _referenced(hint: Any) -> Iterator[Any]:
@@ -157,9 +157,9 @@ def _referenced(hint: Any) -> Iterator[Any]:
             yield from class_hints(hint).values()
 
 
-def _is_application_class(kind: type) -> bool:
+def _is_application_class(cls: type) -> bool:
     """False for bases such as object, Enum and BaseModel, whose subclasses belong to every library."""
-    package = kind.__module__.partition(".")[0]
+    package = cls.__module__.partition(".")[0]
     return package != "pydantic" and package not in sys.stdlib_module_names
 
 
@@ -205,10 +205,10 @@ def function_hints(function: Callable[..., object]) -> dict[str, Any]:
     )
 
 
-def class_hints(kind: type) -> dict[str, Any]:
+def class_hints(cls: type) -> dict[str, Any]:
     """Return the field annotations that can be resolved, including inherited ones."""
     hints: dict[str, Any] = {}
-    for base in filter(_is_application_class, reversed(kind.__mro__)):
+    for base in filter(_is_application_class, reversed(cls.__mro__)):
         names = {**vars(base), **getattr(sys.modules.get(base.__module__), "__dict__", {})}
         with suppress(NameError):
             hints |= _resolve(inspect.get_annotations(base), names)
@@ -229,29 +229,29 @@ def _resolve(annotations: Mapping[str, Any], names: dict[str, Any]) -> dict[str,
 # Built-in converters
 
 
-def builtin_converter(kind: Any) -> Converter | None:
+def builtin_converter(cls: Any) -> Converter | None:
     """Return the converter of an enum, NamedTuple, dataclass, attrs class or pydantic type."""
-    if issubclass(kind, Enum):
-        return Converter(attrgetter("value"), kind)
-    if issubclass(kind, tuple) and hasattr(kind, "_fields"):
-        return Converter(methodcaller("_asdict"), lambda fields: kind(**fields))
-    if _is_model(kind):
-        fields = kind.model_fields
-        return Converter(partial(_model_state, fields), partial(_restore_model, kind, fields))
-    if hasattr(kind, "__dataclass_fields__") or hasattr(kind, "__attrs_attrs__"):
-        defaults = _field_defaults(kind)
-        return Converter(partial(_record_state, defaults), partial(_restore_record, kind, defaults))
-    if kind.__module__.startswith("pydantic"):
-        if hasattr(kind, "get_secret_value"):
-            return Converter(methodcaller("get_secret_value"), kind)
-        if hasattr(kind, "unicode_string"):  # URLs
-            return Converter(str, kind)
+    if issubclass(cls, Enum):
+        return Converter(attrgetter("value"), cls)
+    if issubclass(cls, tuple) and hasattr(cls, "_fields"):
+        return Converter(methodcaller("_asdict"), lambda fields: cls(**fields))
+    if _is_model(cls):
+        fields = cls.model_fields
+        return Converter(partial(_model_state, fields), partial(_restore_model, cls, fields))
+    if hasattr(cls, "__dataclass_fields__") or hasattr(cls, "__attrs_attrs__"):
+        defaults = _field_defaults(cls)
+        return Converter(partial(_record_state, defaults), partial(_restore_record, cls, defaults))
+    if cls.__module__.startswith("pydantic"):
+        if hasattr(cls, "get_secret_value"):
+            return Converter(methodcaller("get_secret_value"), cls)
+        if hasattr(cls, "unicode_string"):  # URLs
+            return Converter(str, cls)
     return None
 
 
-def _is_model(kind: type) -> bool:
+def _is_model(cls: type) -> bool:
     module = sys.modules.get("pydantic.main")  # applications that do not use pydantic do not load it
-    return module is not None and issubclass(kind, module.BaseModel)
+    return module is not None and issubclass(cls, module.BaseModel)
 
 
 def _model_state(fields: Mapping[str, Any], model: Any) -> dict[str, Any]:
@@ -265,22 +265,22 @@ def _model_state(fields: Mapping[str, Any], model: Any) -> dict[str, Any]:
     return state
 
 
-def _restore_model(kind: Any, fields: Mapping[str, Any], state: dict[str, Any]) -> Any:
+def _restore_model(cls: Any, fields: Mapping[str, Any], state: dict[str, Any]) -> Any:
     private, unset = state.pop("__private__", None), state.pop("__unset__", ())
     fields_set, extra = state.keys() - unset, {}
     if state.keys() != fields.keys():
         extra = {name: state.pop(name) for name in list(state) if name not in fields}
         for name in fields.keys() - state.keys():
             if fields[name].is_required():
-                raise ValueError(f"{kind.__qualname__}.{name} is missing")
+                raise ValueError(f"{cls.__qualname__}.{name} is missing")
             state[name] = fields[name].get_default(call_default_factory=True)
-    model = kind.__new__(kind)
+    model = cls.__new__(cls)
     # `model_construct` would run `model_post_init` again.
     model.__setstate__(
         {
             "__dict__": state,
             "__pydantic_fields_set__": fields_set,
-            "__pydantic_extra__": extra if kind.model_config.get("extra") == "allow" else None,
+            "__pydantic_extra__": extra if cls.model_config.get("extra") == "allow" else None,
             "__pydantic_private__": private,
         }
     )
@@ -295,11 +295,11 @@ class _Default(NamedTuple):
     is_init: bool
 
 
-def _field_defaults(kind: Any) -> dict[str, _Default]:
-    if hasattr(kind, "__dataclass_fields__"):
+def _field_defaults(cls: Any) -> dict[str, _Default]:
+    if hasattr(cls, "__dataclass_fields__"):
         return {
             each.name: _Default(each.default, each.default_factory, each.init)
-            for each in dataclasses.fields(kind)
+            for each in dataclasses.fields(cls)
         }
     nothing = sys.modules["attr"].NOTHING
     return {
@@ -308,7 +308,7 @@ def _field_defaults(kind: Any) -> dict[str, _Default]:
             getattr(each.default, "factory", None),
             each.init,
         )
-        for each in kind.__attrs_attrs__
+        for each in cls.__attrs_attrs__
     }
 
 
@@ -320,12 +320,12 @@ def _record_state(fields: Mapping[str, _Default], record: Any) -> dict[str, Any]
     return state
 
 
-def _is_plain_attribute(kind: type, name: str) -> bool:
-    return not name.startswith("__") and not isinstance(getattr(kind, name, None), cached_property)
+def _is_plain_attribute(cls: type, name: str) -> bool:
+    return not name.startswith("__") and not isinstance(getattr(cls, name, None), cached_property)
 
 
-def _restore_record(kind: Any, fields: Mapping[str, _Default], state: dict[str, Any]) -> Any:
-    record = object.__new__(kind)
+def _restore_record(cls: Any, fields: Mapping[str, _Default], state: dict[str, Any]) -> Any:
+    record = object.__new__(cls)
     for name, default in fields.items():
         if name in state:
             object.__setattr__(record, name, state.pop(name))
@@ -334,9 +334,9 @@ def _restore_record(kind: Any, fields: Mapping[str, _Default], state: dict[str, 
         elif default.value is not dataclasses.MISSING:
             object.__setattr__(record, name, default.value)
         elif default.is_init:
-            raise ValueError(f"{kind.__qualname__}.{name} is missing")
+            raise ValueError(f"{cls.__qualname__}.{name} is missing")
     if state and hasattr(record, "__dict__"):
         record.__dict__.update(
-            {name: value for name, value in state.items() if _is_plain_attribute(kind, name)}
+            {name: value for name, value in state.items() if _is_plain_attribute(cls, name)}
         )
     return record

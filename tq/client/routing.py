@@ -186,9 +186,9 @@ def back_off_s(attempt: int, rng: Rng) -> float:
 class RetryState:
     """Tracks the failures of one call and decides whether to retry."""
 
-    def __init__(self, kind: type[messages.Request]) -> None:
-        self._idempotency = OPERATIONS[kind].idempotency
-        self._request_name = kind.__name__
+    def __init__(self, cls: type[messages.Request]) -> None:
+        self._idempotency = OPERATIONS[cls].idempotency
+        self._request_name = cls.__name__
         self._failures = 0
         self._unknown: TqError | None = None
         self._last: TqError | None = None
@@ -240,5 +240,5 @@ class RetryState:
 
 def unreachable(error: TqError) -> BrokerUnavailable:
     """Wrap the last connection error, keeping its class if it is a BrokerUnavailable."""
-    kind = type(error) if isinstance(error, BrokerUnavailable) else BrokerUnavailable
-    return kind(f"no broker could be reached in time: {error.text}")
+    cls = type(error) if isinstance(error, BrokerUnavailable) else BrokerUnavailable
+    return cls(f"no broker could be reached in time: {error.text}")

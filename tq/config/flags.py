@@ -30,5 +30,5 @@ def _help(setting: Setting, default: object) -> str:
     if setting.switch or default == ():
         return text
     if default is None:
-        default = getattr(setting.kind, "absent", "none")
+        default = getattr(setting.value_type, "absent", "none")
     return f"{text} Default: {str(default).removesuffix('.0') if isinstance(default, float) else default}."

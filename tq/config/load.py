@@ -78,12 +78,14 @@ def _overlay(
     for flag in known.values():
         given, text = flags.get(flag.name), env.get(flag.variable)
         if given is not None and not (flag.setting.switch and given is False):
-            found.put(flag.path, flag.setting.kind, _as_text(given), Place("command line"), f"--{flag.name}")
+            found.put(
+                flag.path, flag.setting.value_type, _as_text(given), Place("command line"), f"--{flag.name}"
+            )
         elif text and flag.variable.endswith("_PORT") and is_service_link(text):
             message = f"{flag.variable}={text} is ignored: it is a Kubernetes Service's address, not a port"
             get_logger("config").warning("service_link_ignored", message, variable=flag.variable)
         elif text:  # compose files and shells often pass an unset variable as empty
-            found.put(flag.path, flag.setting.kind, text, Place("environment"), flag.variable)
+            found.put(flag.path, flag.setting.value_type, text, Place("environment"), flag.variable)
 
 
 def _imply(found: Collected) -> None:

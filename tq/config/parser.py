@@ -22,12 +22,12 @@ from tq.config.problems import ConfigProblems, Place, Problem, problem_at
 from tq.config.settings import Setting, settings_of
 from tq.config.values import (
     InvalidSetting,
-    Kind,
     Listed,
     Optional,
     Peer,
     Peers,
     UnsetVariable,
+    ValueType,
     expand_variables,
     quoted,
 )
@@ -206,10 +206,10 @@ class Collected:
     bad: set[Path] = dataclasses.field(default_factory=set)
     problems: list[Problem] = dataclasses.field(default_factory=list)
 
-    def put(self, path: Path, kind: Kind, text: str, place: Place, name: str) -> None:
+    def put(self, path: Path, value_type: ValueType, text: str, place: Place, name: str) -> None:
         """Set a value from the variable or flag `name`, or record why it is invalid."""
         try:
-            self.values[path] = kind.read(text)
+            self.values[path] = value_type.read(text)
         except InvalidSetting as error:
             self.bad.add(path)
             self.problems.append(problem_at(place, name, error.text, error.remedy))
@@ -310,54 +310,61 @@ class SettingsReader:
             if isinstance(node, yaml.MappingNode) and (*path, field.name) not in self._found.places:
                 known: Setting = field.metadata["setting"]
                 self._report(
-                    node, (*path, field.name), "required key is missing", f"expected {known.kind.expected}"
+                    node,
+                    (*path, field.name),
+                    "required key is missing",
+                    f"expected {known.value_type.expected}",
                 )
         return model(**values) if all(field.name in values for field in needed) else None
 
     def _setting(self, setting: Setting, node: yaml.Node, path: Path) -> None:
-        kind = setting.kind
+        value_type = setting.value_type
         if is_null(node):
-            if isinstance(kind, Optional):
+            if isinstance(value_type, Optional):
                 self._found.values[path] = None
             else:
-                self._report(node, path, "no value", f"set {kind.expected}, or remove the line")
+                self._report(node, path, "no value", f"set {value_type.expected}, or remove the line")
             return
-        inner = kind.kind if isinstance(kind, Optional) else kind
+        inner = value_type.value_type if isinstance(value_type, Optional) else value_type
         before = len(self._found.problems)
         value = self._read(inner, node, path)
         if value is not _INVALID and len(self._found.problems) == before:
             self._found.values[path] = value
 
-    def _read(self, kind: Kind, node: yaml.Node, path: Path) -> object:
-        if isinstance(kind, Peers) and not isinstance(node, yaml.ScalarNode):
-            return self._peers(kind, node, path)
-        if isinstance(kind, Listed) and isinstance(node, yaml.SequenceNode):
-            return self._list(kind, node, path)
+    def _read(self, value_type: ValueType, node: yaml.Node, path: Path) -> object:
+        if isinstance(value_type, Peers) and not isinstance(node, yaml.ScalarNode):
+            return self._peers(value_type, node, path)
+        if isinstance(value_type, Listed) and isinstance(node, yaml.SequenceNode):
+            return self._list(value_type, node, path)
         if not isinstance(node, yaml.ScalarNode):
-            self._report(node, path, f"found {_described(node)}", f"expected {kind.expected}")
+            self._report(node, path, f"found {_described(node)}", f"expected {value_type.expected}")
             return _INVALID
-        return self._scalar(kind.read, node, path)
+        return self._scalar(value_type.read, node, path)
 
-    def _list(self, kind: Listed, node: yaml.SequenceNode, path: Path) -> object:
-        if len(node.value) > kind.count_max:
-            self._report(node, path, f"found {len(node.value)} entries", f"expected at most {kind.count_max}")
+    def _list(self, value_type: Listed, node: yaml.SequenceNode, path: Path) -> object:
+        if len(node.value) > value_type.count_max:
+            self._report(
+                node, path, f"found {len(node.value)} entries", f"expected at most {value_type.count_max}"
+            )
             return _INVALID
         read = [
-            self._read(kind.item, item, (*path[:-1], f"{path[-1]}[{position}]"))
+            self._read(value_type.item, item, (*path[:-1], f"{path[-1]}[{position}]"))
             for position, item in enumerate(node.value)
         ]
         return _INVALID if _INVALID in read else tuple(read)
 
-    def _peers(self, kind: Peers, node: yaml.Node, path: Path) -> object:
-        if len(node.value) > kind.count_max:
-            self._report(node, path, f"found {len(node.value)} entries", f"expected at most {kind.count_max}")
+    def _peers(self, value_type: Peers, node: yaml.Node, path: Path) -> object:
+        if len(node.value) > value_type.count_max:
+            self._report(
+                node, path, f"found {len(node.value)} entries", f"expected at most {value_type.count_max}"
+            )
             return _INVALID
         peers = []
         seen: set[object] = set()
         for entry in node.value:
             name, address_node = entry if isinstance(node, yaml.MappingNode) else (None, entry)
-            address = self._read(kind.address, address_node, path)
-            node_id = self._read(kind.node_id, name, path) if name else address
+            address = self._read(value_type.address, address_node, path)
+            node_id = self._read(value_type.node_id, name, path) if name else address
             if node_id in seen and node_id is not _INVALID:
                 self._report(
                     name or address_node,

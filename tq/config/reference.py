@@ -24,7 +24,7 @@ def _section(name: str, model: type[Any]) -> str:
 def _row(name: str, field: dataclasses.Field[Any]) -> str:
     setting: Setting = field.metadata["setting"]
     flag = f"`--{setting.flag}`, `{variable_of(setting.flag)}`" if setting.flag else ""
-    cells = (f"`{name}`", _default(field, setting), setting.kind.expected, setting.doc, flag)
+    cells = (f"`{name}`", _default(field, setting), setting.value_type.expected, setting.doc, flag)
     return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
 
 
@@ -33,7 +33,7 @@ def _default(field: dataclasses.Field[Any], setting: Setting) -> str:
     if value is dataclasses.MISSING:
         return "required"
     if value is None:
-        return f"null ({setting.kind.absent})" if isinstance(setting.kind, Optional) else "null"
+        return f"null ({setting.value_type.absent})" if isinstance(setting.value_type, Optional) else "null"
     if isinstance(value, tuple):
         return f"`[{', '.join(str(each) for each in value)}]`"
     if isinstance(value, bool):

@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from tq.config.values import Kind
+from tq.config.values import ValueType
 
 ENVIRONMENT_PREFIX = "TQ_"
 
@@ -19,7 +19,7 @@ class Setting:
     switch: the flag takes no value. secret: hidden from messages and reprs.
     """
 
-    kind: Kind
+    value_type: ValueType
     doc: str
     flag: str = ""
     switch: bool = False
@@ -27,26 +27,26 @@ class Setting:
     metavar: str = ""
 
 
-def setting(default: Any, kind: Kind, doc: str, *, flag: str = "", secret: bool = False) -> Any:
+def setting(default: Any, value_type: ValueType, doc: str, *, flag: str = "", secret: bool = False) -> Any:
     """Declare a field of a section. `flag` is `name METAVAR`, or `name` alone for a switch."""
     name, _, metavar = flag.partition(" ")
-    declared = Setting(kind, doc, name, bool(name) and not metavar, secret, metavar)
+    declared = Setting(value_type, doc, name, bool(name) and not metavar, secret, metavar)
     return dataclasses.field(default=default, repr=not secret, metadata={"setting": declared})
 
 
-def required(kind: Kind, doc: str, *, secret: bool = False) -> Any:
+def required(value_type: ValueType, doc: str, *, secret: bool = False) -> Any:
     """Declare a field without a default."""
-    return dataclasses.field(repr=not secret, metadata={"setting": Setting(kind, doc, secret=secret)})
+    return dataclasses.field(repr=not secret, metadata={"setting": Setting(value_type, doc, secret=secret)})
 
 
-def section(kind: type[Any]) -> Any:
+def section(cls: type[Any]) -> Any:
     """Declare a nested section."""
-    return dataclasses.field(default_factory=kind, metadata={"section": kind})
+    return dataclasses.field(default_factory=cls, metadata={"section": cls})
 
 
-def sections(kind: type[Any], doc: str) -> Any:
+def sections(cls: type[Any], doc: str) -> Any:
     """Declare a list of sections."""
-    return dataclasses.field(default=(), metadata={"sections": kind, "doc": doc})
+    return dataclasses.field(default=(), metadata={"sections": cls, "doc": doc})
 
 
 class Flag(NamedTuple):

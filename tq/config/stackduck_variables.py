@@ -40,11 +40,11 @@ def apply(found: Collected, env: Mapping[str, str]) -> None:
         found.problems += error.problems
         found.bad.update(("backend", _URLS[name]) for name in urls)
         return
-    kinds = {path: field.metadata["setting"].kind for path, field in settings_of(BrokerConfig)}
+    value_types = {path: field.metadata["setting"].value_type for path, field in settings_of(BrokerConfig)}
     for name in urls:
         if name in variables:
             path = ("backend", _URLS[name])
-            found.put(path, kinds[path], *variables[name], name)
+            found.put(path, value_types[path], *variables[name], name)
     _listen(found, variables)
 
 

@@ -50,7 +50,7 @@ class Peer(NamedTuple):
     address: str
 
 
-class Kind(Protocol):
+class ValueType(Protocol):
     """Reads one value from text."""
 
     @property
@@ -261,7 +261,7 @@ class Size:
 class Listed:
     """A YAML list, or a comma-separated string."""
 
-    item: Kind
+    item: ValueType
     count_max: int = ADDRESSES_MAX
     separator: str = ","
 
@@ -297,15 +297,15 @@ class Peers:
 class Optional:
     """A value that may be absent: null in YAML, `none` or `null` elsewhere. It is None then."""
 
-    kind: Kind
+    value_type: ValueType
     absent: str = "off"
 
     @property
     def expected(self) -> str:
-        return f"{self.kind.expected}, or null"
+        return f"{self.value_type.expected}, or null"
 
     def read(self, text: str) -> object:
-        return None if text.lower() in _NULL_WORDS else self.kind.read(text)
+        return None if text.lower() in _NULL_WORDS else self.value_type.read(text)
 
 
 def is_service_link(text: str) -> bool:

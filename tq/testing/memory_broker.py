@@ -25,7 +25,7 @@ from tq.parsing import Duration, duration_ms
 START_SECONDS = 10.0
 CALL_SECONDS = 60.0
 """Timeout for calls into the broker's thread. It does no disk I/O, so only a bug can reach this."""
-FEED_EVENTS = 1_000
+EVENTS_KEPT = 1_000
 
 T = TypeVar("T")
 
@@ -53,7 +53,7 @@ class MemoryBroker:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, cls: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.stop()
 
@@ -106,14 +106,14 @@ class MemoryBroker:
     async def _serve(self) -> None:
         disk = DiskThread(self._loop, self._fatal)
         disk.start()
-        feed = EventBus(FEED_EVENTS)
+        events = EventBus(EVENTS_KEPT)
         self._backend = backend = NativeBackend(
-            MemoryStore(), MemoryLog(), disk, self.clock, self._loop, EngineSettings(), self._fatal, feed
+            MemoryStore(), MemoryLog(), disk, self.clock, self._loop, EngineSettings(), self._fatal, events
         )
         # Connections use real time, so that advancing the clock does not trigger idle timeouts.
-        admission, observer = Admission(Limits()), RequestCounters()
-        service = Service(backend, OpenAccess(), admission, observer, self._fatal)
-        server = TcpServer(service, admission, observer, SystemClock(), node_id="memory")
+        admission, counters = Admission(Limits()), RequestCounters()
+        service = Service(backend, OpenAccess(), admission, counters, self._fatal)
+        server = TcpServer(service, admission, counters, SystemClock(), node_id="memory")
         try:
             await backend.start()
             host, port = await server.open("127.0.0.1", 0)

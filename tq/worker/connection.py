@@ -43,7 +43,7 @@ REGISTER_TIMEOUT_S = 10.0
 MISSED_HEARTBEATS_MAX = 2
 """The connection is considered dead when a heartbeat gets no reply for this many intervals."""
 DEREGISTER_TIMEOUT_S = 2.0
-PING_S, PING_ANSWER_S = 1.5, 2.0
+PING_S, PING_TIMEOUT_S = 1.5, 2.0
 """Ping interval and timeout when there are several nodes.
 
 Their sum is well within the grace period for which a new leader keeps this worker's leases.
@@ -295,7 +295,7 @@ class BrokerConnection:
                     return self._lost.result()
                 self._was_progressing = connection.is_progressing(self._seen)
                 if loop.time() + poll_s / 2 < heartbeat_at:
-                    self._ping(connection, loop.time() + PING_ANSWER_S)
+                    self._ping(connection, loop.time() + PING_TIMEOUT_S)
                     continue
                 heartbeat_at = loop.time() + interval_s
                 heartbeat = self._listener.send_heartbeat(
@@ -308,7 +308,7 @@ class BrokerConnection:
     def _ping(self, connection: ClientConnection, deadline: float) -> None:
         """Switch nodes if this one does not reply: it may have lost leadership without noticing."""
 
-        def answered(done: asyncio.Future[Reply]) -> None:
+        def on_reply(done: asyncio.Future[Reply]) -> None:
             if done.cancelled() or done.exception() is None or not connection.is_open:
                 return
             if not self._is_reply_delayed(connection):
@@ -316,7 +316,7 @@ class BrokerConnection:
                 self._rotation.leave(connection.address)
                 connection.close()
 
-        connection.request(Ping(), deadline).add_done_callback(answered)
+        connection.request(Ping(), deadline).add_done_callback(on_reply)
 
     def _on_heartbeat_reply(self, connection: ClientConnection, done: asyncio.Future[Reply]) -> None:
         """Reconnect if a heartbeat was rejected or timed out."""

@@ -21,7 +21,7 @@ import psutil
 
 from tq import ids
 from tq.app.app import App
-from tq.app.definition import Kind, Registry
+from tq.app.definition import ExecutorKind, Registry
 from tq.client.transport.send_buffer import SendBufferProbe
 from tq.clock import Clock, SystemClock
 from tq.errors import BadRequest, Outcome, TqError
@@ -87,7 +87,7 @@ class WorkerOptions:
     """
 
     concurrency: int = 4
-    kind: Kind = "auto"
+    kind: ExecutorKind = "auto"
     queues: tuple[str, ...] = ()
     worker_id: str = ""
     heartbeat_ms: int = 15_000
@@ -353,12 +353,12 @@ class Worker:
 
     def _make_executors(self) -> Mapping[str, Executor]:
         """Create the executors that the tasks need, and always the async one, which runs the hooks."""
-        kinds = {definition.lane for definition in self._registry.values()}
+        needed = {definition.lane for definition in self._registry.values()}
         finished, buffer = self._consumer.finished, self._consumer.buffer
         executors: dict[str, Executor] = {"async": AsyncExecutor(self._app, self._loop, finished, buffer)}
-        if "thread" in kinds:
+        if "thread" in needed:
             executors["thread"] = ThreadExecutor(self._app, self._loop, finished, buffer)
-        if "process" in kinds:
+        if "process" in needed:
             if not self._options.app_path:
                 raise BadRequest(
                     "tasks of kind 'process' need the app's path, MODULE:APP, for child processes to import"

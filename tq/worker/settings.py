@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import cast
 
 from tq.app.connection import ConnectionSettings
-from tq.app.definition import Kind
+from tq.app.definition import ExecutorKind
 from tq.client.routing import parse_addresses
 from tq.client.tls import client_context
 from tq.config import WorkerConfig, WorkerSection
@@ -19,7 +19,7 @@ def worker_options(section: WorkerSection, startup: StartupSettings) -> WorkerOp
     return WorkerOptions(
         concurrency=section.concurrency,
         prefetch=section.prefetch,
-        kind=cast("Kind", section.kind),
+        kind=cast("ExecutorKind", section.kind),
         queues=section.queues,
         queue_weights=parse_queue_weights(section.queue_weights),
         worker_id=section.worker_id or "",
@@ -52,8 +52,8 @@ def startup_settings(config: WorkerConfig, app_path: str) -> StartupSettings:
     )
 
 
-def connect_options(dialing: ConnectionSettings) -> ConnectOptions:
+def connect_options(settings: ConnectionSettings) -> ConnectOptions:
     """Raises BadRequest for an invalid address."""
-    tls = dialing["tls"]
+    tls = settings["tls"]
     context = client_context() if tls is True else tls or None
-    return ConnectOptions(parse_addresses(dialing["addresses"]), dialing["api_key"] or "", context)
+    return ConnectOptions(parse_addresses(settings["addresses"]), settings["api_key"] or "", context)

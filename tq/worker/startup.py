@@ -41,13 +41,13 @@ class StartupSettings(NamedTuple):
         Raises BadRequest for an invalid certificate.
         """
         own = app.dialing()
-        dialing = ConnectionSettings(
+        settings = ConnectionSettings(
             addresses=self.broker_addrs or own["addresses"],
             api_key=self.api_key or own["api_key"],
             tls=self.tls_context() or own["tls"],
         )
-        app.adopt_worker_connection(dialing)
-        return dialing
+        app.adopt_worker_connection(settings)
+        return settings
 
     def tls_context(self) -> ssl.SSLContext | None:
         if not (self.tls or self.tls_ca or self.tls_insecure or self.tls_cert):

@@ -20,7 +20,7 @@ from tq.clock import ManualClock
 from tq.limits import PREFETCH_WAIT_MS_MAX
 from tq.messages import Abort, Delivery, Prefetch
 from tq.task import Cause
-from tq.worker.executors import processes, wear
+from tq.worker.executors import processes, recycling
 from tq.worker.runtime import WorkerOptions
 
 OPTIONS = WorkerOptions(concurrency=1, app_path=f"{__name__}:app")
@@ -38,7 +38,9 @@ def hold_gil():
 
 def leak(kind):
     LEAKED.append(
-        b"x" * (wear.RSS_GROWTH_BYTES_MAX + 2**22) if kind == "memory" else [os.dup(0) for _ in range(101)]
+        b"x" * (recycling.RSS_GROWTH_BYTES_MAX + 2**22)
+        if kind == "memory"
+        else [os.dup(0) for _ in range(101)]
     )
     return os.getpid()
 
@@ -168,8 +170,8 @@ def test_cancelling_a_finished_task_does_not_kill_the_next(tmp_path, tasks_stay_
 
 
 def test_a_worn_child_works_until_its_replacement_is_ready(tmp_path, monkeypatch):
-    monkeypatch.setattr(wear, "TASKS_PER_CHILD", 3)
-    monkeypatch.setattr(wear, "AGE_S_MIN", 0)
+    monkeypatch.setattr(recycling, "TASKS_PER_CHILD", 3)
+    monkeypatch.setattr(recycling, "AGE_S_MIN", 0)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.chdir(tmp_path)
     module, gate, source = tmp_path / "gated.py", tmp_path / "gate", f"from {__name__} import app\n"
@@ -189,7 +191,7 @@ def test_a_worn_child_works_until_its_replacement_is_ready(tmp_path, monkeypatch
 
 @pytest.mark.parametrize("kind", ["memory", "descriptors"])
 def test_a_leaking_child_stops_at_the_second_check(kind, monkeypatch):
-    monkeypatch.setattr(wear, "CHECK_EVERY_TASKS", 2)
+    monkeypatch.setattr(recycling, "CHECK_EVERY_TASKS", 2)
 
     async def scenario():
         async with running_worker(app, OPTIONS, clock=ManualClock()) as it:

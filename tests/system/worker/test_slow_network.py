@@ -46,7 +46,7 @@ def test_large_result_gets_through_though_pings_wait_behind_it(
     app: App, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "PING_S", 0.1)
-    monkeypatch.setattr(connection, "PING_ANSWER_S", 0.2)
+    monkeypatch.setattr(connection, "PING_TIMEOUT_S", 0.2)
 
     async def scenario() -> None:
         async with running_worker(app, broker=FarBroker(lines)) as it:
@@ -61,7 +61,7 @@ def test_drain_waits_for_a_result_in_flight(app: App, monkeypatch: pytest.Monkey
     """The connection's own liveness check must not consume the progress that the drain looks for."""
     monkeypatch.setattr(runtime, "SETTLE_WAIT_S", 0.1)
     monkeypatch.setattr(connection, "PING_S", 0.001)
-    monkeypatch.setattr(connection, "PING_ANSWER_S", WAIT_S)
+    monkeypatch.setattr(connection, "PING_TIMEOUT_S", WAIT_S)
 
     async def scenario() -> None:
         async with running_worker(app, broker=FarBroker(lines)) as it:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tq.app.app import App
-from tq.app.definition import Kind
+from tq.app.definition import ExecutorKind
 from tq.app.options import Retry, SubmitOptions
 from tq.clock import ManualClock
 from tq.errors import BadRequest
@@ -161,7 +161,7 @@ def test_a_plain_function_cannot_run_on_the_loop() -> None:
         ("process", ("process", "process")),
     ],
 )
-def test_worker_kind_applies_to_auto_tasks(kind: Kind, executors: tuple[str, str]) -> None:
+def test_worker_kind_applies_to_auto_tasks(kind: ExecutorKind, executors: tuple[str, str]) -> None:
     registry = APP.registry(kind)
     assert (registry[send_mail.name].lane, registry[add.name].lane) == executors
 

@@ -269,8 +269,8 @@ class InflightRequests:
 
     def receive(self, data: bytes) -> None:
         for event in self._connection.receive(data):
-            kind = type(event)
-            if kind is ReplyReceived:
+            cls = type(event)
+            if cls is ReplyReceived:
                 waiter = self._waiting.pop(event.request_id, None)  # type: ignore[union-attr]
                 if waiter is not None:
                     waiter.settle(event.reply)  # type: ignore[union-attr]

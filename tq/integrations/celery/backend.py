@@ -37,7 +37,7 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
             endpoint = endpoint_of(url or "")
         except BadRequest as error:
             raise ImproperlyConfigured(f"result_backend: {error.text}") from None
-        if app.conf.get("redis_backend_use_ssl") and not endpoint.dialing["tls"]:
+        if app.conf.get("redis_backend_use_ssl") and not endpoint.settings["tls"]:
             raise ImproperlyConfigured("tq does not read redis_backend_use_ssl; add ?tls=1 to result_backend")
         self.client = endpoint.client
         self._failure_expires = self.prepare_expires(app.conf.get("result_failure_expires"))

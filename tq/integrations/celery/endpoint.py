@@ -18,7 +18,7 @@ _PRIORITY_ORDERS = ("low-first", "high-first")
 class Endpoint(NamedTuple):
     """`priority_order` is the URL's option; if it is empty, each queue's arguments decide."""
 
-    dialing: ConnectionSettings
+    settings: ConnectionSettings
     client: Client
     priority_order: str
 
@@ -39,8 +39,8 @@ def _resolve(url: str) -> Endpoint:
     order = parsed.options.get("priority", "")
     if order and order not in _PRIORITY_ORDERS:
         raise BadRequest(f"the broker URL has priority={order!r}; write {' or '.join(_PRIORITY_ORDERS)}")
-    dialing = App(parsed.addresses, api_key=parsed.api_key, tls=parsed.tls).dialing()
-    return Endpoint(dialing, Client(**dialing, name="celery"), order)
+    settings = App(parsed.addresses, api_key=parsed.api_key, tls=parsed.tls).dialing()
+    return Endpoint(settings, Client(**settings, name="celery"), order)
 
 
 def is_tq_url(url: object) -> bool:

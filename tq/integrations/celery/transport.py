@@ -42,7 +42,7 @@ class Transport(base.Transport):  # type: ignore[misc]
             )
         url = client.hostname
         self.endpoint = endpoint_of(url, client.password)
-        if client.ssl and not self.endpoint.dialing["tls"]:
+        if client.ssl and not self.endpoint.settings["tls"]:
             raise BadRequest("tq does not read broker_use_ssl; add ?tls=1 to the URL or set TQ_TLS_CA")
         # `celery inspect stats` reports the host name and hides only the password.
         client.hostname, key = split_key(url)

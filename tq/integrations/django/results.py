@@ -134,9 +134,9 @@ def result_of(info: TaskInfo) -> TaskResult:
     return result
 
 
-def class_path(kind: type[BaseException]) -> str:
+def class_path(cls: type[BaseException]) -> str:
     """Return the path of the nearest class that Django can import. It cannot for `Order.DoesNotExist`."""
-    for each in kind.__mro__:
+    for each in cls.__mro__:
         path = f"{each.__module__}.{each.__qualname__}"
         with suppress(ImportError):
             if issubclass(each, BaseException) and import_string(path) is each:

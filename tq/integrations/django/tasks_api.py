@@ -54,8 +54,8 @@ def send_signal(name: str, sender: type, task_result: object) -> None:
 def result_missing(text: str) -> Exception:
     """Return an error that is the TaskResultDoesNotExist of each package."""
     bases = tuple(loaded("exceptions", "TaskResultDoesNotExist"))
-    kind: type[Exception] = bases[0] if len(bases) == 1 else type("TaskResultDoesNotExist", bases, {})
-    return kind(text)
+    cls: type[Exception] = bases[0] if len(bases) == 1 else type("TaskResultDoesNotExist", bases, {})
+    return cls(text)
 
 
 def loaded(module: str, name: str) -> list[Any]:

@@ -18,7 +18,7 @@ from typing import Any, cast
 
 from tq.app.app import App
 from tq.app.context import TaskContext
-from tq.app.definition import Kind
+from tq.app.definition import ExecutorKind
 from tq.clock import SystemClock
 from tq.messages import Delivery
 from tq.worker.attempt import AttemptResult, result_from_exception
@@ -46,7 +46,7 @@ READ_BYTES = 64 * 1024
 class Child:
     """Runs deliveries from the pipe and sends back results, progress and extensions."""
 
-    def __init__(self, pipe: socket.socket, tickets: TicketReader, app: App, kind: Kind) -> None:
+    def __init__(self, pipe: socket.socket, tickets: TicketReader, app: App, kind: ExecutorKind) -> None:
         self._pipe = pipe
         self._tickets = tickets
         self._is_closed = False
@@ -156,7 +156,7 @@ def main() -> None:
     else:
         sys.path.insert(0, os.getcwd())
         app = load_app(app_path)
-    Child(pipe, tickets, app, cast("Kind", kind)).serve()
+    Child(pipe, tickets, app, cast("ExecutorKind", kind)).serve()
 
 
 if __name__ == "__main__":

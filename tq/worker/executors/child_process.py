@@ -19,8 +19,8 @@ from typing import NamedTuple, Protocol, cast
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import AttemptResult, RunningAttempt
 from tq.worker.executors.pipe import ENDED, EXTEND, PROGRESS, READY, MessageBuffer, pack
+from tq.worker.executors.recycling import RecyclePolicy
 from tq.worker.executors.tickets import TicketIssuer
-from tq.worker.executors.wear import Wear
 from tq.worker.startup import StartupSettings
 
 log = get_logger("worker")
@@ -67,7 +67,7 @@ class ChildProcess:
         self.pid = 0
         self.is_ready = False
         self.tasks_run = 0
-        self.wear = Wear(loop.time())
+        self.recycling = RecyclePolicy(loop.time())
         self.started = asyncio.Event()
         self.exited = asyncio.Event()
         self._owner = owner

@@ -126,16 +126,16 @@ class ProcessExecutor:
             self._replace(worn[0])
 
     def on_ended(self, child: ChildProcess, run: RunningAttempt, result: AttemptResult) -> None:
-        wear = child.wear
-        was_due = wear.is_due
-        wear.update(child.pid, child.tasks_run, self._loop.time())
+        recycling = child.recycling
+        was_due = recycling.is_due
+        recycling.update(child.pid, child.tasks_run, self._loop.time())
         if child.runs:
             self._hand_over(child, run, child.runs[0])
-        if wear.is_spent:
+        if recycling.is_spent:
             self._replace(child)
         elif not child.is_killed:
             self._refill(child, run)
-            if wear.is_due and not was_due:
+            if recycling.is_due and not was_due:
                 self._add_children()
         self._finished(run, result)
 
@@ -236,11 +236,11 @@ class ProcessExecutor:
 
     def _worn_children(self) -> list[ChildProcess]:
         """The children that work on until their replacements are ready."""
-        return [child for child in self._children if child.wear.is_due and not child.wear.is_spent]
+        return [child for child in self._children if child.recycling.is_due and not child.recycling.is_spent]
 
     def _replace(self, child: ChildProcess) -> None:
         """Give the child no more tasks, and let it exit once it is idle."""
-        child.wear.is_spent = True
+        child.recycling.is_spent = True
         self._recall(child)
         if not child.runs:
             child.retire()
@@ -254,7 +254,7 @@ class ProcessExecutor:
         starting = sum(not child.is_ready for child in self._children)
         spare = 0 if self._idle or self._start_failures else 1
         wanted = max(len(self._waiting), spare) + len(self._worn_children()) - starting
-        fresh = sum(not child.wear.is_due for child in self._children)
+        fresh = sum(not child.recycling.is_due for child in self._children)
         for _ in range(min(wanted, self._size - fresh, 2 * self._size - len(self._children))):
             if not self._is_closing:
                 self._add_child()

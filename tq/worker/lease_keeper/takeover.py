@@ -14,7 +14,7 @@ from tq.errors import LeaseLost, NotLeader, TqError
 from tq.messages import Deliver, Heartbeat, Push, Register
 from tq.task import lease_ms
 from tq.telemetry.logs import configure, get_logger
-from tq.worker.connection import PING_ANSWER_S, REGISTER_TIMEOUT_S
+from tq.worker.connection import PING_TIMEOUT_S, REGISTER_TIMEOUT_S
 from tq.worker.lease_keeper.watch import WorkerWatch
 from tq.worker.startup import StartupSettings
 
@@ -90,7 +90,7 @@ class SessionTakeover:
             while self._should_hold():
                 self._watch.has_ticked()
                 self._watch.announce_takeover()
-                await connection.request(Heartbeat(self._leases), loop.time() + PING_ANSWER_S)
+                await connection.request(Heartbeat(self._leases), loop.time() + PING_TIMEOUT_S)
                 await asyncio.sleep(self._watch.tick_s)
         finally:
             connection.close()

@@ -61,7 +61,7 @@ class QueueConsumer:
         self._is_closed = False
         self._start_records = StartRecords(endpoint.client)
         self._revocations = Revocations(endpoint.client)
-        self._session = Session(endpoint.dialing, stock_worker.node_name(), self)
+        self._session = Session(endpoint.settings, stock_worker.node_name(), self)
         self._thread = SessionThread(self._session)
 
     def consume(self, queue: str, handler: Handler) -> None:
@@ -85,7 +85,7 @@ class QueueConsumer:
 
     def requeue_unacknowledged(self) -> None:
         for lease in list(self._leases.values()):
-            if lease.answer is None:
+            if lease.acknowledgement is None:
                 lease.reject(requeue=True)
 
     def close(self) -> None:

@@ -35,8 +35,8 @@ class Lease:
         """An earlier attempt started the task and must not be repeated."""
         self.has_start_record = False
         self.outcome: Outcome | None = None
-        self.answer: Outcome | None = None
-        """The acknowledgement or rejection, which applies if there is no outcome."""
+        self.acknowledgement: Outcome | None = None
+        """ACKNOWLEDGED or REJECTED, which applies if there is no outcome."""
         self._owner = owner
 
     def record(self, outcome: Outcome) -> None:
@@ -44,12 +44,12 @@ class Lease:
         self.outcome = self.outcome or outcome
 
     def acknowledge(self) -> None:
-        self._answer(ACKNOWLEDGED)
+        self._set_acknowledgement(ACKNOWLEDGED)
 
     def reject(self, *, requeue: bool) -> None:
         if requeue:
             self.outcome = REQUEUED
-        self._answer(REJECTED)
+        self._set_acknowledgement(REJECTED)
 
     def start_once(self) -> None:
         """Note that the task has started and must not be started again."""
@@ -62,12 +62,12 @@ class Lease:
         self.settle_if_due()
 
     def settle_if_due(self) -> None:
-        if self.answer and self.request is None and not self.is_delivering:
-            outcome = self.outcome or self.answer
+        if self.acknowledgement and self.request is None and not self.is_delivering:
+            outcome = self.outcome or self.acknowledgement
             # With early acknowledgement, Celery ignores a request to requeue.
-            is_refused = outcome is REQUEUED and self.answer is ACKNOWLEDGED
+            is_refused = outcome is REQUEUED and self.acknowledgement is ACKNOWLEDGED
             self._owner.settle(self, REJECTED if is_refused else outcome)
 
-    def _answer(self, answer: Outcome) -> None:
-        self.answer = answer
+    def _set_acknowledgement(self, acknowledgement: Outcome) -> None:
+        self.acknowledgement = acknowledgement
         self.settle_if_due()

@@ -15,7 +15,7 @@ from celery.exceptions import ImproperlyConfigured
 from kombu.common import Broadcast
 
 from tq import App, BadRequest
-from tq.app.definition import Kind, Registry
+from tq.app.definition import ExecutorKind, Registry
 from tq.integrations.celery.endpoint import endpoint_of, is_tq_url
 from tq.integrations.celery.settings import check_settings, check_tq_worker_settings
 from tq.integrations.celery.tq_worker.remote_control import RemoteControl
@@ -47,8 +47,8 @@ class CeleryApp(App):
         url = celery.conf.broker_read_url or celery.conf.broker_url
         if not is_tq_url(url):
             raise BadRequest("the Celery application's broker_url must be a tq:// URL")
-        dialing = endpoint_of(url, celery.conf.broker_password).dialing
-        super().__init__(dialing["addresses"], api_key=dialing["api_key"], tls=dialing["tls"])
+        settings = endpoint_of(url, celery.conf.broker_password).settings
+        super().__init__(settings["addresses"], api_key=settings["api_key"], tls=settings["tls"])
         self._is_child = getattr(sys.modules["__main__"].__spec__, "name", "") == _CHILD_MODULE
         self._info = WorkerInfo(celery, _node_name(self._is_child))
         self._initialize(celery)
@@ -59,7 +59,7 @@ class CeleryApp(App):
         self.on_startup(self._start)
         self.on_shutdown(self._stop)
 
-    def registry(self, kind: Kind = "auto") -> Registry:
+    def registry(self, kind: ExecutorKind = "auto") -> Registry:
         if kind == "async":
             raise BadRequest("Celery tasks are not coroutines; use --kind thread or --kind process")
         found = super().registry("process" if kind == "auto" else kind)

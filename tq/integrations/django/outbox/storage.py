@@ -68,9 +68,9 @@ _FIELD_TYPES = get_type_hints(TaskSpec)
 def _restore(annotation: Any, value: Any) -> Any:
     """Rebuild a named tuple, such as the retry policy, which msgpack decodes as a plain one."""
     if isinstance(value, tuple):
-        for kind in (annotation, *get_args(annotation)):
-            if hasattr(kind, "_fields"):
-                return kind(*value)
+        for cls in (annotation, *get_args(annotation)):
+            if hasattr(cls, "_fields"):
+                return cls(*value)
     return value
 
 

@@ -58,14 +58,14 @@ class Monitor:
         """Start the periodic jobs."""
         context = self._context
         jobs: tuple[tuple[float, Callable[[], Awaitable[None]]], ...] = (
-            (RETRY_MS / 1000, self._look_at_redis),
-            (RETRY_MS / 1000, self._look_at_postgres),
+            (RETRY_MS / 1000, self._check_redis),
+            (RETRY_MS / 1000, self._check_postgres),
             (context.intervals.heartbeat_ms / 1000, self._ask_postgres),
             (context.intervals.sweep_ms / 1000, self._reaper.sweep),
             (context.intervals.sweep_ms / 1000, self._let_go),
             (RESCORE_S, self._reaper.rescore),
             (DEPTH_S, self._measure),
-            (ENDED_S, self._look_at_awaited),
+            (ENDED_S, self._check_awaited),
             (RETRY_MS / 1000, self._listen),
         )
         self._tasks = [context.spawn(self._repeat(seconds, job)) for seconds, job in jobs]
@@ -77,7 +77,7 @@ class Monitor:
 
     async def probe(self) -> None:
         """Probe both stores at startup, tolerating outages."""
-        for probe in (self._look_at_postgres, self._look_at_redis):
+        for probe in (self._check_postgres, self._check_redis):
             try:
                 await probe()
             except StoreUnavailable:
@@ -105,7 +105,7 @@ class Monitor:
         """Whether jobs or outcomes are waiting for the queue to accept them."""
         return bool(self._context.fallback or self._settler.late_count)
 
-    async def _look_at_redis(self) -> None:
+    async def _check_redis(self) -> None:
         """Heartbeat to the queue, in Redis or not, and catch up after an outage."""
         context, clock = self._context, self._context.clock
         store = context.queue.store
@@ -135,7 +135,7 @@ class Monitor:
             _log.info("memory_emptied", f"{waited} jobs went from memory into Redis", count=waited)
         context.wake.set()
 
-    async def _look_at_postgres(self) -> None:
+    async def _check_postgres(self) -> None:
         if not self._context.rows.store.is_up:
             await self._context.rows.probe()
         await self._submitter.resolve_in_doubt()
@@ -163,7 +163,7 @@ class Monitor:
         elif queue.store.is_up:
             self.depth = sum(await queue.depths(self._reaper.job_types))
 
-    async def _look_at_awaited(self) -> None:
+    async def _check_awaited(self) -> None:
         awaited = self._context.waiters.awaited(AWAITED_MAX)
         ids = list(dict.fromkeys([*awaited, *self._context.feed.watched]))[:AWAITED_MAX]
         if ids:

@@ -20,8 +20,8 @@ class Usage(NamedTuple):
     descriptors: int
 
 
-class Wear:
-    """The state of one child.
+class RecyclePolicy:
+    """Tracks one child's tasks, age and growth.
 
     is_due: a replacement should start. The child keeps working until that is ready.
     is_spent: it must take no more tasks: it was replaced, or it has been over a growth limit at two checks.
