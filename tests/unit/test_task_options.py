@@ -15,6 +15,7 @@ from tq.broker.api.grpc import encode
 from tq.broker.api.grpc.decode import submit_of
 from tq.broker.api.rest.models.convert import BODY_NAMES, read_task
 from tq.broker.api.rest.models.requests import NewTask
+from tq.broker.machine.commands import SubmitTasks
 from tq.broker.machine.task_fields import find_gated_field
 from tq.broker.stackduck.model.tasks import SUPPORTED_OPTIONS, job_of_task
 from tq.clock import SystemClock
@@ -178,8 +179,8 @@ def test_stackduck_rejects_an_option_that_it_does_not_list(name):
 @every_option
 def test_option_added_after_version_1_waits_for_its_cluster_version(option):
     is_added = option.position > OPTIONS["metadata"].position
-    tasks = [BLANK, spec_with([option])]
+    submit = SubmitTasks((BLANK, spec_with([option])))
 
     assert (marker_of(HINTS[option.field], Since) is not None) == is_added
-    assert find_gated_field(tasks, 1) == ((option.cluster_version, option.label) if is_added else None)
-    assert find_gated_field(tasks, option.cluster_version) is None
+    assert find_gated_field(submit, 1) == ((option.cluster_version, option.label) if is_added else None)
+    assert find_gated_field(submit, option.cluster_version) is None

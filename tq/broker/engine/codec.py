@@ -12,20 +12,19 @@ from typing import Any
 
 import msgpack
 
-from tq.broker.machine.commands import COMMAND_CODES, Command, RaiseVersion, SubmitTasks
+from tq.broker.machine.commands import COMMAND_CODES, Command, RaiseVersion
 from tq.broker.machine.decoding import row_decoder
 from tq.broker.machine.effects import RowValue
 from tq.broker.machine.records import EndedRecord, decode_retry_policy
+from tq.broker.machine.task_fields import as_of_version
 from tq.broker.machine.versions import BASE_VERSION, require_supported
 from tq.broker.storage import keys
 from tq.broker.tables import Table
 from tq.errors import StoreDamaged
-from tq.task import Attempt, Counters, TaskSpec
+from tq.task import Attempt, Counters
 
 ENTRY_FORMAT = 1
 
-_SPEC_BASE_WIDTH = TaskSpec._fields.index("metadata") + 1
-_SPEC_ADDED_DEFAULTS = TaskSpec(b"", "")[_SPEC_BASE_WIDTH:]
 _ENDED_RETRY, _ENDED_COUNTERS = map(EndedRecord._fields.index, ("retry", "counters"))
 
 _pack = msgpack.Packer(autoreset=True).pack
@@ -36,21 +35,9 @@ _DECODER_OF_CODE: dict[int, Callable[[Any], Command]] = {
 
 def pack_entry(now_ms: int, commands: Sequence[Command], version: int = BASE_VERSION) -> bytes:
     """Encode an entry whose commands apply at `now_ms`, for a cluster at this version."""
-    if version == BASE_VERSION:
-        rows = [_encode_for_version_1(command) for command in commands]
-    else:
-        rows = [(COMMAND_CODES[type(command)], *command) for command in commands]
+    rows = [(COMMAND_CODES[type(command)], *as_of_version(command, version)) for command in commands]
     packed: bytes = _pack((ENTRY_FORMAT, now_ms, rows))
     return packed
-
-
-def _encode_for_version_1(command: Command) -> tuple[object, ...]:
-    """A task that sets no field added after version 1 keeps that version's width, which old nodes require."""
-    if type(command) is not SubmitTasks:
-        return (COMMAND_CODES[type(command)], *command)
-    width, unset = _SPEC_BASE_WIDTH, _SPEC_ADDED_DEFAULTS
-    rows = [task[:width] if task[width:] == unset else task for task in command.tasks]
-    return (COMMAND_CODES[SubmitTasks], rows)
 
 
 def unpack_entry(data: bytes) -> tuple[int, list[Command]]:

@@ -13,7 +13,7 @@ from typing import TypeAlias
 
 from tq.broker.backend import ReplyCallback
 from tq.broker.engine.codec import pack_entry, unpack_entry
-from tq.broker.machine.commands import COMMANDS, Command, SubmitTasks
+from tq.broker.machine.commands import COMMANDS, Command
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.task_fields import find_gated_field
 from tq.broker.machine.versions import BASE_VERSION, SUPPORTED_VERSION
@@ -126,10 +126,9 @@ class Proposer:
             self._schedule()
 
     def _check_command(self, command: Command) -> Unsupported | None:
-        if isinstance(command, SubmitTasks):
-            gate = find_gated_field(command.tasks, self._version())
-        else:
-            gate = COMMANDS[type(command)][1:]
+        if error := self.check_version(*COMMANDS[type(command)][1:]):
+            return error
+        gate = find_gated_field(command, self._version())
         return None if gate is None else self.check_version(*gate)
 
     def check_version(self, required: int, feature: str) -> Unsupported | None:

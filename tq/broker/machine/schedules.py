@@ -21,6 +21,7 @@ from tq.broker.machine.commands import (
 )
 from tq.broker.machine.handlers.submit import exists, submit_tasks
 from tq.broker.machine.state import CommandHandlers, MachineState
+from tq.broker.machine.task_fields import as_of_version
 from tq.broker.tables import Table
 from tq.errors import BadRequest, ScheduleNotFound
 from tq.limits import SCHEDULE_BACKLOG_MAX, SCHEDULES_MAX
@@ -163,7 +164,7 @@ class ScheduleTable:
         name = schedule.spec.name
         self.records[name] = schedule = schedule._replace(revision=state.index)
         self.changed[name] = None
-        state.write(Table.META, SCHEDULE_PREFIX + name, schedule)
+        state.write(Table.META, SCHEDULE_PREFIX + name, as_of_version(schedule, state.version))
 
 
 def _backlog(state: MachineState, schedule: Schedule) -> int:

@@ -17,11 +17,11 @@ from tq.broker.machine.commands import (
     SubmitTasks,
 )
 from tq.broker.machine.records import EndedRecord
-from tq.broker.machine.task_fields import find_gated_field
+from tq.broker.machine.task_fields import as_of_version, find_gated_field
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.tables import Table
 from tq.errors import Unsupported
-from tq.messages import SettleItem
+from tq.messages import ErrorHandler, SettleItem, WorkflowNode
 from tq.retry import FIXED, RetryPolicy
 from tq.task import COMPLETED, Attempt, Counters, EndedTask, TaskSpec
 
@@ -87,5 +87,16 @@ def test_short_stored_rows_decode_with_defaults() -> None:
 def test_added_task_field_is_gated_until_its_version() -> None:
     tasks = (spec(1), spec(2, result_ttl_ms=1))
 
-    assert find_gated_field(tasks, 1) == (2, "result_ttl")
-    assert find_gated_field(tasks, 2) is find_gated_field(tasks[:1], 1) is None
+    assert find_gated_field(SubmitTasks(tasks), 1) == (2, "result_ttl")
+    assert find_gated_field(SubmitTasks(tasks), 2) is find_gated_field(SubmitTasks(tasks[:1]), 1) is None
+
+
+def test_nested_task_is_gated_and_cut_to_the_fields_of_its_version() -> None:
+    plain, newer = spec(1), spec(2, result_ttl_ms=1)
+    node = WorkflowNode(plain, on_error=ErrorHandler(newer))
+
+    row = as_of_version(node, 1)
+
+    assert find_gated_field(node, 1) == (2, "result_ttl")
+    assert row == node._replace(task=plain[: TaskSpec._fields.index("result_ttl_ms")])
+    assert as_of_version(node, SUPPORTED_VERSION) is node

@@ -9,6 +9,7 @@ from tq.broker.machine.finalize import finish_task
 from tq.broker.machine.handlers.submit import add_task, check_kind_limit
 from tq.broker.machine.records import LiveTask, Member
 from tq.broker.machine.state import CommandHandlers, MachineState
+from tq.broker.machine.task_fields import as_of_version
 from tq.broker.machine.timers import EXPIRY
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.passes import membership, start
@@ -204,7 +205,7 @@ def _add_node(state: MachineState, node: WorkflowNode, member: Member) -> int:
         spec = spec._replace(delay_ms=0, result_ttl_ms=0 if member.parent_seq else spec.result_ttl_ms)
     add_task(state, spec, member)
     if node.on_error is not None:
-        state.workflows.rows[rows.handler_key(seq)] = rows.pack(node.on_error)
+        state.workflows.rows[rows.handler_key(seq)] = rows.pack(as_of_version(node.on_error, state.version))
     return seq
 
 
