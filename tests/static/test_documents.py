@@ -11,6 +11,7 @@ import tq
 from tests.static.sources import ROOT, name_of, sources, text_of
 from tq import errors, limits, task
 from tq.broker.api.rest.models.requests import BATCH_TASKS_MAX
+from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.config.models import ApiKeySection, BrokerSection, PersistenceSection
 
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
@@ -80,6 +81,12 @@ def test_troubleshooting_covers_exactly_the_alerts() -> None:
 
     assert alerts
     assert sorted(re.findall(r"(?m)^\| `(Tq\w+)` \| [^|]+ \| [^|]+ \|$", page)) == sorted(alerts)
+
+
+def test_the_upgrade_page_lists_every_cluster_version() -> None:
+    listed = re.findall(r"(?m)^\| (\d+) \|", text_of(ROOT / "docs" / "upgrading.md"))
+
+    assert list(map(int, listed)) == list(range(1, SUPPORTED_VERSION + 1))
 
 
 def test_the_lifecycle_diagram_has_every_status() -> None:
