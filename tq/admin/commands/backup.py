@@ -8,7 +8,6 @@ from typing import Annotated
 
 import typer
 
-from tq import json_views
 from tq.admin import backups, offline
 from tq.admin.commands import Command
 from tq.admin.output import humanize, tables
@@ -16,6 +15,7 @@ from tq.admin.output.model import KeyValues, Part, TextBlock
 from tq.admin.output.printer import Result, show
 from tq.admin.output.progress import progress
 from tq.admin.session import Options, connected_for_write, failure, options_of, print_message, reject_watch
+from tq.json_views import Document
 
 PROBLEMS_SHOWN_MAX = 100
 
@@ -32,7 +32,7 @@ def backup(
     with connected_for_write(options) as client:
         # A relative path must not depend on the broker's working directory.
         reply = client.backup(os.path.abspath(directory))
-    show(Result(json_views.of_backup(reply), tables.of_backup(reply)), options)
+    show(Result(reply._asdict(), tables.of_backup(reply)), options)
 
 
 def verify(
@@ -90,7 +90,7 @@ def restore(
         offline.finish_restore(data_dir, found, is_node=cluster)
     except (OSError, backups.NotABackup, offline.OfflineFailed) as error:
         raise failure(f"{error}; {data_dir} is incomplete, so empty it") from error
-    document: json_views.Document = {
+    document: Document = {
         "data_dir": str(data_dir),
         "index": found.log_index,
         "files": len(found.files),
@@ -141,7 +141,7 @@ def _show_verdict(directory: Path, problems: list[str], options: Options) -> Non
     ]
     if shown:
         parts.append(TextBlock("\n".join(shown), "problems"))
-    document: json_views.Document = {
+    document: Document = {
         "directory": str(directory),
         "status": "damaged" if problems else "good",
         "damages": list(shown),

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tq import json_views
 from tq.admin.commands import Command
 from tq.admin.output import tables
 from tq.admin.output.model import KeyValues
@@ -16,6 +15,8 @@ from tq.admin.rollout import wait_until_settled
 from tq.admin.session import EXIT_REFUSED, call, connected_for_write, failure, options_of
 from tq.admin.values import duration_ms
 from tq.clock import SystemClock
+from tq.json_views.cluster import CLUSTER, HEALTH, WORKERS
+from tq.json_views.stats import QUEUE_DEPTHS, STATS
 from tq.messages import AddNode, Cluster, Health, RemoveNode, Stats, TransferLeadership, Workers
 
 if TYPE_CHECKING:
@@ -173,15 +174,15 @@ def _queue(queue: str, *, is_paused: bool) -> Result:
 
 
 def _workers(reply: Workers) -> Result:
-    return Result(json_views.of_workers(reply), tables.of_workers(reply, SystemClock().now_ms()))
+    return Result(WORKERS.encode(reply), tables.of_workers(reply, SystemClock().now_ms()))
 
 
 def _stats(reply: Stats) -> Result:
-    return Result(json_views.of_stats(reply), tables.of_stats(reply))
+    return Result(STATS.encode(reply), tables.of_stats(reply))
 
 
 def _depths(reply: Stats) -> Result:
-    return Result(json_views.of_depths(reply), tables.of_depths(reply))
+    return Result(QUEUE_DEPTHS.encode(reply), tables.of_depths(reply))
 
 
 def _cluster_status(client: Client) -> Result:
@@ -197,11 +198,11 @@ def _cluster_with_problems(reply: Cluster, problems: Sequence[str]) -> Result:
 
 
 def _cluster(reply: Cluster) -> Result:
-    return Result(json_views.of_cluster(reply), tables.of_cluster(reply))
+    return Result(CLUSTER.encode(reply), tables.of_cluster(reply))
 
 
 def _health(reply: Health) -> Result:
-    return Result(json_views.of_health(reply), tables.of_health(reply), is_healthy=reply.passes)
+    return Result(HEALTH.encode(reply), tables.of_health(reply), is_healthy=reply.passes)
 
 
 COMMANDS = (

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tq import json_views, messages, parsing
+from tq import messages, parsing
 from tq.admin import values
 from tq.admin.commands import Command
 from tq.admin.commands.tasks import confirm
@@ -19,6 +19,8 @@ from tq.admin.output.progress import progress
 from tq.admin.session import call, connected_for_write, options_of, print_message
 from tq.clock import SystemClock
 from tq.errors import BadRequest, TqError
+from tq.json_views.stats import DEAD_LETTERS, TIMINGS
+from tq.json_views.tasks import SEARCH_PAGE
 from tq.limits import PAGE_TASKS_MAX
 from tq.messages.search import SEARCH_TASKS_MAX, TIMING_MINUTES_MAX
 from tq.protocol.validate import check_request
@@ -84,7 +86,7 @@ def search(
 
     def query(client: Client) -> Result:
         page = _scan(client, request, limit, scan_time)
-        return Result(json_views.of_search(page), tables.of_search(page, SystemClock().now_ms()))
+        return Result(SEARCH_PAGE.encode(page), tables.of_search(page, SystemClock().now_ms()))
 
     run_query(options_of(context), query)
 
@@ -112,7 +114,7 @@ def timings(
 
     def query(client: Client) -> Result:
         found = client.timings(minutes)
-        return Result(json_views.of_timings(found), tables.of_timings(found))
+        return Result(TIMINGS.encode(found), tables.of_timings(found))
 
     run_query(options_of(context), query)
 
@@ -122,9 +124,7 @@ def dead_letters(context: typer.Context, task_type: TaskType = "", queue: Queue 
 
     def query(client: Client) -> Result:
         found = call(client, messages.GroupDeadLetters(task_type, queue), messages.DeadLetters)
-        return Result(
-            json_views.of_dead_letters(found), tables.of_dead_letters(found, SystemClock().now_ms())
-        )
+        return Result(DEAD_LETTERS.encode(found), tables.of_dead_letters(found, SystemClock().now_ms()))
 
     run_query(options_of(context), query)
 

@@ -6,13 +6,13 @@ from typing import Annotated
 
 import typer
 
-from tq import json_views
 from tq.admin import values
 from tq.admin.commands import Command
 from tq.admin.output.humanize import number
 from tq.admin.output.model import Grid, Part, Styled
 from tq.admin.output.printer import Result, run_query, show
 from tq.admin.session import call, connected_for_write, options_of
+from tq.json_views.limits import LIMITS, OVERRIDE
 from tq.messages import Done, LimitKey, LimitOverride, Limits, SetLimit
 from tq.messages.flow import KEYS_SHOWN_MAX
 from tq.parsing import format_rate
@@ -68,7 +68,7 @@ def _send(context: typer.Context, request: SetLimit) -> None:
     with connected_for_write(options) as client:
         call(client, request, Done)
     override = LimitOverride(*request)
-    show(Result(json_views.of_override(override), [_overrides((override,))]), options)
+    show(Result(OVERRIDE.encode(override), [_overrides((override,))]), options)
 
 
 def _listing(limits: Limits) -> Result:
@@ -80,7 +80,7 @@ def _listing(limits: Limits) -> Result:
     if rows:
         parts.append(Grid(("name", "key", "role", "limit", ">running", ">waiting", "state"), rows))
     parts.append(_overrides(limits.overrides) if limits.overrides else Styled("no overrides"))
-    return Result(json_views.of_limits(limits), parts)
+    return Result(LIMITS.encode(limits), parts)
 
 
 def _overrides(overrides: tuple[LimitOverride, ...]) -> Grid:

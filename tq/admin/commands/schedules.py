@@ -6,13 +6,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tq import ids, json_views
+from tq import ids
 from tq.admin import values
 from tq.admin.commands import Command
 from tq.admin.output import humanize, tables
 from tq.admin.output.model import Cell, Grid, KeyValues, Styled, View
 from tq.admin.output.printer import Result, run_query, show
 from tq.admin.session import call, connected_for_write, failure, options_of
+from tq.json_views import iso_timestamp
+from tq.json_views.schedules import SCHEDULE, SCHEDULE_PAGE
 from tq.messages import ListSchedules, PauseSchedule, SchedulePage, ScheduleSpec, ScheduleView, SetSchedule
 from tq.protocol.validate import check_request
 from tq.task import DEFAULT_QUEUE, STATUS_OF_STATE, TaskSpec
@@ -86,7 +88,7 @@ def _change(context: typer.Context, request: SetSchedule | PauseSchedule) -> Non
     options = options_of(context)
     with connected_for_write(options) as client:
         view = call(client, request, ScheduleView)
-    show(Result(json_views.of_schedule(view), _table([view])), options)
+    show(Result(SCHEDULE.encode(view), _table([view])), options)
 
 
 def _all(client: Client) -> Result:
@@ -95,7 +97,7 @@ def _all(client: Client) -> Result:
     while page.next_start:
         page = call(client, ListSchedules(page.next_start), SchedulePage)
         views += page.schedules
-    return Result(json_views.of_schedules(SchedulePage(tuple(views), len(views))), _table(views))
+    return Result(SCHEDULE_PAGE.encode(SchedulePage(tuple(views), len(views))), _table(views))
 
 
 def _table(views: list[ScheduleView]) -> View:
@@ -109,8 +111,8 @@ def _row(view: ScheduleView) -> list[Cell]:
     last = view.runs[0] if view.runs else None
     return [
         *map(humanize.escape_line, (view.name, when, view.task_type, view.queue)),
-        "paused" if view.paused else json_views.iso_timestamp(view.next_run_ms) or "",
-        json_views.iso_timestamp(last.due_ms if last else 0) or "",
+        "paused" if view.paused else iso_timestamp(view.next_run_ms) or "",
+        iso_timestamp(last.due_ms if last else 0) or "",
         tables.status(STATUS_OF_STATE[last.state]) if last and last.state else "",
     ]
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tq import ids, json_views, messages
+from tq import ids, messages
 from tq.admin import values
 from tq.admin.commands import Command
 from tq.admin.commands.workflows import with_workflow
@@ -27,6 +27,7 @@ from tq.admin.session import (
 )
 from tq.clock import SystemClock
 from tq.errors import OutcomeUnknown, TqError, Unsupported
+from tq.json_views.tasks import SUBMITTED_TASK, TASK, TASK_PAGE
 from tq.task import (
     COMPLETED,
     DEFAULT_MAX_RETRIES,
@@ -157,11 +158,11 @@ def run_now(context: typer.Context, task_id: TaskId) -> None:
 
 
 def _task(task: TaskView) -> Result:
-    return Result(json_views.of_task(task), tables.of_task(task, SystemClock().now_ms()))
+    return Result(TASK.encode(task), tables.of_task(task, SystemClock().now_ms()))
 
 
 def _page(page: messages.TaskPage) -> Result:
-    return Result(json_views.of_page(page), tables.of_page(page, SystemClock().now_ms()))
+    return Result(TASK_PAGE.encode(page), tables.of_page(page, SystemClock().now_ms()))
 
 
 def _changed(task_id: bytes, new_status: str) -> Result:
@@ -283,9 +284,10 @@ def _submit(client: Client, spec: TaskSpec, options: Options, *, is_shown: bool)
         name = ids.to_text(task_id)
         print_message(f"tq-admin: task {name} already exists")
     if is_shown:
+        document = SUBMITTED_TASK.encode_values(task_id=task_id, state=state, created_ms=created_ms)
         facts = KeyValues([("task", name), ("status", tables.status(STATUS_OF_STATE[state]))])
         try:
-            show(Result(json_views.of_submitted(task_id, state, created_ms), [facts]), options)
+            show(Result(document, [facts]), options)
         except typer.Exit:
             print_message(f"tq-admin: the task id is {name}")  # stdout failed, and the caller needs the id
             raise
@@ -299,7 +301,7 @@ def _wait(client: Client, task_id: str, options: Options) -> None:
     except KeyboardInterrupt as error:
         print_message(f"tq-admin: interrupted; task {task_id} was not cancelled")
         raise typer.Exit(EXIT_INTERRUPTED) from error
-    show(Result(json_views.of_task(task.view), tables.of_task(task.view, SystemClock().now_ms())), options)
+    show(Result(TASK.encode(task.view), tables.of_task(task.view, SystemClock().now_ms())), options)
     if task.view.state != COMPLETED:
         raise failure(f"task {task_id} is {tables.status(task.status).text}")
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
-from tq import ids, json_views
+from tq import ids
 from tq.admin import values
 from tq.admin.commands import Command
 from tq.admin.output import humanize, tables
@@ -16,6 +16,8 @@ from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TextBlock
 from tq.admin.output.printer import Result, show
 from tq.admin.session import call, connected_for_write, options_of
 from tq.errors import BadRequest, TaskNotFound, Unsupported
+from tq.json_views.tasks import TASK_REF
+from tq.json_views.workflows import STEP, STEP_KINDS, STEP_STATUSES, WORKFLOW
 from tq.limits import PAGE_NODES_MAX
 from tq.messages import GetWorkflow, NodeView, Signal, Step, TaskRef, WorkflowTree
 from tq.messages.workflows import FAILED, GROUP, SIGNAL, SLEEP, TASK, WAITING
@@ -60,7 +62,7 @@ def signal(
         task = call(client, request, TaskRef)
     status = tables.status(STATUS_OF_STATE[task.state])
     facts = KeyValues([("task", ids.to_text(task_id)), ("signal", name), ("status", status)])
-    show(Result(json_views.of_ref(task), [facts]), options)
+    show(Result(TASK_REF.encode(task), [facts]), options)
 
 
 def _signal_value(text: str) -> bytes:
@@ -84,9 +86,9 @@ def with_workflow(task: Result, client: Client, task_id: bytes, now_ms: int) -> 
         return task
     document, parts = dict(task.document), list[Part]()
     if tree.parent_id or root.role != TASK or root.members:
-        document["workflow"] = json_views.of_workflow(tree)
+        document["workflow"] = WORKFLOW.encode(tree)
     if steps:
-        document["steps"] = [json_views.of_step(step) for step in steps]
+        document["steps"] = [STEP.encode(step) for step in steps]
     facts: list[tuple[str, Cell]] = [("part of", ids.to_text(tree.parent_id))] if tree.parent_id else []
     if rows:
         parts.append(Grid(["WORKFLOW", "STATUS", "TASK", "DETAIL"], rows, unwrapped=3))
@@ -164,10 +166,10 @@ def _steps(steps: Sequence[Step], now_ms: int) -> list[Part]:
 
 
 def _step_row(step: Step, now_ms: int) -> list[Cell]:
-    status = json_views.STEP_STATUSES[step.state].replace("_", " ") if step.is_awaited else "unread"
+    status = STEP_STATUSES[step.state].replace("_", " ") if step.is_awaited else "unread"
     return [
         step.name if step.occurrence == 1 else f"{step.name} #{step.occurrence}",
-        json_views.STEP_KINDS[step.kind],
+        STEP_KINDS[step.kind],
         Styled(status, _STEP_STYLES.get(status, "")),
         humanize.age(step.created_ms, now_ms),
         _step_detail(step, now_ms),

@@ -8,12 +8,13 @@ from __future__ import annotations
 from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable, Iterator
 
-from tq import json_views
 from tq.broker.events import EventBus, Fields
 from tq.broker.routing.cluster_view import ClusterView
 from tq.broker.routing.peer_client import PeerClients
 from tq.errors import TqError
 from tq.ids import to_text
+from tq.json_views import Document
+from tq.json_views.stats import STATS, latest_minute
 from tq.messages import GetSeries, GetStats, ListWorkers, Reply, Series, Stats, Workers, WorkerView
 
 RELAY_SECONDS = 1.0
@@ -36,7 +37,7 @@ class StatsRelay:
         self._loop = loop
         self._now_ms = now_ms
         self._workers: dict[bytes, WorkerView] | None = None
-        self._latest: json_views.Document = {}
+        self._latest: Document = {}
         self._timer: TimerHandle = loop.call_later(RELAY_SECONDS, self._on_timer)
 
     def stop(self) -> None:
@@ -54,9 +55,9 @@ class StatsRelay:
 
     def _on_reply(self, reply: Reply | TqError) -> None:
         if isinstance(reply, Series):
-            self._latest = json_views.of_latest(reply)
+            self._latest = latest_minute(reply)
         elif isinstance(reply, Stats):
-            self._feed.publish(self._now_ms(), "stats", ({**json_views.of_stats(reply), **self._latest},))
+            self._feed.publish(self._now_ms(), "stats", ({**STATS.encode(reply), **self._latest},))
         elif isinstance(reply, Workers):
             before, self._workers = self._workers, {each.session_id: each for each in reply.workers}
             if before is not None:

@@ -15,14 +15,15 @@ import pytest
 from lab.processes import start_worker
 from tests.integration.broker.api.test_node import config, node
 from tests.support.admin import Admin
+from tests.support.json_schemas import conforming
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 from tests.support.workflow_jobs import APP
-from tq import ids, json_views
+from tq import ids
 from tq.broker.api.rest.models.workflows import read_workflow
-from tq.broker.api.rest.routes.workflows import StepList, WorkflowShown
 from tq.broker.api.workflows import send_parts
 from tq.errors import OutcomeUnknown
+from tq.json_views.workflows import STEP_PAGE, WORKFLOW, decodable_steps
 from tq.messages import Step, StepPage
 from tq.proto import workflows_pb2 as pb
 from tq.proto.workflows_pb2_grpc import WorkflowsStub
@@ -108,10 +109,15 @@ def test_rest_workflow_passes_results_and_is_idempotent(http):
     task_id = submit(http, body, headers={"traceparent": TRACEPARENT})
     assert result(http, task_id) == 2**70 + 51
     tree = http.get(f"/workflows/{task_id}")
-    nodes = WorkflowShown.model_validate_json(tree.content, extra="forbid").nodes
-    assert [each.role for each in nodes] == ["chain", "task", "group", *["task"] * 6]
-    assert [each.parent_id for each in nodes] == [None, task_id, task_id, *[nodes[2].task_id] * 5, task_id]
-    assert finished(http, nodes[1].task_id)["metadata"]["traceparent"] == TRACEPARENT
+    nodes = conforming(WORKFLOW, tree.json())["nodes"]
+    assert [each["role"] for each in nodes] == ["chain", "task", "group", *["task"] * 6]
+    assert [each["parent_id"] for each in nodes] == [
+        None,
+        *[task_id] * 2,
+        *[nodes[2]["task_id"]] * 5,
+        task_id,
+    ]
+    assert finished(http, nodes[1]["task_id"])["metadata"]["traceparent"] == TRACEPARENT
 
     assert submit(http, body) == task_id == body["task_id"]
     assert http.get(f"/workflows/{task_id}").json() == tree.json()
@@ -204,14 +210,14 @@ def test_grpc_workflow_passes_results(http, stub):
 
 def test_rest_lists_steps_and_sends_a_signal_once(http):
     task_id = awaiting_approval(http)
-    page = StepList.model_validate_json(http.get(f"/tasks/{task_id}/steps").content, extra="forbid")
-    assert [(step.kind, step.status) for step in page.steps] == [
+    steps = conforming(STEP_PAGE, http.get(f"/tasks/{task_id}/steps").json())["steps"]
+    assert [(step["kind"], step["status"]) for step in steps] == [
         ("step", "done"),
         ("call", "done"),
         ("signal", "waiting"),
     ]
-    assert page.steps[0].value_decoded.value == {"id": "ch_1"}
-    child = http.get(f"/workflows/{page.steps[1].child_id}").json()["nodes"][0]
+    assert steps[0]["value_decoded"]["value"] == {"id": "ch_1"}
+    child = http.get(f"/workflows/{steps[1]['child_id']}").json()["nodes"][0]
     assert child["parent_id"] == task_id
 
     signals, other = f"/tasks/{task_id}/signals", {"name": "other", "signal_id": str(uuid.uuid4())}
@@ -239,7 +245,7 @@ def test_grpc_lists_steps_and_sends_a_signal(http, stub):
 
 def test_page_of_steps_ends_when_it_has_enough_to_decode():
     steps = tuple(Step(0, "s", n, 1, msgpack.packb("x" * 40_000)) for n in range(3))
-    page = json_views.of_steps(StepPage(steps, 8), 5)
+    page = STEP_PAGE.encode(decodable_steps(StepPage(steps, 8), 5))
     assert (len(page["steps"]), page["next_offset"]) == (2, 7)
 
 

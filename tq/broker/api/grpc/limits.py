@@ -6,9 +6,9 @@ from collections.abc import Mapping
 
 from google.protobuf.json_format import ParseDict
 
-from tq import json_views
 from tq.broker.api.grpc.dispatch import GrpcDispatcher, unary_handler
 from tq.broker.api.grpc.runtime.call import Handler
+from tq.json_views.limits import LIMITS
 from tq.messages import Done, Limits, ListLimits, SetLimit
 from tq.parsing import parse_rate
 from tq.proto import taskqueue_pb2 as pb
@@ -27,7 +27,7 @@ def _list_of(message: pb.ListLimitsRequest, _headers: Mapping[str, str]) -> List
 
 
 def _listed(_request: ListLimits, reply: Limits) -> pb.ListLimitsResponse:
-    return ParseDict(json_views.of_limits(reply), pb.ListLimitsResponse())
+    return ParseDict(LIMITS.encode(reply), pb.ListLimitsResponse())
 
 
 def _set_of(message: pb.LimitOverride, _headers: Mapping[str, str]) -> SetLimit:

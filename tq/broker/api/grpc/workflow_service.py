@@ -8,7 +8,7 @@ from functools import partial
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from tq import ids, json_views
+from tq import ids
 from tq.broker.api.errors import renamed
 from tq.broker.api.grpc import decode, encode
 from tq.broker.api.grpc.dispatch import Context, GrpcDispatcher, parse, unary_handler
@@ -16,6 +16,7 @@ from tq.broker.api.grpc.runtime.call import Handler
 from tq.broker.api.parser_process import ParserProcess
 from tq.broker.api.workflows import INLINE_BYTES_MAX, PlannedWorkflow, derived_ids, plan_workflow, send_parts
 from tq.errors import BadRequest, PayloadTooLarge, TqError
+from tq.json_views.workflows import STEP_KINDS, STEP_STATUSES, decodable_steps, with_parents
 from tq.messages import GetWorkflow, ListSteps, Signal, Step, StepPage, SubmitWorkflow, TaskRef, WorkflowTree
 from tq.messages.workflows import AS_ARGUMENT, AS_PAYLOAD, CHAIN, GROUP, NO_INPUT
 from tq.payloads import pack_value, parse_json, readable_result
@@ -178,23 +179,23 @@ def _tree(_request: GetWorkflow, tree: WorkflowTree) -> pb.GetWorkflowResponse:
                 started_at=_stamp(node.started_ms),
                 ended_at=_stamp(node.ended_ms),
             )
-            for node, parent_id in json_views.with_parents(tree)
+            for node, parent_id in with_parents(tree)
         )
     )
 
 
 def _steps(request: ListSteps, page: StepPage) -> pb.ListStepsResponse:
-    steps, next_offset = json_views.decodable_steps(page, request.offset)
-    return pb.ListStepsResponse(steps=map(_step, steps), total=page.total, next_offset=next_offset)
+    steps, total, next_offset = decodable_steps(page, request.offset)
+    return pb.ListStepsResponse(steps=map(_step, steps), total=total, next_offset=next_offset)
 
 
 def _step(step: Step) -> pb.Step:
     readable = readable_result(step.value or b"", is_call=True)
     return pb.Step(
-        kind=json_views.STEP_KINDS[step.kind],
+        kind=STEP_KINDS[step.kind],
         name=step.name,
         occurrence=step.occurrence,
-        status=json_views.STEP_STATUSES[step.state],
+        status=STEP_STATUSES[step.state],
         awaited=step.is_awaited,
         created_at=_stamp(step.created_ms),
         ended_at=_stamp(step.ended_ms),

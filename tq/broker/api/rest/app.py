@@ -27,6 +27,7 @@ from tq.broker.api.rest.errors import (
 from tq.broker.api.rest.middleware import RootMiddleware, without_query
 from tq.broker.api.rest.models.parameters import reject_repeated_parameters
 from tq.broker.api.rest.openapi import ANY_KEY, NO_PERMISSION, PERMISSION, VERB
+from tq.broker.api.rest.router import Router
 from tq.broker.api.rest.routes.admin import add_admin_routes, add_overview_routes
 from tq.broker.api.rest.routes.cluster import add_cluster_routes
 from tq.broker.api.rest.routes.dashboard import DashboardFiles, load_dashboard
@@ -66,14 +67,14 @@ class RestContext:
     """
 
     service: Service
-    observer: RequestCounters
-    feed: EventBus
+    counters: RequestCounters
+    events: EventBus
     clock: Clock
     new_id: Callable[[], bytes]
     render_metrics: RenderMetrics | None = None
     stopping: asyncio.Event = field(default_factory=asyncio.Event)
     bodies: BodyReader = field(default_factory=BodyReader)
-    offload: ParserProcess = field(default_factory=ParserProcess)
+    parser: ParserProcess = field(default_factory=ParserProcess)
     call_s_max: float = CALL_S_MAX
     check_s: float = KEY_CHECK_S
     site: DashboardFiles = field(default_factory=load_dashboard)
@@ -82,7 +83,7 @@ class RestContext:
 
 def make_app(context: RestContext, responder: ErrorResponder) -> RootMiddleware:
     dispatcher = RestDispatcher(context.service, call_s_max=context.call_s_max)
-    submits = SubmitHandlers(dispatcher, context.bodies, context.offload, context.new_id)
+    submits = SubmitHandlers(dispatcher, context.bodies, context.parser, context.new_id)
     pages = TaskListHandler(dispatcher)
     app = make_fastapi(context, dispatcher, submits, pages, responder)
     shortcuts = {
@@ -108,38 +109,33 @@ def make_fastapi(
         dependencies=[Depends(_authorize(dispatcher))],
     )
     docs = ApiDocs(app)
-    for kind, handler in _exception_handlers(context.service, responder, docs).items():
-        app.add_exception_handler(kind, handler)
-    api = APIRouter(prefix=API)
-    # First, so that `batch` and `purge` are not matched as task ids.
-    _reserve_task_paths(api)
-    add_admin_routes(api, dispatcher, context.bodies)
-    add_bulk_routes(api, dispatcher, context.bodies)
-    add_cluster_routes(api, dispatcher, context.bodies)
-    add_limit_routes(api, dispatcher, context.bodies)
-    add_overview_routes(api, dispatcher, context.node_id)
-    add_schedule_routes(api, dispatcher, context.bodies, context.new_id)
-    add_search_routes(api, dispatcher)
-    add_task_routes(api, dispatcher, context.bodies, submits)
-    add_read_routes(api, dispatcher, pages, context.stopping)
-    add_workflow_routes(api, dispatcher, context.bodies, context.offload, context.new_id)
-    add_event_routes(api, dispatcher, context.feed, responder, context.stopping, context.check_s)
-    app.include_router(api)
-    add_health_routes(app.router, dispatcher, context.stopping, context.render_metrics)
+    for cls, handler in _exception_handlers(context.service, responder, docs).items():
+        app.add_exception_handler(cls, handler)
+    versioned = APIRouter(prefix=API)
+    api = Router(versioned, dispatcher, context.bodies)
+    for path in ("/tasks/batch", "/tasks/purge"):
+        api.reserve(path, "GET", "PATCH", "DELETE")
+    add_admin_routes(api)
+    add_bulk_routes(api)
+    add_cluster_routes(api)
+    add_limit_routes(api)
+    add_overview_routes(api, context.node_id)
+    add_schedule_routes(api, context.new_id)
+    add_search_routes(api)
+    add_task_routes(api, submits)
+    add_read_routes(api, pages, context.stopping)
+    add_workflow_routes(api, context.parser, context.new_id)
+    add_event_routes(versioned, dispatcher, context.events, responder, context.stopping, context.check_s)
+    app.include_router(versioned)
+    root = Router(app.router, dispatcher, context.bodies)
+    add_health_routes(root, context.stopping, context.render_metrics)
     docs.add_pages()
     return app
 
 
-def _reserve_task_paths(router: APIRouter) -> None:
-    @router.api_route("/tasks/batch", methods=["GET", "PATCH", "DELETE"], include_in_schema=False)
-    @router.api_route("/tasks/purge", methods=["GET", "PATCH", "DELETE"], include_in_schema=False)
-    async def refuse() -> None:
-        raise HTTPException(405)
-
-
 def _authorize(dispatcher: RestDispatcher) -> Callable[[HTTPConnection], Awaitable[None]]:
     """Return a dependency that checks the key and permission before any input is validated."""
-    request_types = {kind.__name__: kind for kind in PERMISSION_OF}
+    request_types = {cls.__name__: cls for cls in PERMISSION_OF}
 
     async def check(request: HTTPConnection) -> None:
         """Raises AuthenticationFailed, PermissionDenied, BadRequest."""

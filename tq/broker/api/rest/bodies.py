@@ -71,8 +71,8 @@ class BodyReader:
 
 def check_media_type(request: Request) -> None:
     """Require uncompressed JSON, which rules out cross-site form posts and decompression bombs."""
-    kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
-    if kind != JSON_TYPE:
+    media_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
+    if media_type != JSON_TYPE:
         raise unsupported_media(f"the body must be {JSON_TYPE}; send the header Content-Type: {JSON_TYPE}")
     if request.headers.get("content-encoding", "identity").lower() != "identity":
         raise unsupported_media("the body must not be compressed; leave out Content-Encoding")

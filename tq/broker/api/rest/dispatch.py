@@ -44,12 +44,12 @@ class RestDispatcher:
         self,
         request: HTTPConnection,
         message: Request,
-        kind: type[R],
+        reply_type: type[R],
         *,
         peer: Peer = NULL_PEER,
         cost: int = 0,
     ) -> R:
-        """Authenticate the caller, send `message` and return its reply of class `kind`.
+        """Authenticate the caller, send `message` and return its reply.
 
         `peer` receives pushes. Only the first message of an HTTP request is rate-limited, at `cost` if set.
         """
@@ -59,26 +59,30 @@ class RestDispatcher:
         elif cost:
             caller = caller._replace(cost=cost)
         request.scope[DISPATCHED] = True
-        return await self.send(caller if peer is NULL_PEER else caller._replace(peer=peer), message, kind)
+        return await self.send(
+            caller if peer is NULL_PEER else caller._replace(peer=peer), message, reply_type
+        )
 
-    async def send(self, caller: Caller, message: Request, kind: type[R]) -> R:
+    async def send(self, caller: Caller, message: Request, reply_type: type[R]) -> R:
         """Return the reply. A timeout raises OutcomeUnknown for a write and BrokerUnavailable for a read."""
         waiter: asyncio.Future[Reply | TqError] = self._loop.create_future()
 
-        def answer(reply: Reply | TqError) -> None:
+        def on_reply(reply: Reply | TqError) -> None:
             if not waiter.done():
                 waiter.set_result(reply)
 
-        self._service.handle(caller, message, answer)
+        self._service.handle(caller, message, on_reply)
         wait_s = message.wait_ms / 1000 if type(message) is GetTask else 0
-        timer = self._loop.call_later(self._call_s_max + wait_s, lambda: answer(self._timeout_error(message)))
+        timer = self._loop.call_later(
+            self._call_s_max + wait_s, lambda: on_reply(self._timeout_error(message))
+        )
         try:
             reply = await waiter
         finally:
             timer.cancel()
         if isinstance(reply, TqError):
             raise with_task_ids(reply, message)
-        assert isinstance(reply, kind), f"{type(message).__name__} was answered with {type(reply).__name__}"
+        assert isinstance(reply, reply_type), f"{type(message).__name__} got a {type(reply).__name__}"
         return reply
 
     def _timeout_error(self, message: Request) -> TqError:

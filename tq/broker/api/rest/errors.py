@@ -9,8 +9,8 @@ from typing import Any
 from pydantic_core import to_json
 from starlette.responses import Response
 
-from tq import json_views
 from tq.broker.api.errors import status_of
+from tq.broker.api.rest.models.responses import ERROR
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.clock import Clock
 from tq.errors import (
@@ -68,13 +68,13 @@ def status_and_document(error: TqError | HttpError, now_ms: int) -> tuple[int, d
         status, code, outcome = row.http, row.word, error.outcome
     else:
         status, code, outcome = error.status, error.code, Outcome.REJECTED
-    return status, {
-        "error": error.text if isinstance(error, HttpError) else error.text or code,
-        "code": code,
-        "outcome": str(outcome),
-        "timestamp": json_views.iso_timestamp(now_ms),
-        **({"task_ids": error.task_ids} if isinstance(error, OutcomeUnknown) and error.task_ids else {}),
-    }
+    return status, ERROR.encode_values(
+        error=error.text if isinstance(error, HttpError) else error.text or code,
+        code=code,
+        outcome=outcome,
+        now_ms=now_ms,
+        task_ids=error.task_ids if isinstance(error, OutcomeUnknown) else (),
+    )
 
 
 def error_headers(error: TqError | HttpError, status: int) -> dict[str, str]:
@@ -91,9 +91,9 @@ def error_headers(error: TqError | HttpError, status: int) -> dict[str, str]:
 class ErrorResponder:
     """Builds error responses and counts them."""
 
-    def __init__(self, clock: Clock, observer: RequestCounters) -> None:
+    def __init__(self, clock: Clock, counters: RequestCounters) -> None:
         self._now_ms = clock.now_ms
-        self._rejections = observer.rejections
+        self._rejections = counters.rejections
 
     def response(self, error: TqError | HttpError) -> Response:
         status, document = self.document(error)

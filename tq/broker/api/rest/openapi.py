@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
 from http import HTTPStatus
-from typing import Any
+from typing import Any, TypedDict
 
 from fastapi import FastAPI
 from fastapi.openapi.utils import get_openapi
@@ -20,7 +21,7 @@ from tq.broker.api.rest.errors import (
     status_and_document,
     unsupported_media,
 )
-from tq.broker.api.rest.models.responses import ErrorBody
+from tq.broker.api.rest.models.responses import ERROR
 from tq.broker.auth.permissions import PERMISSION_OF
 from tq.errors import (
     AuthenticationFailed,
@@ -34,18 +35,20 @@ from tq.errors import (
     TqError,
     Unsupported,
 )
+from tq.json_views.view import Document, View
 from tq.messages import Request, Submit
 from tq.version import VERSION
 
 _MODELS: dict[str, type[BaseModel]] = {}
-"""Every model that a route refers to, by name. Filled as routes are added."""
+_VIEW_SCHEMAS: dict[str, Document] = {}
+"""Every body model and view that a route refers to, by name. Filled as routes are added."""
 REF = "#/components/schemas/{model}"
 EXAMPLE_MS = 1_893_456_000_000
 VERB, PERMISSION, NO_PERMISSION, ANY_KEY = "x-tq-verb", "x-tq-permission", "none", "any"
 """OpenAPI extensions naming a route's request type and permission. `app` enforces the permission from them.
 """
 
-RESERVED_PATH_ERRORS = (no_such_method("GET", "POST"),)
+RESERVED_PATH_ERROR = no_such_method("GET", "POST")
 """`batch` and `purge` match `{task_id}` but accept only POST."""
 
 DESCRIPTION = """\
@@ -54,23 +57,37 @@ whether to retry. With authentication on, send `Authorization: Bearer KEY`.
 """
 
 
+class RouteOptions(TypedDict, total=False):
+    """The arguments of `route_spec` that a function's signature does not imply."""
+
+    errors: Sequence[type[TqError] | HttpError]
+    body_required: bool
+
+
 def route_spec(
     request_type: type[Request],
-    *errors: type[TqError],
-    response: type[BaseModel] | None = None,
-    status: int = 200,
+    view: View[Any] | None = None,
     text: str = "Done",
+    *,
+    status: int = 200,
+    other_statuses: Mapping[int, str] | None = None,
+    errors: Sequence[type[TqError] | HttpError] = (),
     body: type[BaseModel] | None = None,
     body_required: bool = True,
-    also: Sequence[HttpError] = (),
 ) -> dict[str, Any]:
-    """Return the keyword arguments for a route decorator. `errors` and `also` are specific to the route."""
+    """Return FastAPI's keyword arguments for a route.
+
+    text: describes the response.
+    other_statuses: describes further responses with the same view.
+    errors: those that are specific to the route.
+    """
     common: tuple[type[TqError], ...] = (BadRequest, BrokerUnavailable, OutcomeUnknown)
     if PERMISSION_OF[request_type] is not None:
         common += (Unsupported, AuthenticationFailed, PermissionDenied, RateLimited)
     if request_type is Submit:
         common += (QueueFull,)
-    examples: list[TqError | HttpError] = [*(kind() for kind in (*common, *errors)), internal_error(), *also]
+    examples = [each if isinstance(each, HttpError) else each() for each in (*common, *errors)]
+    examples.append(internal_error())
     if body is not None:
         examples += [PayloadTooLarge(), unsupported_media("the body must be application/json")]
         examples.append(request_timeout("the request did not arrive in time"))
@@ -83,24 +100,25 @@ def route_spec(
             "content": {"application/json": {"schema": _reference(body)}},
         }
     responses: dict[int | str, dict[str, Any]] = error_responses(examples)
-    responses[status] = response_spec(text, response)
+    for code, description in {status: text, **(other_statuses or {})}.items():
+        responses[code] = _response(description, view)
     return {"status_code": status, "responses": responses, "openapi_extra": extra}
 
 
-def any_key_route_spec(*, response: type[BaseModel], text: str) -> dict[str, Any]:
+def any_key_route_spec(view: View[Any], text: str) -> dict[str, Any]:
     """Like `route_spec`, for a route that needs a valid key but no permission."""
-    examples = [*(kind() for kind in (BadRequest, BrokerUnavailable, AuthenticationFailed)), internal_error()]
+    examples = (BadRequest(), BrokerUnavailable(), AuthenticationFailed(), internal_error())
     responses: dict[int | str, dict[str, Any]] = error_responses(examples)
-    responses[200] = response_spec(text, response)
+    responses[200] = _response(text, view)
     extra = {PERMISSION: ANY_KEY, "security": [{"key": []}, {}]}
     return {"status_code": 200, "responses": responses, "openapi_extra": extra}
 
 
-def response_spec(text: str, model: type[BaseModel] | None) -> dict[str, Any]:
-    """Describe a response by reference. FastAPI's `model` would build a validator that is never used."""
-    if model is None:
+def _response(text: str, view: View[Any] | None) -> dict[str, Any]:
+    if view is None:
         return {"description": text}
-    return {"description": text, "content": {"application/json": {"schema": _reference(model)}}}
+    _VIEW_SCHEMAS.update(view.definitions)
+    return {"description": text, "content": {"application/json": {"schema": view.schema}}}
 
 
 def _reference(model: type[BaseModel]) -> dict[str, str]:
@@ -113,15 +131,9 @@ def error_responses(examples: Sequence[TqError | HttpError]) -> dict[int | str, 
     found: dict[int | str, dict[str, Any]] = {}
     for error in examples:
         status, document = status_and_document(error, EXAMPLE_MS)
-        entry = found.setdefault(
-            status,
-            {
-                "description": "",
-                "content": {"application/json": {"schema": _reference(ErrorBody), "examples": {}}},
-            },
-        )
+        entry = found.setdefault(status, _response("", ERROR))
         code = str(document["code"])
-        entry["content"]["application/json"]["examples"][code] = {"value": document}
+        entry["content"]["application/json"].setdefault("examples", {})[code] = {"value": document}
         entry["description"] = ", ".join(filter(None, [entry["description"], code]))
         if status == HTTPStatus.METHOD_NOT_ALLOWED:
             entry["headers"] = {
@@ -144,7 +156,8 @@ def build_openapi(app: FastAPI) -> dict[str, Any]:
     models = list(_MODELS.values())
     _, bodies = models_json_schema([(model, "validation") for model in models], ref_template=REF)
     components = document.setdefault("components", {})
-    components.setdefault("schemas", {}).update(bodies.get("$defs", {}))
+    schemas = {**bodies["$defs"], **deepcopy(_VIEW_SCHEMAS)}
+    components.setdefault("schemas", {}).update(sorted(schemas.items()))
     components["securitySchemes"] = {"key": {"type": "http", "scheme": "bearer"}}
     # Invalid parameters give 400, not FastAPI's 422.
     for item in document["paths"].values():

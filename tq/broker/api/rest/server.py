@@ -46,7 +46,7 @@ class RestServer:
     def __init__(self, context: RestContext, admission: Admission) -> None:
         self.limits = admission.limits
         self.now_ms = context.clock.monotonic_ms
-        self.errors = ErrorResponder(context.clock, context.observer)
+        self.errors = ErrorResponder(context.clock, context.counters)
         self.state = ServerState()
         self.config = Config(
             make_app(context, self.errors),
@@ -112,7 +112,7 @@ class RestServer:
             refusal = longest.refusal
             longest.evict()
         self._fresh[connection] = self.now_ms()
-        self._context.observer.http_connections_open += 1
+        self._context.counters.http_connections_open += 1
         return refusal
 
     def mark_idle(self, connection: HttpConnection) -> None:
@@ -143,7 +143,7 @@ class RestServer:
         return self.connections_held > self.limits.connections_max + self.limits.refusals_max
 
     def on_closed(self, connection: asyncio.Protocol) -> None:
-        self._context.observer.http_connections_open -= 1
+        self._context.counters.http_connections_open -= 1
         if isinstance(connection, HttpConnection):
             self.mark_busy(connection)
         if not self.state.connections:
@@ -170,7 +170,7 @@ class RestServer:
     async def close(self, grace_ms: int) -> None:
         """Give in-flight requests `grace_ms` to finish, then abort. Idempotent, and safe without `open`."""
         self.stop_accepting()
-        self._context.offload.close()  # first, so that waiting requests still get an error response
+        self._context.parser.close()  # first, so that waiting requests still get an error response
         connections = cast("list[HttpConnection | EventSocket]", list(self.state.connections))
         for connection in connections:
             connection.shutdown()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from tq import json_views
 from tq.broker.engine.component import Component
 from tq.broker.events import EventBus, Fields
 from tq.broker.machine.effects import ApplyResult
@@ -13,6 +12,7 @@ from tq.broker.machine.sessions import Session
 from tq.broker.machine.state import MachineState
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.ids import to_text
+from tq.json_views.stats import STATS, latest_minute
 from tq.messages import Series, Stats
 from tq.task import COMPLETED, IN_PROGRESS, STATUS_OF_STATE
 
@@ -83,7 +83,7 @@ class EventPublisher(Component):
 
     def publish_stats(self, now_ms: int, stats: Stats, latest: Series) -> None:
         """Publish broker statistics. `latest` holds only the current minute."""
-        fields = {**json_views.of_stats(stats), **json_views.of_latest(latest)}
+        fields = {**STATS.encode(stats), **latest_minute(latest)}
         self._feed.publish(now_ms, "stats", (fields,))
 
     def _task_updates(self, outcome: ApplyResult, tasks: list[LiveTask]) -> Iterator[Fields]:

@@ -74,7 +74,7 @@ def test_operation_ids_are_unique_function_names(document):
 
     assert {"submit_task", "submit_tasks", "get_task", "list_tasks", "cancel_task"} <= set(names)
     assert [name for name in names if not re.fullmatch("[a-z]+(_[a-z]+)*", name)] == []
-    assert [name for name in names if names.count(name) > 1] == [], "name them in rest/codegen.py"
+    assert [name for name in names if names.count(name) > 1] == [], "rename their functions"
 
 
 @pytest.mark.parametrize(

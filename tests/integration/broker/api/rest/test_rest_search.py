@@ -6,7 +6,9 @@ from urllib.parse import quote
 
 from tests.integration.broker.api.rest.serving import run, running
 from tests.integration.broker.api.rest.test_rest_overview import failed, get
-from tq.broker.api.rest.routes.search import SearchResults, TimingsShown
+from tests.support.json_schemas import conforming
+from tq.json_views.stats import TIMINGS
+from tq.json_views.tasks import SEARCH_PAGE
 
 INVALID = {
     "/search?text=" + "x" * 256: "text",
@@ -30,14 +32,14 @@ def test_search_and_timings(tmp_path):
             first = await get(broker, f"/search?text={quote(text)}&limit=1&since=2001-01-01T00:00:00Z")
             second = await get(broker, f"/search?text={quote(text)}&cursor={first['next_cursor']}")
             assert [task["task_id"] for task in first["tasks"] + second["tasks"]] == ids[::-1]
-            assert SearchResults(**second).tasks[0].arguments == f'{{"note": "{text}"}}'
+            assert conforming(SEARCH_PAGE, second)["tasks"][0]["arguments"] == f'{{"note": "{text}"}}'
             assert second["next_cursor"] is None
             assert (await get(broker, "/search?until=2001-01-01T00:00:00Z"))["tasks"] == []
 
             listed = (await get(broker, "/tasks?status=pending&with_arguments=true"))["tasks"]
             assert listed[0]["arguments"] == second["tasks"][0]["arguments"]
-            (timings,) = TimingsShown(**await get(broker, "/timings?minutes=5")).task_types
-            assert (timings.task_type, timings.error_rate) == ("t", 1)
+            (timings,) = conforming(TIMINGS, await get(broker, "/timings?minutes=5"))["task_types"]
+            assert (timings["task_type"], timings["error_rate"]) == ("t", 1)
 
             for path, cause in INVALID.items():
                 answer = await broker.http.get(f"/api/v1{path}")

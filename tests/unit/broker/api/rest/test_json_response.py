@@ -7,8 +7,8 @@ import json
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tq import json_views
 from tq.broker.api.rest.errors import json_response
+from tq.json_views.tasks import TASK_PAGE
 from tq.messages import TaskPage
 from tq.retry import STRATEGIES, RetryPolicy
 from tq.task import STATUS_OF_STATE, Attempt, Cause, Counters, TaskView
@@ -83,5 +83,5 @@ PAGE = st.builds(
 @settings(max_examples=40)
 @given(PAGE)
 def test_a_page_is_written_as_its_documents_are_encoded(page: TaskPage) -> None:
-    encoded = json.dumps(json_views.of_page(page), ensure_ascii=False, separators=(",", ":"))
-    assert json_response(json_views.of_page(page)).body.decode() == encoded
+    encoded = json.dumps(TASK_PAGE.encode(page), ensure_ascii=False, separators=(",", ":"))
+    assert json_response(TASK_PAGE.encode(page)).body.decode() == encoded

@@ -94,32 +94,6 @@ class OverrideBody(_Body):
     burst: Annotated[LimitSize, OR_NULL] = 1
 
 
-class OverrideShown(BaseModel):
-    scope: Scope
-    name: str
-    concurrency: int | None
-    rate: str | None
-    burst: int | None
-
-
-class KeyShown(BaseModel):
-    role: Literal["concurrency", "rate", "fairness", "queue", "type"]
-    name: str
-    key: str
-    concurrency: int | None
-    rate: str | None
-    burst: int | None
-    running: int
-    waiting: int
-    holding: bool
-
-
-class LimitList(BaseModel):
-    keys: list[KeyShown]
-    overrides: list[OverrideShown]
-    total_keys: int
-
-
 def flow_of(
     concurrency: ConcurrencyBody | None, rate: RateBody | None, fair_key: str, debounce: DebounceBody | None
 ) -> FlowSpec | None:

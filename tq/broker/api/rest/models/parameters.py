@@ -7,7 +7,7 @@ from collections import Counter
 from typing import Annotated, Literal, TypeAlias, TypeVar
 from urllib.parse import parse_qsl
 
-from fastapi import Path
+from fastapi import Path, Query
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, WithJsonSchema
 from starlette.requests import HTTPConnection
 
@@ -66,6 +66,7 @@ class NoQuery(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
 
+NoParameters: TypeAlias = Annotated[NoQuery, Query()]
 Q = TypeVar("Q", bound=NoQuery)
 
 
@@ -143,14 +144,14 @@ class DeadLettersQuery(NoQuery):
     queue: Annotated[NameOrEmpty, Field(description="Filter by queue.")] = ""
 
 
-def parse_query(request: HTTPConnection, kind: type[Q]) -> Q | None:
+def parse_query(request: HTTPConnection, model: type[Q]) -> Q | None:
     """Parse the query as FastAPI would. Return None if it is invalid or repeats a parameter."""
     found = parse_qsl(request.scope["query_string"].decode("latin-1"), keep_blank_values=True)
     named = dict(found)
     if len(named) < len(found):
         return None
     try:
-        return kind.model_validate(named)
+        return model.model_validate(named)
     except ValidationError:
         return None
 

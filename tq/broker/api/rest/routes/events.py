@@ -125,7 +125,7 @@ class EventStream:
     def __init__(
         self,
         socket: WebSocket,
-        feed: EventBus,
+        bus: EventBus,
         encoder: EventEncoder,
         event_filter: EventFilter,
         since: int | None,
@@ -135,8 +135,8 @@ class EventStream:
         self._filter = event_filter
         self._ready = asyncio.Event()
         self.lagged = asyncio.Event()
-        self.last_seq = feed.last_seq if since is None else since
-        self._feed = feed
+        self.last_seq = bus.last_seq if since is None else since
+        self._bus = bus
         self._subscription = self._subscribe(since)
 
     def _subscribe(self, since: int | None = None) -> Subscription:
@@ -146,7 +146,7 @@ class EventStream:
             narrow = {"leaves_tasks_out": True}
         elif self._filter.only_task is not None:
             narrow = {"task_id": self._filter.only_task}
-        return self._feed.subscribe(self._wants, since=since, on_ready=self._on_ready, **narrow)
+        return self._bus.subscribe(self._wants, since=since, on_ready=self._on_ready, **narrow)
 
     def _replace_filter(self, event_filter: EventFilter) -> None:
         """Switch filters. Queued events are checked against the new one."""
@@ -199,7 +199,7 @@ class EventStream:
 def add_event_routes(
     router: APIRouter,
     dispatcher: RestDispatcher,
-    feed: EventBus,
+    bus: EventBus,
     responder: ErrorResponder,
     stopping: asyncio.Event,
     check_s: float,
@@ -217,7 +217,7 @@ def add_event_routes(
             await socket.send_denial_response(responder.response(error))
             return
         await socket.accept(SUBPROTOCOL if SUBPROTOCOL in socket.scope["subprotocols"] else None)
-        stream = EventStream(socket, feed, encoder, event_filter, since)
+        stream = EventStream(socket, bus, encoder, event_filter, since)
         try:
             code, reason = await _run(stream, dispatcher, caller, stopping, check_s)
             await socket.close(code, reason.encode()[:REASON_BYTES_MAX].decode(errors="ignore"))

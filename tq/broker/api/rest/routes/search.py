@@ -4,20 +4,15 @@ from __future__ import annotations
 
 from typing import Annotated, TypeAlias
 
-from fastapi import APIRouter, Query
-from pydantic import BaseModel, Field
-from starlette.requests import Request
-from starlette.responses import Response
+from pydantic import Field
 
-from tq import json_views
-from tq.broker.api.rest.dispatch import RestDispatcher
-from tq.broker.api.rest.errors import json_response
 from tq.broker.api.rest.models.parameters import DIGITS, NoQuery
 from tq.broker.api.rest.models.requests import Status
-from tq.broker.api.rest.models.responses import TaskShown
 from tq.broker.api.rest.models.types import Cursor, NameOrEmpty, Timestamp
-from tq.broker.api.rest.openapi import route_spec
-from tq.messages import GetTimings, SearchPage, SearchTasks, Timings
+from tq.broker.api.rest.router import Router
+from tq.json_views.stats import TIMINGS
+from tq.json_views.tasks import SEARCH_PAGE
+from tq.messages import GetTimings, SearchTasks
 from tq.messages.search import SEARCH_CHARS_MAX, SEARCH_TASKS_MAX, TIMING_MINUTES_MAX
 from tq.protocol.validate import check_request
 from tq.task import STATE_OF_STATUS
@@ -42,39 +37,10 @@ class TimingsQuery(NoQuery):
     minutes: Annotated[int, Field(ge=1, le=TIMING_MINUTES_MAX), DIGITS] = TIMING_MINUTES_MAX
 
 
-class SearchResults(BaseModel):
-    """The matches among `scanned` tasks. `next_cursor` is null once the scan is complete."""
+def add_search_routes(api: Router) -> None:
 
-    tasks: list[TaskShown]
-    scanned: int
-    next_cursor: str | None
-
-
-class TypeTimingsShown(BaseModel):
-    """`failed` counts attempts, and `error_rate` is their fraction. Percentiles are estimates."""
-
-    task_type: str
-    completed: int
-    failed: int
-    dead_lettered: int
-    total_ms: int
-    mean_ms: int | None
-    p50_ms: int | None
-    p99_ms: int | None
-    error_rate: float | None
-
-
-class TimingsShown(BaseModel):
-    """Task types by total run time, largest first."""
-
-    task_types: list[TypeTimingsShown]
-    window_seconds: float
-
-
-def add_search_routes(router: APIRouter, dispatcher: RestDispatcher) -> None:
-
-    @router.get("/search", **route_spec(SearchTasks, response=SearchResults, text="One step of the scan"))
-    async def search_tasks(request: Request, query: Annotated[SearchQuery, Query()]) -> Response:
+    @api.translate("GET /search", SEARCH_PAGE, "One step of the scan")
+    def search_tasks(query: SearchQuery) -> SearchTasks:
         """Search tasks, newest first. Parts are literal and ignore case. An empty page may have a cursor."""
         message = SearchTasks(
             query.text,
@@ -88,11 +54,9 @@ def add_search_routes(router: APIRouter, dispatcher: RestDispatcher) -> None:
             query.limit,
             int(query.cursor or 0),
         )
-        found = await dispatcher.call(request, check_request(message), SearchPage)
-        return json_response(json_views.of_search(found))
+        return check_request(message)
 
-    @router.get("/timings", **route_spec(GetTimings, response=TimingsShown, text="Timings by task type"))
-    async def get_timings(request: Request, query: Annotated[TimingsQuery, Query()]) -> Response:
+    @api.translate("GET /timings", TIMINGS, "Timings by task type")
+    def get_timings(query: TimingsQuery) -> GetTimings:
         """Get the run times and error rate of each task type."""
-        found = await dispatcher.call(request, GetTimings(query.minutes), Timings)
-        return json_response(json_views.of_timings(found))
+        return GetTimings(query.minutes)

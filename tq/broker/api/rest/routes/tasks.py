@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Annotated, Any, TypeAlias, TypedDict
+from typing import Annotated, TypeAlias, TypedDict
 
-from fastapi import APIRouter, Query
+from fastapi import Query
 from pydantic import ConfigDict, Field
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
-from tq import ids, json_views
+from tq import ids
 from tq.broker.api.errors import renamed
 from tq.broker.api.parser_process import ParserProcess, is_slow_to_parse
 from tq.broker.api.rest.bodies import SUBMIT_BODY_BYTES_MAX, BodyReader, check_media_type
@@ -22,7 +22,6 @@ from tq.broker.api.rest.errors import json_response
 from tq.broker.api.rest.models.convert import read_task, read_tasks
 from tq.broker.api.rest.models.parameters import (
     CancelQuery,
-    NoQuery,
     TaskIdPath,
     TaskListQuery,
     TaskQuery,
@@ -39,22 +38,23 @@ from tq.broker.api.rest.models.requests import (
     RetryManyBody,
     StrictBody,
 )
-from tq.broker.api.rest.models.responses import (
-    ChangedTasks,
-    SubmittedTask,
-    SubmittedTasks,
-    TaskList,
-    TaskShown,
-    TaskStatus,
-)
 from tq.broker.api.rest.models.types import OR_NULL, PriorityNumber
-from tq.broker.api.rest.openapi import RESERVED_PATH_ERRORS, response_spec, route_spec
+from tq.broker.api.rest.openapi import RESERVED_PATH_ERROR, route_spec
+from tq.broker.api.rest.router import Router
 from tq.errors import BadRequest, BrokerUnavailable, InvalidStatus, TaskNotFound, TqError
+from tq.json_views.tasks import (
+    CHANGED,
+    DECODED_VALUE,
+    SUBMITTED_TASK,
+    SUBMITTED_TASKS,
+    TASK,
+    TASK_PAGE,
+    TASK_REF,
+)
 from tq.messages import (
     LOCAL,
     Cancel,
     CancelMany,
-    Changed,
     ForgetMany,
     GetTask,
     ListTasks,
@@ -65,13 +65,12 @@ from tq.messages import (
     Submitted,
     TaskEnded,
     TaskPage,
-    TaskRef,
     UpdateTask,
     Watch,
     Watching,
 )
 from tq.payloads import DISPLAY_BYTES_MAX, readable_payload, readable_result
-from tq.task import STATE_OF_STATUS, STATUS_OF_STATE, TaskSpec, TaskView
+from tq.task import STATE_OF_STATUS, TaskSpec, TaskView
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 from tq.telemetry.tracing import with_trace_headers
 
@@ -102,12 +101,12 @@ class SubmitHandlers:
         self,
         dispatcher: RestDispatcher,
         bodies: BodyReader,
-        offload: ParserProcess,
+        parser: ParserProcess,
         new_id: Callable[[], bytes],
     ) -> None:
         self._dispatcher = dispatcher
         self._bodies = bodies
-        self._offload = offload
+        self._parser = parser
         self._new_id = new_id
 
     async def one(self, request: Request) -> Response:
@@ -123,7 +122,7 @@ class SubmitHandlers:
         task_id, created_ms = tasks[0].task_id, done.created_ms
         if done.existing:
             task_id, created_ms = done.existing[0].task_id, done.existing[0].created_ms
-        document = json_views.of_submitted(task_id, done.states[0], created_ms)
+        document = SUBMITTED_TASK.encode_values(task_id=task_id, state=done.states[0], created_ms=created_ms)
         headers = {"Location": f"/api/v1/tasks/{ids.to_text(task_id)}"}
         return json_response(document, 200 if done.existing else 201, headers)
 
@@ -134,17 +133,15 @@ class SubmitHandlers:
             check_media_type(request)
             tasks = await self._read(request, read_tasks, body)
             done = await self._dispatcher.call(request, Submit(_traced(tasks, request)), Submitted)
-        document = {
-            "task_ids": _ids_of(tasks, done),
-            "existing": [existing.position for existing in done.existing],
-        }
+        existing = [each.position for each in done.existing]
+        document = SUBMITTED_TASKS.encode_values(task_ids=_ids_of(tasks, done), existing=existing)
         return json_response(document, 200 if len(done.existing) == len(tasks) else 201)
 
     async def _read(self, request: Request, read: ReadBody, body: bytes) -> tuple[TaskSpec, ...]:
         if not is_slow_to_parse(body):
             return read(body, self._new_id, False)
         await self._dispatcher.check_quota(request)
-        return await self._offload.run(partial(read, body, self._new_id, True))
+        return await self._parser.run(partial(read, body, self._new_id, True))
 
 
 def _traced(tasks: tuple[TaskSpec, ...], request: Request) -> tuple[TaskSpec, ...]:
@@ -153,64 +150,35 @@ def _traced(tasks: tuple[TaskSpec, ...], request: Request) -> tuple[TaskSpec, ..
     return with_trace_headers(tasks, headers.get(TRACEPARENT), ",".join(headers.getlist(TRACESTATE)))
 
 
-def add_task_routes(
-    router: APIRouter, dispatcher: RestDispatcher, bodies: BodyReader, submits: SubmitHandlers
-) -> None:
-    one = route_spec(Submit, response=SubmittedTask, status=201, text="Submitted", body=NewTask)
-    one["responses"][200] = response_spec("The task already exists", SubmittedTask)
-    router.post("/tasks", **one)(submits.one)
-    many = route_spec(Submit, response=SubmittedTasks, status=201, text="All submitted", body=NewTasks)
-    many["responses"][200] = response_spec("All tasks already exist", SubmittedTasks)
-    router.post("/tasks/batch", **many)(submits.many)
-
-    @router.patch(
-        "/tasks/{task_id}",
-        **route_spec(
-            UpdateTask,
-            TaskNotFound,
-            InvalidStatus,
-            response=TaskStatus,
-            body=UpdateBody,
-            also=RESERVED_PATH_ERRORS,
-        ),
+def add_task_routes(api: Router, submits: SubmitHandlers) -> None:
+    exists, all_exist = {200: "The task already exists"}, {200: "All tasks already exist"}
+    one = route_spec(Submit, SUBMITTED_TASK, "Submitted", status=201, other_statuses=exists, body=NewTask)
+    api.handle("POST /tasks", one, name="submit_task")(submits.one)
+    many = route_spec(
+        Submit, SUBMITTED_TASKS, "All submitted", status=201, other_statuses=all_exist, body=NewTasks
     )
-    async def update(request: Request, task_id: TaskIdPath, query: Annotated[NoQuery, Query()]) -> Response:
+    api.handle("POST /tasks/batch", many, name="submit_tasks")(submits.many)
+
+    @api.translate(
+        "PATCH /tasks/{task_id}", TASK_REF, errors=[TaskNotFound, InvalidStatus, RESERVED_PATH_ERROR]
+    )
+    def update_task(task_id: bytes, body: UpdateBody) -> UpdateTask:
         """Change a waiting task's priority, or run it now."""
-        found = parse_task_id(task_id)
-        body = await bodies.model(request, UpdateBody)
         if body.priority is None and not body.run_now:
             raise BadRequest("body: set priority, run_now or both")
-        return _status_response(
-            await dispatcher.call(request, UpdateTask(found, body.priority, body.run_now), TaskRef)
-        )
+        return UpdateTask(task_id, body.priority, body.run_now)
 
-    @router.delete(
-        "/tasks/{task_id}",
-        **route_spec(Cancel, TaskNotFound, InvalidStatus, status=204, also=RESERVED_PATH_ERRORS),
-    )
-    async def cancel(
-        request: Request, task_id: TaskIdPath, query: Annotated[CancelQuery, Query()]
-    ) -> Response:
+    @api.translate("DELETE /tasks/{task_id}", None, errors=[TaskNotFound, InvalidStatus, RESERVED_PATH_ERROR])
+    def cancel_task(task_id: bytes, query: CancelQuery) -> Cancel:
         """Cancel a waiting task, or a running one with `force`."""
-        await dispatcher.call(request, Cancel(parse_task_id(task_id), query.force), TaskRef)
-        return Response(status_code=204)
+        return Cancel(task_id, query.force)
 
-    @router.post(
-        "/tasks/{task_id}/retry",
-        **route_spec(
-            Retry, TaskNotFound, InvalidStatus, response=TaskStatus, body=RetryBody, body_required=False
-        ),
+    @api.translate(
+        "POST /tasks/{task_id}/retry", TASK_REF, errors=[TaskNotFound, InvalidStatus], body_required=False
     )
-    async def retry(request: Request, task_id: TaskIdPath, query: Annotated[NoQuery, Query()]) -> Response:
+    def retry_task(task_id: bytes, body: RetryBody) -> Retry:
         """Requeue a dead-lettered or cancelled task and reset its counters."""
-        found = parse_task_id(task_id)
-        body = await bodies.model(request, RetryBody)
-        max_retries = -1 if body.max_retries is None else body.max_retries
-        return _status_response(await dispatcher.call(request, Retry(found, max_retries), TaskRef))
-
-
-def _status_response(ref: TaskRef) -> Response:
-    return json_response({"task_id": ids.to_text(ref.task_id), "status": STATUS_OF_STATE[ref.state]})
+        return Retry(task_id, -1 if body.max_retries is None else body.max_retries)
 
 
 def _is_result_ambiguous(task: TaskView) -> bool:
@@ -225,27 +193,26 @@ def _decoded_fields(task: TaskView, raw_payload: bytes | None) -> dict[str, obje
     is_call = payload is not None and payload.format in ("call", "json")
     result = readable_result(task.result or b"", is_call=is_call)
     return {
-        "payload_decoded": payload._asdict() if payload and task.payload else None,
-        "result_decoded": result._asdict() if result else None,
+        "payload_decoded": DECODED_VALUE.encode(payload) if payload and task.payload else None,
+        "result_decoded": DECODED_VALUE.encode(result) if result else None,
     }
 
 
-def _ids_of(tasks: tuple[TaskSpec, ...], done: Submitted) -> list[str]:
+def _ids_of(tasks: tuple[TaskSpec, ...], done: Submitted) -> list[bytes]:
     """Return the ids in request order. A task deduplicated by its unique key gets the existing task's id."""
     found = [task.task_id for task in tasks]
     for existing in done.existing:
         found[existing.position] = existing.task_id
-    return [ids.to_text(task_id) for task_id in found]
+    return found
 
 
-def add_read_routes(
-    router: APIRouter, dispatcher: RestDispatcher, pages: TaskListHandler, stopping: asyncio.Event
-) -> None:
+def add_read_routes(api: Router, pages: TaskListHandler, stopping: asyncio.Event) -> None:
     """Long polls end when `stopping` is set."""
+    dispatcher = api.dispatcher
 
-    @router.get(
-        "/tasks/{task_id}",
-        **route_spec(GetTask, TaskNotFound, response=TaskShown, text="The task", also=RESERVED_PATH_ERRORS),
+    @api.handle(
+        "GET /tasks/{task_id}",
+        route_spec(GetTask, TASK, "The task", errors=[TaskNotFound, RESERVED_PATH_ERROR]),
     )
     async def get_task(
         request: Request, task_id: TaskIdPath, query: Annotated[TaskQuery, Query()]
@@ -265,9 +232,9 @@ def add_read_routes(
         if payload is None and _is_result_ambiguous(view):
             message = message._replace(with_payload=True, with_result=False)
             payload = (await dispatcher.call(request, message, TaskView)).payload
-        return json_response(json_views.of_task(view) | _decoded_fields(view, payload))
+        return json_response(TASK.encode(view) | _decoded_fields(view, payload))
 
-    router.get("/tasks", **route_spec(ListTasks, response=TaskList, text="A page"))(pages.list_tasks)
+    api.handle("GET /tasks", route_spec(ListTasks, TASK_PAGE, "A page"))(pages.list_tasks)
 
 
 class TaskListHandler:
@@ -297,7 +264,7 @@ class TaskListHandler:
             with_result=query.with_result,
             with_arguments=query.with_arguments,
         )
-        return json_response(json_views.of_page(await self._dispatcher.call(request, message, TaskPage)))
+        return json_response(TASK_PAGE.encode(await self._dispatcher.call(request, message, TaskPage)))
 
 
 class _Waiter:
@@ -364,31 +331,26 @@ async def _disconnected(request: Request) -> None:
         continue
 
 
-def add_bulk_routes(router: APIRouter, dispatcher: RestDispatcher, bodies: BodyReader) -> None:
+def add_bulk_routes(api: Router) -> None:
+    step = "One step; continue with next_cursor"
 
-    @router.post("/tasks/bulk/cancel", **_bulk_spec(CancelMany, CancelManyBody))
-    async def cancel(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
+    @api.translate("POST /tasks/bulk/cancel", CHANGED, step)
+    def cancel_tasks(body: CancelManyBody) -> CancelMany:
         """Cancel tasks, including running ones with `force`. The default is all unfinished tasks."""
-        body = await bodies.model(request, CancelManyBody)
         if _fingerprint(body):
             raise BadRequest("filter.fingerprint: dead letters cannot be cancelled; retry or delete them")
-        message = CancelMany(**_selection(body), force=body.force)
-        return json_response(json_views.of_changed(await dispatcher.call(request, message, Changed)))
+        return CancelMany(**_selection(body), force=body.force)
 
-    @router.post("/tasks/bulk/retry", **_bulk_spec(RetryMany, RetryManyBody))
-    async def retry(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
+    @api.translate("POST /tasks/bulk/retry", CHANGED, step)
+    def retry_tasks(body: RetryManyBody) -> RetryMany:
         """Requeue tasks. Without a status, matches dead-lettered and cancelled tasks."""
-        body = await bodies.model(request, RetryManyBody)
         max_retries = -1 if body.max_retries is None else body.max_retries
-        message = RetryMany(**_selection(body), fingerprint=_fingerprint(body), max_retries=max_retries)
-        return json_response(json_views.of_changed(await dispatcher.call(request, message, Changed)))
+        return RetryMany(**_selection(body), fingerprint=_fingerprint(body), max_retries=max_retries)
 
-    @router.post("/tasks/bulk/delete", **_bulk_spec(ForgetMany, DeleteManyBody))
-    async def delete(request: Request, query: Annotated[NoQuery, Query()]) -> Response:
+    @api.translate("POST /tasks/bulk/delete", CHANGED, step)
+    def delete_tasks(body: DeleteManyBody) -> ForgetMany:
         """Permanently delete finished tasks. Without a status, matches all of them."""
-        body = await bodies.model(request, DeleteManyBody)
-        message = ForgetMany(**_selection(body), fingerprint=_fingerprint(body))
-        return json_response(json_views.of_changed(await dispatcher.call(request, message, Changed)))
+        return ForgetMany(**_selection(body), fingerprint=_fingerprint(body))
 
 
 class _Selection(TypedDict):
@@ -417,9 +379,3 @@ def _selection(body: ManyBody) -> _Selection:
 
 def _fingerprint(body: ManyBody) -> str:
     return body.filter.fingerprint if body.filter else ""
-
-
-def _bulk_spec(
-    message: type[CancelMany] | type[RetryMany] | type[ForgetMany], body: type[ManyBody]
-) -> dict[str, Any]:
-    return route_spec(message, response=ChangedTasks, text="One step; continue with next_cursor", body=body)

@@ -1,0 +1,12 @@
+"""Checks a JSON document against the schema of its view."""
+
+from __future__ import annotations
+
+import jsonschema_rs
+
+
+def conforming(view, document):
+    """Return the document, after checking its types and that it has no undeclared key."""
+    schemas = {name: {**schema, "additionalProperties": False} for name, schema in view.definitions.items()}
+    jsonschema_rs.validate({**view.schema, "components": {"schemas": schemas}}, document)
+    return document

@@ -1,0 +1,59 @@
+"""Views of nodes and workers."""
+
+from __future__ import annotations
+
+from tq.json_views.values import BOOLEAN, ID, INTEGER, INTEGER_IF_KNOWN, TEXT, TIME, one_of
+from tq.json_views.view import Field, View, array, or_null
+from tq.messages import Cluster, Health, Member, Workers, WorkerView
+
+MEMBER = View[Member](
+    "MemberShown",
+    Field("node_id", TEXT),
+    Field("address", TEXT),
+    Field("role", TEXT),
+    Field("term", INTEGER),
+    Field("commit_index", INTEGER),
+    Field("applied_index", INTEGER),
+    Field("lag", INTEGER),
+    Field("is_self", BOOLEAN),
+    Field("is_joining", BOOLEAN),
+    Field("client_address", TEXT),
+    Field("first_index", INTEGER),
+    Field("last_index", INTEGER),
+    Field("snapshot_age_ms", INTEGER_IF_KNOWN),
+    Field("version", TEXT),
+    Field("cluster_version", INTEGER),
+    Field("max_cluster_version", INTEGER),
+)
+CLUSTER = View[Cluster]("ClusterShown", Field("leader", or_null(TEXT)), Field("members", array(MEMBER)))
+HEALTH = View[Health](
+    "HealthShown",
+    Field("status", one_of(("healthy", "degraded"))),
+    Field("is_leader", BOOLEAN),
+    Field("leader", or_null(TEXT)),
+    Field("connected_workers", INTEGER),
+    Field("pending_tasks", INTEGER),
+    Field("durability", TEXT),
+    Field("problems", array(TEXT)),
+    Field("takes_tasks", BOOLEAN),
+    Field("is_disk_full", BOOLEAN),
+    Field("is_only_missing_nodes", BOOLEAN),
+)
+WORKER = View[WorkerView](
+    "WorkerShown",
+    Field("worker_id", TEXT),
+    Field("session_id", ID),
+    Field("host", TEXT),
+    Field("pid", INTEGER),
+    Field("version", TEXT),
+    Field("status", one_of(("active", "draining", "disconnected"))),
+    Field("capacity", INTEGER),
+    Field("queues", array(TEXT)),
+    Field("task_types", array(TEXT)),
+    Field("tasks", array(ID), "task_ids"),
+    Field("cpu_percent", INTEGER),
+    Field("memory_bytes", INTEGER),
+    Field("last_heartbeat", or_null(TIME), "last_heartbeat_ms"),
+    Field("connected_at", or_null(TIME), "connected_ms"),
+)
+WORKERS = View[Workers]("WorkerList", Field("workers", array(WORKER)))

@@ -1,0 +1,206 @@
+"""Views of counts, queues, time series, timings and failures."""
+
+from __future__ import annotations
+
+from operator import attrgetter, itemgetter
+
+from tq.json_views.values import (
+    BOOLEAN,
+    ID,
+    INTEGER,
+    INTEGER_IF_KNOWN,
+    NUMBER,
+    SECONDS,
+    STATUS,
+    TEXT,
+    TIME,
+    cause_name,
+    iso_timestamp,
+    known,
+)
+from tq.json_views.view import Document, Field, View, array, itself, nullable, or_null
+from tq.messages import (
+    DeadLetterGroup,
+    DeadLetters,
+    Failure,
+    Failures,
+    Latency,
+    Queues,
+    QueueStats,
+    QueueView,
+    Series,
+    Stats,
+    Timings,
+    TypeStats,
+    TypeTimings,
+)
+
+_TIERS = ("high", "normal", "low")
+_POINTS = array(INTEGER_IF_KNOWN)
+
+TIERS = View[Stats](
+    "Tiers",
+    *(Field(tier, INTEGER, f"depth_{tier}") for tier in _TIERS),
+    description="Waiting tasks of priority 200-255, 100-199 and 0-99.",
+)
+QUEUE = View[QueueStats](
+    "QueueShown",
+    Field("queue", TEXT),
+    Field("pending", INTEGER),
+    Field("in_progress", INTEGER),
+    Field("scheduled", INTEGER),
+    Field("blocked", INTEGER),
+    Field("retrying", INTEGER),
+    Field("dead_letter", INTEGER),
+    Field("oldest_pending_age_ms", INTEGER),
+    Field("paused", BOOLEAN),
+    Field("paused_reason", TEXT),
+    Field("unserved", array(TEXT)),
+    Field("in_per_minute", INTEGER_IF_KNOWN),
+    Field("out_per_minute", INTEGER_IF_KNOWN),
+    description="One queue. unserved: task types with waiting tasks that no connected worker serves.",
+)
+TASK_TYPE = View[TypeStats](
+    "TypeShown",
+    Field("task_type", TEXT),
+    Field("pending", INTEGER),
+    Field("workers", INTEGER),
+    description="A task type in a queue, and the number of connected workers that serve it.",
+)
+QUEUE_WITH_TYPES = View[QueueView](
+    "QueueWithTypes",
+    *(field._replace(source=f"stats.{field.name}") for field in QUEUE.fields),
+    Field("task_types", array(TASK_TYPE)),
+)
+QUEUES = View[Queues](
+    "QueueList",
+    Field("queues", array(QUEUE_WITH_TYPES)),
+    Field("omitted_queues", INTEGER, default=0),
+)
+STATS = View[Stats](
+    "StatsShown",
+    Field("pending_count", INTEGER),
+    Field("in_progress_count", INTEGER),
+    Field("scheduled_count", INTEGER),
+    Field("blocked_count", INTEGER),
+    Field("retrying_count", INTEGER),
+    Field("completed_count", INTEGER),
+    Field("dead_letter_count", INTEGER),
+    Field("cancelled_count", INTEGER),
+    Field("expired_count", INTEGER),
+    Field("completed_last_hour", INTEGER),
+    Field("failed_last_hour", INTEGER),
+    Field("worker_count", INTEGER),
+    Field("avg_processing_time_ms", INTEGER),
+    Field("oldest_pending_age_ms", INTEGER),
+    Field("queues", array(QUEUE)),
+    Field("durability", TEXT),
+    Field("omitted_queues", INTEGER, default=0),
+    Field("queue_depth_by_priority", TIERS, itself),
+)
+QUEUE_DEPTH = View[QueueStats](
+    "QueueDepth", Field("queue", TEXT), Field("pending", INTEGER), Field("paused", BOOLEAN)
+)
+QUEUE_DEPTHS = View[Stats](
+    "QueueDepths",
+    Field("pending_count", INTEGER),
+    Field("oldest_pending_age_ms", INTEGER),
+    Field("queue_depth_by_priority", TIERS, itself),
+    Field("queues", array(QUEUE_DEPTH)),
+    Field("omitted_queues", INTEGER),
+)
+PERCENTILES = View[tuple[int, int]](
+    "Percentiles",
+    Field("p50", INTEGER_IF_KNOWN, itemgetter(0)),
+    Field("p99", INTEGER_IF_KNOWN, itemgetter(1)),
+)
+LATENCY = View[Latency](
+    "LatencyShown",
+    Field("window_seconds", SECONDS, "window_ms"),
+    Field("queue_wait_ms", PERCENTILES, attrgetter("wait_p50_ms", "wait_p99_ms")),
+    Field("run_ms", PERCENTILES, attrgetter("run_p50_ms", "run_p99_ms")),
+)
+DEPTHS = View[Series]("Depths", *(Field(tier, _POINTS) for tier in _TIERS))
+SERIES = View[Series](
+    "SeriesShown",
+    Field("now", TIME, "now_ms"),
+    Field("start", TIME, "start_ms"),
+    Field("step_seconds", INTEGER, lambda _: 60),
+    Field("submitted", _POINTS),
+    Field("completed", _POINTS),
+    Field("failed", _POINTS),
+    Field("depth", DEPTHS, itself),
+    Field("latency", LATENCY),
+    description="Per-minute values, null if unknown. "
+    "`failed` counts attempts; `depth` is taken at the minute's end.",
+)
+TYPE_TIMINGS = View[TypeTimings](
+    "TypeTimingsShown",
+    Field("task_type", TEXT),
+    Field("completed", INTEGER),
+    Field("failed", INTEGER),
+    Field("dead_lettered", INTEGER),
+    Field("total_ms", INTEGER),
+    Field("mean_ms", INTEGER_IF_KNOWN),
+    Field("p50_ms", INTEGER_IF_KNOWN),
+    Field("p99_ms", INTEGER_IF_KNOWN),
+    Field("error_rate", nullable(NUMBER)),
+    description="`failed` counts attempts, and `error_rate` is their fraction. Percentiles are estimates.",
+)
+TIMINGS = View[Timings](
+    "TimingsShown",
+    Field("task_types", array(TYPE_TIMINGS), "types"),
+    Field("window_seconds", SECONDS, "window_ms"),
+    description="Task types by total run time, largest first.",
+)
+FAILURE = View[Failure](
+    "FailureShown",
+    Field("at", TIME, "at_ms"),
+    Field("task_id", ID),
+    Field("task_type", TEXT),
+    Field("queue", TEXT),
+    Field("status", STATUS, "state"),
+    Field("attempt", INTEGER),
+    Field("worker_id", or_null(TEXT)),
+    Field("outcome", TEXT, lambda failure: cause_name(failure.cause) if failure.cause >= 0 else "dependency"),
+    Field("error", or_null(TEXT)),
+    description="A failure and the status it led to. `outcome` is `dependency` if no attempt ran.",
+)
+FAILURES = View[Failures]("FailureList", Field("failures", array(FAILURE)))
+DEAD_LETTER_GROUP = View[DeadLetterGroup](
+    "DeadLetterGroupShown",
+    Field("fingerprint", TEXT),
+    Field("task_type", TEXT),
+    Field("queue", TEXT),
+    Field("error", TEXT),
+    Field("location", or_null(TEXT), default=None),
+    Field("count", INTEGER, "tasks"),
+    Field("first_seen", TIME, "first_ms"),
+    Field("last_seen", TIME, "last_ms"),
+    Field("sample_task_id", ID, "task_id"),
+    description="Tasks of one type, queue and location "
+    "whose errors differ only in values such as numbers and ids.",
+)
+DEAD_LETTERS = View[DeadLetters](
+    "DeadLetterGroups",
+    Field("groups", array(DEAD_LETTER_GROUP)),
+    Field("total", INTEGER),
+    Field("scanned", INTEGER),
+    Field("complete", BOOLEAN, lambda found: found.scanned >= found.total),
+    description="The groups cover the newest `scanned` dead letters, which is all of them if `complete`.",
+)
+
+
+def latest_minute(series: Series) -> Document:
+    """The current minute of a series, as sent with each stats event."""
+    minutes = len(series.submitted)
+    return {
+        "minute": {
+            "at": iso_timestamp(series.start_ms + (minutes - 1) * 60_000),
+            "submitted": known(series.submitted[-1]),
+            "completed": known(series.completed[-1]),
+            "failed": known(series.failed[-1]),
+            "depth": {tier: known(getattr(series, tier)[-1]) for tier in _TIERS},
+        },
+        "latency": LATENCY.encode(series.latency),
+    }

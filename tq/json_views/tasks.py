@@ -1,0 +1,156 @@
+"""Views of tasks, of lists of them, and of the requests that change them."""
+
+from __future__ import annotations
+
+from operator import itemgetter
+from types import SimpleNamespace
+
+from tq.json_views.values import (
+    ANY,
+    BOOLEAN,
+    BYTES_OR_NULL,
+    CURSOR,
+    FACTOR,
+    ID,
+    INTEGER,
+    INTEGER_IF_KNOWN,
+    SECONDS,
+    STATUS,
+    TEXT,
+    TEXT_MAP,
+    TIME,
+    cause_name,
+    one_of,
+)
+from tq.json_views.view import Field, View, array, nullable, or_null
+from tq.messages import Changed, Purged, SearchPage, TaskPage, TaskRef
+from tq.payloads import Readable
+from tq.retry import STRATEGIES, RetryPolicy
+from tq.task import Attempt, Counters, TaskView
+
+RETRY_POLICY = View[RetryPolicy](
+    "RetryPolicyShown",
+    Field("strategy", one_of(STRATEGIES, STRATEGIES.__getitem__)),
+    Field("base_seconds", SECONDS, "base_ms"),
+    Field("factor", FACTOR, "factor_permille"),
+    Field("cap_seconds", SECONDS, "cap_ms"),
+    Field("jitter", FACTOR, "jitter_permille"),
+    Field("delays_seconds", array(SECONDS), "delays_ms"),
+)
+ATTEMPT = View[Attempt](
+    "AttemptShown",
+    Field("number", INTEGER),
+    Field("worker_id", TEXT),
+    Field("started_at", or_null(TIME), "started_ms"),
+    Field("ended_at", or_null(TIME), "ended_ms"),
+    Field("outcome", nullable(TEXT), lambda attempt: cause_name(attempt.cause) if attempt.ended_ms else None),
+    Field("error", or_null(TEXT)),
+    Field("fencing_token", INTEGER, "token"),
+    description="One attempt. `outcome` is null while it runs.",
+)
+PROGRESS = View[tuple[int, str]](
+    "Progress",
+    Field("fraction", FACTOR, itemgetter(0)),
+    Field("text", TEXT, itemgetter(1)),
+)
+COUNTERS = View[Counters](
+    "CountersShown",
+    *(Field(name, INTEGER) for name in Counters._fields),
+    description="Attempts by outcome.",
+)
+DECODED_VALUE = View[Readable](
+    "DecodedValue",
+    Field("format", one_of(("call", "msgpack", "json", "text"))),
+    Field("value", ANY),
+    description="A best-effort reading of a payload or result. "
+    'A `call` is `{"args": [...], "kwargs": {...}}`.',
+)
+
+
+def _result_bytes(task: TaskView) -> int:
+    return task.result_bytes if task.result is None else len(task.result)
+
+
+TASK = View[TaskView](
+    "TaskShown",
+    Field("task_id", ID),
+    Field("task_type", TEXT),
+    Field("queue", TEXT),
+    Field("status", STATUS, "state"),
+    Field("state_reason", TEXT),
+    Field("priority", INTEGER),
+    Field("created_at", or_null(TIME), "created_ms"),
+    Field("updated_at", or_null(TIME), "updated_ms"),
+    Field("started_at", or_null(TIME), "started_ms"),
+    Field("ended_at", or_null(TIME), "ended_ms"),
+    Field("schedule_at", or_null(TIME), "schedule_at_ms"),
+    Field("expires_at", or_null(TIME), "expires_at_ms"),
+    Field("timeout_seconds", SECONDS, "timeout_ms"),
+    Field("max_retries", INTEGER),
+    Field("retry_count", INTEGER),
+    Field("retry", RETRY_POLICY),
+    Field("worker_id", or_null(TEXT)),
+    Field("result", BYTES_OR_NULL),
+    Field("error", or_null(TEXT)),
+    Field("progress", or_null(PROGRESS)),
+    Field("attempts", array(ATTEMPT)),
+    Field("counters", COUNTERS),
+    Field("payload", BYTES_OR_NULL),
+    Field("payload_bytes", INTEGER_IF_KNOWN),
+    Field("result_bytes", INTEGER_IF_KNOWN, _result_bytes),
+    Field("dependencies", array(ID)),
+    Field("unique_key", or_null(TEXT)),
+    Field("metadata", TEXT_MAP),
+    Field("result_ttl", or_null(SECONDS), "result_ttl_ms", default=None),
+    Field("payload_decoded", or_null(DECODED_VALUE), None, default=None),
+    Field("result_decoded", or_null(DECODED_VALUE), None, default=None),
+    Field(
+        "arguments",
+        TEXT,
+        description="A summary, in searches and with `with_arguments`.",
+        default="",
+        omit_if_empty=True,
+    ),
+    description="A task. `state_reason` explains its status.\n\n"
+    "The decoded fields are absent from lists, "
+    "and null for omitted, empty or binary data or more than 64 KiB.",
+)
+TASK_PAGE = View[TaskPage](
+    "TaskList",
+    Field("tasks", array(TASK)),
+    Field("total", INTEGER),
+    Field("limit", INTEGER),
+    Field("offset", INTEGER),
+    Field("next_cursor", CURSOR),
+    description="A page of tasks. `next_cursor` is null on the last page.",
+)
+SEARCH_PAGE = View[SearchPage](
+    "SearchResults",
+    Field("tasks", array(TASK)),
+    Field("scanned", INTEGER),
+    Field("next_cursor", CURSOR),
+    description="The matches among `scanned` tasks. `next_cursor` is null once the scan is complete.",
+)
+TASK_REF = View[TaskRef]("TaskStatus", Field("task_id", ID), Field("status", STATUS, "state"))
+SUBMITTED_TASK = View[SimpleNamespace](
+    "SubmittedTask", *TASK_REF.fields, Field("created_at", TIME, "created_ms")
+)
+SUBMITTED_TASKS = View[SimpleNamespace](
+    "SubmittedTasks",
+    Field("task_ids", array(ID)),
+    Field("existing", array(INTEGER)),
+    description="Task ids in request order. `existing` lists the positions of tasks that already existed.",
+)
+CHANGED = View[Changed](
+    "ChangedTasks",
+    Field("done", INTEGER),
+    Field("skipped", INTEGER),
+    Field("next_cursor", CURSOR),
+    description="`skipped` counts missing or ineligible tasks. `next_cursor` is null after the last step.",
+)
+PURGED = View[Purged](
+    "PurgedTasks",
+    Field("purged", INTEGER),
+    Field("more", BOOLEAN),
+    description="Repeat the request while `more` is true.",
+)

@@ -1,0 +1,115 @@
+"""Views of workflows and of the steps of durable tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from tq.json_views.tasks import DECODED_VALUE
+from tq.json_views.values import (
+    BOOLEAN,
+    BYTES_OR_NULL,
+    ID,
+    INTEGER,
+    INTEGER_IF_KNOWN,
+    STATUS,
+    TEXT,
+    TIME,
+    one_of,
+)
+from tq.json_views.view import Field, View, array, nullable, or_null
+from tq.messages import NodeView, Step, StepPage, WorkflowTree
+from tq.payloads import DISPLAY_BYTES_MAX, Readable, readable_result
+from tq.workflow import NAME_OF_ROLE
+
+STEP_KINDS = ("step", "sleep", "call", "signal")
+STEP_STATUSES = ("waiting", "done", "failed", "timed_out")
+
+
+class PlacedNode(NamedTuple):
+    """A node with the id of its chain, group or caller."""
+
+    node: NodeView
+    parent_id: bytes | None
+
+
+class DecodableSteps(NamedTuple):
+    """`next_offset` is None on the last page."""
+
+    steps: list[Step]
+    total: int
+    next_offset: int | None
+
+
+def with_parents(tree: WorkflowTree) -> Iterator[PlacedNode]:
+    path = [tree.parent_id]
+    for node in tree.nodes:
+        yield PlacedNode(node, path[node.depth])
+        path[node.depth + 1 :] = [node.task_id]
+
+
+def decodable_steps(page: StepPage, offset: int) -> DecodableSteps:
+    """Cut the page that starts at `offset` once it has DISPLAY_BYTES_MAX of values to decode."""
+    steps, size = [], 0
+    for step in page.steps:
+        steps.append(step)
+        size += len(step.value or b"")
+        if size >= DISPLAY_BYTES_MAX:
+            break
+    end = offset + len(steps)
+    return DecodableSteps(steps, page.total, end if end < page.total else None)
+
+
+def _decoded_value(step: Step) -> Readable | None:
+    return readable_result(step.value or b"", is_call=True)
+
+
+NODE = View[PlacedNode](
+    "WorkflowNodeShown",
+    Field("task_id", ID, "node.task_id"),
+    Field("parent_id", or_null(ID)),
+    Field("depth", INTEGER, "node.depth"),
+    Field("role", one_of(NAME_OF_ROLE.values(), NAME_OF_ROLE.__getitem__), "node.role"),
+    Field("task_type", TEXT, "node.task_type"),
+    Field("status", STATUS, "node.state"),
+    Field("state_reason", TEXT, "node.state_reason"),
+    Field("members", INTEGER, "node.members"),
+    Field("done", INTEGER, "node.done"),
+    Field("total", INTEGER, "node.total"),
+    Field("failed_task_id", or_null(ID), "node.failed_id"),
+    Field("steps", INTEGER, "node.steps"),
+    Field("step_name", or_null(TEXT), "node.step_name"),
+    Field("started_at", or_null(TIME), "node.started_ms"),
+    Field("ended_at", or_null(TIME), "node.ended_ms"),
+    description="A task, chain or group. The members of a task are the children of its calls.\n\n"
+    "`members` counts them, listed or not. "
+    "`done` and `total` count the tasks in a chain or group at any depth.",
+)
+WORKFLOW = View[WorkflowTree](
+    "WorkflowShown",
+    Field("nodes", array(NODE), with_parents),
+    description="`nodes` are in depth-first order, starting with the requested task.",
+)
+STEP = View[Step](
+    "StepShown",
+    Field("kind", one_of(STEP_KINDS, STEP_KINDS.__getitem__)),
+    Field("name", TEXT),
+    Field("occurrence", INTEGER),
+    Field("status", one_of(STEP_STATUSES, STEP_STATUSES.__getitem__), "state"),
+    Field("awaited", BOOLEAN, "is_awaited"),
+    Field("created_at", or_null(TIME), "created_ms"),
+    Field("ended_at", or_null(TIME), "ended_ms"),
+    Field("due_at", or_null(TIME), "due_ms"),
+    Field("child_id", or_null(ID)),
+    Field("error", or_null(TEXT)),
+    Field("value_bytes", INTEGER_IF_KNOWN),
+    Field("value_base64", BYTES_OR_NULL, "value"),
+    Field("value_decoded", or_null(DECODED_VALUE), _decoded_value),
+    description="`awaited` is false for a signal that the task has not asked for yet.",
+)
+STEP_PAGE = View[DecodableSteps](
+    "StepList",
+    Field("steps", array(STEP)),
+    Field("total", INTEGER),
+    Field("next_offset", nullable(INTEGER)),
+)
