@@ -151,6 +151,7 @@ generated: setup
 	@$(BIN)/python scripts/protos.py --check
 	@$(BIN)/python scripts/protocol_page.py --check
 	@$(BIN)/python scripts/reference.py --check
+	@$(BIN)/python scripts/dashboard_types.py --check
 
 dashboard: tools  ## check the types and formatting of the dashboard's JavaScript
 	@$(BROWSER_TESTS)/node_modules/.bin/tsc --project $(DASHBOARD)

@@ -10,45 +10,45 @@ const API = '/api/v1';
 /** @param {string} text */
 const part = (text) => encodeURIComponent(text);
 
-/** @param {Signal} [signal] @returns {Promise<import('./types.js').Me>} */
+/** @param {Signal} [signal] @returns {Promise<import('./schemas.js').Me>} */
 export const me = (signal) => call('GET', `${API}/me`, { signal });
 
 /**
  * A degraded broker responds 503 with a normal body.
  * @param {Signal} [signal]
- * @returns {Promise<import('./types.js').Health>}
+ * @returns {Promise<import('./schemas.js').HealthShown>}
  */
 export const health = (signal) => call('GET', `${API}/health`, { signal, accept: [503] });
 
 /** @param {Signal} [signal] @returns {Promise<import('./types.js').Stats>} */
 export const stats = (signal) => call('GET', `${API}/stats`, { signal });
 
-/** @param {Signal} [signal] @returns {Promise<import('./types.js').Series>} */
+/** @param {Signal} [signal] @returns {Promise<import('./schemas.js').SeriesShown>} */
 export const series = (signal) => call('GET', `${API}/series`, { signal });
 
 /**
  * The latest failed attempts, newest first.
  * @param {number} limit
  * @param {Signal} [signal]
- * @returns {Promise<import('./types.js').Failure[]>}
+ * @returns {Promise<import('./schemas.js').FailureShown[]>}
  */
 export const failures = async (limit, signal) =>
   (await call('GET', `${API}/failures`, { query: { limit }, signal })).failures;
 
-/** @param {Signal} [signal] @returns {Promise<import('./types.js').Cluster>} */
+/** @param {Signal} [signal] @returns {Promise<import('./schemas.js').ClusterShown>} */
 export const cluster = (signal) => call('GET', `${API}/cluster`, { signal });
 
-/** @param {Signal} [signal] @returns {Promise<import('./types.js').Worker[]>} */
+/** @param {Signal} [signal] @returns {Promise<import('./schemas.js').WorkerShown[]>} */
 export const workers = async (signal) => (await call('GET', `${API}/workers`, { signal })).workers;
 
-/** @param {Signal} [signal] @returns {Promise<import('./types.js').Queue[]>} */
+/** @param {Signal} [signal] @returns {Promise<import('./schemas.js').QueueWithTypes[]>} */
 export const queues = async (signal) => (await call('GET', `${API}/queues`, { signal })).queues;
 
 /**
  * A page of tasks without their results.
  * @param {TaskFilter & {worker_id?: string, order?: string, limit?: number, cursor?: string, with_arguments?: boolean}} query
  * @param {Signal} [signal]
- * @returns {Promise<import('./types.js').TaskList>}
+ * @returns {Promise<import('./schemas.js').TaskList>}
  */
 export const tasks = (query, signal) =>
   call('GET', `${API}/tasks`, { query: { ...query, with_result: false }, signal });
@@ -61,11 +61,11 @@ export const tasksWithArguments = async (query, signal) =>
  * One step of a search.
  * @param {import('./api.js').Query} query
  * @param {Signal} [signal]
- * @returns {Promise<{tasks: import('./types.js').Task[], scanned: number, next_cursor: string|null}>}
+ * @returns {Promise<import('./schemas.js').SearchResults>}
  */
 export const searchTasks = (query, signal) => call('GET', `${API}/search`, { query, signal });
 
-/** @param {string|null} minutes @param {Signal} [signal] @returns {Promise<import('./types.js').Timings>} */
+/** @param {string|null} minutes @param {Signal} [signal] @returns {Promise<import('./schemas.js').TimingsShown>} */
 export const timings = (minutes, signal) => call('GET', `${API}/timings`, { query: { minutes }, signal });
 
 /** How many tasks match. @param {TaskFilter} filter @param {Signal} [signal] @returns {Promise<number>} */
@@ -76,7 +76,7 @@ export const matching = async (filter, signal) => (await tasks({ ...filter, limi
  * @param {string} id
  * @param {{with_payload?: boolean, with_result?: boolean}} parts
  * @param {Signal} [signal]
- * @returns {Promise<import('./types.js').Task>}
+ * @returns {Promise<import('./schemas.js').TaskShown>}
  */
 export const task = (id, parts, signal) =>
   call('GET', `${API}/tasks/${part(id)}`, {
@@ -84,7 +84,7 @@ export const task = (id, parts, signal) =>
     signal,
   });
 
-/** @param {object} body @returns {Promise<{task_id: string, status: string}>} */
+/** @param {object} body @returns {Promise<import('./schemas.js').SubmittedTask>} */
 export const submit = (body) => call('POST', `${API}/tasks`, { body });
 
 /** `force` also cancels a running task. @param {string} id @param {boolean} force */
@@ -105,7 +105,7 @@ export const retry = (id, maxRetries) =>
  * @param {string} id
  * @param {{offset: number, members: number}} query
  * @param {Signal} [signal]
- * @returns {Promise<import('./types.js').WorkflowNode[]>}
+ * @returns {Promise<import('./schemas.js').WorkflowNodeShown[]>}
  */
 export const workflow = async (id, query, signal) =>
   (await call('GET', `${API}/workflows/${part(id)}`, { query: { ...query, limit: 500 }, signal })).nodes;
@@ -114,7 +114,7 @@ export const workflow = async (id, query, signal) =>
  * @param {string} id
  * @param {number} offset
  * @param {Signal} [signal]
- * @returns {Promise<import('./types.js').StepList>}
+ * @returns {Promise<import('./schemas.js').StepList>}
  */
 export const steps = (id, offset, signal) =>
   call('GET', `${API}/tasks/${part(id)}/steps`, { query: { offset }, signal });
@@ -127,7 +127,7 @@ export const sendSignal = (id, body) => call('POST', `${API}/tasks/${part(id)}/s
  * @param {import('./types.js').BulkAction} action
  * @param {object} body
  * @param {Signal} [signal]
- * @returns {Promise<import('./types.js').BulkStep>}
+ * @returns {Promise<import('./schemas.js').ChangedTasks>}
  */
 export const bulk = (action, body, signal) => call('POST', `${API}/tasks/bulk/${action}`, { body, signal });
 
@@ -135,14 +135,14 @@ export const bulk = (action, body, signal) => call('POST', `${API}/tasks/bulk/${
  * Delete tasks with one status.
  * @param {object} body
  * @param {Signal} [signal]
- * @returns {Promise<{purged: number, more: boolean}>}
+ * @returns {Promise<import('./schemas.js').PurgedTasks>}
  */
 export const purge = (body, signal) => call('POST', `${API}/tasks/purge`, { body, signal });
 
 /**
  * @param {{queue?: string, task_type?: string}} query
  * @param {Signal} [signal]
- * @returns {Promise<import('./types.js').DeadGroups>}
+ * @returns {Promise<import('./schemas.js').DeadLetterGroups>}
  */
 export const deadGroups = (query, signal) => call('GET', `${API}/dead-letters`, { query, signal });
 
@@ -157,7 +157,7 @@ export const resume = (queue) => call('POST', `${API}/queues/${part(queue)}/resu
  * A page of schedules, from the name `start`.
  * @param {string|null} start
  * @param {Signal} [signal]
- * @returns {Promise<import('./types.js').ScheduleList>}
+ * @returns {Promise<import('./schemas.js').ScheduleList>}
  */
 export const schedules = (start, signal) => call('GET', `${API}/schedules`, { query: { start }, signal });
 

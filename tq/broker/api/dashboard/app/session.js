@@ -21,8 +21,8 @@ export function forgetKey() {
 
 /**
  * Whether the caller has `permission`.
- * @param {import('./types.js').Me|null} me
- * @param {import('./types.js').Permission} permission
+ * @param {import('./schemas.js').Me|null} me
+ * @param {import('./schemas.js').Permission} permission
  */
 export function may(me, permission) {
   return me !== null && (me.permissions.includes(permission) || me.permissions.includes('admin'));

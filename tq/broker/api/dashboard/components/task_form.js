@@ -9,7 +9,7 @@ import { showDialog } from './dialog.js';
 import { fromBase64, isJson, toBase64, utf8 } from './payload.js';
 import { toast } from './toast.js';
 
-/** @typedef {import('../app/types.js').Task} Task */
+/** @typedef {import('../app/schemas.js').TaskShown} Task */
 /** @typedef {import('./dialog.js').Values} Values */
 /** @typedef {import('./dialog.js').Field} Field */
 /** @typedef {{types: string[], queues: string[]}} Suggestions */

@@ -20,8 +20,8 @@ const NEXT = /** @type {Record<string, string|undefined>} */ ({
   failed: 'Next attempt',
 });
 
-/** @typedef {import('../app/types.js').Task} Task */
-/** @typedef {import('../app/types.js').Attempt} Attempt */
+/** @typedef {import('../app/schemas.js').TaskShown} Task */
+/** @typedef {import('../app/schemas.js').AttemptShown} Attempt */
 
 /** @param {Task} task @returns {HTMLElement} */
 export function timeline(task) {

@@ -17,7 +17,7 @@ const LABELS = /** @type {Record<BulkAction, {verb: string, now: string, done: s
 });
 
 /** The permission that each action requires. */
-export const PERMISSIONS = /** @type {Record<BulkAction, import('../app/types.js').Permission>} */ ({
+export const PERMISSIONS = /** @type {Record<BulkAction, import('../app/schemas.js').Permission>} */ ({
   cancel: 'cancel_tasks',
   retry: 'submit_tasks',
   delete: 'admin',

@@ -10,8 +10,8 @@ import { notice } from '../components/notice.js';
 import { dataTable } from '../components/table.js';
 import { toast } from '../components/toast.js';
 
-/** @typedef {import('../app/types.js').Cluster} Cluster */
-/** @typedef {import('../app/types.js').Member} Member */
+/** @typedef {import('../app/schemas.js').ClusterShown} Cluster */
+/** @typedef {import('../app/schemas.js').MemberShown} Member */
 /** @typedef {import('../app/types.js').View} View */
 /** @typedef {{commit: number, apply: number}} Lag */
 /** @typedef {{lags: Map<string, Lag[]>}} State samples since the page opened, oldest first */

@@ -10,7 +10,7 @@ import { actOnTasks } from './bulk_tasks.js';
 import { taskLink } from './links.js';
 import { argumentSummary } from './task_table.js';
 
-/** @typedef {import('../app/types.js').Task} Task */
+/** @typedef {import('../app/schemas.js').TaskShown} Task */
 /** @typedef {import('../app/types.js').View} View */
 
 const LINE_CHARS_MAX = 140;
@@ -18,8 +18,8 @@ const LINE_CHARS_MAX = 140;
 /**
  * @param {View} view
  * @param {string} fingerprint
- * @param {import('../app/types.js').DeadGroup|undefined} group undefined if the group no longer exists
- * @param {import('../app/types.js').TaskList} list
+ * @param {import('../app/schemas.js').DeadLetterGroupShown|undefined} group undefined if the group no longer exists
+ * @param {import('../app/schemas.js').TaskList} list
  * @param {{trail: string[]}} state
  */
 export function deadList(view, fingerprint, group, list, state) {
@@ -133,7 +133,7 @@ function actions(view, task) {
   );
 }
 
-/** @param {View} view @param {import('../app/types.js').TaskList} list @param {{trail: string[]}} state */
+/** @param {View} view @param {import('../app/schemas.js').TaskList} list @param {{trail: string[]}} state */
 function pager(view, list, state) {
   const cursor = view.route.query.get('cursor');
   if (cursor === null && list.next_cursor === null) return null;

@@ -15,10 +15,10 @@ import { deadList } from './dead_list.js';
 import { deadLetterFilterBar } from './filters.js';
 import { queueLink, typeLink } from './links.js';
 
-/** @typedef {import('../app/types.js').DeadGroup} DeadGroup */
-/** @typedef {import('../app/types.js').DeadGroups} DeadGroups */
+/** @typedef {import('../app/schemas.js').DeadLetterGroupShown} DeadGroup */
+/** @typedef {import('../app/schemas.js').DeadLetterGroups} DeadGroups */
 /** @typedef {import('../app/types.js').View} View */
-/** @typedef {{found: DeadGroups|null, tasks: import('../app/types.js').TaskList|null}} Data */
+/** @typedef {{found: DeadGroups|null, tasks: import('../app/schemas.js').TaskList|null}} Data */
 /** @typedef {{trail: string[]}} State */
 
 const REFRESH_MS = 5_000;

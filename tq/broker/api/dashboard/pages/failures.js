@@ -10,7 +10,7 @@ import { queueLink, taskLink, typeLink, workerLink } from './links.js';
 
 const ERROR_CHARS_MAX = 200;
 
-/** @typedef {import('../app/types.js').Failure} Failure */
+/** @typedef {import('../app/schemas.js').FailureShown} Failure */
 
 /** @param {Failure[]} failures */
 export function failureTable(failures) {

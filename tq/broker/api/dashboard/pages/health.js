@@ -5,10 +5,10 @@ import { duration, pluralize, escapeName } from '../app/format.js';
 import { icon } from '../components/icon.js';
 import { unserved } from './unserved.js';
 
-/** @typedef {import('../app/types.js').Cluster} Cluster */
-/** @typedef {import('../app/types.js').Health} Health */
+/** @typedef {import('../app/schemas.js').ClusterShown} Cluster */
+/** @typedef {import('../app/schemas.js').HealthShown} Health */
 /** @typedef {import('../app/types.js').Stats} Stats */
-/** @typedef {import('../app/types.js').Worker} Worker */
+/** @typedef {import('../app/schemas.js').WorkerShown} Worker */
 
 const OLD_MS = 60_000;
 const LINES_MAX = 8;

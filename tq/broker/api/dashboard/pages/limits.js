@@ -9,10 +9,9 @@ import { dataTable } from '../components/table.js';
 import { toast } from '../components/toast.js';
 
 /** @typedef {import('../app/types.js').View} View */
-/** @typedef {{name: string, concurrency: number|null, rate: string|null, burst: number|null}} Size */
-/** @typedef {Size & {role: string, key: string, running: number, waiting: number, holding: boolean}} Key */
-/** @typedef {Size & {scope: string}} Override */
-/** @typedef {{keys: Key[], overrides: Override[], total_keys: number}} Limits */
+/** @typedef {import('../app/schemas.js').KeyShown} Key */
+/** @typedef {import('../app/schemas.js').OverrideShown} Override */
+/** @typedef {import('../app/schemas.js').LimitList} Limits */
 
 const REFRESH_MS = 2_000;
 const LIMITS = '/api/v1/limits';
@@ -93,7 +92,7 @@ function keyTable(rows) {
   });
 }
 
-/** @param {Size} limit */
+/** @param {Key|Override} limit */
 function size({ concurrency, rate, burst }) {
   const parts = concurrency === null ? [] : [`${count(concurrency)} at once`];
   if (rate !== null) parts.push(burst === 1 ? rate : `${rate} (burst ${burst})`);

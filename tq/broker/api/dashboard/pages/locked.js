@@ -40,7 +40,7 @@ const LABELS = {
   admin: 'do everything',
 };
 
-/** Describe the key's permissions. @param {import('../app/types.js').Permission[]} permissions */
+/** Describe the key's permissions. @param {import('../app/schemas.js').Permission[]} permissions */
 function allowed(permissions) {
   return permissions.length === 0
     ? 'This key has no permissions. Sign out and enter another.'

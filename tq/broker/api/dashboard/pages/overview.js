@@ -10,7 +10,7 @@ import { leaderlessNotice } from '../components/notice.js';
 import { failureTable } from './failures.js';
 import { healthLines } from './health.js';
 
-/** @typedef {import('../app/types.js').Series} Series */
+/** @typedef {import('../app/schemas.js').SeriesShown} Series */
 /** @typedef {import('../app/types.js').Stats} Stats */
 /** @typedef {import('../app/types.js').View} View */
 /** @typedef {{at: number|null}} Cursor */
@@ -43,15 +43,15 @@ const STATES = /** @type {const} */ ([
 
 /**
  * @typedef {object} Data
- * @property {import('../app/types.js').Health} health
- * @property {import('../app/types.js').Cluster} cluster
+ * @property {import('../app/schemas.js').HealthShown} health
+ * @property {import('../app/schemas.js').ClusterShown} cluster
  * @property {Numbers|null} numbers null if there has been no leader since the page opened
  */
 
 /**
  * @typedef {object} Numbers Data that requires a leader.
- * @property {import('../app/types.js').Worker[]} workers
- * @property {import('../app/types.js').Failure[]} failures
+ * @property {import('../app/schemas.js').WorkerShown[]} workers
+ * @property {import('../app/schemas.js').FailureShown[]} failures
  * @property {Series} series
  * @property {Stats} stats
  */
@@ -249,7 +249,7 @@ function charts(view, state, series) {
   );
 }
 
-/** @param {Numbers} numbers @param {Stats} stats @param {import('../app/types.js').Latency} latency */
+/** @param {Numbers} numbers @param {Stats} stats @param {import('../app/schemas.js').LatencyShown} latency */
 function vitals(numbers, stats, latency) {
   const over = `last ${pluralize(latency.window_seconds / 60, 'minute')}`;
   const active = numbers.workers.filter((worker) => worker.status === 'active');
@@ -307,7 +307,7 @@ function figure(value, label) {
   return [value, h('small', null, ` ${label}`)];
 }
 
-/** Estimated from histogram buckets. @param {import('../app/types.js').Percentiles} found */
+/** Estimated from histogram buckets. @param {import('../app/schemas.js').Percentiles} found */
 function percentiles({ p50, p99 }) {
   if (p50 === null || p99 === null) return [figure('–', 'no tasks ran')];
   return [figure(approximate(p50), 'p50'), figure(approximate(p99), 'p99')];

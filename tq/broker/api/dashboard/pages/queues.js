@@ -15,7 +15,7 @@ import { toast } from '../components/toast.js';
 import { queueLink } from './links.js';
 import { unserved } from './unserved.js';
 
-/** @typedef {import('../app/types.js').Queue} Queue */
+/** @typedef {import('../app/schemas.js').QueueWithTypes} Queue */
 /** @typedef {import('../app/types.js').View} View */
 
 const REFRESH_MS = 2_000;

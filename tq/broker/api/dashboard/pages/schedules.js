@@ -11,8 +11,8 @@ import { dataTable } from '../components/table.js';
 import { ago, full } from '../components/time.js';
 import { toast, toastError } from '../components/toast.js';
 
-/** @typedef {import('../app/types.js').Schedule} Schedule */
-/** @typedef {import('../app/types.js').ScheduleList} Data */
+/** @typedef {import('../app/schemas.js').ScheduleShown} Schedule */
+/** @typedef {import('../app/schemas.js').ScheduleList} Data */
 /** @typedef {import('../app/types.js').View} View */
 
 const REFRESH_MS = 2_000;

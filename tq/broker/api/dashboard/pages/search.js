@@ -19,7 +19,7 @@ const ROUND_MS = 30_000;
 /**
  * @typedef {object} Scan
  * @property {Record<string, string>} filter
- * @property {import('../app/types.js').Task[]} tasks
+ * @property {import('../app/schemas.js').TaskShown[]} tasks
  * @property {number} scanned
  * @property {string|null} cursor where to continue; null once the scan is complete
  * @property {AbortSignal} signal aborted when the query changes or the page is left

@@ -32,11 +32,11 @@ import { facts } from './task_facts.js';
 import { stepsSection } from './task_steps.js';
 import { loadTree, workflowGraph } from './workflow_graph.js';
 
-/** @typedef {import('../app/types.js').Task} Task */
+/** @typedef {import('../app/schemas.js').TaskShown} Task */
 /** @typedef {import('../app/types.js').View} View */
 /** @typedef {{data: Uint8Array|null, choice: {form: import('../components/payload.js').Form|null}}} Part */
 /** @typedef {import('./workflow_graph.js').Branch} Branch */
-/** @typedef {{found: Task, tree: Branch|null, steps: import('../app/types.js').StepList|null}} Loaded */
+/** @typedef {{found: Task, tree: Branch|null, steps: import('../app/schemas.js').StepList|null}} Loaded */
 /**
  * @typedef {{payload: Part, result: Part, isEnded: boolean, socket: WebSocket|null, hasWorkflows: boolean,
  *   pages: import('./workflow_graph.js').Pages, stepOffsets: number[]} &

@@ -9,7 +9,7 @@ import { isJson, toBase64 } from '../components/payload.js';
 import { newId, submitTask } from '../components/task_form.js';
 import { toast, toastError } from '../components/toast.js';
 
-/** @typedef {import('../app/types.js').Task} Task */
+/** @typedef {import('../app/schemas.js').TaskShown} Task */
 /** @typedef {import('../app/types.js').View} View */
 /** @typedef {import('../components/dialog.js').DialogSpec} DialogSpec */
 

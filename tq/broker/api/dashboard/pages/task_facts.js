@@ -5,7 +5,7 @@ import { bytes, count, duration, pluralize, escapeName, statusLabel } from '../a
 import { timestamp } from '../components/time.js';
 import { queueLink, taskLink, typeLink, workerLink } from './links.js';
 
-/** @typedef {import('../app/types.js').Task} Task */
+/** @typedef {import('../app/schemas.js').TaskShown} Task */
 
 const DEPENDENCIES_SHOWN_MAX = 50;
 /** Singular label of each counter. */
@@ -21,7 +21,7 @@ const CAUSES = /** @type {Record<string, string>} */ ({
 /** Facts that apply to a chain or group, which no worker runs. */
 const COMPOSITE_FACTS = new Set(['Part of', 'Type', 'Created', 'Updated', 'Ended']);
 
-/** @param {Task} task @param {import('../app/types.js').WorkflowNode|undefined} node */
+/** @param {Task} task @param {import('../app/schemas.js').WorkflowNodeShown|undefined} node */
 export function facts(task, node) {
   const { dependencies, metadata } = task;
   const isComposite = node !== undefined && node.role !== 'task';

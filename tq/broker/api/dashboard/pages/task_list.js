@@ -9,7 +9,7 @@ import { count, duration } from '../app/format.js';
 import { orderOf, ordersOf, sorted } from '../components/table.js';
 import { runMs } from './task_table.js';
 
-/** @typedef {import('../app/types.js').Task} Task */
+/** @typedef {import('../app/schemas.js').TaskShown} Task */
 /** @typedef {import('../app/types.js').TaskFilter} TaskFilter */
 /** @typedef {import('../components/table.js').Order} Order */
 
@@ -87,7 +87,7 @@ export async function readRows(query, filter, signal) {
 }
 
 /**
- * @param {import('../app/types.js').TaskList} all
+ * @param {import('../app/schemas.js').TaskList} all
  * @param {Order} order
  * @param {number} from
  * @returns {Rows}

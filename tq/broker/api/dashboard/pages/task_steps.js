@@ -8,8 +8,8 @@ import { dataTable } from '../components/table.js';
 import { ago } from '../components/time.js';
 import { taskLink } from './links.js';
 
-/** @typedef {import('../app/types.js').Step} Step */
-/** @typedef {import('../app/types.js').StepList} StepList */
+/** @typedef {import('../app/schemas.js').StepShown} Step */
+/** @typedef {import('../app/schemas.js').StepList} StepList */
 
 const DETAIL_CHARS_MAX = 200;
 /** The badge style of each step status. */

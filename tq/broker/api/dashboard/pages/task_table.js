@@ -11,7 +11,7 @@ import { queueLink, taskLink, typeLink, workerLink } from './links.js';
 const REASON_CHARS_MAX = 160;
 const LIVE = new Set(['pending', 'scheduled', 'blocked', 'failed']);
 
-/** @typedef {import('../app/types.js').Task} Task */
+/** @typedef {import('../app/schemas.js').TaskShown} Task */
 /** @typedef {import('../components/table.js').Table<Task>} TaskTable */
 /** @typedef {import('../components/table.js').Column<Task>} TaskColumn */
 

@@ -11,7 +11,7 @@ import { dataTable, nextOrder, orderOf, ordersOf, sorted } from '../components/t
 import { choice } from './filters.js';
 import { typeLink } from './links.js';
 
-/** @typedef {import('../app/types.js').Timings} Timings */
+/** @typedef {import('../app/schemas.js').TimingsShown} Timings */
 /** @typedef {Timings['task_types'][number]} Row */
 
 const REFRESH_MS = 5_000;

@@ -14,9 +14,9 @@ import { toast } from '../components/toast.js';
 import { names, taskLink } from './links.js';
 import { taskTable } from './task_table.js';
 
-/** @typedef {import('../app/types.js').Worker} Worker */
+/** @typedef {import('../app/schemas.js').WorkerShown} Worker */
 /** @typedef {import('../app/types.js').View} View */
-/** @typedef {{workers: Worker[], tasks: import('../app/types.js').TaskList|null}} Data */
+/** @typedef {{workers: Worker[], tasks: import('../app/schemas.js').TaskList|null}} Data */
 
 const REFRESH_MS = 2_000;
 const TASKS_MAX = 100;

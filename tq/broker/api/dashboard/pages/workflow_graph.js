@@ -7,7 +7,7 @@ import { badge } from '../components/badge.js';
 import { taskLink } from './links.js';
 
 /** @typedef {import('../app/types.js').View} View */
-/** @typedef {import('../app/types.js').WorkflowNode} WorkflowNode */
+/** @typedef {import('../app/schemas.js').WorkflowNodeShown} WorkflowNode */
 /** @typedef {{node: WorkflowNode, listed: Branch[], offset: number}} Branch `listed` starts at `offset` */
 /** @typedef {Map<string, number>} Pages the offset of each node that the user has opened or paged */
 

@@ -1,0 +1,560 @@
+/**
+ * @file Types of REST responses.
+ * Generated from the OpenAPI document by scripts/dashboard_types.py; do not edit.
+ */
+
+/**
+ * @typedef {object} Alive
+ * @property {string} status
+ */
+
+/**
+ * One attempt. `outcome` is null while it runs.
+ * @typedef {object} AttemptShown
+ * @property {number} number
+ * @property {string} worker_id
+ * @property {string|null} started_at
+ * @property {string|null} ended_at
+ * @property {string|null} outcome
+ * @property {string|null} error
+ * @property {number} fencing_token
+ */
+
+/**
+ * `skipped` counts missing or ineligible tasks. `next_cursor` is null after the last step.
+ * @typedef {object} ChangedTasks
+ * @property {number} done
+ * @property {number} skipped
+ * @property {string|null} next_cursor
+ */
+
+/**
+ * @typedef {object} ClusterShown
+ * @property {string|null} leader
+ * @property {Array<MemberShown>} members
+ */
+
+/**
+ * Attempts by outcome.
+ * @typedef {object} CountersShown
+ * @property {number} errors
+ * @property {number} timeouts
+ * @property {number} crashes
+ * @property {number} leases_lost
+ * @property {number} releases
+ * @property {number} snoozes
+ */
+
+/**
+ * Tasks of one type, queue and location whose errors differ only in values such as numbers and ids.
+ * @typedef {object} DeadLetterGroupShown
+ * @property {string} fingerprint
+ * @property {string} task_type
+ * @property {string} queue
+ * @property {string} error
+ * @property {string|null} [location]
+ * @property {number} count
+ * @property {string} first_seen
+ * @property {string} last_seen
+ * @property {string} sample_task_id
+ */
+
+/**
+ * The groups cover the newest `scanned` dead letters, which is all of them if `complete`.
+ * @typedef {object} DeadLetterGroups
+ * @property {Array<DeadLetterGroupShown>} groups
+ * @property {number} total
+ * @property {number} scanned
+ * @property {boolean} complete
+ */
+
+/**
+ * A best-effort reading of a payload or result. A `call` is `{"args": [...], "kwargs": {...}}`.
+ * @typedef {object} DecodedValue
+ * @property {'call'|'msgpack'|'json'|'text'} format
+ * @property {unknown} value
+ */
+
+/**
+ * @typedef {object} DeletedSchedule
+ * @property {string} name
+ * @property {boolean} existed
+ */
+
+/**
+ * @typedef {object} Depths
+ * @property {Array<number|null>} high
+ * @property {Array<number|null>} normal
+ * @property {Array<number|null>} low
+ */
+
+/**
+ * The body of every error. `outcome` says whether to retry.
+ * @typedef {object} ErrorBody
+ * @property {string} error
+ * @property {string} code
+ * @property {'rejected'|'unavailable'|'unknown'} outcome rejected: not applied; fix the request. unavailable:
+ * not applied; retry. unknown: possibly applied; retry with the same task_id.
+ * @property {string} timestamp
+ * @property {Array<string>} [task_ids] For a submit with an unknown outcome: the task ids, in order.
+ */
+
+/**
+ * @typedef {object} FailureList
+ * @property {Array<FailureShown>} failures
+ */
+
+/**
+ * A failure and the status it led to. `outcome` is `dependency` if no attempt ran.
+ * @typedef {object} FailureShown
+ * @property {string} at
+ * @property {string} task_id
+ * @property {string} task_type
+ * @property {string} queue
+ * @property
+ * {'pending'|'in_progress'|'completed'|'failed'|'dead_letter'|'scheduled'|'blocked'|'cancelled'|'expired'}
+ * status
+ * @property {number} attempt
+ * @property {string|null} worker_id
+ * @property {string} outcome
+ * @property {string|null} error
+ */
+
+/**
+ * @typedef {object} HealthShown
+ * @property {'healthy'|'degraded'} status
+ * @property {boolean} is_leader
+ * @property {string|null} leader
+ * @property {number} connected_workers
+ * @property {number} pending_tasks
+ * @property {string} durability
+ * @property {Array<string>} problems
+ * @property {boolean} takes_tasks
+ * @property {boolean} is_disk_full
+ * @property {boolean} is_only_missing_nodes
+ */
+
+/**
+ * @typedef {object} KeyShown
+ * @property {'concurrency'|'rate'|'fairness'|'queue'|'type'} role
+ * @property {string} name
+ * @property {string} key
+ * @property {number|null} concurrency
+ * @property {string|null} rate
+ * @property {number|null} burst
+ * @property {number} running
+ * @property {number} waiting
+ * @property {boolean} holding
+ */
+
+/**
+ * @typedef {object} LatencyShown
+ * @property {number} window_seconds
+ * @property {Percentiles} queue_wait_ms
+ * @property {Percentiles} run_ms
+ */
+
+/**
+ * @typedef {object} LimitList
+ * @property {Array<KeyShown>} keys
+ * @property {Array<OverrideShown>} overrides
+ * @property {number} total_keys
+ */
+
+/**
+ * The caller. `keys_on` is true if authentication is enabled.
+ * @typedef {object} Me
+ * @property {string} name
+ * @property {Array<Permission>} permissions
+ * @property {boolean} keys_on
+ * @property {string} version
+ * @property {string} node_id
+ */
+
+/**
+ * @typedef {object} MemberShown
+ * @property {string} node_id
+ * @property {string} address
+ * @property {string} role
+ * @property {number} term
+ * @property {number} commit_index
+ * @property {number} applied_index
+ * @property {number} lag
+ * @property {boolean} is_self
+ * @property {boolean} is_joining
+ * @property {string} client_address
+ * @property {number} first_index
+ * @property {number} last_index
+ * @property {number|null} snapshot_age_ms
+ * @property {string} version
+ * @property {number} cluster_version
+ * @property {number} max_cluster_version
+ */
+
+/**
+ * @typedef {object} OverrideShown
+ * @property {'queue'|'type'|'limit'} scope
+ * @property {string} name
+ * @property {number|null} concurrency
+ * @property {string|null} rate
+ * @property {number|null} burst
+ */
+
+/**
+ * @typedef {object} Percentiles
+ * @property {number|null} p50
+ * @property {number|null} p99
+ */
+
+/**
+ * The values of an API key's `permissions` setting.
+ * @typedef
+ * {'submit_tasks'|'read_tasks'|'cancel_tasks'|'work_tasks'|'read_kv'|'write_kv'|'publish_topics'|'subscribe_topics'|'admin'}
+ * Permission
+ */
+
+/**
+ * @typedef {object} Progress
+ * @property {number} fraction
+ * @property {string} text
+ */
+
+/**
+ * Repeat the request while `more` is true.
+ * @typedef {object} PurgedTasks
+ * @property {number} purged
+ * @property {boolean} more
+ */
+
+/**
+ * @typedef {object} QueueList
+ * @property {Array<QueueWithTypes>} queues
+ * @property {number} [omitted_queues] Default: `0`.
+ */
+
+/**
+ * @typedef {object} QueuePaused
+ * @property {string} queue
+ * @property {boolean} paused
+ */
+
+/**
+ * One queue. unserved: task types with waiting tasks that no connected worker serves.
+ * @typedef {object} QueueShown
+ * @property {string} queue
+ * @property {number} pending
+ * @property {number} in_progress
+ * @property {number} scheduled
+ * @property {number} blocked
+ * @property {number} retrying
+ * @property {number} dead_letter
+ * @property {number} oldest_pending_age_ms
+ * @property {boolean} paused
+ * @property {string} paused_reason
+ * @property {Array<string>} unserved
+ * @property {number|null} in_per_minute
+ * @property {number|null} out_per_minute
+ */
+
+/**
+ * @typedef {object} QueueWithTypes
+ * @property {string} queue
+ * @property {number} pending
+ * @property {number} in_progress
+ * @property {number} scheduled
+ * @property {number} blocked
+ * @property {number} retrying
+ * @property {number} dead_letter
+ * @property {number} oldest_pending_age_ms
+ * @property {boolean} paused
+ * @property {string} paused_reason
+ * @property {Array<string>} unserved
+ * @property {number|null} in_per_minute
+ * @property {number|null} out_per_minute
+ * @property {Array<TypeShown>} task_types
+ */
+
+/**
+ * @typedef {object} RetryPolicyShown
+ * @property {'exponential'|'fixed'|'linear'|'custom'} strategy
+ * @property {number} base_seconds
+ * @property {number} factor
+ * @property {number} cap_seconds
+ * @property {number} jitter
+ * @property {Array<number>} delays_seconds
+ */
+
+/**
+ * @typedef {object} ScheduleList
+ * @property {Array<ScheduleShown>} schedules
+ * @property {number} total
+ * @property {string|null} next_start
+ */
+
+/**
+ * `status` is null if the task has been deleted.
+ * @typedef {object} ScheduleRunShown
+ * @property {string} task_id
+ * @property {string} due_at
+ * @property
+ * {'pending'|'in_progress'|'completed'|'failed'|'dead_letter'|'scheduled'|'blocked'|'cancelled'|'expired'|null}
+ * status
+ */
+
+/**
+ * `runs` are the latest five, newest first. A `declared` schedule comes from a decorator.
+ * @typedef {object} ScheduleShown
+ * @property {string} name
+ * @property {string} task_type
+ * @property {string} queue
+ * @property {string|null} cron
+ * @property {string} tz
+ * @property {number|null} every_seconds
+ * @property {'allow'|'skip'} overlap
+ * @property {'once'|'skip'|'all'} missed
+ * @property {boolean} paused
+ * @property {boolean} declared
+ * @property {string|null} next_run_at
+ * @property {string|null} last_run_at
+ * @property {Array<ScheduleRunShown>} runs
+ */
+
+/**
+ * The matches among `scanned` tasks. `next_cursor` is null once the scan is complete.
+ * @typedef {object} SearchResults
+ * @property {Array<TaskShown>} tasks
+ * @property {number} scanned
+ * @property {string|null} next_cursor
+ */
+
+/**
+ * Per-minute values, null if unknown. `failed` counts attempts; `depth` is taken at the minute's end.
+ * @typedef {object} SeriesShown
+ * @property {string} now
+ * @property {string} start
+ * @property {number} step_seconds
+ * @property {Array<number|null>} submitted
+ * @property {Array<number|null>} completed
+ * @property {Array<number|null>} failed
+ * @property {Depths} depth
+ * @property {LatencyShown} latency
+ */
+
+/**
+ * @typedef {object} StatsShown
+ * @property {number} pending_count
+ * @property {number} in_progress_count
+ * @property {number} scheduled_count
+ * @property {number} blocked_count
+ * @property {number} retrying_count
+ * @property {number} completed_count
+ * @property {number} dead_letter_count
+ * @property {number} cancelled_count
+ * @property {number} expired_count
+ * @property {number} completed_last_hour
+ * @property {number} failed_last_hour
+ * @property {number} worker_count
+ * @property {number} avg_processing_time_ms
+ * @property {number} oldest_pending_age_ms
+ * @property {Array<QueueShown>} queues
+ * @property {string} durability
+ * @property {number} [omitted_queues] Default: `0`.
+ * @property {Tiers} queue_depth_by_priority
+ */
+
+/**
+ * @typedef {object} StepList
+ * @property {Array<StepShown>} steps
+ * @property {number} total
+ * @property {number|null} next_offset
+ */
+
+/**
+ * `awaited` is false for a signal that the task has not asked for yet.
+ * @typedef {object} StepShown
+ * @property {'step'|'sleep'|'call'|'signal'} kind
+ * @property {string} name
+ * @property {number} occurrence
+ * @property {'waiting'|'done'|'failed'|'timed_out'} status
+ * @property {boolean} awaited
+ * @property {string|null} created_at
+ * @property {string|null} ended_at
+ * @property {string|null} due_at
+ * @property {string|null} child_id
+ * @property {string|null} error
+ * @property {number|null} value_bytes
+ * @property {string|null} value_base64
+ * @property {DecodedValue|null} value_decoded
+ */
+
+/**
+ * @typedef {object} SubmittedTask
+ * @property {string} task_id
+ * @property
+ * {'pending'|'in_progress'|'completed'|'failed'|'dead_letter'|'scheduled'|'blocked'|'cancelled'|'expired'}
+ * status
+ * @property {string} created_at
+ */
+
+/**
+ * Task ids in request order. `existing` lists the positions of tasks that already existed.
+ * @typedef {object} SubmittedTasks
+ * @property {Array<string>} task_ids
+ * @property {Array<number>} existing
+ */
+
+/**
+ * A page of tasks. `next_cursor` is null on the last page.
+ * @typedef {object} TaskList
+ * @property {Array<TaskShown>} tasks
+ * @property {number} total
+ * @property {number} limit
+ * @property {number} offset
+ * @property {string|null} next_cursor
+ */
+
+/**
+ * A task. `state_reason` explains its status. The decoded fields are absent from lists, and null for omitted,
+ * empty or binary data or more than 64 KiB.
+ * @typedef {object} TaskShown
+ * @property {string} task_id
+ * @property {string} task_type
+ * @property {string} queue
+ * @property
+ * {'pending'|'in_progress'|'completed'|'failed'|'dead_letter'|'scheduled'|'blocked'|'cancelled'|'expired'}
+ * status
+ * @property {string} state_reason
+ * @property {number} priority
+ * @property {string|null} created_at
+ * @property {string|null} updated_at
+ * @property {string|null} started_at
+ * @property {string|null} ended_at
+ * @property {string|null} schedule_at
+ * @property {string|null} expires_at
+ * @property {number} timeout_seconds
+ * @property {number} max_retries
+ * @property {number} retry_count
+ * @property {RetryPolicyShown} retry
+ * @property {string|null} worker_id
+ * @property {string|null} result
+ * @property {string|null} error
+ * @property {Progress|null} progress
+ * @property {Array<AttemptShown>} attempts
+ * @property {CountersShown} counters
+ * @property {string|null} payload
+ * @property {number|null} payload_bytes
+ * @property {number|null} result_bytes
+ * @property {Array<string>} dependencies
+ * @property {string|null} unique_key
+ * @property {Record<string, string>} metadata
+ * @property {number|null} [result_ttl]
+ * @property {DecodedValue|null} [payload_decoded]
+ * @property {DecodedValue|null} [result_decoded]
+ * @property {string} [arguments] A summary, in searches and with `with_arguments`. Default: `""`.
+ */
+
+/**
+ * @typedef {object} TaskStatus
+ * @property {string} task_id
+ * @property
+ * {'pending'|'in_progress'|'completed'|'failed'|'dead_letter'|'scheduled'|'blocked'|'cancelled'|'expired'}
+ * status
+ */
+
+/**
+ * Waiting tasks of priority 200-255, 100-199 and 0-99.
+ * @typedef {object} Tiers
+ * @property {number} high
+ * @property {number} normal
+ * @property {number} low
+ */
+
+/**
+ * Task types by total run time, largest first.
+ * @typedef {object} TimingsShown
+ * @property {Array<TypeTimingsShown>} task_types
+ * @property {number} window_seconds
+ */
+
+/**
+ * A task type in a queue, and the number of connected workers that serve it.
+ * @typedef {object} TypeShown
+ * @property {string} task_type
+ * @property {number} pending
+ * @property {number} workers
+ */
+
+/**
+ * `failed` counts attempts, and `error_rate` is their fraction. Percentiles are estimates.
+ * @typedef {object} TypeTimingsShown
+ * @property {string} task_type
+ * @property {number} completed
+ * @property {number} failed
+ * @property {number} dead_lettered
+ * @property {number} total_ms
+ * @property {number|null} mean_ms
+ * @property {number|null} p50_ms
+ * @property {number|null} p99_ms
+ * @property {number|null} error_rate
+ */
+
+/**
+ * @typedef {object} WorkerDrained
+ * @property {string} worker
+ * @property {Array<string>} sessions
+ * @property {'draining'} status
+ */
+
+/**
+ * @typedef {object} WorkerList
+ * @property {Array<WorkerShown>} workers
+ */
+
+/**
+ * @typedef {object} WorkerShown
+ * @property {string} worker_id
+ * @property {string} session_id
+ * @property {string} host
+ * @property {number} pid
+ * @property {string} version
+ * @property {'active'|'draining'|'disconnected'} status
+ * @property {number} capacity
+ * @property {Array<string>} queues
+ * @property {Array<string>} task_types
+ * @property {Array<string>} tasks
+ * @property {number} cpu_percent
+ * @property {number} memory_bytes
+ * @property {string|null} last_heartbeat
+ * @property {string|null} connected_at
+ */
+
+/**
+ * A task, chain or group. The members of a task are the children of its calls. `members` counts them, listed
+ * or not. `done` and `total` count the tasks in a chain or group at any depth.
+ * @typedef {object} WorkflowNodeShown
+ * @property {string} task_id
+ * @property {string|null} parent_id
+ * @property {number} depth
+ * @property {'task'|'chain'|'group'} role
+ * @property {string} task_type
+ * @property
+ * {'pending'|'in_progress'|'completed'|'failed'|'dead_letter'|'scheduled'|'blocked'|'cancelled'|'expired'}
+ * status
+ * @property {string} state_reason
+ * @property {number} members
+ * @property {number} done
+ * @property {number} total
+ * @property {string|null} failed_task_id
+ * @property {number} steps
+ * @property {string|null} step_name
+ * @property {string|null} started_at
+ * @property {string|null} ended_at
+ */
+
+/**
+ * `nodes` are in depth-first order, starting with the requested task.
+ * @typedef {object} WorkflowShown
+ * @property {Array<WorkflowNodeShown>} nodes
+ */
+
+export {};
