@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import struct
 import time
+from collections.abc import Callable
 
 from benchmarks.cluster_lab import PAYLOAD, WARM_UP, ClusterLab, cluster_lab, spread, submit_one_by_one
-from benchmarks.harness import Row, Target, memory_of, paced, percentile
+from benchmarks.harness import Row, Target, memory_of, percentile
+from benchmarks.start_latency import latencies_ms
 from tq import AsyncClient, Task
 
 SINGLE_P50 = Target("cluster: submit one by one, p50", "ms", must=3, aim=1.5, more_is_better=False)
@@ -51,8 +52,8 @@ async def measure_many(*, quick: bool) -> list[Row]:
     with cluster_lab() as running:
         async with AsyncClient(running.addresses) as client:
             await submit_one_by_one(client, WARM_UP)
-            single = await _rate(client, total, batch=1, in_flight=SUBMITTERS)
-            batches = await _rate(client, total, batch=BATCH_TASKS, in_flight=BATCHES_IN_FLIGHT)
+            single = await submit_rate(client, total, batch=1, in_flight=SUBMITTERS)
+            batches = await submit_rate(client, total, batch=BATCH_TASKS, in_flight=BATCHES_IN_FLIGHT)
     how = f"{total:,} tasks of 200 B over one connection to the leader"
     return [
         Row(IN_FLIGHT, single, f"{how}, one a call"),
@@ -78,8 +79,8 @@ async def measure_start(*, quick: bool) -> list[Row]:
         running.start_worker(concurrency=64)
         async with AsyncClient(running.addresses) as client:
             await client.wait_for_result(await client.submit_task("started", b""), timeout=30)
-            await _start_ms(client, WARM_UP)
-            took = await _start_ms(client, total)
+            await latencies_ms(client, WARM_UP, RATE_PER_SECOND)
+            took = await latencies_ms(client, total, RATE_PER_SECOND)
     how = (
         f"{total:,} tasks at {RATE_PER_SECOND}/s, one worker with 64 slots, async handler; "
         f"{spread(took, 'ms')}"
@@ -92,25 +93,48 @@ async def measure_memory(*, quick: bool) -> list[Row]:
     with cluster_lab() as running:
         empty = _largest(running)
         async with AsyncClient(running.addresses) as client:
-            await _rate(client, PENDING, batch=BATCH_TASKS, in_flight=BATCHES_IN_FLIGHT)
+            await submit_rate(client, PENDING, batch=BATCH_TASKS, in_flight=BATCHES_IN_FLIGHT)
         await asyncio.sleep(SETTLE_SECONDS)
         full = _largest(running)
     return [Row(MEMORY, full, f"RSS of the largest of the three; {empty:.0f} MB when empty")]
 
 
-async def _rate(client: AsyncClient, total: int, *, batch: int, in_flight: int) -> float:
-    """Tasks acknowledged a second."""
-    turns = iter(range(total // batch))
+def plain_task(number: int) -> Task:
+    return Task("noop", PAYLOAD)
+
+
+async def submit_rate(
+    client: AsyncClient, total: int, *, batch: int, in_flight: int, task: Callable[[int], Task] = plain_task
+) -> float:
+    """Tasks acknowledged a second. `task` builds the members of a batch from their numbers."""
+    firsts = iter(range(0, total, batch))
 
     async def submit() -> None:
-        for _ in turns:
+        for first in firsts:
             if batch == 1:
                 await client.submit_task("noop", PAYLOAD)
             else:
-                await client.submit_tasks([Task("noop", PAYLOAD) for _ in range(batch)])
+                await client.submit_tasks([task(number) for number in range(first, first + batch)])
 
     start = time.perf_counter()
     await asyncio.gather(*(submit() for _ in range(in_flight)))
+    return total / (time.perf_counter() - start)
+
+
+async def warm_up(client: AsyncClient) -> None:
+    """Return once a worker has run some tasks."""
+    task_ids = [await client.submit_task("noop", PAYLOAD) for _ in range(WARM_UP)]
+    await client.wait_for_results(task_ids, timeout=COMPLETE_SECONDS_MAX)
+
+
+async def end_to_end_rate(client: AsyncClient, total: int, task: Callable[[int], Task] = plain_task) -> float:
+    """Tasks a second, from the first submit to the last completion. Call it when no task is unfinished."""
+    before, start = (await client.stats()).completed_count, time.perf_counter()
+    await submit_rate(client, total, batch=BATCH_TASKS, in_flight=BATCHES_IN_FLIGHT, task=task)
+    while (await client.stats()).completed_count < before + total:
+        if time.perf_counter() - start > COMPLETE_SECONDS_MAX:
+            raise TimeoutError(f"{total:,} tasks were not completed in {COMPLETE_SECONDS_MAX:.0f} s")
+        await asyncio.sleep(POLL_SECONDS)
     return total / (time.perf_counter() - start)
 
 
@@ -119,27 +143,8 @@ async def _end_to_end(total: int, workers: int) -> float:
         for number in range(workers):
             running.start_worker(concurrency=CONCURRENCY, name=f"worker-{number}")
         async with AsyncClient(running.addresses) as client:
-            warm = [await client.submit_task("noop", PAYLOAD) for _ in range(WARM_UP)]
-            await client.wait_for_results(warm, timeout=COMPLETE_SECONDS_MAX)
-            start = time.perf_counter()
-            await _rate(client, total, batch=BATCH_TASKS, in_flight=BATCHES_IN_FLIGHT)
-            while (await client.stats()).completed_count < total + WARM_UP:
-                if time.perf_counter() - start > COMPLETE_SECONDS_MAX:
-                    raise TimeoutError(f"{total:,} tasks were not completed in {COMPLETE_SECONDS_MAX:.0f} s")
-                await asyncio.sleep(POLL_SECONDS)
-            return total / (time.perf_counter() - start)
-
-
-async def _start_ms(client: AsyncClient, total: int) -> list[float]:
-    """Latencies from submit to handler start."""
-    sent: list[tuple[int, asyncio.Task[str]]] = []
-    async for _ in paced(RATE_PER_SECOND, total):
-        sent.append((time.monotonic_ns(), asyncio.create_task(client.submit_task("started", b""))))
-    took = []
-    for submitted_ns, submit in sent:
-        result = await client.wait_for_result(await submit, timeout=30)
-        took.append((struct.unpack(">q", result)[0] - submitted_ns) / 1e6)
-    return took
+            await warm_up(client)
+            return await end_to_end_rate(client, total)
 
 
 def _largest(running: ClusterLab) -> float:

@@ -6,6 +6,7 @@ import asyncio
 import random
 import time
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from benchmarks.cluster_lab import NODES, PAYLOAD, WARM_UP, cluster_lab, spread, submit_one_by_one
 from benchmarks.harness import Row, Target, percentile
@@ -45,9 +46,27 @@ POLL_SECONDS = 0.2
 IN_FLIGHT = 200
 
 
+class Kills(NamedTuple):
+    """The time from each kill to the next acknowledged submit, and counts of tasks."""
+
+    recoveries_s: list[float]
+    acknowledged: int
+    lost: int
+
+
 async def measure_kill(*, quick: bool) -> list[Row]:
+    recoveries, acknowledged, lost = await kill_leaders(5 if quick else 100)
+    how = f"{len(recoveries)} kills, elections after 0.6 to 1.2 s; {spread(recoveries, 's')}"
+    return [
+        Row(KILL_P50, percentile(recoveries, 50), how),
+        Row(KILL_P99, percentile(recoveries, 99), how),
+        Row(KILL_LOST, lost, f"of {acknowledged:,}"),
+    ]
+
+
+async def kill_leaders(kills: int) -> Kills:
     """Repeatedly kill the leader under load, restarting it before the next kill."""
-    kills, rng = 5 if quick else 100, random.Random(1)
+    rng = random.Random(1)
     recoveries, acknowledged = list[float](), list[str]()
     with cluster_lab() as running:
         brokers = running.brokers
@@ -63,13 +82,7 @@ async def measure_kill(*, quick: bool) -> list[Row]:
                 recoveries.append(time.perf_counter() - start)
                 brokers.start(leader)
                 await asyncio.to_thread(brokers.ready, leader)
-            lost = await _missing(client, acknowledged)
-    how = f"{kills} kills, elections after 0.6 to 1.2 s; {spread(recoveries, 's')}"
-    return [
-        Row(KILL_P50, percentile(recoveries, 50), how),
-        Row(KILL_P99, percentile(recoveries, 99), how),
-        Row(KILL_LOST, lost, f"of {len(acknowledged):,}"),
-    ]
+            return Kills(recoveries, len(acknowledged), await _missing(client, acknowledged))
 
 
 async def measure_blips(*, quick: bool) -> list[Row]:
@@ -104,8 +117,13 @@ async def measure_blips(*, quick: bool) -> list[Row]:
 
 
 async def measure_transfer(*, quick: bool) -> list[Row]:
+    gaps = await transfer_gaps_ms(5 if quick else 50)
+    how = f"{len(gaps)} transfers under load, the longest submit of each; {spread(gaps, 'ms')}"
+    return [Row(TRANSFER_P99, percentile(gaps, 99), how)]
+
+
+async def transfer_gaps_ms(transfers: int) -> list[float]:
     """The longest pause between two acknowledged submits around each planned transfer."""
-    transfers = 5 if quick else 50
     gaps: list[float] = []
     with cluster_lab() as running:
         async with AsyncClient(running.addresses) as client, AsyncClient(running.addresses) as operator:
@@ -114,8 +132,7 @@ async def measure_transfer(*, quick: bool) -> list[Row]:
                 loading = asyncio.create_task(_load(client, TRANSFER_SECONDS))
                 await operator.call(TransferLeadership())
                 gaps.append(max(await loading))
-    how = f"{transfers} transfers under load, the longest submit of each; {spread(gaps, 'ms')}"
-    return [Row(TRANSFER_P99, percentile(gaps, 99), how)]
+    return gaps
 
 
 async def measure_behind(*, quick: bool) -> list[Row]:
@@ -177,9 +194,7 @@ async def _missing(client: AsyncClient, task_ids: Sequence[str]) -> int:
     missing = 0
     for first in range(0, len(task_ids), IN_FLIGHT):
         asked = [client.get_task(task_id) for task_id in task_ids[first : first + IN_FLIGHT]]
-        answers = await asyncio.gather(*asked, return_exceptions=True)
-        missing += sum(isinstance(answer, TaskNotFound) for answer in answers)
-        assert all(
-            not isinstance(answer, Exception) or isinstance(answer, TaskNotFound) for answer in answers
-        )
+        replies = await asyncio.gather(*asked, return_exceptions=True)
+        missing += sum(isinstance(reply, TaskNotFound) for reply in replies)
+        assert all(not isinstance(reply, Exception) or isinstance(reply, TaskNotFound) for reply in replies)
     return missing

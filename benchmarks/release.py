@@ -17,7 +17,7 @@ from statistics import median
 
 from benchmarks.harness import ROOT, SCRATCH
 
-LAST_RELEASE = "96fd3da"
+LAST_RELEASE = "20dd497"
 MEASURES = {
     "single": (("submit one at a time",), "submit_single.measure(quick=True)"),
     "many": (("submit in batches", "submit, 256 in flight"), "submit_many.measure(quick=True)"),

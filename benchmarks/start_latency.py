@@ -22,8 +22,8 @@ async def measure(*, quick: bool) -> list[Row]:
         running.start_worker(concurrency=CONCURRENCY)
         async with AsyncClient(running.address) as client:
             await client.wait_for_result(await client.submit_task("started", b""), timeout=30)
-            await _latencies_ms(client, WARM_UP)
-            took = await _latencies_ms(client, total)
+            await latencies_ms(client, WARM_UP, RATE_PER_SECOND)
+            took = await latencies_ms(client, total, RATE_PER_SECOND)
     how = (
         f"{total:,} tasks at {RATE_PER_SECOND}/s, {WARM_UP} to warm up; one worker, {CONCURRENCY} "
         "slots, async handler"
@@ -31,9 +31,9 @@ async def measure(*, quick: bool) -> list[Row]:
     return [Row(P50, percentile(took, 50), how), Row(P99, percentile(took, 99), how)]
 
 
-async def _latencies_ms(client: AsyncClient, total: int) -> list[float]:
+async def latencies_ms(client: AsyncClient, total: int, rate_per_second: int) -> list[float]:
     sent: list[tuple[int, asyncio.Task[str]]] = []
-    async for _ in paced(RATE_PER_SECOND, total):
+    async for _ in paced(rate_per_second, total):
         now = time.monotonic_ns()
         sent.append((now, asyncio.create_task(client.submit_task("started", b""))))
     # The results are fetched afterwards, so that reading them disturbs nothing that is measured.

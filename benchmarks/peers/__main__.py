@@ -11,9 +11,10 @@ from importlib.metadata import version
 from pathlib import Path
 
 from benchmarks.harness import ROOT
+from benchmarks.pages import hardware, replace_generated
 from benchmarks.peers import report
 from benchmarks.peers.options import ROUNDS, parse_arguments
-from benchmarks.peers.systems import CORES, SYSTEMS, TQ, System
+from benchmarks.peers.systems import SYSTEMS, TQ, System
 from benchmarks.peers.trial import run_rounds
 from benchmarks.peers.workloads import WORKLOADS
 from lab.servers import binary
@@ -45,7 +46,7 @@ def main() -> None:
     if is_full and arguments.redis_fsync == "always":
         (PAGE.parent / CHART).write_text(report.draw_chart(systems, results))
         image = f"![Tasks per second by system and workload; the table below has the figures]({CHART})"
-        PAGE.write_text(report.replace_generated(PAGE.read_text(), f"{image}\n\n{text}"))
+        PAGE.write_text(replace_generated(PAGE.read_text(), report.BEGIN, f"{image}\n\n{text}"))
 
 
 def _conditions(systems: Sequence[System], rounds: int, redis_fsync: str) -> str:
@@ -58,9 +59,8 @@ def _conditions(systems: Sequence[System], rounds: int, redis_fsync: str) -> str
     if "rabbitmq" in servers:
         installation = str(Path(binary("rabbitmq-server")).resolve())
         software.append(f"RabbitMQ {_find(r'rabbitmq_server-([0-9.]+)', installation)}")
-    processor = _find(r"model name\s*: (.+)", Path("/proc/cpuinfo").read_text())
     summary = f"the median of {rounds} rounds ± the largest deviation from it" if rounds > 1 else "one round"
-    return f"Tasks per second: {summary}. {CORES} cores ({processor}).\n{', '.join(software)}."
+    return f"Tasks per second: {summary}. {hardware()}.\n{', '.join(software)}."
 
 
 def _find(pattern: str, text: str) -> str:

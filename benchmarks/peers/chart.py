@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from html import escape
 
+from benchmarks.pages import rounded
+
 Panel = Mapping[str, Sequence[float]]
 """system -> one value per series"""
 
@@ -40,7 +42,7 @@ def _panel(x: int, title: str, panel: Panel) -> Iterator[str]:
         for number, (value, colour) in enumerate(zip(values, COLOURS, strict=True)):
             y, width = TOP + ROW_HEIGHT * row + BAR_HEIGHT * number, BAR_WIDTH_MAX * value / largest
             yield _rectangle(x, y, width, BAR_HEIGHT - 1, colour)
-            yield _text(x + width + 4, y + BAR_HEIGHT - 4, f"{value:,.0f}")
+            yield _text(x + width + 4, y + BAR_HEIGHT - 4, rounded(value))
 
 
 def _rectangle(x: float, y: float, width: float, height: float, colour: str) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from benchmarks.harness import median
+from benchmarks.pages import rounded, table
 from benchmarks.peers import chart
 from benchmarks.peers.systems import SETTINGS, TQ, System
 from benchmarks.peers.trial import Trial
@@ -12,7 +13,6 @@ from benchmarks.peers.workloads import WORKLOADS
 
 Results = Mapping[Trial, Sequence[float]]
 BEGIN = "<!-- `make peers` writes everything from here to the next comment. -->"
-END = "<!-- End of the generated part. -->"
 
 
 def plan(systems: Sequence[System], workloads: Iterable[str]) -> list[Trial]:
@@ -34,9 +34,7 @@ def results_table(systems: Sequence[System], workloads: Sequence[str], results: 
         for system in systems
         for settings in SETTINGS
     ]
-    return _table(
-        ("system", "settings", *(WORKLOADS[name] for name in workloads), "sent one at a time"), rows
-    )
+    return table(("system", "settings", *(WORKLOADS[name] for name in workloads), "sent one at a time"), rows)
 
 
 def losses(systems: Sequence[System], workloads: Sequence[str], results: Results) -> str:
@@ -53,16 +51,14 @@ def losses(systems: Sequence[System], workloads: Sequence[str], results: Results
         ratios = {title: median(results[trial]) / ours for title, trial in trials.items()}
         if faster := [f"{title} ({ratio:.2f} times)" for title, ratio in ratios.items() if ratio > 1]:
             rows.append((contest, "; ".join(faster)))
-    return (
-        _table(("measure", "faster than tq"), rows) if rows else "No system was faster than tq in this run."
-    )
+    return table(("measure", "faster than tq"), rows) if rows else "No system was faster than tq in this run."
 
 
 def settings_table(systems: Sequence[System]) -> str:
     rows = [
         (system.title, system.defaults, "<br>".join(_tuning(system)), system.guarantee) for system in systems
     ]
-    return _table(("system", "default", "tuned", "guarantees"), rows)
+    return table(("system", "default", "tuned", "guarantees"), rows)
 
 
 def draw_chart(systems: Sequence[System], results: Results) -> str:
@@ -74,15 +70,6 @@ def draw_chart(systems: Sequence[System], results: Results) -> str:
         for name, title in WORKLOADS.items()
     }
     return chart.draw("Tasks finished per second; each panel has its own scale", SETTINGS, panels)
-
-
-def replace_generated(page: str, text: str) -> str:
-    """Replace what lies between BEGIN and END. Raises ValueError if the page lacks them."""
-    before, _, rest = page.partition(BEGIN)
-    _, end, after = rest.partition(END)
-    if not end:
-        raise ValueError(f"the page must contain {BEGIN} and then {END}")
-    return f"{before}{BEGIN}\n\n{text}\n\n{END}{after}"
 
 
 def _drain(system: System, settings: str, workload: str) -> Trial:
@@ -102,8 +89,4 @@ def _tuning(system: System) -> Iterator[str]:
 def _figure(values: Sequence[float]) -> str:
     middle = median(values)
     spread = max(abs(value - middle) for value in values) / middle
-    return f"{middle:,.0f} ±{spread:.0%}" if len(values) > 1 else f"{middle:,.0f}"
-
-
-def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))
+    return f"{rounded(middle)} ±{spread:.0%}" if len(values) > 1 else rounded(middle)

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import multiprocessing
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, contextmanager
 
@@ -12,19 +11,23 @@ from benchmarks.harness import Row, Target, lab
 from benchmarks.peers.systems import CORES
 from benchmarks.workflows import dbos_peer
 from benchmarks.workflows.rounds import alternate
-from benchmarks.workflows.tasks import WAIT_S, WORKER_OPTIONS, count_to, serving
+from benchmarks.workflows.tasks import (
+    STEPS,
+    WAIT_S,
+    WORKER_OPTIONS,
+    WORKFLOWS,
+    RunWorkflows,
+    run_on_tq,
+    serving,
+    steps_per_second,
+)
 from lab.servers import PostgresServer
 
-WORKFLOWS = 100
-STEPS = 50
 WARM_UP_STEPS = 2
 DBOS_PROCESSES = min(CORES, 4)
 DBOS_CONNECTIONS = 20
 """Per process. With DBOS_PROCESSES it stays below PostgreSQL's default limit of 100."""
 RATE = Target(f"steps of {WORKFLOWS} concurrent workflows, rate against DBOS", "times", 3, 3, True)
-
-RunWorkflows = Callable[[int], list[int]]
-"""Runs WORKFLOWS workflows with this many steps each, and returns their results."""
 
 
 @contextmanager
@@ -43,19 +46,6 @@ def dbos_on_postgres() -> Iterator[RunWorkflows]:
             return [result for part in parts for result in part.result(WAIT_S)]
 
         yield run
-
-
-def run_on_tq(steps: int) -> list[int]:
-    return [handle.result(WAIT_S) for handle in count_to.send_many([(steps,)] * WORKFLOWS)]
-
-
-def steps_per_second(run: RunWorkflows, steps: int = STEPS) -> float:
-    started_s = time.perf_counter()
-    results = run(steps)
-    elapsed_s = time.perf_counter() - started_s
-    if results != [steps] * WORKFLOWS:
-        raise RuntimeError(f"workflows of {steps} steps returned {results}")
-    return WORKFLOWS * steps / elapsed_s
 
 
 def measure(rounds: int) -> list[Row]:

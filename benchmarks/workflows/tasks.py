@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -14,6 +14,11 @@ from lab.processes import Process, start_worker
 
 WAIT_S = 300.0
 WORKER_OPTIONS = "--concurrency 1000"
+WORKFLOWS = 100
+STEPS = 50
+
+RunWorkflows = Callable[[int], list[int]]
+"""Runs WORKFLOWS workflows with this many steps each, and returns their results."""
 
 app = tq.App()
 
@@ -67,3 +72,16 @@ def time_group(members: int) -> float:
     if result != list(range(members)):
         raise RuntimeError(f"a group of {members:,} returned wrong results")
     return elapsed_s
+
+
+def run_on_tq(steps: int) -> list[int]:
+    return [handle.result(WAIT_S) for handle in count_to.send_many([(steps,)] * WORKFLOWS)]
+
+
+def steps_per_second(run: RunWorkflows, steps: int = STEPS) -> float:
+    started_s = time.perf_counter()
+    results = run(steps)
+    elapsed_s = time.perf_counter() - started_s
+    if results != [steps] * WORKFLOWS:
+        raise RuntimeError(f"workflows of {steps} steps returned {results}")
+    return WORKFLOWS * steps / elapsed_s
