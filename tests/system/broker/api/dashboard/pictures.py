@@ -1,17 +1,32 @@
-"""Takes the screenshots for docs/dashboard.md. Run it with `make pictures`."""
+"""Takes the screenshots for docs/dashboard.md. Run it with `make pictures`; it takes five minutes."""
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from playwright.sync_api import Browser, FloatRect
 
+from benchmarks.workflows.connection import connected
+from lab.processes import start_worker
 from tests.support.paths import ROOT
-from tests.system.broker.api.dashboard.site import WORKER, Site, Tab, browsing, eventually, serving, working
-from tq import Task
+from tests.system.broker.api.dashboard import shop
+from tests.system.broker.api.dashboard.site import Site, Tab, browsing, eventually, serving
 
+PAGES = {
+    "overview": "/",
+    "tasks": "/tasks",
+    "task": "/tasks/{task_id}",
+    "workers": "/workers",
+    "queues": "/queues",
+    "dlq": "/dlq",
+    "cluster": "/cluster",
+}
 WINDOW = {"width": 1280, "height": 800}
 HEIGHT_MIN, SHORT, TALL = 300, 540, 800
 """Screenshots are cropped to the page's height, within these bounds."""
@@ -22,75 +37,70 @@ NEUTRAL = """(root) => {
         texts.currentNode.nodeValue = texts.currentNode.nodeValue.replaceAll(root, '/srv/tq');
 }"""
 """Replaces the checkout's path in tracebacks."""
-MAILS = 400
+WORKERS = {
+    "web-1": ("--queues", "mail,payments,reports", "--concurrency", "6"),
+    "media-1": ("--queues", "photos", "--concurrency", "6"),
+}
+START_S = 15
+"""Time for the broker and workers to start before the hour begins."""
 
 
 def main() -> int:
     """Write one picture a page into the directory named on the command line."""
     directory = Path(sys.argv[1])
     directory.mkdir(parents=True, exist_ok=True)
-    with browsing() as browser:
-        take(browser, directory)
+    present_ms = round((time.time() + START_S + shop.HISTORY_S) * 1000)
+    broker = (sys.executable, "-m", shop.__name__, str(present_ms))
+    with (
+        tempfile.TemporaryDirectory() as scratch,
+        serving(Path(scratch), command=broker) as site,
+        connected(shop.app, site.address),
+    ):
+        # On the fast clock, frequent heartbeats would all arrive late.
+        with working(site, shop.TIME_SCALE, heartbeat_s=3600):
+            asyncio.run(shop.run_hour(present_ms))
+        with working(site, 1, heartbeat_s=1), browsing() as browser:
+            picture(browser, site, directory, submit_latest(site))
     return 0
 
 
-def take(browser: Browser, directory: Path) -> None:
-    """Take the screenshots against a new broker and workers."""
-    with (
-        tempfile.TemporaryDirectory() as scratch,
-        serving(Path(scratch)) as site,
-        working(site, WORKER, "--queues", "mail,reports"),
-        working(site, "worker-2", "--queues", "mail"),
-    ):
-        picture(browser, site, directory, work(site))
+@contextmanager
+def working(site: Site, time_scale: int, *, heartbeat_s: int) -> Iterator[None]:
+    with ExitStack() as stack:
+        for name, flags in WORKERS.items():
+            worker = start_worker(
+                site.directory,
+                site.address,
+                *(f"{shop.__name__}:app", *flags, "--heartbeat-interval", str(heartbeat_s)),
+                *("--graceful-shutdown-timeout", "1"),
+                name=name,
+                python_path=ROOT,
+                env={shop.SCALE_VARIABLE: str(time_scale)},
+            )
+            stack.enter_context(worker).wait_for_event("ready")
+        yield
 
 
-def work(site: Site) -> str:
-    """Submit a typical workload and return the id of a failed task."""
-    client = site.client
-    client.submit_tasks([Task("echo", b'{"to": "ada@example.org"}', queue="mail") for _ in range(MAILS)])
-    failed = [
-        client.submit_task(
-            "fail",
-            f"ConnectionError: smtp-{n}.example.org:25 timed out".encode(),
-            queue="mail",
-            max_retries=1,
-            retry=["0.05s"],
-            metadata={"tenant": "acme"},
-        )
-        for n in range(5)
-    ]
-    for n in range(2):
-        client.submit_task(
-            "fail", f"ValueError: no rate for 'CHF-{n}'".encode(), queue="reports", max_retries=0
-        )
-    client.submit_tasks([Task("sleep", b"600", queue="reports") for _ in range(3)])
-    client.submit_tasks(
-        [Task("render_pdf", b'{"order": 4711}', queue="reports", priority="high") for _ in range(18)]
+def submit_latest(site: Site) -> str:
+    """Leave tasks in most states, and return the id of a dead letter that was retried."""
+    failed = shop.send_email.options(max_retries=2, retry=["0.5s"], metadata={"tenant": "acme"}).send(
+        "ada@example.org", 47_110, failure_rate=1
     )
-    client.submit_tasks([Task("echo", b"", queue="mail", delay="2h") for _ in range(12)])
-    client.pause_queue("newsletter", "the provider is down until 17:00")
-    client.submit_tasks(
-        [Task("echo", b"reader %d" % (4000 + n), queue="newsletter", priority="low") for n in range(40)]
-    )
-    site.wait_for_status("dead_letter", *failed)
-    eventually(lambda: client.stats().completed_count >= MAILS, "the mails are not sent")
-    return failed[-1]
+    shop.build_report.send_many([("2030-01",), ("2030-02",)])
+    shop.send_email.options(delay="2h").send_many([(f"reader{n}@example.org", n) for n in range(12)])
+    site.client.pause_queue("newsletter", "the provider is down")
+    newsletter = shop.send_email.options(queue="newsletter")
+    newsletter.send_many([(f"reader{n}@example.org", n) for n in range(40)])
+    shop.resize_photo.send_many([(f"products/{n}.jpg", 1280) for n in range(4_000, 4_120)])
+    site.wait_for_status("dead_letter", failed.id)
+    eventually(lambda: all(worker.memory_bytes for worker in site.client.workers()), "no heartbeats")
+    return failed.id
 
 
 def picture(browser: Browser, site: Site, directory: Path, task_id: str) -> None:
     tab = Tab(browser, site.origin, viewport=WINDOW, color_scheme="light")
-    pages = {
-        "overview": "/",
-        "tasks": "/tasks",
-        "task": f"/tasks/{task_id}",
-        "workers": "/workers",
-        "queues": "/queues",
-        "dlq": "/dlq",
-        "cluster": "/cluster",
-    }
-    for name, path in pages.items():
-        tab.open(path, name)
+    for name, path in PAGES.items():
+        tab.open(path.format(task_id=task_id), name)
         tab.wait_for("() => document.body.dataset.live === 'live'")
         tab.page.evaluate(NEUTRAL, str(ROOT))
         bottom = int(tab.page.evaluate(BOTTOM))

@@ -62,12 +62,14 @@ def eventually(condition: Callable[[], T | None], what: str) -> T:
 
 
 @contextmanager
-def serving(directory: Path, *arguments: str, key: str = "", config: str = "") -> Iterator[Site]:
+def serving(
+    directory: Path, *arguments: str, key: str = "", config: str = "", command: Sequence[str] = ()
+) -> Iterator[Site]:
     """A broker. arguments: more flags of tq-broker. config: text of a configuration file."""
     if config:
         (directory / "tq.yaml").write_text(config)
         arguments = (*arguments, "--config", str(directory / "tq.yaml"))
-    with start_broker(directory, *arguments) as broker:
+    with start_broker(directory, *arguments, command=command) as broker:
         found = broker.wait_for_event("ready")["addresses"]
         assert isinstance(found, dict)
         with Client(str(found["tcp"]), api_key=key) as client:

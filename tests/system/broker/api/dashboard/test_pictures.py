@@ -1,24 +1,23 @@
-"""`make pictures` produces the screenshots that docs/dashboard.md shows."""
+"""docs/images has the screenshots that `make pictures` takes, and docs/dashboard.md shows them all."""
 
 from __future__ import annotations
 
 import re
-from pathlib import Path
-
-from playwright.sync_api import Browser
+import struct
 
 from tests.support.paths import ROOT
-from tests.system.broker.api.dashboard.pictures import take
+from tests.system.broker.api.dashboard.pictures import HEIGHT_MIN, PAGES, TALL, WINDOW
 
-PAGE = ROOT / "docs" / "dashboard.md"
-PNG = b"\x89PNG\r\n"
+DOCS = ROOT / "docs"
+PNG = b"\x89PNG\r\n\x1a\n"
 
 
-def test_every_page_has_a_picture_and_the_documentation_shows_it(browser: Browser, tmp_path: Path) -> None:
-    take(browser, tmp_path)
+def test_every_page_has_a_picture_and_the_documentation_shows_it() -> None:
+    committed = {path.name: path.read_bytes() for path in (DOCS / "images").glob("dashboard-*")}
+    shown = re.findall(r"!\[.+\]\(images/(dashboard-\w+\.png)\)", (DOCS / "dashboard.md").read_text())
 
-    taken = {path.name for path in tmp_path.iterdir()}
-    shown = re.findall(r"!\[.+\]\(images/(dashboard-\w+\.png)\)", PAGE.read_text())
-    assert len(taken) == 7
-    assert set(shown) == taken
-    assert all((PAGE.parent / "images" / name).read_bytes().startswith(PNG) for name in shown)
+    assert set(committed) == set(shown) == {f"dashboard-{name}.png" for name in PAGES}
+    for image in committed.values():
+        signature, width, height = struct.unpack_from(">8s8xII", image)
+        assert (signature, width) == (PNG, WINDOW["width"])
+        assert HEIGHT_MIN <= height <= TALL
