@@ -54,11 +54,12 @@ def generate(document: dict[str, Any]) -> dict[str, str]:
     responses = [operation["responses"] for item in document["paths"].values() for operation in item.values()]
     typedefs = "\n".join(typedef(name, schemas[name]) for name in sorted(set(referenced(responses, schemas))))
     fields = "".join(f"  '{name}',\n" for name in schemas["NewTask"]["properties"])
-    return {
-        f"{APP}/schemas.js": f"{comment('@file Types of REST responses.', NOTICE)}\n{typedefs}\nexport {{}};\n",
-        f"{APP}/submit_fields.js": f"{comment('@file The fields of a submitted task.', NOTICE)}\n"
+    types = [comment("@file Types of REST responses.", NOTICE), typedefs, "export {};\n"]
+    submit = [
+        comment("@file The fields of a submitted task.", NOTICE),
         f"export const SUBMIT_FIELDS = /** @type {{const}} */ ([\n{fields}]);\n",
-    }
+    ]
+    return {f"{APP}/schemas.js": "\n".join(types), f"{APP}/submit_fields.js": "\n".join(submit)}
 
 
 def referenced(node: object, schemas: dict[str, Any]) -> Iterator[str]:

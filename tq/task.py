@@ -268,6 +268,7 @@ class TaskView(NamedTuple):
     metadata: empty in lists.
     result_ttl_ms: 0 if the broker's retention applies.
     arguments: a one-line summary of the payload, in search results and in lists that ask for it.
+    flow: None once the task has completed. Its debounce ends when the task first starts.
     """
 
     task_id: Uuid
@@ -301,6 +302,7 @@ class TaskView(NamedTuple):
     result_bytes: IntOrUnset = -1
     result_ttl_ms: int = 0
     arguments: str = ""
+    flow: FlowSpec | None = None
 
     @property
     def status(self) -> str:

@@ -55,8 +55,10 @@ def _marked_options() -> Iterator[TaskOption]:
 
 OPTIONS = {option.name: option for option in _marked_options()}
 """Every field of `TaskSpec` after the id, type and payload, in field order."""
-REPORTED_OPTIONS = tuple(option for option in OPTIONS.values() if option.field in TaskView._fields)
+VIEW_OPTIONS = tuple(option for option in OPTIONS.values() if option.field in TaskView._fields)
 """The options that a `TaskView` has under the same field name."""
+REPORTED_OPTIONS = tuple(option for option in VIEW_OPTIONS if option.kind is not OptionKind.FLOW)
+"""Those that every API reports. Flow control is only in the TCP protocol and in JSON."""
 
 
 class Rule(NamedTuple):

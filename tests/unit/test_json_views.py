@@ -28,6 +28,7 @@ from tq.messages import (
 )
 from tq.retry import RetryPolicy
 from tq.task import Attempt, Cause, Counters, TaskView
+from tq.task_options import VIEW_OPTIONS
 
 TASK_ID = bytes(range(16))
 A_TASK = TaskView(
@@ -74,6 +75,10 @@ def test_a_task_has_the_contracts_fields() -> None:
         "error",
         "attempts",
     }
+
+
+def test_every_option_that_the_broker_reports_has_a_row() -> None:
+    assert {option.field for option in VIEW_OPTIONS} <= {field.source or field.name for field in TASK.fields}
 
 
 def test_a_tasks_values_are_iso_times_base64_and_seconds() -> None:
@@ -183,7 +188,7 @@ def test_one_row_gives_both_the_key_and_its_schema() -> None:
         Field("timeouts", INTEGER, "counters.timeouts"),
         Field("worker_id", or_null(TEXT)),
         Field("parts", array(part), lambda task: [task.counters]),
-        Field("unique_key", TEXT, default="", omit_if_empty=True),
+        Field("unique_key", TEXT, default="", only_if="unique_key"),
     )
     expected = {"timeout": 1.5, "timeouts": 1, "worker_id": None, "parts": [{"errors": 0}]}
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from operator import itemgetter
 from types import SimpleNamespace
 
+from tq.json_views.limits import CONCURRENCY, DEBOUNCE, RATE
 from tq.json_views.values import (
     ANY,
     BOOLEAN,
@@ -71,6 +72,7 @@ def _result_bytes(task: TaskView) -> int:
     return task.result_bytes if task.result is None else len(task.result)
 
 
+_FLOW = "Absent if unset, and once the task has completed."
 TASK = View[TaskView](
     "TaskShown",
     Field("task_id", ID),
@@ -102,6 +104,10 @@ TASK = View[TaskView](
     Field("unique_key", or_null(TEXT)),
     Field("metadata", TEXT_MAP),
     Field("result_ttl", or_null(SECONDS), "result_ttl_ms", default=None),
+    Field("concurrency", CONCURRENCY, "flow", _FLOW, default=None, only_if="flow.concurrency"),
+    Field("rate", RATE, "flow", _FLOW, default=None, only_if="flow.rate_count"),
+    Field("fair_key", TEXT, "flow.fair_key", _FLOW, default=None, only_if="flow.fair_key"),
+    Field("debounce", DEBOUNCE, "flow", _FLOW, default=None, only_if="flow.debounce_ms"),
     Field("payload_decoded", or_null(DECODED_VALUE), None, default=None),
     Field("result_decoded", or_null(DECODED_VALUE), None, default=None),
     Field(
@@ -109,7 +115,7 @@ TASK = View[TaskView](
         TEXT,
         description="A summary, in searches and with `with_arguments`.",
         default="",
-        omit_if_empty=True,
+        only_if="arguments",
     ),
     description="A task. `state_reason` explains its status.\n\n"
     "The decoded fields are absent from lists, "

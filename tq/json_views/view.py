@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from itertools import accumulate
 from types import SimpleNamespace
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
@@ -34,7 +35,7 @@ class Field(NamedTuple):
     source: an attribute path, or a function of the whole object. The default is the attribute `name`.
     None leaves the key to the caller of the encoder.
     default: what a client should assume if the key is absent, as it may be in an older broker's reply.
-    omit_if_empty: leave the key out if the source is zero, empty or None. Needs a `default`.
+    only_if: an attribute path. The key is left out if any step of it is zero, empty or None.
     """
 
     name: str
@@ -42,7 +43,7 @@ class Field(NamedTuple):
     source: str | Converter | None = ""
     description: str = ""
     default: object = _REQUIRED
-    omit_if_empty: bool = False
+    only_if: str = ""
 
 
 class View(Generic[T]):
@@ -134,8 +135,10 @@ def _compile(name: str, fields: tuple[Field, ...]) -> Callable[[Any], Document]:
             continue
         source, encode = field.source or field.name, field.type.encode
         read = f"source.{source}" if isinstance(source, str) else call(source, "source")
-        if field.omit_if_empty:
-            statements.append(f"if value := {read}: document[{field.name!r}] = {call(encode, 'value')}")
+        if field.only_if:
+            steps = accumulate(field.only_if.split("."), "{}.{}".format)
+            condition = " and ".join(f"source.{step}" for step in steps)
+            statements.append(f"if {condition}: document[{field.name!r}] = {call(encode, read)}")
         elif field.type.is_null_if_empty:
             items.append(f"{field.name!r}: {call(encode, 'value')} if (value := {read}) else None")
         else:

@@ -193,6 +193,7 @@ views = st.builds(
     result_bytes=st.integers(-1, 2**63 - 1),
     result_ttl_ms=numbers,
     arguments=lines,
+    flow=st.none() | st.builds(FlowSpec, st.integers(0, 1000), names),
 )
 deliveries = st.builds(
     Delivery,

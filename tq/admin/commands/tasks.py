@@ -354,11 +354,11 @@ def _question(request: messages.Purge, count: int) -> str:
     label = tables.status(STATUS_OF_STATE[request.state]).text
     tasks = f"{humanize.number(count)} {label} task{'s' if count != 1 else ''}"
     where = f" in queue {request.queue!r}" if request.queue else ""
-    kind = f" of type {request.task_type!r}" if request.task_type else ""
+    of_type = f" of type {request.task_type!r}" if request.task_type else ""
     if not request.older_than_ms:
-        return f"Permanently delete {tasks}{where}{kind}?"
+        return f"Permanently delete {tasks}{where}{of_type}?"
     since = humanize.duration(request.older_than_ms)
-    return f"Of {tasks}{where}{kind}, permanently delete those unchanged for {since}?"
+    return f"Of {tasks}{where}{of_type}, permanently delete those unchanged for {since}?"
 
 
 def confirm(question: str, refusal: str) -> None:

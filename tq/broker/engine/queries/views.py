@@ -18,9 +18,9 @@ from tq.broker.tables import KV_TABLE, Table
 from tq.messages.workflows import TASK
 from tq.retry import DEFAULT_RETRY
 from tq.task import ATTEMPTS_SHOWN_MAX, COMPLETED, DEAD_LETTER, NO_COUNTERS, PENDING, Attempt, Cause, TaskView
-from tq.task_options import REPORTED_OPTIONS
+from tq.task_options import VIEW_OPTIONS
 
-_STORED_OPTIONS = tuple(option.field for option in REPORTED_OPTIONS if option.field in TaskExtras.__slots__)
+_STORED_OPTIONS = tuple(option.field for option in VIEW_OPTIONS if option.field in TaskExtras.__slots__)
 
 
 def _stored_options(extras: TaskExtras) -> dict[str, Any]:

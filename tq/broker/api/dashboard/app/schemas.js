@@ -35,6 +35,14 @@
  */
 
 /**
+ * @typedef {object} ConcurrencyShown
+ * @property {number} limit
+ * @property {string} key
+ * @property {string} name
+ * @property {boolean} ordered
+ */
+
+/**
  * Attempts by outcome.
  * @typedef {object} CountersShown
  * @property {number} errors
@@ -66,6 +74,13 @@
  * @property {number} total
  * @property {number} scanned
  * @property {boolean} complete
+ */
+
+/**
+ * @typedef {object} DebounceShown
+ * @property {number} period_seconds
+ * @property {string} key
+ * @property {number|null} max_wait_seconds
  */
 
 /**
@@ -275,6 +290,14 @@
  */
 
 /**
+ * @typedef {object} RateShown
+ * @property {string} limit
+ * @property {string} key
+ * @property {string} name
+ * @property {number} burst
+ */
+
+/**
  * @typedef {object} RetryPolicyShown
  * @property {'exponential'|'fixed'|'linear'|'custom'} strategy
  * @property {number} base_seconds
@@ -448,6 +471,10 @@
  * @property {string|null} unique_key
  * @property {Record<string, string>} metadata
  * @property {number|null} [result_ttl]
+ * @property {ConcurrencyShown} [concurrency] Absent if unset, and once the task has completed.
+ * @property {RateShown} [rate] Absent if unset, and once the task has completed.
+ * @property {string} [fair_key] Absent if unset, and once the task has completed.
+ * @property {DebounceShown} [debounce] Absent if unset, and once the task has completed.
  * @property {DecodedValue|null} [payload_decoded]
  * @property {DecodedValue|null} [result_decoded]
  * @property {string} [arguments] A summary, in searches and with `with_arguments`. Default: `""`.

@@ -5,6 +5,7 @@ import { h } from '../app/dom.js';
 import { bytes, unescapeName, escapeName } from '../app/format.js';
 import { msgpackText } from '../app/msgpack.js';
 import { packJson } from '../app/msgpack_write.js';
+import { SUBMIT_FIELDS } from '../app/submit_fields.js';
 import { showDialog } from './dialog.js';
 import { fromBase64, isJson, toBase64, utf8 } from './payload.js';
 import { toast } from './toast.js';
@@ -18,6 +19,11 @@ import { toast } from './toast.js';
 
 const UUID_BYTES = 16;
 const EMPTY_CALL = '[[], {}]';
+/**
+ * A clone has every other field of a submit. These would repeat a time that belongs to the original, or merge
+ * the clone into it.
+ */
+const NOT_CLONED = new Set(['task_id', 'schedule_at', 'expires_at', 'unique_key', 'unique_ttl', 'debounce']);
 
 /**
  * Show the form and submit the task. Returns its id, or null if dismissed.
@@ -33,14 +39,7 @@ export async function submitTask({ suggestions, like }) {
     title: like === undefined ? 'Submit a task' : 'Clone this task',
     confirm: 'Submit',
     test: 'submit-form',
-    body:
-      editable === null
-        ? h(
-            'p',
-            { class: 'faint' },
-            `The binary payload (${bytes(like?.payload_bytes ?? 0)}) is copied unchanged.`,
-          )
-        : [],
+    body: notes(like, editable).map((text) => h('p', { class: 'faint' }, text)),
     fields: fields(suggestions, like, editable),
     act: async (input) => {
       const payload = editable === null ? (like?.payload ?? '') : packed(input);
@@ -50,6 +49,18 @@ export async function submitTask({ suggestions, like }) {
   if (values === null) return null;
   toast('Submitted', { href: `/tasks/${found}`, link: 'View task' });
   return found;
+}
+
+/** @param {Task|undefined} like @param {Editable} editable */
+function notes(like, editable) {
+  return [
+    ...(editable === null
+      ? [`The binary payload (${bytes(like?.payload_bytes ?? 0)}) is copied unchanged.`]
+      : []),
+    ...(like?.status === 'completed'
+      ? ['A completed task keeps no concurrency limit, rate limit or fairness key, so the clone has none.']
+      : []),
+  ];
 }
 
 /** The payload as text, if it can be edited without loss. @param {Task|undefined} like @returns {Editable} */
@@ -141,6 +152,7 @@ function bodyOf(input, taskId, payload, like) {
   const priority = (input['priority'] ?? '').trim();
   const delay = Number(input['delay_seconds'] ?? 0);
   return {
+    ...clonedOptions(like),
     task_id: taskId,
     task_type: unescapeName(input['task_type'] ?? ''),
     queue: unescapeName(input['queue'] ?? ''),
@@ -150,8 +162,13 @@ function bodyOf(input, taskId, payload, like) {
     timeout_seconds: Number(input['timeout_seconds']),
     max_retries: Number(input['max_retries']),
     dependencies: (input['dependencies'] ?? '').split(/[\s,]+/).filter(Boolean),
-    ...(like === undefined ? {} : { retry: like.retry, metadata: like.metadata }),
   };
+}
+
+/** A task reports its options as a submit takes them. @param {Record<string, unknown>} [like] */
+function clonedOptions(like = {}) {
+  const names = SUBMIT_FIELDS.filter((name) => name in like && !NOT_CLONED.has(name));
+  return Object.fromEntries(names.map((name) => [name, like[name]]));
 }
 
 /** A random UUID. `crypto.randomUUID` is unavailable over plain HTTP. */

@@ -42,7 +42,7 @@ export function timeline(task) {
 
 /** @param {Task} task */
 function scale(task) {
-  const start = Date.parse(task.created_at);
+  const start = Date.parse(task.created_at ?? '');
   const end = Math.max(start + 1, task.ended_at === null ? nowMs() : Date.parse(task.ended_at));
   const x = (/** @type {number} */ ms) =>
     Math.min(WIDTH, Math.max(0, ((ms - start) / (end - start)) * WIDTH));

@@ -7,7 +7,8 @@ import { address } from '../app/router.js';
 const SHOWN_MAX = 8;
 const NAME_CHARS_MAX = 60;
 
-/** @typedef {import('../app/schemas.js').QueueWithTypes} Queue */
+/** @typedef {import('../app/schemas.js').QueueWithTypes} QueueWithTypes */
+/** @typedef {import('../app/schemas.js').QueueShown & Partial<QueueWithTypes>} Queue stats have no task types */
 
 /**
  * Return the warning, or null if every type has a worker. Counts are shown when available: `/queues` reports

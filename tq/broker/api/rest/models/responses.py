@@ -40,7 +40,7 @@ ERROR = View[SimpleNamespace](
         array(TEXT),
         description="For a submit with an unknown outcome: the task ids, in order.",
         default=None,
-        omit_if_empty=True,
+        only_if="task_ids",
     ),
     description="The body of every error. `outcome` says whether to retry.",
 )

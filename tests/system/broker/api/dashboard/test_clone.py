@@ -1,0 +1,88 @@
+"""A clone has every option of its original, except those that belong to that one task."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.system.broker.api.dashboard.site import eventually
+from tq.broker.api.rest.models.requests import NewTask
+
+CLONED = {
+    "task_type": "unserved-type",
+    "queue": "cloned",
+    "payload": "AP8B",
+    "priority": 7,
+    "timeout_seconds": 12,
+    "max_retries": 9,
+    "retry": {
+        "strategy": "custom",
+        "base_seconds": 2,
+        "factor": 1.5,
+        "cap_seconds": 90,
+        "jitter": 0.2,
+        "delays_seconds": [1, 2.5],
+    },
+    "metadata": {"tenant": "acme"},
+    "result_ttl": 7200,
+    "concurrency": {"limit": 1, "key": "acme", "name": "exports", "ordered": True},
+    "rate": {"limit": "7/90s", "key": "eu", "name": "provider", "burst": 3},
+    "fair_key": "acme",
+}
+NOT_CLONED = {
+    "schedule_at": "2090-01-01T00:00:00.000Z",
+    "expires_at": "2090-01-02T00:00:00.000Z",
+    "unique_key": "order-1",
+    "debounce": {"period_seconds": 60, "key": "acme", "max_wait_seconds": None},
+}
+NOT_REPORTED = {"payload_json", "delay_seconds", "unique_ttl"}
+
+
+def clone(tab, site, task_id, queue):
+    tab.open(f"/tasks/{task_id}", "task")
+    tab.find("clone").click()
+    tab.confirm()
+    eventually(lambda: site.client.list_tasks(queue=queue).total == 2, "there is no clone")
+    return site.call(
+        "GET", f"/tasks/{site.client.list_tasks(queue=queue).tasks[0].task_id}?with_payload=true"
+    )
+
+
+def test_the_samples_cover_every_field_of_a_submit():
+    assert {"task_id", "dependencies", *CLONED, *NOT_CLONED, *NOT_REPORTED} == set(NewTask.model_fields)
+
+
+@pytest.mark.parametrize("status", ["blocked", "cancelled"])
+def test_a_clone_keeps_the_options(tab, site, status):
+    before = site.client.submit_task("unserved-type", queue="before")
+    options = CLONED | {"queue": status, "dependencies": [before]}
+    task_id = site.call("POST", "/tasks", options)["task_id"]
+    if status == "cancelled":
+        site.call("DELETE", f"/tasks/{task_id}")
+
+    cloned = clone(tab, site, task_id, status)
+
+    assert cloned["task_id"] != task_id
+    assert {name: cloned.get(name) for name in options} == options
+
+
+def test_a_clone_has_its_own_times_and_is_not_merged_into_the_original(tab, site):
+    for name, value in NOT_CLONED.items():
+        task_id = site.call("POST", "/tasks", {"task_type": "unserved-type", "queue": name, name: value})[
+            "task_id"
+        ]
+        assert site.call("GET", f"/tasks/{task_id}")[name] == value
+
+        cloned = clone(tab, site, task_id, name)
+
+        assert (cloned.get(name), cloned["status"]) == (None, "pending")
+
+
+def test_the_form_says_that_a_completed_task_has_no_flow_control(tab, site):
+    task_id = site.client.submit_task("echo", concurrency=1)
+    site.wait_for_status("completed", task_id)
+    assert "concurrency" not in site.call("GET", f"/tasks/{task_id}")
+    tab.open(f"/tasks/{task_id}", "task")
+
+    tab.find("clone").click()
+
+    assert "A completed task keeps no concurrency limit" in tab.find("submit-form").inner_text()
