@@ -6,14 +6,12 @@ Nothing is validated. A logged or stored row was checked when it was accepted, p
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cache
 from types import NoneType, UnionType
 from typing import Any, TypeVar, Union, get_args, get_origin, get_type_hints
 
 T = TypeVar("T")
 
 
-@cache
 def row_decoder(cls: type[T]) -> Callable[[tuple[Any, ...]], T]:
     """Return the decoder of a NamedTuple. Fields added since a row was written take their defaults."""
     decoders = enumerate(map(_field_decoder, get_type_hints(cls).values()))

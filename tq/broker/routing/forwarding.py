@@ -52,7 +52,7 @@ class ForwardedRequest:
     doubt: the error from an earlier attempt of a write that may have been applied.
     """
 
-    __slots__ = ("answer", "deadline", "doubt", "peer", "request")
+    __slots__ = ("on_reply", "deadline", "doubt", "peer", "request")
 
     def __init__(self, peer: Peer, request: Request, on_reply: ReplyCallback, deadline: float) -> None:
         self.peer = peer

@@ -26,9 +26,9 @@ class Reflection:
         return {"ServerReflectionInfo": self._calls.bidirectional(self._serve)}
 
     async def _serve(self, context: Context) -> None:
-        await self._limit.serve(lambda: self._serve(context))
+        await self._limit.serve(lambda: self._reflect(context))
 
-    async def _serve(self, context: Context) -> None:
+    async def _reflect(self, context: Context) -> None:
         async for response in self._servicer.ServerReflectionInfo(_requests(context), context):
             await self._calls.write(context, response.SerializeToString())
 

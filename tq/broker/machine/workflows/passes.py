@@ -46,6 +46,8 @@ SLICE_MEMBERS_MAX = 250
 BYTES_PER_WORK = 16 * 1024
 """Copying this much of a result counts as visiting a member."""
 
+_decode_task = row_decoder(TaskSpec)
+
 
 def run_agenda(state: MachineState) -> None:
     table, work = state.workflows, 0
@@ -197,7 +199,7 @@ def _fail(state: MachineState, owner: Composite, task: LiveTask) -> None:
 
 def _submit_handler(state: MachineState, owner: Composite, row: bytes) -> TqError | None:
     fields, input_mode = rows.unpack(row)
-    spec = row_decoder(TaskSpec)(fields)
+    spec = _decode_task(fields)
     if owner.failures:
         seed = spec.task_id + rows.pack(owner.failures)
         spec = spec._replace(task_id=blake2b(seed, digest_size=ID_BYTES).digest())
