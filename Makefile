@@ -146,7 +146,7 @@ types: setup
 layers: setup
 	@mkdir -p build && $(BIN)/lint-imports --no-cache >build/imports.txt 2>&1 || { cat build/imports.txt; exit 1; }
 
-generated: setup
+generated: setup  ## check that the generated files are up to date
 	@$(BIN)/python scripts/unasync.py --check
 	@$(BIN)/python scripts/protos.py --check
 	@$(BIN)/python scripts/protocol_page.py --check
