@@ -167,7 +167,7 @@ def test_tasks_are_listed_in_order_across_pages(
 
 def test_app_class_is_restored_after_the_test(request: pytest.FixtureRequest) -> None:
     assert "clock" not in vars(App)
-    assert isinstance(vars(App)["client"].fget.__doc__, str), "the property of the class itself"
+    assert isinstance(App.client.fget.__doc__, str), "the property of the class itself"
 
 
 def test_broker_in_memory_serves_any_client(tq_broker: MemoryBroker) -> None:
