@@ -118,11 +118,11 @@ class Fatal:
 
 
 class Signals:
-    """Signals as events: the first SIGTERM or SIGINT sets `stop`, the next `hurry`, and SIGHUP `reload`."""
+    """The first SIGTERM or SIGINT sets `stop` and the next `force_stop`. SIGHUP sets `reload`."""
 
     def __init__(self) -> None:
         self.stop = asyncio.Event()
-        self.hurry = asyncio.Event()
+        self.force_stop = asyncio.Event()
         self.reload = asyncio.Event()
 
     def install(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -133,7 +133,7 @@ class Signals:
     def _received(self, number: signal.Signals) -> None:
         if self.stop.is_set():
             _log.info("hurrying", f"{number.name} again: stopping without waiting for clients")
-            self.hurry.set()
+            self.force_stop.set()
         else:
             _log.info("stopping", f"{number.name}: stopping")
             self.stop.set()

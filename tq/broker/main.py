@@ -144,7 +144,7 @@ async def _serve(config: BrokerConfig, tls: TlsContext | None, load: Callable[[]
     reloading = asyncio.create_task(reload_when_asked(signals.reload, config, load, node.reload))
     await signals.stop.wait()
     reloading.cancel()
-    await node.stop(signals.hurry)
+    await node.stop(signals.force_stop)
     log.info("stopped", "stopped")
     return EXIT_OK
 

@@ -96,7 +96,7 @@ class Node:
         self._fatal = fatal
         self._security = Security(config, clock, tls)
         self._stack = AsyncExitStack()
-        self._hurry = asyncio.Event()
+        self._force_stop = asyncio.Event()
         self._tcp: TcpServer | None = None
         self._listeners: list[Listener] = []
         self._services_open: list[Service] = []
@@ -238,13 +238,13 @@ class Node:
         loaded = replace(config, raft=self._config.raft)
         self._certificate_expiry_s |= await asyncio.to_thread(check_expiry, loaded, self._clock.now_ms())
 
-    async def stop(self, hurry: asyncio.Event) -> None:
-        """Shut down. Setting `hurry` stops waiting for peers.
+    async def stop(self, force_stop: asyncio.Event) -> None:
+        """Shut down. Setting `force_stop` stops waiting for peers.
 
         After STOP_S_MAX the process exits, which is safe because acknowledged writes are on disk.
         """
         assert self._tcp is not None
-        self._hurry = hurry
+        self._force_stop = force_stop
         overdue = asyncio.get_running_loop().call_later(STOP_S_MAX, self._fatal, _overdue())
         if self._member is not None:
             await self._unless_hurried(self._member.resign_leadership())
@@ -270,7 +270,7 @@ class Node:
         await server.close(0)
 
     async def _unless_hurried(self, wait: Coroutine[None, None, object]) -> None:
-        waits = [asyncio.ensure_future(wait), asyncio.ensure_future(self._hurry.wait())]
+        waits = [asyncio.ensure_future(wait), asyncio.ensure_future(self._force_stop.wait())]
         await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
         for each in waits:
             each.cancel()

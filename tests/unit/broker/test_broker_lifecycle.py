@@ -99,9 +99,9 @@ def test_first_signal_stops_gracefully_and_the_second_forces() -> None:
 
         os.kill(os.getpid(), signal.SIGTERM)
         await asyncio.wait_for(signals.stop.wait(), 60)
-        assert not signals.hurry.is_set()
+        assert not signals.force_stop.is_set()
         os.kill(os.getpid(), signal.SIGINT)
-        await asyncio.wait_for(signals.hurry.wait(), 60)
+        await asyncio.wait_for(signals.force_stop.wait(), 60)
 
     logs.configure("critical", "json", StringIO())
     asyncio.run(scenario())
