@@ -43,7 +43,7 @@ OPTIONS: dict[str, Callable[[int], Task]] = {
     f"`rate`, {KEYS:,} keys": lambda number: Task(
         "noop", PAYLOAD, rate=Rate("1000/s", key=str(number % KEYS))
     ),
-    f"`fair_key`, {KEYS:,} keys": lambda number: Task("noop", PAYLOAD, fair_key=str(number % KEYS)),
+    f"`fair_by`, {KEYS:,} keys": lambda number: Task("noop", PAYLOAD, fair_by=str(number % KEYS)),
 }
 """A row's title, and the task with this number."""
 
@@ -54,7 +54,7 @@ class Sizes(NamedTuple):
     rounds: int = 3
     tasks: int = 30_000
     latencies: int = 2_000
-    failovers: int = 15
+    failovers: int = 10
     celery_tasks: int = 1_000
 
 

@@ -38,7 +38,7 @@ NEUTRAL = """(root) => {
 }"""
 """Replaces the checkout's path in tracebacks."""
 WORKERS = {
-    "web-1": ("--queues", "mail,payments,reports", "--concurrency", "6"),
+    "web-1": ("--queues", "mail,payments,reports", "--concurrency", "14"),
     "media-1": ("--queues", "photos", "--concurrency", "6"),
 }
 START_S = 15
@@ -83,9 +83,10 @@ def working(site: Site, time_scale: int, *, heartbeat_s: int) -> Iterator[None]:
 
 def submit_latest(site: Site) -> str:
     """Leave tasks in most states, and return the id of a dead letter that was retried."""
-    failed = shop.send_email.options(max_retries=2, retry=["0.5s"], metadata={"tenant": "acme"}).send(
-        "ada@example.org", 47_110, failure_rate=1
+    urgent = shop.send_email.options(
+        priority="high", max_retries=2, retry=["0.5s"], metadata={"tenant": "acme"}
     )
+    failed = urgent.send("ada@example.org", 47_110, failure_rate=1)
     shop.build_report.send_many([("2030-01",), ("2030-02",)])
     shop.send_email.options(delay="2h").send_many([(f"reader{n}@example.org", n) for n in range(12)])
     site.client.pause_queue("newsletter", "the provider is down")
