@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, settings
 
 import tq.broker.api.grpc  # noqa: F401  sets variables that grpc reads when it is first imported
 
-pytest_plugins = ["tests.support.watchdog"]
+pytest_plugins = ["tests.support.async_tests", "tests.support.watchdog"]
 collect_ignore = ["interop"]  # runs only when it is named, as by `make interop`
 
 # No deadlines, because test machines are shared. `--hypothesis-profile random` draws new examples.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import closing
 from pathlib import Path
 
@@ -26,14 +25,14 @@ FAULTS_LEAST = 10
 
 
 @pytest.mark.timeout(SECONDS_MAX)
-def test_a_cluster_under_faults_keeps_all_it_acknowledged(tmp_path: Path) -> None:
+async def test_a_cluster_under_faults_keeps_all_it_acknowledged(tmp_path: Path) -> None:
     print(f"seed {SEED}")
     with closing(ProxyNetwork(NODES, all_apis=True)) as network:
         clocks = Clocks(tmp_path, NODES)
         brokers = Brokers(tmp_path, network, NODES, env=clocks.env, command=clocks.command)
         stage = Stage(tmp_path, brokers, network, clocks)
 
-        history = asyncio.run(run(stage, Options(SEED, STRIKING_SECONDS, FAULTS_LEAST), FAULTS, print))
+        history = await run(stage, Options(SEED, STRIKING_SECONDS, FAULTS_LEAST), FAULTS, print)
 
     assert history.violations == []
     assert len(history.acknowledged) > 200

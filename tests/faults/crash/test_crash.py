@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
 from tests.faults.crash.campaign import run
@@ -11,8 +10,8 @@ KILLS, ACKNOWLEDGED = 5, 100
 SEED = 1
 
 
-def test_a_broker_killed_at_random_moments_keeps_all_it_acknowledged(tmp_path: Path) -> None:
-    history = asyncio.run(run(tmp_path, kills=KILLS, seed=SEED, acknowledged=ACKNOWLEDGED))
+async def test_a_broker_killed_at_random_moments_keeps_all_it_acknowledged(tmp_path: Path) -> None:
+    history = await run(tmp_path, kills=KILLS, seed=SEED, acknowledged=ACKNOWLEDGED)
 
     assert history.violations == []
     assert history.counts["kills"] >= KILLS

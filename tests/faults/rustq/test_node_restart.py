@@ -26,12 +26,12 @@ def nodes() -> Iterator[tuple[RabbitServer, JoiningNode]]:
 
 
 @pytest.mark.parametrize("how", ["shut_down", "kill"])
-def test_restart_of_the_queues_node_is_not_mistaken_for_deletion(
+async def test_restart_of_the_queues_node_is_not_mistaken_for_deletion(
     nodes: tuple[RabbitServer, JoiningNode], how: str
 ) -> None:
     stable, host = nodes
 
-    async def scenario(redis: RedisServer) -> None:
+    with RedisServer() as redis:
         seen = Seen()
         async with (
             Deployment(f"mail-{how}", redis, host).queue() as producer,
@@ -51,6 +51,3 @@ def test_restart_of_the_queues_node_is_not_mistaken_for_deletion(
             assert worker.get_metrics().reconnects >= 1
             assert seen.data == ["before", "after", "last"]
             assert await other.get_job_status(foreign) is JobStatus.PENDING
-
-    with RedisServer() as redis:
-        asyncio.run(scenario(redis))

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from pathlib import Path
 
 import pytest
+import uvloop
 
 from tests.sim.ablations import ABLATIONS, Ablation, Scene, Seeds
 from tests.sim.run import run
@@ -18,6 +20,7 @@ MITIGATIONS = (
     | {f"O{number}" for number in range(1, 10)}
     | {"ID1", "ID2", "ID3"}
 )
+SCENE_SECONDS_MAX = 120
 NOT_NOTICED = (NameError, AttributeError, TypeError, LookupError)
 """What a change that went wrong by itself would raise: it proves nothing."""
 
@@ -47,7 +50,8 @@ def test_without_the_safeguard_a_scene_does_not_hold(
     error = None
     with ablation.in_force():
         try:
-            test(**arguments, **settings)
+            if inspect.iscoroutine(running := test(**arguments, **settings)):
+                uvloop.run(asyncio.wait_for(running, SCENE_SECONDS_MAX))
         except (Exception, pytest.fail.Exception) as raised:  # noqa: BLE001 - whatever shows it
             error = raised
 

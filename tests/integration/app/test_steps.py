@@ -71,7 +71,7 @@ def test_a_three_day_workflow_runs_each_step_once_and_uses_no_retry(tq_app, app,
         handle.signal("approved")
 
 
-def test_the_async_forms_do_the_same(tq_app, app, double, effects):
+async def test_the_async_forms_do_the_same(tq_app, app, double, effects):
     async def charge():
         return effects("charge")
 
@@ -83,14 +83,12 @@ def test_the_async_forms_do_the_same(tq_app, app, double, effects):
         await ctx.asleep("cool-off", "1h")
         return [*values, await ctx.await_signal("approved")]
 
-    async def scenario():
-        handle = await fulfil.asend()
-        await handle.asignal("approved")
-        result = await tq_app.afinish(handle)
-        await tq_app.aclose()
-        return result
+    handle = await fulfil.asend()
+    await handle.asignal("approved")
+    result = await tq_app.afinish(handle)
+    await tq_app.aclose()
 
-    assert asyncio.run(scenario()) == ["charge", "plain", [2, 8], None]
+    assert result == ["charge", "plain", [2, 8], None]
     assert effects == ["charge", "plain"]
 
 

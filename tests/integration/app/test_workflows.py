@@ -1,6 +1,5 @@
 """Signatures, chains and groups, against the in-memory broker."""
 
-import asyncio
 import itertools
 from dataclasses import dataclass
 from datetime import date
@@ -182,18 +181,16 @@ def test_a_failed_workflow_alerts_and_resumes_from_the_failed_member(tq_app):
     assert handle.result() == 3
 
 
-def test_async_code_sends_cancels_and_retries(tq_app):
-    async def scenario():
-        handle = await (add.s(1) | add.options(delay="1h").s(1)).asend()
-        await tq_app.adrain()
-        await handle.acancel()
-        assert (await handle.astatus(), await handle.aprogress()) == ("cancelled", (1, 2))
-        await handle.aretry()
-        results = await tq_app.afinish(handle), await tq_app.afinish(await add.s(5).asend())
-        await tq_app.aclose()
-        return results
+async def test_async_code_sends_cancels_and_retries(tq_app):
+    handle = await (add.s(1) | add.options(delay="1h").s(1)).asend()
+    await tq_app.adrain()
+    await handle.acancel()
+    assert (await handle.astatus(), await handle.aprogress()) == ("cancelled", (1, 2))
+    await handle.aretry()
+    results = await tq_app.afinish(handle), await tq_app.afinish(await add.s(5).asend())
+    await tq_app.aclose()
 
-    assert asyncio.run(scenario()) == (2, 5)
+    assert results == (2, 5)
 
 
 def test_keys_are_evaluated_around_the_passed_result():

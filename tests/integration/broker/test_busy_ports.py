@@ -6,7 +6,6 @@ import socket
 
 import pytest
 
-from tests.integration.broker.api.rest.serving import run
 from tq.broker import node
 from tq.broker.lifecycle import CannotStart, Fatal
 from tq.clock import SystemClock
@@ -17,7 +16,7 @@ from tq.config import load_broker
     ("default", "flag", "program"),
     [("REDIS_PORT", "port", "Redis"), ("PROMETHEUS_PORT", "grpc-port", "Prometheus")],
 )
-def test_the_error_names_the_program_and_the_flag(tmp_path, monkeypatch, default, flag, program):
+async def test_the_error_names_the_program_and_the_flag(tmp_path, monkeypatch, default, flag, program):
     flags = {"host": "127.0.0.1", "port": 0, "rest-port": "null", "grpc-port": "null", "data-dir": tmp_path}
 
     async def start(port):
@@ -27,4 +26,4 @@ def test_the_error_names_the_program_and_the_flag(tmp_path, monkeypatch, default
     with socket.create_server(("127.0.0.1", 0)) as holder:
         monkeypatch.setattr(node, default, holder.getsockname()[1])
         with pytest.raises(CannotStart, match=f"{program} or another tq broker .* --{flag} "):
-            run(start(holder.getsockname()[1]))
+            await start(holder.getsockname()[1])

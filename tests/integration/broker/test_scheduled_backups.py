@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.broker.api.rest.serving import run, running
+from tests.integration.broker.api.rest.serving import running
 from tests.support.admin import Admin
 from tests.support.logged import logged
 from tests.support.waiting import async_wait_until
@@ -47,26 +47,23 @@ async def schedules(tmp_path, clock, rewrite=lambda reply: reply):
         )
 
 
-def test_the_schedule_survives_restarts_and_prunes_only_its_own_backups(tmp_path):
+async def test_the_schedule_survives_restarts_and_prunes_only_its_own_backups(tmp_path):
     clock, directory = ManualClock(), tmp_path / "backups"
     foreign = ["monday", "n-2-20200101T000000Z", "n-20201399T000000Z", "n-20990101T000000Z"]
     for name in [*foreign, "n-20231114T221319Z"]:  # the last one was interrupted
         (directory / name).mkdir(parents=True)
 
-    async def scenario():
-        async with schedules(tmp_path, clock) as restart:
-            for _ in range(5):
-                schedule = restart()
-                await schedule.poll()
-                clock.advance(DAY_MS // 2)
-            assert schedule.samples() == (clock.now_ms() - DAY_MS // 2, DAY_MS, 0)
-
-    run(scenario())
+    async with schedules(tmp_path, clock) as restart:
+        for _ in range(5):
+            schedule = restart()
+            await schedule.poll()
+            clock.advance(DAY_MS // 2)
+        assert schedule.samples() == (clock.now_ms() - DAY_MS // 2, DAY_MS, 0)
     assert names(directory) == sorted([*foreign, "n-20231115T221320Z", "n-20231116T221320Z"])
 
 
 @pytest.mark.parametrize("cause", ["no leader", "0 MiB are free"])
-def test_a_failure_is_counted_prunes_nothing_and_is_retried(tmp_path, monkeypatch, cause):
+async def test_a_failure_is_counted_prunes_nothing_and_is_retried(tmp_path, monkeypatch, cause):
     clock, faults = ManualClock(), set()
 
     def rewrite(reply):
@@ -77,45 +74,39 @@ def test_a_failure_is_counted_prunes_nothing_and_is_retried(tmp_path, monkeypatc
 
     monkeypatch.setattr(shutil, "disk_usage", disk_usage)
 
-    async def scenario():
-        async with schedules(tmp_path, clock, rewrite) as create:
-            schedule = create()
-            for _ in range(2):
-                await schedule.poll()
-                clock.advance(DAY_MS)
-            kept = names(tmp_path / "backups")
-            faults.add(cause)
-            with logged() as log:
-                await schedule.poll()
-                await schedule.poll()
-            assert cause in log.lines("backup_failed")[0]["message"]
-            assert (schedule.samples().failures, names(tmp_path / "backups")) == (1, kept)
-            faults.clear()
-            clock.advance(RETRY_MS)
+    async with schedules(tmp_path, clock, rewrite) as create:
+        schedule = create()
+        for _ in range(2):
             await schedule.poll()
-            assert schedule.samples().newest_ms == clock.now_ms()
+            clock.advance(DAY_MS)
+        kept = names(tmp_path / "backups")
+        faults.add(cause)
+        with logged() as log:
+            await schedule.poll()
+            await schedule.poll()
+        assert cause in log.lines("backup_failed")[0]["message"]
+        assert (schedule.samples().failures, names(tmp_path / "backups")) == (1, kept)
+        faults.clear()
+        clock.advance(RETRY_MS)
+        await schedule.poll()
+        assert schedule.samples().newest_ms == clock.now_ms()
 
-    run(scenario())
 
-
-def test_a_backup_to_another_mount_is_exported_and_restores_to_a_new_disk(tmp_path, monkeypatch):
+async def test_a_backup_to_another_mount_is_exported_and_restores_to_a_new_disk(tmp_path, monkeypatch):
     def rename(source, target):
         assert tmp_path / "data" in source.parents, "the checkpoint must be able to hard-link"
         raise OSError(errno.EXDEV, "Invalid cross-device link")
 
     (tmp_path / "data/backup-staging/store").mkdir(parents=True)  # left by a crash
 
-    async def scenario():
-        async with running(tmp_path, f"backup: {{directory: {tmp_path}/b, interval_seconds: 1}}") as broker:
-            monkeypatch.setattr(Path, "rename", rename)
+    async with running(tmp_path, f"backup: {{directory: {tmp_path}/b, interval_seconds: 1}}") as broker:
+        monkeypatch.setattr(Path, "rename", rename)
 
-            async def newest():
-                text = (await broker.http.get("/metrics")).text
-                return float(text.split("\ntq_backup_last_success_timestamp_seconds ")[1].split()[0])
+        async def newest():
+            text = (await broker.http.get("/metrics")).text
+            return float(text.split("\ntq_backup_last_success_timestamp_seconds ")[1].split()[0])
 
-            await async_wait_until(newest, every=0.1)
-
-    run(scenario())
+        await async_wait_until(newest, every=0.1)
     monkeypatch.undo()
     backup, disk = str(min(tmp_path.glob("b/node1-*"))), tmp_path / "disk"
     (disk / "lost+found").mkdir(parents=True)

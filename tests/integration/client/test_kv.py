@@ -226,17 +226,14 @@ def test_watch_and_background_writes_make_progress_at_the_rate_limit(broker, cli
     assert [change[0] for change in take(client.kv.watch(keys), 10)] == keys
 
 
-def test_streams_end_with_an_error_if_their_runner_is_cancelled(broker, key):
-    async def scenario():
-        async with AsyncClient(broker.address) as client:
-            watch = await client.kv.watch(key)
-            next(task for task in asyncio.all_tasks() if task.get_name() == "tq-listener").cancel()
-            with pytest.raises(BrokerUnavailable, match="stopped by CancelledError"):
-                await watch.get(TIMEOUT_S)
-            await client.kv.put(key, b"1")
-            assert (await (await client.kv.watch(key)).get(0)).value == b"1"
-
-    asyncio.run(scenario())
+async def test_streams_end_with_an_error_if_their_runner_is_cancelled(broker, key):
+    async with AsyncClient(broker.address) as client:
+        watch = await client.kv.watch(key)
+        next(task for task in asyncio.all_tasks() if task.get_name() == "tq-listener").cancel()
+        with pytest.raises(BrokerUnavailable, match="stopped by CancelledError"):
+            await watch.get(TIMEOUT_S)
+        await client.kv.put(key, b"1")
+        assert (await (await client.kv.watch(key)).get(0)).value == b"1"
 
 
 def test_messages_reach_only_current_subscribers_of_the_exact_name(broker, client, key):
@@ -274,15 +271,12 @@ def test_forked_child_has_its_own_streams_and_leaves_the_parents_alone(client, k
     assert take(watch, 2) == [(key, "", b"parent"), (key, "", b"child")]
 
 
-def test_async_client_has_the_same_interface(broker, key):
-    async def scenario():
-        async with AsyncClient(broker.address) as client:
-            assert await client.kv.put_nowait(key, b"1") == (True, 1)
-            watch, subscription = await client.kv.watch(key), await client.topics.subscribe(key)
-            client.kv.put_nowait(key, b"2")
-            await client.kv.delete(key)
-            assert await client.topics.publish(key, b"m") == 1
-            assert await subscription.get(TIMEOUT_S) == (key, b"m")
-        assert [change.value async for change in watch] == [b"1", b"2", None]
-
-    asyncio.run(scenario())
+async def test_async_client_has_the_same_interface(broker, key):
+    async with AsyncClient(broker.address) as client:
+        assert await client.kv.put_nowait(key, b"1") == (True, 1)
+        watch, subscription = await client.kv.watch(key), await client.topics.subscribe(key)
+        client.kv.put_nowait(key, b"2")
+        await client.kv.delete(key)
+        assert await client.topics.publish(key, b"m") == 1
+        assert await subscription.get(TIMEOUT_S) == (key, b"m")
+    assert [change.value async for change in watch] == [b"1", b"2", None]

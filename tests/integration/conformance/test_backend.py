@@ -9,7 +9,12 @@ import asyncio
 import pytest
 
 from tests.integration.broker.auth.samples import SAMPLES
-from tests.integration.broker.engine.harness import WAIT_SECONDS, FakePeer, start_request, with_engine
+from tests.integration.broker.engine.harness import (
+    WAIT_SECONDS,
+    FakePeer,
+    running_engine,
+    start_request,
+)
 from tq import messages as m
 from tq.broker.stackduck.model.names import QUEUE
 from tq.errors import InvalidStatus, Outcome, TaskNotFound, TqError, Unsupported
@@ -259,5 +264,6 @@ async def stop_completes_submits_in_flight_and_is_idempotent(client):
 
 
 @pytest.mark.parametrize("check", CONTRACT)
-def test_native_backend(check):
-    with_engine(lambda engine: check(Connection(engine.backend)))
+async def test_native_backend(check):
+    async with running_engine() as engine:
+        await check(Connection(engine.backend))

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.broker.api.serving import ProtocolClient, run
+from tests.integration.broker.api.serving import ProtocolClient
 from tests.integration.broker.auth.keyring import hash_of
 from tests.integration.scenarios.drivers import DRIVERS, LACKS, ApiDriver
 from tests.integration.scenarios.responses import ApiResponse
@@ -26,27 +26,22 @@ from tq.task import Cause
 
 @pytest.mark.parametrize("api", DRIVERS)
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_every_api_responds_the_same(name: str, api: str, tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with started(tmp_path) as addresses, AsyncExitStack() as stack:
-            worker = Worker(addresses["tcp"])
-            stack.push_async_callback(worker.leave)
-            drivers: dict[str, ApiDriver] = {}
-            for number, step in enumerate(SCENARIOS[name], 1):
-                if step.do in LACKS.get(api, ()):
-                    return
-                if step.do in ("work", "settle", "fail"):
-                    await getattr(worker, step.do)(*step.arguments)
-                    continue
-                if step.key not in drivers:
-                    driver = DRIVERS[api](addresses[api], step.key and f"token-of-{step.key}")
-                    drivers[step.key] = await stack.enter_async_context(driver)
-                response = await getattr(drivers[step.key], step.do)(*step.arguments, **step.named)
-                assert shown(response, step) == step.says, (
-                    f"step {number}: {step.do} with the key {step.key!r}"
-                )
-
-    run(scenario())
+async def test_every_api_responds_the_same(name: str, api: str, tmp_path: Path) -> None:
+    async with started(tmp_path) as addresses, AsyncExitStack() as stack:
+        worker = Worker(addresses["tcp"])
+        stack.push_async_callback(worker.leave)
+        drivers: dict[str, ApiDriver] = {}
+        for number, step in enumerate(SCENARIOS[name], 1):
+            if step.do in LACKS.get(api, ()):
+                return
+            if step.do in ("work", "settle", "fail"):
+                await getattr(worker, step.do)(*step.arguments)
+                continue
+            if step.key not in drivers:
+                driver = DRIVERS[api](addresses[api], step.key and f"token-of-{step.key}")
+                drivers[step.key] = await stack.enter_async_context(driver)
+            response = await getattr(drivers[step.key], step.do)(*step.arguments, **step.named)
+            assert shown(response, step) == step.says, f"step {number}: {step.do} with the key {step.key!r}"
 
 
 def test_every_driver_method_is_in_a_scenario() -> None:

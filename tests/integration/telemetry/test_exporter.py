@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.integration.broker.engine.harness import Engine, FakePeer, spec, with_engine
+from tests.integration.broker.engine.harness import Engine, FakePeer, running_engine, spec
 from tests.integration.telemetry.scrapes import Values, exporter_of, families, value, values
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.metrics.samples import LABELS_MAX, TASK_BOUNDS_MS, Histogram
@@ -59,52 +59,46 @@ async def run_some(engine: Engine) -> list[bytes]:
     return [*ids, cancelled]
 
 
-def test_required_metrics_have_their_types_and_labels() -> None:
-    async def run(engine: Engine) -> None:
-        await run_some(engine)
-        observer = RequestCounters()
-        observer.rejections["BAD_REQUEST"] += 2
-        found = families(exporter_of(engine, observer))
+async def test_required_metrics_have_their_types_and_labels(engine: Engine) -> None:
+    await run_some(engine)
+    observer = RequestCounters()
+    observer.rejections["BAD_REQUEST"] += 2
+    found = families(exporter_of(engine, observer))
 
-        for name, (kind, labels) in CONTRACT.items():
-            family = found[name]
-            assert family.type == kind, name
-            assert family.samples, name
-            assert {label for sample in family.samples for label in sample.labels} - {"le"} == labels, name
-
-    with_engine(run)
+    for name, (kind, labels) in CONTRACT.items():
+        family = found[name]
+        assert family.type == kind, name
+        assert family.samples, name
+        assert {label for sample in family.samples for label in sample.labels} - {"le"} == labels, name
 
 
-def test_values_agree_with_the_statistics() -> None:
-    async def run(engine: Engine) -> None:
-        await run_some(engine)
-        exporter = exporter_of(engine)
-        found = values(families(exporter).values())
-        stats = await engine.call(GetStats())
-        assert isinstance(stats, Stats)
+async def test_values_agree_with_the_statistics(engine: Engine) -> None:
+    await run_some(engine)
+    exporter = exporter_of(engine)
+    found = values(families(exporter).values())
+    stats = await engine.call(GetStats())
+    assert isinstance(stats, Stats)
 
-        assert value(found, "tq_tasks_pending") == stats.pending_count == 1
-        assert value(found, "tq_tasks_in_progress") == stats.in_progress_count == 1
-        assert value(found, "tq_tasks_stored", status="scheduled") == stats.scheduled_count == 1
-        assert value(found, "tq_workers_connected") == stats.worker_count == 1
-        depths = [value(found, "tq_broker_queue_depth", priority=tier) for tier in ("high", "normal", "low")]
-        assert depths == [stats.depth_high, stats.depth_normal, stats.depth_low] == [1, 0, 0]
-        assert value(found, "tq_queue_pending", queue="mail") == 1
-        age = value(found, "tq_oldest_pending_age_seconds", queue="mail")
-        assert age == stats.oldest_pending_age_ms / 1000 == 2
-        assert came(found, "echo") == {
-            "submitted": 4,
-            "failed": 1,
-            "completed": 2,
-            "dead_letter": 1,
-            "cancelled": 0,
-            "expired": 0,
-        }
-        assert stats.completed_count == 2
-        assert came(found, "unserved")["submitted"] == 3
-        assert came(found, "unserved")["cancelled"] == 1
-
-    with_engine(run)
+    assert value(found, "tq_tasks_pending") == stats.pending_count == 1
+    assert value(found, "tq_tasks_in_progress") == stats.in_progress_count == 1
+    assert value(found, "tq_tasks_stored", status="scheduled") == stats.scheduled_count == 1
+    assert value(found, "tq_workers_connected") == stats.worker_count == 1
+    depths = [value(found, "tq_broker_queue_depth", priority=tier) for tier in ("high", "normal", "low")]
+    assert depths == [stats.depth_high, stats.depth_normal, stats.depth_low] == [1, 0, 0]
+    assert value(found, "tq_queue_pending", queue="mail") == 1
+    age = value(found, "tq_oldest_pending_age_seconds", queue="mail")
+    assert age == stats.oldest_pending_age_ms / 1000 == 2
+    assert came(found, "echo") == {
+        "submitted": 4,
+        "failed": 1,
+        "completed": 2,
+        "dead_letter": 1,
+        "cancelled": 0,
+        "expired": 0,
+    }
+    assert stats.completed_count == 2
+    assert came(found, "unserved")["submitted"] == 3
+    assert came(found, "unserved")["cancelled"] == 1
 
 
 COUNTED = ("submitted", "failed", "completed", "dead_letter", "cancelled", "expired")
@@ -118,79 +112,70 @@ def came(found: Values, task_type: str) -> dict[str, float]:
     }
 
 
-def test_attempts_and_waits_are_timed_by_the_entries_clock() -> None:
-    async def run(engine: Engine) -> None:
-        await engine.submit(spec(max_retries=0))
-        engine.clock.advance(2_000)
-        worker = await engine.worker()
-        [delivery] = await worker.delivered(1)
-        engine.clock.advance(40)
-        item = SettleItem(delivery.task_id, delivery.token, int(Cause.ERROR), b"", "no")
-        await engine.call(Settle((item,)), worker)
-        found = values(families(exporter_of(engine)).values())
+async def test_attempts_and_waits_are_timed_by_the_entries_clock(engine: Engine) -> None:
+    await engine.submit(spec(max_retries=0))
+    engine.clock.advance(2_000)
+    worker = await engine.worker()
+    [delivery] = await worker.delivered(1)
+    engine.clock.advance(40)
+    item = SettleItem(delivery.task_id, delivery.token, int(Cause.ERROR), b"", "no")
+    await engine.call(Settle((item,)), worker)
+    found = values(families(exporter_of(engine)).values())
 
-        wait, run = "tq_task_queue_wait_seconds", "tq_task_processing_duration_seconds"
-        assert value(found, f"{wait}_sum", queue="default") == 2
-        assert value(found, f"{wait}_bucket", queue="default", le="1.0") == 0
-        assert value(found, f"{wait}_bucket", queue="default", le="5.0") == 1
-        assert value(found, f"{run}_sum", task_type="echo") == 0.04
-        assert value(found, f"{run}_bucket", task_type="echo", le="0.01") == 0
-        assert value(found, f"{run}_bucket", task_type="echo", le="0.05") == 1
-
-    with_engine(run)
+    wait, run = "tq_task_queue_wait_seconds", "tq_task_processing_duration_seconds"
+    assert value(found, f"{wait}_sum", queue="default") == 2
+    assert value(found, f"{wait}_bucket", queue="default", le="1.0") == 0
+    assert value(found, f"{wait}_bucket", queue="default", le="5.0") == 1
+    assert value(found, f"{run}_sum", task_type="echo") == 0.04
+    assert value(found, f"{run}_bucket", task_type="echo", le="0.01") == 0
+    assert value(found, f"{run}_bucket", task_type="echo", le="0.05") == 1
 
 
-def test_one_entry_may_hold_many_types_and_times() -> None:
-    async def run(engine: Engine) -> None:
-        worker = await engine.worker(capacity=6, types=("quick", "slow"))
-        held = []
-        for task_type in ("slow", "quick", "slow"):
-            await engine.submit(spec(task_type))
-            held += await worker.delivered(1)
-            engine.clock.advance(100)
-        await engine.submit(spec("unserved", queue="default"))
-        engine.clock.advance(1_000)
-        ends = tuple(SettleItem(each.task_id, each.token, int(Cause.DONE)) for each in held)
-        await engine.call(Settle(ends), worker)
-        both = tuple(spec(task_type, queue=queue) for task_type, queue in (("quick", "a"), ("slow", "b")) * 2)
-        await engine.call(Submit(both))
-        engine.clock.advance(40)
-        await engine.call(Register(new_id(), "w2", ("a", "b"), ("quick", "slow"), 4), FakePeer())
-        found = values(families(exporter_of(engine)).values())
-
-        run, wait = "tq_task_processing_duration_seconds", "tq_task_queue_wait_seconds"
-        assert value(found, f"{run}_sum", task_type="slow") == 2.4
-        assert value(found, f"{run}_sum", task_type="quick") == 1.2
-        assert value(found, f"{run}_count", task_type="slow") == 2
-        assert came(found, "quick")["completed"] == 1
-        assert value(found, f"{wait}_count", queue="a") == value(found, f"{wait}_count", queue="b") == 2
-        assert value(found, f"{wait}_sum", queue="a") == 0.08
-
-    with_engine(run)
-
-
-def test_times_of_one_entry_fall_into_their_own_buckets() -> None:
-    async def run(engine: Engine) -> None:
-        for _ in range(2):
-            await engine.submit(spec())
-            engine.clock.advance(700)
-        worker = await engine.worker(capacity=3)
-        held = await worker.delivered(2)
-        engine.clock.advance(700)
-        await engine.submit(spec())
+async def test_one_entry_may_hold_many_types_and_times(engine: Engine) -> None:
+    worker = await engine.worker(capacity=6, types=("quick", "slow"))
+    held = []
+    for task_type in ("slow", "quick", "slow"):
+        await engine.submit(spec(task_type))
         held += await worker.delivered(1)
+        engine.clock.advance(100)
+    await engine.submit(spec("unserved", queue="default"))
+    engine.clock.advance(1_000)
+    ends = tuple(SettleItem(each.task_id, each.token, int(Cause.DONE)) for each in held)
+    await engine.call(Settle(ends), worker)
+    both = tuple(spec(task_type, queue=queue) for task_type, queue in (("quick", "a"), ("slow", "b")) * 2)
+    await engine.call(Submit(both))
+    engine.clock.advance(40)
+    await engine.call(Register(new_id(), "w2", ("a", "b"), ("quick", "slow"), 4), FakePeer())
+    found = values(families(exporter_of(engine)).values())
+
+    run, wait = "tq_task_processing_duration_seconds", "tq_task_queue_wait_seconds"
+    assert value(found, f"{run}_sum", task_type="slow") == 2.4
+    assert value(found, f"{run}_sum", task_type="quick") == 1.2
+    assert value(found, f"{run}_count", task_type="slow") == 2
+    assert came(found, "quick")["completed"] == 1
+    assert value(found, f"{wait}_count", queue="a") == value(found, f"{wait}_count", queue="b") == 2
+    assert value(found, f"{wait}_sum", queue="a") == 0.08
+
+
+async def test_times_of_one_entry_fall_into_their_own_buckets(engine: Engine) -> None:
+    for _ in range(2):
+        await engine.submit(spec())
         engine.clock.advance(700)
-        ends = tuple(SettleItem(each.task_id, each.token, int(Cause.DONE)) for each in held)
-        await engine.call(Settle(ends), worker)
-        found = values(families(exporter_of(engine)).values())
+    worker = await engine.worker(capacity=3)
+    held = await worker.delivered(2)
+    engine.clock.advance(700)
+    await engine.submit(spec())
+    held += await worker.delivered(1)
+    engine.clock.advance(700)
+    ends = tuple(SettleItem(each.task_id, each.token, int(Cause.DONE)) for each in held)
+    await engine.call(Settle(ends), worker)
+    found = values(families(exporter_of(engine)).values())
 
-        def buckets(name: str, **labels: str) -> list[float]:
-            return [value(found, f"{name}_bucket", le=le, **labels) for le in ("0.001", "0.5", "1.0", "5.0")]
+    def buckets(name: str, **labels: str) -> list[float]:
+        return [value(found, f"{name}_bucket", le=le, **labels) for le in ("0.001", "0.5", "1.0", "5.0")]
 
-        assert buckets("tq_task_queue_wait_seconds", queue="default") == [1, 1, 2, 3]
-        assert buckets("tq_task_processing_duration_seconds", task_type="echo") == [0, 0, 1, 3]
-
-    with_engine(run)
+    assert buckets("tq_task_queue_wait_seconds", queue="default") == [1, 1, 2, 3]
+    assert buckets("tq_task_processing_duration_seconds", task_type="echo") == [0, 0, 1, 3]
 
 
 def test_a_histogram_counts_each_value_up_to_its_bound() -> None:
@@ -201,77 +186,65 @@ def test_a_histogram_counts_each_value_up_to_its_bound() -> None:
     assert (histogram.counts, histogram.total) == ([2, 2, 1], 62)
 
 
-def test_bucket_bounds_are_inclusive() -> None:
-    async def run(engine: Engine) -> None:
-        await engine.submit(spec())
-        engine.clock.advance(TASK_BOUNDS_MS[3])
-        await engine.worker()
-        found = values(families(exporter_of(engine)).values())
+async def test_bucket_bounds_are_inclusive(engine: Engine) -> None:
+    await engine.submit(spec())
+    engine.clock.advance(TASK_BOUNDS_MS[3])
+    await engine.worker()
+    found = values(families(exporter_of(engine)).values())
 
-        bound = str(TASK_BOUNDS_MS[3] / 1000)
-        assert value(found, "tq_task_queue_wait_seconds_bucket", queue="default", le=bound) == 1
-
-    with_engine(run)
+    bound = str(TASK_BOUNDS_MS[3] / 1000)
+    assert value(found, "tq_task_queue_wait_seconds_bucket", queue="default", le=bound) == 1
 
 
-def test_commits_are_timed() -> None:
-    async def run(engine: Engine) -> None:
-        before = engine.log.last_index
-        await engine.submit(spec())
-        await engine.submit(spec())
-        found = values(families(exporter_of(engine)).values())
+async def test_commits_are_timed(engine: Engine) -> None:
+    before = engine.log.last_index
+    await engine.submit(spec())
+    await engine.submit(spec())
+    found = values(families(exporter_of(engine)).values())
 
-        assert value(found, "tq_commit_seconds_count") - before == engine.log.last_index - before == 2
-
-    with_engine(run)
+    assert value(found, "tq_commit_seconds_count") - before == engine.log.last_index - before == 2
 
 
-def test_buckets_are_cumulative_and_end_with_the_count() -> None:
-    async def run(engine: Engine) -> None:
-        await run_some(engine)
-        found = families(exporter_of(engine))
-        histograms = [family for family in found.values() if family.type == "histogram"]
-        assert len(histograms) == 4
-        for family in histograms:
-            by_labels: dict[frozenset[tuple[str, str]], list[tuple[float, float]]] = {}
-            counts: dict[frozenset[tuple[str, str]], float] = {}
-            for sample in family.samples:
-                labels = frozenset((name, text) for name, text in sample.labels.items() if name != "le")
-                if sample.name.endswith("_bucket"):
-                    by_labels.setdefault(labels, []).append((float(sample.labels["le"]), sample.value))
-                elif sample.name.endswith("_count"):
-                    counts[labels] = sample.value
-            for labels, buckets in by_labels.items():
-                bounds, numbers = [bound for bound, _ in buckets], [number for _, number in buckets]
-                assert bounds == sorted(bounds)
-                assert numbers == sorted(numbers)
-                assert bounds[-1] == math.inf
-                assert numbers[-1] == counts[labels]
-
-    with_engine(run)
+async def test_buckets_are_cumulative_and_end_with_the_count(engine: Engine) -> None:
+    await run_some(engine)
+    found = families(exporter_of(engine))
+    histograms = [family for family in found.values() if family.type == "histogram"]
+    assert len(histograms) == 4
+    for family in histograms:
+        by_labels: dict[frozenset[tuple[str, str]], list[tuple[float, float]]] = {}
+        counts: dict[frozenset[tuple[str, str]], float] = {}
+        for sample in family.samples:
+            labels = frozenset((name, text) for name, text in sample.labels.items() if name != "le")
+            if sample.name.endswith("_bucket"):
+                by_labels.setdefault(labels, []).append((float(sample.labels["le"]), sample.value))
+            elif sample.name.endswith("_count"):
+                counts[labels] = sample.value
+        for labels, buckets in by_labels.items():
+            bounds, numbers = [bound for bound, _ in buckets], [number for _, number in buckets]
+            assert bounds == sorted(bounds)
+            assert numbers == sorted(numbers)
+            assert bounds[-1] == math.inf
+            assert numbers[-1] == counts[labels]
 
 
-def test_counters_are_monotonic_across_purges_and_retries() -> None:
-    async def run(engine: Engine) -> None:
-        exporter = exporter_of(engine)
-        ids = await run_some(engine)
-        seen = [counters(exporter)]
-        await engine.call(Retry(ids[2]))
+async def test_counters_are_monotonic_across_purges_and_retries(engine: Engine) -> None:
+    exporter = exporter_of(engine)
+    ids = await run_some(engine)
+    seen = [counters(exporter)]
+    await engine.call(Retry(ids[2]))
+    seen.append(counters(exporter))
+    await engine.call(Cancel(ids[2], force=True))
+    await engine.call(Cancel(ids[4]))
+    seen.append(counters(exporter))
+    engine.clock.advance(10_000)
+    for state in (COMPLETED, CANCELLED, DEAD_LETTER, PENDING):
+        await engine.call(Purge(state, 1))
         seen.append(counters(exporter))
-        await engine.call(Cancel(ids[2], force=True))
-        await engine.call(Cancel(ids[4]))
-        seen.append(counters(exporter))
-        engine.clock.advance(10_000)
-        for state in (COMPLETED, CANCELLED, DEAD_LETTER, PENDING):
-            await engine.call(Purge(state, 1))
-            seen.append(counters(exporter))
 
-        assert (await engine.call(GetStats())).completed_count == 0
-        for earlier, later in zip(seen, seen[1:], strict=False):
-            assert earlier.keys() <= later.keys()
-            assert [key for key in earlier if later[key] < earlier[key]] == []
-
-    with_engine(run)
+    assert (await engine.call(GetStats())).completed_count == 0
+    for earlier, later in zip(seen, seen[1:], strict=False):
+        assert earlier.keys() <= later.keys()
+        assert [key for key in earlier if later[key] < earlier[key]] == []
 
 
 def counters(exporter: object) -> Values:
@@ -279,32 +252,30 @@ def counters(exporter: object) -> Values:
     return values(family for family in found.values() if family.type in ("counter", "histogram"))
 
 
-def test_names_beyond_the_cap_share_one_label_and_nothing_is_lost() -> None:
-    async def run(engine: Engine) -> None:
-        kinds = LABELS_MAX + 20
-        tasks = [spec(f"type-{number}", queue=f"queue-{number}") for number in range(kinds)]
-        await engine.call(Submit(tuple(tasks)))
-        found = families(exporter_of(engine))
+async def test_names_beyond_the_cap_share_one_label_and_nothing_is_lost(engine: Engine) -> None:
+    kinds = LABELS_MAX + 20
+    tasks = [spec(f"type-{number}", queue=f"queue-{number}") for number in range(kinds)]
+    await engine.call(Submit(tuple(tasks)))
+    found = families(exporter_of(engine))
 
-        types = {sample.labels["task_type"] for sample in found["tq_tasks"].samples}
-        assert len(types) == LABELS_MAX + 1
-        assert "other" in types
-        assert came(values(found.values()), "other")["submitted"] == 20
-        queues = [sample.labels["queue"] for sample in found["tq_oldest_pending_age_seconds"].samples]
-        assert len(queues) == len(set(queues)) == LABELS_MAX + 1
-        assert sum(sample.value for sample in found["tq_queue_pending"].samples) == kinds
-
-    with_engine(run)
+    types = {sample.labels["task_type"] for sample in found["tq_tasks"].samples}
+    assert len(types) == LABELS_MAX + 1
+    assert "other" in types
+    assert came(values(found.values()), "other")["submitted"] == 20
+    queues = [sample.labels["queue"] for sample in found["tq_oldest_pending_age_seconds"].samples]
+    assert len(queues) == len(set(queues)) == LABELS_MAX + 1
+    assert sum(sample.value for sample in found["tq_queue_pending"].samples) == kinds
 
 
 @pytest.mark.parametrize("is_replayed", [False, True], ids=["restored", "replayed"])
-def test_a_restarted_broker_counts_only_what_it_did_itself(is_replayed: bool) -> None:
+async def test_a_restarted_broker_counts_only_what_it_did_itself(is_replayed: bool) -> None:
     store, log = MemoryStore(), MemoryLog()
 
-    async def before(engine: Engine) -> None:
+    async with running_engine(store=store, log=log) as engine:
         await run_some(engine)
-
-    async def after(engine: Engine) -> None:
+    async with running_engine(
+        store=MemoryStore() if is_replayed else store, log=MemoryLog(log.entries)
+    ) as engine:
         exporter = exporter_of(engine)
         found = values(families(exporter).values())
         # Every series must exist from the start, or Prometheus misses its first increase.
@@ -315,9 +286,6 @@ def test_a_restarted_broker_counts_only_what_it_did_itself(is_replayed: bool) ->
             "submitted": 1
         }
 
-    with_engine(before, store=store, log=log)
-    with_engine(after, store=MemoryStore() if is_replayed else store, log=MemoryLog(log.entries))
-
 
 class _Unwalkable(dict[object, object]):
     def __iter__(self) -> Iterator[object]:
@@ -326,45 +294,36 @@ class _Unwalkable(dict[object, object]):
     keys = values = items = __iter__
 
 
-def test_scrape_does_not_scan_tasks() -> None:
-    async def run(engine: Engine) -> None:
-        await engine.submit(spec(), spec())
-        state = engine.backend._state
-        state.live_tasks = _Unwalkable(state.live_tasks)
-        exporter = exporter_of(engine)
-        engine.store.scan = None
+async def test_scrape_does_not_scan_tasks(engine: Engine) -> None:
+    await engine.submit(spec(), spec())
+    state = engine.backend._state
+    state.live_tasks = _Unwalkable(state.live_tasks)
+    exporter = exporter_of(engine)
+    engine.store.scan = None
 
-        assert value(values(families(exporter).values()), "tq_tasks_pending") == 2
-
-    with_engine(run)
+    assert value(values(families(exporter).values()), "tq_tasks_pending") == 2
 
 
-def test_odd_names_are_escaped() -> None:
-    async def run(engine: Engine) -> None:
-        name = 'a"b\\c\nd'
-        await engine.submit(spec(name, queue=name))
-        found = values(families(exporter_of(engine)).values())
+async def test_odd_names_are_escaped(engine: Engine) -> None:
+    name = 'a"b\\c\nd'
+    await engine.submit(spec(name, queue=name))
+    found = values(families(exporter_of(engine)).values())
 
-        assert came(found, name)["submitted"] == 1
-
-    with_engine(run)
+    assert came(found, name)["submitted"] == 1
 
 
-def test_request_counters_are_exported() -> None:
-    async def run(engine: Engine) -> None:
-        observer = RequestCounters()
-        observer.connections_open, observer.connections_total = 2, 5
-        observer.connections_closed["idle"] = 3
-        observer.requests[GetTask] += 4
-        observer.rejections["TASK_NOT_FOUND"] += 1
-        found = values(families(exporter_of(engine, observer)).values())
+async def test_request_counters_are_exported(engine: Engine) -> None:
+    observer = RequestCounters()
+    observer.connections_open, observer.connections_total = 2, 5
+    observer.connections_closed["idle"] = 3
+    observer.requests[GetTask] += 4
+    observer.rejections["TASK_NOT_FOUND"] += 1
+    found = values(families(exporter_of(engine, observer)).values())
 
-        assert value(found, "tq_connections") == 2
-        assert value(found, "tq_connections_opened_total") == 5
-        assert value(found, "tq_connections_closed_total", reason="idle") == 3
-        assert value(found, "tq_requests_total", verb="GetTask") == 4
-        assert value(found, "tq_rejections_total", code="TASK_NOT_FOUND") == 1
-        assert value(found, "tq_raft_term") == 3
-        assert value(found, "tq_raft_follower_lag_entries", node="node2") == 4
-
-    with_engine(run)
+    assert value(found, "tq_connections") == 2
+    assert value(found, "tq_connections_opened_total") == 5
+    assert value(found, "tq_connections_closed_total", reason="idle") == 3
+    assert value(found, "tq_requests_total", verb="GetTask") == 4
+    assert value(found, "tq_rejections_total", code="TASK_NOT_FOUND") == 1
+    assert value(found, "tq_raft_term") == 3
+    assert value(found, "tq_raft_follower_lag_entries", node="node2") == 4

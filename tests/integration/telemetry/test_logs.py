@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from lab.processes import broker_address, start_broker, start_worker
-from tests.integration.broker.engine.harness import Engine, FakePeer, spec, with_engine
-from tests.integration.worker.harness import run, running_worker
+from tests.integration.broker.engine.harness import Engine, FakePeer, running_engine, spec
+from tests.integration.worker.harness import running_worker
 from tests.support.logged import Logged, logged
 from tq import Client, Task
 from tq.app.app import App
@@ -83,15 +83,13 @@ def only(kept: Logged, event: str) -> dict[str, object]:
     return line
 
 
-def test_dead_letter_logs_an_error_without_the_payload() -> None:
-    async def scenario(engine: Engine) -> str:
-        await engine.submit(spec(payload=SECRET.encode(), max_retries=0))
-        worker = await engine.worker()
-        engine.clock.advance(70)
-        return await settle(engine, worker, Cause.ERROR)
-
+async def test_dead_letter_logs_an_error_without_the_payload() -> None:
     with logged() as kept:
-        task_id = with_engine(scenario)
+        async with running_engine() as engine:
+            await engine.submit(spec(payload=SECRET.encode(), max_retries=0))
+            worker = await engine.worker()
+            engine.clock.advance(70)
+            task_id = await settle(engine, worker, Cause.ERROR)
 
     line = only(kept, "task_failed")
     assert line["level"] == "error"
@@ -106,15 +104,13 @@ def test_dead_letter_logs_an_error_without_the_payload() -> None:
     assert SECRET not in kept.text
 
 
-def test_an_attempt_that_is_tried_again_is_a_warning() -> None:
-    async def scenario(engine: Engine) -> None:
-        await engine.submit(spec(max_retries=1))
-        worker = await engine.worker()
-        engine.clock.advance(70)
-        await settle(engine, worker, Cause.TIMEOUT)
-
+async def test_an_attempt_that_is_tried_again_is_a_warning() -> None:
     with logged() as kept:
-        with_engine(scenario)
+        async with running_engine() as engine:
+            await engine.submit(spec(max_retries=1))
+            worker = await engine.worker()
+            engine.clock.advance(70)
+            await settle(engine, worker, Cause.TIMEOUT)
 
     line = only(kept, "task_retried")
     assert (line["level"], line["cause"], line["duration_ms"]) == ("warning", "timeout", 70)
@@ -124,64 +120,56 @@ def test_an_attempt_that_is_tried_again_is_a_warning() -> None:
 
 
 @pytest.mark.parametrize("cause", [Cause.DONE, Cause.RELEASED, Cause.SNOOZED, Cause.CANCELLED])
-def test_intended_outcomes_log_nothing(cause: Cause) -> None:
-    async def scenario(engine: Engine) -> None:
-        worker = await engine.worker()
-        await engine.submit(spec())
-        await settle(engine, worker, cause)
-
+async def test_intended_outcomes_log_nothing(cause: Cause) -> None:
     with logged() as kept:
-        with_engine(scenario)
+        async with running_engine() as engine:
+            worker = await engine.worker()
+            await engine.submit(spec())
+            await settle(engine, worker, cause)
 
     assert {line["event"] for line in kept.lines()} == {"worker_registered"}
 
 
-def test_a_task_that_took_more_than_ten_seconds_is_a_warning() -> None:
-    async def scenario(engine: Engine) -> None:
-        worker = await engine.worker(capacity=2)
-        for ms in (10_000, 10_001):
-            await engine.submit(spec())
-            engine.clock.advance(ms)
-            await settle(engine, worker, Cause.DONE)
-
+async def test_a_task_that_took_more_than_ten_seconds_is_a_warning() -> None:
     with logged() as kept:
-        with_engine(scenario)
+        async with running_engine() as engine:
+            worker = await engine.worker(capacity=2)
+            for ms in (10_000, 10_001):
+                await engine.submit(spec())
+                engine.clock.advance(ms)
+                await settle(engine, worker, Cause.DONE)
 
     line = only(kept, "task_slow")
     assert (line["level"], line["duration_ms"], line["worker_id"]) == ("warning", 10_001, "w1")
 
 
-def test_failed_dependency_is_logged() -> None:
-    async def scenario(engine: Engine) -> str:
-        [first] = await engine.submit(spec(max_retries=0))
-        [second] = await engine.submit(spec(dependencies=(first,)))
-        worker = await engine.worker()
-        await settle(engine, worker, Cause.ERROR)
-        return to_text(second)
-
+async def test_failed_dependency_is_logged() -> None:
     with logged() as kept:
-        second = with_engine(scenario)
+        async with running_engine() as engine:
+            [first] = await engine.submit(spec(max_retries=0))
+            [second] = await engine.submit(spec(dependencies=(first,)))
+            worker = await engine.worker()
+            await settle(engine, worker, Cause.ERROR)
+            second = to_text(second)
 
     lines = kept.lines("task_failed")
     assert [line["task_id"] == second for line in lines] == [False, True]
     assert "dependency" in lines[1]["message"]
 
 
-def test_worker_lifecycle_is_logged_and_loss_is_an_error() -> None:
-    async def scenario(engine: Engine) -> None:
-        worker = await engine.worker()
-        await engine.call(SetCapacity(0), worker)
-        await engine.call(Deregister(), worker)
-        lost = await engine.worker()
-        await engine.submit(spec())
-        await lost.delivered(1)
-        engine.backend.disconnected(lost)
-        engine.clock.advance(6_000)
-        engine.backend._sweep()
-        await engine.submit(spec())
-
+async def test_worker_lifecycle_is_logged_and_loss_is_an_error() -> None:
     with logged() as kept:
-        with_engine(scenario)
+        async with running_engine() as engine:
+            worker = await engine.worker()
+            await engine.call(SetCapacity(0), worker)
+            await engine.call(Deregister(), worker)
+            lost = await engine.worker()
+            await engine.submit(spec())
+            await lost.delivered(1)
+            engine.backend.disconnected(lost)
+            engine.clock.advance(6_000)
+            engine.backend._sweep()
+            await engine.submit(spec())
 
     matching = [(line["level"], line["event"]) for line in kept.lines() if line["event"].startswith("worker")]
     assert matching == [
@@ -196,20 +184,18 @@ def test_worker_lifecycle_is_logged_and_loss_is_an_error() -> None:
     assert only(kept, "task_retried")["cause"] == "lease_lost"
 
 
-def test_ten_thousand_failures_are_a_few_lines() -> None:
+async def test_ten_thousand_failures_are_a_few_lines() -> None:
     count = 10_000
 
-    async def scenario(engine: Engine) -> None:
-        await engine.call(Submit(tuple(spec(max_retries=0) for _ in range(count))))
-        worker = await engine.worker(capacity=count)
-        deliveries = await worker.delivered(count)
-        items = tuple(SettleItem(each.task_id, each.token, int(Cause.ERROR)) for each in deliveries)
-        await engine.call(Settle(items), worker)
-        engine.clock.advance(1_000)
-        engine.backend._task_log.flush_suppressed()
-
     with logged() as kept:
-        with_engine(scenario)
+        async with running_engine() as engine:
+            await engine.call(Submit(tuple(spec(max_retries=0) for _ in range(count))))
+            worker = await engine.worker(capacity=count)
+            deliveries = await worker.delivered(count)
+            items = tuple(SettleItem(each.task_id, each.token, int(Cause.ERROR)) for each in deliveries)
+            await engine.call(Settle(items), worker)
+            engine.clock.advance(1_000)
+            engine.backend._task_log.flush_suppressed()
 
     assert len(kept.lines("task_failed")) == LINES_MAX
     [rest] = kept.lines("lines_withheld")
@@ -230,13 +216,10 @@ def failing_app() -> App:
 
 
 @pytest.mark.parametrize(("attempt", "level"), [(1, "warning"), (4, "error")])
-def test_worker_logs_the_exception_type_but_not_its_message(attempt: int, level: str) -> None:
-    async def scenario() -> None:
+async def test_worker_logs_the_exception_type_but_not_its_message(attempt: int, level: str) -> None:
+    with logged() as kept:
         async with running_worker(failing_app(), WorkerOptions(worker_id="w7")) as it:
             await it.broker.settlement(it.broker.submit("fail", SECRET.encode(), attempt=attempt))
-
-    with logged() as kept:
-        run(scenario())
 
     line = only(kept, "task_failed")
     assert (line["level"], line["message"], line["worker_id"]) == (level, "fail raised: ValueError", "w7")
@@ -244,32 +227,26 @@ def test_worker_logs_the_exception_type_but_not_its_message(attempt: int, level:
     assert SECRET not in kept.text
 
 
-def test_a_handler_that_always_fails_does_not_flood_the_workers_log() -> None:
-    async def scenario() -> None:
+async def test_a_handler_that_always_fails_does_not_flood_the_workers_log() -> None:
+    with logged() as kept:
         async with running_worker(failing_app(), WorkerOptions(concurrency=50)) as it:
             for key in [it.broker.submit("fail", b"x") for _ in range(500)]:
                 await it.broker.settlement(key)
-
-    with logged() as kept:
-        run(scenario())
 
     windows = 1 + len(kept.lines("lines_withheld"))
     assert LINES_MAX <= len(kept.lines("task_failed")) <= LINES_MAX * windows
 
 
-def test_payloads_that_no_handler_can_read_stay_out_of_the_log() -> None:
+async def test_payloads_that_no_handler_can_read_stay_out_of_the_log() -> None:
     app = App()
 
     @app.task(name="mail")
     def mail(to: str) -> None: ...
 
-    async def scenario() -> None:
+    with logged() as kept:
         async with running_worker(app) as it:
             await it.broker.settlement(it.broker.submit("mail", SECRET.encode()))
             await it.broker.settlement(it.broker.submit("mail", pack_arguments((), {SECRET: 1}, of="mail")))
-
-    with logged() as kept:
-        run(scenario())
 
     assert len(kept.lines("task_failed")) == 2
     assert SECRET not in kept.text

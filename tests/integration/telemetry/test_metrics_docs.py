@@ -13,10 +13,10 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.core import Metric
 from prometheus_client.parser import text_string_to_metric_families as parse
 
-from tests.integration.broker.engine.harness import Engine, with_engine
+from tests.integration.broker.engine.harness import Engine
 from tests.integration.telemetry.scrapes import exporter_of
 from tests.integration.telemetry.test_exporter import run_some
-from tests.integration.worker.harness import run, running_worker
+from tests.integration.worker.harness import running_worker
 from tests.static.sources import ROOT, text_of
 from tq.app.app import App
 from tq.app.serialization import pack_arguments
@@ -55,45 +55,39 @@ def described(registry: CollectorRegistry) -> dict[str, Described]:
     return dict(of(family) for family in parse(metrics_server.render(registry).decode()))
 
 
-def exported_by_the_broker() -> dict[str, Described]:
-    async def scenario(engine: Engine) -> dict[str, Described]:
-        await run_some(engine)
-        observer = RequestCounters()
-        observer.requests[GetTask] += 1
-        observer.rejections["BAD_REQUEST"] += 1
-        observer.connections_closed["idle"] += 1
-        return described(exporter_of(engine, observer).registry)
-
-    return with_engine(scenario)
+async def exported_by_the_broker(engine: Engine) -> dict[str, Described]:
+    await run_some(engine)
+    observer = RequestCounters()
+    observer.requests[GetTask] += 1
+    observer.rejections["BAD_REQUEST"] += 1
+    observer.connections_closed["idle"] += 1
+    return described(exporter_of(engine, observer).registry)
 
 
-def exported_on_foreign_stores() -> dict[str, Described]:
-    async def scenario(engine: Engine) -> dict[str, Described]:
-        log = LogSamples(0, True, 0, {}, Histogram(DISK_BOUNDS_NS))
-        stores = StoreSamples({"redis": True}, {"redis": 1}, 0, 0, {"swept": 1})
-        measures = engine.backend.measures
-        exporter = Exporter(measures, lambda: log, RequestCounters(), node_id="node1", stores=lambda: stores)
-        return described(exporter.registry)
-
-    return {name: each for name, each in with_engine(scenario).items() if name.startswith("tq_stackduck_")}
-
-
-def exported_by_a_worker() -> dict[str, Described]:
-    async def scenario() -> dict[str, Described]:
-        app = App()
-
-        @app.task(name="job")
-        async def job() -> None: ...
-
-        async with running_worker(app) as it:
-            await it.broker.settlement(it.broker.submit("job", pack_arguments((), {}, of="job")))
-            return described(WorkerMetrics(lambda: it.worker.counts, it.worker._consumer).registry)
-
-    return run(scenario())
+async def exported_on_foreign_stores(engine: Engine) -> dict[str, Described]:
+    log = LogSamples(0, True, 0, {}, Histogram(DISK_BOUNDS_NS))
+    stores = StoreSamples({"redis": True}, {"redis": 1}, 0, 0, {"swept": 1})
+    measures = engine.backend.measures
+    exporter = Exporter(measures, lambda: log, RequestCounters(), node_id="node1", stores=lambda: stores)
+    return {
+        name: each for name, each in described(exporter.registry).items() if name.startswith("tq_stackduck_")
+    }
 
 
-def test_the_page_describes_exactly_what_is_exported() -> None:
-    exported = exported_by_the_broker() | exported_on_foreign_stores() | exported_by_a_worker()
+async def exported_by_a_worker() -> dict[str, Described]:
+    app = App()
+
+    @app.task(name="job")
+    async def job() -> None: ...
+
+    async with running_worker(app) as it:
+        await it.broker.settlement(it.broker.submit("job", pack_arguments((), {}, of="job")))
+        return described(WorkerMetrics(lambda: it.worker.counts, it.worker._consumer).registry)
+
+
+async def test_the_page_describes_exactly_what_is_exported(engine: Engine) -> None:
+    exported = await exported_by_the_broker(engine)
+    exported |= await exported_on_foreign_stores(engine) | await exported_by_a_worker()
 
     assert documented() == exported
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from http import HTTPStatus
 
 import pytest
@@ -25,53 +25,48 @@ from tq.telemetry.metrics_server import (
 GET = b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n"
 
 
-def with_server(scenario: Callable[[int], Awaitable[None]], gate: ScrapeAuthorizer | None = None) -> None:
-    async def run() -> None:
-        registry = CollectorRegistry()
-        Gauge("tq_x", "X.", registry=registry).set(1)
-        server = MetricsServer(registry, gate)
-        _, port = await server.open("127.0.0.1", 0)
-        try:
-            await scenario(port)
-        finally:
-            server.close()
-
-    asyncio.run(run())
+@asynccontextmanager
+async def serving(gate: ScrapeAuthorizer | None = None) -> AsyncIterator[int]:
+    registry = CollectorRegistry()
+    Gauge("tq_x", "X.", registry=registry).set(1)
+    server = MetricsServer(registry, gate)
+    _, port = await server.open("127.0.0.1", 0)
+    try:
+        yield port
+    finally:
+        server.close()
 
 
-def test_a_scrape_gets_the_plain_format() -> None:
-    async def scenario(port: int) -> None:
-        status, headers, body = await http_request(port, GET)
-        assert status == "HTTP/1.1 200 OK"
-        assert headers["content-type"] == CONTENT_TYPE
-        assert body.endswith(b"tq_x 1.0\n")
-
-    with_server(scenario)
+@pytest.fixture
+async def port():
+    async with serving() as number:
+        yield number
 
 
-def test_a_scrape_that_prefers_openmetrics_gets_it() -> None:
-    async def scenario(port: int) -> None:
-        accept = b"Accept: application/openmetrics-text;version=1.0.0,text/plain;q=0.5"
-        _, headers, body = await http_request(port, b"GET /metrics HTTP/1.1\r\n" + accept + b"\r\n\r\n")
-        assert headers["content-type"].startswith("application/openmetrics-text; version=1.0.0")
-        assert [family.name for family in parse_open_metrics(body.decode())] == ["tq_x"]
-
-    with_server(scenario)
+async def test_a_scrape_gets_the_plain_format(port: int) -> None:
+    status, headers, body = await http_request(port, GET)
+    assert status == "HTTP/1.1 200 OK"
+    assert headers["content-type"] == CONTENT_TYPE
+    assert body.endswith(b"tq_x 1.0\n")
 
 
-def test_a_connection_serves_scrape_after_scrape() -> None:
-    async def scenario(port: int) -> None:
-        reader, writer = await asyncio.open_connection("127.0.0.1", port)
-        for _ in range(3):
-            writer.write(GET)
-            status, headers, _ = await read_response(reader)
-            assert (status, headers["connection"]) == ("HTTP/1.1 200 OK", "keep-alive")
-        writer.write(GET.replace(b"Host: x", b"Connection: close"))
-        await read_response(reader)
-        assert await asyncio.wait_for(reader.read(), WAIT_SECONDS) == b""
-        writer.close()
+async def test_a_scrape_that_prefers_openmetrics_gets_it(port: int) -> None:
+    accept = b"Accept: application/openmetrics-text;version=1.0.0,text/plain;q=0.5"
+    _, headers, body = await http_request(port, b"GET /metrics HTTP/1.1\r\n" + accept + b"\r\n\r\n")
+    assert headers["content-type"].startswith("application/openmetrics-text; version=1.0.0")
+    assert [family.name for family in parse_open_metrics(body.decode())] == ["tq_x"]
 
-    with_server(scenario)
+
+async def test_a_connection_serves_scrape_after_scrape(port: int) -> None:
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    for _ in range(3):
+        writer.write(GET)
+        status, headers, _ = await read_response(reader)
+        assert (status, headers["connection"]) == ("HTTP/1.1 200 OK", "keep-alive")
+    writer.write(GET.replace(b"Host: x", b"Connection: close"))
+    await read_response(reader)
+    assert await asyncio.wait_for(reader.read(), WAIT_SECONDS) == b""
+    writer.close()
 
 
 @pytest.mark.parametrize(
@@ -85,28 +80,22 @@ def test_a_connection_serves_scrape_after_scrape() -> None:
     ],
     ids=["query", "root", "other", "post", "garbage"],
 )
-def test_other_paths_and_methods_are_rejected(request_line: bytes, status: str) -> None:
-    async def scenario(port: int) -> None:
-        answered, _, _ = await http_request(port, request_line + b"\r\n\r\n")
-        assert answered == f"HTTP/1.1 {status}"
-
-    with_server(scenario)
+async def test_other_paths_and_methods_are_rejected(port: int, request_line: bytes, status: str) -> None:
+    answered, _, _ = await http_request(port, request_line + b"\r\n\r\n")
+    assert answered == f"HTTP/1.1 {status}"
 
 
-def test_head_gets_the_headers_only() -> None:
-    async def scenario(port: int) -> None:
-        reader, writer = await asyncio.open_connection("127.0.0.1", port)
-        writer.write(b"HEAD /metrics HTTP/1.0\r\n\r\n")
-        answer = await asyncio.wait_for(reader.read(), WAIT_SECONDS)
-        assert answer.startswith(b"HTTP/1.1 200 OK")
-        assert answer.endswith(b"\r\n\r\n")
-        writer.close()
-
-    with_server(scenario)
+async def test_head_gets_the_headers_only(port: int) -> None:
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    writer.write(b"HEAD /metrics HTTP/1.0\r\n\r\n")
+    answer = await asyncio.wait_for(reader.read(), WAIT_SECONDS)
+    assert answer.startswith(b"HTTP/1.1 200 OK")
+    assert answer.endswith(b"\r\n\r\n")
+    writer.close()
 
 
 @pytest.mark.parametrize("method", [b"GET", b"HEAD"])
-def test_authorizer_can_reject_a_scrape(method: bytes) -> None:
+async def test_authorizer_can_reject_a_scrape(method: bytes) -> None:
     asked = []
 
     async def gate(authorization: str, address: str) -> ScrapeRejection | None:
@@ -117,7 +106,7 @@ def test_authorizer_can_reject_a_scrape(method: bytes) -> None:
             else ScrapeRejection(HTTPStatus.UNAUTHORIZED, "who are you?")
         )
 
-    async def scenario(port: int) -> None:
+    async with serving(gate) as port:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(method + b" /metrics HTTP/1.1\r\nAuthorization: Bearer wrong\r\n\r\n")
         head = (await reader.readuntil(b"\r\n\r\n")).decode()
@@ -133,66 +122,54 @@ def test_authorizer_can_reject_a_scrape(method: bytes) -> None:
         assert (await http_request(port, b"GET /other HTTP/1.1\r\n\r\n"))[0] == "HTTP/1.1 404 Not Found"
         writer.close()
 
-    with_server(scenario, gate)
+
+async def test_oversized_request_closes_the_connection(port: int) -> None:
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    writer.write(b"x" * (4 * REQUEST_BYTES_MAX))
+    try:
+        rest = await asyncio.wait_for(reader.read(), WAIT_SECONDS)
+    except ConnectionResetError:
+        rest = b""
+    assert rest == b""
+    writer.close()
+    assert (await http_request(port, GET))[0] == "HTTP/1.1 200 OK"
 
 
-def test_oversized_request_closes_the_connection() -> None:
-    async def scenario(port: int) -> None:
-        reader, writer = await asyncio.open_connection("127.0.0.1", port)
-        writer.write(b"x" * (4 * REQUEST_BYTES_MAX))
-        try:
-            rest = await asyncio.wait_for(reader.read(), WAIT_SECONDS)
-        except ConnectionResetError:
-            rest = b""
-        assert rest == b""
-        writer.close()
-        assert (await http_request(port, GET))[0] == "HTTP/1.1 200 OK"
-
-    with_server(scenario)
-
-
-def test_incomplete_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_incomplete_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics_server, "REQUEST_WAIT_S", 0.05)
 
-    async def scenario(port: int) -> None:
+    async with serving() as port:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"GET /met")
         assert await asyncio.wait_for(reader.read(), WAIT_SECONDS) == b""
         writer.close()
 
-    with_server(scenario)
 
-
-def test_idle_connection_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_connection_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics_server, "IDLE_WAIT_S", 0.05)
 
-    async def scenario(port: int) -> None:
+    async with serving() as port:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         assert await asyncio.wait_for(reader.read(), WAIT_SECONDS) == b""
         writer.close()
 
-    with_server(scenario)
 
-
-def test_idle_connections_are_evicted_for_a_new_scraper() -> None:
-    async def scenario(port: int) -> None:
-        held = [await asyncio.open_connection("127.0.0.1", port) for _ in range(CONNECTIONS_MAX)]
-        for reader, writer in held:
-            writer.write(GET)
-            await read_response(reader)
-        # The first connection sends again, so the second has been idle longest.
-        held[0][1].write(GET)
-        await read_response(held[0][0])
-        assert (await http_request(port, GET))[0] == "HTTP/1.1 200 OK"
-        with suppress(ConnectionResetError):
-            assert await asyncio.wait_for(held[1][0].read(), WAIT_SECONDS) == b""
-        for reader, writer in (held[0], held[2]):
-            writer.write(GET)
-            assert (await read_response(reader))[0] == "HTTP/1.1 200 OK"
-        for _, writer in held:
-            writer.close()
-
-    with_server(scenario)
+async def test_idle_connections_are_evicted_for_a_new_scraper(port: int) -> None:
+    held = [await asyncio.open_connection("127.0.0.1", port) for _ in range(CONNECTIONS_MAX)]
+    for reader, writer in held:
+        writer.write(GET)
+        await read_response(reader)
+    # The first connection sends again, so the second has been idle longest.
+    held[0][1].write(GET)
+    await read_response(held[0][0])
+    assert (await http_request(port, GET))[0] == "HTTP/1.1 200 OK"
+    with suppress(ConnectionResetError):
+        assert await asyncio.wait_for(held[1][0].read(), WAIT_SECONDS) == b""
+    for reader, writer in (held[0], held[2]):
+        writer.write(GET)
+        assert (await read_response(reader))[0] == "HTTP/1.1 200 OK"
+    for _, writer in held:
+        writer.close()
 
 
 async def closed_on() -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
@@ -206,22 +183,16 @@ async def closed_on() -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     return reader, writer
 
 
-def test_loop_shutdown_with_an_open_connection_logs_no_error() -> None:
+async def test_loop_shutdown_with_an_open_connection_logs_no_error() -> None:
     defects: list[object] = []
 
-    async def run() -> None:
-        asyncio.get_running_loop().set_exception_handler(lambda _, context: defects.append(context))
-        _, writer = await closed_on()
-        writer.transport.abort()
-
-    asyncio.run(run())
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: defects.append(context))
+    _, writer = await closed_on()
+    writer.transport.abort()
     assert defects == []
 
 
-def test_closing_the_server_closes_connections() -> None:
-    async def run() -> None:
-        reader, writer = await closed_on()
-        assert await asyncio.wait_for(reader.read(), WAIT_SECONDS) == b""
-        writer.close()
-
-    asyncio.run(run())
+async def test_closing_the_server_closes_connections() -> None:
+    reader, writer = await closed_on()
+    assert await asyncio.wait_for(reader.read(), WAIT_SECONDS) == b""
+    writer.close()

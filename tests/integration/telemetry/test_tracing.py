@@ -17,7 +17,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import NonRecordingSpan, SpanContext, SpanKind, StatusCode, TraceFlags
 
 from lab.processes import broker_address, start_broker
-from tests.integration.worker.harness import run, running_worker
+from tests.integration.worker.harness import running_worker
 from tq import AsyncClient, current
 from tq.app.app import App
 from tq.app.serialization import pack_arguments
@@ -213,19 +213,16 @@ def test_a_task_without_a_good_trace_begins_one(
     assert spans.get_finished_spans()[0].parent is None
 
 
-def test_a_failed_attempt_is_an_error_without_its_text(spans: InMemorySpanExporter) -> None:
-    async def scenario() -> None:
-        app = App()
+async def test_a_failed_attempt_is_an_error_without_its_text(spans: InMemorySpanExporter) -> None:
+    app = App()
 
-        @app.task(name="mail", kind="thread")
-        def mail() -> None:
-            raise ValueError(SECRET)
+    @app.task(name="mail", kind="thread")
+    def mail() -> None:
+        raise ValueError(SECRET)
 
-        async with running_worker(app) as it:
-            outcome = await it.broker.settlement(it.broker.submit("mail", NO_ARGUMENTS))
-            assert outcome.cause == Cause.ERROR
-
-    run(scenario())
+    async with running_worker(app) as it:
+        outcome = await it.broker.settlement(it.broker.submit("mail", NO_ARGUMENTS))
+        assert outcome.cause == Cause.ERROR
     span = only(spans)
     assert span.status.status_code is StatusCode.ERROR
     assert span.attributes is not None
@@ -246,7 +243,7 @@ class _Broken(SimpleSpanProcessor):
         raise RuntimeError("a tracer that fails")
 
 
-def test_a_tracer_that_fails_costs_no_slot(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_tracer_that_fails_costs_no_slot(monkeypatch: pytest.MonkeyPatch) -> None:
     class Nowhere(SpanExporter):
         pass
 
@@ -254,24 +251,21 @@ def test_a_tracer_that_fails_costs_no_slot(monkeypatch: pytest.MonkeyPatch) -> N
     provider.add_span_processor(_Broken(Nowhere()))
     monkeypatch.setattr(trace, "_TRACER_PROVIDER", provider)
 
-    async def scenario() -> None:
-        app = App()
+    app = App()
 
-        @app.task(name="mail")
-        async def mail() -> None: ...
+    @app.task(name="mail")
+    async def mail() -> None: ...
 
-        async with running_worker(app, WorkerOptions(concurrency=1)) as it:
-            for _ in range(2):
-                outcome = await it.broker.settlement(it.broker.submit("mail", NO_ARGUMENTS))
-                assert "a tracer that fails" in outcome.error
-
-    run(scenario())
+    async with running_worker(app, WorkerOptions(concurrency=1)) as it:
+        for _ in range(2):
+            outcome = await it.broker.settlement(it.broker.submit("mail", NO_ARGUMENTS))
+            assert "a tracer that fails" in outcome.error
 
 
 # ---------------------------------------------------------------- from end to end
 
 
-def test_one_trace_leads_from_the_caller_through_the_broker_into_the_handler(
+async def test_one_trace_leads_from_the_caller_through_the_broker_into_the_handler(
     spans: InMemorySpanExporter, tmp_path: Path
 ) -> None:
     seen: list[dict[str, str]] = []
@@ -282,7 +276,8 @@ def test_one_trace_leads_from_the_caller_through_the_broker_into_the_handler(
         seen.append(current().trace)
         return payload
 
-    async def scenario(address: str) -> None:
+    with start_broker(tmp_path) as broker:
+        address = broker_address(broker)
         worker = Worker(app, WorkerOptions(), ConnectOptions(parse_addresses(address), "", None))
         async with AsyncClient(address) as client:
             working = asyncio.create_task(worker.run())
@@ -291,9 +286,6 @@ def test_one_trace_leads_from_the_caller_through_the_broker_into_the_handler(
             await client.wait_for_result(task_id, timeout=30)
             worker.drain()
             await working
-
-    with start_broker(tmp_path) as broker:
-        run(scenario(broker_address(broker)))
     by_name = {span.name: span for span in spans.get_finished_spans()}
     submit, attempt = by_name["tq.submit"], by_name["tq.run"]
     assert submit.parent == by_name["request"].get_span_context()

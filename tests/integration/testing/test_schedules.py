@@ -6,7 +6,6 @@ from datetime import timedelta, timezone
 
 import pytest
 
-from tests.integration.worker.harness import run
 from tests.support.admin import Admin
 from tests.support.waiting import async_wait_until
 from tq import App, AsyncClient, BadRequest, PayloadTooLarge, ScheduleNotFound, Task
@@ -73,19 +72,16 @@ def test_sending_a_task_does_not_start_the_apps_schedules(tq_app):
     assert len(tq_app.drain()) == 1
 
 
-def test_async_methods_and_paging(tq_app):
-    async def scenario():
-        names = [f"r{number:03}" for number in range(101)]
-        await asyncio.gather(*(app.schedules.aset(name, report.s(1), cron="@daily") for name in names))
-        assert [each.name for each in await app.schedules.alist()] == names
-        assert (await app.schedules.apause("r001")).paused
-        assert not (await app.schedules.aresume("r001")).paused
-        handle = await app.schedules.atrigger("r001")
-        assert (await app.schedules.aget("r001")).runs[0].task_id == handle.id
-        assert await app.schedules.adelete("r001")
-        await tq_app.aclose()
-
-    run(scenario())
+async def test_async_methods_and_paging(tq_app):
+    names = [f"r{number:03}" for number in range(101)]
+    await asyncio.gather(*(app.schedules.aset(name, report.s(1), cron="@daily") for name in names))
+    assert [each.name for each in await app.schedules.alist()] == names
+    assert (await app.schedules.apause("r001")).paused
+    assert not (await app.schedules.aresume("r001")).paused
+    handle = await app.schedules.atrigger("r001")
+    assert (await app.schedules.aget("r001")).runs[0].task_id == handle.id
+    assert await app.schedules.adelete("r001")
+    await tq_app.aclose()
 
 
 @pytest.mark.parametrize(
@@ -150,12 +146,12 @@ def test_calls_that_cannot_be_scheduled_are_rejected(tq_app):
         app.schedules.set("r", report.s("x" * 9_000), every=5)
 
 
-def test_runs_that_a_worker_submits_itself_are_not_duplicated(tq_app):
+async def test_runs_that_a_worker_submits_itself_are_not_duplicated(tq_app):
     declaring = periodic_app("cron", "* * * * *", missed="all")
     tq_app.serve(declaring)
     old_worker = PeriodicSubmitter(declaring.definitions, lambda: AsyncClient(tq_app.address), tq_app.clock)
     for _ in range(5):
-        run(old_worker.submit_due())
+        await old_worker.submit_due()
         tq_app.advance("1m")
     assert statuses(tq_app).count("pending") == len(app.schedules.get("sweep").runs) == 5
 
@@ -171,56 +167,50 @@ async def working(broker, served):
     await ended
 
 
-def test_deploys_change_and_remove_a_declared_schedule_and_lose_no_run(tq_broker):
-    async def scenario():
-        async def until_intervals(*expected, step_s=0):
-            async def has_them():
-                await asyncio.to_thread(tq_broker.advance, step_s)
-                return tuple(each.every_seconds for each in await client.schedules.list()) == expected
+async def test_deploys_change_and_remove_a_declared_schedule_and_lose_no_run(tq_broker):
+    async def until_intervals(*expected, step_s=0):
+        async def has_them():
+            await asyncio.to_thread(tq_broker.advance, step_s)
+            return tuple(each.every_seconds for each in await client.schedules.list()) == expected
 
-            await async_wait_until(has_them)
+        await async_wait_until(has_them)
 
-        async with AsyncClient(tq_broker.address) as client:
-            async with working(tq_broker, periodic_app("every", "1h")):
-                await until_intervals(3600)
-                with pytest.raises(BadRequest, match="declared in code"):
-                    await client.schedules.delete("sweep")
-                with pytest.raises(BadRequest, match="declared in code"):
-                    await client.schedules.set("sweep", Task("other"), every=5)
-                await asyncio.to_thread(tq_broker.advance, 1)
-                async with working(tq_broker, periodic_app("every", "2h")):
-                    await until_intervals(7200)
-                await until_intervals(3600, step_s=1)  # the canary is gone
+    async with AsyncClient(tq_broker.address) as client:
+        async with working(tq_broker, periodic_app("every", "1h")):
+            await until_intervals(3600)
+            with pytest.raises(BadRequest, match="declared in code"):
+                await client.schedules.delete("sweep")
+            with pytest.raises(BadRequest, match="declared in code"):
+                await client.schedules.set("sweep", Task("other"), every=5)
+            await asyncio.to_thread(tq_broker.advance, 1)
+            async with working(tq_broker, periodic_app("every", "2h")):
+                await until_intervals(7200)
+            await until_intervals(3600, step_s=1)  # the canary is gone
 
-            await asyncio.to_thread(tq_broker.advance, "1h")
-            assert [each.status for each in (await client.schedules.get("sweep")).runs] == ["pending"]
+        await asyncio.to_thread(tq_broker.advance, "1h")
+        assert [each.status for each in (await client.schedules.get("sweep")).runs] == ["pending"]
 
-            async with working(tq_broker, periodic_app("task")):
-                await until_intervals(step_s=1)
-                await client.wait_for_result((await client.list_tasks()).tasks[0].task_id, timeout=30)
-            await asyncio.to_thread(tq_broker.advance, "5h")
-            assert (await client.list_tasks()).total == 1
+        async with working(tq_broker, periodic_app("task")):
+            await until_intervals(step_s=1)
+            await client.wait_for_result((await client.list_tasks()).tasks[0].task_id, timeout=30)
+        await asyncio.to_thread(tq_broker.advance, "5h")
+        assert (await client.list_tasks()).total == 1
 
-            async with working(tq_broker, periodic_app("every", "1h")):
-                await until_intervals(3600)
-                await asyncio.to_thread(tq_broker.advance, 0)
-                assert (await client.list_tasks()).total == 2, "one run makes up for the gap"
-
-    run(scenario())
+        async with working(tq_broker, periodic_app("every", "1h")):
+            await until_intervals(3600)
+            await asyncio.to_thread(tq_broker.advance, 0)
+            assert (await client.list_tasks()).total == 2, "one run makes up for the gap"
 
 
-def test_workers_submit_the_runs_of_a_time_zone_without_a_name(tq_broker):
-    async def scenario():
-        served = periodic_app("cron", "@daily", tz=timezone(timedelta(hours=2)))
-        async with AsyncClient(tq_broker.address) as client, working(tq_broker, served):
+async def test_workers_submit_the_runs_of_a_time_zone_without_a_name(tq_broker):
+    served = periodic_app("cron", "@daily", tz=timezone(timedelta(hours=2)))
+    async with AsyncClient(tq_broker.address) as client, working(tq_broker, served):
 
-            async def is_submitted():
-                return (await client.list_tasks(status="scheduled")).total
+        async def is_submitted():
+            return (await client.list_tasks(status="scheduled")).total
 
-            await async_wait_until(is_submitted)
-            assert await client.schedules.list() == []
-
-    run(scenario())
+        await async_wait_until(is_submitted)
+        assert await client.schedules.list() == []
 
 
 def test_admin_commands(tq_broker):

@@ -124,16 +124,13 @@ def test_failed_assertions_list_the_tasks_sent(tq_app: AppUnderTest) -> None:
         tq_app.assert_sent(greet, "Bob")
 
 
-def test_async_test_sends_and_drains_on_its_own_loop(tq_app: AppUnderTest) -> None:
-    async def scenario() -> None:
-        handle = await greet.asend("Ada")
-        with pytest.raises(RuntimeError, match="adrain"):
-            tq_app.drain()
-        assert [sent.status for sent in await tq_app.adrain()] == ["completed"]
-        assert await handle.aresult(timeout=5) == "Hi Ada"
-        await tq_app.aclose()
-
-    asyncio.run(scenario())
+async def test_async_test_sends_and_drains_on_its_own_loop(tq_app: AppUnderTest) -> None:
+    handle = await greet.asend("Ada")
+    with pytest.raises(RuntimeError, match="adrain"):
+        tq_app.drain()
+    assert [sent.status for sent in await tq_app.adrain()] == ["completed"]
+    assert await handle.aresult(timeout=5) == "Hi Ada"
+    await tq_app.aclose()
 
 
 def test_plain_task_may_start_an_event_loop_as_it_may_in_a_worker(tq_app: AppUnderTest) -> None:

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import random
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from time import monotonic
 from typing import TypeVar
-
-import uvloop
 
 from tests.integration.worker.broker_double import WAIT_S, BrokerDouble
 from tests.support.waiting import async_wait_until
@@ -21,20 +19,10 @@ from tq.messages import Register
 from tq.worker.connection import ConnectOptions
 from tq.worker.runtime import Worker, WorkerOptions
 
-T = TypeVar("T")
 POLL_S, POLL_S_MAX = 0.01, 0.05
 """The polling interval, and the longest gap between polls that does not count as a stall."""
 
-
-def run(work: Coroutine[object, object, T]) -> T:
-    """Run an async test with a timeout."""
-
-    async def bounded() -> T:
-        async with asyncio.timeout(2 * WAIT_S):
-            return await work
-
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        return runner.run(bounded())
+T = TypeVar("T")
 
 
 class RunningWorker:

@@ -4,7 +4,7 @@ from concurrent.futures import Future
 
 import pytest
 
-from tests.integration.worker.harness import run, until, worker_of_broker
+from tests.integration.worker.harness import until, worker_of_broker
 from tq import App, AsyncClient
 from tq.testing.memory_broker import MemoryBroker
 from tq.worker.attempt import DONE, FATAL, AttemptResult
@@ -13,7 +13,7 @@ from tq.worker.deferred import DeferredResult
 
 @pytest.mark.parametrize("task_type", ["in_thread", "in_loop"])
 @pytest.mark.parametrize(("cause", "status"), [(DONE, "completed"), (FATAL, "dead_letter")])
-def test_a_task_is_settled_only_with_its_final_result(task_type, cause, status):
+async def test_a_task_is_settled_only_with_its_final_result(task_type, cause, status):
     app, final, started = App(), Future(), []
     app.handler("quick")(lambda payload: b"")
 
@@ -26,8 +26,11 @@ def test_a_task_is_settled_only_with_its_final_result(task_type, cause, status):
     async def defer_async(payload):
         return defer(payload)
 
-    async def scenario(address):
-        async with AsyncClient(address) as client, worker_of_broker(app, address, concurrency=2):
+    with MemoryBroker() as broker:
+        async with (
+            AsyncClient(broker.address) as client,
+            worker_of_broker(app, broker.address, concurrency=2),
+        ):
             task_id = await client.submit_task(task_type)
             await until(lambda: started)
             await client.wait_for_result(await client.submit_task("quick"), 30)
@@ -36,6 +39,3 @@ def test_a_task_is_settled_only_with_its_final_result(task_type, cause, status):
             final.set_result(AttemptResult(cause))
 
             assert (await client.wait_for_tasks([task_id], 30))[0].status == status
-
-    with MemoryBroker() as broker:
-        run(scenario(broker.address))

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.integration.broker.engine.harness import with_engine
-from tests.integration.worker.harness import run, worker_of_broker
+from tests.integration.broker.engine.harness import running_engine
+from tests.integration.worker.harness import worker_of_broker
 from tq import App, AsyncClient, current
 from tq.broker.engine.backend import EngineSettings
 from tq.errors import BadRequest, Unsupported
@@ -23,20 +23,17 @@ def fallback_app():
     return app
 
 
-def test_the_fallback_runs_unknown_types_from_its_queues_only():
-    async def scenario(address):
-        async with AsyncClient(address) as client:
+async def test_the_fallback_runs_unknown_types_from_its_queues_only():
+    with MemoryBroker() as broker:
+        async with AsyncClient(broker.address) as client:
             early = await client.submit_task("early", b"1", queue="mail")
             elsewhere = await client.submit_task("early", queue="other")
-            async with worker_of_broker(fallback_app(), address):
+            async with worker_of_broker(fallback_app(), broker.address):
                 task_ids = [early, await client.submit_task("late", b"2"), await client.submit_task("known")]
                 results = await client.wait_for_results(task_ids, 30)
                 assert results == [b"early in mail: 1", b"late in default: 2", b"own handler"]
                 assert (await client.get_task(elsewhere)).status == "pending"
                 assert (await client.workers())[0].task_types == ("*",)
-
-    with MemoryBroker() as broker:
-        run(scenario(broker.address))
 
 
 def test_an_app_has_one_fallback():
@@ -44,9 +41,7 @@ def test_an_app_has_one_fallback():
         fallback_app().fallback(lambda payload: b"")
 
 
-def test_a_cluster_at_version_1_rejects_the_registration_by_name():
-    async def scenario(engine):
+async def test_a_cluster_at_version_1_rejects_the_registration_by_name():
+    async with running_engine(settings=EngineSettings(max_cluster_version=1)) as engine:
         with pytest.raises(Unsupported, match="any_type needs cluster version 2"):
             await engine.call(Register(new_id(), "w", ("default",), ("*",), 1, any_type=True))
-
-    with_engine(scenario, settings=EngineSettings(max_cluster_version=1))

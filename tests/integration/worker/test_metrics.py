@@ -8,7 +8,7 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.parser import text_string_to_metric_families as parse
 
 from tests.integration.telemetry.scrapes import http_request, value, values
-from tests.integration.worker.harness import run, running_worker
+from tests.integration.worker.harness import running_worker
 from tests.support.paths import ROOT
 from tq.app.app import App
 from tq.app.serialization import pack_arguments
@@ -24,52 +24,47 @@ def exported(registry: CollectorRegistry) -> str:
     return metrics_server.render(registry).decode()
 
 
-def test_attempts_are_counted_by_type_and_cause() -> None:
-    async def scenario() -> str:
-        app = App()
+async def test_attempts_are_counted_by_type_and_cause() -> None:
+    app = App()
 
-        @app.task(name='odd "name"')
-        async def odd() -> None: ...
+    @app.task(name='odd "name"')
+    async def odd() -> None: ...
 
-        async with running_worker(app, WorkerOptions()) as it:
-            await it.broker.settlement(it.broker.submit('odd "name"', NO_ARGUMENTS))
-            return exported(WorkerMetrics(lambda: it.worker.counts, it.worker._consumer).registry)
+    async with running_worker(app, WorkerOptions()) as it:
+        await it.broker.settlement(it.broker.submit('odd "name"', NO_ARGUMENTS))
+        text = exported(WorkerMetrics(lambda: it.worker.counts, it.worker._consumer).registry)
 
-    found = values(parse(run(scenario())))
+    found = values(parse(text))
     assert value(found, "tq_worker_tasks_total", task_type='odd "name"', cause="done") == 1
     assert value(found, "tq_worker_slots") == 4
     assert value(found, "tq_worker_connected") == 1
 
 
-def test_a_worker_with_a_metrics_port_serves_them_there() -> None:
-    async def scenario() -> None:
-        app = App()
+async def test_a_worker_with_a_metrics_port_serves_them_there() -> None:
+    app = App()
 
-        @app.task(name="job")
-        async def job() -> None: ...
+    @app.task(name="job")
+    async def job() -> None: ...
 
-        async with running_worker(app, WorkerOptions(metrics_port=0)) as it:
-            await it.broker.settlement(it.broker.submit("job", NO_ARGUMENTS))
-            server = it.worker._metrics
-            assert server is not None
-            status, _, body = await http_request(server.port, b"GET /metrics HTTP/1.1\r\n\r\n")
-            assert status == "HTTP/1.1 200 OK"
-            assert b"tq_worker_connected 1.0" in body
-
-    run(scenario())
+    async with running_worker(app, WorkerOptions(metrics_port=0)) as it:
+        await it.broker.settlement(it.broker.submit("job", NO_ARGUMENTS))
+        server = it.worker._metrics
+        assert server is not None
+        status, _, body = await http_request(server.port, b"GET /metrics HTTP/1.1\r\n\r\n")
+        assert status == "HTTP/1.1 200 OK"
+        assert b"tq_worker_connected 1.0" in body
 
 
-def test_every_metric_is_documented() -> None:
-    async def scenario() -> str:
-        app = App()
+async def test_every_metric_is_documented() -> None:
+    app = App()
 
-        @app.task(name="job")
-        async def job() -> None: ...
+    @app.task(name="job")
+    async def job() -> None: ...
 
-        async with running_worker(app, WorkerOptions()) as it:
-            await it.broker.settlement(it.broker.submit("job", NO_ARGUMENTS))
-            return exported(WorkerMetrics(lambda: it.worker.counts, it.worker._consumer).registry)
+    async with running_worker(app, WorkerOptions()) as it:
+        await it.broker.settlement(it.broker.submit("job", NO_ARGUMENTS))
+        text = exported(WorkerMetrics(lambda: it.worker.counts, it.worker._consumer).registry)
 
-    names = {sample.name for family in parse(run(scenario())) for sample in family.samples}
+    names = {sample.name for family in parse(text) for sample in family.samples}
     worker = {name for name in names if name.startswith("tq_worker_")}
     assert set(re.findall(r"`(tq_worker_\w+)", PAGE.read_text())) == worker

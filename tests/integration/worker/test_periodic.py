@@ -8,7 +8,7 @@ from datetime import datetime
 from itertools import pairwise
 from socket import socket
 
-from tests.integration.worker.harness import run, until
+from tests.integration.worker.harness import until
 from tq.app.app import App
 from tq.broker.engine.backend import EngineSettings
 from tq.client.aio import AsyncClient
@@ -58,100 +58,83 @@ def due(task: TaskInfo) -> datetime:
     return task.schedule_at
 
 
-def test_worker_submits_the_next_run_itself_at_cluster_version_1(monkeypatch) -> None:
+async def test_worker_submits_the_next_run_itself_at_cluster_version_1(monkeypatch) -> None:
     monkeypatch.setattr(
         "tq.testing.memory_broker.EngineSettings", lambda: EngineSettings(max_cluster_version=1)
     )
 
-    async def scenario() -> None:
-        shop = Shop()
-        with MemoryBroker() as broker:
-            dialing = ConnectOptions(parse_addresses(broker.address), "", None)
-            worker = Worker(shop.app, WorkerOptions(), dialing, clock=broker.clock, rng=random.Random(7))
-            ended = asyncio.create_task(worker.run())
-            async with AsyncClient(broker.address) as client:
-                found: list[TaskInfo] = []
-                while not found:
-                    found = await sweeps(client)
-                task = await client.get_task(found[0].task_id)
-                assert (task.status, task.metadata) == ("scheduled", {"cron": "* * * * * (UTC)"})
-                assert due(task).second == 0
-                assert shop.runs == 0
-                await asyncio.to_thread(broker.advance, "1m")
-                await until(lambda: shop.runs == 1)
-            worker.drain()
-            assert await ended == EXIT_OK
-
-    run(scenario())
+    shop = Shop()
+    with MemoryBroker() as broker:
+        dialing = ConnectOptions(parse_addresses(broker.address), "", None)
+        worker = Worker(shop.app, WorkerOptions(), dialing, clock=broker.clock, rng=random.Random(7))
+        ended = asyncio.create_task(worker.run())
+        async with AsyncClient(broker.address) as client:
+            found: list[TaskInfo] = []
+            while not found:
+                found = await sweeps(client)
+            task = await client.get_task(found[0].task_id)
+            assert (task.status, task.metadata) == ("scheduled", {"cron": "* * * * * (UTC)"})
+            assert due(task).second == 0
+            assert shop.runs == 0
+            await asyncio.to_thread(broker.advance, "1m")
+            await until(lambda: shop.runs == 1)
+        worker.drain()
+        assert await ended == EXIT_OK
 
 
-def test_three_workers_whose_clocks_differ_submit_each_of_1000_runs_once() -> None:
-    async def scenario() -> None:
-        with MemoryBroker() as broker:
-            start_ms = broker.clock.now_ms() // MINUTE_MS * MINUTE_MS
-            clocks = [ManualClock(start_ms + ms) for ms in (1, 900, 70_000)]
-            tables = [table_of(broker, clock) for clock in clocks]
-            rng = random.Random(11)
-            for _ in range(1_000):
-                for table in rng.sample(tables, rng.randint(1, 3)):
-                    await table.submit_due()
-                for clock in clocks:
-                    clock.advance(MINUTE_MS)
-            moments = await moments_at(broker)
-            assert len(set(moments)) == len(moments) >= 1_000
-            assert {later - earlier for earlier, later in pairwise(moments)} == {MINUTE_MS}, (
-                "none is left out"
-            )
-
-    run(scenario())
+async def test_three_workers_whose_clocks_differ_submit_each_of_1000_runs_once() -> None:
+    with MemoryBroker() as broker:
+        start_ms = broker.clock.now_ms() // MINUTE_MS * MINUTE_MS
+        clocks = [ManualClock(start_ms + ms) for ms in (1, 900, 70_000)]
+        tables = [table_of(broker, clock) for clock in clocks]
+        rng = random.Random(11)
+        for _ in range(1_000):
+            for table in rng.sample(tables, rng.randint(1, 3)):
+                await table.submit_due()
+            for clock in clocks:
+                clock.advance(MINUTE_MS)
+        moments = await moments_at(broker)
+        assert len(set(moments)) == len(moments) >= 1_000
+        assert {later - earlier for earlier, later in pairwise(moments)} == {MINUTE_MS}, "none is left out"
 
 
-def test_stopping_at_a_due_time_leaves_the_next_run_submitted() -> None:
-    async def scenario() -> None:
-        with MemoryBroker() as broker:
-            start_ms = broker.clock.now_ms() // MINUTE_MS * MINUTE_MS
-            clock = ManualClock(start_ms + 1)
-            table = table_of(broker, clock)
-            wait_s = await table.submit_due()
-            assert 44 < wait_s < 46
-            clock.advance(round(wait_s * 1000) + 1)
-            await table.submit_due()
-            assert await moments_at(broker) == [start_ms + MINUTE_MS, start_ms + 2 * MINUTE_MS]
-
-    run(scenario())
+async def test_stopping_at_a_due_time_leaves_the_next_run_submitted() -> None:
+    with MemoryBroker() as broker:
+        start_ms = broker.clock.now_ms() // MINUTE_MS * MINUTE_MS
+        clock = ManualClock(start_ms + 1)
+        table = table_of(broker, clock)
+        wait_s = await table.submit_due()
+        assert 44 < wait_s < 46
+        clock.advance(round(wait_s * 1000) + 1)
+        await table.submit_due()
+        assert await moments_at(broker) == [start_ms + MINUTE_MS, start_ms + 2 * MINUTE_MS]
 
 
-def test_only_the_last_missed_run_is_submitted_after_an_outage(monkeypatch) -> None:
-    async def scenario() -> None:
-        with MemoryBroker() as broker:
-            start_ms = broker.clock.now_ms() // MINUTE_MS * MINUTE_MS
-            clock, addresses = ManualClock(start_ms + 1), [broker.address]
-            table = PeriodicSubmitter(Shop().app.definitions, lambda: AsyncClient(addresses[0]), clock)
-            await table.submit_due()
-            with socket() as unused, monkeypatch.context() as patch:
-                patch.setattr("tq.worker.periodic.RETRY_S", 0.1)
-                unused.bind(("127.0.0.1", 0))
-                addresses[0] = f"127.0.0.1:{unused.getsockname()[1]}"
-                clock.advance(60 * MINUTE_MS)
-                assert await table.submit_due() == 0.1
-                assert table.errors == 1
-            addresses[0] = broker.address
-            await table.submit_due()
-            first, *others = await moments_at(broker)
-            assert [(each - first) // MINUTE_MS for each in others] == [59, 60]
-
-    run(scenario())
+async def test_only_the_last_missed_run_is_submitted_after_an_outage(monkeypatch) -> None:
+    with MemoryBroker() as broker:
+        start_ms = broker.clock.now_ms() // MINUTE_MS * MINUTE_MS
+        clock, addresses = ManualClock(start_ms + 1), [broker.address]
+        table = PeriodicSubmitter(Shop().app.definitions, lambda: AsyncClient(addresses[0]), clock)
+        await table.submit_due()
+        with socket() as unused, monkeypatch.context() as patch:
+            patch.setattr("tq.worker.periodic.RETRY_S", 0.1)
+            unused.bind(("127.0.0.1", 0))
+            addresses[0] = f"127.0.0.1:{unused.getsockname()[1]}"
+            clock.advance(60 * MINUTE_MS)
+            assert await table.submit_due() == 0.1
+            assert table.errors == 1
+        addresses[0] = broker.address
+        await table.submit_due()
+        first, *others = await moments_at(broker)
+        assert [(each - first) // MINUTE_MS for each in others] == [59, 60]
 
 
-def test_clock_that_is_set_back_does_not_stop_the_schedule() -> None:
-    async def scenario() -> None:
-        with MemoryBroker() as broker:
-            start_ms = broker.clock.now_ms() // MINUTE_MS * MINUTE_MS
-            clock = ManualClock(start_ms + 120 * MINUTE_MS + 1)
-            table = table_of(broker, clock)
-            await table.submit_due()
-            clock.step_wall(-120 * MINUTE_MS)
-            await table.submit_due()
-            assert await moments_at(broker) == [start_ms + MINUTE_MS, start_ms + 121 * MINUTE_MS]
-
-    run(scenario())
+async def test_clock_that_is_set_back_does_not_stop_the_schedule() -> None:
+    with MemoryBroker() as broker:
+        start_ms = broker.clock.now_ms() // MINUTE_MS * MINUTE_MS
+        clock = ManualClock(start_ms + 120 * MINUTE_MS + 1)
+        table = table_of(broker, clock)
+        await table.submit_due()
+        clock.step_wall(-120 * MINUTE_MS)
+        await table.submit_due()
+        assert await moments_at(broker) == [start_ms + MINUTE_MS, start_ms + 121 * MINUTE_MS]

@@ -7,7 +7,7 @@ from contextvars import ContextVar
 
 import pytest
 
-from tests.integration.worker.harness import run, until, worker_of_broker
+from tests.integration.worker.harness import until, worker_of_broker
 from tests.support.waiting import async_wait_until
 from tq import App, AsyncClient, Task, current
 from tq.testing.memory_broker import MemoryBroker
@@ -61,50 +61,37 @@ async def serving(handlers, **options):
 
 
 @pytest.mark.parametrize("types", [["thread"], ["async"], ["thread", "async", "async"]])
-def test_a_backlog_of_quick_tasks_is_prefetched_within_the_concurrency(types):
-    async def scenario():
-        handlers, limits = Handlers(), []
-        async with serving(handlers) as (client, worker):
-            handlers.app.middleware(
-                lambda call, context: limits.append(worker.counts.prefetch_limit) or call()
-            )
-            task_ids = await client.submit_tasks([Task(each) for each in types * 600] + [Task("thread")])
+async def test_a_backlog_of_quick_tasks_is_prefetched_within_the_concurrency(types):
+    handlers, limits = Handlers(), []
+    async with serving(handlers) as (client, worker):
+        handlers.app.middleware(lambda call, context: limits.append(worker.counts.prefetch_limit) or call())
+        task_ids = await client.submit_tasks([Task(each) for each in types * 600] + [Task("thread")])
 
-            assert set(await client.wait_for_results(task_ids, 60)) == {b"1"}
-            assert handlers.peak <= SLOTS
-            assert max(limits) > 0
-            await until(lambda: worker.counts.prefetch_limit == 0)
-
-    run(scenario())
+        assert set(await client.wait_for_results(task_ids, 60)) == {b"1"}
+        assert handlers.peak <= SLOTS
+        assert max(limits) > 0
+        await until(lambda: worker.counts.prefetch_limit == 0)
 
 
-def test_tasks_go_back_when_quick_work_turns_slow():
-    async def scenario():
-        handlers = Handlers()
-        async with serving(handlers) as (client, worker):
-            slow_ids = (await client.submit_tasks([Task("thread")] * 1_000 + [Task("slow")] * 6))[-6:]
+async def test_tasks_go_back_when_quick_work_turns_slow():
+    handlers = Handlers()
+    async with serving(handlers) as (client, worker):
+        slow_ids = (await client.submit_tasks([Task("thread")] * 1_000 + [Task("slow")] * 6))[-6:]
 
-            async def only_the_slots_are_leased():
-                statuses = [(await client.get_task(each)).status for each in slow_ids]
-                return statuses == ["in_progress"] * SLOTS + ["pending"] * 4 and worker.counts.returned
+        async def only_the_slots_are_leased():
+            statuses = [(await client.get_task(each)).status for each in slow_ids]
+            return statuses == ["in_progress"] * SLOTS + ["pending"] * 4 and worker.counts.returned
 
-            await async_wait_until(only_the_slots_are_leased, 30)
-            await client.cancel_task(slow_ids.pop())
-            handlers.release.set()
-            assert set(await client.wait_for_results(slow_ids, 30)) == {b"1"}
-            assert (await client.get_task(slow_ids[-1])).counters.releases == 0
-
-    run(scenario())
+        await async_wait_until(only_the_slots_are_leased, 30)
+        await client.cancel_task(slow_ids.pop())
+        handlers.release.set()
+        assert set(await client.wait_for_results(slow_ids, 30)) == {b"1"}
+        assert (await client.get_task(slow_ids[-1])).counters.releases == 0
 
 
-def test_prefetch_0_leases_only_the_slots():
-    async def scenario():
-        handlers, prefetched = Handlers(), []
-        handlers.app.middleware(
-            lambda call, context: prefetched.append(context.delivery.is_prefetched) or call()
-        )
-        async with serving(handlers, prefetch=0) as (client, _):
-            await client.wait_for_results(await client.submit_tasks([Task("thread")] * 300), 60)
-        assert prefetched == [False] * 300
-
-    run(scenario())
+async def test_prefetch_0_leases_only_the_slots():
+    handlers, prefetched = Handlers(), []
+    handlers.app.middleware(lambda call, context: prefetched.append(context.delivery.is_prefetched) or call())
+    async with serving(handlers, prefetch=0) as (client, _):
+        await client.wait_for_results(await client.submit_tasks([Task("thread")] * 300), 60)
+    assert prefetched == [False] * 300

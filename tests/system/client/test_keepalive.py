@@ -96,19 +96,14 @@ def test_handshake_timeout_suggests_a_wrong_server(flavour: str) -> None:
         client.stats()
 
 
-def test_idle_connection_sends_pings(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    async def scenario(broker: FakeBroker) -> None:
+async def test_idle_connection_sends_pings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tq.client.transport.aio_connection.IDLE_SECONDS", 0.1)
+    with FakeBroker() as broker:
         link = await ClientConnection.open(broker.address, keepalive_s=0.1)
         await asyncio.to_thread(broker.wait_until, lambda: broker.count(messages.Ping) == 2)
         broker.plan(messages.Ping, *[Fault.HOLD] * 10)
         await asyncio.to_thread(broker.wait_until, lambda: not broker.peers)
         assert not link.is_open
-
-    monkeypatch.setattr("tq.client.transport.aio_connection.IDLE_SECONDS", 0.1)
-    with FakeBroker() as broker:
-        asyncio.run(scenario(broker))
 
 
 # ---------------------------------------------------------------- slow lines

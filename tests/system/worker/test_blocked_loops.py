@@ -7,7 +7,7 @@ import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from tests.integration.worker.harness import RunningWorker, run, running_worker, until
+from tests.integration.worker.harness import RunningWorker, running_worker, until
 from tq.app.app import App
 from tq.app.serialization import pack_arguments
 from tq.task import Cause
@@ -58,69 +58,55 @@ async def with_a_new_loop(shop: Shop) -> AsyncIterator[RunningWorker]:
             shop.may_end.set()
 
 
-def test_task_cancelled_during_hooks_does_not_start() -> None:
-    async def scenario() -> None:
-        shop = Shop(fails=False)
-        async with with_a_new_loop(shop) as it:
-            key = it.broker.submit("count", NO_ARGUMENTS)
-            await until(lambda: it.worker.counts.running == 1)
-            it.broker.abort(key)
-            after = it.broker.submit("count", NO_ARGUMENTS)  # arrives after the abort
-            await until(lambda: it.worker.counts.running == 2)
-            shop.may_open.set()
-            assert (await it.broker.settlement(key)).cause == Cause.CANCELLED
-            assert (await it.broker.settlement(after)).cause == Cause.DONE
-            assert shop.runs == 1
-
-    run(scenario())
-
-
-def test_timeout_during_hooks_uses_no_retry() -> None:
-    async def scenario() -> None:
-        shop = Shop(fails=False)
-        async with with_a_new_loop(shop) as it:
-            outcome = await it.broker.settlement(it.broker.submit("count", NO_ARGUMENTS, timeout_ms=100))
-            assert outcome.cause == Cause.RELEASED
-            shop.may_open.set()
-            assert (await it.broker.settlement(it.broker.submit("count", NO_ARGUMENTS))).cause == Cause.DONE
-            assert shop.runs == 1
-
-    run(scenario())
-
-
-def test_failed_hooks_requeue_waiting_tasks_and_are_retried() -> None:
-    async def scenario() -> None:
-        shop = Shop(fails=True)
-        async with with_a_new_loop(shop) as it:
-            key = it.broker.submit("count", NO_ARGUMENTS)
-            await until(lambda: it.worker.counts.running == 1)
-            shop.may_open.set()
-            outcome = await it.broker.settlement(key)
-            assert (outcome.cause, outcome.delay_ms > 0) == (Cause.RELEASED, True)
-            assert "the database does not answer" in outcome.error
-            assert (await it.broker.settlement(it.broker.submit("count", NO_ARGUMENTS))).cause == Cause.DONE
-            assert (shop.starts, shop.runs) == (3, 1)
-
-    run(scenario())
-
-
-def test_tasks_behind_a_blocker_do_not_each_replace_the_loop() -> None:
-
-    async def scenario() -> None:
-        shop = Shop(fails=False)
+async def test_task_cancelled_during_hooks_does_not_start() -> None:
+    shop = Shop(fails=False)
+    async with with_a_new_loop(shop) as it:
+        key = it.broker.submit("count", NO_ARGUMENTS)
+        await until(lambda: it.worker.counts.running == 1)
+        it.broker.abort(key)
+        after = it.broker.submit("count", NO_ARGUMENTS)  # arrives after the abort
+        await until(lambda: it.worker.counts.running == 2)
         shop.may_open.set()
-        async with running_worker(shop.app, WorkerOptions(concurrency=4)) as it:
-            try:
-                blocker = it.broker.submit("block", NO_ARGUMENTS, timeout_ms=100)
-                await until(shop.is_blocked.is_set)
-                waiting = [it.broker.submit("count", NO_ARGUMENTS, timeout_ms=100) for _ in range(3)]
-                assert [(await it.broker.settlement(key)).cause for key in waiting] == 3 * [Cause.RELEASED]
-                assert (await it.broker.settlement(blocker)).cause == Cause.TIMEOUT
-                assert (
-                    await it.broker.settlement(it.broker.submit("count", NO_ARGUMENTS))
-                ).cause == Cause.DONE
-                assert shop.starts == 2
-            finally:
-                shop.may_end.set()
+        assert (await it.broker.settlement(key)).cause == Cause.CANCELLED
+        assert (await it.broker.settlement(after)).cause == Cause.DONE
+        assert shop.runs == 1
 
-    run(scenario())
+
+async def test_timeout_during_hooks_uses_no_retry() -> None:
+    shop = Shop(fails=False)
+    async with with_a_new_loop(shop) as it:
+        outcome = await it.broker.settlement(it.broker.submit("count", NO_ARGUMENTS, timeout_ms=100))
+        assert outcome.cause == Cause.RELEASED
+        shop.may_open.set()
+        assert (await it.broker.settlement(it.broker.submit("count", NO_ARGUMENTS))).cause == Cause.DONE
+        assert shop.runs == 1
+
+
+async def test_failed_hooks_requeue_waiting_tasks_and_are_retried() -> None:
+    shop = Shop(fails=True)
+    async with with_a_new_loop(shop) as it:
+        key = it.broker.submit("count", NO_ARGUMENTS)
+        await until(lambda: it.worker.counts.running == 1)
+        shop.may_open.set()
+        outcome = await it.broker.settlement(key)
+        assert (outcome.cause, outcome.delay_ms > 0) == (Cause.RELEASED, True)
+        assert "the database does not answer" in outcome.error
+        assert (await it.broker.settlement(it.broker.submit("count", NO_ARGUMENTS))).cause == Cause.DONE
+        assert (shop.starts, shop.runs) == (3, 1)
+
+
+async def test_tasks_behind_a_blocker_do_not_each_replace_the_loop() -> None:
+
+    shop = Shop(fails=False)
+    shop.may_open.set()
+    async with running_worker(shop.app, WorkerOptions(concurrency=4)) as it:
+        try:
+            blocker = it.broker.submit("block", NO_ARGUMENTS, timeout_ms=100)
+            await until(shop.is_blocked.is_set)
+            waiting = [it.broker.submit("count", NO_ARGUMENTS, timeout_ms=100) for _ in range(3)]
+            assert [(await it.broker.settlement(key)).cause for key in waiting] == 3 * [Cause.RELEASED]
+            assert (await it.broker.settlement(blocker)).cause == Cause.TIMEOUT
+            assert (await it.broker.settlement(it.broker.submit("count", NO_ARGUMENTS))).cause == Cause.DONE
+            assert shop.starts == 2
+        finally:
+            shop.may_end.set()

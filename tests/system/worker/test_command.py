@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import signal
@@ -86,16 +85,14 @@ def double(n: int) -> int: return 2 * n
     assert done.returncode == 1
 
 
-def test_async_code_sends_and_waits_the_same_way(app: App, address: str, tmp_path: Path) -> None:
-    async def scenario() -> list[object]:
+async def test_async_code_sends_and_waits_the_same_way(app: App, address: str, tmp_path: Path) -> None:
+    with worker(tmp_path, address, SHOP):
         handles = [await shop.greet.asend("bob"), *await shop.add.asend_many([(1, 2), (3, 4)])]
         results = [await handle.aresult(timeout=RESULT_S_MAX) for handle in handles]
         assert await handles[0].astatus() == "completed"
         await app.aclose()
-        return results
 
-    with worker(tmp_path, address, SHOP):
-        assert asyncio.run(scenario()) == ["hello bob", 3, 7]
+    assert results == ["hello bob", 3, 7]
 
 
 def test_calls_of_different_functions_go_in_one_batch(app: App, address: str, tmp_path: Path) -> None:

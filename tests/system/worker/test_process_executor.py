@@ -17,7 +17,7 @@ import pytest
 from lab.processes import wait_until
 from tests.integration.worker import victim
 from tests.integration.worker.broker_double import WAIT_S
-from tests.integration.worker.harness import RunningWorker, run, running_worker, until
+from tests.integration.worker.harness import RunningWorker, running_worker, until
 from tests.support.paths import ROOT
 from tq.app.app import App
 from tq.app.context import current
@@ -47,86 +47,71 @@ def arguments(*args: object) -> bytes:
         ("process.segfault", (), "killed by signal 11 (SIGSEGV)"),
     ],
 )
-def test_a_child_that_dies_is_a_crash_with_its_exit_code_or_signal(
+async def test_a_child_that_dies_is_a_crash_with_its_exit_code_or_signal(
     handler: str, args: tuple[object, ...], message: str
 ) -> None:
-    async def scenario() -> None:
-        async with running_worker(victim.make_app(), OPTIONS) as it:
-            outcome = await it.broker.settlement(it.broker.submit(handler, arguments(*args)))
-            assert outcome.cause == Cause.CRASH
-            assert message in outcome.error
-            after = await it.broker.settlement(it.broker.submit("process.double", arguments(21)))
-            assert msgpack.unpackb(after.result) == 42
-
-    run(scenario())
+    async with running_worker(victim.make_app(), OPTIONS) as it:
+        outcome = await it.broker.settlement(it.broker.submit(handler, arguments(*args)))
+        assert outcome.cause == Cause.CRASH
+        assert message in outcome.error
+        after = await it.broker.settlement(it.broker.submit("process.double", arguments(21)))
+        assert msgpack.unpackb(after.result) == 42
 
 
-def test_an_exception_or_system_exit_in_a_child_is_an_error_and_the_child_lives() -> None:
-    async def scenario() -> None:
-        async with running_worker(victim.make_app(), OPTIONS) as it:
-            before = await it.broker.settlement(it.broker.submit("process.pid", arguments()))
-            for payload, word, cause in (
-                (arguments("x", "y"), "TypeError", Cause.ERROR),
-                (b"\xc1", "msgpack", Cause.FATAL),
-            ):
-                outcome = await it.broker.settlement(it.broker.submit("process.double", payload))
-                assert outcome.cause == cause
-                assert word in outcome.error
-            for handler in ("process.raise_system_exit", "process.exit_in_inner_task"):
-                outcome = await it.broker.settlement(it.broker.submit(handler, arguments()))
-                assert outcome.cause == Cause.ERROR
-                assert "SystemExit: 7" in outcome.error
-            after = await it.broker.settlement(it.broker.submit("process.pid", arguments()))
-            assert before.result == after.result
-
-    run(scenario())
+async def test_an_exception_or_system_exit_in_a_child_is_an_error_and_the_child_lives() -> None:
+    async with running_worker(victim.make_app(), OPTIONS) as it:
+        before = await it.broker.settlement(it.broker.submit("process.pid", arguments()))
+        for payload, word, cause in (
+            (arguments("x", "y"), "TypeError", Cause.ERROR),
+            (b"\xc1", "msgpack", Cause.FATAL),
+        ):
+            outcome = await it.broker.settlement(it.broker.submit("process.double", payload))
+            assert outcome.cause == cause
+            assert word in outcome.error
+        for handler in ("process.raise_system_exit", "process.exit_in_inner_task"):
+            outcome = await it.broker.settlement(it.broker.submit(handler, arguments()))
+            assert outcome.cause == Cause.ERROR
+            assert "SystemExit: 7" in outcome.error
+        after = await it.broker.settlement(it.broker.submit("process.pid", arguments()))
+        assert before.result == after.result
 
 
-def test_progress_and_extension_reach_the_broker_from_a_child() -> None:
-    async def scenario() -> None:
-        async with running_worker(victim.make_app(), OPTIONS) as it:
-            key = it.broker.submit("process.tell_and_extend", arguments())
-            outcome = await it.broker.settlement(key)
-            assert msgpack.unpackb(outcome.result)[1:] == [1, key[1]]
-            await it.broker.until(lambda: bool(it.broker.of_type(Extend)))
-            assert it.broker.of_type(Extend)[0].items[0][:2] == key
-
-    run(scenario())
+async def test_progress_and_extension_reach_the_broker_from_a_child() -> None:
+    async with running_worker(victim.make_app(), OPTIONS) as it:
+        key = it.broker.submit("process.tell_and_extend", arguments())
+        outcome = await it.broker.settlement(key)
+        assert msgpack.unpackb(outcome.result)[1:] == [1, key[1]]
+        await it.broker.until(lambda: bool(it.broker.of_type(Extend)))
+        assert it.broker.of_type(Extend)[0].items[0][:2] == key
 
 
-def test_leftover_thread_cannot_report_for_the_next_task() -> None:
+async def test_leftover_thread_cannot_report_for_the_next_task() -> None:
 
-    async def scenario() -> None:
-        async with running_worker(victim.make_app(), OPTIONS) as it:
-            await it.broker.settlement(it.broker.submit("process.leave_thread", arguments()))
-            key = it.broker.submit("process.wake_thread", arguments())
-            assert (await it.broker.settlement(key)).cause == Cause.DONE
-            await it.broker.until(lambda: bool(it.broker.of_type(Extend)))
-            items = [item for asked in it.broker.of_type(Extend) for item in asked.items]
-            assert [item[:2] for item in items] == [key]
-            assert items[0][2] <= 30_000
-
-    run(scenario())
+    async with running_worker(victim.make_app(), OPTIONS) as it:
+        await it.broker.settlement(it.broker.submit("process.leave_thread", arguments()))
+        key = it.broker.submit("process.wake_thread", arguments())
+        assert (await it.broker.settlement(key)).cause == Cause.DONE
+        await it.broker.until(lambda: bool(it.broker.of_type(Extend)))
+        items = [item for asked in it.broker.of_type(Extend) for item in asked.items]
+        assert [item[:2] for item in items] == [key]
+        assert items[0][2] <= 30_000
 
 
-def test_progress_is_sent_with_the_next_heartbeat() -> None:
-    async def scenario() -> None:
-        app = App()
-        release = asyncio.Event()
+async def test_progress_is_sent_with_the_next_heartbeat() -> None:
+    app = App()
+    release = asyncio.Event()
 
-        @app.task(name="slow")
-        async def slow() -> None:
-            current().progress(0.25, "a quarter")
-            await release.wait()
+    @app.task(name="slow")
+    async def slow() -> None:
+        current().progress(0.25, "a quarter")
+        await release.wait()
 
-        async with running_worker(app, OPTIONS) as it:
-            key = it.broker.submit("slow", arguments())
-            progress = (key[0], 250, "a quarter")
-            await it.broker.until(
-                lambda: any(progress in heartbeat.progress for heartbeat in it.broker.of_type(Heartbeat))
-            )
-
-    run(scenario())
+    async with running_worker(app, OPTIONS) as it:
+        key = it.broker.submit("slow", arguments())
+        progress = (key[0], 250, "a quarter")
+        await it.broker.until(
+            lambda: any(progress in heartbeat.progress for heartbeat in it.broker.of_type(Heartbeat))
+        )
 
 
 @pytest.fixture
@@ -139,33 +124,23 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return file
 
 
-def test_a_handler_that_leaves_the_directory_does_not_keep_children_from_finding_the_app(
+async def test_a_handler_that_leaves_the_directory_does_not_keep_children_from_finding_the_app(
     module: Path,
 ) -> None:
-    async def scenario() -> None:
-        async with running_worker(
-            victim.make_app(), replace(OPTIONS, app_path=f"{module.stem}:make_app")
-        ) as it:
-            os.chdir("/")
-            await it.broker.settlement(it.broker.submit("process.exit_with", arguments(1)))
-            after = await it.broker.settlement(it.broker.submit("process.double", arguments(21)))
-            assert after.cause == Cause.DONE
-
-    run(scenario())
+    async with running_worker(victim.make_app(), replace(OPTIONS, app_path=f"{module.stem}:make_app")) as it:
+        os.chdir("/")
+        await it.broker.settlement(it.broker.submit("process.exit_with", arguments(1)))
+        after = await it.broker.settlement(it.broker.submit("process.double", arguments(21)))
+        assert after.cause == Cause.DONE
 
 
-def test_task_is_requeued_when_children_cannot_load_the_app(module: Path) -> None:
-    async def scenario() -> None:
-        async with running_worker(
-            victim.make_app(), replace(OPTIONS, app_path=f"{module.stem}:make_app")
-        ) as it:
-            await asyncio.to_thread(module.write_text, "raise RuntimeError('half a deployment')\n")
-            await it.broker.settlement(it.broker.submit("process.exit_with", arguments(1)))
-            outcome = await it.broker.settlement(it.broker.submit("process.double", arguments(21)))
-            assert (outcome.cause, outcome.delay_ms > 0) == (Cause.RELEASED, True)
-            assert "it did not run" in outcome.error
-
-    run(scenario())
+async def test_task_is_requeued_when_children_cannot_load_the_app(module: Path) -> None:
+    async with running_worker(victim.make_app(), replace(OPTIONS, app_path=f"{module.stem}:make_app")) as it:
+        await asyncio.to_thread(module.write_text, "raise RuntimeError('half a deployment')\n")
+        await it.broker.settlement(it.broker.submit("process.exit_with", arguments(1)))
+        outcome = await it.broker.settlement(it.broker.submit("process.double", arguments(21)))
+        assert (outcome.cause, outcome.delay_ms > 0) == (Cause.RELEASED, True)
+        assert "it did not run" in outcome.error
 
 
 @asynccontextmanager
@@ -185,59 +160,47 @@ async def waiting_for_a_child(
         yield it, key
 
 
-def test_task_is_requeued_when_no_child_starts_before_its_timeout(module: Path) -> None:
-    async def scenario() -> None:
-        clock = ManualClock()
-        async with waiting_for_a_child(module, clock) as (it, key):
-            clock.advance(60_000)
-            outcome = await it.broker.settlement(key)
-            assert (outcome.cause, outcome.delay_ms) == (Cause.RELEASED, 0)
-
-    run(scenario())
+async def test_task_is_requeued_when_no_child_starts_before_its_timeout(module: Path) -> None:
+    clock = ManualClock()
+    async with waiting_for_a_child(module, clock) as (it, key):
+        clock.advance(60_000)
+        outcome = await it.broker.settlement(key)
+        assert (outcome.cause, outcome.delay_ms) == (Cause.RELEASED, 0)
 
 
-def test_lease_is_extended_after_waiting_for_a_child(module: Path) -> None:
-    async def scenario() -> None:
-        clock = ManualClock()
-        async with waiting_for_a_child(module, clock) as (it, key):
-            clock.advance(50_000)
-            await asyncio.to_thread(module.with_name("gate").write_text, "")
-            assert (await it.broker.settlement(key)).cause == Cause.DONE
-            (extend,) = it.broker.of_type(Extend)
-            assert extend.items == ((*key, 71_000),)
-
-    run(scenario())
+async def test_lease_is_extended_after_waiting_for_a_child(module: Path) -> None:
+    clock = ManualClock()
+    async with waiting_for_a_child(module, clock) as (it, key):
+        clock.advance(50_000)
+        await asyncio.to_thread(module.with_name("gate").write_text, "")
+        assert (await it.broker.settlement(key)).cause == Cause.DONE
+        (extend,) = it.broker.of_type(Extend)
+        assert extend.items == ((*key, 71_000),)
 
 
-def test_timed_out_child_is_not_reported_as_out_of_memory() -> None:
-    async def scenario() -> None:
-        async with running_worker(victim.make_app(), OPTIONS) as it:
-            outcome = await it.broker.settlement(
-                it.broker.submit("process.block", arguments(), timeout_ms=100)
-            )
-            assert outcome.cause == Cause.TIMEOUT
-            assert "memory" not in outcome.error
-
-    run(scenario())
+async def test_timed_out_child_is_not_reported_as_out_of_memory() -> None:
+    async with running_worker(victim.make_app(), OPTIONS) as it:
+        outcome = await it.broker.settlement(it.broker.submit("process.block", arguments(), timeout_ms=100))
+        assert outcome.cause == Cause.TIMEOUT
+        assert "memory" not in outcome.error
 
 
-def test_a_child_that_is_killed_as_its_task_ends_gets_no_other(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with running_worker(victim.make_app(), replace(OPTIONS, concurrency=2)) as it:
-            first = it.broker.submit("process.exit_on_request", arguments(str(tmp_path)))
-            second = it.broker.submit("process.double", arguments(21))  # waits: the other child only starts
-            await until(lambda: it.worker.counts.running == 2)
-            # Block the worker while the result arrives, so that it sees the cancel first.
-            (tmp_path / "end").touch()
-            wait_until((tmp_path / "ended").exists, WAIT_S, what=lambda: "the outcome was not sent")
-            it.worker.on_abort(Abort(((*first, "by request"),)))
-            assert (await it.broker.settlement(first)).cause == Cause.CANCELLED
-            assert (await it.broker.settlement(second)).cause == Cause.DONE
-
-    run(scenario())
+async def test_a_child_that_is_killed_as_its_task_ends_gets_no_other(tmp_path: Path) -> None:
+    async with running_worker(victim.make_app(), replace(OPTIONS, concurrency=2)) as it:
+        first = it.broker.submit("process.exit_on_request", arguments(str(tmp_path)))
+        second = it.broker.submit("process.double", arguments(21))  # waits: the other child only starts
+        await until(lambda: it.worker.counts.running == 2)
+        # Block the worker while the result arrives, so that it sees the cancel first.
+        (tmp_path / "end").touch()
+        wait_until((tmp_path / "ended").exists, WAIT_S, what=lambda: "the outcome was not sent")
+        it.worker.on_abort(Abort(((*first, "by request"),)))
+        assert (await it.broker.settlement(first)).cause == Cause.CANCELLED
+        assert (await it.broker.settlement(second)).cause == Cause.DONE
 
 
-def test_a_child_for_which_there_was_no_descriptor_is_started_later(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_child_for_which_there_was_no_descriptor_is_started_later(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     socketpair, failures = socket.socketpair, [OSError(errno.EMFILE, "Too many open files")]
 
     def scarce() -> tuple[socket.socket, socket.socket]:
@@ -245,40 +208,28 @@ def test_a_child_for_which_there_was_no_descriptor_is_started_later(monkeypatch:
             raise failures.pop()
         return socketpair()
 
-    async def scenario() -> None:
-        async with running_worker(victim.make_app(), OPTIONS) as it:
-            monkeypatch.setattr(socket, "socketpair", scarce)
-            await it.broker.settlement(it.broker.submit("process.exit_with", arguments(1)))
-            outcome = await it.broker.settlement(it.broker.submit("process.double", arguments(21)))
-            assert (outcome.cause, failures) == (Cause.DONE, [])
-
-    run(scenario())
+    async with running_worker(victim.make_app(), OPTIONS) as it:
+        monkeypatch.setattr(socket, "socketpair", scarce)
+        await it.broker.settlement(it.broker.submit("process.exit_with", arguments(1)))
+        outcome = await it.broker.settlement(it.broker.submit("process.double", arguments(21)))
+        assert (outcome.cause, failures) == (Cause.DONE, [])
 
 
-def test_children_end_when_their_worker_ends() -> None:
-    async def scenario() -> None:
-        async with running_worker(victim.make_app(), OPTIONS) as it:
-            outcome = await it.broker.settlement(it.broker.submit("process.pid", arguments()))
-            pid = msgpack.unpackb(outcome.result)
-        await until(lambda: not os.path.exists(f"/proc/{pid}"))
-
-    run(scenario())
+async def test_children_end_when_their_worker_ends() -> None:
+    async with running_worker(victim.make_app(), OPTIONS) as it:
+        outcome = await it.broker.settlement(it.broker.submit("process.pid", arguments()))
+        pid = msgpack.unpackb(outcome.result)
+    await until(lambda: not os.path.exists(f"/proc/{pid}"))
 
 
-def test_a_worker_whose_children_cannot_load_the_app_does_not_start() -> None:
-    async def scenario() -> None:
-        dialing = ConnectOptions((Address("127.0.0.1", 1),), "", None)
-        worker = Worker(
-            victim.make_app(), WorkerOptions(app_path="tests.integration.worker.no_such_module:app"), dialing
-        )
-        assert await worker.run() == EXIT_FAILED
-
-    run(scenario())
+async def test_a_worker_whose_children_cannot_load_the_app_does_not_start() -> None:
+    dialing = ConnectOptions((Address("127.0.0.1", 1),), "", None)
+    worker = Worker(
+        victim.make_app(), WorkerOptions(app_path="tests.integration.worker.no_such_module:app"), dialing
+    )
+    assert await worker.run() == EXIT_FAILED
 
 
-def test_process_tasks_require_an_app_path() -> None:
-    async def scenario() -> None:
-        with pytest.raises(BadRequest, match="MODULE:APP"):
-            Worker(victim.make_app(), WorkerOptions(), ConnectOptions((Address("127.0.0.1", 1),), "", None))
-
-    run(scenario())
+async def test_process_tasks_require_an_app_path() -> None:
+    with pytest.raises(BadRequest, match="MODULE:APP"):
+        Worker(victim.make_app(), WorkerOptions(), ConnectOptions((Address("127.0.0.1", 1),), "", None))

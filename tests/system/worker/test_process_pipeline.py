@@ -12,7 +12,7 @@ import pytest
 from lab.processes import wait_until
 from tests.integration.worker import victim
 from tests.integration.worker.broker_double import WAIT_S
-from tests.integration.worker.harness import run, running_worker, until
+from tests.integration.worker.harness import running_worker, until
 from tests.support.paths import ROOT
 from tq import App, ids
 from tq.app.serialization import pack_arguments
@@ -79,97 +79,75 @@ def tasks_stay_queued(monkeypatch):
     monkeypatch.setattr(processes, "STALL_S", 3600)
 
 
-def test_a_child_runs_its_queue_without_the_worker(tmp_path, tasks_stay_queued):
-    async def scenario():
-        async with running_worker(app, OPTIONS, clock=ManualClock()) as it:
-            keys = prefetch(
-                it, ("pid",), ("exit_on_request", str(tmp_path)), ("append", str(tmp_path / "log"))
-            )
-            await it.broker.settlement(keys[0])
-            assert it.worker.counts.running == 1
-            (tmp_path / "end").touch()
-            wait_until((tmp_path / "log").exists, WAIT_S, what=lambda: "it did not run")  # blocks the worker
-            assert await causes(it, keys) == [Cause.DONE] * 3
-
-    run(scenario())
+async def test_a_child_runs_its_queue_without_the_worker(tmp_path, tasks_stay_queued):
+    async with running_worker(app, OPTIONS, clock=ManualClock()) as it:
+        keys = prefetch(it, ("pid",), ("exit_on_request", str(tmp_path)), ("append", str(tmp_path / "log")))
+        await it.broker.settlement(keys[0])
+        assert it.worker.counts.running == 1
+        (tmp_path / "end").touch()
+        wait_until((tmp_path / "log").exists, WAIT_S, what=lambda: "it did not run")  # blocks the worker
+        assert await causes(it, keys) == [Cause.DONE] * 3
 
 
-def test_only_the_running_task_is_blamed_for_a_crash(tmp_path, tasks_stay_queued):
-    async def scenario():
-        async with running_worker(app, OPTIONS, clock=ManualClock()) as it:
-            logs = [tmp_path / name for name in "abc"]
-            keys = prefetch(it, ("pid",), ("exit_with", 3), *(("append", str(log)) for log in logs))
-            assert await causes(it, keys) == [Cause.DONE, Cause.CRASH, *[Cause.DONE] * 3]
-            assert [log.read_text() for log in logs] == ["ran"] * 3
-
-    run(scenario())
+async def test_only_the_running_task_is_blamed_for_a_crash(tmp_path, tasks_stay_queued):
+    async with running_worker(app, OPTIONS, clock=ManualClock()) as it:
+        logs = [tmp_path / name for name in "abc"]
+        keys = prefetch(it, ("pid",), ("exit_with", 3), *(("append", str(log)) for log in logs))
+        assert await causes(it, keys) == [Cause.DONE, Cause.CRASH, *[Cause.DONE] * 3]
+        assert [log.read_text() for log in logs] == ["ran"] * 3
 
 
-def test_tasks_do_not_wait_behind_one_that_holds_the_gil(tmp_path):
-    async def scenario():
-        async with running_worker(app, replace(OPTIONS, concurrency=2), clock=ManualClock()) as it:
-            logs = [tmp_path / str(number) for number in range(40)]
-            keys = prefetch(it, ("pid",), ("pid",), ("hold_gil",), *(("append", str(log)) for log in logs))
-            assert await causes(it, keys[3:]) == [Cause.DONE] * 40
-            assert [log.read_text() for log in logs] == ["ran"] * 40
-
-    run(scenario())
+async def test_tasks_do_not_wait_behind_one_that_holds_the_gil(tmp_path):
+    async with running_worker(app, replace(OPTIONS, concurrency=2), clock=ManualClock()) as it:
+        logs = [tmp_path / str(number) for number in range(40)]
+        keys = prefetch(it, ("pid",), ("pid",), ("hold_gil",), *(("append", str(log)) for log in logs))
+        assert await causes(it, keys[3:]) == [Cause.DONE] * 40
+        assert [log.read_text() for log in logs] == ["ran"] * 40
 
 
-def test_a_queued_task_that_is_cancelled_or_returned_never_starts(tmp_path, tasks_stay_queued):
-    async def scenario():
-        clock, log = ManualClock(), tmp_path / "log"
-        async with running_worker(app, OPTIONS, clock=clock) as it:
-            first, running, cancelled, overdue = prefetch(
-                it, ("pid",), ("exit_on_request", str(tmp_path)), ("append", str(log)), ("append", str(log))
-            )
-            pid = msgpack.unpackb((await it.broker.settlement(first)).result)
-            it.worker.on_abort(Abort(((*cancelled, "by request"),)))
-            clock.advance(PREFETCH_WAIT_MS_MAX + 1)
-            await it.broker.until(
-                lambda: any(overdue in each.returned for each in it.broker.of_type(Prefetch))
-            )
-            (tmp_path / "end").touch()
-            assert await causes(it, (running, cancelled)) == [Cause.DONE, Cause.CANCELLED]
-            assert await pid_of(it) == pid
-            assert not log.exists()
-
-    run(scenario())
+async def test_a_queued_task_that_is_cancelled_or_returned_never_starts(tmp_path, tasks_stay_queued):
+    clock, log = ManualClock(), tmp_path / "log"
+    async with running_worker(app, OPTIONS, clock=clock) as it:
+        first, running, cancelled, overdue = prefetch(
+            it, ("pid",), ("exit_on_request", str(tmp_path)), ("append", str(log)), ("append", str(log))
+        )
+        pid = msgpack.unpackb((await it.broker.settlement(first)).result)
+        it.worker.on_abort(Abort(((*cancelled, "by request"),)))
+        clock.advance(PREFETCH_WAIT_MS_MAX + 1)
+        await it.broker.until(lambda: any(overdue in each.returned for each in it.broker.of_type(Prefetch)))
+        (tmp_path / "end").touch()
+        assert await causes(it, (running, cancelled)) == [Cause.DONE, Cause.CANCELLED]
+        assert await pid_of(it) == pid
+        assert not log.exists()
 
 
-def test_time_queued_in_a_child_does_not_count_toward_the_timeout(tmp_path, tasks_stay_queued):
-    async def scenario():
-        clock = ManualClock()
-        async with running_worker(app, OPTIONS, clock=clock) as it:
-            first, _ = prefetch(it, ("pid",), ("exit_on_request", str(tmp_path)))
-            (queued,) = prefetch(it, ("hold_gil",), timeout_ms=50)
-            await it.broker.settlement(first)
-            clock.advance(60)
-            (tmp_path / "end").touch()
-            # The sweep that reports it as started also checks its deadline.
-            await it.broker.until(lambda: any(queued in each.started for each in it.broker.of_type(Prefetch)))
-            it.worker.on_abort(Abort(((*queued, "by request"),)))
-            assert await causes(it, [queued]) == [Cause.CANCELLED]
-
-    run(scenario())
+async def test_time_queued_in_a_child_does_not_count_toward_the_timeout(tmp_path, tasks_stay_queued):
+    clock = ManualClock()
+    async with running_worker(app, OPTIONS, clock=clock) as it:
+        first, _ = prefetch(it, ("pid",), ("exit_on_request", str(tmp_path)))
+        (queued,) = prefetch(it, ("hold_gil",), timeout_ms=50)
+        await it.broker.settlement(first)
+        clock.advance(60)
+        (tmp_path / "end").touch()
+        # The sweep that reports it as started also checks its deadline.
+        await it.broker.until(lambda: any(queued in each.started for each in it.broker.of_type(Prefetch)))
+        it.worker.on_abort(Abort(((*queued, "by request"),)))
+        assert await causes(it, [queued]) == [Cause.CANCELLED]
 
 
-def test_cancelling_a_finished_task_does_not_kill_the_next(tmp_path, tasks_stay_queued):
-    async def scenario():
-        log = tmp_path / "log"
-        async with running_worker(app, OPTIONS, clock=ManualClock()) as it:
-            keys = prefetch(it, ("pid",), ("exit_on_request", str(tmp_path)), ("append", str(log)))
-            pid = msgpack.unpackb((await it.broker.settlement(keys[0])).result)
-            (tmp_path / "end").touch()
-            wait_until(log.exists, WAIT_S, what=lambda: "it did not run")  # blocks the worker
-            it.worker.on_abort(Abort(((*keys[1], "by request"),)))
-            assert await causes(it, keys[1:]) == [Cause.CANCELLED, Cause.DONE]
-            assert await pid_of(it) == pid
-
-    run(scenario())
+async def test_cancelling_a_finished_task_does_not_kill_the_next(tmp_path, tasks_stay_queued):
+    log = tmp_path / "log"
+    async with running_worker(app, OPTIONS, clock=ManualClock()) as it:
+        keys = prefetch(it, ("pid",), ("exit_on_request", str(tmp_path)), ("append", str(log)))
+        pid = msgpack.unpackb((await it.broker.settlement(keys[0])).result)
+        (tmp_path / "end").touch()
+        wait_until(log.exists, WAIT_S, what=lambda: "it did not run")  # blocks the worker
+        it.worker.on_abort(Abort(((*keys[1], "by request"),)))
+        assert await causes(it, keys[1:]) == [Cause.CANCELLED, Cause.DONE]
+        assert await pid_of(it) == pid
 
 
-def test_a_worn_child_works_until_its_replacement_is_ready(tmp_path, monkeypatch):
+async def test_a_worn_child_works_until_its_replacement_is_ready(tmp_path, monkeypatch):
     monkeypatch.setattr(recycling, "TASKS_PER_CHILD", 3)
     monkeypatch.setattr(recycling, "AGE_S_MIN", 0)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
@@ -178,24 +156,18 @@ def test_a_worn_child_works_until_its_replacement_is_ready(tmp_path, monkeypatch
     module.write_text(source)
     os.mkfifo(gate)
 
-    async def scenario():
-        async with running_worker(app, replace(OPTIONS, app_path="gated:app"), clock=ManualClock()) as it:
-            module.write_text(f"open({str(gate)!r}).read()\n{source}")
-            (old,) = {await pid_of(it) for _ in range(10)}
-            await asyncio.to_thread(gate.write_text, "")
-            await until(lambda: not Path(f"/proc/{old}").exists())
-            assert await pid_of(it) != old
-
-    run(scenario())
+    async with running_worker(app, replace(OPTIONS, app_path="gated:app"), clock=ManualClock()) as it:
+        module.write_text(f"open({str(gate)!r}).read()\n{source}")
+        (old,) = {await pid_of(it) for _ in range(10)}
+        await asyncio.to_thread(gate.write_text, "")
+        await until(lambda: not Path(f"/proc/{old}").exists())
+        assert await pid_of(it) != old
 
 
 @pytest.mark.parametrize("kind", ["memory", "descriptors"])
-def test_a_leaking_child_stops_at_the_second_check(kind, monkeypatch):
+async def test_a_leaking_child_stops_at_the_second_check(kind, monkeypatch):
     monkeypatch.setattr(recycling, "CHECK_EVERY_TASKS", 2)
 
-    async def scenario():
-        async with running_worker(app, OPTIONS, clock=ManualClock()) as it:
-            pids = [await pid_of(it), await pid_of(it, "leak", kind), *[await pid_of(it) for _ in range(3)]]
-            assert pids[0] == pids[1] != pids[4]
-
-    run(scenario())
+    async with running_worker(app, OPTIONS, clock=ManualClock()) as it:
+        pids = [await pid_of(it), await pid_of(it, "leak", kind), *[await pid_of(it) for _ in range(3)]]
+        assert pids[0] == pids[1] != pids[4]

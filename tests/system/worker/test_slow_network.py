@@ -9,7 +9,7 @@ import pytest
 from lab.processes import TCP_ONLY, broker_address, start_broker, start_worker
 from lab.slow_proxy import SlowProxies
 from tests.integration.worker.broker_double import WAIT_S, BrokerDouble
-from tests.integration.worker.harness import run, running_worker, until
+from tests.integration.worker.harness import running_worker, until
 from tq import Client
 from tq.app.app import App
 from tq.task import PAYLOAD_BYTES_MAX
@@ -42,37 +42,31 @@ def app() -> App:
     return app
 
 
-def test_large_result_gets_through_though_pings_wait_behind_it(
+async def test_large_result_gets_through_though_pings_wait_behind_it(
     app: App, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "PING_S", 0.1)
     monkeypatch.setattr(connection, "PING_TIMEOUT_S", 0.2)
 
-    async def scenario() -> None:
+    with SlowProxies(BYTES_PER_S) as lines:
         async with running_worker(app, broker=FarBroker(lines)) as it:
             outcome = await it.broker.settlement(it.broker.submit("large"))
             assert (len(outcome.result), it.broker.registrations) == (RESULT_BYTES, 1)
 
-    with SlowProxies(BYTES_PER_S) as lines:
-        run(scenario())
 
-
-def test_drain_waits_for_a_result_in_flight(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_drain_waits_for_a_result_in_flight(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
     """The connection's own liveness check must not consume the progress that the drain looks for."""
     monkeypatch.setattr(runtime, "SETTLE_WAIT_S", 0.1)
     monkeypatch.setattr(connection, "PING_S", 0.001)
     monkeypatch.setattr(connection, "PING_TIMEOUT_S", WAIT_S)
 
-    async def scenario() -> None:
+    with SlowProxies(BYTES_PER_S) as lines:
         async with running_worker(app, broker=FarBroker(lines)) as it:
             key = it.broker.submit("large")
             await until(lambda: it.worker.counts.unsettled == 1)
             it.worker.drain()
             assert await it.exit_code() == runtime.EXIT_OK
             assert len(it.broker.settled[key].result) == RESULT_BYTES
-
-    with SlowProxies(BYTES_PER_S) as lines:
-        run(scenario())
 
 
 def test_transfer_longer_than_the_heartbeat_timeout_runs_once(tmp_path: Path) -> None:

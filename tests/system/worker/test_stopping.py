@@ -9,7 +9,7 @@ import msgpack
 import pytest
 
 from tests.integration.worker import victim
-from tests.integration.worker.harness import POLL_S, run, running_worker, seconds_of, until
+from tests.integration.worker.harness import POLL_S, running_worker, seconds_of, until
 from tests.support.logged import logged
 from tq.app.app import App
 from tq.app.context import current
@@ -48,58 +48,46 @@ def double_in_executor_of(handler: str) -> str:
 
 
 @pytest.mark.parametrize("handler", HANDLERS)
-def test_a_slot_is_free_within_a_second_of_the_time_limit(handler: str) -> None:
-    async def scenario() -> None:
-        async with running_worker(victim.make_app(), options()) as it:
-            # A first task, so that the measured one does not wait for a child process to start.
-            await it.broker.settlement(it.broker.submit(double_in_executor_of(handler), TWENTY_ONE))
-            stuck = it.broker.submit(handler, NO_ARGUMENTS, timeout_ms=LIMIT_MS)
-            outcome, seconds = await seconds_of(it.broker.settlement(stuck))
-            assert outcome.cause == Cause.TIMEOUT
-            assert "time limit of 0.3 s" in outcome.error
-            assert seconds < LIMIT_MS / 1000 + FREE_WITHIN_S
-            after = await it.broker.settlement(it.broker.submit(double_in_executor_of(handler), TWENTY_ONE))
-            assert msgpack.unpackb(after.result) == 42
-
-    run(scenario())
+async def test_a_slot_is_free_within_a_second_of_the_time_limit(handler: str) -> None:
+    async with running_worker(victim.make_app(), options()) as it:
+        # A first task, so that the measured one does not wait for a child process to start.
+        await it.broker.settlement(it.broker.submit(double_in_executor_of(handler), TWENTY_ONE))
+        stuck = it.broker.submit(handler, NO_ARGUMENTS, timeout_ms=LIMIT_MS)
+        outcome, seconds = await seconds_of(it.broker.settlement(stuck))
+        assert outcome.cause == Cause.TIMEOUT
+        assert "time limit of 0.3 s" in outcome.error
+        assert seconds < LIMIT_MS / 1000 + FREE_WITHIN_S
+        after = await it.broker.settlement(it.broker.submit(double_in_executor_of(handler), TWENTY_ONE))
+        assert msgpack.unpackb(after.result) == 42
 
 
 @pytest.mark.parametrize("handler", HANDLERS)
-def test_a_slot_is_free_within_a_second_of_a_cancel(handler: str) -> None:
-    async def scenario() -> None:
-        async with running_worker(victim.make_app(), options()) as it:
-            await it.broker.settlement(it.broker.submit(double_in_executor_of(handler), TWENTY_ONE))
-            stuck = it.broker.submit(handler, NO_ARGUMENTS)
-            await until(lambda: it.worker.counts.running == 1)
-            it.broker.abort(stuck, "not needed any more")
-            outcome, seconds = await seconds_of(it.broker.settlement(stuck))
-            assert outcome.cause == Cause.CANCELLED
-            assert outcome.error == "not needed any more"
-            assert seconds < FREE_WITHIN_S
-            after = await it.broker.settlement(it.broker.submit(double_in_executor_of(handler), TWENTY_ONE))
-            assert msgpack.unpackb(after.result) == 42
-
-    run(scenario())
+async def test_a_slot_is_free_within_a_second_of_a_cancel(handler: str) -> None:
+    async with running_worker(victim.make_app(), options()) as it:
+        await it.broker.settlement(it.broker.submit(double_in_executor_of(handler), TWENTY_ONE))
+        stuck = it.broker.submit(handler, NO_ARGUMENTS)
+        await until(lambda: it.worker.counts.running == 1)
+        it.broker.abort(stuck, "not needed any more")
+        outcome, seconds = await seconds_of(it.broker.settlement(stuck))
+        assert outcome.cause == Cause.CANCELLED
+        assert outcome.error == "not needed any more"
+        assert seconds < FREE_WITHIN_S
+        after = await it.broker.settlement(it.broker.submit(double_in_executor_of(handler), TWENTY_ONE))
+        assert msgpack.unpackb(after.result) == 42
 
 
 @pytest.mark.parametrize("handler", ["thread.spin", "thread.sleep_python", "async.spin_async"])
-def test_python_code_is_interrupted(handler: str) -> None:
-    async def scenario() -> None:
-        async with running_worker(victim.make_app(), options()) as it:
-            await it.broker.settlement(it.broker.submit(handler, NO_ARGUMENTS, timeout_ms=LIMIT_MS))
-            assert it.worker.counts.abandoned == 0
-
-    run(scenario())
+async def test_python_code_is_interrupted(handler: str) -> None:
+    async with running_worker(victim.make_app(), options()) as it:
+        await it.broker.settlement(it.broker.submit(handler, NO_ARGUMENTS, timeout_ms=LIMIT_MS))
+        assert it.worker.counts.abandoned == 0
 
 
 @pytest.mark.parametrize("handler", ["thread.block", "async.swallow_async", "async.block_async"])
-def test_unstoppable_handler_is_abandoned_and_counted(handler: str) -> None:
-    async def scenario() -> None:
-        async with running_worker(victim.make_app(), options()) as it:
-            await it.broker.settlement(it.broker.submit(handler, NO_ARGUMENTS, timeout_ms=LIMIT_MS))
-            assert it.worker.counts.abandoned == 1
-
-    run(scenario())
+async def test_unstoppable_handler_is_abandoned_and_counted(handler: str) -> None:
+    async with running_worker(victim.make_app(), options()) as it:
+        await it.broker.settlement(it.broker.submit(handler, NO_ARGUMENTS, timeout_ms=LIMIT_MS))
+        assert it.worker.counts.abandoned == 1
 
 
 SWEEPS = 2
@@ -122,9 +110,9 @@ class ShiftedClock(SystemClock):
         return super().monotonic_ms() + self.ahead_ms
 
 
-def test_worker_stall_does_not_count_toward_abandonment() -> None:
+async def test_worker_stall_does_not_count_toward_abandonment() -> None:
 
-    async def scenario() -> None:
+    with logged("error") as log:
         app, clock = App(), ShiftedClock()
         is_signalled, may_leave = threading.Event(), threading.Event()
 
@@ -148,58 +136,46 @@ def test_worker_stall_does_not_count_toward_abandonment() -> None:
             assert (await it.broker.settlement(key)).cause == Cause.CANCELLED
             assert log.lines("handler_abandoned") == []
 
-    with logged("error") as log:
-        run(scenario())
+
+async def test_tasks_on_a_blocked_loop_are_requeued() -> None:
+    async with running_worker(victim.make_app(), options(3)) as it:
+        patient = it.broker.submit("async.sleep_async", NO_ARGUMENTS)
+        await until(lambda: it.worker.counts.running == 1)
+        blocker = it.broker.submit("async.block_async", NO_ARGUMENTS, timeout_ms=LIMIT_MS)
+        assert (await it.broker.settlement(blocker)).cause == Cause.TIMEOUT
+        outcome = await it.broker.settlement(patient)
+        assert outcome.cause == Cause.RELEASED
+        assert "blocked by async.block_async" in outcome.error
+        assert outcome.delay_ms == 0
 
 
-def test_tasks_on_a_blocked_loop_are_requeued() -> None:
-    async def scenario() -> None:
-        async with running_worker(victim.make_app(), options(3)) as it:
-            patient = it.broker.submit("async.sleep_async", NO_ARGUMENTS)
-            await until(lambda: it.worker.counts.running == 1)
-            blocker = it.broker.submit("async.block_async", NO_ARGUMENTS, timeout_ms=LIMIT_MS)
-            assert (await it.broker.settlement(blocker)).cause == Cause.TIMEOUT
-            outcome = await it.broker.settlement(patient)
-            assert outcome.cause == Cause.RELEASED
-            assert "blocked by async.block_async" in outcome.error
-            assert outcome.delay_ms == 0
-
-    run(scenario())
+async def test_heartbeats_go_on_while_a_handler_blocks_its_loop() -> None:
+    beating = WorkerOptions(concurrency=2, app_path=victim.PATH, heartbeat_ms=100)
+    async with running_worker(victim.make_app(), beating) as it:
+        it.broker.submit("async.spin_async", NO_ARGUMENTS, timeout_ms=60_000)
+        before = len(it.broker.of_type(Heartbeat))
+        await it.broker.until(lambda: len(it.broker.of_type(Heartbeat)) >= before + 5)
+        assert it.broker.of_type(Heartbeat)[-1].running == 1
 
 
-def test_heartbeats_go_on_while_a_handler_blocks_its_loop() -> None:
-    async def scenario() -> None:
-        beating = WorkerOptions(concurrency=2, app_path=victim.PATH, heartbeat_ms=100)
-        async with running_worker(victim.make_app(), beating) as it:
-            it.broker.submit("async.spin_async", NO_ARGUMENTS, timeout_ms=60_000)
-            before = len(it.broker.of_type(Heartbeat))
-            await it.broker.until(lambda: len(it.broker.of_type(Heartbeat)) >= before + 5)
-            assert it.broker.of_type(Heartbeat)[-1].running == 1
+async def test_an_abandoned_handler_goes_no_further_when_its_call_returns() -> None:
+    app = App()
+    returning, waiting = socket.socketpair()
+    never, went_on = threading.Event(), threading.Event()
 
-    run(scenario())
+    @app.task(name="stuck")
+    def stuck() -> None:
+        waiting.recv(1)
+        for _ in range(STEPS):  # count steps, so that a stall counts only once
+            never.wait(POLL_S)
+        went_on.set()
 
-
-def test_an_abandoned_handler_goes_no_further_when_its_call_returns() -> None:
-    async def scenario() -> None:
-        app = App()
-        returning, waiting = socket.socketpair()
-        never, went_on = threading.Event(), threading.Event()
-
-        @app.task(name="stuck")
-        def stuck() -> None:
-            waiting.recv(1)
-            for _ in range(STEPS):  # count steps, so that a stall counts only once
-                never.wait(POLL_S)
-            went_on.set()
-
-        async with running_worker(app, WorkerOptions(concurrency=1)) as it:
-            key = it.broker.submit("stuck", NO_ARGUMENTS, timeout_ms=100)
-            assert (await it.broker.settlement(key)).cause == Cause.TIMEOUT
-            assert it.worker.counts.abandoned == 1
-            returning.send(b"x")
-            await until(lambda: it.worker.counts.abandoned == 0)
-            assert not went_on.is_set()
-        returning.close()
-        waiting.close()
-
-    run(scenario())
+    async with running_worker(app, WorkerOptions(concurrency=1)) as it:
+        key = it.broker.submit("stuck", NO_ARGUMENTS, timeout_ms=100)
+        assert (await it.broker.settlement(key)).cause == Cause.TIMEOUT
+        assert it.worker.counts.abandoned == 1
+        returning.send(b"x")
+        await until(lambda: it.worker.counts.abandoned == 0)
+        assert not went_on.is_set()
+    returning.close()
+    waiting.close()

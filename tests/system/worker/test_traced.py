@@ -11,9 +11,10 @@ from queue import SimpleQueue
 from select import select
 
 import pytest
+import uvloop
 
 from tests.integration.worker.broker_double import WAIT_S
-from tests.integration.worker.harness import run, running_worker
+from tests.integration.worker.harness import running_worker
 from tq import App
 from tq.app.context import current
 from tq.task import Cause
@@ -66,4 +67,4 @@ def observe(*_: object) -> object:
 if __name__ == "__main__":
     for module in (sys, threading):
         getattr(module, sys.argv[2])(observe)
-    run(scenario(sys.argv[1]))
+    uvloop.run(scenario(sys.argv[1]))

@@ -92,16 +92,13 @@ def test_an_error_that_escapes_a_callback_is_fatal_and_one_in_a_connection_is_no
         loop.close()
 
 
-def test_first_signal_stops_gracefully_and_the_second_forces() -> None:
-    async def scenario() -> None:
-        signals = Signals()
-        signals.install(asyncio.get_running_loop())
-
-        os.kill(os.getpid(), signal.SIGTERM)
-        await asyncio.wait_for(signals.stop.wait(), 60)
-        assert not signals.force_stop.is_set()
-        os.kill(os.getpid(), signal.SIGINT)
-        await asyncio.wait_for(signals.force_stop.wait(), 60)
-
+async def test_first_signal_stops_gracefully_and_the_second_forces() -> None:
     logs.configure("critical", "json", StringIO())
-    asyncio.run(scenario())
+    signals = Signals()
+    signals.install(asyncio.get_running_loop())
+
+    os.kill(os.getpid(), signal.SIGTERM)
+    await asyncio.wait_for(signals.stop.wait(), 60)
+    assert not signals.force_stop.is_set()
+    os.kill(os.getpid(), signal.SIGINT)
+    await asyncio.wait_for(signals.force_stop.wait(), 60)

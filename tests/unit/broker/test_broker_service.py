@@ -97,28 +97,22 @@ def test_once_closed_nothing_reaches_the_backend() -> None:
     assert backend.gone == []
 
 
-def test_call_gives_the_reply_or_raises_the_error() -> None:
-    async def scenario() -> None:
-        target = service(MemoryBackend())
-        assert await target.call(ROOT, Ping()) == Done()
-        with pytest.raises(TaskNotFound):
-            await target.call(ROOT, GetTask(new_id()))
-
-    asyncio.run(scenario())
+async def test_call_gives_the_reply_or_raises_the_error() -> None:
+    target = service(MemoryBackend())
+    assert await target.call(ROOT, Ping()) == Done()
+    with pytest.raises(TaskNotFound):
+        await target.call(ROOT, GetTask(new_id()))
 
 
-def test_reply_to_a_cancelled_call_is_dropped() -> None:
-    async def scenario() -> None:
-        backend = MemoryBackend()
-        backend.hold = True
-        call = asyncio.ensure_future(service(backend).call(ROOT, Ping()))
-        await asyncio.sleep(0)
-        call.cancel()
-        await asyncio.gather(call, return_exceptions=True)
+async def test_reply_to_a_cancelled_call_is_dropped() -> None:
+    backend = MemoryBackend()
+    backend.hold = True
+    call = asyncio.ensure_future(service(backend).call(ROOT, Ping()))
+    await asyncio.sleep(0)
+    call.cancel()
+    await asyncio.gather(call, return_exceptions=True)
 
-        backend.release()
-
-    asyncio.run(scenario())
+    backend.release()
 
 
 def test_requests_are_counted_by_type() -> None:

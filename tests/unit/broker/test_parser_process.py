@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from tests.integration.broker.api.serving import WAIT_S, run
+from tests.integration.broker.api.serving import WAIT_S
 from tests.support.waiting import async_wait_until
 from tq.broker.api.parser_process import ParserProcess
 from tq.errors import BadRequest, BrokerUnavailable
@@ -23,83 +23,65 @@ async def wait_for_exit(process_id: int) -> None:
     await async_wait_until(lambda: not os.path.exists(f"/proc/{process_id}"), WAIT_S)
 
 
-def test_function_runs_in_a_subprocess_and_returns_or_raises() -> None:
-    async def scenario() -> None:
-        offload = ParserProcess()
-        calls: list[Callable[[], object]] = [partial(sorted, [3, 1, 2]), os.getpid, os.getpid]
-        found = await asyncio.gather(*(offload.run(each) for each in calls))
-        assert found[0] == [1, 2, 3]
-        assert found[1] == found[2] != os.getpid()
-        with pytest.raises(BadRequest, match="no id"):
-            await offload.run(partial(from_text, "no id"))
-        assert await offload.run(os.getpid) == found[1]
-        offload.close()
-        await wait_for_exit(int(str(found[1])))
-
-    run(scenario())
+async def test_function_runs_in_a_subprocess_and_returns_or_raises() -> None:
+    offload = ParserProcess()
+    calls: list[Callable[[], object]] = [partial(sorted, [3, 1, 2]), os.getpid, os.getpid]
+    found = await asyncio.gather(*(offload.run(each) for each in calls))
+    assert found[0] == [1, 2, 3]
+    assert found[1] == found[2] != os.getpid()
+    with pytest.raises(BadRequest, match="no id"):
+        await offload.run(partial(from_text, "no id"))
+    assert await offload.run(os.getpid) == found[1]
+    offload.close()
+    await wait_for_exit(int(str(found[1])))
 
 
-def test_crash_fails_pending_calls_and_the_next_call_starts_a_new_process() -> None:
-    async def scenario() -> None:
-        offload = ParserProcess()
-        first = await offload.run(os.getpid)
-        answers = await asyncio.gather(
-            offload.run(partial(os._exit, 1)), offload.run(os.getpid), return_exceptions=True
-        )
-        assert [type(each) for each in answers] == [BrokerUnavailable] * 2
-        assert await offload.run(os.getpid) != first
-        offload.close()
-
-    run(scenario())
+async def test_crash_fails_pending_calls_and_the_next_call_starts_a_new_process() -> None:
+    offload = ParserProcess()
+    first = await offload.run(os.getpid)
+    answers = await asyncio.gather(
+        offload.run(partial(os._exit, 1)), offload.run(os.getpid), return_exceptions=True
+    )
+    assert [type(each) for each in answers] == [BrokerUnavailable] * 2
+    assert await offload.run(os.getpid) != first
+    offload.close()
 
 
-def test_idle_process_exits() -> None:
-    async def scenario() -> None:
-        offload = ParserProcess(idle_s=0.01)
-        await wait_for_exit(await offload.run(os.getpid))
-        await wait_for_exit(await offload.run(os.getpid))
-
-    run(scenario())
+async def test_idle_process_exits() -> None:
+    offload = ParserProcess(idle_s=0.01)
+    await wait_for_exit(await offload.run(os.getpid))
+    await wait_for_exit(await offload.run(os.getpid))
 
 
-def test_cancelled_call_does_not_affect_others() -> None:
-    async def scenario() -> None:
-        offload = ParserProcess()
-        leaving = asyncio.create_task(offload.run(os.getpid))
-        staying = asyncio.create_task(offload.run(os.getppid))
-        while not leaving.cancelled():
-            leaving.cancel()
-            await asyncio.sleep(0)
-        assert await staying == os.getpid()
-        offload.close()
-
-    run(scenario())
+async def test_cancelled_call_does_not_affect_others() -> None:
+    offload = ParserProcess()
+    leaving = asyncio.create_task(offload.run(os.getpid))
+    staying = asyncio.create_task(offload.run(os.getppid))
+    while not leaving.cancelled():
+        leaving.cancel()
+        await asyncio.sleep(0)
+    assert await staying == os.getpid()
+    offload.close()
 
 
-def test_failed_call_leaves_no_garbage_in_the_subprocess() -> None:
+async def test_failed_call_leaves_no_garbage_in_the_subprocess() -> None:
     """An exception's traceback forms a reference cycle that holds the input."""
 
-    async def scenario() -> None:
-        offload = ParserProcess()
-        with pytest.raises(BadRequest):
-            await offload.run(partial(check_tasks, [TaskSpec(bytes(16), "t", priority=-1)] * 100))
-        assert await offload.run(gc.collect) < 100
-        offload.close()
-
-    run(scenario())
+    offload = ParserProcess()
+    with pytest.raises(BadRequest):
+        await offload.run(partial(check_tasks, [TaskSpec(bytes(16), "t", priority=-1)] * 100))
+    assert await offload.run(gc.collect) < 100
+    offload.close()
 
 
-def test_full_backlog_returns_a_retryable_error() -> None:
-    async def scenario() -> None:
-        offload = ParserProcess(waiting_bytes_max=1_000)
-        first, second = (asyncio.create_task(offload.run(partial(len, bytes(900)))) for _ in range(2))
-        with pytest.raises(BrokerUnavailable, match="waiting to be parsed") as refusal:
-            await second
-        assert refusal.value.retry_after_ms
-        assert await first == 900
-        assert await offload.run(partial(len, bytes(9_000))) == 9_000, "a single call may exceed the limit"
-        offload.close()
-        with pytest.raises(BrokerUnavailable, match="stopping"):
-            await offload.run(os.getpid)
-
-    run(scenario())
+async def test_full_backlog_returns_a_retryable_error() -> None:
+    offload = ParserProcess(waiting_bytes_max=1_000)
+    first, second = (asyncio.create_task(offload.run(partial(len, bytes(900)))) for _ in range(2))
+    with pytest.raises(BrokerUnavailable, match="waiting to be parsed") as refusal:
+        await second
+    assert refusal.value.retry_after_ms
+    assert await first == 900
+    assert await offload.run(partial(len, bytes(9_000))) == 9_000, "a single call may exceed the limit"
+    offload.close()
+    with pytest.raises(BrokerUnavailable, match="stopping"):
+        await offload.run(os.getpid)

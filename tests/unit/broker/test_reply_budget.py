@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
 from tests.support.waiting import async_wait_until
@@ -19,33 +17,27 @@ LARGE = SMALL._replace(result=bytes(LARGE_BYTES))
 PAGE = TaskPage((LARGE,), 1, 1, 0, 0)
 
 
-def test_large_replies_wait_in_order_while_small_ones_pass() -> None:
-    async def scenario() -> None:
-        unsent, sent = [LARGE_BYTES], []
-        budget = ReplyBudget(LARGE_BYTES, lambda: sum(unsent))
-        for reply in (PAGE, LARGE, SMALL):
-            budget.deliver(NullPeer(), lambda answer, reply=reply: answer(reply), sent.append, reply)
-        assert sent == [SMALL]
-        unsent.clear()
-        await async_wait_until(lambda: len(sent) == 3)
-        assert sent == [SMALL, PAGE, LARGE]
-
-    asyncio.run(scenario())
+async def test_large_replies_wait_in_order_while_small_ones_pass() -> None:
+    unsent, sent = [LARGE_BYTES], []
+    budget = ReplyBudget(LARGE_BYTES, lambda: sum(unsent))
+    for reply in (PAGE, LARGE, SMALL):
+        budget.deliver(NullPeer(), lambda answer, reply=reply: answer(reply), sent.append, reply)
+    assert sent == [SMALL]
+    unsent.clear()
+    await async_wait_until(lambda: len(sent) == 3)
+    assert sent == [SMALL, PAGE, LARGE]
 
 
-def test_deferred_reads_fail_on_overflow_disconnect_and_timeout() -> None:
-    async def scenario() -> None:
-        budget = ReplyBudget(LARGE_BYTES, lambda: LARGE_BYTES, wait_s_max=0.01)
-        peers, sent = [NullPeer() for _ in range(WAITING_MAX + 1)], []
-        for peer in peers:
-            budget.deliver(peer, lambda _: pytest.fail("repeated without capacity"), sent.append, LARGE)
-        assert len(sent) == 1
-        budget.drop(peers[0])
-        assert len(sent) == 2
-        await async_wait_until(lambda: len(sent) == len(peers))
-        assert {type(reply) for reply in sent} == {BrokerUnavailable}
-
-    asyncio.run(scenario())
+async def test_deferred_reads_fail_on_overflow_disconnect_and_timeout() -> None:
+    budget = ReplyBudget(LARGE_BYTES, lambda: LARGE_BYTES, wait_s_max=0.01)
+    peers, sent = [NullPeer() for _ in range(WAITING_MAX + 1)], []
+    for peer in peers:
+        budget.deliver(peer, lambda _: pytest.fail("repeated without capacity"), sent.append, LARGE)
+    assert len(sent) == 1
+    budget.drop(peers[0])
+    assert len(sent) == 2
+    await async_wait_until(lambda: len(sent) == len(peers))
+    assert {type(reply) for reply in sent} == {BrokerUnavailable}
 
 
 def test_default_limits_are_the_shares_of_one_gibibyte() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 
 import pytest
@@ -10,18 +9,18 @@ import pytest
 from tq.worker.builtin import HandlerFailed, compute, echo, fail, make_app, sleep
 
 
-def test_echo_returns_the_payload() -> None:
-    assert asyncio.run(echo(b"\x00any\xff")) == b"\x00any\xff"
+async def test_echo_returns_the_payload() -> None:
+    assert await echo(b"\x00any\xff") == b"\x00any\xff"
 
 
-def test_sleep_takes_seconds_as_text() -> None:
-    assert asyncio.run(sleep(b" 0.001\n")) == b" 0.001\n"
+async def test_sleep_takes_seconds_as_text() -> None:
+    assert await sleep(b" 0.001\n") == b" 0.001\n"
 
 
 @pytest.mark.parametrize("payload", [b"", b"soon", b"-1", b"nan", b"inf", b"1e9", b"\xff"])
-def test_sleep_rejects_invalid_durations(payload: bytes) -> None:
+async def test_sleep_rejects_invalid_durations(payload: bytes) -> None:
     with pytest.raises(ValueError, match="not a number of seconds"):
-        asyncio.run(sleep(payload))
+        await sleep(payload)
 
 
 @pytest.mark.parametrize(
@@ -37,9 +36,9 @@ def test_sleep_rejects_invalid_durations(payload: bytes) -> None:
         ("max", 2, 10, 10),
     ],
 )
-def test_compute_supports_every_operation(operation: str, a: float, b: float, result: float) -> None:
+async def test_compute_supports_every_operation(operation: str, a: float, b: float, result: float) -> None:
     payload = json.dumps({"operation": operation, "a": a, "b": b}).encode()
-    assert json.loads(asyncio.run(compute(payload))) == {"result": result}
+    assert json.loads(await compute(payload)) == {"result": result}
 
 
 @pytest.mark.parametrize(
@@ -61,18 +60,18 @@ def test_compute_supports_every_operation(operation: str, a: float, b: float, re
         (b'{"operation": "divide", "a": 1' + b"0" * 400 + b', "b": 3}', "is too large"),
     ],
 )
-def test_compute_explains_invalid_requests(payload: bytes, words: str) -> None:
+async def test_compute_explains_invalid_requests(payload: bytes, words: str) -> None:
     with pytest.raises(ValueError) as caught:
-        asyncio.run(compute(payload))
+        await compute(payload)
     assert words in str(caught.value)
 
 
 @pytest.mark.parametrize(
     ("payload", "text"), [(b"as wished", "as wished"), (b"", "asked to fail"), (b"\xff", "\ufffd")]
 )
-def test_fail_always_raises_with_the_payload_as_text(payload: bytes, text: str) -> None:
+async def test_fail_always_raises_with_the_payload_as_text(payload: bytes, text: str) -> None:
     with pytest.raises(HandlerFailed) as caught:
-        asyncio.run(fail(payload))
+        await fail(payload)
     assert str(caught.value) == text
 
 

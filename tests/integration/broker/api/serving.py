@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import Any, TypeVar, cast
-
-import uvloop
+from typing import TypeVar, cast
 
 from tests.integration.broker.api.double import MemoryBackend
 from tests.support.waiting import async_wait_until
@@ -28,17 +26,6 @@ WAIT_S = 40.0
 """Timeout for any wait. Only a failing test reaches it."""
 
 Found = TypeVar("Found", bound=Event)
-
-
-def run(scenario: Coroutine[Any, Any, None]) -> None:
-    """Run a scenario on uvloop, as the broker does, with a timeout."""
-
-    async def bounded() -> None:
-        async with asyncio.timeout(2 * WAIT_S):
-            await scenario
-
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(bounded())
 
 
 @dataclass

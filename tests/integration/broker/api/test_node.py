@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.broker.api.serving import ProtocolClient, run
+from tests.integration.broker.api.serving import ProtocolClient
 from tq.broker.lifecycle import EXIT_DAMAGED, EXIT_UNAVAILABLE, CannotStart, Fatal
 from tq.broker.node import Node
 from tq.clock import SystemClock
@@ -50,36 +50,33 @@ async def dial(addresses: dict[str, str], role: str = "client") -> ProtocolClien
 
 
 @pytest.mark.parametrize("durability", ["strict", "relaxed"])
-def test_acknowledged_task_survives_a_restart(tmp_path: Path, durability: str) -> None:
-    async def scenario() -> None:
-        task = TaskSpec(new_id(), "t", b"kept")
-        first = node(config(tmp_path, durability=durability))
-        assert first.facts["durability"] == durability
-        client = await dial(await first.start())
-        assert isinstance(await client.ask(Submit((task,))), Submitted)
-        stopping = asyncio.ensure_future(first.stop(asyncio.Event()))
-        assert isinstance(await client.next_push(), Draining)
-        assert isinstance(await client.close_reason(), BrokerUnavailable)
-        await client.hang_up()
-        await stopping
+async def test_acknowledged_task_survives_a_restart(tmp_path: Path, durability: str) -> None:
+    task = TaskSpec(new_id(), "t", b"kept")
+    first = node(config(tmp_path, durability=durability))
+    assert first.facts["durability"] == durability
+    client = await dial(await first.start())
+    assert isinstance(await client.ask(Submit((task,))), Submitted)
+    stopping = asyncio.ensure_future(first.stop(asyncio.Event()))
+    assert isinstance(await client.next_push(), Draining)
+    assert isinstance(await client.close_reason(), BrokerUnavailable)
+    await client.hang_up()
+    await stopping
 
-        second = node(config(tmp_path, durability=durability))
-        addresses = await second.start()
-        client, worker = await dial(addresses), await dial(addresses, "worker")
-        view = await client.ask(GetTask(task.task_id, with_payload=True))
-        assert isinstance(view, TaskView)
-        assert (view.state, view.payload) == (PENDING, b"kept")
-        register = Register(new_id(), "w1", ("default",), ("t",), 1)
-        assert isinstance(await worker.ask(register), Registered)
-        assert isinstance(await worker.next_push(), Deliver)
-        await client.hang_up()
-        await worker.hang_up()
-        await second.stop(asyncio.Event())
-
-    run(scenario())
+    second = node(config(tmp_path, durability=durability))
+    addresses = await second.start()
+    client, worker = await dial(addresses), await dial(addresses, "worker")
+    view = await client.ask(GetTask(task.task_id, with_payload=True))
+    assert isinstance(view, TaskView)
+    assert (view.state, view.payload) == (PENDING, b"kept")
+    register = Register(new_id(), "w1", ("default",), ("t",), 1)
+    assert isinstance(await worker.ask(register), Registered)
+    assert isinstance(await worker.next_push(), Deliver)
+    await client.hang_up()
+    await worker.hang_up()
+    await second.stop(asyncio.Event())
 
 
-def test_garbage_collections_scan_a_bounded_number_of_new_objects(tmp_path: Path) -> None:
+async def test_garbage_collections_scan_a_bounded_number_of_new_objects(tmp_path: Path) -> None:
     made: list[list[object]] = []
     walks = [0]
 
@@ -87,75 +84,60 @@ def test_garbage_collections_scan_a_bounded_number_of_new_objects(tmp_path: Path
         if phase == "start" and info["generation"]:
             walks.append(len(made))
 
-    async def scenario() -> None:
-        broker = node(config(tmp_path))
-        await broker.start()
-        gc.callbacks.append(note)
-        try:
-            # Long-lived tracked objects, like the records of unfinished tasks.
-            made.extend([] for _ in range(OBJECTS))
-        finally:
-            gc.callbacks.remove(note)
-        await broker.stop(asyncio.Event())
-
-    run(scenario())
+    broker = node(config(tmp_path))
+    await broker.start()
+    gc.callbacks.append(note)
+    try:
+        # Long-lived tracked objects, like the records of unfinished tasks.
+        made.extend([] for _ in range(OBJECTS))
+    finally:
+        gc.callbacks.remove(note)
+    await broker.stop(asyncio.Event())
     walks.append(OBJECTS)
     assert max(end - start for start, end in pairwise(walks)) <= SCANNED_MAX
 
 
-def test_forced_stop_does_not_wait_for_requests(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        broker = node(config(tmp_path))
-        client = await dial(await broker.start())
-        waiting = client.send(GetTask(new_id(), wait_ms=60_000))
-        hurry = asyncio.Event()
-        hurry.set()
+async def test_forced_stop_does_not_wait_for_requests(tmp_path: Path) -> None:
+    broker = node(config(tmp_path))
+    client = await dial(await broker.start())
+    waiting = client.send(GetTask(new_id(), wait_ms=60_000))
+    hurry = asyncio.Event()
+    hurry.set()
 
-        await broker.stop(hurry)
+    await broker.stop(hurry)
 
-        assert waiting
-        await client.hang_up()
-
-    run(scenario())
+    assert waiting
+    await client.hang_up()
 
 
-def test_failed_bind_releases_the_data_directory(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(CannotStart) as caught:
-            await node(config(tmp_path, taken.getsockname()[1])).start()
-        assert caught.value.exit_code == EXIT_UNAVAILABLE
+async def test_failed_bind_releases_the_data_directory(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(CannotStart) as caught:
+        await node(config(tmp_path, taken.getsockname()[1])).start()
+    assert caught.value.exit_code == EXIT_UNAVAILABLE
 
-        broker = node(config(tmp_path))
-        await broker.start()
-        await broker.stop(asyncio.Event())
-
-    run(scenario())
+    broker = node(config(tmp_path))
+    await broker.start()
+    await broker.stop(asyncio.Event())
 
 
-def test_a_data_directory_in_use_is_refused(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        broker = node(config(tmp_path))
-        await broker.start()
+async def test_a_data_directory_in_use_is_refused(tmp_path: Path) -> None:
+    broker = node(config(tmp_path))
+    await broker.start()
 
-        with pytest.raises(CannotStart) as caught:
-            await node(config(tmp_path)).start()
+    with pytest.raises(CannotStart) as caught:
+        await node(config(tmp_path)).start()
 
-        assert caught.value.exit_code == EXIT_UNAVAILABLE
-        await broker.stop(asyncio.Event())
-
-    run(scenario())
+    assert caught.value.exit_code == EXIT_UNAVAILABLE
+    await broker.stop(asyncio.Event())
 
 
-def test_a_store_that_lost_a_file_is_refused(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        broker = node(config(tmp_path))
-        await broker.start()
-        await broker.stop(asyncio.Event())
-        (tmp_path / "data" / "store" / "CURRENT").unlink()
+async def test_a_store_that_lost_a_file_is_refused(tmp_path: Path) -> None:
+    broker = node(config(tmp_path))
+    await broker.start()
+    await broker.stop(asyncio.Event())
+    (tmp_path / "data" / "store" / "CURRENT").unlink()
 
-        with pytest.raises(CannotStart) as caught:
-            await node(config(tmp_path)).start()
+    with pytest.raises(CannotStart) as caught:
+        await node(config(tmp_path)).start()
 
-        assert caught.value.exit_code == EXIT_DAMAGED
-
-    run(scenario())
+    assert caught.value.exit_code == EXIT_DAMAGED

@@ -6,13 +6,12 @@ import grpc
 import httpx
 import pytest
 
-from tests.integration.broker.api.serving import run
 from tests.integration.broker.api.test_node import config, node
 from tq.proto import schedules_pb2 as pb
 from tq.proto.schedules_pb2_grpc import SchedulesStub
 
 
-def test_rest_and_grpc_manage_the_same_schedules_across_a_restart(tmp_path):
+async def test_rest_and_grpc_manage_the_same_schedules_across_a_restart(tmp_path):
     async def over_rest(address):
         async with httpx.AsyncClient(base_url=f"http://{address}/api/v1", trust_env=False) as http:
             body = {
@@ -47,12 +46,9 @@ def test_rest_and_grpc_manage_the_same_schedules_across_a_restart(tmp_path):
                 await stub.PauseSchedule(pb.ScheduleName(name="d"))
             assert missing.value.code() == grpc.StatusCode.NOT_FOUND
 
-    async def scenario():
-        first = node(config(tmp_path))
-        task_id = await over_rest((await first.start())["rest"])
-        await first.stop(asyncio.Event())
-        second = node(config(tmp_path))
-        await over_grpc((await second.start())["grpc"], task_id)
-        await second.stop(asyncio.Event())
-
-    run(scenario())
+    first = node(config(tmp_path))
+    task_id = await over_rest((await first.start())["rest"])
+    await first.stop(asyncio.Event())
+    second = node(config(tmp_path))
+    await over_grpc((await second.start())["grpc"], task_id)
+    await second.stop(asyncio.Event())

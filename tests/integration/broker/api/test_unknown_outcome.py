@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from tests.integration.broker.engine.harness import Engine, FakePeer, with_engine
+from tests.integration.broker.engine.harness import Engine, FakePeer
 from tq.broker.admission.limits import Admission, Limits
 from tq.broker.auth.permissions import OpenAccess, Principal
 from tq.broker.metrics.request_counters import RequestCounters
@@ -20,39 +20,34 @@ from tq.task import Cause, TaskSpec, TaskView
 
 
 @pytest.mark.parametrize(("runs_again", "status"), [(False, "failed"), (True, "in_progress")])
-def test_failure_is_resent_but_never_applied_to_the_next_attempt(runs_again: bool, status: str) -> None:
-    async def run(engine: Engine) -> None:
-        holder, losses = FakePeer(), [OutcomeUnknown("the leader is gone")]
+async def test_failure_is_resent_but_never_applied_to_the_next_attempt(
+    engine: Engine, runs_again: bool, status: str
+) -> None:
+    holder, losses = FakePeer(), [OutcomeUnknown("the leader is gone")]
 
-        class Lossy(Service):
-            async def call(self, caller: Caller, request: Request) -> Reply:
-                if not (isinstance(request, Settle) and losses):
-                    return await super().call(caller, request)
-                if runs_again:
-                    released = request.items[0]._replace(cause=Cause.RELEASED, delay_ms=0)
-                    await engine.call(Settle((released,)))
-                    await engine.call(Claim(1), holder)
-                raise losses.pop()
+    class Lossy(Service):
+        async def call(self, caller: Caller, request: Request) -> Reply:
+            if not (isinstance(request, Settle) and losses):
+                return await super().call(caller, request)
+            if runs_again:
+                released = request.items[0]._replace(cause=Cause.RELEASED, delay_ms=0)
+                await engine.call(Settle((released,)))
+                await engine.call(Claim(1), holder)
+            raise losses.pop()
 
-        [job_id] = await engine.submit(TaskSpec(new_id(), "echo", b"{}", queue="stackduck"))
-        await engine.call(Register(new_id(), "w", ("stackduck",), ("echo",), 0), holder)
-        await engine.call(Claim(1), holder)
-        service = Lossy(
-            engine.backend, OpenAccess(), Admission(Limits()), RequestCounters(), engine.fatal.append
-        )
-        verdict: asyncio.Future[Principal | TqError] = asyncio.Future()
-        service.authenticate("", verdict.set_result, "")
-        principal = await verdict
-        assert isinstance(principal, Principal)
-        done: asyncio.Future[bool | Exception] = asyncio.Future()
+    [job_id] = await engine.submit(TaskSpec(new_id(), "echo", b"{}", queue="stackduck"))
+    await engine.call(Register(new_id(), "w", ("stackduck",), ("echo",), 0), holder)
+    await engine.call(Claim(1), holder)
+    service = Lossy(engine.backend, OpenAccess(), Admission(Limits()), RequestCounters(), engine.fatal.append)
+    verdict: asyncio.Future[Principal | TqError] = asyncio.Future()
+    service.authenticate("", verdict.set_result, "")
+    principal = await verdict
+    assert isinstance(principal, Principal)
+    done: asyncio.Future[bool | Exception] = asyncio.Future()
 
-        JobFinisher(service, LeaseTable()).fail(
-            Caller(FakePeer(), principal, ""), job_id, "no", done.set_result
-        )
+    JobFinisher(service, LeaseTable()).fail(Caller(FakePeer(), principal, ""), job_id, "no", done.set_result)
 
-        assert await done is True
-        view = await engine.call(GetTask(job_id))
-        assert isinstance(view, TaskView)
-        assert view.status == status
-
-    with_engine(run)
+    assert await done is True
+    view = await engine.call(GetTask(job_id))
+    assert isinstance(view, TaskView)
+    assert view.status == status

@@ -187,14 +187,14 @@ def test_invalid_grpc_workflow_is_rejected_with_its_cause(stub, workflow, error)
     assert error in refused.value.details()
 
 
-def test_unknown_outcome_names_the_id_with_which_a_resend_is_identical():
+async def test_unknown_outcome_names_the_id_with_which_a_resend_is_identical():
     async def time_out(part):
         raise OutcomeUnknown("timed out")
 
     body = {"chain": [task("t"), {"group": [task("u")]}], "on_error": task("v")}
     planned = read_workflow(json.dumps(body).encode(), ids.new_id(), {})
     with pytest.raises(OutcomeUnknown) as unknown:
-        asyncio.run(send_parts(planned, time_out))
+        await send_parts(planned, time_out)
     (body["task_id"],) = unknown.value.task_ids
 
     assert read_workflow(json.dumps(body).encode(), ids.new_id(), {}) == planned

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from tests.integration.broker.api.double import MemoryBackend
-from tests.integration.broker.api.serving import run, serving
+from tests.integration.broker.api.serving import serving
 from tests.integration.broker.auth.keyring import key, keyring, verdict_of
 from tq.broker.admission.limits import Admission, Limits
 from tq.broker.auth.permissions import (
@@ -107,69 +107,57 @@ def test_without_limits_there_is_no_quota() -> None:
     assert make_service()[0].quota(caller(5)) is None
 
 
-def test_revoked_key_is_refused() -> None:
-    async def scenario() -> None:
-        kept = key("kept", "one")
-        access = keyring(kept, key("gone", "two"))
-        service, backend = make_service(access)
-        callers = []
-        for token in ("one", "two"):
-            found = await verdict_of(access, token)
-            assert isinstance(found, Principal)
-            callers.append(Caller(NullPeer(), found))
-        assert [type(call(service, who, submit())) for who in callers] == [Submitted, Submitted]
+async def test_revoked_key_is_refused() -> None:
+    kept = key("kept", "one")
+    access = keyring(kept, key("gone", "two"))
+    service, backend = make_service(access)
+    callers = []
+    for token in ("one", "two"):
+        found = await verdict_of(access, token)
+        assert isinstance(found, Principal)
+        callers.append(Caller(NullPeer(), found))
+    assert [type(call(service, who, submit())) for who in callers] == [Submitted, Submitted]
 
-        access.replace([kept])
+    access.replace([kept])
 
-        assert [service.is_key_valid(who) for who in callers] == [True, False]
-        answers = [call(service, who, submit()) for who in callers]
-        assert [type(each) for each in answers] == [Submitted, AuthenticationFailed]
-        assert len(backend.tasks) == 3
-
-    run(scenario())
+    assert [service.is_key_valid(who) for who in callers] == [True, False]
+    answers = [call(service, who, submit()) for who in callers]
+    assert [type(each) for each in answers] == [Submitted, AuthenticationFailed]
+    assert len(backend.tasks) == 3
 
 
-def test_authentication_timeout_is_retryable() -> None:
+async def test_authentication_timeout_is_retryable() -> None:
     class Busy(OpenAccess):
         is_open = False
 
         def authenticate(self, token: str, verdict: AuthCallback, address: str = "") -> None:
             return
 
-    async def scenario() -> None:
-        async with serving(Limits(handshake_ms=60), Busy()) as here:
-            reader, writer = await here.connect_raw()
-            core = Connection(Role.PEER)
-            core.start_hello("client", "a-key")
-            writer.write(core.data_to_send())
+    async with serving(Limits(handshake_ms=60), Busy()) as here:
+        reader, writer = await here.connect_raw()
+        core = Connection(Role.PEER)
+        core.start_hello("client", "a-key")
+        writer.write(core.data_to_send())
 
-            (closed,) = core.receive(await reader.read(-1))
+        (closed,) = core.receive(await reader.read(-1))
 
-            assert isinstance(closed, CloseReceived)
-            assert isinstance(closed.error, BrokerUnavailable)
-            assert closed.error.retry_after_ms > 0
-
-    run(scenario())
+        assert isinstance(closed, CloseReceived)
+        assert isinstance(closed.error, BrokerUnavailable)
+        assert closed.error.retry_after_ms > 0
 
 
-def test_health_probe_may_ping_but_not_read_tasks() -> None:
-    async def scenario() -> None:
-        service, _ = make_service(keyring(key("ops", "one")))
-        probe = Caller(NullPeer(), prober())
+async def test_health_probe_may_ping_but_not_read_tasks() -> None:
+    service, _ = make_service(keyring(key("ops", "one")))
+    probe = Caller(NullPeer(), prober())
 
-        assert call(service, probe, Ping()) == Done()
-        assert isinstance(call(service, probe, GetTask(new_id())), PermissionDenied)
-
-    run(scenario())
+    assert call(service, probe, Ping()) == Done()
+    assert isinstance(call(service, probe, GetTask(new_id())), PermissionDenied)
 
 
-def test_draining_with_keys_allows_ping_and_refuses_submits() -> None:
-    async def scenario() -> None:
-        service, _ = make_service(keyring(key("ops", "one")))
-        await asyncio.sleep(0)
-        service.drain()
+async def test_draining_with_keys_allows_ping_and_refuses_submits() -> None:
+    service, _ = make_service(keyring(key("ops", "one")))
+    await asyncio.sleep(0)
+    service.drain()
 
-        assert isinstance(call(service, Caller(NullPeer(), prober()), Ping()), Done)
-        assert isinstance(call(service, caller(), submit()), BrokerUnavailable)
-
-    run(scenario())
+    assert isinstance(call(service, Caller(NullPeer(), prober()), Ping()), Done)
+    assert isinstance(call(service, caller(), submit()), BrokerUnavailable)

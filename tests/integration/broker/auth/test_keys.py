@@ -10,7 +10,6 @@ from pathlib import Path
 import bcrypt
 import pytest
 
-from tests.integration.broker.api.serving import run
 from tests.integration.broker.auth.keyring import SECRET, Verdicts, hash_of, key, keyring, verdict_of
 from tests.support.waiting import async_wait_until
 from tq.broker.auth.api_keys import (
@@ -72,26 +71,20 @@ def authenticate(access: KeyAccess, token: str, checks: ManualChecks | None = No
     return verdicts
 
 
-def test_valid_token_yields_the_keys_principal() -> None:
-    async def scenario() -> None:
-        access = keyring(key("ops", "one"), key("ci", "two", [Permission.READ_TASKS], 5))
+async def test_valid_token_yields_the_keys_principal() -> None:
+    access = keyring(key("ops", "one"), key("ci", "two", [Permission.READ_TASKS], 5))
 
-        found = await verdict_of(access, "two")
+    found = await verdict_of(access, "two")
 
-        assert isinstance(found, Principal)
-        assert (found.name, found.rate_per_s) == ("ci", 5)
-        assert found.permissions == {Permission.READ_TASKS}
-        assert access.is_key_valid(found)
-
-    run(scenario())
+    assert isinstance(found, Principal)
+    assert (found.name, found.rate_per_s) == ("ci", 5)
+    assert found.permissions == {Permission.READ_TASKS}
+    assert access.is_key_valid(found)
 
 
 @pytest.mark.parametrize("token", ["wrong", "", "one ", "ONE", "on\0e", "öne", "x" * 73, "one\n"])
-def test_token_that_matches_no_hash_is_refused(token: str) -> None:
-    async def scenario() -> None:
-        assert isinstance(await verdict_of(keyring(key("ops", "one")), token), AuthenticationFailed)
-
-    run(scenario())
+async def test_token_that_matches_no_hash_is_refused(token: str) -> None:
+    assert isinstance(await verdict_of(keyring(key("ops", "one")), token), AuthenticationFailed)
 
 
 @pytest.mark.parametrize("token", ["", "with space", "ctrl\x01", "ü", "x" * 73])
@@ -226,19 +219,16 @@ def test_check_in_flight_during_a_reload_is_repeated() -> None:
     assert isinstance(authenticate(access, "one")[0], AuthenticationFailed)
 
 
-def test_tokens_are_not_kept_in_memory() -> None:
-    async def scenario() -> None:
-        access = keyring(key("ops", "a-good-token"))
-        await verdict_of(access, "a-good-token")
-        await verdict_of(access, "a-wrong-token")
+async def test_tokens_are_not_kept_in_memory() -> None:
+    access = keyring(key("ops", "a-good-token"))
+    await verdict_of(access, "a-good-token")
+    await verdict_of(access, "a-wrong-token")
 
-        held = repr(vars(access))
+    held = repr(vars(access))
 
-        assert "ops" in held
-        assert "a-good-token" not in held
-        assert "a-wrong-token" not in held
-
-    run(scenario())
+    assert "ops" in held
+    assert "a-good-token" not in held
+    assert "a-wrong-token" not in held
 
 
 # Hashing threads
@@ -270,91 +260,73 @@ def fill(
     return [checks.add(KeyCheck(token.encode(), [b"hash"], results), host) for token in tokens]
 
 
-def test_checks_are_scheduled_fairly_between_hosts(held: BlockingBcrypt) -> None:
-    async def scenario() -> None:
-        checks, results = KeyCheckQueue(asyncio.get_running_loop()), list[int]()
-        flood = fill(checks, "bad", [f"bad{n}" for n in range(100)], results.append)
-        other_host = fill(checks, "good", ["good"], results.append)
-        assert flood.count(True) == THREADS + WAITING_PER_HOST_MAX
-        assert other_host == [True]
+async def test_checks_are_scheduled_fairly_between_hosts(held: BlockingBcrypt) -> None:
+    checks, results = KeyCheckQueue(asyncio.get_running_loop()), list[int]()
+    flood = fill(checks, "bad", [f"bad{n}" for n in range(100)], results.append)
+    other_host = fill(checks, "good", ["good"], results.append)
+    assert flood.count(True) == THREADS + WAITING_PER_HOST_MAX
+    assert other_host == [True]
 
-        held.release.set()
-        await async_wait_until(lambda: len(results) > THREADS + WAITING_PER_HOST_MAX, 60)
+    held.release.set()
+    await async_wait_until(lambda: len(results) > THREADS + WAITING_PER_HOST_MAX, 60)
 
-        # Ahead of it: the checks already running, and at most one more per thread.
-        assert held.order.index(b"good") <= 2 * THREADS
-        checks.close()
-
-    run(scenario())
+    # Ahead of it: the checks already running, and at most one more per thread.
+    assert held.order.index(b"good") <= 2 * THREADS
+    checks.close()
 
 
-def test_check_queue_is_bounded_across_hosts(held: BlockingBcrypt) -> None:
-    async def scenario() -> None:
-        checks = KeyCheckQueue(asyncio.get_running_loop())
-        taken = [fill(checks, f"host{n}", ["x"], lambda _: None)[0] for n in range(2 * WAITING_MAX)]
+async def test_check_queue_is_bounded_across_hosts(held: BlockingBcrypt) -> None:
+    checks = KeyCheckQueue(asyncio.get_running_loop())
+    taken = [fill(checks, f"host{n}", ["x"], lambda _: None)[0] for n in range(2 * WAITING_MAX)]
 
-        assert taken.count(True) == THREADS + WAITING_MAX
-        checks.close()
-        held.release.set()
-
-    run(scenario())
+    assert taken.count(True) == THREADS + WAITING_MAX
+    checks.close()
+    held.release.set()
 
 
-def test_checks_do_not_block_the_event_loop(held: BlockingBcrypt) -> None:
-    async def scenario() -> None:
-        access = keyring(key("ops", "one"))
-        verdicts: Verdicts = []
+async def test_checks_do_not_block_the_event_loop(held: BlockingBcrypt) -> None:
+    access = keyring(key("ops", "one"))
+    verdicts: Verdicts = []
 
-        access.authenticate("wrong", verdicts.append)
-        await asyncio.sleep(0)
+    access.authenticate("wrong", verdicts.append)
+    await asyncio.sleep(0)
 
-        assert verdicts == []
-        held.release.set()
-        assert isinstance(await verdict_of(access, "wrong"), AuthenticationFailed)
-
-    run(scenario())
+    assert verdicts == []
+    held.release.set()
+    assert isinstance(await verdict_of(access, "wrong"), AuthenticationFailed)
 
 
-def test_closed_pool_starts_no_checks_and_runs_no_callbacks(held: BlockingBcrypt) -> None:
-    async def scenario() -> None:
-        others = threading.enumerate()  # includes threads left by earlier tests
-        checks, results = KeyCheckQueue(asyncio.get_running_loop()), list[int]()
-        fill(checks, "h", ["one"], results.append)
+async def test_closed_pool_starts_no_checks_and_runs_no_callbacks(held: BlockingBcrypt) -> None:
+    others = threading.enumerate()  # includes threads left by earlier tests
+    checks, results = KeyCheckQueue(asyncio.get_running_loop()), list[int]()
+    fill(checks, "h", ["one"], results.append)
 
-        checks.close()
-        held.release.set()
+    checks.close()
+    held.release.set()
 
-        assert fill(checks, "h", ["two"], results.append) == [False]
-        for thread in [each for each in threading.enumerate() if each not in others]:
-            await asyncio.to_thread(thread.join, 60)
-            assert not thread.is_alive()
-        await asyncio.sleep(0)
-        assert results == []
-
-    run(scenario())
+    assert fill(checks, "h", ["two"], results.append) == [False]
+    for thread in [each for each in threading.enumerate() if each not in others]:
+        await asyncio.to_thread(thread.join, 60)
+        assert not thread.is_alive()
+    await asyncio.sleep(0)
+    assert results == []
 
 
-def test_unusable_hash_does_not_affect_other_keys() -> None:
-    async def scenario() -> None:
-        broken = Key(key("broken", "x").who, b"$2b$99$" + b"a" * 53)
-        access = keyring(broken, key("ops", "one"))
+async def test_unusable_hash_does_not_affect_other_keys() -> None:
+    broken = Key(key("broken", "x").who, b"$2b$99$" + b"a" * 53)
+    access = keyring(broken, key("ops", "one"))
 
-        assert isinstance(await verdict_of(access, "one"), Principal)
-
-    run(scenario())
+    assert isinstance(await verdict_of(access, "one"), Principal)
 
 
-def test_broker_accepts_a_hash_from_tq_admin(tmp_path: Path) -> None:
+async def test_broker_accepts_a_hash_from_tq_admin(tmp_path: Path) -> None:
     from tests.support.admin import Admin
     from tq.broker.auth.permissions import principal
 
     done = Admin().run("hash-key", "--cost", "4", stdin=b"a-key\n")
     assert done.exit_code == 0, done.errors
 
-    async def scenario() -> None:
-        access = keyring(Key(principal("ops", [Permission.ADMIN]), done.out.strip().encode()))
-        assert isinstance(await verdict_of(access, "a-key"), Principal)
-        assert isinstance(await verdict_of(access, "a-kez"), AuthenticationFailed)
-
-    run(scenario())
+    access = keyring(Key(principal("ops", [Permission.ADMIN]), done.out.strip().encode()))
+    assert isinstance(await verdict_of(access, "a-key"), Principal)
+    assert isinstance(await verdict_of(access, "a-kez"), AuthenticationFailed)
     assert hash_of("a-key") != done.out.strip()

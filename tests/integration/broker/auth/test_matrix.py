@@ -6,7 +6,6 @@ from typing import get_args
 
 import pytest
 
-from tests.integration.broker.api.serving import run
 from tests.integration.broker.auth.api_clients import (
     APIS,
     CALLS,
@@ -178,21 +177,18 @@ def test_every_request_is_tested_or_listed_as_absent(name: str) -> None:
 
 
 @pytest.mark.parametrize(("name", "request_type"), CASES)
-def test_request_requires_exactly_its_permission(name: str, request_type: RequestType) -> None:
-    async def scenario() -> None:
-        keys = [key(permission, f"token-of-{permission}", [permission]) for permission in Permission]
-        recorder, found = Recorder(), dict[str, str]()
-        async with APIS[name].open(server_parts(keyring(*keys), recorder)) as client:
-            for holder, token in HOLDERS.items():
-                recorder.seen.clear()
-                code = await client.send(request_type, token)
-                is_refused = code in ("AUTHENTICATION_FAILED", "PERMISSION_DENIED")
-                assert not (is_refused and recorder.seen), f"{holder} was refused, and got through"
-                found[holder] = code if is_refused else "passes"
+async def test_request_requires_exactly_its_permission(name: str, request_type: RequestType) -> None:
+    keys = [key(permission, f"token-of-{permission}", [permission]) for permission in Permission]
+    recorder, found = Recorder(), dict[str, str]()
+    async with APIS[name].open(server_parts(keyring(*keys), recorder)) as client:
+        for holder, token in HOLDERS.items():
+            recorder.seen.clear()
+            code = await client.send(request_type, token)
+            is_refused = code in ("AUTHENTICATION_FAILED", "PERMISSION_DENIED")
+            assert not (is_refused and recorder.seen), f"{holder} was refused, and got through"
+            found[holder] = code if is_refused else "passes"
 
-        assert found == {holder: expected(name, request_type, holder) for holder in HOLDERS}
-
-    run(scenario())
+    assert found == {holder: expected(name, request_type, holder) for holder in HOLDERS}
 
 
 def expected(name: str, request_type: RequestType, holder: str) -> str:

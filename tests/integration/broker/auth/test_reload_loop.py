@@ -11,7 +11,7 @@ from io import StringIO
 
 import pytest
 
-from tests.integration.broker.api.serving import WAIT_S, run
+from tests.integration.broker.api.serving import WAIT_S
 from tests.support.waiting import async_wait_until
 from tq.broker.reload import reload_when_asked
 from tq.config import BrokerConfig, ConfigProblems, Problem
@@ -25,49 +25,43 @@ from tq.telemetry import logs
         (RuntimeError("a defect"), "reload_failed"),
     ],
 )
-def test_failed_reload_is_logged_and_the_next_one_runs(error: Exception, event: str) -> None:
-    async def scenario() -> None:
-        requested, used = asyncio.Event(), list[BrokerConfig]()
-        errors = [error]
-
-        def load() -> BrokerConfig:
-            if errors:
-                raise errors.pop()
-            return BrokerConfig()
-
-        async with reloading(requested, load, used.append):
-            requested.set()
-            await async_wait_until(lambda: event in out.getvalue())
-            requested.set()
-            await async_wait_until(lambda: len(used) == 1)
-
+async def test_failed_reload_is_logged_and_the_next_one_runs(error: Exception, event: str) -> None:
     out = StringIO()
     logs.configure("info", "json", out)
-    run(scenario())
+    requested, used = asyncio.Event(), list[BrokerConfig]()
+    errors = [error]
+
+    def load() -> BrokerConfig:
+        if errors:
+            raise errors.pop()
+        return BrokerConfig()
+
+    async with reloading(requested, load, used.append):
+        requested.set()
+        await async_wait_until(lambda: event in out.getvalue())
+        requested.set()
+        await async_wait_until(lambda: len(used) == 1)
     assert [json.loads(line)["event"] for line in out.getvalue().splitlines()] == [event, "reloaded"]
 
 
-def test_reload_requested_during_a_reload_runs_afterwards() -> None:
-    async def scenario() -> None:
-        requested, used, proceed = asyncio.Event(), list[BrokerConfig](), threading.Event()
-        begun: list[None] = []
-
-        def load() -> BrokerConfig:
-            begun.append(None)
-            assert proceed.wait(WAIT_S)
-            return BrokerConfig()
-
-        async with reloading(requested, load, used.append):
-            requested.set()
-            await async_wait_until(lambda: len(begun) == 1)
-            for _ in range(3):
-                requested.set()
-            proceed.set()
-            await async_wait_until(lambda: len(used) == 2)
-            assert not requested.is_set()
-
+async def test_reload_requested_during_a_reload_runs_afterwards() -> None:
     logs.configure("critical", "json", StringIO())
-    run(scenario())
+    requested, used, proceed = asyncio.Event(), list[BrokerConfig](), threading.Event()
+    begun: list[None] = []
+
+    def load() -> BrokerConfig:
+        begun.append(None)
+        assert proceed.wait(WAIT_S)
+        return BrokerConfig()
+
+    async with reloading(requested, load, used.append):
+        requested.set()
+        await async_wait_until(lambda: len(begun) == 1)
+        for _ in range(3):
+            requested.set()
+        proceed.set()
+        await async_wait_until(lambda: len(used) == 2)
+        assert not requested.is_set()
 
 
 @asynccontextmanager

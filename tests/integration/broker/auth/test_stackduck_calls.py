@@ -9,7 +9,6 @@ from typing import Any
 import grpc
 import pytest
 
-from tests.integration.broker.api.serving import run
 from tests.integration.broker.auth.api_clients import Recorder, server_parts
 from tests.integration.broker.auth.keyring import key, keyring
 from tests.integration.broker.auth.samples import TASK_ID
@@ -41,24 +40,21 @@ def test_every_call_of_the_service_is_here() -> None:
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_a_call_takes_its_permission_and_all_others_do_not_open_it(name: str) -> None:
-    async def scenario() -> None:
-        message, needed = CALLS[name]
-        recorder = Recorder()
-        keys: dict[str, list[Permission]] = {
-            "others": [each for each in Permission if each not in (needed, Permission.ADMIN)],
-            "worker": [needed],
-            "admin": [Permission.ADMIN],
-        }
-        async with opened(recorder, keys) as stub:
-            assert await code_of(stub, name, message, None) == "AUTHENTICATION_FAILED"
-            assert await code_of(stub, name, message, "not-a-key") == "AUTHENTICATION_FAILED"
-            assert await code_of(stub, name, message, "others") == "PERMISSION_DENIED"
-            assert recorder.seen == []
-            assert await code_of(stub, name, message, "worker") not in REFUSALS
-            assert await code_of(stub, name, message, "admin") not in REFUSALS
-
-    run(scenario())
+async def test_a_call_takes_its_permission_and_all_others_do_not_open_it(name: str) -> None:
+    message, needed = CALLS[name]
+    recorder = Recorder()
+    keys: dict[str, list[Permission]] = {
+        "others": [each for each in Permission if each not in (needed, Permission.ADMIN)],
+        "worker": [needed],
+        "admin": [Permission.ADMIN],
+    }
+    async with opened(recorder, keys) as stub:
+        assert await code_of(stub, name, message, None) == "AUTHENTICATION_FAILED"
+        assert await code_of(stub, name, message, "not-a-key") == "AUTHENTICATION_FAILED"
+        assert await code_of(stub, name, message, "others") == "PERMISSION_DENIED"
+        assert recorder.seen == []
+        assert await code_of(stub, name, message, "worker") not in REFUSALS
+        assert await code_of(stub, name, message, "admin") not in REFUSALS
 
 
 @asynccontextmanager

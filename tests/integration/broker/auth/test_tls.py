@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.broker.api.serving import Serving, run, serving
+from tests.integration.broker.api.serving import Serving, serving
 from tests.integration.broker.auth.certificates import Authority
 from tq.broker.auth.tls import FAILURE_LOG_INTERVAL_MS, FAILURE_LOGS_MAX, TlsContext, TlsFiles, TlsUnusable
 from tq.clock import ManualClock
@@ -55,96 +55,81 @@ async def is_accepted(here: Serving, trust: ssl.SSLContext) -> bool:
     return await peer.ask(Ping()) == Done()
 
 
-def test_tls_older_than_1_2_is_refused(ours: Authority) -> None:
-    async def scenario() -> None:
-        context = make_tls(ours.broker()).context
-        assert context.minimum_version is ssl.TLSVersion.TLSv1_2
-        async with serving(tls=context) as here:
-            old = ours.trusting()
-            old.set_ciphers("DEFAULT@SECLEVEL=0")
-            with pytest.warns(DeprecationWarning):
-                old.minimum_version = ssl.TLSVersion.TLSv1_1
-                old.maximum_version = ssl.TLSVersion.TLSv1_1
-            assert not await is_accepted(here, old)
-            assert await is_accepted(here, ours.trusting())
-
+async def test_tls_older_than_1_2_is_refused(ours: Authority) -> None:
     logged("critical")
-    run(scenario())
+    context = make_tls(ours.broker()).context
+    assert context.minimum_version is ssl.TLSVersion.TLSv1_2
+    async with serving(tls=context) as here:
+        old = ours.trusting()
+        old.set_ciphers("DEFAULT@SECLEVEL=0")
+        with pytest.warns(DeprecationWarning):
+            old.minimum_version = ssl.TLSVersion.TLSv1_1
+            old.maximum_version = ssl.TLSVersion.TLSv1_1
+        assert not await is_accepted(here, old)
+        assert await is_accepted(here, ours.trusting())
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-def test_client_certificate_must_come_from_the_configured_ca(
+async def test_client_certificate_must_come_from_the_configured_ca(
     ours: Authority, theirs: Authority, version: ssl.TLSVersion
 ) -> None:
-    async def scenario() -> None:
-        async with serving(tls=make_tls(ours.broker(clients=ours)).context) as here:
-            contexts = [
-                ours.trusting(ours.issue("client")),
-                ours.trusting(),
-                ours.trusting(theirs.issue("c")),
-            ]
-            for context in contexts:
-                context.maximum_version = version
-
-            assert [await is_accepted(here, context) for context in contexts] == [True, False, False]
-
     out = logged()
-    run(scenario())
+    async with serving(tls=make_tls(ours.broker(clients=ours)).context) as here:
+        contexts = [
+            ours.trusting(ours.issue("client")),
+            ours.trusting(),
+            ours.trusting(theirs.issue("c")),
+        ]
+        for context in contexts:
+            context.maximum_version = version
+
+        assert [await is_accepted(here, context) for context in contexts] == [True, False, False]
     assert events(out)[0] == "a client presented no certificate; this broker requires one"
     assert "certificate verify failed" in events(out)[1]
 
 
-def test_client_without_a_certificate_gets_a_tls_alert(ours: Authority) -> None:
-    async def scenario() -> None:
-        async with serving(tls=make_tls(ours.broker(clients=ours)).context) as here:
-            with pytest.raises(ssl.SSLError, match="CERTIFICATE_REQUIRED"):
-                await here.dial(tls=ours.trusting())
-
+async def test_client_without_a_certificate_gets_a_tls_alert(ours: Authority) -> None:
     logged("critical")
-    run(scenario())
+    async with serving(tls=make_tls(ours.broker(clients=ours)).context) as here:
+        with pytest.raises(ssl.SSLError, match="CERTIFICATE_REQUIRED"):
+            await here.dial(tls=ours.trusting())
 
 
-def test_a_reload_reaches_new_connections_and_leaves_open_ones_alone(
+async def test_a_reload_reaches_new_connections_and_leaves_open_ones_alone(
     ours: Authority, theirs: Authority
 ) -> None:
-    async def scenario() -> None:
-        tls = make_tls(ours.broker())
-        async with serving(tls=tls.context) as here:
-            before = await here.dial(tls=ours.trusting())
-
-            tls.use(tls.load(theirs.broker()))
-
-            assert await before.ask(Ping()) == Done()
-            assert await is_accepted(here, theirs.trusting())
-            assert not await is_accepted(here, ours.trusting())
-            tls.use(tls.load(ours.broker("renewed")))
-            assert await is_accepted(here, ours.trusting())
-            assert await before.ask(Ping()) == Done()
-
     logged("critical")
-    run(scenario())
+    tls = make_tls(ours.broker())
+    async with serving(tls=tls.context) as here:
+        before = await here.dial(tls=ours.trusting())
+
+        tls.use(tls.load(theirs.broker()))
+
+        assert await before.ask(Ping()) == Done()
+        assert await is_accepted(here, theirs.trusting())
+        assert not await is_accepted(here, ours.trusting())
+        tls.use(tls.load(ours.broker("renewed")))
+        assert await is_accepted(here, ours.trusting())
+        assert await before.ask(Ping()) == Done()
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-def test_removed_client_ca_is_rejected_even_on_session_resumption(
+async def test_removed_client_ca_is_rejected_even_on_session_resumption(
     ours: Authority, theirs: Authority, version: ssl.TLSVersion
 ) -> None:
-    async def scenario() -> None:
-        files = ours.broker(clients=ours)
-        tls = make_tls(files)
-        async with serving(tls=tls.context) as here:
-            trust = ours.trusting(ours.issue("client"))
-            trust.maximum_version = version
-            first = await asyncio.to_thread(handshake, here.port, trust, None)
-            assert first is not None
-
-            tls.use(tls.load(files._replace(client_ca_path=theirs.path)))
-
-            assert await asyncio.to_thread(handshake, here.port, trust, first) is None
-            assert await is_accepted(here, ours.trusting(theirs.issue("client")))
-
     logged("critical")
-    run(scenario())
+    files = ours.broker(clients=ours)
+    tls = make_tls(files)
+    async with serving(tls=tls.context) as here:
+        trust = ours.trusting(ours.issue("client"))
+        trust.maximum_version = version
+        first = await asyncio.to_thread(handshake, here.port, trust, None)
+        assert first is not None
+
+        tls.use(tls.load(files._replace(client_ca_path=theirs.path)))
+
+        assert await asyncio.to_thread(handshake, here.port, trust, first) is None
+        assert await is_accepted(here, ours.trusting(theirs.issue("client")))
 
 
 def handshake(port: int, trust: ssl.SSLContext, session: ssl.SSLSession | None) -> ssl.SSLSession | None:
@@ -235,62 +220,53 @@ def test_unusable_file_is_reported_and_its_reload_changes_nothing(
     assert tls.pems is before
 
 
-def test_plaintext_client_gets_a_hint_and_is_logged(ours: Authority) -> None:
-    async def scenario() -> None:
-        async with serving(tls=make_tls(ours.broker()).context) as here:
-            reader, writer = await here.connect_raw()
-            core = Connection(Role.PEER)
-            core.start_hello("client")
-            writer.write(core.data_to_send())
-
-            (failed,) = core.receive(await reader.read(100))
-
-            assert isinstance(failed, Failed)
-            assert "switch TLS on" in failed.error.text
-            writer.close()
-            assert await is_accepted(here, ours.trusting())
-
+async def test_plaintext_client_gets_a_hint_and_is_logged(ours: Authority) -> None:
     out = logged()
-    run(scenario())
+    async with serving(tls=make_tls(ours.broker()).context) as here:
+        reader, writer = await here.connect_raw()
+        core = Connection(Role.PEER)
+        core.start_hello("client")
+        writer.write(core.data_to_send())
+
+        (failed,) = core.receive(await reader.read(100))
+
+        assert isinstance(failed, Failed)
+        assert "switch TLS on" in failed.error.text
+        writer.close()
+        assert await is_accepted(here, ours.trusting())
     assert events(out) == ["a client without TLS connected to a port where TLS is on"]
 
 
-def test_a_plain_http_client_gets_an_answer_it_can_read(ours: Authority) -> None:
-    async def scenario() -> None:
-        async with serving(tls=make_tls(ours.broker()).context) as here:
-            reader, writer = await here.connect_raw()
-            writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
-
-            head = (await reader.readuntil(b"\r\n\r\n")).split(b"\r\n")
-            (length,) = (line for line in head if line.startswith(b"Content-Length: "))
-            body = await reader.readexactly(int(length.partition(b" ")[2]))
-
-            # The connection stays open, so the client relies on Content-Length.
-            assert head[0] == b"HTTP/1.1 400 Bad Request"
-            assert body == b"TLS is on at this port; use https or, for tq, --tls\n"
-            writer.close()
-
+async def test_a_plain_http_client_gets_an_answer_it_can_read(ours: Authority) -> None:
     logged("critical")
-    run(scenario())
+    async with serving(tls=make_tls(ours.broker()).context) as here:
+        reader, writer = await here.connect_raw()
+        writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+
+        head = (await reader.readuntil(b"\r\n\r\n")).split(b"\r\n")
+        (length,) = (line for line in head if line.startswith(b"Content-Length: "))
+        body = await reader.readexactly(int(length.partition(b" ")[2]))
+
+        # The connection stays open, so the client relies on Content-Length.
+        assert head[0] == b"HTTP/1.1 400 Bad Request"
+        assert body == b"TLS is on at this port; use https or, for tq, --tls\n"
+        writer.close()
 
 
-def test_failed_handshakes_are_log_limited_and_not_counted_as_connections(ours: Authority) -> None:
-    async def scenario() -> None:
-        async with serving(tls=make_tls(ours.broker(), clock).context) as here:
-            for _ in range(FAILURE_LOGS_MAX + 5):
-                reader, writer = await here.connect_raw()
-                writer.write(b"\0\0\0\x10 this is no handshake")
-                await reader.read(100)
-                writer.close()
-            clock.advance(FAILURE_LOG_INTERVAL_MS)
+async def test_failed_handshakes_are_log_limited_and_not_counted_as_connections(ours: Authority) -> None:
+    clock, out = ManualClock(), logged()
+    async with serving(tls=make_tls(ours.broker(), clock).context) as here:
+        for _ in range(FAILURE_LOGS_MAX + 5):
             reader, writer = await here.connect_raw()
             writer.write(b"\0\0\0\x10 this is no handshake")
             await reader.read(100)
             writer.close()
-            assert here.observer.connections_total == 0
-
-    clock, out = ManualClock(), logged()
-    run(scenario())
+        clock.advance(FAILURE_LOG_INTERVAL_MS)
+        reader, writer = await here.connect_raw()
+        writer.write(b"\0\0\0\x10 this is no handshake")
+        await reader.read(100)
+        writer.close()
+        assert here.observer.connections_total == 0
     assert events(out)[FAILURE_LOGS_MAX] == "5 more TLS handshakes failed"
     assert len(events(out)) == FAILURE_LOGS_MAX + 2
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.integration.broker.api.serving import WAIT_S, run
+from tests.integration.broker.api.serving import WAIT_S
 from tests.integration.broker.auth.api_clients import APIS, Recorder, server_parts
 from tests.integration.broker.auth.certificates import Authority
 from tests.integration.broker.auth.keyring import key, keyring
@@ -87,50 +87,44 @@ async def connect(address: tuple[str, int], probe: Probe, trust: ssl.SSLContext)
 
 
 @pytest.mark.parametrize("name", APIS)
-def test_reloaded_certificate_applies_only_to_new_connections(
+async def test_reloaded_certificate_applies_only_to_new_connections(
     name: str, ours: Authority, theirs: Authority
 ) -> None:
-    async def scenario() -> None:
-        tls, probe = make_tls(ours.broker()), PROBES[name]
-        async with APIS[name].open(server_parts(keyring(key("ops", "token")), Recorder(), tls)) as server:
-            before = await connect(server.address, probe, ours.trusting())
-            assert before is not None
-            assert await connect(server.address, probe, theirs.trusting()) is None
-
-            tls.use(tls.load(theirs.broker()))
-
-            after = await connect(server.address, probe, theirs.trusting())
-            assert after is not None
-            assert await connect(server.address, probe, ours.trusting()) is None
-            assert await before.is_answered(probe.again)
-            before.abort()
-            after.abort()
-
     logged("critical")
-    run(scenario())
+    tls, probe = make_tls(ours.broker()), PROBES[name]
+    async with APIS[name].open(server_parts(keyring(key("ops", "token")), Recorder(), tls)) as server:
+        before = await connect(server.address, probe, ours.trusting())
+        assert before is not None
+        assert await connect(server.address, probe, theirs.trusting()) is None
+
+        tls.use(tls.load(theirs.broker()))
+
+        after = await connect(server.address, probe, theirs.trusting())
+        assert after is not None
+        assert await connect(server.address, probe, ours.trusting()) is None
+        assert await before.is_answered(probe.again)
+        before.abort()
+        after.abort()
 
 
 @pytest.mark.parametrize("name", APIS)
-def test_reloaded_client_ca_is_enforced(name: str, ours: Authority, theirs: Authority) -> None:
-    async def scenario() -> None:
-        files, probe = ours.broker(clients=ours), PROBES[name]
-        tls = make_tls(files)
-        async with APIS[name].open(server_parts(keyring(key("ops", "token")), Recorder(), tls)) as server:
-
-            async def accepted() -> list[bool]:
-                presented = [ours.issue("client"), theirs.issue("client"), None]
-                streams = [await connect(server.address, probe, ours.trusting(each)) for each in presented]
-                for stream in streams:
-                    if stream is not None:
-                        stream.abort()
-                return [stream is not None for stream in streams]
-
-            assert await accepted() == [True, False, False]
-            tls.use(tls.load(files._replace(client_ca_path=theirs.path)))
-            assert await accepted() == [False, True, False]
-
+async def test_reloaded_client_ca_is_enforced(name: str, ours: Authority, theirs: Authority) -> None:
     logged("critical")
-    run(scenario())
+    files, probe = ours.broker(clients=ours), PROBES[name]
+    tls = make_tls(files)
+    async with APIS[name].open(server_parts(keyring(key("ops", "token")), Recorder(), tls)) as server:
+
+        async def accepted() -> list[bool]:
+            presented = [ours.issue("client"), theirs.issue("client"), None]
+            streams = [await connect(server.address, probe, ours.trusting(each)) for each in presented]
+            for stream in streams:
+                if stream is not None:
+                    stream.abort()
+            return [stream is not None for stream in streams]
+
+        assert await accepted() == [True, False, False]
+        tls.use(tls.load(files._replace(client_ca_path=theirs.path)))
+        assert await accepted() == [False, True, False]
 
 
 def test_secure_sample_config_starts_a_broker(

@@ -4,7 +4,6 @@ import grpc
 import httpx
 import pytest
 
-from tests.integration.broker.api.serving import run
 from tests.integration.broker.auth.api_clients import APIS, Recorder, server_parts
 from tests.integration.broker.auth.keyring import key, keyring
 from tq.broker.auth.rate_limit import RateLimiter
@@ -41,13 +40,10 @@ async def over_grpc(address):
 
 
 @pytest.mark.parametrize(("api", "submit"), [("rest", over_rest), ("grpc", over_grpc)])
-def test_all_parts_pass_and_the_next_call_waits_for_them(api, submit):
-    async def scenario():
-        backend, access = Accepting(), keyring(key("ci", "k", rate=RATE_PER_S))
-        parts = server_parts(access, backend, rates=RateLimiter(ManualClock().monotonic_ms))
-        async with APIS[api].open(parts) as client:
-            address = "{}:{}".format(*client.address)
-            assert (await submit(address), await submit(address)) == (0, 1_200 // RATE_PER_S)
-        assert backend.seen == [SubmitWorkflow] * 2
-
-    run(scenario())
+async def test_all_parts_pass_and_the_next_call_waits_for_them(api, submit):
+    backend, access = Accepting(), keyring(key("ci", "k", rate=RATE_PER_S))
+    parts = server_parts(access, backend, rates=RateLimiter(ManualClock().monotonic_ms))
+    async with APIS[api].open(parts) as client:
+        address = "{}:{}".format(*client.address)
+        assert (await submit(address), await submit(address)) == (0, 1_200 // RATE_PER_S)
+    assert backend.seen == [SubmitWorkflow] * 2

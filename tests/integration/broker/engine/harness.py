@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
 
 from tq.broker.backend import Backend, Peer
 from tq.broker.engine.backend import EngineSettings, NativeBackend
@@ -19,7 +20,6 @@ from tq.ids import new_id
 from tq.messages import Deliver, Delivery, Push, Register, Reply, Request, Submit
 from tq.task import TaskSpec
 
-Result = TypeVar("Result")
 WAIT_SECONDS = 60.0
 FEED_EVENTS = 1_000
 
@@ -119,34 +119,29 @@ def start_request(backend: Backend, peer: Peer, request: Request) -> asyncio.Fut
     return future
 
 
-def with_engine(
-    test: Callable[[Engine], Awaitable[Result]],
+@asynccontextmanager
+async def running_engine(
     *,
     store: MemoryStore | None = None,
     log: MemoryLog | None = None,
     settings: EngineSettings | None = None,
     clock: ManualClock | None = None,
     **options: Any,
-) -> Result:
-    """Run one async test against a started engine; nothing fatal may have happened at its end."""
-
-    async def run() -> Result:
-        engine = Engine(
-            store or MemoryStore(),
-            log or MemoryLog(),
-            clock or ManualClock(),
-            settings or EngineSettings(),
-            **options,
-        )
-        await engine.backend.start()
-        try:
-            result = await test(engine)
-        finally:
-            await engine.stop()
-        assert not engine.fatal, engine.fatal
-        return result
-
-    return asyncio.run(run())
+) -> AsyncIterator[Engine]:
+    """A started engine, which must not have met a fatal error when it stops."""
+    engine = Engine(
+        store or MemoryStore(),
+        log or MemoryLog(),
+        clock or ManualClock(),
+        settings or EngineSettings(),
+        **options,
+    )
+    await engine.backend.start()
+    try:
+        yield engine
+    finally:
+        await engine.stop()
+    assert not engine.fatal, engine.fatal
 
 
 def spec(task_type: str = "echo", payload: bytes = b"x", **fields: object) -> TaskSpec:

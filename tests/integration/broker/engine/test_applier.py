@@ -6,7 +6,13 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from tests.integration.broker.engine.harness import WAIT_SECONDS, Engine, FakePeer, spec, with_engine
+from tests.integration.broker.engine.harness import (
+    WAIT_SECONDS,
+    Engine,
+    FakePeer,
+    running_engine,
+    spec,
+)
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.broker.tables import Table
@@ -26,10 +32,10 @@ class CountingStore(MemoryStore):
         return super().prepare(batch)
 
 
-def test_consecutive_entries_share_store_batches() -> None:
+async def test_consecutive_entries_share_store_batches() -> None:
     store = CountingStore()
 
-    async def run(engine: Engine) -> None:
+    async with running_engine(store=store) as engine:
         specs = [spec() for _ in range(100)]
         for each in specs:
             await engine.submit(each)
@@ -41,48 +47,40 @@ def test_consecutive_entries_share_store_batches() -> None:
         assert all(batch[-1][0] is Table.META for batch in store.batches)
         assert len([row for row in rows if row[0] is Table.META]) == len(store.batches)
 
-    with_engine(run, store=store)
+
+async def test_buffer_is_flushed_when_idle(engine: Engine) -> None:
+    loop, written = asyncio.get_running_loop(), asyncio.Event()
+
+    class NotifyingStore(MemoryStore):
+        def write(self, batch: Sequence[Any]) -> None:
+            super().write(batch)
+            if any(row[0] is Table.LIVE for row in batch):
+                loop.call_soon_threadsafe(written.set)
+
+    engine.store.__class__ = NotifyingStore
+    await engine.submit(spec())
+    await asyncio.wait_for(written.wait(), WAIT_SECONDS)
+    assert list(engine.store.scan(Table.LIVE))
 
 
-def test_buffer_is_flushed_when_idle() -> None:
-    async def run(engine: Engine) -> None:
-        loop, written = asyncio.get_running_loop(), asyncio.Event()
-
-        class NotifyingStore(MemoryStore):
-            def write(self, batch: Sequence[Any]) -> None:
-                super().write(batch)
-                if any(row[0] is Table.LIVE for row in batch):
-                    loop.call_soon_threadsafe(written.set)
-
-        engine.store.__class__ = NotifyingStore
-        await engine.submit(spec())
-        await asyncio.wait_for(written.wait(), WAIT_SECONDS)
-        assert list(engine.store.scan(Table.LIVE))
-
-    with_engine(run)
+async def test_task_that_has_ended_is_known_by_its_id_before_its_row_is_in_the_store(engine: Engine) -> None:
+    worker = await engine.worker()
+    task = spec(payload=b"now")
+    await engine.submit(task)
+    [delivery] = await worker.delivered(1)
+    assert delivery.payload == b"now"
+    settled = engine.begin(Settle((SettleItem(task.task_id, delivery.token, Cause.DONE),)), worker)
+    again = engine.begin(Submit((task,)))
+    await settled
+    reply = await again
+    assert isinstance(reply, Submitted)
+    assert reply.existing == (Existing(0, task.task_id, reply.created_ms),)
 
 
-def test_task_that_has_ended_is_known_by_its_id_before_its_row_is_in_the_store() -> None:
-    async def run(engine: Engine) -> None:
-        worker = await engine.worker()
-        task = spec(payload=b"now")
-        await engine.submit(task)
-        [delivery] = await worker.delivered(1)
-        assert delivery.payload == b"now"
-        settled = engine.begin(Settle((SettleItem(task.task_id, delivery.token, Cause.DONE),)), worker)
-        again = engine.begin(Submit((task,)))
-        await settled
-        reply = await again
-        assert isinstance(reply, Submitted)
-        assert reply.existing == (Existing(0, task.task_id, reply.created_ms),)
-
-    with_engine(run)
-
-
-def test_short_lived_task_writes_only_its_final_rows() -> None:
+async def test_short_lived_task_writes_only_its_final_rows() -> None:
     store = CountingStore()
 
-    async def run(engine: Engine) -> None:
+    async with running_engine(store=store) as engine:
         worker = await engine.worker()
         for _ in range(10):
             await _work_off(engine, worker)
@@ -93,17 +91,14 @@ def test_short_lived_task_writes_only_its_final_rows() -> None:
         assert not list(store.scan(Table.LIVE))
         assert len(list(store.scan(Table.INDEX))) == 10
 
-    with_engine(run, store=store)
 
-
-def test_compaction_deletes_rows_from_before_a_restart() -> None:
+async def test_compaction_deletes_rows_from_before_a_restart() -> None:
     store, log = MemoryStore(), MemoryLog()
     task = spec("early")
 
-    async def before(engine: Engine) -> None:
+    async with running_engine(store=store, log=log) as engine:
         await engine.submit(task)
-
-    async def after(engine: Engine) -> None:
+    async with running_engine(store=store, log=log) as engine:
         worker = await engine.worker(types=("early", "echo"), capacity=2)
         [delivery] = await worker.delivered(1)
         await engine.call(Settle((SettleItem(task.task_id, delivery.token, Cause.DONE),)), worker)
@@ -111,9 +106,6 @@ def test_compaction_deletes_rows_from_before_a_restart() -> None:
         await engine.stop()
         assert not list(store.scan(Table.LIVE))
         assert len(list(store.scan(Table.INDEX))) == 2
-
-    with_engine(before, store=store, log=log)
-    with_engine(after, store=store, log=log)
 
 
 async def _work_off(engine: Engine, worker: FakePeer) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.broker.engine.harness import Engine, spec, with_engine
+from tests.integration.broker.engine.harness import running_engine, spec
 from tq.broker.storage.memory import MemoryStore
 from tq.errors import BadRequest, BrokerUnavailable
 from tq.messages import BackedUp, Backup, GetTask, ListTasks
@@ -35,8 +35,8 @@ def is_copied(backup: Path) -> bool:
     return (backup / "store" / "rows").exists()
 
 
-def test_disk_thread_is_free_while_a_backup_is_hashed(tmp_path: Path) -> None:
-    async def run(engine: Engine) -> None:
+async def test_disk_thread_is_free_while_a_backup_is_hashed(tmp_path: Path) -> None:
+    async with running_engine(store=CopiedStore(ENDLESS_BYTES)) as engine:
         (task_id,) = await engine.submit(spec())
         backup = engine.begin(Backup(str(tmp_path / "copy")))
         while not is_copied(tmp_path / "copy"):
@@ -48,34 +48,28 @@ def test_disk_thread_is_free_while_a_backup_is_hashed(tmp_path: Path) -> None:
         with pytest.raises(BrokerUnavailable):
             await backup
 
-    with_engine(run, store=CopiedStore(ENDLESS_BYTES))
 
-
-def test_stop_leaves_no_partial_backup(tmp_path: Path) -> None:
-    async def run(engine: Engine) -> None:
+async def test_stop_leaves_no_partial_backup(tmp_path: Path) -> None:
+    async with running_engine(store=CopiedStore(ENDLESS_BYTES)) as engine:
         backups = [engine.begin(Backup(str(tmp_path / name))) for name in ("first", "second")]
         while not is_copied(tmp_path / "first"):
             await engine.call(ListTasks())
         await engine.backend.stop()
         outcomes = await asyncio.gather(*backups, return_exceptions=True)
         assert [type(outcome) for outcome in outcomes] == [BrokerUnavailable] * 2
-
-    with_engine(run, store=CopiedStore(ENDLESS_BYTES))
     assert not list(tmp_path.iterdir())
 
 
-def test_backup_completes_after_the_client_disconnects(tmp_path: Path) -> None:
-    async def run(engine: Engine) -> None:
+async def test_backup_completes_after_the_client_disconnects(tmp_path: Path) -> None:
+    async with running_engine(store=CopiedStore(1_000)) as engine:
         backup = engine.begin(Backup(str(tmp_path / "copy")))
         engine.backend.disconnected(engine.peer)
         await backup
         assert (tmp_path / "copy" / "manifest.json").exists()
 
-    with_engine(run, store=CopiedStore(1_000))
 
-
-def test_of_two_backups_into_one_directory_the_first_is_whole(tmp_path: Path) -> None:
-    async def run(engine: Engine) -> None:
+async def test_of_two_backups_into_one_directory_the_first_is_whole(tmp_path: Path) -> None:
+    async with running_engine(store=CopiedStore(1_000)) as engine:
         await engine.submit(spec())
         target = tmp_path / "copy"
         first, second, other = (
@@ -88,5 +82,3 @@ def test_of_two_backups_into_one_directory_the_first_is_whole(tmp_path: Path) ->
             assert isinstance(made, BackedUp)
             manifest = json.loads((path / "manifest.json").read_text())
             assert (manifest["index"], made.files, made.bytes) == (made.at_index, 1, 1_000)
-
-    with_engine(run, store=CopiedStore(1_000))

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from tests.integration.broker.engine.failing import fail
-from tests.integration.broker.engine.harness import Engine, FakePeer, spec, with_engine
+from tests.integration.broker.engine.harness import Engine, FakePeer, running_engine, spec
 from tq.broker.engine.queries import dead_letters
 from tq.broker.engine.queries import dead_letters as dead_groups
 from tq.broker.engine.queries import dead_letters as dead_rows
@@ -45,39 +45,33 @@ async def total(engine: Engine, state: int) -> int:
 # ---------------------------------------------------------------- groups of dead letters
 
 
-def test_dead_letters_are_grouped_by_type_queue_and_error_without_what_varies() -> None:
-    async def scenario(engine: Engine) -> None:
-        ids = await fail(engine, *[spec() for _ in range(3)], error="host 10.0.0.{} is away")
-        await fail(engine, spec(), error="disk full")
-        found = await groups(engine)
-        assert (found.total, found.scanned) == (4, 4)
-        assert [(one.tasks, one.task_type, one.queue) for one in found.groups] == [
-            (3, "echo", "default"),
-            (1, "echo", "default"),
-        ]
-        away = found.groups[0]
-        assert away.error == "fatal: host 10.0.0.2 is away"
-        assert away.task_id == ids[2]
-        assert 0 < away.first_ms <= away.last_ms
-        page = await engine.call(ListTasks(fingerprint=away.fingerprint, limit=2))
-        assert isinstance(page, TaskPage)
-        assert [one.task_id for one in page.tasks] == ids[:0:-1]
-        assert page.total == 3
-        rest = await engine.call(ListTasks(fingerprint=away.fingerprint, limit=2, cursor=page.next_cursor))
-        assert isinstance(rest, TaskPage)
-        assert ([one.task_id for one in rest.tasks], rest.next_cursor) == ([ids[0]], 0)
-
-    with_engine(scenario)
+async def test_dead_letters_are_grouped_by_type_queue_and_error_without_what_varies(engine: Engine) -> None:
+    ids = await fail(engine, *[spec() for _ in range(3)], error="host 10.0.0.{} is away")
+    await fail(engine, spec(), error="disk full")
+    found = await groups(engine)
+    assert (found.total, found.scanned) == (4, 4)
+    assert [(one.tasks, one.task_type, one.queue) for one in found.groups] == [
+        (3, "echo", "default"),
+        (1, "echo", "default"),
+    ]
+    away = found.groups[0]
+    assert away.error == "fatal: host 10.0.0.2 is away"
+    assert away.task_id == ids[2]
+    assert 0 < away.first_ms <= away.last_ms
+    page = await engine.call(ListTasks(fingerprint=away.fingerprint, limit=2))
+    assert isinstance(page, TaskPage)
+    assert [one.task_id for one in page.tasks] == ids[:0:-1]
+    assert page.total == 3
+    rest = await engine.call(ListTasks(fingerprint=away.fingerprint, limit=2, cursor=page.next_cursor))
+    assert isinstance(rest, TaskPage)
+    assert ([one.task_id for one in rest.tasks], rest.next_cursor) == ([ids[0]], 0)
 
 
-def test_groups_are_of_the_type_and_queue_that_was_asked_for() -> None:
-    async def scenario(engine: Engine) -> None:
-        await fail(engine, spec())
-        for request in (GroupDeadLetters(task_type="other"), GroupDeadLetters(queue="other")):
-            assert await groups(engine, request) == DeadLetters((), 0, 0)
-        assert (await groups(engine, GroupDeadLetters("echo", "default"))).scanned == 1
-
-    with_engine(scenario)
+async def test_groups_are_of_the_type_and_queue_that_was_asked_for(engine: Engine) -> None:
+    await fail(engine, spec())
+    for request in (GroupDeadLetters(task_type="other"), GroupDeadLetters(queue="other")):
+        assert await groups(engine, request) == DeadLetters((), 0, 0)
+    assert (await groups(engine, GroupDeadLetters("echo", "default"))).scanned == 1
 
 
 @pytest.fixture
@@ -110,28 +104,25 @@ async def walked(engine: Engine, request: RetryMany | ForgetMany) -> None:
 
 
 @pytest.mark.usefixtures("few")
-def test_first_reply_covers_the_newest_and_a_full_scan_follows() -> None:
-    async def scenario(engine: Engine) -> None:
-        await fail(engine, *[spec() for _ in range(3)], error="rare")
-        await fail(engine, *[spec() for _ in range(4)], error="usual")
+async def test_first_reply_covers_the_newest_and_a_full_scan_follows(engine: Engine) -> None:
+    await fail(engine, *[spec() for _ in range(3)], error="rare")
+    await fail(engine, *[spec() for _ in range(4)], error="usual")
 
-        first = await groups(engine)
-        assert (first.total, first.scanned) == (7, 4)
-        assert [one.tasks for one in first.groups] == [4]
+    first = await groups(engine)
+    assert (first.total, first.scanned) == (7, 4)
+    assert [one.tasks for one in first.groups] == [4]
 
-        found = await fully_scanned(engine, 7)
-        assert found.total == 7
-        assert [(one.tasks, one.error) for one in found.groups] == [(4, "fatal: usual"), (3, "fatal: rare")]
-
-    with_engine(scenario)
+    found = await fully_scanned(engine, 7)
+    assert found.total == 7
+    assert [(one.tasks, one.error) for one in found.groups] == [(4, "fatal: usual"), (3, "fatal: rare")]
 
 
 @pytest.mark.usefixtures("few")
-def test_removals_during_a_full_scan_are_subtracted(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_removals_during_a_full_scan_are_subtracted(monkeypatch: pytest.MonkeyPatch) -> None:
     for bound in ("PAUSE_SECONDS_MIN", "PAUSE_SECONDS_MAX"):
         monkeypatch.setattr(dead_groups, bound, 0.2)
 
-    async def scenario(engine: Engine) -> None:
+    async with running_engine() as engine:
         await fail(engine, *[spec() for _ in range(6)], error="rare")
         await fail(engine, *[spec() for _ in range(4)], error="usual")
         (usual,) = (await groups(engine)).groups  # also starts the throttled full scan
@@ -141,72 +132,60 @@ def test_removals_during_a_full_scan_are_subtracted(monkeypatch: pytest.MonkeyPa
         found = await fully_scanned(engine, 6)
         assert [(one.tasks, one.error) for one in found.groups] == [(6, "fatal: rare")]
 
-    with_engine(scenario)
+
+@pytest.mark.usefixtures("few")
+async def test_a_group_that_was_retried_or_deleted_shrinks_at_once_and_the_total_is_as_of_now(
+    engine: Engine,
+) -> None:
+    await fail(engine, *[spec() for _ in range(3)], error="rare")
+    await fail(engine, *[spec() for _ in range(4)], error="usual")
+    usual, rare = (await fully_scanned(engine, 7)).groups
+
+    await walked(engine, RetryMany(state=DEAD_LETTER, fingerprint=rare.fingerprint, limit=10))
+    found = await groups(engine)
+    assert ([one.error for one in found.groups], found.total) == ([usual.error], 4)
+
+    await engine.call(ForgetMany(state=DEAD_LETTER, fingerprint=usual.fingerprint, limit=1))
+    found = await groups(engine)
+    assert ([one.tasks for one in found.groups], found.total, found.scanned) == ([3], 3, 3)
+    await engine.call(ForgetMany(state=DEAD_LETTER, limit=10))
+    assert await groups(engine) == DeadLetters((), 0, 0)
 
 
 @pytest.mark.usefixtures("few")
-def test_a_group_that_was_retried_or_deleted_shrinks_at_once_and_the_total_is_as_of_now() -> None:
-    async def scenario(engine: Engine) -> None:
-        await fail(engine, *[spec() for _ in range(3)], error="rare")
-        await fail(engine, *[spec() for _ in range(4)], error="usual")
-        usual, rare = (await fully_scanned(engine, 7)).groups
-
-        await walked(engine, RetryMany(state=DEAD_LETTER, fingerprint=rare.fingerprint, limit=10))
-        found = await groups(engine)
-        assert ([one.error for one in found.groups], found.total) == ([usual.error], 4)
-
-        await engine.call(ForgetMany(state=DEAD_LETTER, fingerprint=usual.fingerprint, limit=1))
-        found = await groups(engine)
-        assert ([one.tasks for one in found.groups], found.total, found.scanned) == ([3], 3, 3)
-        await engine.call(ForgetMany(state=DEAD_LETTER, limit=10))
-        assert await groups(engine) == DeadLetters((), 0, 0)
-
-    with_engine(scenario)
-
-
-@pytest.mark.usefixtures("few")
-def test_short_pages_of_a_group_lead_on_to_all_of_it() -> None:
-    async def scenario(engine: Engine) -> None:
-        ids = await fail(engine, *[spec() for _ in range(3)], error="rare")
-        await fail(engine, *[spec() for _ in range(4)], error="usual")
-        rare = fingerprint_of(1, "fatal: rare")
-        seen: list[bytes] = []
-        cursor = 0
-        for _ in range(WALK_STEPS_MAX):
-            page = await engine.call(ListTasks(fingerprint=rare, limit=10, cursor=cursor))
-            assert isinstance(page, TaskPage)
-            seen += [one.task_id for one in page.tasks]
-            cursor = page.next_cursor
-            if not cursor:
-                break
-        assert seen == ids[::-1]
-
-    with_engine(scenario)
-
-
-@pytest.mark.usefixtures("few")
-def test_a_group_is_found_at_once_under_many_dead_letters_of_other_types() -> None:
-    async def scenario(engine: Engine) -> None:
-        rare = await fail(engine, *[spec() for _ in range(2)], error="rare")
-        await fail(engine, *[spec("other") for _ in range(6)], error="usual")
-        found = await fully_scanned(engine, 8)
-        (group,) = [one.fingerprint for one in found.groups if one.task_type == "echo"]
-
-        page = await engine.call(ListTasks(fingerprint=group, limit=10))
-
+async def test_short_pages_of_a_group_lead_on_to_all_of_it(engine: Engine) -> None:
+    ids = await fail(engine, *[spec() for _ in range(3)], error="rare")
+    await fail(engine, *[spec() for _ in range(4)], error="usual")
+    rare = fingerprint_of(1, "fatal: rare")
+    seen: list[bytes] = []
+    cursor = 0
+    for _ in range(WALK_STEPS_MAX):
+        page = await engine.call(ListTasks(fingerprint=rare, limit=10, cursor=cursor))
         assert isinstance(page, TaskPage)
-        assert [one.task_id for one in page.tasks] == rare[::-1]
+        seen += [one.task_id for one in page.tasks]
+        cursor = page.next_cursor
+        if not cursor:
+            break
+    assert seen == ids[::-1]
 
-    with_engine(scenario)
+
+@pytest.mark.usefixtures("few")
+async def test_a_group_is_found_at_once_under_many_dead_letters_of_other_types(engine: Engine) -> None:
+    rare = await fail(engine, *[spec() for _ in range(2)], error="rare")
+    await fail(engine, *[spec("other") for _ in range(6)], error="usual")
+    found = await fully_scanned(engine, 8)
+    (group,) = [one.fingerprint for one in found.groups if one.task_type == "echo"]
+
+    page = await engine.call(ListTasks(fingerprint=group, limit=10))
+
+    assert isinstance(page, TaskPage)
+    assert [one.task_id for one in page.tasks] == rare[::-1]
 
 
-def test_concurrent_requests_share_one_scan() -> None:
-    async def scenario(engine: Engine) -> None:
-        await fail(engine, spec())
-        found = await asyncio.gather(*(engine.begin(GroupDeadLetters(), FakePeer()) for _ in range(5)))
-        assert len({id(one) for one in found}) == 1
-
-    with_engine(scenario)
+async def test_concurrent_requests_share_one_scan(engine: Engine) -> None:
+    await fail(engine, spec())
+    found = await asyncio.gather(*(engine.begin(GroupDeadLetters(), FakePeer()) for _ in range(5)))
+    assert len({id(one) for one in found}) == 1
 
 
 @pytest.mark.parametrize(
@@ -246,79 +225,61 @@ def test_fingerprint_ignores_variable_parts(one: str, other: str, alike: bool) -
 # ---------------------------------------------------------------- many at once
 
 
-def test_tasks_are_cancelled_by_id_and_what_cannot_be_is_skipped() -> None:
-    async def scenario(engine: Engine) -> None:
-        ids = await engine.submit(spec(), spec(), spec(delay_ms=1_000))
-        await engine.call(CancelMany((ids[0],)))
-        found = await engine.call(CancelMany((*ids, bytes(16))))
-        assert found == Changed(2, 2, 0)
-        assert await total(engine, CANCELLED) == 3
-
-    with_engine(scenario)
+async def test_tasks_are_cancelled_by_id_and_what_cannot_be_is_skipped(engine: Engine) -> None:
+    ids = await engine.submit(spec(), spec(), spec(delay_ms=1_000))
+    await engine.call(CancelMany((ids[0],)))
+    found = await engine.call(CancelMany((*ids, bytes(16))))
+    assert found == Changed(2, 2, 0)
+    assert await total(engine, CANCELLED) == 3
 
 
-def test_a_walk_cancels_all_that_match_step_by_step_and_ends() -> None:
-    async def scenario(engine: Engine) -> None:
-        await engine.submit(*[spec(queue="mail") for _ in range(5)], spec(queue="other"))
-        steps = []
-        cursor = 0
-        for _ in range(10):
-            step = await engine.call(CancelMany(queue="mail", limit=2, cursor=cursor))
-            assert isinstance(step, Changed)
-            steps.append((step.done, step.skipped))
-            cursor = step.next_cursor
-            if not cursor:
-                break
-        assert steps == [(2, 0), (2, 0), (1, 0)]
-        assert (await total(engine, PENDING), await total(engine, CANCELLED)) == (1, 5)
-        assert await engine.call(CancelMany(queue="nobody's")) == Changed(0, 0, 0)
-
-    with_engine(scenario)
+async def test_a_walk_cancels_all_that_match_step_by_step_and_ends(engine: Engine) -> None:
+    await engine.submit(*[spec(queue="mail") for _ in range(5)], spec(queue="other"))
+    steps = []
+    cursor = 0
+    for _ in range(10):
+        step = await engine.call(CancelMany(queue="mail", limit=2, cursor=cursor))
+        assert isinstance(step, Changed)
+        steps.append((step.done, step.skipped))
+        cursor = step.next_cursor
+        if not cursor:
+            break
+    assert steps == [(2, 0), (2, 0), (1, 0)]
+    assert (await total(engine, PENDING), await total(engine, CANCELLED)) == (1, 5)
+    assert await engine.call(CancelMany(queue="nobody's")) == Changed(0, 0, 0)
 
 
-def test_running_tasks_are_cancelled_with_force_only() -> None:
-    async def scenario(engine: Engine) -> None:
-        worker = await engine.worker()
-        await engine.submit(spec())
-        await worker.delivered(1)
-        assert await engine.call(CancelMany()) == Changed(0, 1, 0)
-        assert await engine.call(CancelMany(state=IN_PROGRESS, force=True)) == Changed(1, 0, 0)
-
-    with_engine(scenario)
+async def test_running_tasks_are_cancelled_with_force_only(engine: Engine) -> None:
+    worker = await engine.worker()
+    await engine.submit(spec())
+    await worker.delivered(1)
+    assert await engine.call(CancelMany()) == Changed(0, 1, 0)
+    assert await engine.call(CancelMany(state=IN_PROGRESS, force=True)) == Changed(1, 0, 0)
 
 
-def test_a_group_is_retried_with_more_retries_and_only_it() -> None:
-    async def scenario(engine: Engine) -> None:
-        mine = await fail(engine, spec(), spec(), error="mine {}")
-        (other,) = await fail(engine, spec(), error="theirs")
-        found = await groups(engine)
-        (group,) = [one.fingerprint for one in found.groups if "mine" in one.error]
-        step = await engine.call(RetryMany(fingerprint=group, max_retries=9))
-        assert step == Changed(2, 0, 0)
-        pending = await engine.call(ListTasks(state=PENDING))
-        assert isinstance(pending, TaskPage)
-        assert {(one.task_id, one.max_retries) for one in pending.tasks} == {(one, 9) for one in mine}
-        assert await engine.call(RetryMany((*mine, other))) == Changed(1, 2, 0)
-
-    with_engine(scenario)
+async def test_a_group_is_retried_with_more_retries_and_only_it(engine: Engine) -> None:
+    mine = await fail(engine, spec(), spec(), error="mine {}")
+    (other,) = await fail(engine, spec(), error="theirs")
+    found = await groups(engine)
+    (group,) = [one.fingerprint for one in found.groups if "mine" in one.error]
+    step = await engine.call(RetryMany(fingerprint=group, max_retries=9))
+    assert step == Changed(2, 0, 0)
+    pending = await engine.call(ListTasks(state=PENDING))
+    assert isinstance(pending, TaskPage)
+    assert {(one.task_id, one.max_retries) for one in pending.tasks} == {(one, 9) for one in mine}
+    assert await engine.call(RetryMany((*mine, other))) == Changed(1, 2, 0)
 
 
-def test_ended_tasks_are_deleted_and_live_ones_are_not() -> None:
-    async def scenario(engine: Engine) -> None:
-        failed = await fail(engine, spec(), spec(), error="old")
-        (live,) = await engine.submit(spec("nobody"))
-        assert await engine.call(ForgetMany((failed[0], live))) == Changed(1, 1, 0)
-        assert await engine.call(ForgetMany(state=DEAD_LETTER)) == Changed(1, 0, 0)
-        assert await engine.call(ForgetMany()) == Changed(0, 0, 0)
-        assert await total(engine, PENDING) == 1
-
-    with_engine(scenario)
+async def test_ended_tasks_are_deleted_and_live_ones_are_not(engine: Engine) -> None:
+    failed = await fail(engine, spec(), spec(), error="old")
+    (live,) = await engine.submit(spec("nobody"))
+    assert await engine.call(ForgetMany((failed[0], live))) == Changed(1, 1, 0)
+    assert await engine.call(ForgetMany(state=DEAD_LETTER)) == Changed(1, 0, 0)
+    assert await engine.call(ForgetMany()) == Changed(0, 0, 0)
+    assert await total(engine, PENDING) == 1
 
 
-def test_a_status_that_the_change_is_not_for_is_refused() -> None:
-    async def scenario(engine: Engine) -> None:
-        for request in (CancelMany(state=COMPLETED), RetryMany(state=PENDING), ForgetMany(state=SCHEDULED)):
-            with pytest.raises(BadRequest):
-                await engine.call(request)
-
-    with_engine(scenario)
+async def test_a_status_that_the_change_is_not_for_is_refused(engine: Engine) -> None:
+    for request in (CancelMany(state=COMPLETED), RetryMany(state=PENDING), ForgetMany(state=SCHEDULED)):
+        with pytest.raises(BadRequest):
+            await engine.call(request)

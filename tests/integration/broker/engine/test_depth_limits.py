@@ -2,14 +2,14 @@
 
 import pytest
 
-from tests.integration.broker.engine.harness import Engine, spec, with_engine
+from tests.integration.broker.engine.harness import running_engine, spec
 from tq.broker.engine.backend import EngineSettings
 from tq.errors import BadRequest, OutcomeUnknown, QueueFull
 from tq.messages import Cancel, GetHealth, Submit
 
 
-def test_full_queue_is_named_and_does_not_block_others() -> None:
-    async def run(engine: Engine) -> None:
+async def test_full_queue_is_named_and_does_not_block_others() -> None:
+    async with running_engine(settings=EngineSettings(max_queue_depth=2)) as engine:
         first = spec(queue="mail")
         await engine.submit(first, spec("other", queue="mail", delay_ms=60_000))
         with pytest.raises(QueueFull, match="queue 'mail' is full"):
@@ -22,11 +22,9 @@ def test_full_queue_is_named_and_does_not_block_others() -> None:
         assert not (await engine.call(GetHealth())).problems
         await engine.submit(spec(queue="mail"))
 
-    with_engine(run, settings=EngineSettings(max_queue_depth=2))
 
-
-def test_submits_in_flight_count_until_they_fail() -> None:
-    async def run(engine: Engine) -> None:
+async def test_submits_in_flight_count_until_they_fail() -> None:
+    async with running_engine(settings=EngineSettings(max_queue_depth=1)) as engine:
         engine.log.fails_next = True
         lost, rejected = engine.begin(Submit((spec(),))), engine.begin(Submit((spec(),)))
         assert isinstance(rejected.exception(), QueueFull)
@@ -36,15 +34,11 @@ def test_submits_in_flight_count_until_they_fail() -> None:
             await engine.submit(spec(), spec())
         await engine.submit(spec())
 
-    with_engine(run, settings=EngineSettings(max_queue_depth=1))
 
-
-def test_scheduled_tasks_count_only_towards_their_own_limit() -> None:
-    async def run(engine: Engine) -> None:
+async def test_scheduled_tasks_count_only_towards_their_own_limit() -> None:
+    async with running_engine(settings=EngineSettings(max_queue_depth=1, max_scheduled_tasks=2)) as engine:
         await engine.submit(spec(delay_ms=60_000), spec(schedule_at_ms=engine.clock.now_ms() + 60_000))
         with pytest.raises(QueueFull, match="max_scheduled_tasks"):
             await engine.submit(spec(delay_ms=60_000))
         await engine.submit(spec(schedule_at_ms=1))
         assert engine.backend.depth == 1
-
-    with_engine(run, settings=EngineSettings(max_queue_depth=1, max_scheduled_tasks=2))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.integration.broker.engine.failing import fail
-from tests.integration.broker.engine.harness import spec, with_engine
+from tests.integration.broker.engine.harness import spec
 from tq.broker.engine.queries.error_location import error_location
 from tq.messages import GroupDeadLetters, RetryMany
 from tq.worker.attempt import error_text
@@ -24,20 +24,17 @@ def error_of(order):
     return error_text(raised.value).replace("{", "{{").replace("}", "}}")
 
 
-def test_one_error_type_from_two_lines_forms_two_groups():
+async def test_one_error_type_from_two_lines_forms_two_groups(engine):
     line = charge.__code__.co_firstlineno
 
-    async def scenario(engine):
-        await fail(engine, spec(), spec(), error=error_of({}))
-        await fail(engine, spec(), error=error_of({"customer_id": 7}))
-        groups = (await engine.call(GroupDeadLetters())).groups
-        assert [(group.tasks, group.error, group.location) for group in groups] == [
-            (2, "fatal: KeyError: 'customer_id'", f"test_error_location.py:{line + 1} in charge"),
-            (1, "fatal: KeyError: 'currency'", f"test_error_location.py:{line + 2} in charge"),
-        ]
-        assert (await engine.call(RetryMany(fingerprint=groups[1].fingerprint))).done == 1
-
-    with_engine(scenario)
+    await fail(engine, spec(), spec(), error=error_of({}))
+    await fail(engine, spec(), error=error_of({"customer_id": 7}))
+    groups = (await engine.call(GroupDeadLetters())).groups
+    assert [(group.tasks, group.error, group.location) for group in groups] == [
+        (2, "fatal: KeyError: 'customer_id'", f"test_error_location.py:{line + 1} in charge"),
+        (1, "fatal: KeyError: 'currency'", f"test_error_location.py:{line + 2} in charge"),
+    ]
+    assert (await engine.call(RetryMany(fingerprint=groups[1].fingerprint))).done == 1
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,12 @@ import random
 
 import pytest
 
-from tests.integration.broker.engine.harness import FEED_EVENTS, Engine, FakePeer, spec, with_engine
+from tests.integration.broker.engine.harness import (
+    FEED_EVENTS,
+    Engine,
+    FakePeer,
+    spec,
+)
 from tq.broker.events import LINGER_MS, BrokerEvent, EventBus, Subscription
 from tq.ids import to_text
 from tq.messages import Cancel, Deregister, Extend, SetCapacity, Settle, SettleItem, Submit
@@ -228,109 +233,91 @@ async def settle(engine: Engine, worker: FakePeer, cause: Cause, error: str = ""
     await engine.call(Settle((item,)), worker)
 
 
-def test_every_status_change_is_published() -> None:
-    async def run(engine: Engine) -> None:
-        listener = engine.feed.subscribe(on_ready=CallCounter())
-        [task_id] = await engine.submit(spec(max_retries=1))
-        name = to_text(task_id)
-        worker = await engine.worker()
-        await settle(engine, worker, Cause.ERROR, "Traceback\nValueError: no")
-        engine.clock.advance(10_000)
-        await settle(engine, worker, Cause.DONE)
+async def test_every_status_change_is_published(engine: Engine) -> None:
+    listener = engine.feed.subscribe(on_ready=CallCounter())
+    [task_id] = await engine.submit(spec(max_retries=1))
+    name = to_text(task_id)
+    worker = await engine.worker()
+    await settle(engine, worker, Cause.ERROR, "Traceback\nValueError: no")
+    engine.clock.advance(10_000)
+    await settle(engine, worker, Cause.DONE)
 
-        assert updates(listener) == [
-            (name, "pending", None, 0, None),
-            (name, "in_progress", "w1", 1, None),
-            (name, "failed", "w1", 1, "Traceback\nValueError: no"),
-            (name, "in_progress", "w1", 2, None),
-            (name, "completed", "w1", 2, None),
-        ]
-
-    with_engine(run)
+    assert updates(listener) == [
+        (name, "pending", None, 0, None),
+        (name, "in_progress", "w1", 1, None),
+        (name, "failed", "w1", 1, "Traceback\nValueError: no"),
+        (name, "in_progress", "w1", 2, None),
+        (name, "completed", "w1", 2, None),
+    ]
 
 
-def test_a_task_that_is_dead_lettered_or_cancelled_says_why() -> None:
-    async def run(engine: Engine) -> None:
-        listener = engine.feed.subscribe(on_ready=CallCounter())
-        [buried] = await engine.submit(spec(max_retries=0))
-        worker = await engine.worker()
-        await settle(engine, worker, Cause.ERROR, "ValueError: no")
-        [cancelled] = await engine.submit(spec("unserved"))
-        await engine.call(Cancel(cancelled))
+async def test_a_task_that_is_dead_lettered_or_cancelled_says_why(engine: Engine) -> None:
+    listener = engine.feed.subscribe(on_ready=CallCounter())
+    [buried] = await engine.submit(spec(max_retries=0))
+    worker = await engine.worker()
+    await settle(engine, worker, Cause.ERROR, "ValueError: no")
+    [cancelled] = await engine.submit(spec("unserved"))
+    await engine.call(Cancel(cancelled))
 
-        ends = [update for update in updates(listener) if update[1] in ("dead_letter", "cancelled")]
-        assert ends == [
-            (to_text(buried), "dead_letter", "w1", 1, "ValueError: no"),
-            (to_text(cancelled), "cancelled", None, 0, "cancelled while it waited"),
-        ]
-
-    with_engine(run)
+    ends = [update for update in updates(listener) if update[1] in ("dead_letter", "cancelled")]
+    assert ends == [
+        (to_text(buried), "dead_letter", "w1", 1, "ValueError: no"),
+        (to_text(cancelled), "cancelled", None, 0, "cancelled while it waited"),
+    ]
 
 
-def test_a_lease_that_is_extended_is_not_an_event() -> None:
-    async def run(engine: Engine) -> None:
-        await engine.submit(spec())
-        worker = await engine.worker()
-        [delivery] = await worker.delivered(1)
-        listener = engine.feed.subscribe(on_ready=CallCounter())
-        await engine.call(Extend(((delivery.task_id, delivery.token, 60_000),)), worker)
+async def test_a_lease_that_is_extended_is_not_an_event(engine: Engine) -> None:
+    await engine.submit(spec())
+    worker = await engine.worker()
+    [delivery] = await worker.delivered(1)
+    listener = engine.feed.subscribe(on_ready=CallCounter())
+    await engine.call(Extend(((delivery.task_id, delivery.token, 60_000),)), worker)
 
-        assert updates(listener) == []
-
-    with_engine(run)
+    assert updates(listener) == []
 
 
-def test_worker_lifecycle_is_published() -> None:
-    async def run(engine: Engine) -> None:
-        listener = engine.feed.subscribe(on_ready=CallCounter())
-        worker = await engine.worker(capacity=2)
-        await engine.call(SetCapacity(3), worker)
-        await engine.call(SetCapacity(0), worker)
-        await engine.call(Deregister(), worker)
-        lost = await engine.worker()
-        engine.backend.disconnected(lost)
-        await engine.submit(spec("unserved"))
-        engine.clock.advance(6_000)
-        engine.backend._sweep()
+async def test_worker_lifecycle_is_published(engine: Engine) -> None:
+    listener = engine.feed.subscribe(on_ready=CallCounter())
+    worker = await engine.worker(capacity=2)
+    await engine.call(SetCapacity(3), worker)
+    await engine.call(SetCapacity(0), worker)
+    await engine.call(Deregister(), worker)
+    lost = await engine.worker()
+    engine.backend.disconnected(lost)
+    await engine.submit(spec("unserved"))
+    engine.clock.advance(6_000)
+    engine.backend._sweep()
 
-        assert changes(listener) == [
-            ("w1", "registered", "active", 2),
-            ("w1", "capacity", "active", 3),
-            ("w1", "draining", "draining", 0),
-            ("w1", "gone", "disconnected", 0),
-            ("w1", "registered", "active", 1),
-            ("w1", "disconnected", "disconnected", 1),
-            ("w1", "lost", "disconnected", 0),
-        ]
-
-    with_engine(run)
+    assert changes(listener) == [
+        ("w1", "registered", "active", 2),
+        ("w1", "capacity", "active", 3),
+        ("w1", "draining", "draining", 0),
+        ("w1", "gone", "disconnected", 0),
+        ("w1", "registered", "active", 1),
+        ("w1", "disconnected", "disconnected", 1),
+        ("w1", "lost", "disconnected", 0),
+    ]
 
 
-def test_subscribers_receive_statistics() -> None:
-    async def run(engine: Engine) -> None:
-        heard: list[BrokerEvent] = []
-        engine.backend._publish_stats()
-        listener = engine.feed.subscribe(lambda event: event.type == "stats", on_ready=CallCounter())
-        await engine.submit(spec(), spec())
-        engine.clock.advance(100_000)
-        engine.backend._publish_stats()
-        heard = listener.take(10)
+async def test_subscribers_receive_statistics(engine: Engine) -> None:
+    heard: list[BrokerEvent] = []
+    engine.backend._publish_stats()
+    listener = engine.feed.subscribe(lambda event: event.type == "stats", on_ready=CallCounter())
+    await engine.submit(spec(), spec())
+    engine.clock.advance(100_000)
+    engine.backend._publish_stats()
+    heard = listener.take(10)
 
-        assert [event.fields["pending_count"] for event in heard] == [2]
-        # Statistics carry the current time even when no entry is applied.
-        assert heard[0].at_ms >= engine.clock.now_ms()
-
-    with_engine(run)
+    assert [event.fields["pending_count"] for event in heard] == [2]
+    # Statistics carry the current time even when no entry is applied.
+    assert heard[0].at_ms >= engine.clock.now_ms()
 
 
-def test_large_batch_overflows_a_subscriber_and_is_still_accepted() -> None:
-    async def run(engine: Engine) -> None:
-        listener = engine.feed.subscribe(on_ready=CallCounter())
-        await engine.call(Submit(tuple(spec() for _ in range(FEED_EVENTS + 1))))
+async def test_large_batch_overflows_a_subscriber_and_is_still_accepted(engine: Engine) -> None:
+    listener = engine.feed.subscribe(on_ready=CallCounter())
+    await engine.call(Submit(tuple(spec() for _ in range(FEED_EVENTS + 1))))
 
-        assert listener.is_lagged
-
-    with_engine(run)
+    assert listener.is_lagged
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -364,18 +351,15 @@ def test_a_subscriber_that_resumes_gets_each_event_once_or_learns_of_a_gap(seed:
             published += witness.take(100)
 
 
-def test_single_task_subscriber_receives_only_that_task() -> None:
-    async def run(engine: Engine) -> None:
-        first, second = await engine.submit(spec(), spec())
-        listener = engine.feed.subscribe(task_id=to_text(second), on_ready=CallCounter())
-        worker = await engine.worker(capacity=2)
-        await worker.delivered(2)
-        await engine.call(Cancel(first, force=True))
-        await engine.call(Cancel(second, force=True))
-        engine.backend._publish_stats()
+async def test_single_task_subscriber_receives_only_that_task(engine: Engine) -> None:
+    first, second = await engine.submit(spec(), spec())
+    listener = engine.feed.subscribe(task_id=to_text(second), on_ready=CallCounter())
+    worker = await engine.worker(capacity=2)
+    await worker.delivered(2)
+    await engine.call(Cancel(first, force=True))
+    await engine.call(Cancel(second, force=True))
+    engine.backend._publish_stats()
 
-        events = listener.take(100)
-        assert {event.fields["task_id"] for event in events} == {to_text(second)}
-        assert [event.fields["status"] for event in events] == ["in_progress", "cancelled"]
-
-    with_engine(run)
+    events = listener.take(100)
+    assert {event.fields["task_id"] for event in events} == {to_text(second)}
+    assert [event.fields["status"] for event in events] == ["in_progress", "cancelled"]

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from tests.integration.broker.engine.harness import Engine, FakePeer, spec, with_engine
+from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
 from tq.broker.replication.memory import MemoryLog
 from tq.errors import OutcomeUnknown
 from tq.ids import new_id
@@ -27,11 +27,11 @@ class BelatedLog(MemoryLog):
         self._on_commit(len(self.entries), self._belated)
 
 
-def test_late_committed_session_is_closed_after_the_grace_period() -> None:
+async def test_late_committed_session_is_closed_after_the_grace_period() -> None:
     """Otherwise every task leased to it would time out."""
     log = BelatedLog()
 
-    async def run(engine: Engine) -> None:
+    async with running_engine(log=log) as engine:
         log.fails_next = True
         worker = FakePeer()
         with pytest.raises(OutcomeUnknown):
@@ -45,5 +45,3 @@ def test_late_committed_session_is_closed_after_the_grace_period() -> None:
         engine.backend._sweep()
         await engine.call(ResumeQueue("default"))  # commits after the session is closed
         assert (await engine.call(ListWorkers())).workers == ()
-
-    with_engine(run, log=log)

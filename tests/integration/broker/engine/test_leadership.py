@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.integration.broker.engine.harness import Engine, FakePeer, spec, with_engine
+from tests.integration.broker.engine.harness import Engine, FakePeer, running_engine, spec
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.leadership import LEASES_MAX
 from tq.clock import ManualClock
@@ -22,8 +22,8 @@ def leads_again(engine: Engine) -> None:
 
 
 @pytest.mark.parametrize("ahead_ms", [HOUR_MS, -HOUR_MS])
-def test_lease_keeps_the_time_it_had_left_whatever_the_next_leaders_clock_says(ahead_ms: int) -> None:
-    async def test(engine: Engine) -> None:
+async def test_lease_keeps_the_time_it_had_left_whatever_the_next_leaders_clock_says(ahead_ms: int) -> None:
+    async with running_engine(clock=ManualClock()) as engine:
         (task_id,) = await engine.submit(spec(timeout_ms=60_000))
         session_id = new_id()
         worker = await engine.worker(session_id=session_id)
@@ -41,13 +41,11 @@ def test_lease_keeps_the_time_it_had_left_whatever_the_next_leaders_clock_says(a
         assert task.state == IN_PROGRESS
         await engine.call(Settle((SettleItem(task_id, delivery.token),)), again)
 
-    with_engine(test, clock=ManualClock())
 
-
-def test_many_leases_are_renewed_in_several_entries() -> None:
+async def test_many_leases_are_renewed_in_several_entries() -> None:
     """A single entry would block the loop."""
 
-    async def test(engine: Engine) -> None:
+    async with running_engine(clock=ManualClock()) as engine:
         await engine.submit(*[spec() for _ in range(LEASES_MAX + 1)])
         for _ in range(2):
             await engine.worker(capacity=LEASES_MAX // 2 + 1)
@@ -58,28 +56,23 @@ def test_many_leases_are_renewed_in_several_entries() -> None:
         await engine.call(ResumeQueue("default"))
         assert engine.log.last_index - before > 2
 
-    with_engine(test, clock=ManualClock())
 
-
-def test_stepping_down_dismisses_workers_and_watchers() -> None:
-    async def test(engine: Engine) -> None:
-        (task_id,) = await engine.submit(spec("unserved"))
-        worker, waiter = await engine.worker(), FakePeer()
-        await engine.call(Watch((task_id,)), waiter)
-        engine.backend.on_leadership_change(False)
-        for peer in (worker, waiter):
-            assert [type(error) for error in peer.dismissals] == [NotLeader]
-        assert not [push for push in worker.pushes if isinstance(push, Deliver)]
-        engine.backend.on_leadership_change(True)
-
-    with_engine(test)
+async def test_stepping_down_dismisses_workers_and_watchers(engine: Engine) -> None:
+    (task_id,) = await engine.submit(spec("unserved"))
+    worker, waiter = await engine.worker(), FakePeer()
+    await engine.call(Watch((task_id,)), waiter)
+    engine.backend.on_leadership_change(False)
+    for peer in (worker, waiter):
+        assert [type(error) for error in peer.dismissals] == [NotLeader]
+    assert not [push for push in worker.pushes if isinstance(push, Deliver)]
+    engine.backend.on_leadership_change(True)
 
 
 @pytest.mark.parametrize(("capacity", "state"), [(0, PENDING), (1, DEAD_LETTER)], ids=["claims", "has-slots"])
-def test_failovers_do_not_count_as_crashes_for_claim_only_sessions(capacity: int, state: int) -> None:
+async def test_failovers_do_not_count_as_crashes_for_claim_only_sessions(capacity: int, state: int) -> None:
     """Such a client cannot resume, so its loss says nothing about the task."""
 
-    async def test(engine: Engine) -> None:
+    async with running_engine(clock=ManualClock()) as engine:
         (task_id,) = await engine.submit(spec())
         for _ in range(CRASH_LIMIT):
             worker = await engine.worker(capacity=capacity)
@@ -91,5 +84,3 @@ def test_failovers_do_not_count_as_crashes_for_claim_only_sessions(capacity: int
         task = await engine.call(GetTask(task_id))
         assert isinstance(task, TaskView)
         assert task.state == state
-
-    with_engine(test, clock=ManualClock())

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from tests.integration.broker.engine.harness import Engine, FakePeer, spec, with_engine
+from tests.integration.broker.engine.harness import Engine, FakePeer, running_engine, spec
 from tq.broker.engine import proposer
 from tq.messages import Delivery, GetTask, Settle, SettleItem, Submit, Watch
 from tq.task import COMPLETED, Cause
@@ -31,36 +31,30 @@ def _done(*deliveries: Delivery) -> Settle:
     return Settle(tuple(SettleItem(each.task_id, each.token, Cause.DONE) for each in deliveries))
 
 
-def test_non_urgent_settle_shares_the_next_submits_entry() -> None:
-    async def run(engine: Engine) -> None:
-        worker, [delivery] = await _running(engine)
-        before = engine.log.last_index
-        settled = engine.begin(_done(delivery), worker)
-        await asyncio.sleep(0.001)
-        assert not settled.done()
-        await engine.call(Submit((spec("other"),)))
-        await settled
-        assert engine.log.last_index == before + 1
-
-    with_engine(run)
+async def test_non_urgent_settle_shares_the_next_submits_entry(engine: Engine) -> None:
+    worker, [delivery] = await _running(engine)
+    before = engine.log.last_index
+    settled = engine.begin(_done(delivery), worker)
+    await asyncio.sleep(0.001)
+    assert not settled.done()
+    await engine.call(Submit((spec("other"),)))
+    await settled
+    assert engine.log.last_index == before + 1
 
 
-def test_settle_behind_an_in_flight_entry_also_lingers() -> None:
-    async def run(engine: Engine) -> None:
-        worker, [delivery] = await _running(engine)
-        engine.log.holds = True
-        submitted = engine.begin(Submit((spec("other"),)))
-        await asyncio.sleep(0)
-        # Settle before the other task is pending, which would make it urgent.
-        settled = engine.begin(_done(delivery), worker)
-        engine.log.commit_held()
-        await submitted
-        await asyncio.sleep(0.001)
-        assert not settled.done()
-        await engine.call(Submit((spec("third"),)))
-        await settled
-
-    with_engine(run)
+async def test_settle_behind_an_in_flight_entry_also_lingers(engine: Engine) -> None:
+    worker, [delivery] = await _running(engine)
+    engine.log.holds = True
+    submitted = engine.begin(Submit((spec("other"),)))
+    await asyncio.sleep(0)
+    # Settle before the other task is pending, which would make it urgent.
+    settled = engine.begin(_done(delivery), worker)
+    engine.log.commit_held()
+    await submitted
+    await asyncio.sleep(0.001)
+    assert not settled.done()
+    await engine.call(Submit((spec("third"),)))
+    await settled
 
 
 def _with_a_task_that_waits_for_the_slot() -> Test:
@@ -119,26 +113,22 @@ def _with_many_of_its_kind() -> Test:
     ],
     ids=["slot", "dependency", "watch", "call", "many"],
 )
-def test_urgent_settle_is_proposed_at_once(test: Test) -> None:
-    with_engine(test)
+async def test_urgent_settle_is_proposed_at_once(test: Test) -> None:
+    async with running_engine() as engine:
+        await test(engine)
 
 
-def test_stop_flushes_lingering_settles() -> None:
-    async def run(engine: Engine) -> None:
-        worker, [delivery] = await _running(engine)
-        settled = engine.begin(_done(delivery), worker)
-        await engine.backend.stop()
-        assert settled.done()
-        assert settled.exception() is None
-
-    with_engine(run)
+async def test_stop_flushes_lingering_settles(engine: Engine) -> None:
+    worker, [delivery] = await _running(engine)
+    settled = engine.begin(_done(delivery), worker)
+    await engine.backend.stop()
+    assert settled.done()
+    assert settled.exception() is None
 
 
-def test_lingering_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lingering_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposer, "LINGER_SECONDS", 0.003)
 
-    async def run(engine: Engine) -> None:
+    async with running_engine() as engine:
         worker, [delivery] = await _running(engine)
         await engine.call(_done(delivery), worker)
-
-    with_engine(run)

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from tests.integration.broker.engine.harness import spec, with_engine
+from tests.integration.broker.engine.harness import spec
 from tests.integration.broker.engine.test_result_ttl import MINUTE_MS, pass_time
 from tq.broker.engine.queries import pagination
 from tq.broker.engine.reporting import counters, slices, statistics
@@ -24,93 +24,78 @@ def small_slices(monkeypatch):
     monkeypatch.setattr(counters, "KINDS_ON_DEMAND_MAX", 5)
 
 
-def test_waiting_jobs_share_one_slice_per_loop_iteration():
-    async def run():
-        runner, seen, finished = SliceRunner(), [], []
-        for _ in range(4):
-            runner.run(visit(NAMES, seen.extend), finished.append)
-        while len(finished) < 4:
-            before = len(seen)
-            await asyncio.sleep(0)
-            assert len(seen) - before <= slices.SLICE_ITEMS
-        assert seen == NAMES * 4
-
-    asyncio.run(run())
+async def test_waiting_jobs_share_one_slice_per_loop_iteration():
+    runner, seen, finished = SliceRunner(), [], []
+    for _ in range(4):
+        runner.run(visit(NAMES, seen.extend), finished.append)
+    while len(finished) < 4:
+        before = len(seen)
+        await asyncio.sleep(0)
+        assert len(seen) - before <= slices.SLICE_ITEMS
+    assert seen == NAMES * 4
 
 
-def test_statistics_list_the_first_queues_and_cover_all():
-    async def run(engine):
-        await engine.submit(spec(queue=NAMES[-1]))
-        engine.clock.advance(MINUTE_MS)
-        await engine.submit(*[spec(queue=name) for name in reversed(NAMES)])
+async def test_statistics_list_the_first_queues_and_cover_all(engine):
+    await engine.submit(spec(queue=NAMES[-1]))
+    engine.clock.advance(MINUTE_MS)
+    await engine.submit(*[spec(queue=name) for name in reversed(NAMES)])
 
-        stats = await engine.call(GetStats())
+    stats = await engine.call(GetStats())
 
-        assert [queue.queue for queue in stats.queues] == NAMES[:8]
-        assert (stats.omitted_queues, stats.pending_count, stats.oldest_pending_age_ms) == (12, 21, MINUTE_MS)
-
-    with_engine(run)
+    assert [queue.queue for queue in stats.queues] == NAMES[:8]
+    assert (stats.omitted_queues, stats.pending_count, stats.oldest_pending_age_ms) == (12, 21, MINUTE_MS)
 
 
-def test_pages_of_queues_list_each_queue_once():
-    async def run(engine):
-        await engine.submit(*[spec(queue=name) for name in reversed(NAMES)])
-        for name in (NAMES[3], "without-tasks"):
-            await engine.call(PauseQueue(name))
-        listed, omitted = [], []
-        while omitted[-1:] != [0]:
-            page = await engine.call(ListQueues(listed[-1] if listed else ""))
-            listed += [queue.stats.queue for queue in page.queues]
-            omitted.append(page.omitted_queues)
+async def test_pages_of_queues_list_each_queue_once(engine):
+    await engine.submit(*[spec(queue=name) for name in reversed(NAMES)])
+    for name in (NAMES[3], "without-tasks"):
+        await engine.call(PauseQueue(name))
+    listed, omitted = [], []
+    while omitted[-1:] != [0]:
+        page = await engine.call(ListQueues(listed[-1] if listed else ""))
+        listed += [queue.stats.queue for queue in page.queues]
+        omitted.append(page.omitted_queues)
 
-        assert (listed, omitted) == ([*NAMES, "without-tasks"], [13, 5, 0])
-
-    with_engine(run)
+    assert (listed, omitted) == ([*NAMES, "without-tasks"], [13, 5, 0])
 
 
 @pytest.mark.parametrize("oldest_first", [False, True])
-def test_task_pages_merge_all_queues_in_order(oldest_first):
-    async def run(engine):
-        rng = Random(1)
-        task_ids = await engine.submit(*[spec(queue=rng.choice(NAMES)) for _ in range(100)])
-        for task_id in rng.sample(task_ids, 30):
-            await engine.call(Cancel(task_id))
-        expected = task_ids if oldest_first else task_ids[::-1]
-        request, listed = ListTasks(limit=7, oldest_first=oldest_first), []
-        while not listed or request.cursor:
-            page = await engine.call(request)
-            assert page.total == 100
-            listed += [task.task_id for task in page.tasks]
-            request = request._replace(cursor=page.next_cursor)
+async def test_task_pages_merge_all_queues_in_order(engine, oldest_first):
+    rng = Random(1)
+    task_ids = await engine.submit(*[spec(queue=rng.choice(NAMES)) for _ in range(100)])
+    for task_id in rng.sample(task_ids, 30):
+        await engine.call(Cancel(task_id))
+    expected = task_ids if oldest_first else task_ids[::-1]
+    request, listed = ListTasks(limit=7, oldest_first=oldest_first), []
+    while not listed or request.cursor:
+        page = await engine.call(request)
+        assert page.total == 100
+        listed += [task.task_id for task in page.tasks]
+        request = request._replace(cursor=page.next_cursor)
 
-        assert listed == expected
-        assert [task.task_id for task in (await engine.call(request._replace(offset=50))).tasks] == expected[
-            50:57
-        ]
-
-    with_engine(run)
+    assert listed == expected
+    assert [task.task_id for task in (await engine.call(request._replace(offset=50))).tasks] == expected[
+        50:57
+    ]
 
 
-def test_metrics_are_surveyed_in_the_background_and_keep_the_counts_of_freed_queues():
+async def test_metrics_are_surveyed_in_the_background_and_keep_the_counts_of_freed_queues(engine):
     async def survey(engine):
         await pass_time(engine, MINUTE_MS)
         engine.backend._admin.sample()
         await pass_time(engine, 0)
         return engine.backend.measures()
 
-    async def run(engine):
-        task_ids = await engine.submit(*[spec(queue=name) for name in NAMES])
-        assert (await survey(engine)).pending == dict.fromkeys(NAMES, 1)
-        for task_id in task_ids[1:]:
-            await engine.call(Cancel(task_id))
-        await engine.call(Purge(CANCELLED, 0))
+    task_ids = await engine.submit(*[spec(queue=name) for name in NAMES])
+    assert (await survey(engine)).pending == dict.fromkeys(NAMES, 1)
+    for task_id in task_ids[1:]:
+        await engine.call(Cancel(task_id))
+    await engine.call(Purge(CANCELLED, 0))
 
-        for _ in range(2):
-            measures = await survey(engine)
-            assert measures.pending == {NAMES[0]: 1}
-            assert (measures.transitions["submitted", "echo"], measures.transitions["cancelled", "echo"]) == (
-                20,
-                19,
-            )
-
-    with_engine(run)
+    for _ in range(2):
+        measures = await survey(engine)
+        assert measures.pending == {NAMES[0]: 1}
+        assert (measures.transitions["submitted", "echo"], measures.transitions["cancelled", "echo"]) == (
+            20,
+            19,
+        )

@@ -2,45 +2,39 @@
 
 from __future__ import annotations
 
-from tests.integration.broker.engine.harness import Engine, spec, with_engine
+from tests.integration.broker.engine.harness import Engine, spec
 from tq.broker.engine.queries.pagination import READ_BYTES_MAX, SHOWN_BYTES_MAX
 from tq.messages import GetTask, ListTasks, Settle, SettleItem, TaskPage
 from tq.task import ERROR_CHARS_MAX, Cause, TaskView
 
 
-def test_page_omits_oversized_results_and_reports_their_size() -> None:
+async def test_page_omits_oversized_results_and_reports_their_size(engine: Engine) -> None:
     sizes = [100, SHOWN_BYTES_MAX - 100, 1, SHOWN_BYTES_MAX + 1, READ_BYTES_MAX, 7]
 
-    async def scenario(engine: Engine) -> None:
-        worker = await engine.worker(capacity=len(sizes))
-        await engine.submit(*[spec() for _ in sizes])
-        tasks = await worker.delivered(len(sizes))
-        for task, size in zip(tasks, sizes, strict=True):
-            await engine.call(Settle((SettleItem(task.task_id, task.token, result=b"r" * size),)), worker)
-        page = await engine.call(ListTasks(oldest_first=True))
-        assert isinstance(page, TaskPage)
-        shown = [(task.result is not None, task.result_bytes) for task in page.tasks]
-        known = [(True, 100), (True, sizes[1]), (False, 1), (False, sizes[3]), (False, sizes[4])]
-        assert shown == [*known, (False, -1)], "the last one was not looked at"
-        view = await engine.call(GetTask(tasks[-1].task_id))
-        assert isinstance(view, TaskView) and view.result == b"r" * 7
-
-    with_engine(scenario)
+    worker = await engine.worker(capacity=len(sizes))
+    await engine.submit(*[spec() for _ in sizes])
+    tasks = await worker.delivered(len(sizes))
+    for task, size in zip(tasks, sizes, strict=True):
+        await engine.call(Settle((SettleItem(task.task_id, task.token, result=b"r" * size),)), worker)
+    page = await engine.call(ListTasks(oldest_first=True))
+    assert isinstance(page, TaskPage)
+    shown = [(task.result is not None, task.result_bytes) for task in page.tasks]
+    known = [(True, 100), (True, sizes[1]), (False, 1), (False, sizes[3]), (False, sizes[4])]
+    assert shown == [*known, (False, -1)], "the last one was not looked at"
+    view = await engine.call(GetTask(tasks[-1].task_id))
+    assert isinstance(view, TaskView) and view.result == b"r" * 7
 
 
-def test_page_omits_oversized_attempts() -> None:
+async def test_page_omits_oversized_attempts(engine: Engine) -> None:
     count = SHOWN_BYTES_MAX // ERROR_CHARS_MAX + 1
 
-    async def scenario(engine: Engine) -> None:
-        worker = await engine.worker(capacity=count)
-        await engine.submit(*[spec(max_retries=0) for _ in range(count)])
-        tasks = await worker.delivered(count)
-        error = "e" * ERROR_CHARS_MAX
-        items = tuple(SettleItem(task.task_id, task.token, Cause.ERROR, b"", error) for task in tasks)
-        await engine.call(Settle(items), worker)
-        page = await engine.call(ListTasks(oldest_first=True, limit=1_000))
-        assert isinstance(page, TaskPage)
-        assert [len(task.attempts) for task in page.tasks] == [1] * (count - 1) + [0]
-        assert page.tasks[-1].error == error[:1_000]
-
-    with_engine(scenario)
+    worker = await engine.worker(capacity=count)
+    await engine.submit(*[spec(max_retries=0) for _ in range(count)])
+    tasks = await worker.delivered(count)
+    error = "e" * ERROR_CHARS_MAX
+    items = tuple(SettleItem(task.task_id, task.token, Cause.ERROR, b"", error) for task in tasks)
+    await engine.call(Settle(items), worker)
+    page = await engine.call(ListTasks(oldest_first=True, limit=1_000))
+    assert isinstance(page, TaskPage)
+    assert [len(task.attempts) for task in page.tasks] == [1] * (count - 1) + [0]
+    assert page.tasks[-1].error == error[:1_000]

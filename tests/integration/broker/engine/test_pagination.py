@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.integration.broker.engine.harness import Engine, spec, with_engine
+from tests.integration.broker.engine.harness import running_engine, spec
 from tq.broker.engine.queries import pagination
 from tq.broker.storage.memory import MemoryStore
 from tq.broker.tables import Table
@@ -33,10 +33,10 @@ class OneWayStore(MemoryStore):
 
 
 @pytest.mark.parametrize("wanted", [0, PENDING, COMPLETED], ids=["all", "pending", "completed"])
-def test_page_of_a_whole_queue_scans_forwards(wanted: int) -> None:
+async def test_page_of_a_whole_queue_scans_forwards(wanted: int) -> None:
     store = OneWayStore()
 
-    async def run(engine: Engine) -> None:
+    async with running_engine(store=store) as engine:
         task_ids = await engine.submit(*[spec() for _ in range(6)])
         worker = await engine.worker(capacity=3)
         tasks = await worker.delivered(3)
@@ -46,15 +46,13 @@ def test_page_of_a_whole_queue_scans_forwards(wanted: int) -> None:
         assert [task.task_id for task in page.tasks] == shown[::-1]
         assert store.ends_reached == []
 
-    with_engine(run, store=store)
 
-
-def test_a_page_of_waiting_tasks_does_not_read_all_that_run(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_page_of_waiting_tasks_does_not_read_all_that_run(monkeypatch: pytest.MonkeyPatch) -> None:
     """Running and pending tasks share an index class."""
     monkeypatch.setattr(pagination, "REVERSED_ROWS_MAX", 10)
     store = OneWayStore()
 
-    async def run(engine: Engine) -> None:
+    async with running_engine(store=store) as engine:
         await engine.submit(*[spec() for _ in range(51)])
         await (await engine.worker(capacity=50)).delivered(50)
         task_ids = await engine.submit(*[spec("other") for _ in range(5)])
@@ -66,13 +64,11 @@ def test_a_page_of_waiting_tasks_does_not_read_all_that_run(monkeypatch: pytest.
         page = await engine.call(ListTasks(PENDING, limit=100))
         assert (len(page.tasks), store.ends_reached) == (6, [])
 
-    with_engine(run, store=store)
 
-
-def test_grouping_a_few_dead_letters_does_not_walk_backwards_over_those_that_were_retried() -> None:
+async def test_grouping_a_few_dead_letters_does_not_walk_backwards_over_those_that_were_retried() -> None:
     store = OneWayStore()
 
-    async def run(engine: Engine) -> None:
+    async with running_engine(store=store) as engine:
         await engine.submit(spec())
         worker = await engine.worker()
         [task] = await worker.delivered(1)
@@ -80,5 +76,3 @@ def test_grouping_a_few_dead_letters_does_not_walk_backwards_over_those_that_wer
         store.ends_reached.clear()
         assert (await engine.call(GroupDeadLetters())).total == 1
         assert store.ends_reached == []
-
-    with_engine(run, store=store)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.integration.broker.engine.harness import FakePeer, spec, with_engine
+from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
 from tests.support.waiting import async_wait_until
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.dispatcher import LAST_ISOLATION_SECONDS
@@ -24,70 +24,58 @@ async def prefetched(engine, count=1, peer=None):
 
 
 @pytest.mark.parametrize(("make", "state"), [(Cancel, CANCELLED), (lambda id: UpdateTask(id, 7), PENDING)])
-def test_a_request_for_a_prefetched_task_succeeds_if_the_task_is_returned(make, state):
-    async def run(engine):
-        worker, leases = await prefetched(engine)
+async def test_a_request_for_a_prefetched_task_succeeds_if_the_task_is_returned(engine, make, state):
+    worker, leases = await prefetched(engine)
 
-        reply = engine.begin(make(leases[0][0]))
-        await engine.call(Prefetch(0, returned=leases), worker)
+    reply = engine.begin(make(leases[0][0]))
+    await engine.call(Prefetch(0, returned=leases), worker)
 
-        assert (await reply).state == state
-
-    with_engine(run)
+    assert (await reply).state == state
 
 
 @pytest.mark.parametrize("is_confirmed", [True, False])
-def test_cancel_needs_force_if_the_task_started_or_the_worker_says_nothing(is_confirmed):
-    async def run(engine):
-        worker, leases = await prefetched(engine)
+async def test_cancel_needs_force_if_the_task_started_or_the_worker_says_nothing(engine, is_confirmed):
+    worker, leases = await prefetched(engine)
 
-        reply = engine.begin(Cancel(leases[0][0]))
-        await engine.call(Prefetch(1, started=leases if is_confirmed else ()), worker)
+    reply = engine.begin(Cancel(leases[0][0]))
+    await engine.call(Prefetch(1, started=leases if is_confirmed else ()), worker)
 
-        with pytest.raises(InvalidStatus, match="running"):
-            await reply
-
-    with_engine(run)
+    with pytest.raises(InvalidStatus, match="running"):
+        await reply
 
 
-def test_the_leader_ends_an_isolation_without_the_workers_help():
-    async def run(engine):
-        worker, _ = await prefetched(engine, 2)
+async def test_the_leader_ends_an_isolation_without_the_workers_help(engine):
+    worker, _ = await prefetched(engine, 2)
+    engine.backend.disconnected(worker)
+    engine.clock.advance(60_000)
+    await engine.backend.catch_up()
+
+    other = await engine.worker(capacity=3)
+
+    assert [len((await other.next()).tasks) for _ in range(3)] == [1, 1, 1]
+
+
+async def test_the_last_attempt_before_the_crash_limit_is_isolated_for_longer(engine):
+    await engine.submit(spec(), spec())
+    for _ in range(CRASH_LIMIT - 1):
+        worker = await engine.worker(capacity=2)
+        await worker.delivered(2)
         engine.backend.disconnected(worker)
         engine.clock.advance(60_000)
         await engine.backend.catch_up()
+    loop = asyncio.get_running_loop()
+    before_s = loop.time()
 
-        other = await engine.worker(capacity=3)
+    await (await engine.worker(capacity=2)).delivered(2)
 
-        assert [len((await other.next()).tasks) for _ in range(3)] == [1, 1, 1]
-
-    with_engine(run)
-
-
-def test_the_last_attempt_before_the_crash_limit_is_isolated_for_longer():
-    async def run(engine):
-        await engine.submit(spec(), spec())
-        for _ in range(CRASH_LIMIT - 1):
-            worker = await engine.worker(capacity=2)
-            await worker.delivered(2)
-            engine.backend.disconnected(worker)
-            engine.clock.advance(60_000)
-            await engine.backend.catch_up()
-        loop = asyncio.get_running_loop()
-        before_s = loop.time()
-
-        await (await engine.worker(capacity=2)).delivered(2)
-
-        assert loop.time() - before_s > LAST_ISOLATION_SECONDS / 2  # a busy machine only adds to it
-
-    with_engine(run)
+    assert loop.time() - before_s > LAST_ISOLATION_SECONDS / 2  # a busy machine only adds to it
 
 
-def test_prefetched_tasks_that_cannot_be_sent_in_time_are_returned():
+async def test_prefetched_tasks_that_cannot_be_sent_in_time_are_returned():
     class StalledPeer(FakePeer):
         is_behind = True
 
-    async def run(engine):
+    async with running_engine() as engine:
         worker = await engine.worker(peer=StalledPeer())
         await engine.call(Prefetch(1), worker)
         _, second = await engine.submit(spec(), spec())
@@ -99,12 +87,8 @@ def test_prefetched_tasks_that_cannot_be_sent_in_time_are_returned():
 
         await async_wait_until(is_pending, 30)
 
-    with_engine(run)
 
-
-def test_a_cluster_at_version_1_rejects_prefetch_by_name():
-    async def run(engine):
+async def test_a_cluster_at_version_1_rejects_prefetch_by_name():
+    async with running_engine(settings=EngineSettings(max_cluster_version=1)) as engine:
         with pytest.raises(Unsupported, match="Prefetch needs cluster version 2"):
             await engine.call(Prefetch(1), await engine.worker())
-
-    with_engine(run, settings=EngineSettings(max_cluster_version=1))

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.integration.broker.auth.samples import SAMPLES
-from tests.integration.broker.engine.harness import FakePeer, with_engine
+from tests.integration.broker.engine.harness import FakePeer, running_engine
 from tq.broker.engine import topics
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.subscriptions import Subscriptions
@@ -18,98 +18,81 @@ def samples(engine):
     return engine.backend.measures().primitives
 
 
-def test_every_request_waits_for_cluster_version_2():
-    async def scenario(engine):
+async def test_every_request_waits_for_cluster_version_2():
+    async with running_engine(settings=EngineSettings(max_cluster_version=1)) as engine:
         for kind in (KvPut, KvGet, KvDelete, KvWatch, KvUnwatch, Publish, Subscribe, Unsubscribe):
             with pytest.raises(Unsupported, match=f"{kind.__name__} needs cluster version 2"):
                 await engine.call(SAMPLES[kind])
         assert list(engine.store.scan(KV_TABLE)) == []
 
-    with_engine(scenario, settings=EngineSettings(max_cluster_version=1))
+
+async def test_fields_expire_by_themselves_in_steps_and_leave_only_the_totals(engine):
+    await asyncio.gather(*[engine.begin(KvPut(f"k{n % 7}", str(n), b"v", 1_000)) for n in range(1_300)])
+    await engine.call(KvDelete("k0"))
+    await engine.call(KvPut("last", "", b"", 1_001))
+    await engine.call(KvWatch(("last",)))
+    assert samples(engine)[:3] == (7, 1_115, 1_114)
+
+    engine.clock.advance(1_000)
+    await engine.backend.catch_up()
+    assert samples(engine)[:3] == (1, 1, 0)
+    engine.clock.advance(1)
+
+    assert await engine.peer.next() == KvChanged((("last", "", None, 0),))
+    assert (await engine.call(KvGet(("last",)))).field_counts == (0,)
+    assert len(list(engine.store.scan(KV_TABLE))) == 1
 
 
-def test_fields_expire_by_themselves_in_steps_and_leave_only_the_totals():
-    async def scenario(engine):
-        await asyncio.gather(*[engine.begin(KvPut(f"k{n % 7}", str(n), b"v", 1_000)) for n in range(1_300)])
-        await engine.call(KvDelete("k0"))
-        await engine.call(KvPut("last", "", b"", 1_001))
-        await engine.call(KvWatch(("last",)))
-        assert samples(engine)[:3] == (7, 1_115, 1_114)
+async def test_page_ends_at_its_limit_and_says_where_to_continue(engine):
+    for key, field in ("a1", "b1", "b2", "c1"):
+        await engine.call(KvPut(key, field, b""))
 
-        engine.clock.advance(1_000)
-        await engine.backend.catch_up()
-        assert samples(engine)[:3] == (1, 1, 0)
-        engine.clock.advance(1)
+    first = await engine.call(KvGet(("a", "b", "c"), limit=2))
+    second = await engine.call(KvGet(("b", "c"), start_field=first.next_field))
 
-        assert await engine.peer.next() == KvChanged((("last", "", None, 0),))
-        assert (await engine.call(KvGet(("last",)))).field_counts == (0,)
-        assert len(list(engine.store.scan(KV_TABLE))) == 1
-
-    with_engine(scenario)
+    assert (first.field_counts, second.field_counts) == ((1,), (2, 1))
+    assert [item.key + item.field for item in first.items + second.items] == ["a1", "b1", "b2", "c1"]
 
 
-def test_page_ends_at_its_limit_and_says_where_to_continue():
-    async def scenario(engine):
-        for key, field in ("a1", "b1", "b2", "c1"):
-            await engine.call(KvPut(key, field, b""))
+async def test_slow_watcher_gets_one_stale_notice_when_it_catches_up(engine):
+    slow = FakePeer()
+    await engine.call(KvWatch(("k", "unwatched")), slow)
+    slow.is_behind = True
+    for key in ("k", "k", "unwatched"):
+        await engine.call(KvPut(key, "", b"v"))
+    await engine.call(KvUnwatch(("unwatched",)), slow)
+    assert (slow.pushes, samples(engine).skipped_changes) == ([], 3)
 
-        first = await engine.call(KvGet(("a", "b", "c"), limit=2))
-        second = await engine.call(KvGet(("b", "c"), start_field=first.next_field))
+    slow.is_behind = False
 
-        assert (first.field_counts, second.field_counts) == ((1,), (2, 1))
-        assert [item.key + item.field for item in first.items + second.items] == ["a1", "b1", "b2", "c1"]
-
-    with_engine(scenario)
-
-
-def test_slow_watcher_gets_one_stale_notice_when_it_catches_up():
-    async def scenario(engine):
-        slow = FakePeer()
-        await engine.call(KvWatch(("k", "unwatched")), slow)
-        slow.is_behind = True
-        for key in ("k", "k", "unwatched"):
-            await engine.call(KvPut(key, "", b"v"))
-        await engine.call(KvUnwatch(("unwatched",)), slow)
-        assert (slow.pushes, samples(engine).skipped_changes) == ([], 3)
-
-        slow.is_behind = False
-
-        assert await slow.next() == KvChanged((), ("k",))
-
-    with_engine(scenario)
+    assert await slow.next() == KvChanged((), ("k",))
 
 
-def test_slow_subscriber_has_a_bounded_buffer_and_delays_no_other():
-    async def scenario(engine):
-        slow, fast = FakePeer(), FakePeer()
-        slow.is_behind = True
-        for peer in (slow, fast):
-            await engine.call(Subscribe(("t",)), peer)
-        payloads = [bytes([number]) * (topics.SUBSCRIBER_BYTES_MAX // 5) for number in range(6)]
+async def test_slow_subscriber_has_a_bounded_buffer_and_delays_no_other(engine):
+    slow, fast = FakePeer(), FakePeer()
+    slow.is_behind = True
+    for peer in (slow, fast):
+        await engine.call(Subscribe(("t",)), peer)
+    payloads = [bytes([number]) * (topics.SUBSCRIBER_BYTES_MAX // 5) for number in range(6)]
 
-        receivers = [(await engine.call(Publish("t", payload))).receivers for payload in payloads]
-        slow.is_behind = False
+    receivers = [(await engine.call(Publish("t", payload))).receivers for payload in payloads]
+    slow.is_behind = False
 
-        assert receivers == [2, 2, 2, 2, 1, 1]
-        assert [push.payload for push in fast.pushes] == payloads
-        assert [(await slow.next()).payload for _ in range(4)] == payloads[:4]
-        assert (samples(engine).delivered_messages, samples(engine).dropped_messages) == (10, 2)
-
-    with_engine(scenario)
+    assert receivers == [2, 2, 2, 2, 1, 1]
+    assert [push.payload for push in fast.pushes] == payloads
+    assert [(await slow.next()).payload for _ in range(4)] == payloads[:4]
+    assert (samples(engine).delivered_messages, samples(engine).dropped_messages) == (10, 2)
 
 
-def test_stepping_down_dismisses_watchers_and_subscribers():
-    async def scenario(engine):
-        watcher, subscriber = FakePeer(), FakePeer()
-        await engine.call(KvWatch(("k",)), watcher)
-        await engine.call(Subscribe(("t",)), subscriber)
+async def test_stepping_down_dismisses_watchers_and_subscribers(engine):
+    watcher, subscriber = FakePeer(), FakePeer()
+    await engine.call(KvWatch(("k",)), watcher)
+    await engine.call(Subscribe(("t",)), subscriber)
 
-        engine.backend.on_leadership_change(False)
+    engine.backend.on_leadership_change(False)
 
-        assert [type(error) for error in watcher.dismissals + subscriber.dismissals] == [NotLeader] * 2
-        assert (samples(engine).watches, samples(engine).subscriptions) == (0, 0)
-
-    with_engine(scenario)
+    assert [type(error) for error in watcher.dismissals + subscriber.dismissals] == [NotLeader] * 2
+    assert (samples(engine).watches, samples(engine).subscriptions) == (0, 0)
 
 
 def test_subscriptions_are_limited_per_connection_and_per_broker():

@@ -7,7 +7,7 @@ import asyncio
 import msgpack
 import pytest
 
-from tests.integration.broker.engine.harness import Engine, spec, with_engine
+from tests.integration.broker.engine.harness import Engine, running_engine, spec
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.codec import pack_entry, unpack_entry
 from tq.broker.engine.proposer import ENTRY_BYTES_MAX, ENTRY_TASKS_MAX
@@ -23,111 +23,90 @@ STARTUP_ENTRIES = 1
 """The entry that raises the cluster version."""
 
 
-def test_an_entry_gathers_no_more_tasks_than_its_bound() -> None:
-    async def run(engine: Engine) -> None:
-        engine.log.holds = True
-        first = engine.begin(Submit((spec(),)))
-        await asyncio.sleep(0)
-        size = ENTRY_TASKS_MAX // 2
-        rest = [engine.begin(Submit(tuple(spec() for _ in range(size)))) for _ in range(3)]
-        engine.log.commit_held()
-        await asyncio.gather(first, *rest)
-        counts = [len(unpack_entry(data)[1]) for data in engine.log.entries[STARTUP_ENTRIES:]]
-        assert counts == [1, 2, 1]
-
-    with_engine(run)
+async def test_an_entry_gathers_no_more_tasks_than_its_bound(engine: Engine) -> None:
+    engine.log.holds = True
+    first = engine.begin(Submit((spec(),)))
+    await asyncio.sleep(0)
+    size = ENTRY_TASKS_MAX // 2
+    rest = [engine.begin(Submit(tuple(spec() for _ in range(size)))) for _ in range(3)]
+    engine.log.commit_held()
+    await asyncio.gather(first, *rest)
+    counts = [len(unpack_entry(data)[1]) for data in engine.log.entries[STARTUP_ENTRIES:]]
+    assert counts == [1, 2, 1]
 
 
-def test_dependencies_count_towards_the_entry_limit() -> None:
-    async def run(engine: Engine) -> None:
-        [before] = await engine.submit(spec())
-        engine.log.holds = True
-        first = engine.begin(Submit((spec(),)))
-        await asyncio.sleep(0)
-        dependencies = (before,) * (ENTRY_TASKS_MAX // 2 - 1)
-        rest = [engine.begin(Submit((spec(dependencies=dependencies),))) for _ in range(3)]
-        engine.log.commit_held()
-        await asyncio.gather(first, *rest)
-        assert [len(unpack_entry(data)[1]) for data in engine.log.entries[STARTUP_ENTRIES:]] == [1, 1, 2, 1]
-
-    with_engine(run)
+async def test_dependencies_count_towards_the_entry_limit(engine: Engine) -> None:
+    [before] = await engine.submit(spec())
+    engine.log.holds = True
+    first = engine.begin(Submit((spec(),)))
+    await asyncio.sleep(0)
+    dependencies = (before,) * (ENTRY_TASKS_MAX // 2 - 1)
+    rest = [engine.begin(Submit((spec(dependencies=dependencies),))) for _ in range(3)]
+    engine.log.commit_held()
+    await asyncio.gather(first, *rest)
+    assert [len(unpack_entry(data)[1]) for data in engine.log.entries[STARTUP_ENTRIES:]] == [1, 1, 2, 1]
 
 
-def test_an_entry_gathers_no_more_bytes_than_its_bound() -> None:
-    async def run(engine: Engine) -> None:
-        engine.log.holds = True
-        first = engine.begin(Submit((spec(),)))
-        await asyncio.sleep(0)
-        big = b"x" * (ENTRY_BYTES_MAX // 2)
-        rest = [engine.begin(Submit((spec(payload=big),))) for _ in range(3)]
-        engine.log.commit_held()
-        await asyncio.gather(first, *rest)
-        assert [len(unpack_entry(data)[1]) for data in engine.log.entries[STARTUP_ENTRIES:]] == [1, 2, 1]
-
-    with_engine(run)
+async def test_an_entry_gathers_no_more_bytes_than_its_bound(engine: Engine) -> None:
+    engine.log.holds = True
+    first = engine.begin(Submit((spec(),)))
+    await asyncio.sleep(0)
+    big = b"x" * (ENTRY_BYTES_MAX // 2)
+    rest = [engine.begin(Submit((spec(payload=big),))) for _ in range(3)]
+    engine.log.commit_held()
+    await asyncio.gather(first, *rest)
+    assert [len(unpack_entry(data)[1]) for data in engine.log.entries[STARTUP_ENTRIES:]] == [1, 2, 1]
 
 
-def test_results_count_towards_the_entry_size() -> None:
+async def test_results_count_towards_the_entry_size(engine: Engine) -> None:
     """Otherwise large results could get an unrelated submit in the same entry rejected."""
 
-    async def run(engine: Engine) -> None:
-        workers = [await engine.worker() for _ in range(3)]
-        await engine.submit(*(spec() for _ in workers))
-        leases = [(await worker.delivered(1))[0] for worker in workers]
-        engine.log.holds = True
-        first = engine.begin(Submit((spec(),)))
-        await asyncio.sleep(0)
-        result = b"r" * (ENTRY_BYTES_MAX // 2)
-        settles = [
-            engine.begin(Settle((SettleItem(lease.task_id, lease.token, result=result),)), worker)
-            for worker, lease in zip(workers, leases, strict=True)
-        ]
-        engine.log.commit_held()
-        await asyncio.gather(first, *settles)
-        assert max(map(len, engine.log.entries)) < ENTRY_BYTES_MAX + 10_000
-
-    with_engine(run)
+    workers = [await engine.worker() for _ in range(3)]
+    await engine.submit(*(spec() for _ in workers))
+    leases = [(await worker.delivered(1))[0] for worker in workers]
+    engine.log.holds = True
+    first = engine.begin(Submit((spec(),)))
+    await asyncio.sleep(0)
+    result = b"r" * (ENTRY_BYTES_MAX // 2)
+    settles = [
+        engine.begin(Settle((SettleItem(lease.task_id, lease.token, result=result),)), worker)
+        for worker, lease in zip(workers, leases, strict=True)
+    ]
+    engine.log.commit_held()
+    await asyncio.gather(first, *settles)
+    assert max(map(len, engine.log.entries)) < ENTRY_BYTES_MAX + 10_000
 
 
-def test_entry_with_large_metadata_is_split_to_fit_the_log() -> None:
-    async def run(engine: Engine) -> None:
-        engine.log.holds = True
-        first = engine.begin(Submit((spec(),)))
-        await asyncio.sleep(0)
-        tasks = messages.ENTRY_BYTES_MAX // METADATA_BYTES_MAX // 2
-        large = {"text": "x" * (METADATA_BYTES_MAX - 100)}
-        rest = [engine.begin(Submit(tuple(spec(metadata=large) for _ in range(tasks)))) for _ in range(3)]
-        engine.log.commit_held()
-        await asyncio.gather(first, *rest)
-        assert max(map(len, engine.log.entries)) <= messages.ENTRY_BYTES_MAX
-        assert sum(len(unpack_entry(data)[1]) for data in engine.log.entries[STARTUP_ENTRIES:]) == 4
-
-    with_engine(run)
+async def test_entry_with_large_metadata_is_split_to_fit_the_log(engine: Engine) -> None:
+    engine.log.holds = True
+    first = engine.begin(Submit((spec(),)))
+    await asyncio.sleep(0)
+    tasks = messages.ENTRY_BYTES_MAX // METADATA_BYTES_MAX // 2
+    large = {"text": "x" * (METADATA_BYTES_MAX - 100)}
+    rest = [engine.begin(Submit(tuple(spec(metadata=large) for _ in range(tasks)))) for _ in range(3)]
+    engine.log.commit_held()
+    await asyncio.gather(first, *rest)
+    assert max(map(len, engine.log.entries)) <= messages.ENTRY_BYTES_MAX
+    assert sum(len(unpack_entry(data)[1]) for data in engine.log.entries[STARTUP_ENTRIES:]) == 4
 
 
-def test_a_submit_larger_than_an_entry_s_bound_goes_alone() -> None:
-    async def run(engine: Engine) -> None:
-        reply = await engine.call(Submit(tuple(spec() for _ in range(ENTRY_TASKS_MAX + 1))))
-        assert len(reply.states) == ENTRY_TASKS_MAX + 1
-
-    with_engine(run)
+async def test_a_submit_larger_than_an_entry_s_bound_goes_alone(engine: Engine) -> None:
+    reply = await engine.call(Submit(tuple(spec() for _ in range(ENTRY_TASKS_MAX + 1))))
+    assert len(reply.states) == ENTRY_TASKS_MAX + 1
 
 
-def test_stop_completes_accepted_commands_and_rejects_new_ones() -> None:
-    async def run(engine: Engine) -> None:
-        engine.log.holds = True
-        taken = engine.begin(Submit((spec(),)))
-        await asyncio.sleep(0)
-        stopping = asyncio.ensure_future(engine.backend.stop())
-        await asyncio.sleep(0)
-        with pytest.raises(BrokerUnavailable):
-            await engine.call(Submit((spec(),)))
-        engine.log.commit_held()
-        await stopping
-        assert taken.done()
-        assert taken.exception() is None
-
-    with_engine(run)
+async def test_stop_completes_accepted_commands_and_rejects_new_ones(engine: Engine) -> None:
+    engine.log.holds = True
+    taken = engine.begin(Submit((spec(),)))
+    await asyncio.sleep(0)
+    stopping = asyncio.ensure_future(engine.backend.stop())
+    await asyncio.sleep(0)
+    with pytest.raises(BrokerUnavailable):
+        await engine.call(Submit((spec(),)))
+    engine.log.commit_held()
+    await stopping
+    assert taken.done()
+    assert taken.exception() is None
 
 
 class LateLog(MemoryLog):
@@ -139,20 +118,15 @@ class LateLog(MemoryLog):
         self._on_commit(len(self.entries), data)
 
 
-def test_entry_that_commits_as_it_times_out_gets_one_reply() -> None:
-    async def run(engine: Engine) -> None:
+async def test_entry_that_commits_as_it_times_out_gets_one_reply() -> None:
+    async with running_engine(log=LateLog()) as engine:
         assert isinstance(await engine.call(Submit((spec(),))), Submitted)
 
-    with_engine(run, log=LateLog())
 
-
-def test_an_entry_that_cannot_be_applied_stops_the_process() -> None:
-    async def run(engine: Engine) -> None:
-        engine.log._on_commit(2, pack_entry(0, [Tick()]))
-        engine.log._on_commit(2, pack_entry(0, [Tick()]))  # the same index twice is a broken log
-        assert isinstance(engine.fatal.pop(), AssertionError)
-
-    with_engine(run)
+async def test_an_entry_that_cannot_be_applied_stops_the_process(engine: Engine) -> None:
+    engine.log._on_commit(2, pack_entry(0, [Tick()]))
+    engine.log._on_commit(2, pack_entry(0, [Tick()]))  # the same index twice is a broken log
+    assert isinstance(engine.fatal.pop(), AssertionError)
 
 
 def test_entry_round_trips_through_the_codec() -> None:
@@ -232,8 +206,6 @@ def test_command_codes_are_never_reused() -> None:
     }
 
 
-def test_sync_interval_does_not_delay_a_submit() -> None:
-    async def run(engine: Engine) -> None:
+async def test_sync_interval_does_not_delay_a_submit() -> None:
+    async with running_engine(settings=EngineSettings(wal_sync_interval_ms=3_600_000)) as engine:
         assert isinstance(await engine.call(Submit((spec(),))), Submitted)
-
-    with_engine(run, settings=EngineSettings(wal_sync_interval_ms=3_600_000))

@@ -6,7 +6,12 @@ import asyncio
 
 import pytest
 
-from tests.integration.broker.engine.harness import WAIT_SECONDS, Engine, FakePeer, spec, with_engine
+from tests.integration.broker.engine.harness import (
+    WAIT_SECONDS,
+    Engine,
+    FakePeer,
+    spec,
+)
 from tq.broker.engine.admin.retention import DELETE_CHUNK_TASKS, STEP_ROWS
 from tq.broker.engine.codec import unpack_entry
 from tq.broker.machine.commands import DeleteTasks
@@ -47,86 +52,69 @@ async def assert_kept(engine: Engine, task_id: bytes) -> None:
     assert (view.state, view.result) == (COMPLETED, b"precious")
 
 
-def test_waiting_task_that_completes_during_a_purge_is_kept() -> None:
-    async def run(engine: Engine) -> None:
-        worker = await engine.worker()
-        first, second = await engine.submit(spec(), spec())
-        [delivery] = await worker.delivered(1)
-        engine.log.holds = True
-        leasing = engine.begin(Settle((SettleItem(first, delivery.token, Cause.DONE),)), worker)
+async def test_waiting_task_that_completes_during_a_purge_is_kept(engine: Engine) -> None:
+    worker = await engine.worker()
+    first, second = await engine.submit(spec(), spec())
+    [delivery] = await worker.delivered(1)
+    engine.log.holds = True
+    leasing = engine.begin(Settle((SettleItem(first, delivery.token, Cause.DONE),)), worker)
 
-        answer = await completed_meanwhile(
-            engine, second, worker=worker, leasing=leasing, request=Purge(PENDING)
-        )
+    answer = await completed_meanwhile(engine, second, worker=worker, leasing=leasing, request=Purge(PENDING))
 
-        assert answer == Purged(0, False)
-        await assert_kept(engine, second)
-
-    with_engine(run)
+    assert answer == Purged(0, False)
+    await assert_kept(engine, second)
 
 
 @pytest.mark.parametrize("request_", [Purge(CANCELLED), ForgetMany(state=CANCELLED)])
-def test_ended_task_that_is_retried_and_completes_while_others_are_deleted_is_kept(
-    request_: Request,
+async def test_ended_task_that_is_retried_and_completes_while_others_are_deleted_is_kept(
+    engine: Engine, request_: Request
 ) -> None:
-    async def run(engine: Engine) -> None:
-        [task_id] = await engine.submit(spec())
-        await engine.call(Cancel(task_id))
-        worker = await engine.worker()
-        engine.log.holds = True
-        leasing = engine.begin(Retry(task_id))
+    [task_id] = await engine.submit(spec())
+    await engine.call(Cancel(task_id))
+    worker = await engine.worker()
+    engine.log.holds = True
+    leasing = engine.begin(Retry(task_id))
 
-        await completed_meanwhile(engine, task_id, worker=worker, leasing=leasing, request=request_)
+    await completed_meanwhile(engine, task_id, worker=worker, leasing=leasing, request=request_)
 
-        await assert_kept(engine, task_id)
-
-    with_engine(run)
+    await assert_kept(engine, task_id)
 
 
-def test_tasks_that_depend_on_each_other_are_purged_together() -> None:
-    async def run(engine: Engine) -> None:
-        [first] = await engine.submit(spec())
-        [second] = await engine.submit(spec(dependencies=(first,)))
-        await engine.submit(spec(dependencies=(second,)))
+async def test_tasks_that_depend_on_each_other_are_purged_together(engine: Engine) -> None:
+    [first] = await engine.submit(spec())
+    [second] = await engine.submit(spec(dependencies=(first,)))
+    await engine.submit(spec(dependencies=(second,)))
 
-        assert await engine.call(Purge(BLOCKED)) == Purged(2, False)
+    assert await engine.call(Purge(BLOCKED)) == Purged(2, False)
 
-        totals = engine.backend._state.totals
-        assert (totals[PENDING], totals[DEAD_LETTER], totals[CANCELLED]) == (1, 0, 0)
-
-    with_engine(run)
+    totals = engine.backend._state.totals
+    assert (totals[PENDING], totals[DEAD_LETTER], totals[CANCELLED]) == (1, 0, 0)
 
 
 @pytest.mark.parametrize("state", [PENDING, CANCELLED])
-def test_large_purge_yields_to_other_requests(state: int) -> None:
-    async def run(engine: Engine) -> None:
-        task_ids = await engine.submit(*[spec() for _ in range(2 * DELETE_CHUNK_TASKS + 1)])
-        if state == CANCELLED:
-            await asyncio.gather(*[engine.begin(Cancel(task_id)) for task_id in task_ids])
-        before = engine.log.last_index
+async def test_large_purge_yields_to_other_requests(engine: Engine, state: int) -> None:
+    task_ids = await engine.submit(*[spec() for _ in range(2 * DELETE_CHUNK_TASKS + 1)])
+    if state == CANCELLED:
+        await asyncio.gather(*[engine.begin(Cancel(task_id)) for task_id in task_ids])
+    before = engine.log.last_index
 
-        assert await engine.call(Purge(state, limit=10_000)) == Purged(len(task_ids), False)
+    assert await engine.call(Purge(state, limit=10_000)) == Purged(len(task_ids), False)
 
-        commands = [unpack_entry(data)[1] for data in engine.log.entries[before:]]
-        forgotten = [
-            sum(len(one.task_ids) for one in entry if isinstance(one, DeleteTasks)) for entry in commands
-        ]
-        assert [count for count in forgotten if count] == [DELETE_CHUNK_TASKS, DELETE_CHUNK_TASKS, 1]
-
-    with_engine(run)
+    commands = [unpack_entry(data)[1] for data in engine.log.entries[before:]]
+    forgotten = [
+        sum(len(one.task_ids) for one in entry if isinstance(one, DeleteTasks)) for entry in commands
+    ]
+    assert [count for count in forgotten if count] == [DELETE_CHUNK_TASKS, DELETE_CHUNK_TASKS, 1]
 
 
-def test_interrupted_purge_reports_its_progress() -> None:
-    async def run(engine: Engine) -> None:
-        await engine.submit(*[spec() for _ in range(DELETE_CHUNK_TASKS + 1)])
-        engine.log.holds = True
-        purge = engine.begin(Purge(PENDING, limit=10_000))
-        for _ in range(DELETE_CHUNK_TASKS // STEP_ROWS + 2):
-            await engine.call(ListTasks(limit=1))  # behind a step of the search
-        engine.log.commit_held()
-        engine.log.fails_next = True
+async def test_interrupted_purge_reports_its_progress(engine: Engine) -> None:
+    await engine.submit(*[spec() for _ in range(DELETE_CHUNK_TASKS + 1)])
+    engine.log.holds = True
+    purge = engine.begin(Purge(PENDING, limit=10_000))
+    for _ in range(DELETE_CHUNK_TASKS // STEP_ROWS + 2):
+        await engine.call(ListTasks(limit=1))  # behind a step of the search
+    engine.log.commit_held()
+    engine.log.fails_next = True
 
-        assert await asyncio.wait_for(purge, WAIT_SECONDS) == Purged(DELETE_CHUNK_TASKS, True)
-        assert await engine.call(Purge(PENDING)) == Purged(1, False)
-
-    with_engine(run)
+    assert await asyncio.wait_for(purge, WAIT_SECONDS) == Purged(DELETE_CHUNK_TASKS, True)
+    assert await engine.call(Purge(PENDING)) == Purged(1, False)

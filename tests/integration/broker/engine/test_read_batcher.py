@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from threading import Event
 
-from tests.integration.broker.engine.harness import Engine, FakePeer, spec, with_engine
+import pytest
+
+from tests.integration.broker.engine.harness import Engine, FakePeer, spec
 from tq.broker.engine.queries.batcher import BATCH_NS_MAX, CLOSE_NS_MAX, READS_MAX, ReadBatcher
 from tq.broker.storage.disk import DiskThread
 from tq.errors import BrokerUnavailable
@@ -15,7 +16,7 @@ from tq.messages import ListTasks, TaskPage
 WAIT_SECONDS = 60.0
 
 
-class ReadRig:
+class Reader:
     """Runs reads on a real disk thread, with simulated durations."""
 
     def __init__(self) -> None:
@@ -49,96 +50,74 @@ class ReadRig:
         return [name for name, _ in self.done]
 
 
-def asked(scenario: Callable[[ReadRig], asyncio.Future[None] | object]) -> None:
-    async def run() -> None:
-        it = ReadRig()
-        try:
-            await scenario(it)  # type: ignore[misc]
-        finally:
-            await it.disk.stop()
-
-    asyncio.run(run())
+@pytest.fixture
+async def reader():
+    reader = Reader()
+    yield reader
+    await reader.disk.stop()
 
 
-def test_flooding_client_delays_others_by_one_read() -> None:
-    async def scenario(it: ReadRig) -> None:
-        for number in range(3 * READS_MAX):
-            it.ask(f"flood {number}", "flood")
-        it.ask("other", "other")
-        await it.until(3 * READS_MAX + 1)
-        # The first read runs alone; the second batch takes one from each requester.
-        assert it.order.index("other") == 2
-        assert [name for name in it.order if name != "other"] == [f"flood {n}" for n in range(3 * READS_MAX)]
-
-    asked(scenario)
+async def test_flooding_client_delays_others_by_one_read(reader: Reader) -> None:
+    for number in range(3 * READS_MAX):
+        reader.ask(f"flood {number}", "flood")
+    reader.ask("other", "other")
+    await reader.until(3 * READS_MAX + 1)
+    # The first read runs alone; the second batch takes one from each requester.
+    assert reader.order.index("other") == 2
+    assert [name for name in reader.order if name != "other"] == [f"flood {n}" for n in range(3 * READS_MAX)]
 
 
-def test_batch_stops_at_its_time_limit_and_keeps_order() -> None:
-    async def scenario(it: ReadRig) -> None:
-        for number in range(6):
-            it.ask(str(number), "slow", takes_ns=BATCH_NS_MAX // 2)
-        await it.until(6)
-        assert it.order == ["0", "1", "2", "3", "4", "5"]
-        # The first runs alone, then two per batch.
-        assert it.batches == 4
-
-    asked(scenario)
+async def test_batch_stops_at_its_time_limit_and_keeps_order(reader: Reader) -> None:
+    for number in range(6):
+        reader.ask(str(number), "slow", takes_ns=BATCH_NS_MAX // 2)
+    await reader.until(6)
+    assert reader.order == ["0", "1", "2", "3", "4", "5"]
+    # The first runs alone, then two per batch.
+    assert reader.batches == 4
 
 
-def test_dropped_requesters_reads_fail_as_unavailable() -> None:
-    async def scenario(it: ReadRig) -> None:
-        for number in range(5):
-            it.ask(str(number), "gone")
-        it.ask("stays", "other")
-        it.reads.drop("gone")
-        await it.until(6)
-        received = dict(it.done)
-        assert received["0"] == "0" and received["stays"] == "stays"
-        assert all(isinstance(received[str(number)], BrokerUnavailable) for number in range(1, 5))
-
-    asked(scenario)
+async def test_dropped_requesters_reads_fail_as_unavailable(reader: Reader) -> None:
+    for number in range(5):
+        reader.ask(str(number), "gone")
+    reader.ask("stays", "other")
+    reader.reads.drop("gone")
+    await reader.until(6)
+    received = dict(reader.done)
+    assert received["0"] == "0" and received["stays"] == "stays"
+    assert all(isinstance(received[str(number)], BrokerUnavailable) for number in range(1, 5))
 
 
-def test_close_waits_for_reads_and_leaves_the_disk_idle() -> None:
-    async def scenario(it: ReadRig) -> None:
-        count = 2 * READS_MAX
-        for number in range(count):
-            it.ask(str(number), "many")
-        await asyncio.wait_for(it.reads.close(), WAIT_SECONDS)
-        assert it.done == [(str(number), str(number)) for number in range(count)]
-        batches = it.batches
-        it.ask("late", "many")
-        assert isinstance(it.done[-1][1], BrokerUnavailable)
-        assert it.batches == batches
-
-    asked(scenario)
+async def test_close_waits_for_reads_and_leaves_the_disk_idle(reader: Reader) -> None:
+    count = 2 * READS_MAX
+    for number in range(count):
+        reader.ask(str(number), "many")
+    await asyncio.wait_for(reader.reads.close(), WAIT_SECONDS)
+    assert reader.done == [(str(number), str(number)) for number in range(count)]
+    batches = reader.batches
+    reader.ask("late", "many")
+    assert isinstance(reader.done[-1][1], BrokerUnavailable)
+    assert reader.batches == batches
 
 
-def test_reads_past_the_close_deadline_fail_as_unavailable() -> None:
-    async def scenario(it: ReadRig) -> None:
-        may_read = Event()
-        it.disk.run(may_read.wait)
-        for number in range(5):
-            it.ask(str(number), "many", takes_ns=CLOSE_NS_MAX // 2)
-        closing = asyncio.ensure_future(it.reads.close())
-        await asyncio.sleep(0)
-        may_read.set()
-        await asyncio.wait_for(closing, WAIT_SECONDS)
-        assert [name for name, result in it.done if result == name] == ["0", "1"]
-        assert it.order == ["0", "1", "2", "3", "4"]
-        assert all(isinstance(result, BrokerUnavailable) for _, result in it.done[2:])
-
-    asked(scenario)
+async def test_reads_past_the_close_deadline_fail_as_unavailable(reader: Reader) -> None:
+    may_read = Event()
+    reader.disk.run(may_read.wait)
+    for number in range(5):
+        reader.ask(str(number), "many", takes_ns=CLOSE_NS_MAX // 2)
+    closing = asyncio.ensure_future(reader.reads.close())
+    await asyncio.sleep(0)
+    may_read.set()
+    await asyncio.wait_for(closing, WAIT_SECONDS)
+    assert [name for name, result in reader.done if result == name] == ["0", "1"]
+    assert reader.order == ["0", "1", "2", "3", "4"]
+    assert all(isinstance(result, BrokerUnavailable) for _, result in reader.done[2:])
 
 
-def test_disconnect_drops_queued_reads() -> None:
-    async def run(engine: Engine) -> None:
-        await engine.submit(*[spec() for _ in range(100)])
-        flood = FakePeer()
-        pages = [engine.begin(ListTasks(0, "", "", 100, 0, 0), flood) for _ in range(500)]
-        engine.backend.disconnected(flood)
-        ended = await asyncio.wait_for(asyncio.gather(*pages, return_exceptions=True), WAIT_SECONDS)
-        assert sum(isinstance(each, TaskPage) for each in ended) <= 1
-        assert isinstance(await engine.call(ListTasks(0, "", "", 100, 0, 0)), TaskPage)
-
-    with_engine(run)
+async def test_disconnect_drops_queued_reads(engine: Engine) -> None:
+    await engine.submit(*[spec() for _ in range(100)])
+    flood = FakePeer()
+    pages = [engine.begin(ListTasks(0, "", "", 100, 0, 0), flood) for _ in range(500)]
+    engine.backend.disconnected(flood)
+    ended = await asyncio.wait_for(asyncio.gather(*pages, return_exceptions=True), WAIT_SECONDS)
+    assert sum(isinstance(each, TaskPage) for each in ended) <= 1
+    assert isinstance(await engine.call(ListTasks(0, "", "", 100, 0, 0)), TaskPage)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.integration.broker.engine.harness import spec, with_engine
+from tests.integration.broker.engine.harness import running_engine, spec
 from tests.integration.broker.engine.test_retention import DAY_MS, WEEK, kept, until_kept
 from tq.broker.engine.admin import retention
 from tq.broker.engine.backend import EngineSettings
@@ -33,8 +33,8 @@ async def pass_time(engine, ms):
         await kept(engine)
 
 
-def test_result_ttl_replaces_retention_in_both_directions():
-    async def run(engine):
+async def test_result_ttl_replaces_retention_in_both_directions():
+    async with running_engine(settings=WEEK) as engine:
         short, plain, long = await complete(
             engine, spec(result_ttl_ms=MINUTE_MS), spec(), spec(result_ttl_ms=30 * DAY_MS)
         )
@@ -48,71 +48,55 @@ def test_result_ttl_replaces_retention_in_both_directions():
             await pass_time(engine, ms)
             assert await kept(engine) == left
 
-    with_engine(run, settings=WEEK)
 
-
-def test_results_expire_in_chunks_after_a_restart(monkeypatch):
+async def test_results_expire_in_chunks_after_a_restart(monkeypatch):
     monkeypatch.setattr(retention, "RETENTION_CHUNK", 2)
     store, log = MemoryStore(), MemoryLog()
 
-    async def before(engine):
+    async with running_engine(store=store, log=log) as engine:
         await complete(engine, *[spec(result_ttl_ms=MINUTE_MS) for _ in range(5)])
-
-    async def after(engine):
+    async with running_engine(store=store, log=log) as engine:
         assert len(await kept(engine)) == 5
         await pass_time(engine, 2 * MINUTE_MS)
         await until_kept(engine, set())
 
-    with_engine(before, store=store, log=log)
-    with_engine(after, store=store, log=log)
+
+async def test_task_is_kept_as_long_as_its_unique_key(engine):
+    [task_id] = await complete(engine, spec(result_ttl_ms=1, unique_key="k", unique_ttl_ms=DAY_MS))
+    await pass_time(engine, MINUTE_MS)
+    assert (await engine.call(Submit((spec(unique_key="k"),)))).existing[0].task_id == task_id
 
 
-def test_task_is_kept_as_long_as_its_unique_key():
-    async def run(engine):
-        [task_id] = await complete(engine, spec(result_ttl_ms=1, unique_key="k", unique_ttl_ms=DAY_MS))
-        await pass_time(engine, MINUTE_MS)
-        assert (await engine.call(Submit((spec(unique_key="k"),)))).existing[0].task_id == task_id
-
-    with_engine(run)
-
-
-def test_result_ttl_spares_tasks_that_did_not_complete_and_does_not_stop_a_purge():
-    async def run(engine):
-        [cancelled] = await engine.submit(spec(result_ttl_ms=1))
-        assert (await engine.call(GetTask(cancelled))).result_ttl_ms == 1
-        await engine.call(Cancel(cancelled))
-        await complete(engine, spec(result_ttl_ms=DAY_MS))
-        await pass_time(engine, MINUTE_MS)
-        assert await kept(engine, CANCELLED) == {cancelled}
-        assert (await engine.call(Purge(COMPLETED, 0))).purged == 1
-
-    with_engine(run)
+async def test_result_ttl_spares_tasks_that_did_not_complete_and_does_not_stop_a_purge(engine):
+    [cancelled] = await engine.submit(spec(result_ttl_ms=1))
+    assert (await engine.call(GetTask(cancelled))).result_ttl_ms == 1
+    await engine.call(Cancel(cancelled))
+    await complete(engine, spec(result_ttl_ms=DAY_MS))
+    await pass_time(engine, MINUTE_MS)
+    assert await kept(engine, CANCELLED) == {cancelled}
+    assert (await engine.call(Purge(COMPLETED, 0))).purged == 1
 
 
-def test_result_ttl_is_refused_by_name_below_version_2():
+async def test_result_ttl_is_refused_by_name_below_version_2():
     submit = Submit((spec(), spec(result_ttl_ms=1)))
 
-    async def run(engine):
+    async with running_engine(settings=EngineSettings(max_cluster_version=1)) as engine:
         with pytest.raises(Unsupported, match="result_ttl needs cluster version 2"):
             await engine.call(submit)
         await engine.submit(spec())
         assert (await engine.call(GetStats())).pending_count == 1
-
-    with_engine(run, settings=EngineSettings(max_cluster_version=1))
     with pytest.raises(Unsupported, match=r"tasks\[1\].result_ttl_ms requires protocol version 2"):
         check_supported(submit, 1)
 
 
 @pytest.mark.parametrize(("version", "left"), [(1, ["a", "b", "c", "kept"]), (2, ["kept"])])
-def test_retention_frees_unused_names_from_version_2(version, left, monkeypatch):
+async def test_retention_frees_unused_names_from_version_2(version, left, monkeypatch):
     monkeypatch.setattr(retention, "RETENTION_CHUNK", 1)
 
-    async def run(engine):
+    async with running_engine(settings=EngineSettings(max_cluster_version=version)) as engine:
         for task_id in await engine.submit(*[spec(queue=queue) for queue in "abc"]):
             await engine.call(Cancel(task_id))
         await engine.submit(spec(queue="kept"))
         await engine.call(Purge(CANCELLED, 0))
         await pass_time(engine, MINUTE_MS)
         assert [queue.queue for queue in (await engine.call(GetStats())).queues] == left
-
-    with_engine(run, settings=EngineSettings(max_cluster_version=version))

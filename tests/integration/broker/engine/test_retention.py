@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from tests.integration.broker.engine.harness import Engine, spec, with_engine
+from tests.integration.broker.engine.harness import Engine, running_engine, spec
 from tq.broker.engine.admin import retention
 from tq.broker.engine.admin.retention import RETENTION_CHUNK
 from tq.broker.engine.backend import EngineSettings
@@ -74,10 +74,10 @@ async def until_kept(engine: Engine, task_ids: set[bytes]) -> None:
     assert await kept(engine) == task_ids
 
 
-def test_scan_yields_the_disk_thread_between_steps() -> None:
+async def test_scan_yields_the_disk_thread_between_steps() -> None:
     store = CountingStore()
 
-    async def run(engine: Engine) -> None:
+    async with running_engine(store=store) as engine:
         await import_tasks(engine, *[ended(engine, created_days=8, ended_days=1) for _ in range(5_000)])
         look = asyncio.ensure_future(purge(engine, COMPLETED, 7 * DAY_MS))
         read = [store.read_rows]
@@ -90,13 +90,11 @@ def test_scan_yields_the_disk_thread_between_steps() -> None:
         # At most one step is in flight at the request, and one more runs before its reply.
         assert max(after - before for before, after in zip(read, read[1:], strict=False)) <= 1_000
 
-    with_engine(run, store=store)
 
-
-def test_recent_tasks_are_not_rescanned() -> None:
+async def test_recent_tasks_are_not_rescanned() -> None:
     store = CountingStore()
 
-    async def run(engine: Engine) -> None:
+    async with running_engine(store=store) as engine:
         await import_tasks(engine, *[ended(engine, created_days=8, ended_days=1) for _ in range(2_000)])
         assert await purge(engine, COMPLETED, 7 * DAY_MS) == 0
         read = store.read_rows
@@ -106,24 +104,20 @@ def test_recent_tasks_are_not_rescanned() -> None:
         engine.clock.advance(6 * DAY_MS)
         assert await purge(engine, COMPLETED, 7 * DAY_MS) == 2_000
 
-    with_engine(run, store=store)
 
-
-def test_new_tasks_are_not_read_before_they_can_be_old() -> None:
+async def test_new_tasks_are_not_read_before_they_can_be_old() -> None:
     store = CountingStore()
 
-    async def run(engine: Engine) -> None:
+    async with running_engine(store=store) as engine:
         for task_id in await engine.submit(*[spec() for _ in range(500)]):
             await engine.call(Cancel(task_id))
         read = store.read_rows
         assert await purge(engine, CANCELLED, DAY_MS) == 0
         assert store.read_rows - read <= 1
 
-    with_engine(run, store=store)
 
-
-def test_old_import_is_deleted_despite_newer_tasks_before_it() -> None:
-    async def run(engine: Engine) -> None:
+async def test_old_import_is_deleted_despite_newer_tasks_before_it() -> None:
+    async with running_engine(settings=WEEK) as engine:
         young = ended(engine, created_days=1, ended_days=1)
         old = ended(engine, created_days=9, ended_days=8)
         later = ended(engine, created_days=9, ended_days=6)
@@ -134,29 +128,23 @@ def test_old_import_is_deleted_despite_newer_tasks_before_it() -> None:
         await engine.backend.catch_up()
         await until_kept(engine, {young.task_id})
 
-    with_engine(run, settings=WEEK)
 
-
-def test_imported_task_goes_in_time_after_a_restart_too() -> None:
+async def test_imported_task_goes_in_time_after_a_restart_too() -> None:
     store, log = MemoryStore(), MemoryLog()
 
-    async def before(engine: Engine) -> tuple[bytes, int]:
+    async with running_engine(store=store, log=log, settings=WEEK) as engine:
         young = ended(engine, created_days=1, ended_days=1)
         await import_tasks(engine, young, ended(engine, created_days=9, ended_days=6))
-        return young.task_id, engine.clock.now_ms()
+        young_id, now_ms = young.task_id, engine.clock.now_ms()
 
-    young_id, now_ms = with_engine(before, store=store, log=log, settings=WEEK)
-
-    async def after(engine: Engine) -> None:
+    async with running_engine(store=store, log=log, settings=WEEK) as engine:
         engine.clock.advance(now_ms - engine.clock.now_ms() + 2 * DAY_MS)
         await engine.backend.catch_up()
         await until_kept(engine, {young_id})
 
-    with_engine(after, store=store, log=log, settings=WEEK)
-
 
 @pytest.mark.parametrize("seed", range(20))
-def test_scan_finds_exactly_the_old_tasks_under_random_changes(
+async def test_scan_finds_exactly_the_old_tasks_under_random_changes(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(retention, "STEP_ROWS", 3)
@@ -165,7 +153,7 @@ def test_scan_finds_exactly_the_old_tasks_under_random_changes(
     print(f"seed {seed}")
     rng = Random(seed)  # noqa: S311
 
-    async def run(engine: Engine) -> None:
+    async with running_engine() as engine:
         waiting: list[bytes] = []
         ended_ms: dict[bytes, int] = {}
         for _ in range(300):
@@ -199,21 +187,19 @@ def test_scan_finds_exactly_the_old_tasks_under_random_changes(
                     assert await kept(engine, CANCELLED) == set(ended_ms)
             engine.clock.advance(rng.randint(0, 3))
 
-    with_engine(run)
 
-
-def test_restart_does_not_rescan_recent_history() -> None:
+async def test_restart_does_not_rescan_recent_history() -> None:
     store, log = CountingStore(), MemoryLog()
-    with_engine(
-        lambda engine: engine.submit(*[spec(expires_at_ms=1) for _ in range(500)]), store=store, log=log
-    )
+    async with running_engine(store=store, log=log) as engine:
+        await engine.submit(*[spec(expires_at_ms=1) for _ in range(500)])
 
-    assert with_engine(lambda engine: purge(engine, EXPIRED, 60_000), store=store, log=log) == 0
+    async with running_engine(store=store, log=log) as engine:
+        assert await purge(engine, EXPIRED, 60_000) == 0
     assert store.read_rows == 1
 
 
-def test_count_limit_keeps_the_newest_completed_tasks_and_all_dead_letters() -> None:
-    async def run(engine: Engine) -> None:
+async def test_count_limit_keeps_the_newest_completed_tasks_and_all_dead_letters() -> None:
+    async with running_engine(settings=EngineSettings(max_completed_tasks=5)) as engine:
         dead = ended(engine, created_days=1, ended_days=1, state=DEAD_LETTER)
         tasks = [
             ended(engine, created_days=1, ended_days=1)._replace(queue=f"q{number % 3}")
@@ -226,11 +212,9 @@ def test_count_limit_keeps_the_newest_completed_tasks_and_all_dead_letters() -> 
         await until_kept(engine, {task.task_id for task in tasks[-5:]})
         assert await kept(engine, DEAD_LETTER) == {dead.task_id}
 
-    with_engine(run, settings=EngineSettings(max_completed_tasks=5))
 
-
-def test_size_limit_deletes_the_earliest_completed_tasks_and_no_more() -> None:
-    async def run(engine: Engine) -> None:
+async def test_size_limit_deletes_the_earliest_completed_tasks_and_no_more() -> None:
+    async with running_engine(settings=EngineSettings(max_history_bytes=55_000)) as engine:
         tasks = [
             ended(engine, created_days=1, ended_days=1)._replace(payload=bytes(10_000)) for _ in range(20)
         ]
@@ -238,5 +222,3 @@ def test_size_limit_deletes_the_earliest_completed_tasks_and_no_more() -> None:
         for _ in range(2):
             await engine.backend.catch_up()
             await until_kept(engine, {task.task_id for task in tasks[-5:]})
-
-    with_engine(run, settings=EngineSettings(max_history_bytes=55_000))

@@ -9,7 +9,7 @@ import msgpack
 import pytest
 
 from tests.integration.broker.engine.failing import fail
-from tests.integration.broker.engine.harness import spec, with_engine
+from tests.integration.broker.engine.harness import running_engine, spec
 from tq.broker.engine.queries import arguments, search, throttle
 from tq.errors import BadRequest, BrokerUnavailable
 from tq.ids import new_id
@@ -60,7 +60,7 @@ def short_steps(monkeypatch):
         ({"text": "4017", "state": PENDING, "queue": "mail"}, "receipt"),
     ],
 )
-def test_a_task_must_match_every_filter(filters, expected):
+async def test_a_task_must_match_every_filter(filters, expected, engine):
     specs = {
         "receipt": spec(
             "shop.send_receipt", call(4017, currency="EUR"), queue="mail", metadata={"tenant": "acme"}
@@ -71,93 +71,80 @@ def test_a_task_must_match_every_filter(filters, expected):
     }
     dead = spec("charge", b"order 4017")
 
-    async def scenario(engine):
-        await engine.submit(*specs.values())
-        await (await engine.worker(types=("report",))).delivered(1)
-        await fail(engine, dead)
-        return await matches(engine, **filters)
+    await engine.submit(*specs.values())
+    await (await engine.worker(types=("report",))).delivered(1)
+    await fail(engine, dead)
 
-    assert with_engine(scenario) == [(specs | {"dead": dead})[name].task_id for name in expected.split()]
+    assert await matches(engine, **filters) == [
+        (specs | {"dead": dead})[name].task_id for name in expected.split()
+    ]
 
 
 @pytest.mark.usefixtures("short_steps")
-def test_requests_are_bounded_and_resume_while_tasks_change():
-    async def scenario(engine):
-        ids = await engine.submit(*(spec(payload=b"hit" if n < 10 else b"miss") for n in range(30)))
-        first = await engine.call(SearchTasks("hit"))
-        assert (first.tasks, first.scanned) == ((), 8)
+async def test_requests_are_bounded_and_resume_while_tasks_change(engine):
+    ids = await engine.submit(*(spec(payload=b"hit" if n < 10 else b"miss") for n in range(30)))
+    first = await engine.call(SearchTasks("hit"))
+    assert (first.tasks, first.scanned) == ((), 8)
 
-        await engine.call(CancelMany(tuple(ids[:5])))
-        await engine.call(ForgetMany((ids[0],)))
-        await engine.submit(spec(payload=b"hit"))
-        found, cursor = [], first.next_cursor
-        while cursor:
-            page = await engine.call(SearchTasks("hit", limit=3, cursor=cursor))
-            assert len(page.tasks) <= 3
-            found += [task.task_id for task in page.tasks]
-            cursor = page.next_cursor
-        assert found == ids[9:0:-1]
-
-    with_engine(scenario)
+    await engine.call(CancelMany(tuple(ids[:5])))
+    await engine.call(ForgetMany((ids[0],)))
+    await engine.submit(spec(payload=b"hit"))
+    found, cursor = [], first.next_cursor
+    while cursor:
+        page = await engine.call(SearchTasks("hit", limit=3, cursor=cursor))
+        assert len(page.tasks) <= 3
+        found += [task.task_id for task in page.tasks]
+        cursor = page.next_cursor
+    assert found == ids[9:0:-1]
 
 
-def test_a_slow_request_replies_with_a_cursor(monkeypatch):
+async def test_a_slow_request_replies_with_a_cursor(monkeypatch, engine):
     monkeypatch.setattr(search, "STEP_NS_MAX", 0)
     monkeypatch.setattr(search, "REQUEST_MS_MAX", 0)
 
-    async def scenario(engine):
-        await engine.submit(spec(), spec(), spec())
-        return [page.scanned for page in await pages(engine, text="absent")]
+    await engine.submit(spec(), spec(), spec())
 
-    assert with_engine(scenario) == [1, 1, 1]
+    assert [page.scanned for page in await pages(engine, text="absent")] == [1, 1, 1]
 
 
 @pytest.mark.usefixtures("short_steps")
-def test_a_time_range_skips_newer_and_older_tasks():
-    async def scenario(engine):
-        start_ms, ids = engine.clock.now_ms(), []
-        for _ in range(100):
-            ids += await engine.submit(spec())
-            engine.clock.advance(1)
-        for first, last in ((0, 1), (40, 43), (97, 200)):
-            found = await pages(engine, since_ms=start_ms + first, until_ms=start_ms + last)
-            assert [task.task_id for page in found for task in page.tasks] == ids[first:last][::-1]
-            assert sum(page.scanned for page in found) <= 8
-
-    with_engine(scenario)
+async def test_a_time_range_skips_newer_and_older_tasks(engine):
+    start_ms, ids = engine.clock.now_ms(), []
+    for _ in range(100):
+        ids += await engine.submit(spec())
+        engine.clock.advance(1)
+    for first, last in ((0, 1), (40, 43), (97, 200)):
+        found = await pages(engine, since_ms=start_ms + first, until_ms=start_ms + last)
+        assert [task.task_id for page in found for task in page.tasks] == ids[first:last][::-1]
+        assert sum(page.scanned for page in found) <= 8
 
 
 @pytest.mark.usefixtures("short_steps")
-def test_a_time_range_finds_tasks_around_imported_ones():
-    async def scenario(engine):
-        now_ms = engine.clock.now_ms()
-        recent = await engine.submit(*(spec() for _ in range(10)))
-        old = EndedTask(new_id(), "echo", COMPLETED, created_ms=now_ms - 9_000, ended_ms=now_ms - 8_000)
-        await engine.call(Import((old,)))
-        recent += await engine.submit(*(spec() for _ in range(10)))
+async def test_a_time_range_finds_tasks_around_imported_ones(engine):
+    now_ms = engine.clock.now_ms()
+    recent = await engine.submit(*(spec() for _ in range(10)))
+    old = EndedTask(new_id(), "echo", COMPLETED, created_ms=now_ms - 9_000, ended_ms=now_ms - 8_000)
+    await engine.call(Import((old,)))
+    recent += await engine.submit(*(spec() for _ in range(10)))
 
-        assert await matches(engine, since_ms=now_ms) == recent[::-1]
-        assert await matches(engine, until_ms=now_ms) == [old.task_id]
-
-    with_engine(scenario)
+    assert await matches(engine, since_ms=now_ms) == recent[::-1]
+    assert await matches(engine, until_ms=now_ms) == [old.task_id]
 
 
-def test_an_empty_time_range_is_rejected():
+async def test_an_empty_time_range_is_rejected():
     with pytest.raises(BadRequest, match="since must be earlier than until"):
-        with_engine(lambda engine: engine.call(SearchTasks(since_ms=5, until_ms=5)))
+        async with running_engine() as engine:
+            await engine.call(SearchTasks(since_ms=5, until_ms=5))
 
 
-def test_excess_searches_are_refused_and_shutdown_ends_the_others():
-    async def scenario(engine):
-        await engine.submit(spec())
-        replies = [engine.begin(SearchTasks()) for _ in range(search.SEARCHES_MAX + 1)]
-        with pytest.raises(BrokerUnavailable, match="searches are already running"):
-            await replies.pop()
-        await engine.backend.stop()
-        for error in await asyncio.gather(*replies, return_exceptions=True):
-            assert "stopping" in error.text
-
-    with_engine(scenario)
+async def test_excess_searches_are_refused_and_shutdown_ends_the_others(engine):
+    await engine.submit(spec())
+    replies = [engine.begin(SearchTasks()) for _ in range(search.SEARCHES_MAX + 1)]
+    with pytest.raises(BrokerUnavailable, match="searches are already running"):
+        await replies.pop()
+    await engine.backend.stop()
+    for error in await asyncio.gather(*replies, return_exceptions=True):
+        assert "stopping" in error.text
 
 
 def test_the_pause_grows_with_the_load_and_ends_with_it():
@@ -190,23 +177,22 @@ def test_the_pause_grows_with_the_load_and_ends_with_it():
         (b"", ""),
     ],
 )
-def test_lists_and_searches_summarize_arguments(payload, summary):
-    async def scenario(engine):
-        await fail(engine, spec(payload=payload))
-        await engine.submit(spec("other", payload))
-        for request in (ListTasks(with_arguments=True), SearchTasks()):
-            assert [task.arguments for task in (await engine.call(request)).tasks] == [summary] * 2
-        assert [task.arguments for task in (await engine.call(ListTasks())).tasks] == [""] * 2
-
-    with_engine(scenario)
+async def test_lists_and_searches_summarize_arguments(engine, payload, summary):
+    await fail(engine, spec(payload=payload))
+    await engine.submit(spec("other", payload))
+    for request in (ListTasks(with_arguments=True), SearchTasks()):
+        assert [task.arguments for task in (await engine.call(request)).tasks] == [summary] * 2
+    assert [task.arguments for task in (await engine.call(ListTasks())).tasks] == [""] * 2
 
 
-def test_a_page_stops_decoding_and_then_reading_at_its_budget(monkeypatch):
+async def test_a_page_stops_decoding_and_then_reading_at_its_budget(monkeypatch, engine):
     monkeypatch.setattr(arguments, "PAGE_DECODED_BYTES_MAX", 5)
     monkeypatch.setattr(arguments, "PAGE_READ_BYTES_MAX", 10)
 
-    async def scenario(engine):
-        await engine.submit(*(spec(payload=b"hello") for _ in range(3)))
-        return [task.arguments for task in (await engine.call(ListTasks(with_arguments=True))).tasks]
+    await engine.submit(*(spec(payload=b"hello") for _ in range(3)))
 
-    assert with_engine(scenario) == ["hello", "(5 bytes)", "…"]
+    assert [task.arguments for task in (await engine.call(ListTasks(with_arguments=True))).tasks] == [
+        "hello",
+        "(5 bytes)",
+        "…",
+    ]

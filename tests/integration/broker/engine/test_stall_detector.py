@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from tests.integration.broker.engine.harness import Engine, spec, with_engine
+from tests.integration.broker.engine.harness import Engine, running_engine, spec
 from tq.broker.engine.backend import SWEEP_SECONDS, EngineSettings
 from tq.ids import new_id
 from tq.limits import HEARTBEAT_MS_MAX
@@ -103,7 +103,6 @@ async def is_given_up(engine: Engine, task_id: bytes, after_ms: int) -> None:
 @pytest.mark.parametrize(
     "case", [settles, comes_back, is_lost_later, is_lost_after_a_heartbeat, has_left_first, ran_before]
 )
-def test_stall_does_not_count_against_workers(
-    case: Callable[[Engine], Awaitable[None]],
-) -> None:
-    with_engine(case)
+async def test_stall_does_not_count_against_workers(case: Callable[[Engine], Awaitable[None]]) -> None:
+    async with running_engine() as engine:
+        await case(engine)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.integration.broker.engine.harness import spec, with_engine
+from tests.integration.broker.engine.harness import running_engine, spec
 from tests.unit.broker.machine.harness import Node
 from tq.broker.engine.reporting.counters import TaskCounters
 from tq.broker.engine.reporting.timings import TimingHistory
@@ -25,14 +25,12 @@ async def attempt(engine, task_type, ms, *causes):
     return ids
 
 
-def test_types_are_ordered_by_total_time_and_only_real_failures_count():
-    async def scenario(engine):
+async def test_types_are_ordered_by_total_time_and_only_real_failures_count():
+    async with running_engine() as engine:
         await attempt(engine, "quick", 8, Cause.DONE, Cause.DONE, Cause.DONE, Cause.ERROR, Cause.SNOOZED)
         (parent,) = await attempt(engine, "slow", 700, Cause.FATAL)
         await engine.submit(spec("dependent", dependencies=(parent,)), spec("waiting"))
-        return await engine.call(GetTimings())
-
-    found = with_engine(scenario)
+        found = await engine.call(GetTimings())
 
     assert [(*one[:6], one.error_rate) for one in found.types] == [
         ("slow", 0, 1, 1, 700, 700, 1.0),
@@ -43,40 +41,34 @@ def test_types_are_ordered_by_total_time_and_only_real_failures_count():
     assert found.window_ms == 708
 
 
-def test_percentiles_do_not_contradict_the_total():
-    async def scenario(engine):
+async def test_percentiles_do_not_contradict_the_total():
+    async with running_engine() as engine:
         await attempt(engine, "many", 1_100, *[Cause.DONE] * 20)
         await attempt(engine, "one", 1_100, Cause.DONE)
-        return (await engine.call(GetTimings())).types
-
-    many, one = with_engine(scenario)
+        many, one = (await engine.call(GetTimings())).types
 
     assert (one.p50_ms, one.p99_ms) == (1_100, 1_100)
     assert 1_100 <= many.p50_ms <= 1_200
 
 
-def test_the_window_leaves_out_earlier_attempts():
-    async def scenario(engine):
+async def test_the_window_leaves_out_earlier_attempts():
+    async with running_engine() as engine:
         await attempt(engine, "early", 5, Cause.DONE)
         for _ in range(3):
             engine.clock.advance(60_000)
             engine.backend._admin.sample()
         await attempt(engine, "late", 1, Cause.DONE)
-        return [await engine.call(GetTimings(minutes)) for minutes in (1, 60)]
-
-    minute, hour = with_engine(scenario)
+        minute, hour = [await engine.call(GetTimings(minutes)) for minutes in (1, 60)]
 
     assert ([one.task_type for one in minute.types], minute.window_ms) == (["late"], 60_001)
     assert [one.task_type for one in hour.types] == ["early", "late"]
 
 
-def test_types_beyond_the_limit_share_a_row():
-    async def scenario(engine):
+async def test_types_beyond_the_limit_share_a_row():
+    async with running_engine() as engine:
         for number in range(LABELS_MAX + 5):
             await attempt(engine, f"type-{number}", 1, Cause.DONE)
-        return (await engine.call(GetTimings())).types
-
-    types = with_engine(scenario)
+        types = (await engine.call(GetTimings())).types
 
     assert (len(types), types[0].task_type, types[0].completed) == (LABELS_MAX + 1, "other", 5)
 

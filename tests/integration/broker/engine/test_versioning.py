@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.integration.broker.engine.harness import Engine, spec, with_engine
+from tests.integration.broker.engine.harness import Engine, running_engine, spec
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.reporting.health import Standalone
 from tq.broker.engine.versioning import DIGESTS_MAX
@@ -31,106 +31,102 @@ async def idle_digests(engine: Engine) -> dict[int, bytes]:
     return dict(engine.backend.versions.digests())
 
 
-def test_native_backend_handles_every_operation_and_rejects_anything_else() -> None:
-    async def run(engine: Engine) -> None:
-        assert set(engine.backend.handlers()) == set(OPERATIONS)
-        with pytest.raises(Unsupported, match="Done"):
-            await engine.call(Done())
-
-    with_engine(run)
+async def test_native_backend_handles_every_operation_and_rejects_anything_else(engine: Engine) -> None:
+    assert set(engine.backend.handlers()) == set(OPERATIONS)
+    with pytest.raises(Unsupported, match="Done"):
+        await engine.call(Done())
 
 
-def test_single_node_raises_the_version_once_unless_held_and_never_lowers_it() -> None:
+async def test_single_node_raises_the_version_once_unless_held_and_never_lowers_it() -> None:
     store, log = MemoryStore(), MemoryLog()
 
-    versions = [
-        with_engine(current_version, store=store, log=log, settings=one) for one in (HELD, None, None, HELD)
-    ]
+    versions = []
+    for settings in (HELD, None, None, HELD):
+        async with running_engine(store=store, log=log, settings=settings) as engine:
+            versions.append(await current_version(engine))
 
     assert versions == [1, *[SUPPORTED_VERSION] * 3]
     assert len(log.entries) == 1
 
 
-def test_new_version_is_reported_before_replay_stores_it_and_again_on_recovery() -> None:
+async def test_new_version_is_reported_before_replay_stores_it_and_again_on_recovery() -> None:
     store, log, seen = MemoryStore(), MemoryLog(), []
-    with_engine(current_version, log=log)
+    async with running_engine(log=log) as engine:
+        await current_version(engine)
 
     def on_version(version: int) -> None:
         seen.append((version, len(list(store.scan(Table.META)))))
 
     for _ in range(2):
-        with_engine(current_version, store=store, log=log, on_version=on_version)
+        async with running_engine(store=store, log=log, on_version=on_version) as engine:
+            await current_version(engine)
 
     assert seen == [(1, 0), (SUPPORTED_VERSION, 0), (SUPPORTED_VERSION, 1)]
 
 
-def test_held_version_rejects_update_task_by_name_without_logging_it() -> None:
-    async def run(engine: Engine) -> None:
+async def test_held_version_rejects_update_task_by_name_without_logging_it() -> None:
+    async with running_engine(settings=HELD) as engine:
         engine.backend.versions.raise_to(2)
         (task_id,) = await engine.submit(spec())
         with pytest.raises(Unsupported, match="UpdateTask needs cluster version 2"):
             await engine.call(UpdateTask(task_id, 7))
         assert len(engine.log.entries) == 1
 
-    with_engine(run, settings=HELD)
 
-
-def test_member_raises_the_version_only_when_asked() -> None:
-    async def run(engine: Engine) -> None:
+async def test_member_raises_the_version_only_when_asked() -> None:
+    async with running_engine(cluster=MEMBER) as engine:
         assert engine.backend.versions.current == 1
         engine.backend.versions.raise_to(2)
         await engine.submit(spec())
         assert engine.backend.versions.current == 2
 
-    with_engine(run, cluster=MEMBER)
-
 
 @pytest.mark.parametrize("keeps_store", [True, False])
-def test_update_survives_a_restart(keeps_store: bool) -> None:
+async def test_update_survives_a_restart(keeps_store: bool) -> None:
     store, log, task = MemoryStore(), MemoryLog(), spec(delay_ms=60_000)
 
-    async def update(engine: Engine) -> None:
+    async with running_engine(store=store, log=log) as engine:
         await engine.submit(task)
         with pytest.raises(BadRequest, match="nothing to update"):
             await engine.call(UpdateTask(task.task_id))
         await engine.call(UpdateTask(task.task_id, 0, True))
-
-    with_engine(update, store=store, log=log)
-    view = with_engine(
-        lambda engine: engine.call(GetTask(task.task_id)), store=store if keeps_store else None, log=log
-    )
+    async with running_engine(store=store if keeps_store else None, log=log) as engine:
+        view = await engine.call(GetTask(task.task_id))
 
     assert (view.state, view.priority) == (PENDING, 0)
 
 
-def test_digests_agree_between_replicas_until_one_applies_a_different_rule(
+async def test_digests_agree_between_replicas_until_one_applies_a_different_rule(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     store, log = MemoryStore(), MemoryLog()
 
-    async def run(engine: Engine) -> dict[int, bytes]:
+    async with running_engine(store=store, log=log, cluster=MEMBER) as engine:
         (root,) = await engine.submit(spec())
         for _ in range(DIGESTS_MAX):
             engine.clock.advance(1_000)
             await engine.submit(spec(dependencies=(root,)))
         await engine.call(Cancel(root))
-        return await idle_digests(engine)
+        leader = await idle_digests(engine)
 
-    leader = with_engine(run, store=store, log=log, cluster=MEMBER)
     last = log.last_index
     assert len(leader) == DIGESTS_MAX
-    assert with_engine(idle_digests, log=log, cluster=MEMBER) == leader
-    assert with_engine(idle_digests, store=store, log=log, cluster=MEMBER) == {last: leader[last]}
+    async with running_engine(log=log, cluster=MEMBER) as engine:
+        assert await idle_digests(engine) == leader
+    async with running_engine(store=store, log=log, cluster=MEMBER) as engine:
+        assert await idle_digests(engine) == {last: leader[last]}
 
     monkeypatch.setattr(finalize, "DEAD_LETTER", CANCELLED)
-    diverged = with_engine(idle_digests, log=log, cluster=MEMBER)
+    async with running_engine(log=log, cluster=MEMBER) as engine:
+        diverged = await idle_digests(engine)
     assert [index for index in leader if diverged[index] != leader[index]] == [last]
 
 
-def test_health_includes_the_cluster_problems() -> None:
+async def test_health_includes_the_cluster_problems() -> None:
     cluster = Standalone("", ("n2 is unreachable",), ("state differs from n3",))
 
-    health = with_engine(lambda engine: engine.call(GetHealth()), cluster=cluster)
+    async with running_engine(cluster=cluster) as engine:
+        health = await engine.call(GetHealth())
 
     assert (health.status, health.takes_tasks) == ("degraded", False)
     assert {"n2 is unreachable", "state differs from n3"} < set(health.problems)

@@ -7,7 +7,7 @@ from threading import Event
 
 import pytest
 
-from tests.integration.broker.engine.harness import Engine, FakePeer, spec, with_engine
+from tests.integration.broker.engine.harness import Engine, FakePeer, spec
 from tq.broker.engine.queries.watches import CHUNK_BYTES, CHUNK_TASKS
 from tq.ids import new_id
 from tq.messages import GetTask, ListTasks, Settle, SettleItem, TaskEnded, Watch, Watching
@@ -45,77 +45,64 @@ async def received(peer: FakePeer) -> list[bytes]:
 
 
 @pytest.mark.parametrize(("count", "chunk", "result"), [(7, 2, LONG), (1_200, CHUNK_TASKS, b"r")])
-def test_results_beyond_one_chunk_follow_in_order(count: int, chunk: int, result: bytes) -> None:
-    async def run(engine: Engine) -> None:
-        peer, unknown = FakePeer(), [new_id(), new_id()]
-        task_ids = await ended(engine, count, result)
-        watching = await watch(engine, [*task_ids, *unknown], peer)
-        found = [view.task_id for view in watching.ended]
-        assert len(found) == chunk
-        assert watching.unknown == tuple(unknown)
-        while len(found) < count:
-            found += await received(peer)
-        assert found == task_ids
+async def test_results_beyond_one_chunk_follow_in_order(
+    engine: Engine, count: int, chunk: int, result: bytes
+) -> None:
+    peer, unknown = FakePeer(), [new_id(), new_id()]
+    task_ids = await ended(engine, count, result)
+    watching = await watch(engine, [*task_ids, *unknown], peer)
+    found = [view.task_id for view in watching.ended]
+    assert len(found) == chunk
+    assert watching.unknown == tuple(unknown)
+    while len(found) < count:
+        found += await received(peer)
+    assert found == task_ids
 
-    with_engine(run)
+
+async def test_others_are_answered_between_the_chunks(engine: Engine) -> None:
+    peer = FakePeer()
+    task_ids = await ended(engine, 20, LONG)
+    watching = engine.begin(Watch(tuple(task_ids)), peer)
+    await engine.call(GetTask(task_ids[0]))
+    reply = await watching
+    await engine.call(ListTasks(limit=1))
+    assert isinstance(reply, Watching)
+    found = [view for push in peer.pushes if isinstance(push, TaskEnded) for view in push.tasks]
+    assert len(reply.ended) + len(found) < len(task_ids)
 
 
-def test_others_are_answered_between_the_chunks() -> None:
-    async def run(engine: Engine) -> None:
-        peer = FakePeer()
-        task_ids = await ended(engine, 20, LONG)
-        watching = engine.begin(Watch(tuple(task_ids)), peer)
-        await engine.call(GetTask(task_ids[0]))
-        reply = await watching
+async def test_a_peer_that_does_not_read_is_sent_no_more_until_it_does(engine: Engine) -> None:
+    peer = SlowPeer()
+    peer.is_behind = True
+    task_ids = await ended(engine, 6, LONG)
+    first = await watch(engine, task_ids, peer)
+    for _ in range(5):
+        await engine.call(ListTasks(limit=1), peer)
+    assert peer.pushes == []
+    peer.is_behind = False
+    found = [view.task_id for view in first.ended] + await received(peer) + await received(peer)
+    assert found == task_ids
+
+
+async def test_disconnect_stops_further_reads(engine: Engine) -> None:
+    peer = FakePeer()
+    task_ids = await ended(engine, 6, LONG)
+    await watch(engine, task_ids, peer)
+    engine.backend.disconnected(peer)
+    for _ in range(5):
         await engine.call(ListTasks(limit=1))
-        assert isinstance(reply, Watching)
-        found = [view for push in peer.pushes if isinstance(push, TaskEnded) for view in push.tasks]
-        assert len(reply.ended) + len(found) < len(task_ids)
-
-    with_engine(run)
+    assert peer.pushes == []
 
 
-def test_a_peer_that_does_not_read_is_sent_no_more_until_it_does() -> None:
-    async def run(engine: Engine) -> None:
-        peer = SlowPeer()
-        peer.is_behind = True
-        task_ids = await ended(engine, 6, LONG)
-        first = await watch(engine, task_ids, peer)
-        for _ in range(5):
-            await engine.call(ListTasks(limit=1), peer)
-        assert peer.pushes == []
-        peer.is_behind = False
-        found = [view.task_id for view in first.ended] + await received(peer) + await received(peer)
-        assert found == task_ids
-
-    with_engine(run)
-
-
-def test_disconnect_stops_further_reads() -> None:
-    async def run(engine: Engine) -> None:
-        peer = FakePeer()
-        task_ids = await ended(engine, 6, LONG)
-        await watch(engine, task_ids, peer)
-        engine.backend.disconnected(peer)
-        for _ in range(5):
-            await engine.call(ListTasks(limit=1))
-        assert peer.pushes == []
-
-    with_engine(run)
-
-
-def test_tasks_of_two_watches_of_one_peer_are_all_reported() -> None:
-    async def run(engine: Engine) -> None:
-        peer = FakePeer()
-        task_ids = await ended(engine, 10, LONG)
-        found = []
-        for half in (task_ids[:5], task_ids[5:]):
-            found += [view.task_id for view in (await watch(engine, half, peer)).ended]
-        while len(found) < len(task_ids):
-            found += await received(peer)
-        assert sorted(found) == sorted(task_ids)
-
-    with_engine(run)
+async def test_tasks_of_two_watches_of_one_peer_are_all_reported(engine: Engine) -> None:
+    peer = FakePeer()
+    task_ids = await ended(engine, 10, LONG)
+    found = []
+    for half in (task_ids[:5], task_ids[5:]):
+        found += [view.task_id for view in (await watch(engine, half, peer)).ended]
+    while len(found) < len(task_ids):
+        found += await received(peer)
+    assert sorted(found) == sorted(task_ids)
 
 
 class AskedPeer(FakePeer):
@@ -133,24 +120,21 @@ class AskedPeer(FakePeer):
         return not self.reads
 
 
-def test_overlapping_watches_send_each_result_once() -> None:
+async def test_overlapping_watches_send_each_result_once(engine: Engine) -> None:
     """Only one send loop may run per peer."""
 
-    async def run(engine: Engine) -> None:
-        peer, disk_goes_on = AskedPeer(), Event()
-        task_ids = await ended(engine, 10, LONG)
-        found = [view.task_id for view in (await watch(engine, task_ids[:4], peer)).ended]
-        engine.disk.run(disk_goes_on.wait)
-        other = engine.begin(GetTask(task_ids[0]), FakePeer())
-        peer.reads = True
-        await peer.asked.wait()
-        watching = asyncio.ensure_future(watch(engine, task_ids[4:], peer))
-        await asyncio.sleep(0)
-        disk_goes_on.set()
-        await other
-        found += [view.task_id for view in (await watching).ended]
-        while len(found) < len(task_ids):
-            found += await received(peer)
-        assert sorted(found) == sorted(task_ids)
-
-    with_engine(run)
+    peer, disk_goes_on = AskedPeer(), Event()
+    task_ids = await ended(engine, 10, LONG)
+    found = [view.task_id for view in (await watch(engine, task_ids[:4], peer)).ended]
+    engine.disk.run(disk_goes_on.wait)
+    other = engine.begin(GetTask(task_ids[0]), FakePeer())
+    peer.reads = True
+    await peer.asked.wait()
+    watching = asyncio.ensure_future(watch(engine, task_ids[4:], peer))
+    await asyncio.sleep(0)
+    disk_goes_on.set()
+    await other
+    found += [view.task_id for view in (await watching).ended]
+    while len(found) < len(task_ids):
+        found += await received(peer)
+    assert sorted(found) == sorted(task_ids)

@@ -3,7 +3,7 @@
 import msgpack
 import pytest
 
-from tests.integration.broker.engine.harness import spec, with_engine
+from tests.integration.broker.engine.harness import running_engine, spec
 from tests.integration.broker.engine.test_result_ttl import pass_time
 from tests.integration.broker.engine.test_retention import DAY_MS, WEEK, kept
 from tq.broker.engine.admin import retention
@@ -52,18 +52,17 @@ def ref(delivery, name):
     return StepRef(delivery.task_id, delivery.token, name)
 
 
-def test_a_result_is_delivered_as_the_next_input_after_its_retention_and_a_restart():
+async def test_a_result_is_delivered_as_the_next_input_after_its_retention_and_a_restart():
     store, log = MemoryStore(), MemoryLog()
 
-    async def before(engine):
+    async with running_engine(store=store, log=log, settings=WEEK) as engine:
         root = await send(engine, Composite(CHAIN, (call(), call(task_type="later"))))
         worker = await engine.worker()
         await settle(engine, worker, *await worker.delivered(1), "first")
         await pass_time(engine, 8 * DAY_MS)
         assert not (await engine.call(Purge(COMPLETED))).purged
-        return root, engine.clock
-
-    async def after(engine):
+        root, clock = root, engine.clock
+    async with running_engine(store=store, log=log, settings=WEEK, clock=clock) as engine:
         worker = await engine.worker(types=("later",))
         (delivery,) = await worker.delivered(1)
         assert msgpack.unpackb(delivery.payload) == [["first"], {}]
@@ -74,15 +73,12 @@ def test_a_result_is_delivered_as_the_next_input_after_its_retention_and_a_resta
         await pass_time(engine, 8 * DAY_MS)
         assert await kept(engine) == set()
 
-    root, clock = with_engine(before, store=store, log=log, settings=WEEK)
-    with_engine(after, store=store, log=log, settings=WEEK, clock=clock)
 
-
-def test_a_purge_gets_past_any_number_of_members(monkeypatch):
+async def test_a_purge_gets_past_any_number_of_members(monkeypatch):
     monkeypatch.setattr(retention, "STEP_ROWS", 2)
     monkeypatch.setattr(retention, "SEARCHED_ROWS_MAX", 2)
 
-    async def run(engine):
+    async with running_engine() as engine:
         await send(engine, Composite(GROUP, (call(),) * 8))
         await engine.submit(spec())
         worker = await engine.worker(capacity=9)
@@ -94,36 +90,31 @@ def test_a_purge_gets_past_any_number_of_members(monkeypatch):
                 break
         assert await kept(engine) == set()
 
-    with_engine(run)
+
+async def test_a_failed_workflow_shows_its_members_error_and_its_tree(engine):
+    root = await send(engine, Composite(CHAIN, (Composite(GROUP, (call(),) * 3), call(task_type="join"))))
+    worker = await engine.worker(capacity=3)
+    *others, failed = await worker.delivered(3)
+    await settle(engine, worker, failed, cause=Cause.FATAL, error=TRACEBACK)
+    for delivery in others:
+        await settle(engine, worker, delivery)
+    view = await engine.call(GetTask(root))
+    assert (view.state, view.error) == (DEAD_LETTER, TRACEBACK)
+
+    nodes = (await engine.call(GetWorkflow(root, members_max=2))).nodes
+    shape = [(node.depth, node.role, node.members, node.done, node.total) for node in nodes]
+    task = (2, TASK, 0, 1, 1)
+    assert shape == [(0, CHAIN, 2, 2, 4), (1, GROUP, 3, 2, 3), task, task, (1, TASK, 0, 0, 1)]
+    assert nodes[0].failed_id == failed.task_id
+    rest = await engine.call(GetWorkflow(nodes[1].task_id, offset=2))
+    assert (rest.parent_id, rest.nodes[1].task_id) == (root, failed.task_id)
+    assert len((await engine.call(GetWorkflow(root, nodes_max=2))).nodes) == 2
 
 
-def test_a_failed_workflow_shows_its_members_error_and_its_tree():
-    async def run(engine):
-        root = await send(engine, Composite(CHAIN, (Composite(GROUP, (call(),) * 3), call(task_type="join"))))
-        worker = await engine.worker(capacity=3)
-        *others, failed = await worker.delivered(3)
-        await settle(engine, worker, failed, cause=Cause.FATAL, error=TRACEBACK)
-        for delivery in others:
-            await settle(engine, worker, delivery)
-        view = await engine.call(GetTask(root))
-        assert (view.state, view.error) == (DEAD_LETTER, TRACEBACK)
-
-        nodes = (await engine.call(GetWorkflow(root, members_max=2))).nodes
-        shape = [(node.depth, node.role, node.members, node.done, node.total) for node in nodes]
-        task = (2, TASK, 0, 1, 1)
-        assert shape == [(0, CHAIN, 2, 2, 4), (1, GROUP, 3, 2, 3), task, task, (1, TASK, 0, 0, 1)]
-        assert nodes[0].failed_id == failed.task_id
-        rest = await engine.call(GetWorkflow(nodes[1].task_id, offset=2))
-        assert (rest.parent_id, rest.nodes[1].task_id) == (root, failed.task_id)
-        assert len((await engine.call(GetWorkflow(root, nodes_max=2))).nodes) == 2
-
-    with_engine(run)
-
-
-def test_a_resumed_task_loads_its_steps_in_pages(monkeypatch):
+async def test_a_resumed_task_loads_its_steps_in_pages(monkeypatch):
     monkeypatch.setattr(reader, "PAGE_BYTES_MAX", 4)
 
-    async def run(engine):
+    async with running_engine() as engine:
         worker = await engine.worker()
         (task_id,) = await engine.submit(spec())
         (first,) = await worker.delivered(1)
@@ -152,27 +143,23 @@ def test_a_resumed_task_loads_its_steps_in_pages(monkeypatch):
         with pytest.raises(LeaseLost):
             await engine.call(LoadSteps(task_id, first.token))
 
-    with_engine(run)
 
-
-def test_a_failed_call_is_listed_with_its_reason():
-    async def run(engine):
-        worker = await engine.worker(capacity=2)
-        (task_id,) = await engine.submit(spec())
-        assert await engine.call(ListSteps(task_id)) == ((), 0)
-        await send(engine, call(), ref(*await worker.delivered(1), "label"))
-        assert (await engine.call(ListSteps(task_id))).steps[0].state == WAITING
-        await settle(engine, worker, *await worker.delivered(1), cause=Cause.FATAL, error=TRACEBACK)
-        (step,) = (await engine.call(ListSteps(task_id))).steps
-        assert (step.state, step.error) == (FAILED, "fatal: ValueError: broken")
-
-    with_engine(run)
+async def test_a_failed_call_is_listed_with_its_reason(engine):
+    worker = await engine.worker(capacity=2)
+    (task_id,) = await engine.submit(spec())
+    assert await engine.call(ListSteps(task_id)) == ((), 0)
+    await send(engine, call(), ref(*await worker.delivered(1), "label"))
+    assert (await engine.call(ListSteps(task_id))).steps[0].state == WAITING
+    await settle(engine, worker, *await worker.delivered(1), cause=Cause.FATAL, error=TRACEBACK)
+    (step,) = (await engine.call(ListSteps(task_id))).steps
+    assert (step.state, step.error) == (FAILED, "fatal: ValueError: broken")
 
 
 @pytest.mark.parametrize("request_type", [GetWorkflow, ListSteps])
-def test_an_unknown_task_is_not_found(request_type):
+async def test_an_unknown_task_is_not_found(request_type):
     with pytest.raises(TaskNotFound):
-        with_engine(lambda engine: engine.call(request_type(new_id())))
+        async with running_engine() as engine:
+            await engine.call(request_type(new_id()))
 
 
 @pytest.mark.parametrize(
@@ -184,21 +171,21 @@ def test_an_unknown_task_is_not_found(request_type):
         (lambda part: part._replace(nodes=(part.nodes[0]._replace(input_mode=1),)), "takes no payload"),
     ],
 )
-def test_a_malformed_part_is_refused(change, text):
+async def test_a_malformed_part_is_refused(change, text):
     (part,) = plan(Composite(GROUP, (call(),)), new_id)
     with pytest.raises(BadRequest, match=text):
-        with_engine(lambda engine: engine.call(change(part)))
+        async with running_engine() as engine:
+            await engine.call(change(part))
 
 
-def test_a_full_queue_refuses_a_workflow():
-    async def run(engine):
+async def test_a_full_queue_refuses_a_workflow():
+    async with running_engine(settings=EngineSettings(max_queue_depth=3)) as engine:
         await send(engine, Composite(GROUP, (call(),) * 2))
         with pytest.raises(QueueFull):
             await send(engine, Composite(GROUP, (call(),) * 2))
 
-    with_engine(run, settings=EngineSettings(max_queue_depth=3))
 
-
-def test_workflows_wait_for_cluster_version_2():
+async def test_workflows_wait_for_cluster_version_2():
     with pytest.raises(Unsupported, match="a workflow needs cluster version 2"):
-        with_engine(lambda engine: send(engine, call()), settings=EngineSettings(max_cluster_version=1))
+        async with running_engine(settings=EngineSettings(max_cluster_version=1)) as engine:
+            await send(engine, call())

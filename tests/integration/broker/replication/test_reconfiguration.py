@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.support.logged import Logged, logged
+from tests.support.logged import logged
 from tq.broker.replication.cluster.reconfiguration import Reconfigurator
 from tq.broker.replication.raft.membership import Configuration
 from tq.errors import BadRequest, BrokerUnavailable, TqError
@@ -59,18 +59,14 @@ async def probe_unreachable(node: str, address: str) -> str:
     return "connection refused"
 
 
-def error_of(log: Log, action: Callable[[Reconfigurator], Awaitable[None]]) -> TqError | None:
+async def error_of(log: Log, action: Callable[[Reconfigurator], Awaitable[None]]) -> TqError | None:
     """Run the action on n1 and return its error, if any."""
-
-    async def attempt() -> TqError | None:
-        reconfigurator = reconfigurator_of(log)
-        try:
-            await action(reconfigurator)
-        except TqError as error:
-            return error
-        return None
-
-    return asyncio.run(asyncio.wait_for(attempt(), 60))
+    reconfigurator = reconfigurator_of(log)
+    try:
+        await action(reconfigurator)
+    except TqError as error:
+        return error
+    return None
 
 
 @pytest.mark.parametrize(
@@ -82,26 +78,28 @@ def error_of(log: Log, action: Callable[[Reconfigurator], Awaitable[None]]) -> T
     ],
     ids=["disconnected", "frozen", "behind"],
 )
-def test_transfer_to_an_unfit_target_is_rejected_at_once(target: str, kind: type[TqError], text: str) -> None:
+async def test_transfer_to_an_unfit_target_is_rejected_at_once(
+    target: str, kind: type[TqError], text: str
+) -> None:
     log = Log(of("n1 n2 n3 n4 frozen"))
-    error = error_of(log, lambda n1: n1.transfer(target))
+    error = await error_of(log, lambda n1: n1.transfer(target))
     assert isinstance(error, kind)
     assert text in error.text
     assert log.calls == []
 
 
-def test_responsive_up_to_date_voter_can_take_over() -> None:
+async def test_responsive_up_to_date_voter_can_take_over() -> None:
     log = Log(of("n1 frozen n2 n3 n4"))
     log.status = SimpleNamespace(match={"frozen": 2_000, "n2": 2_000, "n3": 1_000}, last_index=2_000)
-    assert error_of(log, lambda n1: n1.transfer("n2")) is None
-    assert error_of(log, lambda n1: n1.transfer()) is None
+    assert await error_of(log, lambda n1: n1.transfer("n2")) is None
+    assert await error_of(log, lambda n1: n1.transfer()) is None
     assert log.calls == ["n2", "n2"]
 
 
-def test_last_voter_cannot_be_removed_or_transfer_leadership() -> None:
+async def test_last_voter_cannot_be_removed_or_transfer_leadership() -> None:
     log = Log(of("n1"))
-    assert isinstance(error_of(log, lambda n1: n1.remove_node("n1")), BadRequest)
-    assert isinstance(error_of(log, lambda n1: n1.transfer()), BadRequest)
+    assert isinstance(await error_of(log, lambda n1: n1.remove_node("n1")), BadRequest)
+    assert isinstance(await error_of(log, lambda n1: n1.transfer()), BadRequest)
     assert log.calls == []
 
 
@@ -132,9 +130,9 @@ def test_last_voter_cannot_be_removed_or_transfer_leadership() -> None:
         "no name",
     ],
 )
-def test_invalid_id_or_address_is_rejected(node: str, address: str) -> None:
+async def test_invalid_id_or_address_is_rejected(node: str, address: str) -> None:
     log = Log(of("n1 n2"))
-    assert isinstance(error_of(log, lambda n1: n1.add_node(node, address, votes=True)), BadRequest)
+    assert isinstance(await error_of(log, lambda n1: n1.add_node(node, address, votes=True)), BadRequest)
     assert log.calls == []
 
 
@@ -143,22 +141,22 @@ def test_invalid_id_or_address_is_rejected(node: str, address: str) -> None:
     [("n5", "host-5.example:7379"), ("n5", "[::1]:7379"), ("10.0.0.5:7379", "10.0.0.5:7379")],
     ids=["name", "version 6", "of a plain list"],
 )
-def test_valid_id_and_address_are_accepted(node: str, address: str) -> None:
+async def test_valid_id_and_address_are_accepted(node: str, address: str) -> None:
     log = Log(of("n1 n2"))
-    assert error_of(log, lambda n1: n1.add_node(node, address, votes=True)) is None
+    assert await error_of(log, lambda n1: n1.add_node(node, address, votes=True)) is None
     assert len(log.calls) == 1
 
 
-def test_unreachable_new_address_is_rejected() -> None:
+async def test_unreachable_new_address_is_rejected() -> None:
     log = Log(of("n1 n2"))
-    error = error_of(log, lambda n1: n1.add_node("n2", "n2:2", votes=True))
+    error = await error_of(log, lambda n1: n1.add_node("n2", "n2:2", votes=True))
     assert isinstance(error, BadRequest)
     assert "n2 was not found at n2:2: connection refused" in error.text
     assert log.calls == []
-    assert error_of(log, lambda n1: n1.add_node("n2", "n2:1", votes=False)) is None
+    assert await error_of(log, lambda n1: n1.add_node("n2", "n2:1", votes=False)) is None
 
 
-def test_stuck_follower_is_logged(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stuck_follower_is_logged(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only n3 is stuck: n2 is up to date, n4 disconnected, n5 advancing and `frozen` unresponsive."""
     monkeypatch.setattr("tq.broker.replication.cluster.reconfiguration.POLL_SECONDS", 0.001)
     monkeypatch.setattr("tq.broker.replication.cluster.reconfiguration.STALL_SECONDS", 0.5)
@@ -166,7 +164,7 @@ def test_stuck_follower_is_logged(monkeypatch: pytest.MonkeyPatch) -> None:
     match = {"n2": 2_000, "n3": 1_000, "n4": 1_000, "n5": 1, "frozen": 1_000}
     log.status = SimpleNamespace(match=match, last_index=2_000)
 
-    async def test(output: Logged) -> None:
+    with logged() as output:
         reconfigurator = reconfigurator_of(log)
         reconfigurator.start()
         deadline = asyncio.get_running_loop().time() + 60
@@ -174,9 +172,6 @@ def test_stuck_follower_is_logged(monkeypatch: pytest.MonkeyPatch) -> None:
             log.status.match["n5"] += 1
             await asyncio.sleep(0)
         reconfigurator.stop()
-
-    with logged() as output:
-        asyncio.run(test(output))
     lines = output.lines("peer_stands_still")
     assert {line["peer"] for line in lines} == {"n3"}
     assert "n3 is 1000 entries behind and has made no progress" in lines[0]["message"]

@@ -6,8 +6,8 @@ import asyncio
 from contextlib import AsyncExitStack, suppress
 
 from tests.integration.broker.replication.live import until
-from tests.integration.broker.replication.transports import RecordingCallbacks, frame, run, transport
-from tests.support.logged import Logged, logged
+from tests.integration.broker.replication.transports import RecordingCallbacks, frame, transport
+from tests.support.logged import logged
 from tests.unit.broker.replication.single_core import SingleCore
 from tq.broker.replication.cluster.peer_disks import disk_mismatch_error
 from tq.broker.replication.raft.messages import PreVote, PreVoteRequest, Refusal, VoteRequest, WallTime
@@ -16,11 +16,11 @@ from tq.broker.replication.transport.handshake import NONCE_BYTES, PeerHello, pa
 ONES = [(1, b"%d" % number) for number in range(1, 6)]
 
 
-def test_refused_node_gets_the_reason_and_logs_it_once() -> None:
+async def test_refused_node_gets_the_reason_and_logs_it_once() -> None:
     def refuse(node: str, disk: str) -> bool:
         raise disk_mismatch_error(node)
 
-    async def test(log: Logged) -> None:
+    with logged() as log:
         callbacks = RecordingCallbacks()
         a, b = transport("a", callbacks), transport("b", RecordingCallbacks())
         b._check_disk = refuse
@@ -34,45 +34,36 @@ def test_refused_node_gets_the_reason_and_logs_it_once() -> None:
         for each in (a, b):
             await each.close()
 
-    with logged() as log:
-        run(lambda: test(log))
 
-
-def test_refusal_is_remembered_until_the_peer_speaks_as_one_of_the_cluster() -> None:
-    async def test() -> None:
-        callbacks = RecordingCallbacks()
-        async with AsyncExitStack() as stack:
-            a, b = transport("a", callbacks), transport("b", RecordingCallbacks())
-            for each in (a, b):
-                stack.push_async_callback(each.close)
-            host, port = await b.open("127.0.0.1", 0)
-            a.set_peers([("b", f"{host}:{port}")])
-            await until(lambda: bool(a.connected and b.connected))
-            b.send("a", Refusal(0, "it is none of ours"))
-            b.send("a", WallTime(0, 1))
-            await until(lambda: len(callbacks.heard) == 2)
-            assert a.refusals == {"b": "b refuses this node: it is none of ours"}
-            b.send("a", PreVoteRequest(1, 5, 9, 1))
-            await until(lambda: a.refusals == {})
-
-    run(test)
-
-
-def test_unauthenticated_peer_gets_no_reason() -> None:
-    async def test() -> None:
-        b = transport("b", RecordingCallbacks())
+async def test_refusal_is_remembered_until_the_peer_speaks_as_one_of_the_cluster() -> None:
+    callbacks = RecordingCallbacks()
+    async with AsyncExitStack() as stack:
+        a, b = transport("a", callbacks), transport("b", RecordingCallbacks())
+        for each in (a, b):
+            stack.push_async_callback(each.close)
         host, port = await b.open("127.0.0.1", 0)
-        reader, writer = await asyncio.open_connection(host, port)
-        hello = pack_hello(PeerHello("a", "uuid", 1, "b", "", b"n" * NONCE_BYTES))
-        writer.write(frame(hello) + frame(b"\0" * 32))
-        said = b""
-        with suppress(ConnectionError):
-            said = await reader.read(10_000)
-        assert b"secret" not in said
-        writer.close()
-        await b.close()
+        a.set_peers([("b", f"{host}:{port}")])
+        await until(lambda: bool(a.connected and b.connected))
+        b.send("a", Refusal(0, "it is none of ours"))
+        b.send("a", WallTime(0, 1))
+        await until(lambda: len(callbacks.heard) == 2)
+        assert a.refusals == {"b": "b refuses this node: it is none of ours"}
+        b.send("a", PreVoteRequest(1, 5, 9, 1))
+        await until(lambda: a.refusals == {})
 
-    run(test)
+
+async def test_unauthenticated_peer_gets_no_reason() -> None:
+    b = transport("b", RecordingCallbacks())
+    host, port = await b.open("127.0.0.1", 0)
+    reader, writer = await asyncio.open_connection(host, port)
+    hello = pack_hello(PeerHello("a", "uuid", 1, "b", "", b"n" * NONCE_BYTES))
+    writer.write(frame(hello) + frame(b"\0" * 32))
+    said = b""
+    with suppress(ConnectionError):
+        said = await reader.read(10_000)
+    assert b"secret" not in said
+    writer.close()
+    await b.close()
 
 
 def test_refused_empty_node_abstains_until_it_receives_entries() -> None:

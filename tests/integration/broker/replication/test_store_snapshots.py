@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -77,13 +77,6 @@ def copy(
         offset += len(data)
 
 
-def run(test: Callable[[], Awaitable[None]]) -> None:
-    async def bounded() -> None:
-        await asyncio.wait_for(test(), 120)
-
-    asyncio.run(bounded())
-
-
 def rows(directory: Path) -> list[tuple[bytes, bytes]]:
     store = RocksStore.open(str(directory / "store"), create=False)
     found = list(store.scan(Table.META))
@@ -91,96 +84,84 @@ def rows(directory: Path) -> list[tuple[bytes, bytes]]:
     return found
 
 
-def test_snapshot_takes_the_place_of_the_store_at_the_next_start(tmp_path: Path) -> None:
-    async def test() -> None:
-        a, b = SnapshotNode(tmp_path / "a"), SnapshotNode(tmp_path / "b")
-        source, info = await made(a)
-        old = RocksStore.open(str(b.directory / "store"), create=True)
-        old.write([(Table.META, b"old", b"state")])
-        old.close()
-        target = b.open()
-        copy(source, target, info)
-        target.install(info, lambda _: None)
-        await until(lambda: b.restarts == 1)
-        source.close()
-        target.close()
-        assert rows(b.directory) == [(b"old", b"state")]
-        assert has_pending_install(b.directory)
-        assert finish_install(b.directory) == (LINK, b"members")
-        assert not has_pending_install(b.directory)
-        assert rows(b.directory) == sorted((key, value) for _, key, value in ROWS)
-        assert finish_install(b.directory) == (LINK, b"members")
-
-    run(test)
+async def test_snapshot_takes_the_place_of_the_store_at_the_next_start(tmp_path: Path) -> None:
+    a, b = SnapshotNode(tmp_path / "a"), SnapshotNode(tmp_path / "b")
+    source, info = await made(a)
+    old = RocksStore.open(str(b.directory / "store"), create=True)
+    old.write([(Table.META, b"old", b"state")])
+    old.close()
+    target = b.open()
+    copy(source, target, info)
+    target.install(info, lambda _: None)
+    await until(lambda: b.restarts == 1)
+    source.close()
+    target.close()
+    assert rows(b.directory) == [(b"old", b"state")]
+    assert has_pending_install(b.directory)
+    assert finish_install(b.directory) == (LINK, b"members")
+    assert not has_pending_install(b.directory)
+    assert rows(b.directory) == sorted((key, value) for _, key, value in ROWS)
+    assert finish_install(b.directory) == (LINK, b"members")
 
 
-def test_transfer_continues_after_a_restart_of_the_receiver(tmp_path: Path) -> None:
-    async def test() -> None:
-        a, b = SnapshotNode(tmp_path / "a"), SnapshotNode(tmp_path / "b")
-        source, info = await made(a)
-        first = b.open()
-        copy(source, first, info, stop=12_000)
-        first.close()
-        second = b.open()
-        assert second.begin(info) >= 12_000
-        copy(source, second, info)
-        second.install(info, lambda _: None)
-        await until(lambda: b.restarts == 1)
-        source.close()
-        second.close()
-        another = info._replace(digest=b"x" * 32)
-        assert second.begin(another) == 0
-
-    run(test)
+async def test_transfer_continues_after_a_restart_of_the_receiver(tmp_path: Path) -> None:
+    a, b = SnapshotNode(tmp_path / "a"), SnapshotNode(tmp_path / "b")
+    source, info = await made(a)
+    first = b.open()
+    copy(source, first, info, stop=12_000)
+    first.close()
+    second = b.open()
+    assert second.begin(info) >= 12_000
+    copy(source, second, info)
+    second.install(info, lambda _: None)
+    await until(lambda: b.restarts == 1)
+    source.close()
+    second.close()
+    another = info._replace(digest=b"x" * 32)
+    assert second.begin(another) == 0
 
 
-def test_stream_with_one_changed_byte_is_never_installed(tmp_path: Path) -> None:
-    async def test() -> None:
-        a, b = SnapshotNode(tmp_path / "a"), SnapshotNode(tmp_path / "b")
-        source, info = await made(a)
-        target = b.open()
-        copy(source, target, info)
-        stream = b.directory / "snapshots" / "incoming" / "stream"
-        content = bytearray(stream.read_bytes())
-        content[len(content) // 2] ^= 1
-        stream.write_bytes(content)
-        outcome: list[bool] = []
-        target.install(info, outcome.append)
-        await until(lambda: bool(outcome) or b.restarts > 0)
-        assert (outcome, b.restarts) == ([False], 0)
-        assert finish_install(b.directory) is None
-        assert target.begin(info) == 0
-        source.close()
-        target.close()
-
-    run(test)
+async def test_stream_with_one_changed_byte_is_never_installed(tmp_path: Path) -> None:
+    a, b = SnapshotNode(tmp_path / "a"), SnapshotNode(tmp_path / "b")
+    source, info = await made(a)
+    target = b.open()
+    copy(source, target, info)
+    stream = b.directory / "snapshots" / "incoming" / "stream"
+    content = bytearray(stream.read_bytes())
+    content[len(content) // 2] ^= 1
+    stream.write_bytes(content)
+    outcome: list[bool] = []
+    target.install(info, outcome.append)
+    await until(lambda: bool(outcome) or b.restarts > 0)
+    assert (outcome, b.restarts) == ([False], 0)
+    assert finish_install(b.directory) is None
+    assert target.begin(info) == 0
+    source.close()
+    target.close()
 
 
 @pytest.mark.parametrize(
     "crash", ["before the swap", "store moved away", "after the swap", "old store removed"]
 )
-def test_crash_within_the_swap_is_finished_by_the_next_start(tmp_path: Path, crash: str) -> None:
-    async def test() -> None:
-        a, b = SnapshotNode(tmp_path / "a"), SnapshotNode(tmp_path / "b")
-        source, info = await made(a)
-        RocksStore.open(str(b.directory / "store"), create=True).close()
-        target = b.open()
-        copy(source, target, info)
-        target.install(info, lambda _: None)
-        await until(lambda: b.restarts == 1)
-        source.close()
-        target.close()
-        root = b.directory / "snapshots"
-        if crash != "before the swap":
-            (b.directory / "store").rename(root / "old")
-        if crash in ("after the swap", "old store removed"):
-            (root / "unpacked").rename(b.directory / "store")
-        if crash == "old store removed":
-            shutil.rmtree(root / "old")
-        assert finish_install(b.directory) == (LINK, b"members")
-        assert len(rows(b.directory)) == len(ROWS)
-
-    run(test)
+async def test_crash_within_the_swap_is_finished_by_the_next_start(tmp_path: Path, crash: str) -> None:
+    a, b = SnapshotNode(tmp_path / "a"), SnapshotNode(tmp_path / "b")
+    source, info = await made(a)
+    RocksStore.open(str(b.directory / "store"), create=True).close()
+    target = b.open()
+    copy(source, target, info)
+    target.install(info, lambda _: None)
+    await until(lambda: b.restarts == 1)
+    source.close()
+    target.close()
+    root = b.directory / "snapshots"
+    if crash != "before the swap":
+        (b.directory / "store").rename(root / "old")
+    if crash in ("after the swap", "old store removed"):
+        (root / "unpacked").rename(b.directory / "store")
+    if crash == "old store removed":
+        shutil.rmtree(root / "old")
+    assert finish_install(b.directory) == (LINK, b"members")
+    assert len(rows(b.directory)) == len(ROWS)
 
 
 def test_corrupt_note_of_an_installation_is_not_guessed_at(tmp_path: Path) -> None:
@@ -191,62 +172,53 @@ def test_corrupt_note_of_an_installation_is_not_guessed_at(tmp_path: Path) -> No
         finish_install(tmp_path)
 
 
-def test_next_start_removes_what_an_unpacking_that_failed_left(tmp_path: Path) -> None:
-    async def test() -> None:
-        a, b = SnapshotNode(tmp_path / "a"), SnapshotNode(tmp_path / "b")
-        source, info = await made(a)
-        target = b.open()
-        copy(source, target, info, stop=12_000)
-        source.close()
-        target.close()
-        root = b.directory / "snapshots"
-        for name in ("unpacked", "old"):
-            (root / name).mkdir()
-            (root / name / "000009.sst").write_bytes(b"half")
-        assert finish_install(b.directory) is None
-        assert sorted(path.name for path in root.iterdir()) == ["incoming"]
-        assert b.open().begin(info) >= 12_000
-        assert finish_install(b.directory, free_bytes=lambda _: 0) is None
-        assert not list(root.iterdir()), "a disk that is full needs the room of what was received, too"
-
-    run(test)
+async def test_next_start_removes_what_an_unpacking_that_failed_left(tmp_path: Path) -> None:
+    a, b = SnapshotNode(tmp_path / "a"), SnapshotNode(tmp_path / "b")
+    source, info = await made(a)
+    target = b.open()
+    copy(source, target, info, stop=12_000)
+    source.close()
+    target.close()
+    root = b.directory / "snapshots"
+    for name in ("unpacked", "old"):
+        (root / name).mkdir()
+        (root / name / "000009.sst").write_bytes(b"half")
+    assert finish_install(b.directory) is None
+    assert sorted(path.name for path in root.iterdir()) == ["incoming"]
+    assert b.open().begin(info) >= 12_000
+    assert finish_install(b.directory, free_bytes=lambda _: 0) is None
+    assert not list(root.iterdir()), "a disk that is full needs the room of what was received, too"
 
 
-def test_unpacked_snapshot_is_on_the_disk_once(tmp_path: Path) -> None:
-    async def test() -> None:
-        a, b = SnapshotNode(tmp_path / "a"), SnapshotNode(tmp_path / "b")
-        source, info = await made(a)
-        target = b.open()
-        copy(source, target, info)
-        target.install(info, lambda _: None)
-        await until(lambda: b.restarts == 1)
-        source.close()
-        target.close()
-        held = sum(path.stat().st_size for path in (b.directory / "snapshots").rglob("*") if path.is_file())
-        assert held < 1.1 * info.size
-
-    run(test)
+async def test_unpacked_snapshot_is_on_the_disk_once(tmp_path: Path) -> None:
+    a, b = SnapshotNode(tmp_path / "a"), SnapshotNode(tmp_path / "b")
+    source, info = await made(a)
+    target = b.open()
+    copy(source, target, info)
+    target.install(info, lambda _: None)
+    await until(lambda: b.restarts == 1)
+    source.close()
+    target.close()
+    held = sum(path.stat().st_size for path in (b.directory / "snapshots").rglob("*") if path.is_file())
+    assert held < 1.1 * info.size
 
 
-def test_snapshot_is_refused_while_there_is_no_space_for_it(tmp_path: Path) -> None:
-    async def test() -> None:
-        a, b = SnapshotNode(tmp_path / "a"), SnapshotNode(tmp_path / "b")
-        source, info = await made(a)
-        b.free_bytes = info.size
-        target = b.open()
-        outcome: list[bool] = []
-        with logged() as log:
-            assert target.begin(info) == info.size, "nothing is to be sent"
-        assert [line["free_bytes"] for line in log.lines("snapshot_without_room")] == [info.size]
-        target.install(info, outcome.append)
-        assert (outcome, b.restarts, b.errors) == ([False], 0, [])
-        assert target.is_backing_off
-        b.free_bytes = 2**40
-        assert not target.is_backing_off
-        copy(source, target, info)
-        target.install(info, outcome.append)
-        await until(lambda: b.restarts == 1)
-        source.close()
-        target.close()
-
-    run(test)
+async def test_snapshot_is_refused_while_there_is_no_space_for_it(tmp_path: Path) -> None:
+    a, b = SnapshotNode(tmp_path / "a"), SnapshotNode(tmp_path / "b")
+    source, info = await made(a)
+    b.free_bytes = info.size
+    target = b.open()
+    outcome: list[bool] = []
+    with logged() as log:
+        assert target.begin(info) == info.size, "nothing is to be sent"
+    assert [line["free_bytes"] for line in log.lines("snapshot_without_room")] == [info.size]
+    target.install(info, outcome.append)
+    assert (outcome, b.restarts, b.errors) == ([False], 0, [])
+    assert target.is_backing_off
+    b.free_bytes = 2**40
+    assert not target.is_backing_off
+    copy(source, target, info)
+    target.install(info, outcome.append)
+    await until(lambda: b.restarts == 1)
+    source.close()
+    target.close()

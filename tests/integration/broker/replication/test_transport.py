@@ -14,8 +14,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.integration.broker.replication.live import SECRET, until
-from tests.integration.broker.replication.transports import RecordingCallbacks, frame, run, transport
-from tests.support.logged import Logged, logged
+from tests.integration.broker.replication.transports import RecordingCallbacks, frame, transport
+from tests.support.logged import logged
 from tq.broker.replication.cluster.member import configured_node_id, initial_configuration
 from tq.broker.replication.cluster.peer_disks import PeerDisks
 from tq.broker.replication.raft import messages as m
@@ -170,30 +170,27 @@ def test_corrupt_peer_disk_file_is_reset_only_if_the_log_has_its_data(tmp_path: 
     assert PeerDisks(tmp_path).knows("n2", "disk/3")
 
 
-def test_frames_arrive_in_order_and_a_new_stream_closes_the_older_one_first() -> None:
-    async def test() -> None:
-        callbacks_a, callbacks_b = RecordingCallbacks(), RecordingCallbacks()
-        a, b, again = (
-            transport("a", callbacks_a),
-            transport("b", callbacks_b),
-            transport("a", RecordingCallbacks()),
-        )
-        host, port = await b.open("127.0.0.1", 0)
-        a.set_peers([("b", f"{host}:{port}")])
-        await until(lambda: bool(callbacks_a.peers) and bool(callbacks_b.peers))
-        for message in EXAMPLES:
-            a.send("b", message)
-        await until(lambda: len(callbacks_b.heard) == len(EXAMPLES))
-        assert [message for _, _, message in callbacks_b.heard] == EXAMPLES
-        assert b.client_address("a") == "a:6379"
-        again.set_peers([("b", f"{host}:{port}")])
-        await until(lambda: len(callbacks_b.peers) >= 2)
-        await until(lambda: ("a", 1) in callbacks_b.gone)
-        assert [epoch for _, epoch in callbacks_b.peers] == sorted({epoch for _, epoch in callbacks_b.peers})
-        for each in (a, b, again):
-            await each.close()
-
-    run(test)
+async def test_frames_arrive_in_order_and_a_new_stream_closes_the_older_one_first() -> None:
+    callbacks_a, callbacks_b = RecordingCallbacks(), RecordingCallbacks()
+    a, b, again = (
+        transport("a", callbacks_a),
+        transport("b", callbacks_b),
+        transport("a", RecordingCallbacks()),
+    )
+    host, port = await b.open("127.0.0.1", 0)
+    a.set_peers([("b", f"{host}:{port}")])
+    await until(lambda: bool(callbacks_a.peers) and bool(callbacks_b.peers))
+    for message in EXAMPLES:
+        a.send("b", message)
+    await until(lambda: len(callbacks_b.heard) == len(EXAMPLES))
+    assert [message for _, _, message in callbacks_b.heard] == EXAMPLES
+    assert b.client_address("a") == "a:6379"
+    again.set_peers([("b", f"{host}:{port}")])
+    await until(lambda: len(callbacks_b.peers) >= 2)
+    await until(lambda: ("a", 1) in callbacks_b.gone)
+    assert [epoch for _, epoch in callbacks_b.peers] == sorted({epoch for _, epoch in callbacks_b.peers})
+    for each in (a, b, again):
+        await each.close()
 
 
 @pytest.mark.parametrize(
@@ -211,23 +208,20 @@ def test_frames_arrive_in_order_and_a_new_stream_closes_the_older_one_first() ->
     ],
     ids=["http", "endless frame", "pickle", "for another node", "wrong proof", "message instead of a proof"],
 )
-def test_outsider_is_cut_and_never_heard(words: list[bytes]) -> None:
-    async def test() -> None:
-        callbacks = RecordingCallbacks()
-        b = transport("b", callbacks)
-        host, port = await b.open("127.0.0.1", 0)
-        reader, writer = await asyncio.open_connection(host, port)
-        writer.write(b"".join(words))
-        try:
-            while await reader.read(10_000):
-                pass
-        except ConnectionError:
+async def test_outsider_is_cut_and_never_heard(words: list[bytes]) -> None:
+    callbacks = RecordingCallbacks()
+    b = transport("b", callbacks)
+    host, port = await b.open("127.0.0.1", 0)
+    reader, writer = await asyncio.open_connection(host, port)
+    writer.write(b"".join(words))
+    try:
+        while await reader.read(10_000):
             pass
-        writer.close()
-        assert (callbacks.peers, callbacks.heard) == ([], [])
-        await b.close()
-
-    run(test)
+    except ConnectionError:
+        pass
+    writer.close()
+    assert (callbacks.peers, callbacks.heard) == ([], [])
+    await b.close()
 
 
 def security_by(authority: trustme.CA, trusted: trustme.CA, directory: Path) -> PeerSecurity:
@@ -242,62 +236,56 @@ def security_by(authority: trustme.CA, trusted: trustme.CA, directory: Path) -> 
     )
 
 
-def test_mutual_tls_accepts_only_certificates_of_the_cluster_ca(tmp_path: Path) -> None:
+async def test_mutual_tls_accepts_only_certificates_of_the_cluster_ca(tmp_path: Path) -> None:
     ours, theirs = trustme.CA(), trustme.CA()
 
-    async def test() -> None:
-        callbacks_a, callbacks_b, callbacks_c = (
-            RecordingCallbacks(),
-            RecordingCallbacks(),
-            RecordingCallbacks(),
-        )
-        a, b, c = transport("a", callbacks_a), transport("b", callbacks_b), transport("0", callbacks_c)
-        a.security = b.security = security_by(ours, ours, tmp_path)
-        c.security = security_by(theirs, ours, tmp_path)
-        host, port = await b.open("127.0.0.1", 0)
-        c.set_peers([("b", f"{host}:{port}")])
-        a.set_peers([("b", f"{host}:{port}")])
-        await until(lambda: bool(callbacks_a.peers) and bool(callbacks_b.peers))
-        a.send("b", EXAMPLES[0])
-        await until(lambda: bool(callbacks_b.heard))
-        assert callbacks_b.heard == [("a", 1, EXAMPLES[0])]
-        assert (callbacks_c.peers, {peer for peer, _ in callbacks_b.peers}) == ([], {"a"})
-        for each in (a, b, c):
-            await each.close()
-
-    run(test)
+    callbacks_a, callbacks_b, callbacks_c = (
+        RecordingCallbacks(),
+        RecordingCallbacks(),
+        RecordingCallbacks(),
+    )
+    a, b, c = transport("a", callbacks_a), transport("b", callbacks_b), transport("0", callbacks_c)
+    a.security = b.security = security_by(ours, ours, tmp_path)
+    c.security = security_by(theirs, ours, tmp_path)
+    host, port = await b.open("127.0.0.1", 0)
+    c.set_peers([("b", f"{host}:{port}")])
+    a.set_peers([("b", f"{host}:{port}")])
+    await until(lambda: bool(callbacks_a.peers) and bool(callbacks_b.peers))
+    a.send("b", EXAMPLES[0])
+    await until(lambda: bool(callbacks_b.heard))
+    assert callbacks_b.heard == [("a", 1, EXAMPLES[0])]
+    assert (callbacks_c.peers, {peer for peer, _ in callbacks_b.peers}) == ([], {"a"})
+    for each in (a, b, c):
+        await each.close()
 
 
-def test_peers_connect_despite_idle_connections_on_their_ports() -> None:
-    async def test() -> None:
-        callbacks_a, callbacks_b = RecordingCallbacks(), RecordingCallbacks()
-        a, b = transport("a", callbacks_a), transport("b", callbacks_b)
-        ports = [await each.open("127.0.0.1", 0) for each in (a, b)]
-        other = await asyncio.open_connection(*ports[1])
-        crowd = [
-            await asyncio.open_connection(*port, local_addr=("127.0.0.2", 0))
-            for port in ports
-            for _ in range(UNAUTHENTICATED_MAX + 10)
-        ]
-        a.set_peers([("b", f"127.0.0.1:{ports[1][1]}")])
-        await until(lambda: bool(callbacks_a.peers) and bool(callbacks_b.peers))
-        # It is the crowd that gives way, and nobody else.
-        assert await crowd[-1 - UNAUTHENTICATED_MAX][0].read(1) == b""
-        with pytest.raises(TimeoutError):
-            await asyncio.wait_for(other[0].read(1), 0.05)
-        for each in (a, b):
-            await each.close()
-        for _, writer in (*crowd, other):
-            writer.close()
-
-    run(test)
+async def test_peers_connect_despite_idle_connections_on_their_ports() -> None:
+    callbacks_a, callbacks_b = RecordingCallbacks(), RecordingCallbacks()
+    a, b = transport("a", callbacks_a), transport("b", callbacks_b)
+    ports = [await each.open("127.0.0.1", 0) for each in (a, b)]
+    other = await asyncio.open_connection(*ports[1])
+    crowd = [
+        await asyncio.open_connection(*port, local_addr=("127.0.0.2", 0))
+        for port in ports
+        for _ in range(UNAUTHENTICATED_MAX + 10)
+    ]
+    a.set_peers([("b", f"127.0.0.1:{ports[1][1]}")])
+    await until(lambda: bool(callbacks_a.peers) and bool(callbacks_b.peers))
+    # It is the crowd that gives way, and nobody else.
+    assert await crowd[-1 - UNAUTHENTICATED_MAX][0].read(1) == b""
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(other[0].read(1), 0.05)
+    for each in (a, b):
+        await each.close()
+    for _, writer in (*crowd, other):
+        writer.close()
 
 
-def test_log_says_why_a_peer_cannot_be_reached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_log_says_why_a_peer_cannot_be_reached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tq.broker.replication.transport.peers.UNREACHABLE_SECONDS", 0.0)
     ours, theirs = trustme.CA(), trustme.CA()
 
-    async def test(log: Logged) -> None:
+    with logged() as log:
         a, b = transport("b", RecordingCallbacks()), transport("c", RecordingCallbacks())
         a.security, b.security = security_by(ours, ours, tmp_path), security_by(theirs, ours, tmp_path)
         host, port = await b.open("127.0.0.1", 0)
@@ -310,12 +298,9 @@ def test_log_says_why_a_peer_cannot_be_reached(tmp_path: Path, monkeypatch: pyte
         for each in (a, b):
             await each.close()
 
+
+async def test_repeated_refusals_are_rate_limited_in_the_log() -> None:
     with logged() as log:
-        run(lambda: test(log))
-
-
-def test_repeated_refusals_are_rate_limited_in_the_log() -> None:
-    async def test(log: Logged) -> None:
         b = transport("b", RecordingCallbacks())
         host, port = await b.open("127.0.0.1", 0)
         for _ in range(LINES_MAX + 5):
@@ -330,9 +315,6 @@ def test_repeated_refusals_are_rate_limited_in_the_log() -> None:
             "an unauthenticated client at 127.0.0.1:" in str(line["message"]) for line in messages_by_peer
         )
         await b.close()
-
-    with logged() as log:
-        run(lambda: test(log))
 
 
 def test_lines_that_were_withheld_are_counted_in_the_next_of_the_same_peer() -> None:
@@ -375,24 +357,21 @@ def test_nodes_that_are_given_as_a_list_go_by_their_addresses() -> None:
     assert (joining.voters, joining.observers) == (("h2:1",), ("h1:1",))
 
 
-def test_close_finishes_if_it_races_with_a_successful_dial() -> None:
-    async def test() -> None:
-        closing: list[asyncio.Task[None]] = []
+async def test_close_finishes_if_it_races_with_a_successful_dial() -> None:
+    closing: list[asyncio.Task[None]] = []
 
-        def greeted() -> str:
-            """Asked for when the connection has just been made, to say hello over it."""
-            closing.append(asyncio.ensure_future(a.close()))
-            return "a:6379"
+    def greeted() -> str:
+        """Asked for when the connection has just been made, to say hello over it."""
+        closing.append(asyncio.ensure_future(a.close()))
+        return "a:6379"
 
-        a, b = (
-            transport("a", RecordingCallbacks(), client_address=greeted),
-            transport("b", RecordingCallbacks()),
-        )
-        host, port = await b.open("127.0.0.1", 0)
-        a.set_peers([("b", f"{host}:{port}")])
-        await until(lambda: bool(closing))
-        async with asyncio.timeout(60):
-            await closing[0]
-        await b.close()
-
-    run(test)
+    a, b = (
+        transport("a", RecordingCallbacks(), client_address=greeted),
+        transport("b", RecordingCallbacks()),
+    )
+    host, port = await b.open("127.0.0.1", 0)
+    a.set_peers([("b", f"{host}:{port}")])
+    await until(lambda: bool(closing))
+    async with asyncio.timeout(60):
+        await closing[0]
+    await b.close()

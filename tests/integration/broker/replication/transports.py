@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Mapping
-
-import uvloop
+from collections.abc import Callable, Mapping
 
 from tests.integration.broker.replication.live import SECRET
 from tq.broker.replication.raft import messages as m
@@ -45,13 +42,6 @@ def transport(
         client_address=client_address or (lambda: f"{name}:6379"),
         by_file=by_file or {},
     )
-
-
-def run(test: Callable[[], Awaitable[None]]) -> None:
-    async def bounded() -> None:
-        await asyncio.wait_for(test(), 120)
-
-    uvloop.run(bounded())
 
 
 def frame(body: bytes) -> bytes:

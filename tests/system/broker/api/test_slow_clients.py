@@ -6,7 +6,6 @@ import asyncio
 from pathlib import Path
 
 import pytest
-import uvloop
 
 from lab.processes import start_broker
 from tests.system.broker.api.slow_clients import (
@@ -25,11 +24,14 @@ GROWTH_MB_MAX = 256
 
 
 @pytest.mark.parametrize("api", CALLERS)
-def test_slow_clients_do_not_block_others_and_use_little_memory(api: str, tmp_path: Path) -> None:
+async def test_slow_clients_do_not_block_others_and_use_little_memory(api: str, tmp_path: Path) -> None:
     count = allow_files(CONNECTIONS)
     assert count > 1_000, "the open file limit is too low to reach the connection limit"
 
-    async def scenario(address: str) -> None:
+    config = tmp_path / "tq.yaml"
+    config.write_text("broker: {handshake_timeout_seconds: 2}\n")
+    with start_broker(tmp_path, "--config", str(config)) as broker:
+        address = address_of(broker, api)
         await CALLERS[api](address, times=1)
         before_mb = memory_mb(broker)
         async with slow_clients(api, address, count), asyncio.timeout(REQUEST_S_MAX):
@@ -38,8 +40,3 @@ def test_slow_clients_do_not_block_others_and_use_little_memory(api: str, tmp_pa
             for _ in range(5):
                 assert await call_with_retries(api, address) == 0
             assert memory_mb(broker) - before_mb < GROWTH_MB_MAX
-
-    config = tmp_path / "tq.yaml"
-    config.write_text("broker: {handshake_timeout_seconds: 2}\n")
-    with start_broker(tmp_path, "--config", str(config)) as broker:
-        uvloop.run(scenario(address_of(broker, api)))

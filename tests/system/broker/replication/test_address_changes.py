@@ -7,7 +7,7 @@ from pathlib import Path
 
 from lab.ports import ReservedPort
 from tests.integration.broker.replication.live import until
-from tests.integration.broker.replication.transports import RecordingCallbacks, run, transport
+from tests.integration.broker.replication.transports import RecordingCallbacks, transport
 from tests.support.logged import Logged, logged
 from tests.system.broker.replication.brokers import Brokers
 from tq import Client
@@ -22,31 +22,25 @@ FILE = initial_configuration(
 )
 
 
-def test_peer_is_found_where_the_file_says_when_it_is_not_where_the_log_says() -> None:
-    async def test() -> None:
-        callbacks = RecordingCallbacks()
-        b = transport("b", RecordingCallbacks())
-        host, port = await b.open("127.0.0.1", 0)
-        a = transport("a", callbacks, by_file={"b": f"{host}:{port}"})
-        a.set_peers([("b", NOWHERE)])
-        await until(lambda: bool(callbacks.peers))
-        for each in (a, b):
-            await each.close()
-
-    run(test)
+async def test_peer_is_found_where_the_file_says_when_it_is_not_where_the_log_says() -> None:
+    callbacks = RecordingCallbacks()
+    b = transport("b", RecordingCallbacks())
+    host, port = await b.open("127.0.0.1", 0)
+    a = transport("a", callbacks, by_file={"b": f"{host}:{port}"})
+    a.set_peers([("b", NOWHERE)])
+    await until(lambda: bool(callbacks.peers))
+    for each in (a, b):
+        await each.close()
 
 
-def test_only_who_proves_to_be_the_node_is_found_at_an_address() -> None:
-    async def test() -> None:
-        a, b = transport("a", RecordingCallbacks()), transport("b", RecordingCallbacks())
-        host, port = await b.open("127.0.0.1", 0)
-        assert await a.missing_at("b", f"{host}:{port}") == ""
-        assert "b answered" in await a.missing_at("c", f"{host}:{port}")
-        assert await a.missing_at("b", NOWHERE)
-        for each in (a, b):
-            await each.close()
-
-    run(test)
+async def test_only_who_proves_to_be_the_node_is_found_at_an_address() -> None:
+    a, b = transport("a", RecordingCallbacks()), transport("b", RecordingCallbacks())
+    host, port = await b.open("127.0.0.1", 0)
+    assert await a.missing_at("b", f"{host}:{port}") == ""
+    assert "b answered" in await a.missing_at("c", f"{host}:{port}")
+    assert await a.missing_at("b", NOWHERE)
+    for each in (a, b):
+        await each.close()
 
 
 def test_difference_between_file_and_cluster_is_logged_once_with_its_remedy() -> None:

@@ -14,3 +14,8 @@ from tests.system.broker.stackduck.serving import Servers
 def servers() -> Iterator[Servers]:
     with RedisServer() as redis, PostgresServer(fsync=False) as postgres:
         yield Servers(redis, postgres)
+
+
+@pytest.fixture
+def loop_kind():
+    return "grpc"

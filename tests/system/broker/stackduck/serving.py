@@ -12,7 +12,7 @@ import grpc
 import redis.asyncio as aioredis
 
 from lab.servers import PostgresServer, RedisServer
-from tests.integration.broker.api.grpc.serving import Client, run
+from tests.integration.broker.api.grpc.serving import Client
 from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck.pace import PACE
 from tq.broker.admission.limits import Admission, Limits
@@ -32,8 +32,6 @@ from tq.proto import stackduck_pb2 as duck
 WAIT_S = 60.0
 """Timeout that only a failing test reaches."""
 GRACE_MS = 300
-
-__all__ = ["Broker", "Deployment", "Servers", "deployed", "run"]
 
 
 class Servers(NamedTuple):

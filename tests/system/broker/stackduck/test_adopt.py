@@ -15,7 +15,7 @@ import pytest
 from lab.processes import TCP_ONLY, broker_address, program, start_broker
 from tests.support.admin import Admin
 from tests.system.broker.stackduck import rust
-from tests.system.broker.stackduck.serving import Deployment, Servers, deployed, run, until
+from tests.system.broker.stackduck.serving import Deployment, Servers, deployed, until
 from tq.client.aio import AsyncClient
 from tq.ids import from_text
 from tq.messages import ForgetMany
@@ -67,30 +67,25 @@ COUNTS = {
 }
 
 
-def test_deployment_is_adopted_once_with_every_count(servers: Servers, tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            ids = await deployment_of_every_kind(here)
-            before = (await here.queue(), await here.running())
-            with start_broker(tmp_path, *TCP_ONLY) as native:
-                address = await asyncio.to_thread(broker_address, native)
-                dry = await admin(here, address, "stackduck", "adopt", "--dry-run")
-                assert dry == {"dry_run": True, **COUNTS, "moved": 0, "already_there": 0}
-                first = await admin(here, address, "stackduck", "adopt")
-                assert first == {"dry_run": False, **COUNTS, "moved": 7, "already_there": 0}
-                again = await admin(here, address, "stackduck", "adopt")
-                assert again == {"dry_run": False, **COUNTS, "moved": 0, "already_there": 7}
-                dry = await admin(here, address, "stackduck", "adopt", "--dry-run")
-                assert dry == {"dry_run": True, **COUNTS, "moved": 0, "already_there": 7}
-                assert (await here.queue(), await here.running()) == before, (
-                    "the stores are left as they were"
-                )
+async def test_deployment_is_adopted_once_with_every_count(servers: Servers, tmp_path: Path) -> None:
+    async with deployed(servers) as here:
+        ids = await deployment_of_every_kind(here)
+        before = (await here.queue(), await here.running())
+        with start_broker(tmp_path, *TCP_ONLY) as native:
+            address = await asyncio.to_thread(broker_address, native)
+            dry = await admin(here, address, "stackduck", "adopt", "--dry-run")
+            assert dry == {"dry_run": True, **COUNTS, "moved": 0, "already_there": 0}
+            first = await admin(here, address, "stackduck", "adopt")
+            assert first == {"dry_run": False, **COUNTS, "moved": 7, "already_there": 0}
+            again = await admin(here, address, "stackduck", "adopt")
+            assert again == {"dry_run": False, **COUNTS, "moved": 0, "already_there": 7}
+            dry = await admin(here, address, "stackduck", "adopt", "--dry-run")
+            assert dry == {"dry_run": True, **COUNTS, "moved": 0, "already_there": 7}
+            assert (await here.queue(), await here.running()) == before, "the stores are left as they were"
 
-                async with AsyncClient(address) as client:
-                    await looks_as_it_did(here, client, ids)
-                    assert await client.retry_task(ids["dead"]) == "pending"
-
-    run(scenario(), PROGRAMS_S)
+            async with AsyncClient(address) as client:
+                await looks_as_it_did(here, client, ids)
+                assert await client.retry_task(ids["dead"]) == "pending"
 
 
 async def looks_as_it_did(here: Deployment, client: AsyncClient, ids: dict[str, str]) -> None:
@@ -116,47 +111,44 @@ HISTORY = 450
 """More than two batches."""
 
 
-def test_adoption_that_is_killed_half_way_goes_on_and_keeps_every_job_as_it_ended(
+async def test_adoption_that_is_killed_half_way_goes_on_and_keeps_every_job_as_it_ended(
     servers: Servers, tmp_path: Path
 ) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            await (await here.broker()).stop()  # has made the tables
-            here.brokers.clear()
-            await here.sql(
-                "INSERT INTO jobs (job_type, payload, status, retry_count, max_retries,"
-                " error_message, completed_at)"
-                " SELECT 'mail', '{}', CASE WHEN n % 3 = 0 THEN 'failed' ELSE 'completed' END, n %"
-                " 2, 3, 'no', NOW()"
-                f" FROM generate_series(1, {HISTORY}) AS n"
-            )
-            with start_broker(tmp_path, *TCP_ONLY) as native:
-                address = await asyncio.to_thread(broker_address, native)
-                stores = ("--redis-url", here.servers.redis.url, "--database-url", here.database_url)
-                command = (program("tq-admin"), "--broker-addr", address, "stackduck", "adopt", *stores)
-                async with AsyncClient(address) as client:
+    async with deployed(servers) as here:
+        await (await here.broker()).stop()  # has made the tables
+        here.brokers.clear()
+        await here.sql(
+            "INSERT INTO jobs (job_type, payload, status, retry_count, max_retries,"
+            " error_message, completed_at)"
+            " SELECT 'mail', '{}', CASE WHEN n % 3 = 0 THEN 'failed' ELSE 'completed' END, n %"
+            " 2, 3, 'no', NOW()"
+            f" FROM generate_series(1, {HISTORY}) AS n"
+        )
+        with start_broker(tmp_path, *TCP_ONLY) as native:
+            address = await asyncio.to_thread(broker_address, native)
+            stores = ("--redis-url", here.servers.redis.url, "--database-url", here.database_url)
+            command = (program("tq-admin"), "--broker-addr", address, "stackduck", "adopt", *stores)
+            async with AsyncClient(address) as client:
 
-                    async def ended() -> int:
-                        stats = await client.stats()
-                        return stats.completed_count + stats.dead_letter_count
+                async def ended() -> int:
+                    stats = await client.stats()
+                    return stats.completed_count + stats.dead_letter_count
 
-                    half = await asyncio.create_subprocess_exec(
-                        *command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
-                    )
-                    await until(ended)
-                    with suppress(ProcessLookupError):
-                        half.kill()
-                    await half.wait()
+                half = await asyncio.create_subprocess_exec(
+                    *command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+                )
+                await until(ended)
+                with suppress(ProcessLookupError):
+                    half.kill()
+                await half.wait()
 
-                    again = await admin(here, address, "stackduck", "adopt")
-                    assert again["moved"] + again["already_there"] == HISTORY
-                    assert await ended() == HISTORY
-                    assert (await client.stats()).dead_letter_count == HISTORY // 3
-
-    run(scenario(), PROGRAMS_S)
+                again = await admin(here, address, "stackduck", "adopt")
+                assert again["moved"] + again["already_there"] == HISTORY
+                assert await ended() == HISTORY
+                assert (await client.stats()).dead_letter_count == HISTORY // 3
 
 
-def test_unconvertible_job_is_skipped_and_named(servers: Servers, tmp_path: Path) -> None:
+async def test_unconvertible_job_is_skipped_and_named(servers: Servers, tmp_path: Path) -> None:
     values = {
         "max_retries: 1001 is out of range; 0 to 1000": ("mail", "{}", "Queued", 1001),
         "max_retries: 5000 is out of range; 0 to 1000": ("mail", "{}", "completed", 5000),
@@ -167,67 +159,61 @@ def test_unconvertible_job_is_skipped_and_named(servers: Servers, tmp_path: Path
         "nothing": ("mail", "{}", "Queued", 3),
     }
 
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            await (await here.broker()).stop()  # has made the tables
-            here.brokers.clear()
-            found = {}
-            for reason, row in values.items():
-                [made] = await here.sql(
-                    "INSERT INTO jobs (job_type, payload, status, max_retries) VALUES ($1, $2, $3,"
-                    " $4) RETURNING id",
-                    *row,
-                )
-                found[str(made["id"])] = reason
-            await here.sql(
-                "UPDATE jobs SET scheduled_at = 'infinity', created_at = '-infinity', retry_count ="
-                " -3, delay = 2147483647"
-                " WHERE job_type = 'odd'"
+    async with deployed(servers) as here:
+        await (await here.broker()).stop()  # has made the tables
+        here.brokers.clear()
+        found = {}
+        for reason, row in values.items():
+            [made] = await here.sql(
+                "INSERT INTO jobs (job_type, payload, status, max_retries) VALUES ($1, $2, $3,"
+                " $4) RETURNING id",
+                *row,
             )
-            with start_broker(tmp_path, *TCP_ONLY) as native:
-                address = await asyncio.to_thread(broker_address, native)
-                dry = await admin(here, address, "stackduck", "adopt", "--dry-run")
-                done = await admin(here, address, "stackduck", "adopt")
-                assert (dry["refused"], dry["refused_jobs"]) == (done["refused"], done["refused_jobs"])
-                assert (done["refused"], done["moved"]) == (4, 3)
-                for job_id, reason in done["refused_jobs"].items():
-                    assert reason.startswith(found[job_id])
-                assert (await admin(here, address, "stackduck", "adopt"))["already_there"] == 3
+            found[str(made["id"])] = reason
+        await here.sql(
+            "UPDATE jobs SET scheduled_at = 'infinity', created_at = '-infinity', retry_count ="
+            " -3, delay = 2147483647"
+            " WHERE job_type = 'odd'"
+        )
+        with start_broker(tmp_path, *TCP_ONLY) as native:
+            address = await asyncio.to_thread(broker_address, native)
+            dry = await admin(here, address, "stackduck", "adopt", "--dry-run")
+            done = await admin(here, address, "stackduck", "adopt")
+            assert (dry["refused"], dry["refused_jobs"]) == (done["refused"], done["refused_jobs"])
+            assert (done["refused"], done["moved"]) == (4, 3)
+            for job_id, reason in done["refused_jobs"].items():
+                assert reason.startswith(found[job_id])
+            assert (await admin(here, address, "stackduck", "adopt"))["already_there"] == 3
 
-    run(scenario(), PROGRAMS_S)
 
-
-def test_adoption_into_a_full_broker_takes_what_fits_and_names_the_limit(
+async def test_adoption_into_a_full_broker_takes_what_fits_and_names_the_limit(
     servers: Servers, tmp_path: Path
 ) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            await (await here.broker()).stop()  # has made the tables
-            here.brokers.clear()
-            await here.sql(
-                "INSERT INTO jobs (job_type, payload, status) SELECT 'mail', '{}', 'Queued' FROM"
-                " generate_series(1, 30)"
+    async with deployed(servers) as here:
+        await (await here.broker()).stop()  # has made the tables
+        here.brokers.clear()
+        await here.sql(
+            "INSERT INTO jobs (job_type, payload, status) SELECT 'mail', '{}', 'Queued' FROM"
+            " generate_series(1, 30)"
+        )
+        with start_broker(tmp_path, *TCP_ONLY, "--queue-depth-threshold", "20") as native:
+            address = await asyncio.to_thread(broker_address, native)
+            stores = ("--redis-url", here.servers.redis.url, "--database-url", here.database_url)
+            command = (
+                program("tq-admin"),
+                "--broker-addr",
+                address,
+                "--timeout",
+                "1",
+                "stackduck",
+                "adopt",
             )
-            with start_broker(tmp_path, *TCP_ONLY, "--queue-depth-threshold", "20") as native:
-                address = await asyncio.to_thread(broker_address, native)
-                stores = ("--redis-url", here.servers.redis.url, "--database-url", here.database_url)
-                command = (
-                    program("tq-admin"),
-                    "--broker-addr",
-                    address,
-                    "--timeout",
-                    "1",
-                    "stackduck",
-                    "adopt",
-                )
-                done = await asyncio.to_thread(
-                    subprocess.run, [*command, *stores], capture_output=True, text=True, check=False
-                )
-                assert done.returncode and "raise broker.queue_depth_threshold" in done.stderr, done
-                async with AsyncClient(address) as client:
-                    assert (await client.stats()).pending_count == 15
-
-    run(scenario(), PROGRAMS_S)
+            done = await asyncio.to_thread(
+                subprocess.run, [*command, *stores], capture_output=True, text=True, check=False
+            )
+            assert done.returncode and "raise broker.queue_depth_threshold" in done.stderr, done
+            async with AsyncClient(address) as client:
+                assert (await client.stats()).pending_count == 15
 
 
 def test_libraries_that_are_missing_are_named_with_how_to_install_them(tmp_path: Path) -> None:
@@ -255,80 +241,71 @@ def test_address_with_a_password_that_is_not_escaped_is_refused_and_not_shown(
     assert "hunter" not in done.errors + done.out
 
 
-def test_check_names_what_one_store_has_and_the_other_has_not(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            ids = await deployment_of_every_kind(here)
-            await here.redis.rpush("Stackduck:queue:odd", "x")
-            await here.redis.set("Stackduck:dlq:odd", "x")
-            deferred = await rust.enqueue(here, "odd2")
-            await here.redis.delete("Stackduck:queue:odd2")
-            await here.sql("UPDATE jobs SET status = 'Deferred' WHERE id = $1", deferred)
-            [foreign] = await here.sql(
-                "INSERT INTO jobs (job_type, payload, status) VALUES ('mail', '[1e400]',"
-                " 'completed') RETURNING id"
-            )
+async def test_check_names_what_one_store_has_and_the_other_has_not(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        ids = await deployment_of_every_kind(here)
+        await here.redis.rpush("Stackduck:queue:odd", "x")
+        await here.redis.set("Stackduck:dlq:odd", "x")
+        deferred = await rust.enqueue(here, "odd2")
+        await here.redis.delete("Stackduck:queue:odd2")
+        await here.sql("UPDATE jobs SET status = 'Deferred' WHERE id = $1", deferred)
+        [foreign] = await here.sql(
+            "INSERT INTO jobs (job_type, payload, status) VALUES ('mail', '[1e400]',"
+            " 'completed') RETURNING id"
+        )
 
-            found = await admin(here, "127.0.0.1:1", "stackduck", "check", code=1)
-            assert found["findings"] == {
-                "rows_in_no_queue": [ids["orphan"]],
-                "rows_nobody_runs": [deferred],
-                "jobs_without_a_row": [ids["redis_only"]],
-                "ended_but_in_redis": [],
-                "more_than_once": [],
-                "payloads_stackduck_cannot_read": [str(foreign["id"])],
-                "changes_postgresql_lacks": [],
-                "misused_keys": ["Stackduck:queue:odd (a list)", "Stackduck:dlq:odd (a string)"],
-            }
-            assert found["unreadable"] == 1
-            await here.redis.delete("Stackduck:queue:odd", "Stackduck:dlq:odd")
-            await here.sql("DELETE FROM jobs WHERE id = ANY($1)", [deferred, foreign["id"]])
+        found = await admin(here, "127.0.0.1:1", "stackduck", "check", code=1)
+        assert found["findings"] == {
+            "rows_in_no_queue": [ids["orphan"]],
+            "rows_nobody_runs": [deferred],
+            "jobs_without_a_row": [ids["redis_only"]],
+            "ended_but_in_redis": [],
+            "more_than_once": [],
+            "payloads_stackduck_cannot_read": [str(foreign["id"])],
+            "changes_postgresql_lacks": [],
+            "misused_keys": ["Stackduck:queue:odd (a list)", "Stackduck:dlq:odd (a string)"],
+        }
+        assert found["unreadable"] == 1
+        await here.redis.delete("Stackduck:queue:odd", "Stackduck:dlq:odd")
+        await here.sql("DELETE FROM jobs WHERE id = ANY($1)", [deferred, foreign["id"]])
 
-            broker = await here.broker()
+        broker = await here.broker()
 
-            async def put_right() -> bool:
-                return len(await here.queue("lost")) == 1
+        async def put_right() -> bool:
+            return len(await here.queue("lost")) == 1
 
-            await until(put_right)
-            assert (await broker.dequeued()).id == ids["queued"]
-            assert (await broker.dequeued("norow")).id == ids["redis_only"]
-            found = await admin(here, "127.0.0.1:1", "stackduck", "check")
-            assert not any(found["findings"].values())
-
-    run(scenario(), PROGRAMS_S)
+        await until(put_right)
+        assert (await broker.dequeued()).id == ids["queued"]
+        assert (await broker.dequeued("norow")).id == ids["redis_only"]
+        found = await admin(here, "127.0.0.1:1", "stackduck", "check")
+        assert not any(found["findings"].values())
 
 
-def test_purged_jobs_are_not_adopted_as_dead_letters(servers: Servers, tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            dead, kept, revived = [await broker.enqueue() for _ in range(3)]
-            for _ in range(3):
-                assert await broker.fail((await broker.dequeued()).id)
-            assert await broker.retry(revived)
-            assert await broker.complete((await broker.dequeued()).id)
-            await broker.ask(ForgetMany(task_ids=(from_text(dead), from_text(revived))))
-            letters = await here.redis.lrange("Stackduck:dlq:mail", 0, -1)
-            assert [json.loads(each)["job_id"] for each in letters] == [kept]
+async def test_purged_jobs_are_not_adopted_as_dead_letters(servers: Servers, tmp_path: Path) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        dead, kept, revived = [await broker.enqueue() for _ in range(3)]
+        for _ in range(3):
+            assert await broker.fail((await broker.dequeued()).id)
+        assert await broker.retry(revived)
+        assert await broker.complete((await broker.dequeued()).id)
+        await broker.ask(ForgetMany(task_ids=(from_text(dead), from_text(revived))))
+        letters = await here.redis.lrange("Stackduck:dlq:mail", 0, -1)
+        assert [json.loads(each)["job_id"] for each in letters] == [kept]
+        with start_broker(tmp_path, *TCP_ONLY) as native:
+            address = await asyncio.to_thread(broker_address, native)
+            assert (await admin(here, address, "stackduck", "adopt"))["moved"] == 1
+
+
+async def test_redis_that_takes_no_writes_is_checked_and_read(servers: Servers, tmp_path: Path) -> None:
+    async with deployed(servers) as here:
+        await deployment_of_every_kind(here)
+        await here.redis.replicaof("127.0.0.1", 1)
+        try:
             with start_broker(tmp_path, *TCP_ONLY) as native:
                 address = await asyncio.to_thread(broker_address, native)
-                assert (await admin(here, address, "stackduck", "adopt"))["moved"] == 1
-
-    run(scenario(), PROGRAMS_S)
-
-
-def test_redis_that_takes_no_writes_is_checked_and_read(servers: Servers, tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            await deployment_of_every_kind(here)
-            await here.redis.replicaof("127.0.0.1", 1)
-            try:
-                with start_broker(tmp_path, *TCP_ONLY) as native:
-                    address = await asyncio.to_thread(broker_address, native)
-                    dry = await admin(here, address, "stackduck", "adopt", "--dry-run")
-                    assert dry == {"dry_run": True, **COUNTS, "moved": 0, "already_there": 0}
-                    assert "rows_in_no_queue" in str(await admin(here, address, "stackduck", "check", code=1))
-            finally:
-                await here.redis.replicaof("NO", "ONE")
-
-    run(scenario(), PROGRAMS_S)
+                dry = await admin(here, address, "stackduck", "adopt", "--dry-run")
+                assert dry == {"dry_run": True, **COUNTS, "moved": 0, "already_there": 0}
+                assert "rows_in_no_queue" in str(await admin(here, address, "stackduck", "check", code=1))
+        finally:
+            await here.redis.replicaof("NO", "ONE")

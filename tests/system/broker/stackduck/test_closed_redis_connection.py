@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-import uvloop
 
 from tq.broker.stackduck.stores.availability import StoreStatus, StoreUnavailable
 from tq.broker.stackduck.stores.redis_connection import RedisClient
@@ -25,22 +24,19 @@ async def _write_too_late(port: int) -> None:
     writer.writelines([b"PING\r\n"])
 
 
-def test_write_to_a_closed_connection_is_an_outage() -> None:
-    async def scenario() -> None:
-        server = await asyncio.start_server(_hang_up, "127.0.0.1", 0)
-        try:
-            port = server.sockets[0].getsockname()[1]
-            with pytest.raises(RuntimeError, match="closed"):
-                await _write_too_late(port)
+async def test_write_to_a_closed_connection_is_an_outage() -> None:
+    server = await asyncio.start_server(_hang_up, "127.0.0.1", 0)
+    try:
+        port = server.sockets[0].getsockname()[1]
+        with pytest.raises(RuntimeError, match="closed"):
+            await _write_too_late(port)
 
-            store = StoreStatus("Redis", SystemClock())
-            line = RedisClient(f"redis://127.0.0.1:{port}", store)
-            store.mark_up()
-            with pytest.raises(StoreUnavailable):
-                await line.ask(_write_too_late(port))
+        store = StoreStatus("Redis", SystemClock())
+        line = RedisClient(f"redis://127.0.0.1:{port}", store)
+        store.mark_up()
+        with pytest.raises(StoreUnavailable):
+            await line.ask(_write_too_late(port))
 
-            assert not store.is_up
-        finally:
-            server.close()
-
-    uvloop.run(scenario())
+        assert not store.is_up
+    finally:
+        server.close()

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.system.broker.stackduck.serving import Servers, deployed, run
+from tests.system.broker.stackduck.serving import Servers, deployed
 from tq.ids import from_text
 from tq.messages import GetTask
 
 
-def test_concurrent_requests_do_not_cause_a_redis_outage(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            task_id = from_text(await broker.enqueue())
-            # More than redis-py opens connections.
-            views = await asyncio.gather(*(broker.ask(GetTask(task_id)) for _ in range(150)))
-            assert len(views) == 150
-            assert broker.backend.store_measures().outages["redis"] == 0
-
-    run(scenario())
+async def test_concurrent_requests_do_not_cause_a_redis_outage(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        task_id = from_text(await broker.enqueue())
+        # More than redis-py opens connections.
+        views = await asyncio.gather(*(broker.ask(GetTask(task_id)) for _ in range(150)))
+        assert len(views) == 150
+        assert broker.backend.store_measures().outages["redis"] == 0

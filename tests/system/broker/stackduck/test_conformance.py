@@ -3,15 +3,12 @@
 import pytest
 
 from tests.integration.conformance.test_backend import CONTRACT, Connection
-from tests.system.broker.stackduck.serving import deployed, run
+from tests.system.broker.stackduck.serving import deployed
 
 
 @pytest.mark.parametrize("check", CONTRACT)
 @pytest.mark.parametrize("with_redis", [True, False], ids=["redis", "postgres_only"])
-def test_stackduck_backend(servers, check, with_redis):
-    async def scenario():
-        async with deployed(servers, with_redis=with_redis) as deployment:
-            broker = await deployment.broker()
-            await check(Connection(broker.backend))
-
-    run(scenario())
+async def test_stackduck_backend(servers, check, with_redis):
+    async with deployed(servers, with_redis=with_redis) as deployment:
+        broker = await deployment.broker()
+        await check(Connection(broker.backend))

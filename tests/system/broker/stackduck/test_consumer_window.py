@@ -6,46 +6,40 @@ import asyncio
 
 from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import WAIT_S, Servers, deployed, run
+from tests.system.broker.stackduck.serving import WAIT_S, Servers, deployed
 from tq.task import CRASH_LIMIT
 
 
-def test_restarts_do_not_dead_letter_unread_jobs(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
+async def test_restarts_do_not_dead_letter_unread_jobs(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
 
-            async def is_released() -> bool:
-                return not await here.running()
+        async def is_released() -> bool:
+            return not await here.running()
 
-            for _ in range(100):
-                await broker.enqueue()
-            for _ in range(CRASH_LIMIT + 1):
-                stream = broker.client.consume("mail")
-                received = [(await stream.read()).job.id for _ in range(40)]
-                assert len(await here.running()) == 40
-                assert await broker.complete(received[0])
-                stream.cancel()
-                await async_wait_until(is_released)
-
-            assert not await here.sql("SELECT id FROM jobs WHERE status = 'failed'")
-            assert len(await here.queue()) == 100 - (CRASH_LIMIT + 1)
-
-    run(scenario())
-
-
-def test_jobs_finished_at_another_broker_free_the_window_without_the_reaper(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            without_reaper = PACE._replace(sweep_ms=3_600_000, alive_ms=3_600_000)
-            first, second = await here.broker(without_reaper), await here.broker(without_reaper)
-            ids = {await first.enqueue(max_retries=1, delay=3_600) for _ in range(120)}
-            stream = first.client.consume("mail")
-            async with asyncio.timeout(WAIT_S):
-                while ids:
-                    job_id = (await stream.read()).job.id
-                    ids.remove(job_id)
-                    assert await (second.complete(job_id) if len(ids) % 5 else second.fail(job_id))
+        for _ in range(100):
+            await broker.enqueue()
+        for _ in range(CRASH_LIMIT + 1):
+            stream = broker.client.consume("mail")
+            received = [(await stream.read()).job.id for _ in range(40)]
+            assert len(await here.running()) == 40
+            assert await broker.complete(received[0])
             stream.cancel()
+            await async_wait_until(is_released)
 
-    run(scenario())
+        assert not await here.sql("SELECT id FROM jobs WHERE status = 'failed'")
+        assert len(await here.queue()) == 100 - (CRASH_LIMIT + 1)
+
+
+async def test_jobs_finished_at_another_broker_free_the_window_without_the_reaper(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        without_reaper = PACE._replace(sweep_ms=3_600_000, alive_ms=3_600_000)
+        first, second = await here.broker(without_reaper), await here.broker(without_reaper)
+        ids = {await first.enqueue(max_retries=1, delay=3_600) for _ in range(120)}
+        stream = first.client.consume("mail")
+        async with asyncio.timeout(WAIT_S):
+            while ids:
+                job_id = (await stream.read()).job.id
+                ids.remove(job_id)
+                assert await (second.complete(job_id) if len(ids) % 5 else second.fail(job_id))
+        stream.cancel()

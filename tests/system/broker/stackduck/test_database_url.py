@@ -6,7 +6,7 @@ import asyncpg
 import pytest
 
 from tests.support.logged import logged
-from tests.system.broker.stackduck.serving import Deployment, Servers, deployed, run
+from tests.system.broker.stackduck.serving import Deployment, Servers, deployed
 from tq.broker.stackduck.stores.availability import StoreStatus, StoreUnavailable
 from tq.broker.stackduck.stores.postgres_connection import PostgresConnection
 from tq.clock import SystemClock
@@ -15,10 +15,8 @@ from tq.messages import GetHealth, Health
 UNKNOWN = "channel_binding=require&schema=hunter2&connect_timeout=5&statement-cache-capacity=10"
 
 
-def test_unknown_parameters_are_ignored_and_logged_once_without_values(
-    servers: Servers,
-) -> None:
-    async def scenario() -> None:
+async def test_unknown_parameters_are_ignored_and_logged_once_without_values(servers: Servers) -> None:
+    with logged("warning") as log:
         async with deployed(servers) as here:
             there = Deployment(here.servers, here.redis_url, f"{here.database_url}?{UNKNOWN}", here.redis)
             broker = await there.broker()
@@ -27,9 +25,6 @@ def test_unknown_parameters_are_ignored_and_logged_once_without_values(
             await broker.complete(await broker.enqueue())
             await broker.stop()
             assert broker.defects == []
-
-    with logged("warning") as log:
-        run(scenario())
     said = log.text
     assert said.count("parameters_left_out") == 1
     assert "channel_binding, connect_timeout, schema, statement-cache-capacity" in said
@@ -47,32 +42,26 @@ def test_unknown_parameters_are_ignored_and_logged_once_without_values(
         ("ssl-mode=disable", "ssl", "off"),
     ],
 )
-def test_settings_in_the_url_are_the_connections(
+async def test_settings_in_the_url_are_the_connections(
     servers: Servers, parameter: str, setting: str, value: str
 ) -> None:
     async def show(connection: asyncpg.Connection) -> object:
         return await connection.fetchval("SELECT current_setting($1)", setting)
 
-    async def scenario() -> None:
-        line = PostgresConnection(
-            f"{servers.postgres.url}?{parameter}&schema=x", StoreStatus("PostgreSQL", SystemClock())
-        )
-        assert await line.run(show, is_probe=True) == value
-        await line.close()
-
-    run(scenario())
+    line = PostgresConnection(
+        f"{servers.postgres.url}?{parameter}&schema=x", StoreStatus("PostgreSQL", SystemClock())
+    )
+    assert await line.run(show, is_probe=True) == value
+    await line.close()
 
 
-def test_setting_that_the_server_refuses_is_an_outage_that_says_so(servers: Servers) -> None:
+async def test_setting_that_the_server_refuses_is_an_outage_that_says_so(servers: Servers) -> None:
     async def show(connection: asyncpg.Connection) -> object:
         return await connection.fetchval("SELECT 1")
 
-    async def scenario() -> None:
-        line = PostgresConnection(
-            f"{servers.postgres.url}?statement_timeout=soon", StoreStatus("PostgreSQL", SystemClock())
-        )
-        with pytest.raises(StoreUnavailable, match="statement_timeout"):
-            await line.run(show, is_probe=True)
-        await line.close()
-
-    run(scenario())
+    line = PostgresConnection(
+        f"{servers.postgres.url}?statement_timeout=soon", StoreStatus("PostgreSQL", SystemClock())
+    )
+    with pytest.raises(StoreUnavailable, match="statement_timeout"):
+        await line.run(show, is_probe=True)
+    await line.close()

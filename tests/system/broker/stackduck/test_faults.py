@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 import sys
 from pathlib import Path
@@ -19,12 +18,12 @@ QUICK = (sys.executable, "-m", "tests.system.broker.stackduck.quick_broker")
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("with_redis", [True, False], ids=["redis", "postgres_only"])
-def test_no_acknowledged_job_is_lost_and_none_completed_twice(tmp_path: Path, with_redis: bool) -> None:
+async def test_no_acknowledged_job_is_lost_and_none_completed_twice(tmp_path: Path, with_redis: bool) -> None:
     seed = 1
     print(f"seed {seed}")
 
     campaign = Campaign(tmp_path, random.Random(seed), broker=QUICK, with_redis=with_redis)
-    verdict = asyncio.run(campaign.run(1, kinds=KINDS if with_redis else KINDS[1:]))
+    verdict = await campaign.run(1, kinds=KINDS if with_redis else KINDS[1:])
 
     assert verdict.acknowledged
     assert verdict.is_fine, verdict

@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from tests.system.broker.stackduck.serving import Servers, deployed, run, until
+from tests.system.broker.stackduck.serving import Servers, deployed, until
 from tq.ids import from_text, new_id, to_text
 from tq.messages import GetStats, GetTask, ListTasks, Stats, TaskPage, TaskView
 from tq.protocol.schemas import REPLIES
@@ -17,27 +17,26 @@ INSERT = "INSERT INTO jobs (id, job_type, payload, status) VALUES ($1, $2, $3, '
 
 
 @pytest.mark.parametrize("payload", ['{"n":1e400}', "[" * 130 + "]" * 130], ids=["number", "depth"])
-def test_unreadable_payload_is_shown_as_stored_and_blocks_nothing(servers: Servers, payload: str) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            foreign, healthy = to_text(new_id()), to_text(new_id())
-            await here.sql(INSERT, foreign, "odd", payload)
-            await here.sql(INSERT, healthy, "mail", "{}")
-            async with asyncio.timeout(10):
-                page = await broker.ask(ListTasks())
-                view = await broker.ask(GetTask(from_text(foreign), with_payload=True))
-            assert isinstance(page, TaskPage) and page.total == len(page.tasks) == 2
-            assert isinstance(view, TaskView) and view.payload is not None
-            assert json.loads(view.payload) == json.loads(payload.replace("1e400", "1" + "0" * 400))
+async def test_unreadable_payload_is_shown_as_stored_and_blocks_nothing(
+    servers: Servers, payload: str
+) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        foreign, healthy = to_text(new_id()), to_text(new_id())
+        await here.sql(INSERT, foreign, "odd", payload)
+        await here.sql(INSERT, healthy, "mail", "{}")
+        async with asyncio.timeout(10):
+            page = await broker.ask(ListTasks())
+            view = await broker.ask(GetTask(from_text(foreign), with_payload=True))
+        assert isinstance(page, TaskPage) and page.total == len(page.tasks) == 2
+        assert isinstance(view, TaskView) and view.payload is not None
+        assert json.loads(view.payload) == json.loads(payload.replace("1e400", "1" + "0" * 400))
 
-            async def put_back() -> bool:
-                return bool(await here.queue("odd") and await here.queue("mail"))
+        async def put_back() -> bool:
+            return bool(await here.queue("odd") and await here.queue("mail"))
 
-            await until(put_back, 20)
-            assert (await broker.dequeued("mail")).id == healthy
-
-    run(scenario())
+        await until(put_back, 20)
+        assert (await broker.dequeued("mail")).id == healthy
 
 
 @pytest.mark.parametrize(
@@ -54,27 +53,24 @@ def test_unreadable_payload_is_shown_as_stored_and_blocks_nothing(servers: Serve
         "delay = 2147483647, retry_count = 2147483647, error_message = 'no'",
     ],
 )
-def test_row_with_fields_that_no_stackduck_writes_is_shown_counted_and_requeued(
+async def test_row_with_fields_that_no_stackduck_writes_is_shown_counted_and_requeued(
     servers: Servers, changes: str
 ) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            foreign = to_text(new_id())
-            await here.sql(INSERT, foreign, "odd", "{}")
-            await here.sql(f"UPDATE jobs SET {changes} WHERE id = $1", foreign)
-            async with asyncio.timeout(10):
-                page = await broker.ask(ListTasks())
-                stats = await broker.ask(GetStats())
-            assert isinstance(page, TaskPage) and isinstance(stats, Stats)
-            [view] = page.tasks
-            assert view.state in (PENDING, SCHEDULED)
-            assert stats.pending_count + stats.scheduled_count + stats.retrying_count == 1
-            assert REPLIES[TaskPage].read(page) == page, "tq's own clients can read it"
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        foreign = to_text(new_id())
+        await here.sql(INSERT, foreign, "odd", "{}")
+        await here.sql(f"UPDATE jobs SET {changes} WHERE id = $1", foreign)
+        async with asyncio.timeout(10):
+            page = await broker.ask(ListTasks())
+            stats = await broker.ask(GetStats())
+        assert isinstance(page, TaskPage) and isinstance(stats, Stats)
+        [view] = page.tasks
+        assert view.state in (PENDING, SCHEDULED)
+        assert stats.pending_count + stats.scheduled_count + stats.retrying_count == 1
+        assert REPLIES[TaskPage].read(page) == page, "tq's own clients can read it"
 
-            async def put_back() -> bool:
-                return bool(await here.queue("odd"))
+        async def put_back() -> bool:
+            return bool(await here.queue("odd"))
 
-            await until(put_back, 20)
-
-    run(scenario())
+        await until(put_back, 20)

@@ -6,41 +6,38 @@ import json
 
 import pytest
 
-from tests.system.broker.stackduck.serving import Servers, deployed, run, until
+from tests.system.broker.stackduck.serving import Servers, deployed, until
 from tq.messages import GetHealth
 
 PAYLOAD = json.dumps("x" * 10_000)
 
 
 @pytest.mark.parametrize("fraction", [0.7, 0.01], ids=["filled by jobs", "full even when drained"])
-def test_all_jobs_run_once_while_redis_is_full(servers: Servers, fraction: float) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            first = await here.broker()
-            sent = [await first.enqueue(payload=PAYLOAD) for _ in range(80)]
-            await first.stop()
-            used = (await here.redis.info("memory"))["used_memory"]
-            await here.redis.config_set("maxmemory", int(used * fraction))
-            try:
-                broker = await here.broker()
-                sent += [await broker.enqueue(payload=PAYLOAD) for _ in range(20)]
+async def test_all_jobs_run_once_while_redis_is_full(servers: Servers, fraction: float) -> None:
+    async with deployed(servers) as here:
+        first = await here.broker()
+        sent = [await first.enqueue(payload=PAYLOAD) for _ in range(80)]
+        await first.stop()
+        used = (await here.redis.info("memory"))["used_memory"]
+        await here.redis.config_set("maxmemory", int(used * fraction))
+        try:
+            broker = await here.broker()
+            sent += [await broker.enqueue(payload=PAYLOAD) for _ in range(20)]
 
-                async def reports_backlog() -> bool:
-                    health = await broker.ask(GetHealth())
-                    return health.pending_tasks == len(sent) and "maxmemory" in str(health.problems)
+            async def reports_backlog() -> bool:
+                health = await broker.ask(GetHealth())
+                return health.pending_tasks == len(sent) and "maxmemory" in str(health.problems)
 
-                await until(reports_backlog)
-                ran = []
-                for _ in sent:
-                    ran.append((await broker.dequeued()).id)
-                    assert await broker.complete(ran[-1])
+            await until(reports_backlog)
+            ran = []
+            for _ in sent:
+                ran.append((await broker.dequeued()).id)
+                assert await broker.complete(ran[-1])
 
-                assert sorted(ran) == sorted(sent)
-                assert await here.running() == await here.queue() == []
-                assert not await here.sql("SELECT id FROM jobs WHERE status <> 'completed'")
-                assert (await broker.ask(GetHealth())).status == "healthy"
-                assert broker.backend.store_measures().outages["redis"] == 0
-            finally:
-                await here.redis.config_set("maxmemory", 0)
-
-    run(scenario())
+            assert sorted(ran) == sorted(sent)
+            assert await here.running() == await here.queue() == []
+            assert not await here.sql("SELECT id FROM jobs WHERE status <> 'completed'")
+            assert (await broker.ask(GetHealth())).status == "healthy"
+            assert broker.backend.store_measures().outages["redis"] == 0
+        finally:
+            await here.redis.config_set("maxmemory", 0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import Broker, Servers, deployed, run, until
+from tests.system.broker.stackduck.serving import Broker, Servers, deployed, until
 from tq.messages import GetHealth, Health
 
 
@@ -22,45 +22,39 @@ async def takes_tasks(broker: Broker) -> bool:
     return found.takes_tasks
 
 
-def test_broker_without_work_notices_that_postgres_is_down(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            # The reaper also queries PostgreSQL, but rarely and on only one broker.
-            broker = await here.broker(PACE._replace(orphan_ms=3_600_000))
+async def test_broker_without_work_notices_that_postgres_is_down(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        # The reaper also queries PostgreSQL, but rarely and on only one broker.
+        broker = await here.broker(PACE._replace(orphan_ms=3_600_000))
+        servers.postgres.kill()
+        try:
+            await until(lambda: problems(broker))
+            assert not await takes_tasks(broker)
+        finally:
+            await asyncio.to_thread(servers.postgres.start)
+
+        async def well() -> bool:
+            return not await problems(broker)
+
+        await until(well)
+
+
+async def test_health_promises_no_fallback_when_both_stores_are_down(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        servers.redis.kill()
+        try:
+            await until(lambda: problems(broker))
+            assert await takes_tasks(broker)
             servers.postgres.kill()
-            try:
-                await until(lambda: problems(broker))
-                assert not await takes_tasks(broker)
-            finally:
-                await asyncio.to_thread(servers.postgres.start)
 
-            async def well() -> bool:
-                return not await problems(broker)
+            async def both() -> bool:
+                return len(await problems(broker)) == 2
 
-            await until(well)
-
-    run(scenario())
-
-
-def test_health_promises_no_fallback_when_both_stores_are_down(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            servers.redis.kill()
-            try:
-                await until(lambda: problems(broker))
-                assert await takes_tasks(broker)
-                servers.postgres.kill()
-
-                async def both() -> bool:
-                    return len(await problems(broker)) == 2
-
-                await until(both)
-                rows, queue = await problems(broker)
-                assert rows.endswith("new tasks are refused, results as well")
-                assert "Redis is unavailable, for " in queue and "memory" not in queue
-            finally:
-                await asyncio.to_thread(servers.postgres.start)
-                await asyncio.to_thread(servers.redis.start)
-
-    run(scenario())
+            await until(both)
+            rows, queue = await problems(broker)
+            assert rows.endswith("new tasks are refused, results as well")
+            assert "Redis is unavailable, for " in queue and "memory" not in queue
+        finally:
+            await asyncio.to_thread(servers.postgres.start)
+            await asyncio.to_thread(servers.redis.start)

@@ -5,7 +5,7 @@ import pytest
 from lab.processes import has_ended
 from tests.support.waiting import wait_until
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import deployed, run, until
+from tests.system.broker.stackduck.serving import deployed, until
 from tq.broker.stackduck.stores.availability import StoreStatus
 from tq.broker.stackduck.stores.postgres_connection import PostgresConnection
 from tq.clock import SystemClock
@@ -20,73 +20,61 @@ async def run_a_job(broker):
     assert await broker.complete(job_id)
 
 
-def test_redis_closes_idle_connections(servers):
-    async def scenario():
-        async with deployed(servers) as here:
-            broker = await here.broker(SLOW)
-            await run_a_job(broker)
-            before = len(await here.redis.client_list())
+async def test_redis_closes_idle_connections(servers):
+    async with deployed(servers) as here:
+        broker = await here.broker(SLOW)
+        await run_a_job(broker)
+        before = len(await here.redis.client_list())
 
-            async def some_closed():
-                return len(await here.redis.client_list()) <= before - 3
+        async def some_closed():
+            return len(await here.redis.client_list()) <= before - 3
 
-            await here.redis.config_set("timeout", 1)
-            try:
-                await until(some_closed)
-            finally:
-                await here.redis.config_set("timeout", 0)
-            await run_a_job(broker)
-            assert broker.backend.store_measures().outages == {"redis": 0, "postgres": 0}
-
-    run(scenario())
+        await here.redis.config_set("timeout", 1)
+        try:
+            await until(some_closed)
+        finally:
+            await here.redis.config_set("timeout", 0)
+        await run_a_job(broker)
+        assert broker.backend.store_measures().outages == {"redis": 0, "postgres": 0}
 
 
-def test_proxy_closes_the_subscription(servers):
-    async def scenario():
-        async with deployed(servers) as here:
-            broker = await here.broker(SLOW)
-            await until(lambda: here.redis.client_kill_filter(_type="pubsub"))
-            await until(lambda: here.redis.client_list("pubsub"))
-            assert broker.backend.store_measures().outages["redis"] == 0
-
-    run(scenario())
+async def test_proxy_closes_the_subscription(servers):
+    async with deployed(servers) as here:
+        broker = await here.broker(SLOW)
+        await until(lambda: here.redis.client_kill_filter(_type="pubsub"))
+        await until(lambda: here.redis.client_list("pubsub"))
+        assert broker.backend.store_measures().outages["redis"] == 0
 
 
 @pytest.mark.parametrize("with_redis", [True, False], ids=["redis", "postgres_only"])
-def test_postgres_closes_idle_sessions(servers, with_redis):
-    async def scenario():
-        async with deployed(servers, with_redis=with_redis) as here:
-            url = here.database_url
-            here.database_url += "?idle_session_timeout=1500"
-            broker = await here.broker(SLOW)
-            here.database_url = url
-            await run_a_job(broker)
-            before = set(map(tuple, await here.sql(SESSIONS)))
+async def test_postgres_closes_idle_sessions(servers, with_redis):
+    async with deployed(servers, with_redis=with_redis) as here:
+        url = here.database_url
+        here.database_url += "?idle_session_timeout=1500"
+        broker = await here.broker(SLOW)
+        here.database_url = url
+        await run_a_job(broker)
+        before = set(map(tuple, await here.sql(SESSIONS)))
 
-            async def some_closed():
-                return len(before - set(map(tuple, await here.sql(SESSIONS)))) >= 3
+        async def some_closed():
+            return len(before - set(map(tuple, await here.sql(SESSIONS)))) >= 3
 
-            await until(some_closed)
-            await run_a_job(broker)
-            assert not any(broker.backend.store_measures().outages.values())
-
-    run(scenario())
+        await until(some_closed)
+        await run_a_job(broker)
+        assert not any(broker.backend.store_measures().outages.values())
 
 
-def test_statement_sent_just_as_postgres_closes_the_session_is_resent(servers):
+async def test_statement_sent_just_as_postgres_closes_the_session_is_resent(servers):
     async def expire_soon(connection):
         return await connection.fetchval(
             "SELECT pg_backend_pid(), set_config($1, '100', FALSE)", "idle_session_timeout"
         )
 
-    async def scenario():
-        store = StoreStatus("PostgreSQL", SystemClock())
-        store.mark_up()
-        connection = PostgresConnection(servers.postgres.url, store)
-        pid = await connection.run(expire_soon)
-        wait_until(lambda: has_ended(pid))  # blocks the event loop, so the close goes unnoticed
-        assert await connection.run(expire_soon) != pid
-        assert store.outages == 0
-        await connection.close()
-
-    run(scenario())
+    store = StoreStatus("PostgreSQL", SystemClock())
+    store.mark_up()
+    connection = PostgresConnection(servers.postgres.url, store)
+    pid = await connection.run(expire_soon)
+    wait_until(lambda: has_ended(pid))  # blocks the event loop, so the close goes unnoticed
+    assert await connection.run(expire_soon) != pid
+    assert store.outages == 0
+    await connection.close()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from functools import partial
 from typing import cast
 
@@ -33,7 +32,7 @@ class Lagging:
         return TaskView(request.task_id, "mail", "stackduck", IN_PROGRESS, "", 150, 0, 0, 0, 0, 0, 0, "")
 
 
-def test_job_completed_twice_while_postgres_returns_is_not_cancelled() -> None:
+async def test_job_completed_twice_while_postgres_returns_is_not_cancelled() -> None:
     service = Lagging()
     caller = Caller(NullPeer(), principal("tests", (Permission.ADMIN,)))
 
@@ -41,6 +40,6 @@ def test_job_completed_twice_while_postgres_returns_is_not_cancelled() -> None:
         finisher = JobFinisher(cast(Service, service), LeaseTable())
         return await awaited(partial(finisher.complete, caller, new_id(), ""))
 
-    assert asyncio.run(complete())
+    assert await complete()
 
     assert service.asked == [Settle, GetTask]

@@ -8,7 +8,7 @@ import pytest
 
 from tests.system.broker.stackduck.cutting import Cutter, cutter
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import WAIT_S, Broker, Servers, deployed, run, until
+from tests.system.broker.stackduck.serving import WAIT_S, Broker, Servers, deployed, until
 from tests.system.broker.stackduck.test_orphans import NO_ORPHANS, brokers_alive
 from tests.system.broker.stackduck.test_outages import degraded, healthy
 from tests.system.broker.stackduck.workers import Worker, at_work, submit
@@ -53,77 +53,69 @@ def moves_amid_a_sweep(way: Cutter, worker: Worker, broker: Broker) -> asyncio.E
 
 
 @pytest.mark.parametrize("comes_back", [False, True], ids=["there", "there-and-back"])
-def test_job_of_a_worker_that_goes_to_another_broker_stays_with_it(
+async def test_job_of_a_worker_that_goes_to_another_broker_stays_with_it(
     servers: Servers, comes_back: bool
 ) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            first, second = await here.broker(), await here.broker()
-            worker, task = await at_work(first, "mail")
+    async with deployed(servers) as here:
+        first, second = await here.broker(), await here.broker()
+        worker, task = await at_work(first, "mail")
 
-            await worker.move(second, 1)
-            if comes_back:
-                await worker.move(first, 1)
-            left = second if comes_back else first
-            await until(lambda: has_none(left))
-            await left.stop()
-
-            assert (await here.queue(), len(await here.running())) == ([], 1)
-            assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
-            assert (await here.queue(), await here.running(), len(worker.tasks)) == ([], [], 1)
-
-    run(scenario())
-
-
-def test_worker_that_returns_is_not_handed_what_it_has_ended_at_another_broker(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            first, second = await here.broker(PATIENT), await here.broker(PATIENT)
-            worker, task = await at_work(first, "mail")
-            await worker.move(second, 1)
-            assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
-            worker.tasks.clear()
-
+        await worker.move(second, 1)
+        if comes_back:
             await worker.move(first, 1)
+        left = second if comes_back else first
+        await until(lambda: has_none(left))
+        await left.stop()
 
-            await submit(first, "mail", 1)
-            await until(lambda: has(worker, 1))
-            assert worker.tasks[0].task_id != task.task_id
-
-    run(scenario())
-
-
-def test_job_of_a_worker_that_leaves_a_broker_that_stops_stays_with_it(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            first, second = await here.broker(), await here.broker()
-            worker, task = await at_work(first, "mail")
-
-            await worker.move(second, 1)
-            await first.stop()
-
-            assert await here.queue() == []
-            assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
-
-    run(scenario())
+        assert (await here.queue(), len(await here.running())) == ([], 1)
+        assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
+        assert (await here.queue(), await here.running(), len(worker.tasks)) == ([], [], 1)
 
 
-def test_job_of_a_worker_whose_broker_stops_stays_with_it_and_a_consumers_goes_back(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            first, second = await here.broker(), await here.broker()
-            worker, task = await at_work(first, "mail")
-            job_id = await first.enqueue(job_type="sms")
-            assert (await first.dequeued("sms")).id == job_id
+async def test_worker_that_returns_is_not_handed_what_it_has_ended_at_another_broker(
+    servers: Servers,
+) -> None:
+    async with deployed(servers) as here:
+        first, second = await here.broker(PATIENT), await here.broker(PATIENT)
+        worker, task = await at_work(first, "mail")
+        await worker.move(second, 1)
+        assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
+        worker.tasks.clear()
 
-            await first.stop()
+        await worker.move(first, 1)
 
-            assert (await second.dequeued("sms")).id == job_id
-            assert await here.queue() == []
-            await worker.move(second, 1)
-            assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
+        await submit(first, "mail", 1)
+        await until(lambda: has(worker, 1))
+        assert worker.tasks[0].task_id != task.task_id
 
-    run(scenario())
+
+async def test_job_of_a_worker_that_leaves_a_broker_that_stops_stays_with_it(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        first, second = await here.broker(), await here.broker()
+        worker, task = await at_work(first, "mail")
+
+        await worker.move(second, 1)
+        await first.stop()
+
+        assert await here.queue() == []
+        assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
+
+
+async def test_job_of_a_worker_whose_broker_stops_stays_with_it_and_a_consumers_goes_back(
+    servers: Servers,
+) -> None:
+    async with deployed(servers) as here:
+        first, second = await here.broker(), await here.broker()
+        worker, task = await at_work(first, "mail")
+        job_id = await first.enqueue(job_type="sms")
+        assert (await first.dequeued("sms")).id == job_id
+
+        await first.stop()
+
+        assert (await second.dequeued("sms")).id == job_id
+        assert await here.queue() == []
+        await worker.move(second, 1)
+        assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
 
 
 @pytest.mark.parametrize(
@@ -137,174 +129,154 @@ def test_job_of_a_worker_whose_broker_stops_stays_with_it_and_a_consumers_goes_b
     ],
     ids=["older", "older-extended", "taken-over", "takes-over", "newer"],
 )
-def test_broker_that_was_down_takes_back_no_lease_that_another_one_has_by_now(
+async def test_broker_that_was_down_takes_back_no_lease_that_another_one_has_by_now(
     servers: Servers, token: int, are_new: bool, owner: str
 ) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            job_id = new_id()
-            member = member_of(job_id, b"{}")
-            await here.redis.zadd("Stackduck:running", {member: 9e9})
-            await here.redis.hset("tq:stackduck:leases", to_text(job_id), "5:9000000000000:second")
-            first = RedisQueue(
-                here.redis_url, StoreStatus("Redis", SystemClock()), broker="first", alive_ms=60_000
-            )
-            await first.probe()
+    async with deployed(servers) as here:
+        job_id = new_id()
+        member = member_of(job_id, b"{}")
+        await here.redis.zadd("Stackduck:running", {member: 9e9})
+        await here.redis.hset("tq:stackduck:leases", to_text(job_id), "5:9000000000000:second")
+        first = RedisQueue(
+            here.redis_url, StoreStatus("Redis", SystemClock()), broker="first", alive_ms=60_000
+        )
+        await first.probe()
 
-            await first.hold([(Lease(job_id, token, 9_000_000_000_000, "first"), member)], are_new=are_new)
+        await first.hold([(Lease(job_id, token, 9_000_000_000_000, "first"), member)], are_new=are_new)
 
-            [lease] = await first.lease_of([job_id])
-            await first.close()
-            assert lease is not None and lease.broker == owner
-
-    run(scenario())
+        [lease] = await first.lease_of([job_id])
+        await first.close()
+        assert lease is not None and lease.broker == owner
 
 
-def test_worker_that_registers_twice_at_once_keeps_its_job(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            first, second = await here.broker(), await here.broker()
-            worker, task = await at_work(first, "mail")
+async def test_worker_that_registers_twice_at_once_keeps_its_job(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        first, second = await here.broker(), await here.broker()
+        worker, task = await at_work(first, "mail")
 
-            await asyncio.gather(worker.move(second, 1), worker.move(second, 1))
+        await asyncio.gather(worker.move(second, 1), worker.move(second, 1))
 
-            assert worker.aborted == []
-            assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
-
-    run(scenario())
+        assert worker.aborted == []
+        assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
 
 
-def test_capacity_is_respected_while_leases_are_adopted(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here, cutter(servers.redis.port) as way:
-            first = await here.broker()
-            here.redis_url = here.redis_url.replace(str(servers.redis.port), str(way.port))
-            second = await here.broker()
-            worker, task = await at_work(first, "mail")
-            other = Worker(second, "other")
-            await other.register(1)
+async def test_capacity_is_respected_while_leases_are_adopted(servers: Servers) -> None:
+    async with deployed(servers) as here, cutter(servers.redis.port) as way:
+        first = await here.broker()
+        here.redis_url = here.redis_url.replace(str(servers.redis.port), str(way.port))
+        second = await here.broker()
+        worker, task = await at_work(first, "mail")
+        other = Worker(second, "other")
+        await other.register(1)
 
-            async def more_comes() -> None:
-                way.mark = b""
-                await submit(second, "mail", 1)
-                for _ in range(2):  # answered when everybody was handed what there is
-                    await other.ask(SetCapacity(1))
+        async def more_comes() -> None:
+            way.mark = b""
+            await submit(second, "mail", 1)
+            for _ in range(2):  # answered when everybody was handed what there is
+                await other.ask(SetCapacity(1))
 
-            way.mark, way.before = b"HMGET", more_comes
-            await worker.move(second, 1)
+        way.mark, way.before = b"HMGET", more_comes
+        await worker.move(second, 1)
 
-            assert not way.mark
-            assert worker.tasks == [task]
-
-    run(scenario())
+        assert not way.mark
+        assert worker.tasks == [task]
 
 
-def test_job_of_a_dead_broker_stays_with_its_worker_that_moves_while_it_is_being_swept(
+async def test_job_of_a_dead_broker_stays_with_its_worker_that_moves_while_it_is_being_swept(
     servers: Servers,
 ) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here, cutter(servers.redis.port) as way:
-            direct = here.redis_url
-            here.redis_url = direct.replace(str(servers.redis.port), str(way.port))
-            sweeper = await here.broker(NO_ORPHANS)
-            [name] = await brokers_alive(here)
-            await here.redis.set("tq:stackduck:sweeper", name)  # and for good
-            here.redis_url = direct
-            other = await here.broker()
-            worker, task = await at_work(sweeper, "mail")
-            # The sweeper has found a lease of a broker that is gone, and looks for what ran there.
-            is_over = moves_amid_a_sweep(way, worker, other)
-            lease = f"{task.token}:9000000000000:{to_text(new_id())}"
-            await here.redis.hset("tq:stackduck:leases", to_text(task.task_id), lease)
-            await is_over.wait()
-            await sweeper.stop()  # what it has begun is done then
+    async with deployed(servers) as here, cutter(servers.redis.port) as way:
+        direct = here.redis_url
+        here.redis_url = direct.replace(str(servers.redis.port), str(way.port))
+        sweeper = await here.broker(NO_ORPHANS)
+        [name] = await brokers_alive(here)
+        await here.redis.set("tq:stackduck:sweeper", name)  # and for good
+        here.redis_url = direct
+        other = await here.broker()
+        worker, task = await at_work(sweeper, "mail")
+        # The sweeper has found a lease of a broker that is gone, and looks for what ran there.
+        is_over = moves_amid_a_sweep(way, worker, other)
+        lease = f"{task.token}:9000000000000:{to_text(new_id())}"
+        await here.redis.hset("tq:stackduck:leases", to_text(task.task_id), lease)
+        await is_over.wait()
+        await sweeper.stop()  # what it has begun is done then
 
-            assert (await here.queue(), len(await here.running())) == ([], 1)
-            assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
-
-    run(scenario())
+        assert (await here.queue(), len(await here.running())) == ([], 1)
+        assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
 
 
-def test_a_claim_ends_when_its_worker_registers_again(servers: Servers) -> None:
+async def test_a_claim_ends_when_its_worker_registers_again(servers: Servers) -> None:
     """Otherwise the next job would be sent to the old connection."""
 
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            before, again = (Worker(broker, "mail", SESSION_ID) for _ in range(2))
-            await before.register(1)
-            claim = asyncio.ensure_future(before.ask(Claim(1, wait_ms=30_000)))
-            await asyncio.sleep(0)  # it is asked
-            await again.register(1)
-            await submit(broker, "mail", 1)
-            await again.task(WAIT_S)
-            assert await claim == Claimed(())
-
-    run(scenario())
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        before, again = (Worker(broker, "mail", SESSION_ID) for _ in range(2))
+        await before.register(1)
+        claim = asyncio.ensure_future(before.ask(Claim(1, wait_ms=30_000)))
+        await asyncio.sleep(0)  # it is asked
+        await again.register(1)
+        await submit(broker, "mail", 1)
+        await again.task(WAIT_S)
+        assert await claim == Claimed(())
 
 
-def test_job_that_a_broker_has_taken_over_while_it_sweeps_stays_with_its_worker(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here, cutter(servers.redis.port) as way:
-            direct = here.redis_url
-            here.redis_url = direct.replace(str(servers.redis.port), str(way.port))
-            second = await here.broker(NO_ORPHANS)
-            [name] = await brokers_alive(here)
-            here.redis_url = direct
-            worker, task = await at_work(await here.broker(NO_ORPHANS), "mail")
-            worker.tasks = [task._replace(token=1)]
-            # The broker sweeps after Redis has the lease but before the reply arrives.
-            is_over = moves_amid_a_sweep(way, worker, second)
-            await here.redis.hset("tq:stackduck:leases", to_text(task.task_id), f"1:9000000000000:{name}")
-            await is_over.wait()
-
-            assert await worker.settle(worker.tasks[0]) == Settled(bytes([SETTLED_OK]))
-            assert (await here.queue(), await here.running(), len(worker.tasks)) == ([], [], 1)
-
-    run(scenario())
-
-
-def test_worker_that_moves_while_redis_is_down_keeps_its_job_and_has_it_when_redis_is_back(
+async def test_job_that_a_broker_has_taken_over_while_it_sweeps_stays_with_its_worker(
     servers: Servers,
 ) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            first, second = await here.broker(), await here.broker()
-            worker, task = await at_work(first, "mail")
-            await first.stop()
-            servers.redis.kill()
-            try:
-                await until(lambda: degraded(second))
-                with pytest.raises(BrokerUnavailable, match="Redis is unavailable"):
-                    await worker.move(second, 1)
-            finally:
-                await asyncio.to_thread(servers.redis.start)
-            await until(lambda: healthy(second))
+    async with deployed(servers) as here, cutter(servers.redis.port) as way:
+        direct = here.redis_url
+        here.redis_url = direct.replace(str(servers.redis.port), str(way.port))
+        second = await here.broker(NO_ORPHANS)
+        [name] = await brokers_alive(here)
+        here.redis_url = direct
+        worker, task = await at_work(await here.broker(NO_ORPHANS), "mail")
+        worker.tasks = [task._replace(token=1)]
+        # The broker sweeps after Redis has the lease but before the reply arrives.
+        is_over = moves_amid_a_sweep(way, worker, second)
+        await here.redis.hset("tq:stackduck:leases", to_text(task.task_id), f"1:9000000000000:{name}")
+        await is_over.wait()
 
-            await worker.register(1)
-
-            assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
-            assert (await here.queue(), await here.running(), len(worker.tasks)) == ([], [], 1)
-
-    run(scenario())
+        assert await worker.settle(worker.tasks[0]) == Settled(bytes([SETTLED_OK]))
+        assert (await here.queue(), await here.running(), len(worker.tasks)) == ([], [], 1)
 
 
-def test_worker_whose_outcome_was_not_answered_registers_again_while_redis_is_down(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            worker, task = await at_work(broker, "mail")
-            assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
-            servers.redis.kill()
-            try:
-                await until(lambda: degraded(broker))
+async def test_worker_that_moves_while_redis_is_down_keeps_its_job_and_has_it_when_redis_is_back(
+    servers: Servers,
+) -> None:
+    async with deployed(servers) as here:
+        first, second = await here.broker(), await here.broker()
+        worker, task = await at_work(first, "mail")
+        await first.stop()
+        servers.redis.kill()
+        try:
+            await until(lambda: degraded(second))
+            with pytest.raises(BrokerUnavailable, match="Redis is unavailable"):
+                await worker.move(second, 1)
+        finally:
+            await asyncio.to_thread(servers.redis.start)
+        await until(lambda: healthy(second))
 
-                await worker.move(broker, 1)
+        await worker.register(1)
 
-                await submit(broker, "mail", 1)
-                await until(lambda: has(worker, 2))
-            finally:
-                await asyncio.to_thread(servers.redis.start)
-            await until(lambda: healthy(broker))
+        assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
+        assert (await here.queue(), await here.running(), len(worker.tasks)) == ([], [], 1)
 
-    run(scenario())
+
+async def test_worker_whose_outcome_was_not_answered_registers_again_while_redis_is_down(
+    servers: Servers,
+) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        worker, task = await at_work(broker, "mail")
+        assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
+        servers.redis.kill()
+        try:
+            await until(lambda: degraded(broker))
+
+            await worker.move(broker, 1)
+
+            await submit(broker, "mail", 1)
+            await until(lambda: has(worker, 2))
+        finally:
+            await asyncio.to_thread(servers.redis.start)
+        await until(lambda: healthy(broker))

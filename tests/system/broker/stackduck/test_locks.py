@@ -6,7 +6,7 @@ import asyncio
 
 import asyncpg
 
-from tests.system.broker.stackduck.serving import WAIT_S, Servers, deployed, run, until
+from tests.system.broker.stackduck.serving import WAIT_S, Servers, deployed, until
 from tests.system.broker.stackduck.test_without_redis import redis_outage
 from tests.system.broker.stackduck.workers import Worker
 from tq.broker.stackduck.stores.postgres_connection import LOCK_S
@@ -15,80 +15,70 @@ from tq.ids import to_text
 from tq.messages import ListTasks
 
 
-def test_outcome_of_a_locked_row_is_kept_and_is_no_outage_and_blocks_no_other(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            for _ in range(4):
-                await broker.enqueue()
-            ids = [(await broker.dequeued()).id for _ in range(4)]
+async def test_outcome_of_a_locked_row_is_kept_and_is_no_outage_and_blocks_no_other(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        for _ in range(4):
+            await broker.enqueue()
+        ids = [(await broker.dequeued()).id for _ in range(4)]
+        holder = await asyncpg.connect(here.database_url)
+        completed = "SELECT 1 FROM jobs WHERE status = 'completed' HAVING count(*) = $1"
+        try:
+            await holder.execute("BEGIN")
+            await holder.execute("SELECT 1 FROM jobs WHERE id = ANY($1::uuid[]) FOR UPDATE", ids[:2])
+            assert all(await asyncio.gather(*map(broker.complete, ids)))
+            assert broker.backend.store_measures().outages["postgres"] == 0
+            await until(lambda: here.sql(completed, 2))
+            waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
+            assert len(await here.sql(waiting)) <= 1
+        finally:
+            await holder.close()
+        await until(lambda: here.sql(completed, 4))
+
+
+async def test_calls_do_not_wait_for_a_locked_table_one_after_the_other(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        holder = await asyncpg.connect(here.database_url)
+        try:
+            await holder.execute("BEGIN; LOCK jobs")
+            async with asyncio.timeout(4 * LOCK_S):
+                calls = [broker.ask(ListTasks()) for _ in range(20)]
+                answers = await asyncio.gather(*calls, return_exceptions=True)
+            assert all(isinstance(each, BrokerUnavailable) for each in answers)
+        finally:
+            await holder.close()
+        await broker.ask(ListTasks())
+
+
+async def test_locked_row_keeps_no_other_from_being_marked_and_no_ended_job_runs_for_it(
+    servers: Servers,
+) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        locked, free, ended = [await broker.enqueue() for _ in range(3)]
+        await here.sql("UPDATE jobs SET status = 'Cancelled' WHERE id = $1", ended)
+        holder, worker = await asyncpg.connect(here.database_url), Worker(broker, "mail")
+        try:
+            await holder.execute(f"BEGIN; SELECT FROM jobs WHERE id = '{locked}' FOR UPDATE")
+            await worker.register(3)
+            await worker.task(WAIT_S)
+            assert {to_text(task.task_id) for task in worker.tasks} == {locked, free}
+            assert await here.status(free) == "running"
+        finally:
+            await holder.close()
+
+
+async def test_without_redis_the_job_of_a_locked_row_waits_alone(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        async with redis_outage(servers, broker):
+            locked, free = await broker.enqueue(priority=1), await broker.enqueue()
             holder = await asyncpg.connect(here.database_url)
-            completed = "SELECT 1 FROM jobs WHERE status = 'completed' HAVING count(*) = $1"
-            try:
-                await holder.execute("BEGIN")
-                await holder.execute("SELECT 1 FROM jobs WHERE id = ANY($1::uuid[]) FOR UPDATE", ids[:2])
-                assert all(await asyncio.gather(*map(broker.complete, ids)))
-                assert broker.backend.store_measures().outages["postgres"] == 0
-                await until(lambda: here.sql(completed, 2))
-                waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
-                assert len(await here.sql(waiting)) <= 1
-            finally:
-                await holder.close()
-            await until(lambda: here.sql(completed, 4))
-
-    run(scenario())
-
-
-def test_calls_do_not_wait_for_a_locked_table_one_after_the_other(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            holder = await asyncpg.connect(here.database_url)
-            try:
-                await holder.execute("BEGIN; LOCK jobs")
-                async with asyncio.timeout(4 * LOCK_S):
-                    calls = [broker.ask(ListTasks()) for _ in range(20)]
-                    answers = await asyncio.gather(*calls, return_exceptions=True)
-                assert all(isinstance(each, BrokerUnavailable) for each in answers)
-            finally:
-                await holder.close()
-            await broker.ask(ListTasks())
-
-    run(scenario())
-
-
-def test_locked_row_keeps_no_other_from_being_marked_and_no_ended_job_runs_for_it(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            locked, free, ended = [await broker.enqueue() for _ in range(3)]
-            await here.sql("UPDATE jobs SET status = 'Cancelled' WHERE id = $1", ended)
-            holder, worker = await asyncpg.connect(here.database_url), Worker(broker, "mail")
             try:
                 await holder.execute(f"BEGIN; SELECT FROM jobs WHERE id = '{locked}' FOR UPDATE")
-                await worker.register(3)
-                await worker.task(WAIT_S)
-                assert {to_text(task.task_id) for task in worker.tasks} == {locked, free}
-                assert await here.status(free) == "running"
+                job = await broker.dequeue()
+                assert job is not None and job.id == free
             finally:
                 await holder.close()
-
-    run(scenario())
-
-
-def test_without_redis_the_job_of_a_locked_row_waits_alone(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            async with redis_outage(servers, broker):
-                locked, free = await broker.enqueue(priority=1), await broker.enqueue()
-                holder = await asyncpg.connect(here.database_url)
-                try:
-                    await holder.execute(f"BEGIN; SELECT FROM jobs WHERE id = '{locked}' FOR UPDATE")
-                    job = await broker.dequeue()
-                    assert job is not None and job.id == free
-                finally:
-                    await holder.close()
-                assert (await broker.dequeued()).id == locked
-
-    run(scenario())
+            assert (await broker.dequeued()).id == locked

@@ -10,7 +10,7 @@ import pytest
 
 from tests.system.broker.stackduck.cutting import Cutter, cutter
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, run, until
+from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, until
 from tq.broker.stackduck.backend.intervals import Intervals
 from tq.broker.stackduck.stores.batching import PAGE
 from tq.errors import BadRequest, BrokerUnavailable, OutcomeUnknown
@@ -41,137 +41,124 @@ def task() -> TaskSpec:
 
 
 @pytest.mark.parametrize("reaches", [True, False], ids=["done", "not-done"])
-def test_interrupted_insert_is_unknown_and_a_resubmit_gives_one_job(servers: Servers, reaches: bool) -> None:
-    async def scenario() -> None:
-        async with behind_a_cutter(servers) as (here, broker, way):
-            spec = task()
+async def test_interrupted_insert_is_unknown_and_a_resubmit_gives_one_job(
+    servers: Servers, reaches: bool
+) -> None:
+    async with behind_a_cutter(servers) as (here, broker, way):
+        spec = task()
 
-            async def is_there() -> bool:
-                return bool(await here.sql("SELECT 1 FROM jobs WHERE id = $1", to_text(spec.task_id)))
+        async def is_there() -> bool:
+            return bool(await here.sql("SELECT 1 FROM jobs WHERE id = $1", to_text(spec.task_id)))
 
-            way.mark, way.reaches = MARK, reaches
-            way.done = (lambda: until(is_there)) if reaches else None
-            with pytest.raises(OutcomeUnknown, match="may have happened"):
-                await broker.ask(Submit((spec,)))
-            assert (way.cuts, await is_there()) == (1, reaches)
+        way.mark, way.reaches = MARK, reaches
+        way.done = (lambda: until(is_there)) if reaches else None
+        with pytest.raises(OutcomeUnknown, match="may have happened"):
+            await broker.ask(Submit((spec,)))
+        assert (way.cuts, await is_there()) == (1, reaches)
 
-            way.mark = b""
-            replies: list[Reply] = []
+        way.mark = b""
+        replies: list[Reply] = []
 
-            async def accepted() -> bool:
-                with suppress(BrokerUnavailable):
-                    replies.append(await broker.ask(Submit((spec,))))
-                return bool(replies)
+        async def accepted() -> bool:
+            with suppress(BrokerUnavailable):
+                replies.append(await broker.ask(Submit((spec,))))
+            return bool(replies)
 
-            await until(accepted)
-            assert isinstance(replies[0], Submitted)
-            assert (len(replies[0].existing), replies[0].states) == (int(reaches), bytes([PENDING]))
-            assert len(await here.sql("SELECT 1 FROM jobs")) == 1
-            job = await broker.dequeued()
-            assert job.id == to_text(spec.task_id)
-            assert await broker.complete(job.id)
-            assert (await broker.dequeue(), await here.queue(), await here.running()) == (None, [], [])
-
-    run(scenario())
+        await until(accepted)
+        assert isinstance(replies[0], Submitted)
+        assert (len(replies[0].existing), replies[0].states) == (int(reaches), bytes([PENDING]))
+        assert len(await here.sql("SELECT 1 FROM jobs")) == 1
+        job = await broker.dequeued()
+        assert job.id == to_text(spec.task_id)
+        assert await broker.complete(job.id)
+        assert (await broker.dequeue(), await here.queue(), await here.running()) == (None, [], [])
 
 
-def test_job_with_an_interrupted_insert_runs_without_a_resubmit(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with behind_a_cutter(servers) as (here, broker, way):
-            spec = task()
+async def test_job_with_an_interrupted_insert_runs_without_a_resubmit(servers: Servers) -> None:
+    async with behind_a_cutter(servers) as (here, broker, way):
+        spec = task()
 
-            async def is_there() -> bool:
-                return bool(await here.sql("SELECT 1 FROM jobs"))
+        async def is_there() -> bool:
+            return bool(await here.sql("SELECT 1 FROM jobs"))
 
-            way.mark, way.done = MARK, lambda: until(is_there)
+        way.mark, way.done = MARK, lambda: until(is_there)
+        with pytest.raises(OutcomeUnknown):
+            await broker.ask(Submit((spec,)))
+        way.mark = b""
+
+        assert (await broker.dequeued()).id == to_text(spec.task_id)
+
+
+async def test_a_retry_and_a_purge_that_are_interrupted_are_unknown(servers: Servers) -> None:
+    async with behind_a_cutter(servers) as (here, broker, way):
+        job_id = await broker.enqueue(max_retries=0)
+        await broker.dequeued()
+        assert await broker.fail(job_id)
+        task_id = from_text(job_id)
+
+        async def is_back() -> bool:
+            health = await broker.ask(GetHealth())
+            return isinstance(health, Health) and health.status == "healthy"
+
+        way.reaches = False
+        # Bytes that occur only in the writing statement.
+        for request, mark in (
+            (Retry(task_id), b"Queued"),
+            (Purge(state=DEAD_LETTER), b"DELETE FROM jobs"),
+        ):
+            await until(is_back)
+            way.mark = mark
             with pytest.raises(OutcomeUnknown):
-                await broker.ask(Submit((spec,)))
+                await broker.ask(request)
             way.mark = b""
-
-            assert (await broker.dequeued()).id == to_text(spec.task_id)
-
-    run(scenario())
+        assert way.cuts == 2
+        assert await here.status(job_id) == "failed"
 
 
-def test_a_retry_and_a_purge_that_are_interrupted_are_unknown(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with behind_a_cutter(servers) as (here, broker, way):
-            job_id = await broker.enqueue(max_retries=0)
-            await broker.dequeued()
-            assert await broker.fail(job_id)
-            task_id = from_text(job_id)
+async def test_committed_insert_is_accepted_despite_a_later_disconnect(servers: Servers) -> None:
+    async with behind_a_cutter(servers) as (here, broker, way):
+        await here.sql("ALTER TABLE jobs ADD CONSTRAINT refused CHECK (job_type <> 'refused')")
+        asked: list[asyncio.Task[Reply]] = []
 
-            async def is_back() -> bool:
-                health = await broker.ask(GetHealth())
-                return isinstance(health, Health) and health.status == "healthy"
+        async def ask_for_three() -> None:
+            """Their shared statement is rejected, so each runs alone and the last is interrupted."""
+            specs = (plain, plain._replace(task_id=new_id(), task_type="refused"), task())
+            asked.extend(asyncio.create_task(broker.ask(Submit((spec,)))) for spec in specs)
+            await asyncio.wait(asked, timeout=0.1)
+            way.before = pass_on
 
-            way.reaches = False
-            # Bytes that occur only in the writing statement.
-            for request, mark in (
-                (Retry(task_id), b"Queued"),
-                (Purge(state=DEAD_LETTER), b"DELETE FROM jobs"),
-            ):
-                await until(is_back)
-                way.mark = mark
-                with pytest.raises(OutcomeUnknown):
-                    await broker.ask(request)
-                way.mark = b""
-            assert way.cuts == 2
-            assert await here.status(job_id) == "failed"
+        async def pass_on() -> None:
+            """What they share."""
+            way.before = None
 
-    run(scenario())
+        plain = task()._replace(payload=b"1")
+        way.mark, way.before, way.reaches = MARK, ask_for_three, False
+        await broker.ask(Submit((task(),)))
+        first, refused, last = await asyncio.gather(*asked, return_exceptions=True)
+        assert isinstance(first, Submitted)
+        assert isinstance(refused, BadRequest)
+        assert isinstance(last, OutcomeUnknown)
 
 
-def test_committed_insert_is_accepted_despite_a_later_disconnect(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with behind_a_cutter(servers) as (here, broker, way):
-            await here.sql("ALTER TABLE jobs ADD CONSTRAINT refused CHECK (job_type <> 'refused')")
-            asked: list[asyncio.Task[Reply]] = []
+async def test_job_in_doubt_survives_a_concurrent_resubmit_of_another(servers: Servers) -> None:
+    async with behind_a_cutter(servers, NO_ORPHANS) as (here, broker, way):
+        specs = tuple(task() for _ in range(PAGE + 1))  # the last is looked for after the others
 
-            async def ask_for_three() -> None:
-                """Their shared statement is rejected, so each runs alone and the last is interrupted."""
-                specs = (plain, plain._replace(task_id=new_id(), task_type="refused"), task())
-                asked.extend(asyncio.create_task(broker.ask(Submit((spec,)))) for spec in specs)
-                await asyncio.wait(asked, timeout=0.1)
-                way.before = pass_on
+        async def are_there() -> bool:
+            return bool(await here.sql("SELECT 1 FROM jobs"))
 
-            async def pass_on() -> None:
-                """What they share."""
-                way.before = None
+        async def come_again() -> None:
+            """The first, which is new once more."""
+            way.mark = b""
+            await here.sql("DELETE FROM jobs WHERE id = $1", to_text(specs[0].task_id))
+            assert isinstance(await broker.ask(Submit(specs[:1])), Submitted)
 
-            plain = task()._replace(payload=b"1")
-            way.mark, way.before, way.reaches = MARK, ask_for_three, False
-            await broker.ask(Submit((task(),)))
-            first, refused, last = await asyncio.gather(*asked, return_exceptions=True)
-            assert isinstance(first, Submitted)
-            assert isinstance(refused, BadRequest)
-            assert isinstance(last, OutcomeUnknown)
+        way.mark, way.done = MARK, lambda: until(are_there)
+        with pytest.raises(OutcomeUnknown):
+            await broker.ask(Submit(specs))
+        way.mark, way.before = b"pg_column_size", come_again
 
-    run(scenario())
+        async def all_are_queued() -> bool:
+            return len(await here.queue()) == len(specs)
 
-
-def test_job_in_doubt_survives_a_concurrent_resubmit_of_another(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with behind_a_cutter(servers, NO_ORPHANS) as (here, broker, way):
-            specs = tuple(task() for _ in range(PAGE + 1))  # the last is looked for after the others
-
-            async def are_there() -> bool:
-                return bool(await here.sql("SELECT 1 FROM jobs"))
-
-            async def come_again() -> None:
-                """The first, which is new once more."""
-                way.mark = b""
-                await here.sql("DELETE FROM jobs WHERE id = $1", to_text(specs[0].task_id))
-                assert isinstance(await broker.ask(Submit(specs[:1])), Submitted)
-
-            way.mark, way.done = MARK, lambda: until(are_there)
-            with pytest.raises(OutcomeUnknown):
-                await broker.ask(Submit(specs))
-            way.mark, way.before = b"pg_column_size", come_again
-
-            async def all_are_queued() -> bool:
-                return len(await here.queue()) == len(specs)
-
-            await until(all_are_queued, LOOK_S)
-
-    run(scenario())
+        await until(all_are_queued, LOOK_S)

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, run, until
+from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, until
 
 NEWS = "tq:stackduck:news"
 
@@ -42,47 +42,38 @@ async def work(broker: Broker) -> str:
     return job_id
 
 
-def test_sole_broker_publishes_nothing(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with listening(servers) as (here, broker):
-            await work(broker)
-            failed = await broker.enqueue(max_retries=1, delay=1)
-            await broker.dequeued()
-            assert await broker.fail(failed)
-            assert await said(here) == 0
-
-    run(scenario())
+async def test_sole_broker_publishes_nothing(servers: Servers) -> None:
+    async with listening(servers) as (here, broker):
+        await work(broker)
+        failed = await broker.enqueue(max_retries=1, delay=1)
+        await broker.dequeued()
+        assert await broker.fail(failed)
+        assert await said(here) == 0
 
 
-def test_subscribers_are_notified_of_ready_and_finished_jobs(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with listening(servers) as (here, broker), here.redis.pubsub() as ear:
-            await ear.subscribe(NEWS)
-            await until_listeners(here, 2)
-            job_id = await work(broker)
-            heard: list[str] = []
+async def test_subscribers_are_notified_of_ready_and_finished_jobs(servers: Servers) -> None:
+    async with listening(servers) as (here, broker), here.redis.pubsub() as ear:
+        await ear.subscribe(NEWS)
+        await until_listeners(here, 2)
+        job_id = await work(broker)
+        heard: list[str] = []
 
-            async def has_ended() -> bool:
-                message = await ear.get_message(ignore_subscribe_messages=True, timeout=0.1)
-                if message is not None:
-                    heard.append(message["data"].decode())
-                return f"ended {job_id}" in heard
+        async def has_ended() -> bool:
+            message = await ear.get_message(ignore_subscribe_messages=True, timeout=0.1)
+            if message is not None:
+                heard.append(message["data"].decode())
+            return f"ended {job_id}" in heard
 
-            await until(has_ended)
-            assert heard[0] == "ready"
-
-    run(scenario())
+        await until(has_ended)
+        assert heard[0] == "ready"
 
 
 @pytest.mark.parametrize("command", ["pubsub|numsub", "pubsub"])
-def test_broker_always_publishes_if_it_cannot_count_subscribers(servers: Servers, command: str) -> None:
-    async def scenario() -> None:
-        async with listening(servers) as (here, broker):
-            await here.redis.execute_command("ACL", "SETUSER", "default", f"-{command}")
-            try:
-                await work(broker)
-                assert await said(here) >= 2
-            finally:
-                await here.redis.execute_command("ACL", "SETUSER", "default", "+@all")
-
-    run(scenario())
+async def test_broker_always_publishes_if_it_cannot_count_subscribers(servers: Servers, command: str) -> None:
+    async with listening(servers) as (here, broker):
+        await here.redis.execute_command("ACL", "SETUSER", "default", f"-{command}")
+        try:
+            await work(broker)
+            assert await said(here) >= 2
+        finally:
+            await here.redis.execute_command("ACL", "SETUSER", "default", "+@all")

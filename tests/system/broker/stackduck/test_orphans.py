@@ -8,7 +8,7 @@ from pathlib import Path
 from lab.processes import TCP_ONLY, broker_address, start_broker
 from tests.system.broker.stackduck import rust
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import Deployment, Servers, deployed, run, until
+from tests.system.broker.stackduck.serving import Deployment, Servers, deployed, until
 from tests.system.broker.stackduck.test_adopt import admin
 from tests.system.broker.stackduck.test_outages import degraded, healthy
 from tests.system.broker.stackduck.workers import at_work
@@ -24,71 +24,62 @@ async def brokers_alive(here: Deployment) -> list[str]:
     return [key.decode().rpartition(":")[2] async for key in here.redis.scan_iter("tq:stackduck:broker:*")]
 
 
-def test_lease_with_a_lost_reply_is_requeued_by_its_own_broker(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            first = await here.broker(NO_ORPHANS)
-            await until(lambda: brokers_alive(here))
-            [sweeper] = await brokers_alive(here)
-            await here.redis.set("tq:stackduck:sweeper", sweeper)  # and for good
-            await here.broker(NO_ORPHANS)
+async def test_lease_with_a_lost_reply_is_requeued_by_its_own_broker(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        first = await here.broker(NO_ORPHANS)
+        await until(lambda: brokers_alive(here))
+        [sweeper] = await brokers_alive(here)
+        await here.redis.set("tq:stackduck:sweeper", sweeper)  # and for good
+        await here.broker(NO_ORPHANS)
 
-            async def second() -> list[str]:
-                return [each for each in await brokers_alive(here) if each != sweeper]
+        async def second() -> list[str]:
+            return [each for each in await brokers_alive(here) if each != sweeper]
 
-            await until(second)
-            [taker] = await second()
-            job_id = await rust.enqueue(here)
-            [(member, _)] = await here.queue()
-            # What Redis has after it gave out a job and its answer was lost.
-            await here.redis.zrem("Stackduck:queue:mail", member)
-            await here.redis.zadd("Stackduck:running", {f"{job_id}:{member}": 9e9})
-            await here.redis.hset("tq:stackduck:leases", job_id, f"1:9000000000000:{taker}")
+        await until(second)
+        [taker] = await second()
+        job_id = await rust.enqueue(here)
+        [(member, _)] = await here.queue()
+        # What Redis has after it gave out a job and its answer was lost.
+        await here.redis.zrem("Stackduck:queue:mail", member)
+        await here.redis.zadd("Stackduck:running", {f"{job_id}:{member}": 9e9})
+        await here.redis.hset("tq:stackduck:leases", job_id, f"1:9000000000000:{taker}")
 
-            assert (await first.dequeued()).id == job_id
-
-    run(scenario())
+        assert (await first.dequeued()).id == job_id
 
 
-def test_dead_letter_that_is_retried_while_redis_is_down_runs_once_it_is_back(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker(NO_ORPHANS)
-            job_id = await broker.enqueue()
-            assert (await broker.dequeued()).id == job_id and await broker.fail(job_id)
-            servers.redis.kill()
-            try:
-                await until(lambda: degraded(broker))
-                assert isinstance(await broker.ask(Retry(from_text(job_id))), TaskRef)
-            finally:
-                await asyncio.to_thread(servers.redis.start)
-            await until(lambda: healthy(broker))
+async def test_dead_letter_that_is_retried_while_redis_is_down_runs_once_it_is_back(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker(NO_ORPHANS)
+        job_id = await broker.enqueue()
+        assert (await broker.dequeued()).id == job_id and await broker.fail(job_id)
+        servers.redis.kill()
+        try:
+            await until(lambda: degraded(broker))
+            assert isinstance(await broker.ask(Retry(from_text(job_id))), TaskRef)
+        finally:
+            await asyncio.to_thread(servers.redis.start)
+        await until(lambda: healthy(broker))
 
-            assert (await broker.dequeued()).id == job_id
-            assert await broker.complete(job_id)
-
-    run(scenario())
+        assert (await broker.dequeued()).id == job_id
+        assert await broker.complete(job_id)
 
 
-def test_job_that_ended_while_postgres_was_down_is_adopted_as_ended_with_its_result(
+async def test_job_that_ended_while_postgres_was_down_is_adopted_as_ended_with_its_result(
     servers: Servers, tmp_path: Path
 ) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            worker, task = await at_work(broker, "sum")
-            servers.postgres.kill()
-            try:
-                await until(lambda: degraded(broker))
-                await worker.settle(task, b"3")
-                await broker.stop()
-            finally:
-                await asyncio.to_thread(servers.postgres.start)
-            with start_broker(tmp_path, *TCP_ONLY) as native:
-                address = await asyncio.to_thread(broker_address, native)
-                adopted = await admin(here, address, "stackduck", "adopt")
-                assert (adopted["history"], adopted["moved"]) == (1, 1)
-                async with AsyncClient(address) as client:
-                    assert await client.wait_for_result(to_text(task.task_id)) == b"3"
-
-    run(scenario())
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        worker, task = await at_work(broker, "sum")
+        servers.postgres.kill()
+        try:
+            await until(lambda: degraded(broker))
+            await worker.settle(task, b"3")
+            await broker.stop()
+        finally:
+            await asyncio.to_thread(servers.postgres.start)
+        with start_broker(tmp_path, *TCP_ONLY) as native:
+            address = await asyncio.to_thread(broker_address, native)
+            adopted = await admin(here, address, "stackduck", "adopt")
+            assert (adopted["history"], adopted["moved"]) == (1, 1)
+            async with AsyncClient(address) as client:
+                assert await client.wait_for_result(to_text(task.task_id)) == b"3"

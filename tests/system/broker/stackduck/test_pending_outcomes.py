@@ -10,7 +10,7 @@ import asyncpg
 import pytest
 
 from tests.system.broker.stackduck.cutting import Cutter, cutter
-from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, run, until
+from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, until
 from tests.system.broker.stackduck.workers import at_work
 from tq.broker.stackduck.backend.recovery.monitor import Monitor
 from tq.errors import InvalidStatus
@@ -69,158 +69,135 @@ async def end_during_outage(here: Deployment, broker: Broker, *, fails: bool = F
 
 
 @pytest.mark.parametrize("force", [False, True], ids=["plain", "forced"])
-def test_job_whose_outcome_is_not_written_yet_is_not_cancelled(
+async def test_job_whose_outcome_is_not_written_yet_is_not_cancelled(
     servers: Servers, monkeypatch: pytest.MonkeyPatch, force: bool
 ) -> None:
-    async def scenario() -> None:
-        async with late(servers, monkeypatch) as (here, broker):
-            job_id = await end_during_outage(here, broker)
-            with pytest.raises(InvalidStatus, match="ended as completed"):
-                await broker.ask(Cancel(from_text(job_id), force=force))
-        assert await here.status(job_id) == "completed"
-
-    run(scenario())
+    async with late(servers, monkeypatch) as (here, broker):
+        job_id = await end_during_outage(here, broker)
+        with pytest.raises(InvalidStatus, match="ended as completed"):
+            await broker.ask(Cancel(from_text(job_id), force=force))
+    assert await here.status(job_id) == "completed"
 
 
-def test_job_whose_outcome_is_not_written_yet_is_shown_as_ended_and_failing_it_changes_nothing(
+async def test_job_whose_outcome_is_not_written_yet_is_shown_as_ended_and_failing_it_changes_nothing(
     servers: Servers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scenario() -> None:
-        async with late(servers, monkeypatch) as (here, broker):
-            job_id = await end_during_outage(here, broker)
-            other = await here.broker()
-            view = await other.ask(GetTask(from_text(job_id)))
-            assert isinstance(view, TaskView) and view.state == COMPLETED
-            assert await other.fail(job_id)
-            assert (await here.queue(), await here.status(job_id)) == ([], "completed")
-        assert await here.status(job_id) == "completed"
-
-    run(scenario())
+    async with late(servers, monkeypatch) as (here, broker):
+        job_id = await end_during_outage(here, broker)
+        other = await here.broker()
+        view = await other.ask(GetTask(from_text(job_id)))
+        assert isinstance(view, TaskView) and view.state == COMPLETED
+        assert await other.fail(job_id)
+        assert (await here.queue(), await here.status(job_id)) == ([], "completed")
+    assert await here.status(job_id) == "completed"
 
 
-def test_result_of_a_job_that_completes_while_postgres_is_down_is_kept(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            worker, task = await at_work(broker, "sum")
-            servers.postgres.kill()
-            try:
-                assert await worker.settle(task, b"3") == Settled(bytes([SETTLED_OK]))
-                assert await here.redis.hlen(PENDING_WRITES) == 1
-            finally:
-                await asyncio.to_thread(servers.postgres.start)
-            await until(lambda: healthy(broker))
+async def test_result_of_a_job_that_completes_while_postgres_is_down_is_kept(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        worker, task = await at_work(broker, "sum")
+        servers.postgres.kill()
+        try:
+            assert await worker.settle(task, b"3") == Settled(bytes([SETTLED_OK]))
+            assert await here.redis.hlen(PENDING_WRITES) == 1
+        finally:
+            await asyncio.to_thread(servers.postgres.start)
+        await until(lambda: healthy(broker))
 
-            view = await broker.ask(GetTask(task.task_id, with_result=True))
-            assert isinstance(view, TaskView) and (view.state, view.result) == (COMPLETED, b"3")
-            await until(lambda: has_no_pending_writes(here))
-
-    run(scenario())
+        view = await broker.ask(GetTask(task.task_id, with_result=True))
+        assert isinstance(view, TaskView) and (view.state, view.result) == (COMPLETED, b"3")
+        await until(lambda: has_no_pending_writes(here))
 
 
-def test_pending_write_does_not_undo_a_manual_retry(
+async def test_pending_write_does_not_undo_a_manual_retry(
     servers: Servers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scenario() -> None:
-        async with late(servers, monkeypatch) as (here, broker):
-            job_id = await end_during_outage(here, broker, fails=True)
-            view = await broker.ask(GetTask(from_text(job_id)))
-            assert isinstance(view, TaskView) and view.state == DEAD_LETTER
-            assert isinstance(await broker.ask(Retry(from_text(job_id))), TaskRef)
+    async with late(servers, monkeypatch) as (here, broker):
+        job_id = await end_during_outage(here, broker, fails=True)
+        view = await broker.ask(GetTask(from_text(job_id)))
+        assert isinstance(view, TaskView) and view.state == DEAD_LETTER
+        assert isinstance(await broker.ask(Retry(from_text(job_id))), TaskRef)
+    assert await here.status(job_id) == "Queued"
+
+
+async def test_dead_letter_that_is_retried_while_its_end_is_being_written_runs(servers: Servers) -> None:
+    async with deployed(servers) as here, cutter(servers.postgres.port) as way:
+        direct = here.database_url
+        here.database_url = direct.replace(f":{servers.postgres.port}/", f":{way.port}/")
+        first = await here.broker()
+        here.database_url = direct
+        job_id = await first.enqueue(max_retries=0)
+        await first.dequeued()
+        brought_back = asyncio.Event()
+
+        async def bring_back() -> None:
+            """At another broker, which is faster."""
+            way.mark = b""
+            assert isinstance(await (await here.broker()).ask(Retry(from_text(job_id))), TaskRef)
+            brought_back.set()
+
+        servers.postgres.kill()
+        try:
+            assert await first.fail(job_id)
+            way.mark, way.before = WRITES_DOWN, bring_back
+        finally:
+            await asyncio.to_thread(servers.postgres.start)
+        await brought_back.wait()
+        await until(lambda: healthy(first))
+        # What ends now is written down after what was on its way.
+        another = await first.enqueue(job_type="another")
+        await first.dequeued("another")
+        assert await first.complete(another)
+
         assert await here.status(job_id) == "Queued"
-
-    run(scenario())
-
-
-def test_dead_letter_that_is_retried_while_its_end_is_being_written_runs(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here, cutter(servers.postgres.port) as way:
-            direct = here.database_url
-            here.database_url = direct.replace(f":{servers.postgres.port}/", f":{way.port}/")
-            first = await here.broker()
-            here.database_url = direct
-            job_id = await first.enqueue(max_retries=0)
-            await first.dequeued()
-            brought_back = asyncio.Event()
-
-            async def bring_back() -> None:
-                """At another broker, which is faster."""
-                way.mark = b""
-                assert isinstance(await (await here.broker()).ask(Retry(from_text(job_id))), TaskRef)
-                brought_back.set()
-
-            servers.postgres.kill()
-            try:
-                assert await first.fail(job_id)
-                way.mark, way.before = WRITES_DOWN, bring_back
-            finally:
-                await asyncio.to_thread(servers.postgres.start)
-            await brought_back.wait()
-            await until(lambda: healthy(first))
-            # What ends now is written down after what was on its way.
-            another = await first.enqueue(job_type="another")
-            await first.dequeued("another")
-            assert await first.complete(another)
-
-            assert await here.status(job_id) == "Queued"
-            assert (await first.dequeued()).id == job_id
-
-    run(scenario())
+        assert (await first.dequeued()).id == job_id
 
 
-def test_job_whose_outcome_is_not_written_yet_is_not_requeued_to_run_again(
+async def test_job_whose_outcome_is_not_written_yet_is_not_requeued_to_run_again(
     servers: Servers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scenario() -> None:
-        async with late(servers, monkeypatch) as (here, broker):
-            await end_during_outage(here, broker)
-            lost = await broker.enqueue()
-            assert await here.redis.delete("Stackduck:queue:mail")
+    async with late(servers, monkeypatch) as (here, broker):
+        await end_during_outage(here, broker)
+        lost = await broker.enqueue()
+        assert await here.redis.delete("Stackduck:queue:mail")
 
-            async def put_back() -> bool:
-                return bool(await here.queue())
+        async def put_back() -> bool:
+            return bool(await here.queue())
 
-            await until(put_back)
-            assert [member[7:43] for member, _ in await here.queue()] == [lost], "the younger of the two"
-
-    run(scenario())
+        await until(put_back)
+        assert [member[7:43] for member, _ in await here.queue()] == [lost], "the younger of the two"
 
 
-def test_cancel_waits_for_a_settle_in_flight(
-    servers: Servers,
-) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            job_id = await broker.enqueue()
-            await broker.dequeued()
-            holder = await asyncpg.connect(here.database_url)
-            transaction = holder.transaction()
-            await transaction.start()
-            try:
-                await holder.execute("SELECT 1 FROM jobs WHERE id = $1 FOR UPDATE", job_id)
-                ending = asyncio.ensure_future(broker.complete(job_id))
-                waiting = (
-                    "SELECT pid FROM pg_stat_activity"
-                    " WHERE wait_event_type = 'Lock' AND query LIKE '%UPDATE jobs%'"
-                )
-                await until(lambda: here.sql(waiting))
-                cancelling = asyncio.ensure_future(broker.ask(Cancel(from_text(job_id), force=True)))
-                # The connection was lost, so the outcome is unknown and Redis keeps it.
-                await here.sql(waiting.replace("SELECT pid", "SELECT pg_terminate_backend(pid)"))
-                assert await ending
-            finally:
-                await transaction.rollback()
-                await holder.close()
-            with pytest.raises(InvalidStatus, match="ended"):
-                await cancelling
+async def test_cancel_waits_for_a_settle_in_flight(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        job_id = await broker.enqueue()
+        await broker.dequeued()
+        holder = await asyncpg.connect(here.database_url)
+        transaction = holder.transaction()
+        await transaction.start()
+        try:
+            await holder.execute("SELECT 1 FROM jobs WHERE id = $1 FOR UPDATE", job_id)
+            ending = asyncio.ensure_future(broker.complete(job_id))
+            waiting = (
+                "SELECT pid FROM pg_stat_activity"
+                " WHERE wait_event_type = 'Lock' AND query LIKE '%UPDATE jobs%'"
+            )
+            await until(lambda: here.sql(waiting))
+            cancelling = asyncio.ensure_future(broker.ask(Cancel(from_text(job_id), force=True)))
+            # The connection was lost, so the outcome is unknown and Redis keeps it.
+            await here.sql(waiting.replace("SELECT pid", "SELECT pg_terminate_backend(pid)"))
+            assert await ending
+        finally:
+            await transaction.rollback()
+            await holder.close()
+        with pytest.raises(InvalidStatus, match="ended"):
+            await cancelling
 
-            async def written_down() -> bool:
-                return await here.status(job_id) == "completed"
+        async def written_down() -> bool:
+            return await here.status(job_id) == "completed"
 
-            await until(written_down)
-
-    run(scenario())
+        await until(written_down)
 
 
 @asynccontextmanager
@@ -234,37 +211,31 @@ async def two_ways(servers: Servers) -> AsyncIterator[tuple[Deployment, Broker, 
         yield here, first, await here.broker(), way
 
 
-def test_outcome_of_a_job_that_was_cancelled_elsewhere_does_not_count_without_postgres_either(
+async def test_outcome_of_a_job_that_was_cancelled_elsewhere_does_not_count_without_postgres_either(
     servers: Servers,
 ) -> None:
-    async def scenario() -> None:
-        async with two_ways(servers) as (here, first, second, way):
-            job_id = await first.enqueue()
-            await first.dequeued()
-            assert isinstance(await second.ask(Cancel(from_text(job_id), force=True)), TaskRef)
+    async with two_ways(servers) as (here, first, second, way):
+        job_id = await first.enqueue()
+        await first.dequeued()
+        assert isinstance(await second.ask(Cancel(from_text(job_id), force=True)), TaskRef)
 
-            way.mark, way.reaches = UPDATE_STATUS, False
-            await first.complete(job_id)
-            way.mark = b""
-            assert (way.cuts, await here.redis.hlen(PENDING_WRITES)) == (1, 0)
-            await until(lambda: healthy(first))
-            assert await here.status(job_id) == "Cancelled"
-
-    run(scenario())
+        way.mark, way.reaches = UPDATE_STATUS, False
+        await first.complete(job_id)
+        way.mark = b""
+        assert (way.cuts, await here.redis.hlen(PENDING_WRITES)) == (1, 0)
+        await until(lambda: healthy(first))
+        assert await here.status(job_id) == "Cancelled"
 
 
 @pytest.mark.parametrize("status", ["cancelled", "Queued"])
-def test_acknowledged_outcome_overrides_an_unacknowledged_one(
+async def test_acknowledged_outcome_overrides_an_unacknowledged_one(
     servers: Servers, monkeypatch: pytest.MonkeyPatch, status: str
 ) -> None:
-    async def scenario() -> None:
-        async with late(servers, monkeypatch) as (here, broker):
-            job_id = await end_during_outage(here, broker)
-            # Another broker read the job before it finished, wrote afterwards, and died without replying.
-            await here.sql("UPDATE jobs SET status = $1, retry_count = 1 WHERE id = $2", status, job_id)
-        assert await here.status(job_id) == "completed"
-
-    run(scenario())
+    async with late(servers, monkeypatch) as (here, broker):
+        job_id = await end_during_outage(here, broker)
+        # Another broker read the job before it finished, wrote afterwards, and died without replying.
+        await here.sql("UPDATE jobs SET status = $1, retry_count = 1 WHERE id = $2", status, job_id)
+    assert await here.status(job_id) == "completed"
 
 
 REFUSES_ONCE = """
@@ -279,38 +250,32 @@ CREATE TRIGGER refuse BEFORE UPDATE ON jobs FOR EACH ROW EXECUTE FUNCTION refuse
 """
 
 
-def test_outcome_that_postgres_refuses_for_now_is_written_later(
+async def test_outcome_that_postgres_refuses_for_now_is_written_later(
     servers: Servers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scenario() -> None:
-        async with late(servers, monkeypatch) as (here, broker):
-            job_id = await end_during_outage(here, broker)
-            connection = await asyncpg.connect(here.database_url)
-            await connection.execute(REFUSES_ONCE)
-            await connection.close()
-        assert await here.status(job_id) == "completed"
-
-    run(scenario())
+    async with late(servers, monkeypatch) as (here, broker):
+        job_id = await end_during_outage(here, broker)
+        connection = await asyncpg.connect(here.database_url)
+        await connection.execute(REFUSES_ONCE)
+        await connection.close()
+    assert await here.status(job_id) == "completed"
 
 
-def test_failure_that_is_written_late_is_counted_and_leaves_the_next_run_running(
+async def test_failure_that_is_written_late_is_counted_and_leaves_the_next_run_running(
     servers: Servers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scenario() -> None:
-        async with late(servers, monkeypatch) as (here, broker):
-            job_id = await broker.enqueue(max_retries=1, delay=1)
-            await broker.dequeued()
-            servers.postgres.kill()
-            try:
-                assert await broker.fail(job_id)
-            finally:
-                await asyncio.to_thread(servers.postgres.start)
-            await until(lambda: healthy(broker))
-            await broker.dequeued()
-            began = (await here.row(job_id))["started_at"]
-            await broker.ask(GetTask(from_text(job_id)))  # which writes it down
-            row = await here.row(job_id)
-            assert (row["status"], row["started_at"]) == ("running", began)
-            assert (row["retry_count"], row["error_message"]) == (1, "boom")
-
-    run(scenario())
+    async with late(servers, monkeypatch) as (here, broker):
+        job_id = await broker.enqueue(max_retries=1, delay=1)
+        await broker.dequeued()
+        servers.postgres.kill()
+        try:
+            assert await broker.fail(job_id)
+        finally:
+            await asyncio.to_thread(servers.postgres.start)
+        await until(lambda: healthy(broker))
+        await broker.dequeued()
+        began = (await here.row(job_id))["started_at"]
+        await broker.ask(GetTask(from_text(job_id)))  # which writes it down
+        row = await here.row(job_id)
+        assert (row["status"], row["started_at"]) == ("running", began)
+        assert (row["retry_count"], row["error_message"]) == (1, "boom")

@@ -9,7 +9,7 @@ import asyncpg
 import pytest
 
 from lab.servers import Server, binary, probe, unprivileged
-from tests.system.broker.stackduck.serving import Servers, deployed, run
+from tests.system.broker.stackduck.serving import Servers, deployed
 
 
 class PgBouncer(Server):
@@ -44,10 +44,10 @@ class PgBouncer(Server):
 @pytest.mark.parametrize(
     ("mode", "with_redis"), [("transaction", True), ("session", True), ("transaction", False)]
 )
-def test_inserts_are_synchronous_and_nothing_leaks_into_the_pool(
+async def test_inserts_are_synchronous_and_nothing_leaks_into_the_pool(
     servers: Servers, mode: str, with_redis: bool
 ) -> None:
-    async def scenario(pool: PgBouncer) -> None:
+    with PgBouncer(servers.postgres.port, mode) as pool:
         async with deployed(servers, with_redis=with_redis) as here:
             direct = here.database_url
             pooled = here.database_url = f"{pool.url}/{direct.rpartition('/')[2]}"
@@ -70,6 +70,3 @@ def test_inserts_are_synchronous_and_nothing_leaks_into_the_pool(
                 assert not await other.fetch("SELECT name FROM pg_prepared_statements")
                 assert not await other.fetch("SELECT pid FROM pg_locks WHERE locktype = 'advisory'")
             await other.close()
-
-    with PgBouncer(servers.postgres.port, mode) as pool:
-        run(scenario(pool))

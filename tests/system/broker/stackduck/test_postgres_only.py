@@ -7,7 +7,7 @@ import pytest
 from tests.support.logged import logged
 from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import WAIT_S, deployed, run, until
+from tests.system.broker.stackduck.serving import WAIT_S, deployed, until
 from tests.system.broker.stackduck.test_outages import degraded, healthy
 from tests.system.broker.stackduck.workers import Worker, at_work, submit
 from tq.errors import TqError
@@ -21,16 +21,10 @@ INSERT = "INSERT INTO jobs (job_type, payload, status) VALUES ('mail', '{}', $1)
 
 
 @pytest.fixture
-def scenario(servers):
-    def run_on_postgres(body):
-        async def deployed_body():
-            async with deployed(servers, with_redis=False) as here:
-                await body(here)
-                assert await here.redis.dbsize() == 0
-
-        run(deployed_body())
-
-    return run_on_postgres
+async def here(servers):
+    async with deployed(servers, with_redis=False) as here:
+        yield here
+        assert await here.redis.dbsize() == 0
 
 
 async def nth_task(worker, count):
@@ -38,171 +32,138 @@ async def nth_task(worker, count):
     return worker.tasks[count - 1]
 
 
-def test_job_runs_is_purged_and_leaves_nothing_behind(scenario):
-    async def body(here):
-        broker = await here.broker(PATIENT)
-        job_id = await broker.enqueue(payload='{"b": 1, "a": 2}')
-        job = await broker.dequeued()
-        assert (job.id, job.payload, job.status) == (job_id, '{"a":2,"b":1}', "Queued")
-        assert await here.status(job_id) == "running"
-        assert await broker.complete(job_id)
-        assert await here.sql("SELECT * FROM tq_leases") == []
-        assert await broker.ask(Purge(state=COMPLETED)) == Purged(1, False)
-        assert (await broker.ask(GetHealth())).problems == ()
-        assert broker.backend.store_measures().up == {"postgres": True}
-
-    scenario(body)
+async def test_job_runs_is_purged_and_leaves_nothing_behind(here):
+    broker = await here.broker(PATIENT)
+    job_id = await broker.enqueue(payload='{"b": 1, "a": 2}')
+    job = await broker.dequeued()
+    assert (job.id, job.payload, job.status) == (job_id, '{"a":2,"b":1}', "Queued")
+    assert await here.status(job_id) == "running"
+    assert await broker.complete(job_id)
+    assert await here.sql("SELECT * FROM tq_leases") == []
+    assert await broker.ask(Purge(state=COMPLETED)) == Purged(1, False)
+    assert (await broker.ask(GetHealth())).problems == ()
+    assert broker.backend.store_measures().up == {"postgres": True}
 
 
-def test_waiting_jobs_survive_a_restart_in_priority_order(scenario):
-    async def body(here):
-        first = await here.broker(PATIENT)
-        await first.enqueue(priority=1, scheduled_at="2999-01-01T00:00:00Z")
-        low, normal, high = [await first.enqueue(priority=priority) for priority in (3, 2, 1)]
-        await first.stop()
-        second = await here.broker(PATIENT)
-        await until(lambda: second.backend.depth == 4)
-        assert [(await second.dequeued()).id for _ in range(3)] == [high, normal, low]
-        assert await second.dequeue() is None
-
-    scenario(body)
+async def test_waiting_jobs_survive_a_restart_in_priority_order(here):
+    first = await here.broker(PATIENT)
+    await first.enqueue(priority=1, scheduled_at="2999-01-01T00:00:00Z")
+    low, normal, high = [await first.enqueue(priority=priority) for priority in (3, 2, 1)]
+    await first.stop()
+    second = await here.broker(PATIENT)
+    await until(lambda: second.backend.depth == 4)
+    assert [(await second.dequeued()).id for _ in range(3)] == [high, normal, low]
+    assert await second.dequeue() is None
 
 
-def test_two_brokers_dispatch_each_job_once(scenario):
-    async def body(here):
-        brokers = [await here.broker(PATIENT) for _ in range(2)]
-        await submit(brokers[0], "mail", 300)
-        workers = [Worker(broker, "mail") for broker in brokers]
-        settled = set()
+async def test_two_brokers_dispatch_each_job_once(here):
+    brokers = [await here.broker(PATIENT) for _ in range(2)]
+    await submit(brokers[0], "mail", 300)
+    workers = [Worker(broker, "mail") for broker in brokers]
+    settled = set()
 
-        async def work(worker):
-            await worker.register(10)
-            count = 0
-            while len(settled) < 300:
-                await async_wait_until(lambda n=count: len(worker.tasks) > n or len(settled) == 300, WAIT_S)
-                tasks, count = worker.tasks[count:], len(worker.tasks)
-                await asyncio.gather(*map(worker.settle, tasks))
-                settled.update(task.task_id for task in tasks)
+    async def work(worker):
+        await worker.register(10)
+        count = 0
+        while len(settled) < 300:
+            await async_wait_until(lambda n=count: len(worker.tasks) > n or len(settled) == 300, WAIT_S)
+            tasks, count = worker.tasks[count:], len(worker.tasks)
+            await asyncio.gather(*map(worker.settle, tasks))
+            settled.update(task.task_id for task in tasks)
 
-        await asyncio.gather(*map(work, workers))
-        assert sum(len(worker.tasks) for worker in workers) == 300
-        assert [tuple(row) for row in await here.sql("SELECT DISTINCT status FROM jobs")] == [("completed",)]
-
-    scenario(body)
+    await asyncio.gather(*map(work, workers))
+    assert sum(len(worker.tasks) for worker in workers) == 300
+    assert [tuple(row) for row in await here.sql("SELECT DISTINCT status FROM jobs")] == [("completed",)]
 
 
-def test_job_is_failed_and_completed_at_a_broker_that_did_not_dispatch_it(scenario):
-    async def body(here):
-        first, second = await here.broker(PATIENT), await here.broker(PATIENT)
-        job_id = await first.enqueue(max_retries=2, delay=600)
-        await first.dequeued()
-        assert await second.fail(job_id) and await second.fail(job_id)
-        assert (await here.row(job_id))["retry_count"] == 1
-        assert await second.dequeue() is None
-        await here.sql("UPDATE jobs SET scheduled_at = now()")
-        assert (await second.dequeued()).retry_count == 1
-        assert await first.complete(job_id)
-        assert await here.status(job_id) == "completed"
-
-    scenario(body)
+async def test_job_is_failed_and_completed_at_a_broker_that_did_not_dispatch_it(here):
+    first, second = await here.broker(PATIENT), await here.broker(PATIENT)
+    job_id = await first.enqueue(max_retries=2, delay=600)
+    await first.dequeued()
+    assert await second.fail(job_id) and await second.fail(job_id)
+    assert (await here.row(job_id))["retry_count"] == 1
+    assert await second.dequeue() is None
+    await here.sql("UPDATE jobs SET scheduled_at = now()")
+    assert (await second.dequeued()).retry_count == 1
+    assert await first.complete(job_id)
+    assert await here.status(job_id) == "completed"
 
 
-def test_cancel_at_another_broker_aborts_the_task(scenario):
-    async def body(here):
-        first, second = await here.broker(PATIENT), await here.broker(PATIENT)
-        worker, task = await at_work(first, "mail")
-        await second.ask(Cancel(task.task_id, force=True))
-        await until(lambda: worker.aborted == [task.task_id])
-
-    scenario(body)
+async def test_cancel_at_another_broker_aborts_the_task(here):
+    first, second = await here.broker(PATIENT), await here.broker(PATIENT)
+    worker, task = await at_work(first, "mail")
+    await second.ask(Cancel(task.task_id, force=True))
+    await until(lambda: worker.aborted == [task.task_id])
 
 
-def test_worker_keeps_its_lease_across_a_restart(scenario):
-    async def body(here):
-        first = await here.broker(PATIENT)
-        worker, task = await at_work(first, "mail")
-        await first.stop()
-        second = await here.broker(PATIENT)
-        await worker.move(second, 2)
-        await worker.settle(task, b"done")
-        assert (await second.ask(GetTask(task.task_id))).result == b"done"
-        assert worker.tasks == [task]
-
-    scenario(body)
+async def test_worker_keeps_its_lease_across_a_restart(here):
+    first = await here.broker(PATIENT)
+    worker, task = await at_work(first, "mail")
+    await first.stop()
+    second = await here.broker(PATIENT)
+    await worker.move(second, 2)
+    await worker.settle(task, b"done")
+    assert (await second.ask(GetTask(task.task_id))).result == b"done"
+    assert worker.tasks == [task]
 
 
-def test_job_of_a_dead_broker_runs_again_with_a_higher_token_and_no_retry_used(scenario):
-    async def body(here):
-        first = await here.broker()
-        late, before = await at_work(first, "mail")
-        await first.stop()
-        second = await here.broker()
-        worker = Worker(second, "mail")
-        await worker.register(1)
-        after = await worker.task(WAIT_S)
-        assert (after.task_id, after.attempt) == (before.task_id, 1)
-        assert after.token > before.token
-        await late.move(second, 0)
-        assert (await late.settle(before)).codes == bytes([SETTLED_LEASE_LOST])
-        assert await here.status(to_text(after.task_id)) == "running"
-
-    scenario(body)
+async def test_job_of_a_dead_broker_runs_again_with_a_higher_token_and_no_retry_used(here):
+    first = await here.broker()
+    late, before = await at_work(first, "mail")
+    await first.stop()
+    second = await here.broker()
+    worker = Worker(second, "mail")
+    await worker.register(1)
+    after = await worker.task(WAIT_S)
+    assert (after.task_id, after.attempt) == (before.task_id, 1)
+    assert after.token > before.token
+    await late.move(second, 0)
+    assert (await late.settle(before)).codes == bytes([SETTLED_LEASE_LOST])
+    assert await here.status(to_text(after.task_id)) == "running"
 
 
-def test_job_that_keeps_crashing_its_worker_is_dead_lettered(scenario):
-    async def body(here):
-        worker, _ = await at_work(await here.broker(PATIENT), "mail")
-        for count in range(1, CRASH_LIMIT + 1):
-            task = await nth_task(worker, count)
-            await worker.ask(Settle((SettleItem(task.task_id, task.token, Cause.CRASH),)))
-        assert await here.status(to_text(task.task_id)) == "failed"
-        assert await here.sql("SELECT * FROM tq_leases") == []
-
-    scenario(body)
+async def test_job_that_keeps_crashing_its_worker_is_dead_lettered(here):
+    worker, _ = await at_work(await here.broker(PATIENT), "mail")
+    for count in range(1, CRASH_LIMIT + 1):
+        task = await nth_task(worker, count)
+        await worker.ask(Settle((SettleItem(task.task_id, task.token, Cause.CRASH),)))
+    assert await here.status(to_text(task.task_id)) == "failed"
+    assert await here.sql("SELECT * FROM tq_leases") == []
 
 
-def test_outage_refuses_the_settle_and_keeps_the_lease(scenario, servers):
-    async def body(here):
-        broker = await here.broker(PATIENT)
-        worker, task = await at_work(broker, "mail")
-        servers.postgres.kill()
-        try:
-            with pytest.raises(TqError, match="PostgreSQL is unavailable"):
-                await worker.settle(task)
-            await until(lambda: degraded(broker))
-            (problem,) = (await broker.ask(GetHealth())).problems
-            assert "Redis" not in problem
-        finally:
-            await asyncio.to_thread(servers.postgres.start)
-        await until(lambda: healthy(broker))
-        await worker.settle(task)
-        assert await here.status(to_text(task.task_id)) == "completed"
-        assert worker.tasks == [task]
-
-    scenario(body)
+async def test_outage_refuses_the_settle_and_keeps_the_lease(here, servers):
+    broker = await here.broker(PATIENT)
+    worker, task = await at_work(broker, "mail")
+    servers.postgres.kill()
+    try:
+        with pytest.raises(TqError, match="PostgreSQL is unavailable"):
+            await worker.settle(task)
+        await until(lambda: degraded(broker))
+        (problem,) = (await broker.ask(GetHealth())).problems
+        assert "Redis" not in problem
+    finally:
+        await asyncio.to_thread(servers.postgres.start)
+    await until(lambda: healthy(broker))
+    await worker.settle(task)
+    assert await here.status(to_text(task.task_id)) == "completed"
+    assert worker.tasks == [task]
 
 
-def test_rows_left_by_a_deployment_with_redis_all_run(scenario):
-    async def body(here):
+async def test_rows_left_by_a_deployment_with_redis_all_run(here):
+    with logged("warning") as log:
         broker = await here.broker()
         ids = {(await here.sql(INSERT, status))[0][0] for status in ("Queued", "queued", "running")}
         assert {(await broker.dequeued()).id for _ in ids} == ids
-
-    with logged("warning") as log:
-        scenario(body)
     assert "a StackDuck server or a broker with Redis" in log.text
 
 
-def test_payloads_beyond_the_byte_limit_of_one_round_are_all_dispatched(scenario):
-    async def body(here):
-        broker = await here.broker(PATIENT)
-        await here.sql(
-            "INSERT INTO jobs (job_type, payload) SELECT 'mail', to_jsonb(string_agg(md5(n::text), ''))"
-            " FROM generate_series(1, 75000) AS n GROUP BY n % 3"
-        )
-        worker = Worker(broker, "mail")
-        await worker.register(10)
-        await nth_task(worker, 3)
-        assert [len(task.payload) for task in worker.tasks] == [800_002] * 3
-
-    scenario(body)
+async def test_payloads_beyond_the_byte_limit_of_one_round_are_all_dispatched(here):
+    broker = await here.broker(PATIENT)
+    await here.sql(
+        "INSERT INTO jobs (job_type, payload) SELECT 'mail', to_jsonb(string_agg(md5(n::text), ''))"
+        " FROM generate_series(1, 75000) AS n GROUP BY n % 3"
+    )
+    worker = Worker(broker, "mail")
+    await worker.register(10)
+    await nth_task(worker, 3)
+    assert [len(task.payload) for task in worker.tasks] == [800_002] * 3

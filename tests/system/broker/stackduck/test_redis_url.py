@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.logged import logged
-from tests.system.broker.stackduck.serving import Deployment, Servers, deployed, run
+from tests.system.broker.stackduck.serving import Deployment, Servers, deployed
 from tq.broker.stackduck.stores.availability import StoreStatus
 from tq.broker.stackduck.stores.redis_connection import RedisClient
 from tq.clock import SystemClock
@@ -13,8 +13,8 @@ from tq.errors import BadRequest
 from tq.messages import GetHealth, Health
 
 
-def test_unsupported_parameters_are_ignored_and_logged_without_values(servers: Servers) -> None:
-    async def scenario() -> None:
+async def test_unsupported_parameters_are_ignored_and_logged_without_values(servers: Servers) -> None:
+    with logged("warning") as log:
         async with deployed(servers) as here:
             url = f"{here.redis_url}?protocol=resp3&socket_timeout=x&pool=hunter2&client_name=duck"
             there = Deployment(here.servers, url, here.database_url, here.redis)
@@ -25,9 +25,6 @@ def test_unsupported_parameters_are_ignored_and_logged_without_values(servers: S
             await broker.complete(await broker.enqueue())
             await broker.stop()
             assert broker.defects == []
-
-    with logged("warning") as log:
-        run(scenario())
     said = log.text
     assert "redis_url: pool, protocol, socket_timeout" in said
     assert "hunter2" not in said

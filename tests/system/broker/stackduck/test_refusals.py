@@ -13,7 +13,7 @@ import pytest
 from redis.exceptions import ResponseError
 
 from tests.system.broker.stackduck import rust
-from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, run, until
+from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, until
 from tq.messages import GetHealth, Health
 
 
@@ -66,155 +66,136 @@ REFUSALS = pytest.mark.parametrize(
 
 
 @REFUSALS
-def test_redis_that_takes_no_writes_is_down_until_it_does(
+async def test_redis_that_takes_no_writes_is_down_until_it_does(
     servers: Servers, refusing: Refusing, word: str
 ) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            held, waiting = await broker.enqueue(), await broker.enqueue()
-            assert (await broker.dequeued()).id == held
-            async with refusing(here):
-                with pytest.raises(ResponseError, match=word):
-                    await here.redis.set("x", 1)
-                new = await broker.enqueue()
-                assert await broker.complete(held)
-                assert await here.status(held) == "completed"
-                assert (await broker.dequeued()).id == new, "it runs from memory"
-                assert word in await problems(broker)
-            await until(lambda: is_healthy(broker))
-            assert await broker.complete(new)
-            assert (await broker.dequeued()).id == waiting
-            assert [member[:36] for member, _ in await here.running()] == [waiting]
-
-    run(scenario())
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        held, waiting = await broker.enqueue(), await broker.enqueue()
+        assert (await broker.dequeued()).id == held
+        async with refusing(here):
+            with pytest.raises(ResponseError, match=word):
+                await here.redis.set("x", 1)
+            new = await broker.enqueue()
+            assert await broker.complete(held)
+            assert await here.status(held) == "completed"
+            assert (await broker.dequeued()).id == new, "it runs from memory"
+            assert word in await problems(broker)
+        await until(lambda: is_healthy(broker))
+        assert await broker.complete(new)
+        assert (await broker.dequeued()).id == waiting
+        assert [member[:36] for member, _ in await here.running()] == [waiting]
 
 
 @REFUSALS
-def test_broker_starts_while_redis_takes_no_writes(servers: Servers, refusing: Refusing, word: str) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            async with refusing(here):
-                broker = await here.broker()
-                assert word in await problems(broker)
-                job_id = await broker.enqueue()
-            await until(lambda: is_healthy(broker))
-            assert (await broker.dequeued()).id == job_id
-
-    run(scenario())
-
-
-def test_missing_redis_permission_is_an_outage_that_says_what_to_grant(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            await here.redis.acl_setuser(
-                "duck", enabled=True, reset=True, passwords=["+pw"], keys=["Stackduck:*"], commands=["+@all"]
-            )
-            here.redis_url = here.redis_url.replace("redis://", "redis://duck:pw@")
+async def test_broker_starts_while_redis_takes_no_writes(
+    servers: Servers, refusing: Refusing, word: str
+) -> None:
+    async with deployed(servers) as here:
+        async with refusing(here):
             broker = await here.broker()
-            assert "NOPERM" in await problems(broker)
-            assert "~tq:stackduck:*" in await problems(broker)
+            assert word in await problems(broker)
+            job_id = await broker.enqueue()
+        await until(lambda: is_healthy(broker))
+        assert (await broker.dequeued()).id == job_id
 
-            # Without the channel brokers hear nothing of each other, and look for themselves.
-            await here.redis.acl_setuser("duck", enabled=True, keys=["tq:stackduck:*"])
+
+async def test_missing_redis_permission_is_an_outage_that_says_what_to_grant(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        await here.redis.acl_setuser(
+            "duck", enabled=True, reset=True, passwords=["+pw"], keys=["Stackduck:*"], commands=["+@all"]
+        )
+        here.redis_url = here.redis_url.replace("redis://", "redis://duck:pw@")
+        broker = await here.broker()
+        assert "NOPERM" in await problems(broker)
+        assert "~tq:stackduck:*" in await problems(broker)
+
+        # Without the channel brokers hear nothing of each other, and look for themselves.
+        await here.redis.acl_setuser("duck", enabled=True, keys=["tq:stackduck:*"])
+        await until(lambda: is_healthy(broker))
+        job_id = await broker.enqueue()
+        assert (await broker.dequeued()).id == job_id
+        assert await broker.complete(job_id)
+        assert await is_healthy(broker)
+
+
+async def test_missing_postgres_privilege_is_an_outage_that_says_what_to_grant(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        await (await here.broker()).stop()  # has made the tables
+        here.brokers.clear()
+        await here.sql("DROP ROLE IF EXISTS low")
+        await here.sql("CREATE ROLE low LOGIN")
+        await here.sql("ALTER TABLE tq_results RENAME TO another")
+        owner, here.database_url = here.database_url, here.database_url.replace("tq@", "low@")
+        broker = await here.broker()
+        here.database_url = owner
+        try:
+            assert "CREATE on the schema" in await problems(broker)
+            await here.sql("ALTER TABLE another RENAME TO tq_results")
+            await here.sql("GRANT SELECT ON jobs, _sqlx_migrations TO low")
+
+            async def says_which() -> bool:
+                return "INSERT on jobs" in await problems(broker)
+
+            await until(says_which)
+            await here.sql("GRANT SELECT, INSERT, UPDATE, DELETE ON jobs, tq_results TO low")
             await until(lambda: is_healthy(broker))
             job_id = await broker.enqueue()
             assert (await broker.dequeued()).id == job_id
             assert await broker.complete(job_id)
-            assert await is_healthy(broker)
-
-    run(scenario())
-
-
-def test_missing_postgres_privilege_is_an_outage_that_says_what_to_grant(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            await (await here.broker()).stop()  # has made the tables
-            here.brokers.clear()
-            await here.sql("DROP ROLE IF EXISTS low")
-            await here.sql("CREATE ROLE low LOGIN")
-            await here.sql("ALTER TABLE tq_results RENAME TO another")
-            owner, here.database_url = here.database_url, here.database_url.replace("tq@", "low@")
-            broker = await here.broker()
-            here.database_url = owner
-            try:
-                assert "CREATE on the schema" in await problems(broker)
-                await here.sql("ALTER TABLE another RENAME TO tq_results")
-                await here.sql("GRANT SELECT ON jobs, _sqlx_migrations TO low")
-
-                async def says_which() -> bool:
-                    return "INSERT on jobs" in await problems(broker)
-
-                await until(says_which)
-                await here.sql("GRANT SELECT, INSERT, UPDATE, DELETE ON jobs, tq_results TO low")
-                await until(lambda: is_healthy(broker))
-                job_id = await broker.enqueue()
-                assert (await broker.dequeued()).id == job_id
-                assert await broker.complete(job_id)
-            finally:
-                await here.sql("DROP OWNED BY low")
-
-    run(scenario())
+        finally:
+            await here.sql("DROP OWNED BY low")
 
 
-def test_postgres_that_is_read_only_is_down_until_it_is_not(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            await (await here.broker()).stop()  # has made the tables
-            here.brokers.clear()
-            name = here.database_url.rpartition("/")[2]
-            await here.sql(f"ALTER DATABASE {name} SET default_transaction_read_only = on")
-            broker = await here.broker()
-            assert "read-only" in await problems(broker)
+async def test_postgres_that_is_read_only_is_down_until_it_is_not(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        await (await here.broker()).stop()  # has made the tables
+        here.brokers.clear()
+        name = here.database_url.rpartition("/")[2]
+        await here.sql(f"ALTER DATABASE {name} SET default_transaction_read_only = on")
+        broker = await here.broker()
+        assert "read-only" in await problems(broker)
 
-            connection = await asyncpg.connect(here.servers.postgres.url)
-            await connection.execute(f"ALTER DATABASE {name} RESET default_transaction_read_only")
-            await connection.close()
-            await until(lambda: is_healthy(broker))
-            assert await broker.enqueue()
-
-    run(scenario())
+        connection = await asyncpg.connect(here.servers.postgres.url)
+        await connection.execute(f"ALTER DATABASE {name} RESET default_transaction_read_only")
+        await connection.close()
+        await until(lambda: is_healthy(broker))
+        assert await broker.enqueue()
 
 
 # ---------------------------------------------------------------- one key
 
 
-def test_types_whose_dead_letters_collide_fail_as_others_do(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            for job_type in ("x", "x:count"):
-                failed = await broker.enqueue(job_type=job_type)
-                await broker.dequeued(job_type)
-                others = [await broker.enqueue() for _ in range(5)]
-                for _ in others:
-                    await broker.dequeued()
-                ends = await asyncio.gather(broker.fail(failed), *map(broker.complete, others))
-                assert all(ends)
-                assert await here.status(failed) == "failed"
-            assert (await here.running(), await here.redis.hlen("tq:stackduck:leases")) == ([], 0)
-            assert await here.redis.llen("Stackduck:dlq:x") == 1
-            [entry] = await here.redis.lrange("tq:stackduck:aside", 0, -1)
-            found = json.loads(entry)
-            assert found["from"] == "Stackduck:dlq:x:count" and failed in found["member"]
-
-    run(scenario())
+async def test_types_whose_dead_letters_collide_fail_as_others_do(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        for job_type in ("x", "x:count"):
+            failed = await broker.enqueue(job_type=job_type)
+            await broker.dequeued(job_type)
+            others = [await broker.enqueue() for _ in range(5)]
+            for _ in others:
+                await broker.dequeued()
+            ends = await asyncio.gather(broker.fail(failed), *map(broker.complete, others))
+            assert all(ends)
+            assert await here.status(failed) == "failed"
+        assert (await here.running(), await here.redis.hlen("tq:stackduck:leases")) == ([], 0)
+        assert await here.redis.llen("Stackduck:dlq:x") == 1
+        [entry] = await here.redis.lrange("tq:stackduck:aside", 0, -1)
+        found = json.loads(entry)
+        assert found["from"] == "Stackduck:dlq:x:count" and failed in found["member"]
 
 
-def test_queue_key_of_the_wrong_type_blocks_only_its_job_type(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            key = "Stackduck:queue:odd"
-            await here.redis.set(key, "x")
-            both = broker.client.consume("odd", "mail")
-            # A StackDuck server's jobs need upkeep before they are due.
-            odd, job_id = await broker.enqueue(job_type="odd"), await rust.enqueue(here)
-            assert (await both.read()).job.id == job_id
-            assert (await here.redis.get(key), await here.status(odd)) == (b"x", "Queued")
+async def test_queue_key_of_the_wrong_type_blocks_only_its_job_type(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        key = "Stackduck:queue:odd"
+        await here.redis.set(key, "x")
+        both = broker.client.consume("odd", "mail")
+        # A StackDuck server's jobs need upkeep before they are due.
+        odd, job_id = await broker.enqueue(job_type="odd"), await rust.enqueue(here)
+        assert (await both.read()).job.id == job_id
+        assert (await here.redis.get(key), await here.status(odd)) == (b"x", "Queued")
 
-            await here.redis.delete(key)
-            assert (await both.read()).job.id == odd
-            both.cancel()
-
-    run(scenario())
+        await here.redis.delete(key)
+        assert (await both.read()).job.id == odd
+        both.cancel()

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from tests.system.broker.stackduck.serving import Broker, Servers, deployed, run, until
+from tests.system.broker.stackduck.serving import Broker, Servers, deployed, until
 from tests.system.broker.stackduck.test_outages import degraded
 from tests.system.broker.stackduck.workers import at_work
 from tq.errors import BrokerUnavailable
@@ -20,38 +20,32 @@ async def result_of(broker: Broker, task_id: bytes) -> bytes | None:
     return found.result
 
 
-def test_result_is_kept_of_a_job_whose_row_was_lost(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            worker, task = await at_work(broker, "sum")
-            await here.sql("DELETE FROM jobs")  # as a replica lacks it that took over
-            await worker.settle(task, b"3")
-            assert await result_of(broker, task.task_id) == b"3"
-
-    run(scenario())
+async def test_result_is_kept_of_a_job_whose_row_was_lost(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        worker, task = await at_work(broker, "sum")
+        await here.sql("DELETE FROM jobs")  # as a replica lacks it that took over
+        await worker.settle(task, b"3")
+        assert await result_of(broker, task.task_id) == b"3"
 
 
 @pytest.mark.parametrize("ends_before", [True, False])
-def test_result_of_a_completed_job_is_never_reported_to_be_none_because_postgres_is_down(
+async def test_result_of_a_completed_job_is_never_reported_to_be_none_because_postgres_is_down(
     servers: Servers, ends_before: bool
 ) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            worker, task = await at_work(broker, "sum")
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        worker, task = await at_work(broker, "sum")
+        if ends_before:
+            await worker.settle(task, b"3")
+        servers.postgres.kill()
+        try:
+            await until(lambda: degraded(broker))
             if ends_before:
+                with pytest.raises(BrokerUnavailable):
+                    await result_of(broker, task.task_id)
+            else:
                 await worker.settle(task, b"3")
-            servers.postgres.kill()
-            try:
-                await until(lambda: degraded(broker))
-                if ends_before:
-                    with pytest.raises(BrokerUnavailable):
-                        await result_of(broker, task.task_id)
-                else:
-                    await worker.settle(task, b"3")
-                    assert await result_of(broker, task.task_id) == b"3"
-            finally:
-                await asyncio.to_thread(servers.postgres.start)
-
-    run(scenario())
+                assert await result_of(broker, task.task_id) == b"3"
+        finally:
+            await asyncio.to_thread(servers.postgres.start)

@@ -6,7 +6,7 @@ import asyncpg
 import pytest
 
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import deployed, run, until
+from tests.system.broker.stackduck.serving import deployed, until
 from tests.system.broker.stackduck.test_outages import healthy
 from tq.broker.lifecycle import CannotStart
 from tq.broker.stackduck.stores.schema import MIGRATIONS
@@ -42,19 +42,16 @@ async def refusal(here):
         ),
     ],
 )
-def test_the_statement_in_the_message_repairs_the_database(servers, setup, cause):
-    async def scenario():
-        async with deployed(servers) as here:
-            await execute(here.database_url, setup)
-            text = await refusal(here)
-            assert cause in text
-            await execute(here.database_url, text.partition("run: ")[2])
-            broker = await here.broker()
-            assert await broker.complete(await broker.enqueue())
-            ledger = await here.sql("SELECT encode(checksum, 'hex') FROM _sqlx_migrations ORDER BY version")
-            assert [row[0] for row in ledger] == [each[2] for each in MIGRATIONS]
-
-    run(scenario())
+async def test_the_statement_in_the_message_repairs_the_database(servers, setup, cause):
+    async with deployed(servers) as here:
+        await execute(here.database_url, setup)
+        text = await refusal(here)
+        assert cause in text
+        await execute(here.database_url, text.partition("run: ")[2])
+        broker = await here.broker()
+        assert await broker.complete(await broker.enqueue())
+        ledger = await here.sql("SELECT encode(checksum, 'hex') FROM _sqlx_migrations ORDER BY version")
+        assert [row[0] for row in ledger] == [each[2] for each in MIGRATIONS]
 
 
 @pytest.mark.parametrize(
@@ -68,47 +65,36 @@ def test_the_statement_in_the_message_repairs_the_database(servers, setup, cause
         ("DROP SCHEMA public", "create the schema"),
     ],
 )
-def test_a_database_of_another_application_is_explained(servers, setup, cause):
-    async def scenario():
-        async with deployed(servers) as here:
-            await execute(here.database_url, setup)
-            assert cause in await refusal(here)
-
-    run(scenario())
+async def test_a_database_of_another_application_is_explained(servers, setup, cause):
+    async with deployed(servers) as here:
+        await execute(here.database_url, setup)
+        assert cause in await refusal(here)
 
 
-def test_queue_index_on_a_table_of_another_owner_is_explained(servers):
-    async def scenario():
-        async with deployed(servers) as here:
-            await (await here.broker()).stop()
-            owner_url, user = here.database_url, "u" + here.database_url.rpartition("/")[2]
-            grants = (
-                f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {user}; GRANT ALL ON SCHEMA public TO {user}"
-            )
-            await execute(owner_url, f"CREATE ROLE {user} LOGIN; {grants}")
-            here.redis_url, here.database_url = None, owner_url.replace("//tq@", f"//{user}@")
-            await execute(owner_url, (await refusal(here)).partition("run: ")[2])
-            broker = await here.broker()
-            assert await broker.enqueue() == (await broker.dequeued()).id
-
-    run(scenario())
+async def test_queue_index_on_a_table_of_another_owner_is_explained(servers):
+    async with deployed(servers) as here:
+        await (await here.broker()).stop()
+        owner_url, user = here.database_url, "u" + here.database_url.rpartition("/")[2]
+        grants = f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {user}; GRANT ALL ON SCHEMA public TO {user}"
+        await execute(owner_url, f"CREATE ROLE {user} LOGIN; {grants}")
+        here.redis_url, here.database_url = None, owner_url.replace("//tq@", f"//{user}@")
+        await execute(owner_url, (await refusal(here)).partition("run: ")[2])
+        broker = await here.broker()
+        assert await broker.enqueue() == (await broker.dequeued()).id
 
 
-def test_a_problem_found_after_an_outage_is_in_the_health_report_until_it_is_fixed(servers):
-    async def scenario():
-        async with deployed(servers) as here:
-            await execute(here.database_url, "CREATE TABLE jobs (id BIGINT)")
-            servers.postgres.kill()
-            try:
-                broker = await here.broker(PACE)
-            finally:
-                await asyncio.to_thread(servers.postgres.start)
+async def test_a_problem_found_after_an_outage_is_in_the_health_report_until_it_is_fixed(servers):
+    async with deployed(servers) as here:
+        await execute(here.database_url, "CREATE TABLE jobs (id BIGINT)")
+        servers.postgres.kill()
+        try:
+            broker = await here.broker(PACE)
+        finally:
+            await asyncio.to_thread(servers.postgres.start)
 
-            async def is_reported():
-                return "not StackDuck's" in "".join((await broker.ask(GetHealth())).problems)
+        async def is_reported():
+            return "not StackDuck's" in "".join((await broker.ask(GetHealth())).problems)
 
-            await until(is_reported)
-            await here.sql("DROP TABLE jobs")
-            await until(lambda: healthy(broker))
-
-    run(scenario())
+        await until(is_reported)
+        await here.sql("DROP TABLE jobs")
+        await until(lambda: healthy(broker))

@@ -17,8 +17,8 @@ SECONDS_MAX = 30.0
 LOOK_SECONDS = 0.5
 
 
-def test_killed_postgres_is_gone_with_all_its_processes_and_starts_again_at_once() -> None:
-    async def test(server: PostgresServer) -> None:
+async def test_killed_postgres_is_gone_with_all_its_processes_and_starts_again_at_once() -> None:
+    with PostgresServer(fsync=False) as server:
         connection = await asyncpg.connect(server.url)
         backend = connection.get_server_pid()
         os.kill(backend, signal.SIGSTOP)
@@ -33,7 +33,4 @@ def test_killed_postgres_is_gone_with_all_its_processes_and_starts_again_at_once
         assert not killing.is_alive()
         connection.terminate()
         await asyncio.to_thread(server.start)
-
-    with PostgresServer(fsync=False) as server:
-        asyncio.run(test(server))
         wait_until(server._is_ready, SECONDS_MAX, what=lambda: "it does not answer")

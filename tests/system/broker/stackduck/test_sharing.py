@@ -11,7 +11,7 @@ import pytest
 from tests.integration.broker.auth.samples import SAMPLES
 from tests.integration.telemetry.test_tracing import PARENT
 from tests.system.broker.stackduck import rust
-from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, run, until
+from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, until
 from tq.broker.stackduck.backend import dispatcher
 from tq.errors import Unsupported
 from tq.ids import from_text, new_id
@@ -42,93 +42,78 @@ from tq.messages import (
 from tq.task import COMPLETED, TaskSpec, TaskView
 
 
-def test_consumer_at_one_broker_gets_what_comes_to_another_and_each_job_once(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            first, second = await here.broker(), await here.broker()
-            streams = [first.client.consume("mail"), second.client.consume("mail")]
-            ids = [await first.enqueue() for _ in range(20)]
-            remote = first.client.consume("other")
-            other = await second.enqueue(job_type="other")
-            assert (await remote.read()).job.id == other
+async def test_consumer_at_one_broker_gets_what_comes_to_another_and_each_job_once(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        first, second = await here.broker(), await here.broker()
+        streams = [first.client.consume("mail"), second.client.consume("mail")]
+        ids = [await first.enqueue() for _ in range(20)]
+        remote = first.client.consume("other")
+        other = await second.enqueue(job_type="other")
+        assert (await remote.read()).job.id == other
 
-            async def ended() -> bool:
-                rows = await here.sql("SELECT id FROM jobs WHERE status = 'running' AND job_type = 'mail'")
-                return len(rows) == len(ids)
+        async def ended() -> bool:
+            rows = await here.sql("SELECT id FROM jobs WHERE status = 'running' AND job_type = 'mail'")
+            return len(rows) == len(ids)
 
-            await until(ended)
-            assert len({member[:36] for member, _ in await here.running()}) == len(ids) + 1
-            for stream in (*streams, remote):
-                stream.cancel()
-
-    run(scenario())
+        await until(ended)
+        assert len({member[:36] for member, _ in await here.running()}) == len(ids) + 1
+        for stream in (*streams, remote):
+            stream.cancel()
 
 
-def test_wait_at_one_broker_ends_when_the_job_ends_at_another(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            first, second = await here.broker(), await here.broker()
-            job_id = await first.enqueue()
-            assert await second.dequeued()
+async def test_wait_at_one_broker_ends_when_the_job_ends_at_another(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        first, second = await here.broker(), await here.broker()
+        job_id = await first.enqueue()
+        assert await second.dequeued()
 
-            wait = first.ask(GetTask(from_text(job_id), wait_ms=10_000))
-            done, view = await second.complete(job_id), await wait
-            assert done and isinstance(view, TaskView) and view.state == COMPLETED
-
-    run(scenario())
+        wait = first.ask(GetTask(from_text(job_id), wait_ms=10_000))
+        done, view = await second.complete(job_id), await wait
+        assert done and isinstance(view, TaskView) and view.state == COMPLETED
 
 
-def test_job_of_a_dead_broker_returns_however_often_that_happens(servers: Servers) -> None:
+async def test_job_of_a_dead_broker_returns_however_often_that_happens(servers: Servers) -> None:
     """Repeated broker crashes must not dead-letter a job that no consumer has seen."""
 
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            job_id = await broker.enqueue(payload="[1]")
-            for _ in range(4):
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        job_id = await broker.enqueue(payload="[1]")
+        for _ in range(4):
+            job = await rust.dequeue(here)
+            while job is None:
                 job = await rust.dequeue(here)
-                while job is None:
-                    job = await rust.dequeue(here)
-                # A dead broker: its lease exists but its liveness key does not.
-                await here.sql("UPDATE jobs SET status = 'running' WHERE id = $1", job_id)
-                await here.redis.hset("tq:stackduck:leases", job_id, "7:1:gone")
+            # A dead broker: its lease exists but its liveness key does not.
+            await here.sql("UPDATE jobs SET status = 'running' WHERE id = $1", job_id)
+            await here.redis.hset("tq:stackduck:leases", job_id, "7:1:gone")
 
-                async def back() -> bool:
-                    return not await here.running()
+            async def back() -> bool:
+                return not await here.running()
 
-                await until(back)
-            assert (await broker.dequeued()).id == job_id and await broker.complete(job_id)
-
-    run(scenario())
+            await until(back)
+        assert (await broker.dequeued()).id == job_id and await broker.complete(job_id)
 
 
-def test_job_that_a_rust_server_lost_returns_after_its_half_hour_as_a_failure(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            job_id = await rust.enqueue(here, priority=3)
-            assert await rust.dequeue(here) is not None
-            [(member, _)] = await here.running()
-            await here.redis.zadd("Stackduck:running", {member: 1})
+async def test_job_that_a_rust_server_lost_returns_after_its_half_hour_as_a_failure(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        job_id = await rust.enqueue(here, priority=3)
+        assert await rust.dequeue(here) is not None
+        [(member, _)] = await here.running()
+        await here.redis.zadd("Stackduck:running", {member: 1})
 
-            again = await broker.dequeued()
-            assert (again.id, again.retry_count) == (job_id, 1)
-
-    run(scenario())
+        again = await broker.dequeued()
+        assert (again.id, again.retry_count) == (job_id, 1)
 
 
-def test_row_that_no_queue_knows_is_requeued_once(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            job_id = await rust.enqueue(here)
-            await here.redis.flushall()
+async def test_row_that_no_queue_knows_is_requeued_once(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        job_id = await rust.enqueue(here)
+        await here.redis.flushall()
 
-            assert (await broker.dequeued()).id == job_id
-            assert await broker.complete(job_id)
-            assert await broker.dequeue() is None
-
-    run(scenario())
+        assert (await broker.dequeued()).id == job_id
+        assert await broker.complete(job_id)
+        assert await broker.dequeue() is None
 
 
 async def has_no_leases(here: Deployment, broker: Broker) -> bool:
@@ -139,68 +124,58 @@ async def has_no_leases(here: Deployment, broker: Broker) -> bool:
     )
 
 
-def test_job_that_fails_at_a_rust_server_runs_again_at_the_consumer_that_had_it(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            stream = broker.client.consume("mail")
-            job_id = await broker.enqueue(max_retries=1, delay=1)
-            assert (await stream.read()).job.id == job_id
+async def test_job_that_fails_at_a_rust_server_runs_again_at_the_consumer_that_had_it(
+    servers: Servers,
+) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        stream = broker.client.consume("mail")
+        job_id = await broker.enqueue(max_retries=1, delay=1)
+        assert (await stream.read()).job.id == job_id
 
-            await rust.fail(here, job_id)
-            again = (await stream.read()).job
-            assert (again.id, again.retry_count) == (job_id, 1)
-            assert await broker.complete(job_id)
-            assert await here.status(job_id) == "completed"
-            assert (await here.running(), await here.redis.llen("tq:stackduck:aside")) == ([], 0)
-            assert await has_no_leases(here, broker)
-            stream.cancel()
-
-    run(scenario())
+        await rust.fail(here, job_id)
+        again = (await stream.read()).job
+        assert (again.id, again.retry_count) == (job_id, 1)
+        assert await broker.complete(job_id)
+        assert await here.status(job_id) == "completed"
+        assert (await here.running(), await here.redis.llen("tq:stackduck:aside")) == ([], 0)
+        assert await has_no_leases(here, broker)
+        stream.cancel()
 
 
 @pytest.mark.parametrize("end", [rust.complete, rust.fail])
-def test_job_that_ends_at_a_rust_server_is_not_its_workers_any_more(
+async def test_job_that_ends_at_a_rust_server_is_not_its_workers_any_more(
     servers: Servers, end: Callable[[Deployment, str], Awaitable[None]]
 ) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            job_id = await broker.enqueue(max_retries=1, delay=3600)
-            assert await broker.dequeued()
-            await end(here, job_id)
-            await until(lambda: has_no_leases(here, broker))
-            assert await here.running() == []
-
-    run(scenario())
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        job_id = await broker.enqueue(max_retries=1, delay=3600)
+        assert await broker.dequeued()
+        await end(here, job_id)
+        await until(lambda: has_no_leases(here, broker))
+        assert await here.running() == []
 
 
-def test_job_that_was_dequeued_and_never_ended_fails_when_its_time_is_over(
+async def test_job_that_was_dequeued_and_never_ended_fails_when_its_time_is_over(
     servers: Servers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            job_id = await broker.enqueue(max_retries=1, delay=1)
-            monkeypatch.setattr(dispatcher, "LEASE_MS", 1)
-            assert await broker.dequeued()
-            monkeypatch.undo()
-            again = await broker.dequeued()
-            assert (again.id, again.retry_count) == (job_id, 1)
-
-    run(scenario())
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        job_id = await broker.enqueue(max_retries=1, delay=1)
+        monkeypatch.setattr(dispatcher, "LEASE_MS", 1)
+        assert await broker.dequeued()
+        monkeypatch.undo()
+        again = await broker.dequeued()
+        assert (again.id, again.retry_count) == (job_id, 1)
 
 
-def test_job_in_the_hands_of_a_consumer_is_cancelled_by_force(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            job_id = await broker.enqueue()
-            assert await broker.dequeued()
-            assert isinstance(await broker.ask(Cancel(from_text(job_id), force=True)), TaskRef)
-            assert await here.status(job_id) == "Cancelled"
-
-    run(scenario())
+async def test_job_in_the_hands_of_a_consumer_is_cancelled_by_force(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        job_id = await broker.enqueue()
+        assert await broker.dequeued()
+        assert isinstance(await broker.ask(Cancel(from_text(job_id), force=True)), TaskRef)
+        assert await here.status(job_id) == "Cancelled"
 
 
 BAD = {
@@ -219,97 +194,85 @@ HALF_A_LETTER = (
 """Redis cannot parse this JSON, so no script dequeues it, but a client can write it to the running set."""
 
 
-def test_malformed_member_is_set_aside_and_the_next_job_runs(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            await here.redis.zadd(
-                "Stackduck:queue:mail", {member: 1 + n for n, member in enumerate(BAD.values())}
-            )
-            await here.redis.zadd("Stackduck:running", {b"rubbish": 1, b"\xff": 2, HALF_A_LETTER: 3})
-            job_id = await broker.enqueue(priority=3)
+async def test_malformed_member_is_set_aside_and_the_next_job_runs(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        await here.redis.zadd(
+            "Stackduck:queue:mail", {member: 1 + n for n, member in enumerate(BAD.values())}
+        )
+        await here.redis.zadd("Stackduck:running", {b"rubbish": 1, b"\xff": 2, HALF_A_LETTER: 3})
+        job_id = await broker.enqueue(priority=3)
 
-            assert (await broker.dequeued()).id == job_id
+        assert (await broker.dequeued()).id == job_id
 
-            async def all_aside() -> bool:
-                return await here.redis.llen("tq:stackduck:aside") == len(BAD) + 3
+        async def all_aside() -> bool:
+            return await here.redis.llen("tq:stackduck:aside") == len(BAD) + 3
 
-            await until(all_aside)
-            found = [json.loads(entry) for entry in await here.redis.lrange("tq:stackduck:aside", 0, -1)]
-            assert all(entry["reason"] and entry["at"] and entry["from"] for entry in found)
-            assert "hello" in {entry["member"] for entry in found}
-            assert [member[:36] for member, _ in await here.running()] == [job_id]
-            assert await here.redis.hkeys("tq:stackduck:leases") == [job_id.encode()]
-
-    run(scenario())
+        await until(all_aside)
+        found = [json.loads(entry) for entry in await here.redis.lrange("tq:stackduck:aside", 0, -1)]
+        assert all(entry["reason"] and entry["at"] and entry["from"] for entry in found)
+        assert "hello" in {entry["member"] for entry in found}
+        assert [member[:36] for member, _ in await here.running()] == [job_id]
+        assert await here.redis.hkeys("tq:stackduck:leases") == [job_id.encode()]
 
 
-def test_duplicate_member_runs_once(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            job_id = await broker.enqueue()
-            [(member, _)] = await here.queue()
-            await here.redis.zadd("Stackduck:queue:mail", {member + " ": 5, member + "  ": 6})
+async def test_duplicate_member_runs_once(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        job_id = await broker.enqueue()
+        [(member, _)] = await here.queue()
+        await here.redis.zadd("Stackduck:queue:mail", {member + " ": 5, member + "  ": 6})
 
-            assert (await broker.dequeued()).id == job_id
-            assert await broker.dequeue() is None
-            assert await broker.complete(job_id)
-            await here.redis.zadd("Stackduck:queue:mail", {member: 5})
-            assert await broker.dequeue() is None
-            assert await here.status(job_id) == "completed"
-            reasons = [
-                json.loads(each)["reason"] for each in await here.redis.lrange("tq:stackduck:aside", 0, -1)
-            ]
-            assert sorted(reasons) == [
-                "duplicate: the job has ended",
-                "duplicate: the job is running",
-                "duplicate: the job is running",
-            ]
-
-    run(scenario())
+        assert (await broker.dequeued()).id == job_id
+        assert await broker.dequeue() is None
+        assert await broker.complete(job_id)
+        await here.redis.zadd("Stackduck:queue:mail", {member: 5})
+        assert await broker.dequeue() is None
+        assert await here.status(job_id) == "completed"
+        reasons = [
+            json.loads(each)["reason"] for each in await here.redis.lrange("tq:stackduck:aside", 0, -1)
+        ]
+        assert sorted(reasons) == [
+            "duplicate: the job has ended",
+            "duplicate: the job is running",
+            "duplicate: the job is running",
+        ]
 
 
-def test_job_without_a_row_gets_one(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            job_id = await broker.enqueue()
-            await here.sql("DELETE FROM jobs WHERE id = $1", job_id)
+async def test_job_without_a_row_gets_one(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        job_id = await broker.enqueue()
+        await here.sql("DELETE FROM jobs WHERE id = $1", job_id)
 
-            assert (await broker.dequeued()).id == job_id
-            assert await broker.complete(job_id)
-            assert await here.status(job_id) == "completed"
-
-    run(scenario())
+        assert (await broker.dequeued()).id == job_id
+        assert await broker.complete(job_id)
+        assert await here.status(job_id) == "completed"
 
 
 # ---------------------------------------------------------------- tq's own APIs
 
 
-def test_task_is_submitted_once_cancelled_and_retried(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            spec = TaskSpec(new_id(), "mail", b"\x00\xff", "default")
-            first, again = await broker.ask(Submit((spec,))), await broker.ask(Submit((spec,)))
-            assert isinstance(first, Submitted) and not first.existing
-            assert isinstance(again, Submitted) and again.existing[0].task_id == spec.task_id
-            assert len(await here.queue()) == 1
-
-            assert isinstance(await broker.ask(Cancel(spec.task_id)), TaskRef)
-            assert await here.queue() == []
-            assert await here.status(str(await shown(spec))) == "Cancelled"
-            assert isinstance(await broker.ask(Retry(spec.task_id)), TaskRef)
-            view = await broker.ask(GetTask(spec.task_id, with_payload=True))
-            assert isinstance(view, TaskView) and view.payload == b"\x00\xff"
-            page = await broker.ask(ListTasks(limit=1))
-            assert isinstance(page, TaskPage) and (page.total, len(page.tasks)) == (1, 1)
-
+async def test_task_is_submitted_once_cancelled_and_retried(servers: Servers) -> None:
     async def shown(spec: TaskSpec) -> object:
         return UUID(bytes=spec.task_id)
 
-    run(scenario())
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        spec = TaskSpec(new_id(), "mail", b"\x00\xff", "default")
+        first, again = await broker.ask(Submit((spec,))), await broker.ask(Submit((spec,)))
+        assert isinstance(first, Submitted) and not first.existing
+        assert isinstance(again, Submitted) and again.existing[0].task_id == spec.task_id
+        assert len(await here.queue()) == 1
+
+        assert isinstance(await broker.ask(Cancel(spec.task_id)), TaskRef)
+        assert await here.queue() == []
+        assert await here.status(str(await shown(spec))) == "Cancelled"
+        assert isinstance(await broker.ask(Retry(spec.task_id)), TaskRef)
+        view = await broker.ask(GetTask(spec.task_id, with_payload=True))
+        assert isinstance(view, TaskView) and view.payload == b"\x00\xff"
+        page = await broker.ask(ListTasks(limit=1))
+        assert isinstance(page, TaskPage) and (page.total, len(page.tasks)) == (1, 1)
 
 
 @pytest.mark.parametrize(
@@ -325,47 +288,40 @@ def test_task_is_submitted_once_cancelled_and_retried(servers: Servers) -> None:
     ],
     ids=lambda changes: next(iter(changes)),
 )
-def test_what_has_no_place_in_the_stores_is_unsupported(servers: Servers, changes: dict[str, object]) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            spec = TaskSpec(new_id(), "mail", b"{}")._replace(**changes)
+async def test_what_has_no_place_in_the_stores_is_unsupported(
+    servers: Servers, changes: dict[str, object]
+) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        spec = TaskSpec(new_id(), "mail", b"{}")._replace(**changes)
 
-            with pytest.raises(Unsupported):
-                await broker.ask(Submit((spec,)))
-            with pytest.raises(Unsupported):
-                await broker.ask(PauseQueue("stackduck"))
-            with pytest.raises(Unsupported, match="UpdateTask"):
-                await broker.ask(UpdateTask(spec.task_id, 200))
-            workflows = (SubmitWorkflow, GetWorkflow, SaveStep, AwaitStep, LoadSteps, ListSteps, Signal)
-            for request in (SAMPLES[kind] for kind in (KvPut, Subscribe, ListSchedules, *workflows)):
-                with pytest.raises(Unsupported, match=type(request).__name__):
-                    await broker.ask(request)
-            assert not broker.backend.capabilities.dependencies
-
-    run(scenario())
-
-
-def test_no_task_is_refused_for_the_sake_of_its_trace(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            traced = TaskSpec(new_id(), "mail", b"{}", metadata={"traceparent": PARENT, "tracestate": "a=1"})
-            assert isinstance(await broker.ask(Submit((traced,))), Submitted)
-            assert (await broker.dequeued()).id == str(UUID(bytes=traced.task_id))
-
-    run(scenario())
+        with pytest.raises(Unsupported):
+            await broker.ask(Submit((spec,)))
+        with pytest.raises(Unsupported):
+            await broker.ask(PauseQueue("stackduck"))
+        with pytest.raises(Unsupported, match="UpdateTask"):
+            await broker.ask(UpdateTask(spec.task_id, 200))
+        workflows = (SubmitWorkflow, GetWorkflow, SaveStep, AwaitStep, LoadSteps, ListSteps, Signal)
+        for request in (SAMPLES[kind] for kind in (KvPut, Subscribe, ListSchedules, *workflows)):
+            with pytest.raises(Unsupported, match=type(request).__name__):
+                await broker.ask(request)
+        assert not broker.backend.capabilities.dependencies
 
 
-def test_job_that_a_server_enqueues_for_a_time_long_past_is_dispatched(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            await rust.enqueue(here, scheduled_at="2099-01-01T00:00:00Z")
-            await rust.enqueue(here)
-            await broker.dequeued()  # its queue has been looked through
-            for priority in (1, 2):
-                job_id = await rust.enqueue(here, priority=priority, scheduled_at=rust.ago(minutes=1))
-                assert (await broker.dequeued()).id == job_id
+async def test_no_task_is_refused_for_the_sake_of_its_trace(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        traced = TaskSpec(new_id(), "mail", b"{}", metadata={"traceparent": PARENT, "tracestate": "a=1"})
+        assert isinstance(await broker.ask(Submit((traced,))), Submitted)
+        assert (await broker.dequeued()).id == str(UUID(bytes=traced.task_id))
 
-    run(scenario())
+
+async def test_job_that_a_server_enqueues_for_a_time_long_past_is_dispatched(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        await rust.enqueue(here, scheduled_at="2099-01-01T00:00:00Z")
+        await rust.enqueue(here)
+        await broker.dequeued()  # its queue has been looked through
+        for priority in (1, 2):
+            job_id = await rust.enqueue(here, priority=priority, scheduled_at=rust.ago(minutes=1))
+            assert (await broker.dequeued()).id == job_id

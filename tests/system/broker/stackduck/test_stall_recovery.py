@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, run, until
+from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, until
 from tests.system.broker.stackduck.workers import at_work, submit
 from tq.broker.stackduck.backend.backend import SWEEP_SECONDS
 from tq.broker.stackduck.model.enqueue import LEASE_MS
@@ -43,17 +43,14 @@ async def stand_still(here: Deployment, broker: Broker, clock: ShiftedClock, ms:
         await until(is_counted)
 
 
-def test_broker_stall_does_not_expire_leases(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            clock = ShiftedClock()
-            broker = await here.broker(clock=clock)
-            worker, task = await at_work(broker, "mail")
+async def test_broker_stall_does_not_expire_leases(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        clock = ShiftedClock()
+        broker = await here.broker(clock=clock)
+        worker, task = await at_work(broker, "mail")
 
-            await stand_still(here, broker, clock, LEASE_MS)
+        await stand_still(here, broker, clock, LEASE_MS)
 
-            await worker.ask(Heartbeat())
-            assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
-            assert (worker.tasks, worker.aborted, await here.queue()) == ([task], [], [])
-
-    run(scenario())
+        await worker.ask(Heartbeat())
+        assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
+        assert (worker.tasks, worker.aborted, await here.queue()) == ([task], [], [])

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from tests.system.broker.stackduck.cutting import cutter
-from tests.system.broker.stackduck.serving import Broker, Servers, deployed, run, until
+from tests.system.broker.stackduck.serving import Broker, Servers, deployed, until
 from tq.broker.service import NullPeer
 from tq.errors import BrokerUnavailable, TqError
 from tq.ids import new_id
@@ -18,44 +18,43 @@ TURNS = 20
 """More loop iterations than a stop needs to reach its wait."""
 
 
-def test_task_on_its_way_into_the_table_is_answered_and_queued(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here, cutter(servers.postgres.port) as way:
-            here.database_url = here.database_url.replace(str(servers.postgres.port), str(way.port))
-            broker = await here.broker()
-            answers: list[Reply | TqError] = []
-            stopping = asyncio.Event()
-            stopped: list[asyncio.Task[None]] = []
-            asked = 0
+async def test_task_on_its_way_into_the_table_is_answered_and_queued(servers: Servers) -> None:
+    async with deployed(servers) as here, cutter(servers.postgres.port) as way:
+        here.database_url = here.database_url.replace(str(servers.postgres.port), str(way.port))
+        broker = await here.broker()
+        answers: list[Reply | TqError] = []
+        stopping = asyncio.Event()
+        stopped: list[asyncio.Task[None]] = []
+        asked = 0
 
-            async def is_refused() -> bool:
-                nonlocal asked
-                asked += 1
-                before = len(answers)
-                submit = Submit((TaskSpec(new_id(), "mail", b"{}", "stackduck"),))
-                broker.backend.handle(NullPeer(), submit, answers.append)
-                return len(answers) > before
+        async def is_refused() -> bool:
+            nonlocal asked
+            asked += 1
+            before = len(answers)
+            submit = Submit((TaskSpec(new_id(), "mail", b"{}", "stackduck"),))
+            broker.backend.handle(NullPeer(), submit, answers.append)
+            return len(answers) > before
 
-            async def stop() -> None:
-                way.mark = b""
-                stopped.append(asyncio.create_task(broker.backend.stop()))
-                stopping.set()
-                await until(is_refused)  # it takes nothing more, and waits for what it has taken
+        async def stop() -> None:
+            way.mark = b""
+            stopped.append(asyncio.create_task(broker.backend.stop()))
+            stopping.set()
+            await until(is_refused)  # it takes nothing more, and waits for what it has taken
 
-            way.mark, way.before = b"INSERT INTO jobs", stop
-            assert not await is_refused()
-            await stopping.wait()
-            await stopped[0]
+        way.mark, way.before = b"INSERT INTO jobs", stop
+        assert not await is_refused()
+        await stopping.wait()
+        await stopped[0]
 
-            assert len(answers) == asked
-            taken = sum(isinstance(answer, Submitted) for answer in answers)
-            assert taken == asked - 1
-            assert (len(await here.queue()), len(await here.sql("SELECT FROM jobs"))) == (taken, taken)
-
-    run(scenario())
+        assert len(answers) == asked
+        taken = sum(isinstance(answer, Submitted) for answer in answers)
+        assert taken == asked - 1
+        assert (len(await here.queue()), len(await here.sql("SELECT FROM jobs"))) == (taken, taken)
 
 
-def test_broker_stops_though_a_question_is_answered_in_the_same_turn_of_the_loop(servers: Servers) -> None:
+async def test_broker_stops_though_a_question_is_answered_in_the_same_turn_of_the_loop(
+    servers: Servers,
+) -> None:
     """With both stores down, the request finishes in its first step, which `gather` mishandles on 3.12."""
 
     async def ask_after(turns: int, broker: Broker) -> None:
@@ -64,11 +63,8 @@ def test_broker_stops_though_a_question_is_answered_in_the_same_turn_of_the_loop
         with pytest.raises(BrokerUnavailable):
             await broker.ask(GetTask(new_id()))
 
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            here.database_url, here.redis_url = "postgresql://tq@127.0.0.1:1/tq", "redis://127.0.0.1:1"
-            for turns in range(TURNS):
-                broker = await here.broker()
-                await asyncio.gather(ask_after(turns, broker), broker.backend.stop())
-
-    run(scenario())
+    async with deployed(servers) as here:
+        here.database_url, here.redis_url = "postgresql://tq@127.0.0.1:1/tq", "redis://127.0.0.1:1"
+        for turns in range(TURNS):
+            broker = await here.broker()
+            await asyncio.gather(ask_after(turns, broker), broker.backend.stop())

@@ -1,6 +1,5 @@
 """Unix sockets and TLS in the store URLs."""
 
-import asyncio
 import os
 from urllib.parse import quote
 
@@ -8,7 +7,7 @@ import pytest
 import trustme
 
 from lab.servers import PostgresServer, RedisServer
-from tests.system.broker.stackduck.serving import deployed, run
+from tests.system.broker.stackduck.serving import deployed
 from tq.broker.stackduck.stores.availability import StoreStatus, StoreUnavailable
 from tq.broker.stackduck.stores.postgres_connection import PostgresConnection
 from tq.clock import SystemClock
@@ -51,41 +50,38 @@ def system_cas(tmp_path, monkeypatch):
     return bundle
 
 
-def is_encrypted(url):
-    async def ask():
-        connection = PostgresConnection(url, StoreStatus("PostgreSQL", SystemClock()))
-        statement = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()"
-        try:
-            return await connection.run(lambda c: c.fetchval(statement), is_probe=True)
-        finally:
-            await connection.close()
-
-    return asyncio.run(ask())
+async def is_encrypted(url):
+    connection = PostgresConnection(url, StoreStatus("PostgreSQL", SystemClock()))
+    statement = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()"
+    try:
+        return await connection.run(lambda c: c.fetchval(statement), is_probe=True)
+    finally:
+        await connection.close()
 
 
 @pytest.mark.parametrize("query", ["sslmode=verify-full", "ssl-mode=verify-ca", "sslrootcert=system"])
-def test_system_cas_are_trusted_and_no_others(tls_postgres, system_cas, query):
-    assert is_encrypted(f"{tls_postgres.url}?{query}")
+async def test_system_cas_are_trusted_and_no_others(tls_postgres, system_cas, query):
+    assert await is_encrypted(f"{tls_postgres.url}?{query}")
     trustme.CA().cert_pem.write_to_path(system_cas)
     with pytest.raises(StoreUnavailable, match="certificate verify failed"):
-        is_encrypted(f"{tls_postgres.url}?{query}")
+        await is_encrypted(f"{tls_postgres.url}?{query}")
 
 
-def test_system_cas_require_the_right_host_name(tls_postgres, system_cas):
+async def test_system_cas_require_the_right_host_name(tls_postgres, system_cas):
     with pytest.raises(StoreUnavailable, match="not valid for 'localhost'"):
-        is_encrypted(tls_postgres.url.replace("127.0.0.1", "localhost") + "?sslrootcert=system")
+        await is_encrypted(tls_postgres.url.replace("127.0.0.1", "localhost") + "?sslrootcert=system")
 
 
-def test_own_root_certificate_replaces_the_system_cas(tls_postgres, system_cas, tmp_path):
+async def test_own_root_certificate_replaces_the_system_cas(tls_postgres, system_cas, tmp_path):
     (tmp_path / ".postgresql").mkdir()
     trustme.CA().cert_pem.write_to_path(tmp_path / ".postgresql" / "root.crt")
     with pytest.raises(StoreUnavailable, match="certificate verify failed"):
-        is_encrypted(f"{tls_postgres.url}?sslmode=verify-full")
+        await is_encrypted(f"{tls_postgres.url}?sslmode=verify-full")
 
 
-def test_missing_certificate_file_is_named(tls_postgres):
+async def test_missing_certificate_file_is_named(tls_postgres):
     with pytest.raises(StoreUnavailable, match="cannot open sslrootcert /missing/ca.pem"):
-        is_encrypted(f"{tls_postgres.url}?sslmode=verify-full&sslrootcert=/missing/ca.pem")
+        await is_encrypted(f"{tls_postgres.url}?sslmode=verify-full&sslrootcert=/missing/ca.pem")
 
 
 @pytest.mark.parametrize(
@@ -95,8 +91,8 @@ def test_missing_certificate_file_is_named(tls_postgres):
         ("redis+unix://{socket}?db=2&user=duck&pass=p@ss", "postgres://tq@{escaped}:{port}/{name}"),
     ],
 )
-def test_both_stores_are_reached_through_unix_sockets(servers, redis_form, postgres_form):
-    async def scenario(redis):
+async def test_both_stores_are_reached_through_unix_sockets(servers, redis_form, postgres_form):
+    with SocketRedis(fsync="no") as redis:
         async with deployed(servers._replace(redis=redis)) as here:
             await here.redis.execute_command("ACL", "SETUSER", "duck", "on", ">p@ss", "~*", "&*", "+@all")
             directory, name = str(servers.postgres.directory), here.database_url.rpartition("/")[2]
@@ -116,6 +112,3 @@ def test_both_stores_are_reached_through_unix_sockets(servers, redis_form, postg
                 (each["db"], each["user"]) for each in await here.redis.client_list() if "U" in each["flags"]
             }
             assert clients == {("2", "duck" if "user=" in redis_form else "default")}
-
-    with SocketRedis(fsync="no") as redis:
-        run(scenario(redis))

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from tests.system.broker.stackduck.serving import Servers, deployed, run
+from tests.system.broker.stackduck.serving import Servers, deployed
 
 
-def test_payload_that_looks_wrapped_returns_as_it_was_sent(servers: Servers) -> None:
-    async def scenario() -> None:
-        async with deployed(servers) as here:
-            broker = await here.broker()
-            for payload in (
-                '{"tq:bytes":"e30="}',
-                '{"tq:bytes":"/w=="}',
-                '{"tq:bytes":""}',
-                '{"tq:bytes":"?"}',
-            ):
-                await broker.enqueue(payload=payload)
-                assert (await broker.dequeued()).payload == payload
-
-    run(scenario())
+async def test_payload_that_looks_wrapped_returns_as_it_was_sent(servers: Servers) -> None:
+    async with deployed(servers) as here:
+        broker = await here.broker()
+        for payload in (
+            '{"tq:bytes":"e30="}',
+            '{"tq:bytes":"/w=="}',
+            '{"tq:bytes":""}',
+            '{"tq:bytes":"?"}',
+        ):
+            await broker.enqueue(payload=payload)
+            assert (await broker.dequeued()).payload == payload

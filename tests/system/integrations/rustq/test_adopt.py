@@ -68,10 +68,10 @@ async def fill(deployment: Deployment) -> dict[str, str]:
     return ids
 
 
-def test_a_dry_run_counts_and_changes_nothing_and_the_run_moves_everything_once(
+async def test_a_dry_run_counts_and_changes_nothing_and_the_run_moves_everything_once(
     deployment: Deployment, broker: str
 ) -> None:
-    ids = asyncio.run(fill(deployment))
+    ids = await fill(deployment)
     moved = {
         "messages": 4,
         "moved": 8,
@@ -100,7 +100,7 @@ def test_a_dry_run_counts_and_changes_nothing_and_the_run_moves_everything_once(
     assert (kept["status"], kept["retry_count"]) == ("completed", 2)
     assert kept["created_at"] < kept["ended_at"]
     assert Admin(broker).document("status", ids["failed"])["status"] == "dead_letter"
-    asyncio.run(look(Place(deployment.name, f"tq://{broker}", ""), deployment, ids))
+    await look(Place(deployment.name, f"tq://{broker}", ""), deployment, ids)
 
 
 async def look(place: Place, deployment: Deployment, ids: dict[str, str]) -> None:
@@ -136,19 +136,16 @@ async def look(place: Place, deployment: Deployment, ids: dict[str, str]) -> Non
         assert await queue.get_job_status(ids["retrying"]) is JobStatus.PENDING
 
 
-def test_jobs_that_no_task_can_be_are_left_and_named(deployment: Deployment, broker: str) -> None:
+async def test_jobs_that_no_task_can_be_are_left_and_named(deployment: Deployment, broker: str) -> None:
     odd = f"{deployment.name}\tmail"
     waiting, ended = (json.loads(body_of(deployment))["id"] for _ in range(2))
 
-    async def produce() -> None:
-        async with deployment.queue(), deployment.stores() as (redis, channel):
-            for body in (body_of(deployment, id=waiting, job_type=odd), body_of(deployment)):
-                await rust.store_job(redis, body)
-                await rust.push(channel, deployment.name, body)
-            await rust.store_job(redis, body_of(deployment, id=ended, job_type=odd))
-            await rust.update_status(redis, ended, "Failed")
-
-    asyncio.run(produce())
+    async with deployment.queue(), deployment.stores() as (redis, channel):
+        for body in (body_of(deployment, id=waiting, job_type=odd), body_of(deployment)):
+            await rust.store_job(redis, body)
+            await rust.push(channel, deployment.name, body)
+        await rust.store_job(redis, body_of(deployment, id=ended, job_type=odd))
+        await rust.update_status(redis, ended, "Failed")
     types = ("--types", f"{deployment.name},{odd}")
     dry = json.loads(run(deployment, broker, deployment.name, *types, "--dry-run").out)
     done = json.loads(run(deployment, broker, deployment.name, *types).out)
@@ -168,18 +165,15 @@ def run(deployment: Deployment, broker: str, queue: str, *options: str) -> Any:
     )
 
 
-def test_jobs_of_another_queue_stay_there_and_are_reported(deployment: Deployment, broker: str) -> None:
+async def test_jobs_of_another_queue_stay_there_and_are_reported(deployment: Deployment, broker: str) -> None:
     own, other = f"{deployment.name}-own", f"{deployment.name}-other"
 
-    async def produce() -> None:
-        async with deployment.queue(), deployment.stores() as (redis, channel):
-            for job_type, has_message in ((own, True), (own, False), (other, False)):
-                body = body_of(deployment, job_type=job_type)
-                await rust.store_job(redis, body)
-                if has_message:
-                    await rust.push(channel, deployment.name, body)
-
-    asyncio.run(produce())
+    async with deployment.queue(), deployment.stores() as (redis, channel):
+        for job_type, has_message in ((own, True), (own, False), (other, False)):
+            body = body_of(deployment, job_type=job_type)
+            await rust.store_job(redis, body)
+            if has_message:
+                await rust.push(channel, deployment.name, body)
     done = run(deployment, broker, deployment.name)
     assert done.exit_code == 0, done.errors
     counted = json.loads(done.out)
@@ -195,24 +189,23 @@ def test_a_queue_that_is_not_there_is_refused(deployment: Deployment, broker: st
     assert "RabbitMQ has no queue" in done.errors
 
 
-def test_a_queue_with_workers_is_left_alone_unless_asked_twice(deployment: Deployment, broker: str) -> None:
-    async def scene() -> None:
-        async with deployment.queue() as queue:
-            last = await queue.add("work", 1)
+async def test_a_queue_with_workers_is_left_alone_unless_asked_twice(
+    deployment: Deployment, broker: str
+) -> None:
+    async with deployment.queue() as queue:
+        last = await queue.add("work", 1)
 
-            async def work(_: object) -> None: ...
+        async def work(_: object) -> None: ...
 
-            async with serving(queue, work=work):
-                await ended(queue, last)
-                done = await asyncio.to_thread(
-                    Admin(broker).run,
-                    *("rustq", "adopt", deployment.name),
-                    *("--redis-url", deployment.redis_url, "--amqp-url", deployment.amqp_url),
-                )
-            assert done.exit_code == 1
-            assert "consumers are connected" in done.errors
-
-    asyncio.run(scene())
+        async with serving(queue, work=work):
+            await ended(queue, last)
+            done = await asyncio.to_thread(
+                Admin(broker).run,
+                *("rustq", "adopt", deployment.name),
+                *("--redis-url", deployment.redis_url, "--amqp-url", deployment.amqp_url),
+            )
+        assert done.exit_code == 1
+        assert "consumers are connected" in done.errors
 
 
 def test_stores_that_cannot_be_reached_end_it_with_exit_code_3(deployment: Deployment, broker: str) -> None:

@@ -56,26 +56,23 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_a_message_that_is_no_job_is_set_aside_with_its_reason_and_as_it_came(
+async def test_a_message_that_is_no_job_is_set_aside_with_its_reason_and_as_it_came(
     deployment: Deployment, name: str
 ) -> None:
     body, reason = BAD[name]
 
-    async def scene() -> None:
-        async with deployment.queue() as queue, deployment.stores() as (_, channel):
-            await rust.push(channel, deployment.name, body)
-            last = await queue.add("work", 1)
+    async with deployment.queue() as queue, deployment.stores() as (_, channel):
+        await rust.push(channel, deployment.name, body)
+        last = await queue.add("work", 1)
 
-            async def work(_: object) -> None: ...
+        async def work(_: object) -> None: ...
 
-            async with serving(queue, work=work) as worker:
-                await ended(queue, last)
-                letter = await dead_letter(deployment, channel)
-            assert letter.body == body
-            assert reason in str(letter.headers["x-tq-reason"])
-            assert worker.get_metrics().set_aside == 1
-
-    asyncio.run(scene())
+        async with serving(queue, work=work) as worker:
+            await ended(queue, last)
+            letter = await dead_letter(deployment, channel)
+        assert letter.body == body
+        assert reason in str(letter.headers["x-tq-reason"])
+        assert worker.get_metrics().set_aside == 1
 
 
 async def dead_letter(
@@ -91,208 +88,175 @@ async def dead_letter(
     return letter
 
 
-def test_a_job_type_without_a_handler_is_retried_and_then_set_aside(deployment: Deployment) -> None:
-    async def scene() -> None:
-        async with deployment.queue() as queue, deployment.stores() as (_, channel):
-            job_id = await queue.add("foreign", 1, JobOptions(max_retries=0))
+async def test_a_job_type_without_a_handler_is_retried_and_then_set_aside(deployment: Deployment) -> None:
+    async with deployment.queue() as queue, deployment.stores() as (_, channel):
+        job_id = await queue.add("foreign", 1, JobOptions(max_retries=0))
 
-            async def work(_: object) -> None: ...
+        async def work(_: object) -> None: ...
 
-            async with serving(queue, work=work):
-                await ended(queue, job_id, JobStatus.FAILED)
-                letter = await dead_letter(deployment, channel)
-            assert letter.headers["x-tq-reason"] == "Handler error: no handler for job type 'foreign'"
-
-    asyncio.run(scene())
+        async with serving(queue, work=work):
+            await ended(queue, job_id, JobStatus.FAILED)
+            letter = await dead_letter(deployment, channel)
+        assert letter.headers["x-tq-reason"] == "Handler error: no handler for job type 'foreign'"
 
 
-def test_a_failing_job_with_half_a_surrogate_for_its_queue_is_set_aside(deployment: Deployment) -> None:
-    async def scene() -> None:
-        async with deployment.queue() as queue, deployment.stores() as (_, channel):
-            await rust.push(channel, deployment.name, changed(max_retries=0, tq={"queue": "\ud800"}))
-            async with serving(queue, work=print) as worker:
-                letter = await dead_letter(deployment, channel)
-            assert "no handler" in str(letter.headers["x-tq-reason"])
-            assert worker.get_metrics().set_aside == 1
-
-    asyncio.run(scene())
+async def test_a_failing_job_with_half_a_surrogate_for_its_queue_is_set_aside(deployment: Deployment) -> None:
+    async with deployment.queue() as queue, deployment.stores() as (_, channel):
+        await rust.push(channel, deployment.name, changed(max_retries=0, tq={"queue": "\ud800"}))
+        async with serving(queue, work=print) as worker:
+            letter = await dead_letter(deployment, channel)
+        assert "no handler" in str(letter.headers["x-tq-reason"])
+        assert worker.get_metrics().set_aside == 1
 
 
-def test_a_job_whose_record_is_of_another_type_is_set_aside(deployment: Deployment) -> None:
-    async def scene() -> None:
-        async with deployment.queue() as queue, deployment.stores() as (redis, channel):
-            body = changed()
-            await redis.lpush(f"job:status:{json.loads(body)['id']}", "what")
-            await rust.push(channel, deployment.name, body)
-            good = await queue.add("send_email", 1)
+async def test_a_job_whose_record_is_of_another_type_is_set_aside(deployment: Deployment) -> None:
+    async with deployment.queue() as queue, deployment.stores() as (redis, channel):
+        body = changed()
+        await redis.lpush(f"job:status:{json.loads(body)['id']}", "what")
+        await rust.push(channel, deployment.name, body)
+        good = await queue.add("send_email", 1)
 
-            async def send_email(_: object) -> None: ...
+        async def send_email(_: object) -> None: ...
 
-            async with serving(queue, send_email=send_email):
-                letter = await dead_letter(deployment, channel)
-                await ended(queue, good)
-            assert "hold invalid data" in str(letter.headers["x-tq-reason"])
-
-    asyncio.run(scene())
+        async with serving(queue, send_email=send_email):
+            letter = await dead_letter(deployment, channel)
+            await ended(queue, good)
+        assert "hold invalid data" in str(letter.headers["x-tq-reason"])
 
 
-def test_a_message_without_a_record_runs_and_gets_one(deployment: Deployment) -> None:
-    async def scene() -> None:
-        async with deployment.queue() as queue, deployment.stores() as (redis, channel):
-            body = changed()
-            job_id = json.loads(body)["id"]
-            await rust.push(channel, deployment.name, body)
+async def test_a_message_without_a_record_runs_and_gets_one(deployment: Deployment) -> None:
+    async with deployment.queue() as queue, deployment.stores() as (redis, channel):
+        body = changed()
+        job_id = json.loads(body)["id"]
+        await rust.push(channel, deployment.name, body)
 
-            async def send_email(_: object) -> None: ...
+        async def send_email(_: object) -> None: ...
 
-            async with serving(queue, send_email=send_email):
-                await ended(queue, job_id)
-            assert await redis.get(f"job:data:{job_id}") == body
-
-    asyncio.run(scene())
+        async with serving(queue, send_email=send_email):
+            await ended(queue, job_id)
+        assert await redis.get(f"job:data:{job_id}") == body
 
 
 @pytest.mark.parametrize("status", ["Completed", "Cancelled"])
-def test_a_copy_of_a_job_that_has_ended_is_answered_and_does_not_run(
+async def test_a_copy_of_a_job_that_has_ended_is_answered_and_does_not_run(
     deployment: Deployment, status: str
 ) -> None:
-    async def scene() -> None:
-        async with deployment.queue() as queue, deployment.stores() as (redis, channel):
-            body = changed()
-            job_id = json.loads(body)["id"]
-            await rust.store_job(redis, body)
-            await rust.update_status(redis, job_id, status)
+    async with deployment.queue() as queue, deployment.stores() as (redis, channel):
+        body = changed()
+        job_id = json.loads(body)["id"]
+        await rust.store_job(redis, body)
+        await rust.update_status(redis, job_id, status)
+        await rust.push(channel, deployment.name, body)
+        seen = Seen()
+
+        async def send_email(data: object) -> None:
+            await seen(data)
+
+        async with serving(queue, send_email=send_email) as worker:
+
+            async def answered() -> bool:
+                return worker.get_metrics().duplicates == 1
+
+            await until(answered)
+        assert not seen.data
+        assert await queue.get_job_status(job_id) is JobStatus(status)
+
+
+async def test_two_copies_of_one_job_complete_it_once(deployment: Deployment) -> None:
+    async with deployment.queue() as queue, deployment.stores() as (_, channel):
+        body = changed()
+        for _ in range(2):
             await rust.push(channel, deployment.name, body)
-            seen = Seen()
+        seen = Seen()
 
-            async def send_email(data: object) -> None:
-                await seen(data)
+        async def send_email(data: object) -> None:
+            await seen(data)
 
-            async with serving(queue, send_email=send_email) as worker:
+        async with serving(queue, send_email=send_email) as worker:
 
-                async def answered() -> bool:
-                    return worker.get_metrics().duplicates == 1
+            async def both_answered() -> bool:
+                return worker.get_metrics().duplicates == 1
 
-                await until(answered)
-            assert not seen.data
-            assert await queue.get_job_status(job_id) is JobStatus(status)
-
-    asyncio.run(scene())
+            await until(both_answered)
+        assert len(seen.data) == 1
+        assert worker.get_metrics().completed == 1
 
 
-def test_two_copies_of_one_job_complete_it_once(deployment: Deployment) -> None:
-    async def scene() -> None:
-        async with deployment.queue() as queue, deployment.stores() as (_, channel):
-            body = changed()
-            for _ in range(2):
-                await rust.push(channel, deployment.name, body)
-            seen = Seen()
+async def test_a_job_that_killed_its_workers_three_times_is_set_aside(deployment: Deployment) -> None:
+    async with deployment.queue() as queue, deployment.stores() as (redis, channel):
+        job_id = await queue.add("send_email", 1)
+        # What a worker that died leaves behind, twice over: its word, a message in hand, a count.
+        await rust.update_status(redis, job_id, "Processing")
+        await redis.set(f"tq:rustq:crashes:{job_id}", 2)
+        main = await rust.declare_main(channel, deployment.name)
+        message = await main.get()
+        await message.nack(requeue=True)
 
-            async def send_email(data: object) -> None:
-                await seen(data)
+        async def send_email(_: object) -> None:
+            raise AssertionError("it must not run")
 
-            async with serving(queue, send_email=send_email) as worker:
-
-                async def both_answered() -> bool:
-                    return worker.get_metrics().duplicates == 1
-
-                await until(both_answered)
-            assert len(seen.data) == 1
-            assert worker.get_metrics().completed == 1
-
-    asyncio.run(scene())
+        async with serving(queue, send_email=send_email):
+            letter = await dead_letter(deployment, channel)
+            await ended(queue, job_id, JobStatus.FAILED)
+        assert "for the third time" in str(letter.headers["x-tq-reason"])
 
 
-def test_a_job_that_killed_its_workers_three_times_is_set_aside(deployment: Deployment) -> None:
-    async def scene() -> None:
-        async with deployment.queue() as queue, deployment.stores() as (redis, channel):
-            job_id = await queue.add("send_email", 1)
-            # What a worker that died leaves behind, twice over: its word, a message in hand, a count.
-            await rust.update_status(redis, job_id, "Processing")
-            await redis.set(f"tq:rustq:crashes:{job_id}", 2)
-            main = await rust.declare_main(channel, deployment.name)
-            message = await main.get()
-            await message.nack(requeue=True)
+async def test_existing_queue_with_arguments_is_used_unchanged(deployment: Deployment) -> None:
+    async with deployment.queue() as queue, deployment.stores() as (_, channel):
+        await channel.declare_queue(deployment.name, durable=True, arguments={"x-max-priority": 5})
+        job_id = await queue.add("work", 1)
 
-            async def send_email(_: object) -> None:
-                raise AssertionError("it must not run")
+        async def work(_: object) -> None: ...
 
-            async with serving(queue, send_email=send_email):
-                letter = await dead_letter(deployment, channel)
-                await ended(queue, job_id, JobStatus.FAILED)
-            assert "for the third time" in str(letter.headers["x-tq-reason"])
-
-    asyncio.run(scene())
+        async with serving(queue, work=work):
+            await ended(queue, job_id)
 
 
-def test_existing_queue_with_arguments_is_used_unchanged(deployment: Deployment) -> None:
-    async def scene() -> None:
-        async with deployment.queue() as queue, deployment.stores() as (_, channel):
-            await channel.declare_queue(deployment.name, durable=True, arguments={"x-max-priority": 5})
-            job_id = await queue.add("work", 1)
-
-            async def work(_: object) -> None: ...
-
-            async with serving(queue, work=work):
-                await ended(queue, job_id)
-
-    asyncio.run(scene())
+async def test_a_delay_queue_that_would_not_delay_is_refused(deployment: Deployment) -> None:
+    async with deployment.queue() as queue, deployment.stores() as (_, channel):
+        await channel.declare_queue(f"{deployment.name}.tq.delay.7000", durable=True)
+        with pytest.raises(BadRequest, match="exists with other arguments"):
+            await queue.add("work", 1, JobOptions(delay=7))
+        job_id = str(uuid.uuid4())
+        with pytest.raises(BadRequest):
+            await queue.add("work", 1, JobOptions(delay=7), job_id=job_id)
+        assert await queue.get_job(job_id) is None
 
 
-def test_a_delay_queue_that_would_not_delay_is_refused(deployment: Deployment) -> None:
-    async def scene() -> None:
-        async with deployment.queue() as queue, deployment.stores() as (_, channel):
-            await channel.declare_queue(f"{deployment.name}.tq.delay.7000", durable=True)
-            with pytest.raises(BadRequest, match="exists with other arguments"):
-                await queue.add("work", 1, JobOptions(delay=7))
-            job_id = str(uuid.uuid4())
-            with pytest.raises(BadRequest):
-                await queue.add("work", 1, JobOptions(delay=7), job_id=job_id)
-            assert await queue.get_job(job_id) is None
-
-    asyncio.run(scene())
-
-
-def test_jobs_of_a_queue_that_is_deleted_under_its_consumers_run_all_the_same(deployment: Deployment) -> None:
-    async def scene() -> None:
-        async with deployment.queue() as queue, deployment.stores() as (_, channel):
-            go, started = asyncio.Event(), Seen()
-            # Use a unique type: recovery would also requeue other tests' jobs that name no queue.
-            job_type = deployment.name
-
-            async def work(data: object) -> None:
-                await started(data)
-                await go.wait()
-
-            ids = await queue.add_many(job_type, range(6))
-            async with serving(queue, WorkerOptions(concurrency=1), **{job_type: work}):
-                await started.count(1)
-                await channel.queue_delete(deployment.name)
-                go.set()
-                for job_id in ids:
-                    await ended(queue, job_id)
-            assert sorted(started.data) == list(range(6))  # type: ignore[type-var]
-
-    asyncio.run(scene())
-
-
-def test_jobs_of_a_queue_deleted_without_a_worker_run_if_they_name_it(
+async def test_jobs_of_a_queue_that_is_deleted_under_its_consumers_run_all_the_same(
     deployment: Deployment,
 ) -> None:
-    async def scene() -> None:
-        async with deployment.queue() as queue, deployment.stores() as (_, channel):
-            job_id = await queue.add("work", 1, JobOptions(timeout="1m"))
-            unnamed = await queue.add("work", 2)
+    async with deployment.queue() as queue, deployment.stores() as (_, channel):
+        go, started = asyncio.Event(), Seen()
+        # Use a unique type: recovery would also requeue other tests' jobs that name no queue.
+        job_type = deployment.name
+
+        async def work(data: object) -> None:
+            await started(data)
+            await go.wait()
+
+        ids = await queue.add_many(job_type, range(6))
+        async with serving(queue, WorkerOptions(concurrency=1), **{job_type: work}):
+            await started.count(1)
             await channel.queue_delete(deployment.name)
-            await queue.add("work", 3)  # which makes the queue anew
-
-            async def work(_: object) -> None: ...
-
-            async with serving(queue, work=work):
+            go.set()
+            for job_id in ids:
                 await ended(queue, job_id)
-            assert await queue.get_job_status(unnamed) is JobStatus.PENDING, "it may be another queue's"
+        assert sorted(started.data) == list(range(6))  # type: ignore[type-var]
 
-    asyncio.run(scene())
+
+async def test_jobs_of_a_queue_deleted_without_a_worker_run_if_they_name_it(deployment: Deployment) -> None:
+    async with deployment.queue() as queue, deployment.stores() as (_, channel):
+        job_id = await queue.add("work", 1, JobOptions(timeout="1m"))
+        unnamed = await queue.add("work", 2)
+        await channel.queue_delete(deployment.name)
+        await queue.add("work", 3)  # which makes the queue anew
+
+        async def work(_: object) -> None: ...
+
+        async with serving(queue, work=work):
+            await ended(queue, job_id)
+        assert await queue.get_job_status(unnamed) is JobStatus.PENDING, "it may be another queue's"
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from tq.integrations.rustq.rabbitmq.connection import AmqpConnection
 from tq.integrations.rustq.rabbitmq.consumer import Delivery, Subscription
 
 
-def test_bodies_come_from_rabbitmq_as_they_were_published_and_calls_are_answered_between_them(
+async def test_bodies_come_from_rabbitmq_as_they_were_published_and_calls_are_answered_between_them(
     deployment: Deployment,
 ) -> None:
     bodies = [random.Random(size).randbytes(size) for size in (0, 1, 300_000, 131_064, 131_065, 0, 5)]
@@ -24,23 +24,20 @@ def test_bodies_come_from_rabbitmq_as_they_were_published_and_calls_are_answered
         taken.append(each)
         arrived.set()
 
-    async def scene() -> None:
-        link = AmqpConnection(deployment.amqp_url, "tests", random.Random(1))
-        subscription = Subscription(link, names_of(deployment.name), "worker", [10], receive)
-        source = await subscription.connect()
-        async with asyncio.timeout(WAIT_SECONDS_MAX), deployment.stores() as (_, channel):
-            for number, body in enumerate(bodies):
-                message = aio_pika.Message(body, headers={"number": number})
-                await channel.default_exchange.publish(message, deployment.name)
-            await subscription.consume(source)
-            while len(taken) < len(bodies):
-                await source.channel.basic_qos(prefetch_count=10)
-                arrived.clear()
-                if len(taken) < len(bodies):
-                    await arrived.wait()
-            assert [(each.queue, each.body) for each in taken] == [(deployment.name, body) for body in bodies]
-            await source.ack([each.tag for each in taken])
-        await source.close()
-        await subscription.close()
-
-    asyncio.run(scene())
+    link = AmqpConnection(deployment.amqp_url, "tests", random.Random(1))
+    subscription = Subscription(link, names_of(deployment.name), "worker", [10], receive)
+    source = await subscription.connect()
+    async with asyncio.timeout(WAIT_SECONDS_MAX), deployment.stores() as (_, channel):
+        for number, body in enumerate(bodies):
+            message = aio_pika.Message(body, headers={"number": number})
+            await channel.default_exchange.publish(message, deployment.name)
+        await subscription.consume(source)
+        while len(taken) < len(bodies):
+            await source.channel.basic_qos(prefetch_count=10)
+            arrived.clear()
+            if len(taken) < len(bodies):
+                await arrived.wait()
+        assert [(each.queue, each.body) for each in taken] == [(deployment.name, body) for body in bodies]
+        await source.ack([each.tag for each in taken])
+    await source.close()
+    await subscription.close()

@@ -49,21 +49,18 @@ async def cut_once(server_port: int, answers: int) -> AsyncIterator[int]:
 
 
 @pytest.mark.parametrize("answers", range(7))
-def test_a_job_is_added_and_run_though_the_first_connection_was_cut(
+async def test_a_job_is_added_and_run_though_the_first_connection_was_cut(
     deployment: Deployment, answers: int
 ) -> None:
     def by(port: int) -> AsyncQueue:
         amqp_url = deployment.amqp_url.replace(str(deployment.rabbit_server.port), str(port))
         return AsyncQueue(deployment.name, deployment.redis_url, amqp_url)
 
-    async def scene() -> None:
-        port = deployment.rabbit_server.port
-        async with cut_once(port, answers) as adding, by(adding) as queue:
-            job_id = await queue.add("work", 1)
+    port = deployment.rabbit_server.port
+    async with cut_once(port, answers) as adding, by(adding) as queue:
+        job_id = await queue.add("work", 1)
 
-        async def work(_: object) -> None: ...
+    async def work(_: object) -> None: ...
 
-        async with cut_once(port, answers) as working, by(working) as queue, serving(queue, work=work):
-            await ended(queue, job_id)
-
-    asyncio.run(scene())
+    async with cut_once(port, answers) as working, by(working) as queue, serving(queue, work=work):
+        await ended(queue, job_id)

@@ -13,39 +13,31 @@ from tq.errors import BadRequest
 from tq.integrations.rustq import Job, JobOptions, JobStatus, Queue
 
 
-def test_an_object_whose_call_is_async_is_an_async_handler(place: Place) -> None:
-    async def scene() -> None:
-        async with place.queue() as queue:
-            worker, seen = queue.create_worker(), Seen()
-            with pytest.raises(BadRequest, match="use process_async for an async one"):
-                worker.process_sync("work", seen)
-            worker.process_async("work", seen)
-            running = asyncio.create_task(worker.run())
-            await ended(queue, await queue.add("work", 1))
-            worker.close()
-            await running
-            assert seen.data == [1]
-
-    asyncio.run(scene())
+async def test_an_object_whose_call_is_async_is_an_async_handler(place: Place) -> None:
+    async with place.queue() as queue:
+        worker, seen = queue.create_worker(), Seen()
+        with pytest.raises(BadRequest, match="use process_async for an async one"):
+            worker.process_sync("work", seen)
+        worker.process_async("work", seen)
+        running = asyncio.create_task(worker.run())
+        await ended(queue, await queue.add("work", 1))
+        worker.close()
+        await running
+        assert seen.data == [1]
 
 
-def test_a_plain_handler_that_returns_a_coroutine_fails_its_job(place: Place) -> None:
-    async def scene() -> None:
-        async with place.queue() as queue:
-            job_id = await queue.add("work", 1, JobOptions(max_retries=0))
+async def test_a_plain_handler_that_returns_a_coroutine_fails_its_job(place: Place) -> None:
+    async with place.queue() as queue:
+        job_id = await queue.add("work", 1, JobOptions(max_retries=0))
 
-            async def at_its_end() -> Job | None:
-                status = await queue.get_job_status(job_id)
-                return (
-                    await queue.get_job(job_id) if status in {JobStatus.COMPLETED, JobStatus.FAILED} else None
-                )
+        async def at_its_end() -> Job | None:
+            status = await queue.get_job_status(job_id)
+            return await queue.get_job(job_id) if status in {JobStatus.COMPLETED, JobStatus.FAILED} else None
 
-            async with serving(queue, work=lambda data: asyncio.sleep(0, data)):
-                job = await until(at_its_end)
-            assert job is not None and job.status is JobStatus.FAILED
-            assert "process_async" in str(job.last_error)
-
-    asyncio.run(scene())
+        async with serving(queue, work=lambda data: asyncio.sleep(0, data)):
+            job = await until(at_its_end)
+        assert job is not None and job.status is JobStatus.FAILED
+        assert "process_async" in str(job.last_error)
 
 
 def test_the_blocking_worker_says_what_process_async_takes() -> None:

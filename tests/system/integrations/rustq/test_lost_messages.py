@@ -48,196 +48,170 @@ class Watched(RedisStorage):
         await asyncio.wait_for(self._is_enough.wait(), WAIT_SECONDS_MAX)
 
 
-def test_a_delayed_job_whose_message_was_lost_on_its_way_runs_all_the_same(
+async def test_a_delayed_job_whose_message_was_lost_on_its_way_runs_all_the_same(
     deployment: Deployment, impatient: None
 ) -> None:
-    async def scene() -> None:
-        async with deployment.queue() as queue, deployment.stores() as (_, channel):
-            job_id = await queue.add("work", 1, JobOptions(delay="200ms"))
-            await channel.queue_delete(f"{deployment.name}.tq.delay.200")
-            seen = Seen()
+    async with deployment.queue() as queue, deployment.stores() as (_, channel):
+        job_id = await queue.add("work", 1, JobOptions(delay="200ms"))
+        await channel.queue_delete(f"{deployment.name}.tq.delay.200")
+        seen = Seen()
 
-            async def work(data: object) -> None:
-                await seen(data)
+        async def work(data: object) -> None:
+            await seen(data)
 
-            async with serving(queue, work=work):
-                await ended(queue, job_id)
-            assert seen.data == [1]
-
-    asyncio.run(scene())
+        async with serving(queue, work=work):
+            await ended(queue, job_id)
+        assert seen.data == [1]
 
 
-def test_only_pending_jobs_whose_time_is_over_are_looked_for_and_again_only_later(
+async def test_only_pending_jobs_whose_time_is_over_are_looked_for_and_again_only_later(
     deployment: Deployment,
 ) -> None:
-    async def scene() -> None:
-        storage = RedisStorage(deployment.redis_url)
-        async with deployment.queue(storage=storage) as queue:
-            late = await queue.add("work", 1, JobOptions(delay="1h"))
-            ready = await queue.add("work", 2)
-            redis = storage._redis
-            assert await redis.zscore(f"tq:rustq:due:{deployment.name}", ready) is None
-            assert await storage.take_overdue(deployment.name, 60_000, 10) == []
-            await redis.zadd(f"tq:rustq:due:{deployment.name}", {late: 1, "ended": 1})
-            await redis.set("job:status:ended", JobStatus.COMPLETED.value)
+    storage = RedisStorage(deployment.redis_url)
+    async with deployment.queue(storage=storage) as queue:
+        late = await queue.add("work", 1, JobOptions(delay="1h"))
+        ready = await queue.add("work", 2)
+        redis = storage._redis
+        assert await redis.zscore(f"tq:rustq:due:{deployment.name}", ready) is None
+        assert await storage.take_overdue(deployment.name, 60_000, 10) == []
+        await redis.zadd(f"tq:rustq:due:{deployment.name}", {late: 1, "ended": 1})
+        await redis.set("job:status:ended", JobStatus.COMPLETED.value)
 
-            assert await storage.take_overdue(deployment.name, 60_000, 10) == [late]
-            assert await storage.take_overdue(deployment.name, 60_000, 10) == []
-            assert await redis.zscore(f"tq:rustq:due:{deployment.name}", "ended") is None
-
-    asyncio.run(scene())
+        assert await storage.take_overdue(deployment.name, 60_000, 10) == [late]
+        assert await storage.take_overdue(deployment.name, 60_000, 10) == []
+        assert await redis.zscore(f"tq:rustq:due:{deployment.name}", "ended") is None
 
 
-def test_requeued_overdue_job_is_not_reported_until_it_is_watched_again(
-    deployment: Deployment,
-) -> None:
-    async def scene() -> None:
-        storage = RedisStorage(deployment.redis_url)
-        async with deployment.queue(storage=storage) as queue:
-            key = f"tq:rustq:due:{deployment.name}"
-            ids = await queue.add_many("work", range(2), JobOptions(delay="1h"))
-            await storage._redis.zadd(key, dict.fromkeys(ids, 1))
-            assert sorted(await storage.take_overdue(deployment.name, 60_000, 10)) == sorted(ids)
-            retry = End(ids[1], JobStatus.PENDING, next_retry=1, queue=deployment.name, watch_ms=1)
-            assert await storage.end_jobs([retry], "worker") == [True]
+async def test_requeued_overdue_job_is_not_reported_until_it_is_watched_again(deployment: Deployment) -> None:
+    storage = RedisStorage(deployment.redis_url)
+    async with deployment.queue(storage=storage) as queue:
+        key = f"tq:rustq:due:{deployment.name}"
+        ids = await queue.add_many("work", range(2), JobOptions(delay="1h"))
+        await storage._redis.zadd(key, dict.fromkeys(ids, 1))
+        assert sorted(await storage.take_overdue(deployment.name, 60_000, 10)) == sorted(ids)
+        retry = End(ids[1], JobStatus.PENDING, next_retry=1, queue=deployment.name, watch_ms=1)
+        assert await storage.end_jobs([retry], "worker") == [True]
 
-            await storage.forget_overdue(deployment.name, ids)
+        await storage.forget_overdue(deployment.name, ids)
 
-            assert await storage._redis.zrange(key, 0, -1) == [ids[1].encode()]
-
-    asyncio.run(scene())
+        assert await storage._redis.zrange(key, 0, -1) == [ids[1].encode()]
 
 
-def test_what_is_no_job_among_the_delayed_ones_is_passed_over(deployment: Deployment) -> None:
-    async def scene() -> None:
-        storage = RedisStorage(deployment.redis_url)
-        async with deployment.queue(storage=storage) as queue:
-            job_id = await queue.add("work", 1, JobOptions(delay="1h"))
-            redis = storage._redis
-            other = f"{deployment.name}-other"
-            await redis.lpush(f"job:status:{other}", "what")
-            await redis.set(b"job:status:\xff\xfe", "Pending")
-            due = {other.encode(): 1, b"\xff\xfe": 2, job_id.encode(): 3}
-            await redis.zadd(f"tq:rustq:due:{deployment.name}", due)
+async def test_what_is_no_job_among_the_delayed_ones_is_passed_over(deployment: Deployment) -> None:
+    storage = RedisStorage(deployment.redis_url)
+    async with deployment.queue(storage=storage) as queue:
+        job_id = await queue.add("work", 1, JobOptions(delay="1h"))
+        redis = storage._redis
+        other = f"{deployment.name}-other"
+        await redis.lpush(f"job:status:{other}", "what")
+        await redis.set(b"job:status:\xff\xfe", "Pending")
+        due = {other.encode(): 1, b"\xff\xfe": 2, job_id.encode(): 3}
+        await redis.zadd(f"tq:rustq:due:{deployment.name}", due)
 
-            assert await storage.take_overdue(deployment.name, 60_000, 10) == [job_id]
-
-    asyncio.run(scene())
+        assert await storage.take_overdue(deployment.name, 60_000, 10) == [job_id]
 
 
 @pytest.mark.parametrize("status", ["Pending", "Processing"])
-def test_what_a_rust_worker_holds_is_not_queued_again(
+async def test_what_a_rust_worker_holds_is_not_queued_again(
     deployment: Deployment, impatient: None, status: str
 ) -> None:
     """It takes all there is, whether it has room or not, and runs whatever comes."""
 
-    async def scene() -> None:
-        storage = Watched(deployment.redis_url)
-        async with deployment.queue(storage=storage) as queue, deployment.stores() as (redis, channel):
-            held: asyncio.Queue[aio_pika.abc.AbstractIncomingMessage] = asyncio.Queue()
-            main = await rust.declare_main(channel, deployment.name)
-            await main.consume(held.put)
-            job_id = await queue.add("work", 1, JobOptions(delay="10ms"))
-            message = await held.get()
-            await rust.update_status(redis, job_id, status)
-            seen = Seen()
+    storage = Watched(deployment.redis_url)
+    async with deployment.queue(storage=storage) as queue, deployment.stores() as (redis, channel):
+        held: asyncio.Queue[aio_pika.abc.AbstractIncomingMessage] = asyncio.Queue()
+        main = await rust.declare_main(channel, deployment.name)
+        await main.consume(held.put)
+        job_id = await queue.add("work", 1, JobOptions(delay="10ms"))
+        message = await held.get()
+        await rust.update_status(redis, job_id, status)
+        seen = Seen()
 
-            async def work(data: object) -> None:
-                await seen(data)
+        async def work(data: object) -> None:
+            await seen(data)
 
-            async with serving(queue, WorkerOptions(concurrency=2, num_workers=2), work=work):
-                await storage.looked()
-            await rust.update_status(redis, job_id, "Completed")
-            await message.ack()
-            assert held.empty()
-            assert not seen.data
-
-    asyncio.run(scene())
+        async with serving(queue, WorkerOptions(concurrency=2, num_workers=2), work=work):
+            await storage.looked()
+        await rust.update_status(redis, job_id, "Completed")
+        await message.ack()
+        assert held.empty()
+        assert not seen.data
 
 
 @pytest.mark.parametrize("was_served", [False, True])
-def test_jobs_that_rust_workers_hold_are_queued_again_only_where_workers_of_tq_have_been_before(
+async def test_jobs_that_rust_workers_hold_are_queued_again_only_where_workers_of_tq_have_been_before(
     deployment: Deployment, was_served: bool
 ) -> None:
     """Then RabbitMQ has lost what these had made, and with it the jobs."""
 
-    async def scene() -> None:
-        async with deployment.queue() as queue, deployment.stores() as (_, channel):
+    async with deployment.queue() as queue, deployment.stores() as (_, channel):
 
-            async def work(_: object) -> None: ...
+        async def work(_: object) -> None: ...
 
-            if was_served:
-                async with serving(queue, work=work):
-                    await ended(queue, await queue.add("work", 0))
-                for name in ("", ".tq.dead"):
-                    await channel.queue_delete(deployment.name + name)
-            held: asyncio.Queue[aio_pika.abc.AbstractIncomingMessage] = asyncio.Queue()
-            main = await rust.declare_main(channel, deployment.name)
-            await main.consume(held.put)
-            job_id = await queue.add("work", 1, JobOptions(timeout="1m"))
-            first = await held.get()
-
+        if was_served:
             async with serving(queue, work=work):
-                last = await queue.add("work", 2, JobOptions(priority="low"))
-                await ended(queue, last)  # it consumes by now, and has looked before
-            if was_served:
-                assert (await asyncio.wait_for(held.get(), WAIT_SECONDS_MAX)).body == first.body
-            assert held.empty()
-            assert await queue.get_job_status(job_id) is JobStatus.PENDING
+                await ended(queue, await queue.add("work", 0))
+            for name in ("", ".tq.dead"):
+                await channel.queue_delete(deployment.name + name)
+        held: asyncio.Queue[aio_pika.abc.AbstractIncomingMessage] = asyncio.Queue()
+        main = await rust.declare_main(channel, deployment.name)
+        await main.consume(held.put)
+        job_id = await queue.add("work", 1, JobOptions(timeout="1m"))
+        first = await held.get()
 
-    asyncio.run(scene())
+        async with serving(queue, work=work):
+            last = await queue.add("work", 2, JobOptions(priority="low"))
+            await ended(queue, last)  # it consumes by now, and has looked before
+        if was_served:
+            assert (await asyncio.wait_for(held.get(), WAIT_SECONDS_MAX)).body == first.body
+        assert held.empty()
+        assert await queue.get_job_status(job_id) is JobStatus.PENDING
 
 
-def test_delayed_jobs_in_a_long_backlog_are_queued_again_once(
+async def test_delayed_jobs_in_a_long_backlog_are_queued_again_once(
     deployment: Deployment, impatient: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(recovery, "BACKLOG_MS", 1)
 
-    async def scene() -> None:
-        storage = Watched(deployment.redis_url)
-        async with deployment.queue(storage=storage) as queue, deployment.stores() as (_, channel):
-            started, go = Seen(), asyncio.Event()
+    storage = Watched(deployment.redis_url)
+    async with deployment.queue(storage=storage) as queue, deployment.stores() as (_, channel):
+        started, go = Seen(), asyncio.Event()
 
-            async def work(data: object) -> None:
-                await started(data)
-                await go.wait()
+        async def work(data: object) -> None:
+            await started(data)
+            await go.wait()
 
-            async with serving(queue, WorkerOptions(concurrency=1), work=work) as worker:
-                await queue.add("work", 0)
-                await started.count(1)
-                ids = await queue.add_many("work", range(1, 4), JobOptions(delay="10ms"))
-                await storage.looked()
-                main = await channel.declare_queue(deployment.name, passive=True)
-                waiting = main.declaration_result.message_count or 0
-                go.set()
-                for job_id in ids:
-                    await ended(queue, job_id)
-            assert waiting <= 2 * len(ids)
-            assert sorted(started.data) == [0, 1, 2, 3]  # type: ignore[type-var]
-            assert worker.get_metrics().completed == 4
-
-    asyncio.run(scene())
+        async with serving(queue, WorkerOptions(concurrency=1), work=work) as worker:
+            await queue.add("work", 0)
+            await started.count(1)
+            ids = await queue.add_many("work", range(1, 4), JobOptions(delay="10ms"))
+            await storage.looked()
+            main = await channel.declare_queue(deployment.name, passive=True)
+            waiting = main.declaration_result.message_count or 0
+            go.set()
+            for job_id in ids:
+                await ended(queue, job_id)
+        assert waiting <= 2 * len(ids)
+        assert sorted(started.data) == [0, 1, 2, 3]  # type: ignore[type-var]
+        assert worker.get_metrics().completed == 4
 
 
-def test_a_job_that_was_queued_twice_and_fails_for_good_runs_once(deployment: Deployment) -> None:
+async def test_a_job_that_was_queued_twice_and_fails_for_good_runs_once(deployment: Deployment) -> None:
     """The first worker of a queue takes it for one that had been deleted, and queues again what names it."""
 
-    async def scene() -> None:
-        async with deployment.queue() as queue:
-            job_id = await queue.add("work", 1, JobOptions(timeout="1m", max_retries=0))
-            seen = Seen()
+    async with deployment.queue() as queue:
+        job_id = await queue.add("work", 1, JobOptions(timeout="1m", max_retries=0))
+        seen = Seen()
 
-            async def work(data: object) -> None:
-                await seen(data)
-                if data == 1:
-                    raise ValueError
+        async def work(data: object) -> None:
+            await seen(data)
+            if data == 1:
+                raise ValueError
 
-            async with serving(queue, WorkerOptions(concurrency=1), work=work):
-                await ended(queue, job_id, JobStatus.FAILED)
-                await ended(queue, await queue.add("work", 2))
-            assert seen.data == [1, 2]
-
-    asyncio.run(scene())
+        async with serving(queue, WorkerOptions(concurrency=1), work=work):
+            await ended(queue, job_id, JobStatus.FAILED)
+            await ended(queue, await queue.add("work", 2))
+        assert seen.data == [1, 2]
 
 
 class Slow(RedisStorage):
@@ -266,24 +240,21 @@ class Slow(RedisStorage):
         return await super().was_served(queue)
 
 
-def test_jobs_of_a_lost_queue_are_queued_again_once_however_long_that_takes(
+async def test_jobs_of_a_lost_queue_are_queued_again_once_however_long_that_takes(
     deployment: Deployment, impatient: None
 ) -> None:
-    async def scene() -> None:
-        storage = Slow(deployment.redis_url)
-        async with deployment.queue(storage=storage) as queue, deployment.stores() as (_, channel):
-            ids = await queue.add_many("work", range(3), JobOptions(timeout="1m"))
-            await channel.queue_delete(deployment.name)
+    storage = Slow(deployment.redis_url)
+    async with deployment.queue(storage=storage) as queue, deployment.stores() as (_, channel):
+        ids = await queue.add_many("work", range(3), JobOptions(timeout="1m"))
+        await channel.queue_delete(deployment.name)
 
-            async def work(_: object) -> None: ...
+        async def work(_: object) -> None: ...
 
-            async with serving(queue, work=work) as worker:
-                for job_id in ids:
-                    await ended(queue, job_id)
-                await ended(queue, await queue.add("work", 0, JobOptions(priority="low")))
-            assert worker.get_metrics().duplicates == 0
-
-    asyncio.run(scene())
+        async with serving(queue, work=work) as worker:
+            for job_id in ids:
+                await ended(queue, job_id)
+            await ended(queue, await queue.add("work", 0, JobOptions(priority="low")))
+        assert worker.get_metrics().duplicates == 0
 
 
 class Stuck(RedisStorage):
@@ -306,7 +277,7 @@ class Stuck(RedisStorage):
 
 
 @pytest.mark.parametrize("was_there", [False, True])
-def test_jobs_of_a_lost_queue_run_though_the_worker_dies_that_queues_them_again(
+async def test_jobs_of_a_lost_queue_run_though_the_worker_dies_that_queues_them_again(
     deployment: Deployment, impatient: None, monkeypatch: pytest.MonkeyPatch, was_there: bool
 ) -> None:
     """was_there: it had served the queue, and so takes jobs that name none for its own."""
@@ -314,38 +285,35 @@ def test_jobs_of_a_lost_queue_run_though_the_worker_dies_that_queues_them_again(
     monkeypatch.setattr(recovery, "RECOVERY_LEASE_MS", 500)
     monkeypatch.setattr(deployment_worker, "OPEN_SECONDS", 0.1)
 
-    async def scene() -> None:
-        storage = Stuck(deployment.redis_url)
-        async with (
-            deployment.queue(storage=storage) as queue,
-            deployment.queue() as other,
-            deployment.stores() as (_, channel),
-        ):
-            started = Seen()
+    storage = Stuck(deployment.redis_url)
+    async with (
+        deployment.queue(storage=storage) as queue,
+        deployment.queue() as other,
+        deployment.stores() as (_, channel),
+    ):
+        started = Seen()
 
-            async def busy(data: object) -> None:
-                await started(data)
-                await asyncio.Event().wait()
+        async def busy(data: object) -> None:
+            await started(data)
+            await asyncio.Event().wait()
 
-            async def work(_: object) -> None: ...
+        async def work(_: object) -> None: ...
 
-            async def lose_jobs(options: JobOptions) -> list[str]:
-                ids = await queue.add_many("work", range(3), options)
-                storage.lots_left = 1
-                await channel.queue_delete(deployment.name)
-                return ids
+        async def lose_jobs(options: JobOptions) -> list[str]:
+            ids = await queue.add_many("work", range(3), options)
+            storage.lots_left = 1
+            await channel.queue_delete(deployment.name)
+            return ids
 
-            if not was_there:
-                ids = await lose_jobs(JobOptions(timeout="1m"))
-            async with serving(queue, WorkerOptions(concurrency=1, grace=0), busy=busy, work=work):
-                if was_there:
-                    await queue.add("busy", 0)
-                    await started.count(1)
-                    ids = await lose_jobs(JobOptions())
-                await storage.stuck()
+        if not was_there:
+            ids = await lose_jobs(JobOptions(timeout="1m"))
+        async with serving(queue, WorkerOptions(concurrency=1, grace=0), busy=busy, work=work):
+            if was_there:
+                await queue.add("busy", 0)
+                await started.count(1)
+                ids = await lose_jobs(JobOptions())
+            await storage.stuck()
 
-            async with serving(other, work=work):
-                for job_id in ids:
-                    await ended(other, job_id)
-
-    asyncio.run(scene())
+        async with serving(other, work=work):
+            for job_id in ids:
+                await ended(other, job_id)

@@ -49,23 +49,20 @@ def plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(tmp_path))
 
 
-def test_a_store_and_handlers_of_an_installed_package_are_found_by_their_names(
+async def test_a_store_and_handlers_of_an_installed_package_are_found_by_their_names(
     deployment: Deployment, plugin: None
 ) -> None:
-    async def scene() -> None:
-        url = deployment.redis_url.replace("redis://", "shelf://")
-        async with AsyncQueue(deployment.name, url, deployment.amqp_url) as queue:
-            assert type(queue.storage).__name__ == "Shelf"
-            ids = [await queue.add("greet", "world"), await queue.add("count", 7)]
-            worker = queue.create_worker(WorkerOptions(concurrency=1))
-            assert worker.process_installed() == ["count", "greet"]
-            running = asyncio.create_task(worker.run())
-            for job_id in ids:
-                await ended(queue, job_id)
-            worker.close()
-            await running
-
-    asyncio.run(scene())
+    url = deployment.redis_url.replace("redis://", "shelf://")
+    async with AsyncQueue(deployment.name, url, deployment.amqp_url) as queue:
+        assert type(queue.storage).__name__ == "Shelf"
+        ids = [await queue.add("greet", "world"), await queue.add("count", 7)]
+        worker = queue.create_worker(WorkerOptions(concurrency=1))
+        assert worker.process_installed() == ["count", "greet"]
+        running = asyncio.create_task(worker.run())
+        for job_id in ids:
+            await ended(queue, job_id)
+        worker.close()
+        await running
     import a_rustq_plugin  # type: ignore[import-not-found]
 
     assert sorted(map(str, a_rustq_plugin.SEEN)) == ["7", "world"]
@@ -76,17 +73,14 @@ def test_a_package_that_cannot_be_imported_says_what_to_install(deployment: Depl
         AsyncQueue(deployment.name, "broken://h", deployment.amqp_url)
 
 
-def test_a_store_of_ones_own_is_used_instead_of_the_one_at_the_address(deployment: Deployment) -> None:
+async def test_a_store_of_ones_own_is_used_instead_of_the_one_at_the_address(deployment: Deployment) -> None:
     class Own(RedisStorage):
         """Redis, and something to know it by."""
 
-    async def scene() -> None:
-        own = Own(deployment.redis_url)
-        async with AsyncQueue(deployment.name, "", deployment.amqp_url, storage=own) as queue:
-            assert queue.storage is own
-            await own.health_check()
-
-    asyncio.run(scene())
+    own = Own(deployment.redis_url)
+    async with AsyncQueue(deployment.name, "", deployment.amqp_url, storage=own) as queue:
+        assert queue.storage is own
+        await own.health_check()
 
 
 def test_a_broker_takes_no_store(broker: str) -> None:

@@ -25,31 +25,26 @@ class SmallMessageServer(RabbitServer):
         return env
 
 
-def added(deployment: Deployment, amqp_url: str, timeout_s: float) -> None:
-    """Raises what adding a job raises."""
-
-    async def add() -> None:
-        async with AsyncQueue(deployment.name, deployment.redis_url, amqp_url, timeout=timeout_s) as queue:
-            await queue.add("work", 1)
-
-    asyncio.run(add())
+async def add_job(deployment: Deployment, amqp_url: str, timeout_s: float) -> None:
+    async with AsyncQueue(deployment.name, deployment.redis_url, amqp_url, timeout=timeout_s) as queue:
+        await queue.add("work", 1)
 
 
-def test_a_wrong_password_is_refused_at_once(deployment: Deployment) -> None:
+async def test_a_wrong_password_is_refused_at_once(deployment: Deployment) -> None:
     with pytest.raises(BadRequest, match="user name or the password"):
-        added(deployment, deployment.amqp_url.replace(":guest@", ":wrong@"), 3_600)
+        await add_job(deployment, deployment.amqp_url.replace(":guest@", ":wrong@"), 3_600)
 
 
-def test_a_virtual_host_that_is_not_there_is_named(deployment: Deployment) -> None:
+async def test_a_virtual_host_that_is_not_there_is_named(deployment: Deployment) -> None:
     with pytest.raises(BrokerUnavailable, match="virtual host 'no/such'"):
-        added(deployment, deployment.amqp_url + "no%2Fsuch", 1)
+        await add_job(deployment, deployment.amqp_url + "no%2Fsuch", 1)
 
 
-def test_a_job_that_is_too_large_for_rabbitmq_is_refused_and_those_beside_it_are_added(
+async def test_a_job_that_is_too_large_for_rabbitmq_is_refused_and_those_beside_it_are_added(
     deployment: Deployment,
 ) -> None:
-    async def scene(amqp_url: str) -> None:
-        async with AsyncQueue(deployment.name, deployment.redis_url, amqp_url, timeout=3_600) as queue:
+    with SmallMessageServer() as server:
+        async with AsyncQueue(deployment.name, deployment.redis_url, server.url, timeout=3_600) as queue:
             large, *others = await asyncio.gather(
                 queue.add("work", "x" * 10_000),
                 *(queue.add("work", number) for number in range(5)),
@@ -58,13 +53,10 @@ def test_a_job_that_is_too_large_for_rabbitmq_is_refused_and_those_beside_it_are
             assert isinstance(large, BadRequest) and "max_message_size" in large.text
             assert all(isinstance(other, str) for other in others)
 
+
+async def test_a_job_that_its_error_makes_too_large_for_rabbitmq_has_failed(deployment: Deployment) -> None:
     with SmallMessageServer() as server:
-        asyncio.run(scene(server.url))
-
-
-def test_a_job_that_its_error_makes_too_large_for_rabbitmq_has_failed(deployment: Deployment) -> None:
-    async def scene(amqp_url: str) -> None:
-        async with AsyncQueue(deployment.name, deployment.redis_url, amqp_url) as queue:
+        async with AsyncQueue(deployment.name, deployment.redis_url, server.url) as queue:
             job_id = await queue.add("work", "x" * 4_600)
 
             async def work(_: object) -> None:
@@ -72,9 +64,6 @@ def test_a_job_that_its_error_makes_too_large_for_rabbitmq_has_failed(deployment
 
             async with serving(queue, WorkerOptions(grace=0), work=work):
                 await ended(queue, job_id, JobStatus.FAILED)
-
-    with SmallMessageServer() as server:
-        asyncio.run(scene(server.url))
 
 
 class PollCountingStorage(RedisStorage):
@@ -89,16 +78,16 @@ class PollCountingStorage(RedisStorage):
         return await super().take_overdue(queue, again_ms, limit)
 
 
-def test_a_job_that_is_too_large_to_be_queued_again_does_not_keep_the_others_from_it(
+async def test_a_job_that_is_too_large_to_be_queued_again_does_not_keep_the_others_from_it(
     deployment: Deployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deployment_worker, "CHECK_SECONDS", 0.05)
 
-    async def scene(amqp_url: str) -> None:
+    with SmallMessageServer() as server:
         storage = PollCountingStorage(deployment.redis_url)
         async with (
             deployment.queue() as before,
-            AsyncQueue(deployment.name, "", amqp_url, storage=storage) as queue,
+            AsyncQueue(deployment.name, "", server.url, storage=storage) as queue,
         ):
             options = JobOptions(timeout="1m")
             ids = await before.add_many("work", range(20), options)
@@ -117,20 +106,17 @@ def test_a_job_that_is_too_large_to_be_queued_again_does_not_keep_the_others_fro
             assert worker.get_metrics().duplicates == 0
             assert await queue.get_job_status(large) is JobStatus.PENDING
 
-    with SmallMessageServer() as server:
-        asyncio.run(scene(server.url))
 
-
-def test_an_overdue_job_that_is_too_large_to_be_queued_again_does_not_end_the_worker(
+async def test_an_overdue_job_that_is_too_large_to_be_queued_again_does_not_end_the_worker(
     deployment: Deployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deployment_worker, "CHECK_SECONDS", 0.05)
 
-    async def scene(amqp_url: str) -> None:
+    with SmallMessageServer() as server:
         storage = PollCountingStorage(deployment.redis_url)
         async with (
             deployment.queue() as before,
-            AsyncQueue(deployment.name, "", amqp_url, storage=storage) as queue,
+            AsyncQueue(deployment.name, "", server.url, storage=storage) as queue,
             deployment.stores() as (redis, _),
         ):
             large = await before.add("work", "x" * 10_000, JobOptions(delay="1h"))
@@ -146,26 +132,18 @@ def test_an_overdue_job_that_is_too_large_to_be_queued_again_does_not_end_the_wo
                 await ended(queue, await queue.add("work", 2))
             assert await queue.get_job_status(large) is JobStatus.PENDING
 
-    with SmallMessageServer() as server:
-        asyncio.run(scene(server.url))
 
-
-def test_a_message_that_cannot_be_put_off_is_read_again(
+async def test_a_message_that_cannot_be_put_off_is_read_again(
     deployment: Deployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatcher, "BUSY_MS", 50)
 
-    async def scene() -> None:
-        async with deployment.queue() as queue, deployment.stores() as (redis, channel):
-            await channel.declare_queue(
-                f"{deployment.name}.tq.delay.50", durable=True
-            )  # which would not delay
-            job_id = await queue.add("work", 1)
-            await redis.set(f"tq:rustq:lease:{job_id}", "another worker", px=200)
+    async with deployment.queue() as queue, deployment.stores() as (redis, channel):
+        await channel.declare_queue(f"{deployment.name}.tq.delay.50", durable=True)  # which would not delay
+        job_id = await queue.add("work", 1)
+        await redis.set(f"tq:rustq:lease:{job_id}", "another worker", px=200)
 
-            async def work(_: object) -> None: ...
+        async def work(_: object) -> None: ...
 
-            async with serving(queue, WorkerOptions(grace=0), work=work):
-                await ended(queue, job_id)
-
-    asyncio.run(scene())
+        async with serving(queue, WorkerOptions(grace=0), work=work):
+            await ended(queue, job_id)

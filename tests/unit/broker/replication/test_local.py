@@ -7,10 +7,9 @@ import errno
 import subprocess
 import sys
 import threading
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -34,10 +33,6 @@ async def on_disk(
         await disk.stop()
 
 
-def run(test: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    asyncio.run(asyncio.wait_for(test(), 90))
-
-
 def ignore(index: int, data: bytes) -> None:
     pass
 
@@ -53,28 +48,25 @@ class FailingJournal(Journal):
         super().sync()
 
 
-def test_failed_sync_is_fatal_leaves_the_outcome_unknown_and_is_not_tried_again(tmp_path: Path) -> None:
-    async def test() -> None:
-        journal = FailingJournal.open(str(tmp_path / "j"), create=True)
-        assert isinstance(journal, FailingJournal)
-        errors: list[BaseException] = []
-        committed: list[int] = []
-        async with on_disk(journal, errors) as log:
-            await log.start(0, lambda index, data: committed.append(index))
-            assert await log.propose(b"good") == 1
-            journal.is_failing = True
-            with pytest.raises(OutcomeUnknown, match="the disk is gone"):
-                await log.propose(b"lost")
-            assert [str(error) for error in errors] == ["[Errno 5] the disk is gone"]
-            assert not log.is_leader
-            with pytest.raises(BrokerUnavailable, match="the journal failed"):
-                await log.propose(b"later")
-        assert committed == [1]
-        assert len(errors) == 1
-        journal.is_failing = False
-        journal.close()
-
-    run(test)
+async def test_failed_sync_is_fatal_leaves_the_outcome_unknown_and_is_not_tried_again(tmp_path: Path) -> None:
+    journal = FailingJournal.open(str(tmp_path / "j"), create=True)
+    assert isinstance(journal, FailingJournal)
+    errors: list[BaseException] = []
+    committed: list[int] = []
+    async with on_disk(journal, errors) as log:
+        await log.start(0, lambda index, data: committed.append(index))
+        assert await log.propose(b"good") == 1
+        journal.is_failing = True
+        with pytest.raises(OutcomeUnknown, match="the disk is gone"):
+            await log.propose(b"lost")
+        assert [str(error) for error in errors] == ["[Errno 5] the disk is gone"]
+        assert not log.is_leader
+        with pytest.raises(BrokerUnavailable, match="the journal failed"):
+            await log.propose(b"later")
+    assert committed == [1]
+    assert len(errors) == 1
+    journal.is_failing = False
+    journal.close()
 
 
 FULL_DISK = """
@@ -116,60 +108,51 @@ def test_write_the_file_system_refuses_stops_the_journal_and_loses_nothing_commi
     journal.close()
 
 
-def test_store_that_is_ahead_of_a_strict_journal_is_damage(tmp_path: Path) -> None:
-    async def test() -> None:
-        journal = Journal.open(str(tmp_path / "j"), create=True)
-        errors: list[BaseException] = []
-        async with on_disk(journal, errors) as log:
-            await log.start(0, ignore)
-            await log.propose(b"x")
-        async with on_disk(journal, errors) as log:
-            with pytest.raises(StoreDamaged, match="ends with entry 1 and the store with entry 2"):
-                await log.start(2, ignore)
-        journal.close()
-        assert errors == []
-
-    run(test)
+async def test_store_that_is_ahead_of_a_strict_journal_is_damage(tmp_path: Path) -> None:
+    journal = Journal.open(str(tmp_path / "j"), create=True)
+    errors: list[BaseException] = []
+    async with on_disk(journal, errors) as log:
+        await log.start(0, ignore)
+        await log.propose(b"x")
+    async with on_disk(journal, errors) as log:
+        with pytest.raises(StoreDamaged, match="ends with entry 1 and the store with entry 2"):
+            await log.start(2, ignore)
+    journal.close()
+    assert errors == []
 
 
-def test_store_that_is_ahead_after_a_power_cut_under_relaxed_is_gone_on_from(tmp_path: Path) -> None:
-    async def test() -> None:
-        errors: list[BaseException] = []
-        journal = Journal.open(str(tmp_path / "j"), create=True)
-        # Neither closed nor synced since: what a loss of power leaves is the mark that says `relaxed`.
-        journal.append(1, b"one")
-        journal.set_relaxed(True)
-        journal.close()
-        journal = Journal.open(str(tmp_path / "j"), create=False)
-        async with on_disk(journal, errors) as log:
-            await log.start(7, ignore)
-            assert await log.propose(b"eight") == 8
-        journal.close()
-        journal = Journal.open(str(tmp_path / "j"), create=False)
-        assert (journal.first_index, journal.last_index) == (8, 8)
-        assert not journal.is_relaxed
-        journal.close()
-        assert errors == []
-
-    run(test)
+async def test_store_that_is_ahead_after_a_power_cut_under_relaxed_is_gone_on_from(tmp_path: Path) -> None:
+    errors: list[BaseException] = []
+    journal = Journal.open(str(tmp_path / "j"), create=True)
+    # Neither closed nor synced since: what a loss of power leaves is the mark that says `relaxed`.
+    journal.append(1, b"one")
+    journal.set_relaxed(True)
+    journal.close()
+    journal = Journal.open(str(tmp_path / "j"), create=False)
+    async with on_disk(journal, errors) as log:
+        await log.start(7, ignore)
+        assert await log.propose(b"eight") == 8
+    journal.close()
+    journal = Journal.open(str(tmp_path / "j"), create=False)
+    assert (journal.first_index, journal.last_index) == (8, 8)
+    assert not journal.is_relaxed
+    journal.close()
+    assert errors == []
 
 
-def test_relaxed_log_says_so_until_it_is_closed_well(tmp_path: Path) -> None:
-    async def test() -> None:
-        errors: list[BaseException] = []
-        journal = Journal.open(str(tmp_path / "j"), create=True)
-        async with on_disk(journal, errors, relaxed_ms=10) as log:
-            await log.start(0, ignore)
-            assert journal.is_relaxed
-            assert await log.propose(b"x") == 1
-        assert not journal.is_relaxed
-        journal.close()
-        assert errors == []
-
-    run(test)
+async def test_relaxed_log_says_so_until_it_is_closed_well(tmp_path: Path) -> None:
+    errors: list[BaseException] = []
+    journal = Journal.open(str(tmp_path / "j"), create=True)
+    async with on_disk(journal, errors, relaxed_ms=10) as log:
+        await log.start(0, ignore)
+        assert journal.is_relaxed
+        assert await log.propose(b"x") == 1
+    assert not journal.is_relaxed
+    journal.close()
+    assert errors == []
 
 
-def test_relaxed_log_syncs_within_its_time(tmp_path: Path) -> None:
+async def test_relaxed_log_syncs_within_its_time(tmp_path: Path) -> None:
     synced, may_sync = asyncio.Event(), threading.Event()
 
     class SyncingJournal(Journal):
@@ -182,18 +165,15 @@ def test_relaxed_log_syncs_within_its_time(tmp_path: Path) -> None:
             if self.loop is not None:
                 self.loop.call_soon_threadsafe(synced.set)
 
-    async def test() -> None:
-        errors: list[BaseException] = []
-        journal = SyncingJournal.open(str(tmp_path / "j"), create=True)
-        assert isinstance(journal, SyncingJournal)
-        async with on_disk(journal, errors, relaxed_ms=5) as log:
-            await log.start(0, ignore)
-            journal.loop = asyncio.get_running_loop()
-            assert await log.propose(b"x") == 1
-            assert not synced.is_set()
-            may_sync.set()
-            await asyncio.wait_for(synced.wait(), 60)
-        journal.close()
-        assert errors == []
-
-    run(test)
+    errors: list[BaseException] = []
+    journal = SyncingJournal.open(str(tmp_path / "j"), create=True)
+    assert isinstance(journal, SyncingJournal)
+    async with on_disk(journal, errors, relaxed_ms=5) as log:
+        await log.start(0, ignore)
+        journal.loop = asyncio.get_running_loop()
+        assert await log.propose(b"x") == 1
+        assert not synced.is_set()
+        may_sync.set()
+        await asyncio.wait_for(synced.wait(), 60)
+    journal.close()
+    assert errors == []

@@ -99,62 +99,47 @@ def no_periodic_disk_jobs(monkeypatch):
     monkeypatch.setattr("tq.broker.replication.local.MARKER_SYNC_SECONDS", 3600)
 
 
-def test_one_slow_sync_returns_to_the_disk_thread_until_syncs_are_fast_again(tmp_path):
-    async def test():
-        async with warm_node(tmp_path) as node:
-            node.journal.sync_ns = FAST_SYNC_NS_MAX + 1
-            await node.submit()
-            for _ in range(FAST_LONE_SYNCS_MIN + 1):
-                assert await node.events_of_submit() == ["thread", "reply"]
-            node.journal.sync_ns = FAST_SYNC_NS_MAX
-            await node.warm_up()
-
-    asyncio.run(test())
+async def test_one_slow_sync_returns_to_the_disk_thread_until_syncs_are_fast_again(tmp_path):
+    async with warm_node(tmp_path) as node:
+        node.journal.sync_ns = FAST_SYNC_NS_MAX + 1
+        await node.submit()
+        for _ in range(FAST_LONE_SYNCS_MIN + 1):
+            assert await node.events_of_submit() == ["thread", "reply"]
+        node.journal.sync_ns = FAST_SYNC_NS_MAX
+        await node.warm_up()
 
 
 @pytest.mark.parametrize(
     "options", [{"tasks": 2}, {"payload": bytes(LONE_ENTRY_BYTES_MAX)}], ids=["batch", "large"]
 )
-def test_batches_and_large_tasks_sync_on_the_disk_thread(tmp_path, options):
-    async def test():
-        async with warm_node(tmp_path) as node:
-            assert await node.events_of_submit(**options) == ["thread", "reply"]
-            await node.warm_up()
-
-    asyncio.run(test())
+async def test_batches_and_large_tasks_sync_on_the_disk_thread(tmp_path, options):
+    async with warm_node(tmp_path) as node:
+        assert await node.events_of_submit(**options) == ["thread", "reply"]
+        await node.warm_up()
 
 
-def test_a_submit_that_arrives_during_a_commit_syncs_on_the_disk_thread(tmp_path):
-    async def test():
-        async with warm_node(tmp_path) as node:
-            second = []
-            node.on_proposed = lambda: second or second.append(node.submit())
-            node.journal.events.clear()
-            await node.submit()
-            await second[0]
-            assert node.journal.events == ["loop", "reply", "thread", "reply"]
-
-    asyncio.run(test())
+async def test_a_submit_that_arrives_during_a_commit_syncs_on_the_disk_thread(tmp_path):
+    async with warm_node(tmp_path) as node:
+        second = []
+        node.on_proposed = lambda: second or second.append(node.submit())
+        node.journal.events.clear()
+        await node.submit()
+        await second[0]
+        assert node.journal.events == ["loop", "reply", "thread", "reply"]
 
 
-def test_a_sync_never_overtakes_a_job_on_the_disk_thread(tmp_path):
-    async def test():
-        async with warm_node(tmp_path) as node:
-            proposed = threading.Event()
-            node.disk.run(proposed.wait)
-            node.on_proposed = proposed.set
-            assert await node.events_of_submit() == ["thread", "reply"]
-            assert await node.events_of_submit() == ["loop", "reply"]
-
-    asyncio.run(test())
+async def test_a_sync_never_overtakes_a_job_on_the_disk_thread(tmp_path):
+    async with warm_node(tmp_path) as node:
+        proposed = threading.Event()
+        node.disk.run(proposed.wait)
+        node.on_proposed = proposed.set
+        assert await node.events_of_submit() == ["thread", "reply"]
+        assert await node.events_of_submit() == ["loop", "reply"]
 
 
-def test_a_failed_sync_on_the_loop_is_fatal_and_not_acknowledged(tmp_path):
-    async def test():
-        async with warm_node(tmp_path) as node:
-            node.journal.error = OSError(errno.EIO, "the disk is gone")
-            assert isinstance(await node.submit(), OutcomeUnknown)
-            assert node.errors == [node.journal.error]
-            assert not node.log.is_leader
-
-    asyncio.run(test())
+async def test_a_failed_sync_on_the_loop_is_fatal_and_not_acknowledged(tmp_path):
+    async with warm_node(tmp_path) as node:
+        node.journal.error = OSError(errno.EIO, "the disk is gone")
+        assert isinstance(await node.submit(), OutcomeUnknown)
+        assert node.errors == [node.journal.error]
+        assert not node.log.is_leader

@@ -8,3 +8,8 @@ def runtime(request, monkeypatch):
     """Run a test on the runtime for the installed grpcio, and again on the fallback."""
     if request.param == "aio":
         monkeypatch.setattr(server, "CORE_RELEASES", ())
+
+
+@pytest.fixture
+def loop_kind():
+    return "grpc"

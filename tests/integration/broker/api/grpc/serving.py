@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import atexit
-from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import partial
 from typing import Any, TypeVar, cast
 from uuid import uuid4
 
 import grpc
-import uvloop
 from google.protobuf.message import Message
 
 from tests.integration.broker.api.grpc.raw import RawClient
@@ -31,7 +29,6 @@ from tq.broker.service import Service
 from tq.broker.stackduck.grpc.servicer import StackDuck
 from tq.broker.stackduck.model.names import QUEUE
 from tq.broker.storage.memory import MemoryStore
-from tq.cancelling import cancel_all
 from tq.clock import ManualClock, SystemClock
 from tq.messages import PauseQueue
 from tq.proto import stackduck_pb2 as duck
@@ -43,31 +40,6 @@ GRACE_MS = 50
 TASK_QUEUE, STACKDUCK = "taskqueue.v1.TaskQueue", "stackduck.StackDuckService"
 
 M = TypeVar("M", bound=Message)
-
-
-def run(scenario: Coroutine[Any, Any, None], seconds: float = 3 * WAIT_S) -> None:
-    """Run a scenario with a timeout on an event loop shared by the whole process.
-
-    grpc has one completion queue per process, so late events of finished calls need the loop to stay open.
-    """
-
-    async def bounded() -> None:
-        async with asyncio.timeout(seconds):
-            await scenario
-
-    loop = _loop()
-    try:
-        loop.run_until_complete(bounded())
-    finally:
-        loop.run_until_complete(cancel_all(asyncio.all_tasks(loop)))
-        loop.set_exception_handler(None)
-
-
-@cache
-def _loop() -> asyncio.AbstractEventLoop:
-    made = uvloop.new_event_loop()
-    atexit.register(made.close)
-    return made
 
 
 def methods() -> list[tuple[str, str]]:

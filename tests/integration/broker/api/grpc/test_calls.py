@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import grpc
 import pytest
 
-from tests.integration.broker.api.grpc.serving import TASK_QUEUE, WAIT_S, refused, run, serving, trailing
+from tests.integration.broker.api.grpc.serving import TASK_QUEUE, WAIT_S, refused, serving, trailing
 from tq.broker.api.grpc import server
 from tq.broker.api.grpc.runtime.cygrpc import ACCEPT_SLOTS
 from tq.broker.auth.permissions import AuthCallback, OpenAccess
@@ -39,87 +39,72 @@ class RejectAll(OpenAccess):
         verdict(AuthenticationFailed())
 
 
-def test_concurrent_submits_share_log_entries() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            await here.client.submit()
-            before = here.engine.log.last_index
-            here.engine.log.holds = True
-            calls = [asyncio.ensure_future(here.client.ask(TASK)) for _ in range(100)]
-            await here.until(lambda: here.observer.requests[Submit] == 101)
-            here.engine.log.holds = False
-            here.engine.log.commit_held()
-            await asyncio.gather(*calls)
+async def test_concurrent_submits_share_log_entries() -> None:
+    async with serving() as here:
+        await here.client.submit()
+        before = here.engine.log.last_index
+        here.engine.log.holds = True
+        calls = [asyncio.ensure_future(here.client.ask(TASK)) for _ in range(100)]
+        await here.until(lambda: here.observer.requests[Submit] == 101)
+        here.engine.log.holds = False
+        here.engine.log.commit_held()
+        await asyncio.gather(*calls)
 
-            assert here.engine.log.last_index - before < 50
-
-    run(scenario())
+        assert here.engine.log.last_index - before < 50
 
 
-def test_submit_abandoned_in_flight_leaks_no_call() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            await here.client.submit()
-            here.engine.log.holds = True
-            # On a busy machine the deadline may pass before the call arrives.
-            while here.observer.requests[Submit] < 2:
-                left = await refused(here.client.ask(TASK, timeout=0.2))
-                assert left.code() == grpc.StatusCode.DEADLINE_EXCEEDED
+async def test_submit_abandoned_in_flight_leaks_no_call() -> None:
+    async with serving() as here:
+        await here.client.submit()
+        here.engine.log.holds = True
+        # On a busy machine the deadline may pass before the call arrives.
+        while here.observer.requests[Submit] < 2:
+            left = await refused(here.client.ask(TASK, timeout=0.2))
+            assert left.code() == grpc.StatusCode.DEADLINE_EXCEEDED
 
-            await here.until(lambda: here.server.calls_count == 0)
-            here.engine.log.holds = False
-            here.engine.log.commit_held()
-            assert await here.client.submit()
-
-    run(scenario())
+        await here.until(lambda: here.server.calls_count == 0)
+        here.engine.log.holds = False
+        here.engine.log.commit_held()
+        assert await here.client.submit()
 
 
-def test_slow_calls_do_not_block_new_ones() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            here.engine.log.holds = True
-            count = 3 * ACCEPT_SLOTS
-            calls = [asyncio.ensure_future(here.client.ask(TASK)) for _ in range(count)]
-            await here.until(lambda: here.observer.requests[Submit] == count)
-            here.engine.log.holds = False
-            here.engine.log.commit_held()
+async def test_slow_calls_do_not_block_new_ones() -> None:
+    async with serving() as here:
+        here.engine.log.holds = True
+        count = 3 * ACCEPT_SLOTS
+        calls = [asyncio.ensure_future(here.client.ask(TASK)) for _ in range(count)]
+        await here.until(lambda: here.observer.requests[Submit] == count)
+        here.engine.log.holds = False
+        here.engine.log.commit_held()
 
-            assert len(await asyncio.gather(*calls)) == count
-
-    run(scenario())
+        assert len(await asyncio.gather(*calls)) == count
 
 
-def test_server_closes_while_a_key_is_being_checked() -> None:
-    async def scenario() -> None:
-        async with serving(access=NoVerdict()) as here:
-            waiting = asyncio.ensure_future(refused(here.client.ask(TASK)))
-            await here.until(lambda: here.server.calls_count == 1)
-            async with asyncio.timeout(WAIT_S):
-                await here.server.close(0)
+async def test_server_closes_while_a_key_is_being_checked() -> None:
+    async with serving(access=NoVerdict()) as here:
+        waiting = asyncio.ensure_future(refused(here.client.ask(TASK)))
+        await here.until(lambda: here.server.calls_count == 1)
+        async with asyncio.timeout(WAIT_S):
+            await here.server.close(0)
 
-            assert (await waiting).code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
-
-    run(scenario())
+        assert (await waiting).code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 
 
-def test_call_over_the_limit_is_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_call_over_the_limit_is_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "CALLS_MAX", 2)
 
-    async def scenario() -> None:
-        async with serving() as here:
-            here.engine.log.holds = True
-            held = [asyncio.ensure_future(here.client.ask(TASK)) for _ in range(2)]
-            await here.until(lambda: here.server.calls_count == 2)
-            error = await refused(here.client.ask(TASK))
-            here.engine.log.holds = False
-            here.engine.log.commit_held()
-            await asyncio.gather(*held)
+    async with serving() as here:
+        here.engine.log.holds = True
+        held = [asyncio.ensure_future(here.client.ask(TASK)) for _ in range(2)]
+        await here.until(lambda: here.server.calls_count == 2)
+        error = await refused(here.client.ask(TASK))
+        here.engine.log.holds = False
+        here.engine.log.commit_held()
+        await asyncio.gather(*held)
 
-            assert error.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
-            assert trailing(error)["tq-code"] == RateLimited.code
-            assert await here.client.submit()
-
-    run(scenario())
+        assert error.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
+        assert trailing(error)["tq-code"] == RateLimited.code
+        assert await here.client.submit()
 
 
 @pytest.mark.parametrize(
@@ -127,47 +112,38 @@ def test_call_over_the_limit_is_rate_limited(monkeypatch: pytest.MonkeyPatch) ->
     ["/no.Such/Method", f"/{TASK_QUEUE}/NoSuch", "/grpc.health.v1.Health/List"],
     ids=["service", "method", "a method that generated code leaves to be written"],
 )
-def test_unknown_method_is_unimplemented(path: str) -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            error = await refused(here.client.channel.unary_unary(path)(b"", timeout=WAIT_S))
+async def test_unknown_method_is_unimplemented(path: str) -> None:
+    async with serving() as here:
+        error = await refused(here.client.channel.unary_unary(path)(b"", timeout=WAIT_S))
 
-            assert (error.code(), trailing(error)["tq-code"]) == (
-                grpc.StatusCode.UNIMPLEMENTED,
-                Unsupported.code,
-            )
-
-    run(scenario())
+        assert (error.code(), trailing(error)["tq-code"]) == (
+            grpc.StatusCode.UNIMPLEMENTED,
+            Unsupported.code,
+        )
 
 
 @pytest.mark.parametrize("method", ["SubmitTask", "GetTaskStatus", "StreamTaskUpdates"])
-def test_call_without_a_request_is_an_invalid_argument(method: str) -> None:
+async def test_call_without_a_request_is_an_invalid_argument(method: str) -> None:
     async def nothing() -> AsyncIterator[bytes]:
         for message in ():
             yield message
 
-    async def scenario() -> None:
-        async with serving() as here:
-            call = here.client.channel.stream_unary(f"/{TASK_QUEUE}/{method}")
-            error = await refused(call(nothing(), timeout=WAIT_S))
+    async with serving() as here:
+        call = here.client.channel.stream_unary(f"/{TASK_QUEUE}/{method}")
+        error = await refused(call(nothing(), timeout=WAIT_S))
 
-            assert (error.code(), error.details()) == (
-                grpc.StatusCode.INVALID_ARGUMENT,
-                "there was no request",
-            )
-
-    run(scenario())
+        assert (error.code(), error.details()) == (
+            grpc.StatusCode.INVALID_ARGUMENT,
+            "there was no request",
+        )
 
 
-def test_unauthenticated_worker_that_keeps_writing_gets_the_real_status() -> None:
+async def test_unauthenticated_worker_that_keeps_writing_gets_the_real_status() -> None:
     """grpcio's client reports a write to a closed stream as an internal error."""
 
-    async def scenario() -> None:
-        async with serving(access=RejectAll()) as here:
-            for _ in range(5):
-                call = here.client.channel.stream_stream(f"/{TASK_QUEUE}/Work")(timeout=WAIT_S)
-                await call.write(pb.WorkRequest(request_id=1, deregister=True).SerializeToString())
+    async with serving(access=RejectAll()) as here:
+        for _ in range(5):
+            call = here.client.channel.stream_stream(f"/{TASK_QUEUE}/Work")(timeout=WAIT_S)
+            await call.write(pb.WorkRequest(request_id=1, deregister=True).SerializeToString())
 
-                assert await call.code() == grpc.StatusCode.UNAUTHENTICATED
-
-    run(scenario())
+            assert await call.code() == grpc.StatusCode.UNAUTHENTICATED

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.integration.broker.api.grpc.serving import Serving, methods, run, serving
+from tests.integration.broker.api.grpc.serving import Serving, methods, serving
 from tq.proto import stackduck_pb2 as duck
 from tq.proto import taskqueue_pb2 as pb
 
@@ -69,46 +69,38 @@ async def status_of(here: Serving, service: str, method: str, data: bytes) -> gr
 @pytest.mark.parametrize(("service", "method"), METHODS, ids=[name for _, name in METHODS])
 @settings(max_examples=4)
 @given(data=st.lists(MESSAGES, min_size=SENT_PER_EXAMPLE, max_size=SENT_PER_EXAMPLE))
-def test_any_bytes_are_answered_and_break_nothing(service: str, method: str, data: list[bytes]) -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            codes = await asyncio.gather(*(status_of(here, service, method, each) for each in data))
+async def test_any_bytes_are_answered_and_break_nothing(service: str, method: str, data: list[bytes]) -> None:
+    async with serving() as here:
+        codes = await asyncio.gather(*(status_of(here, service, method, each) for each in data))
 
-            # The client library reports INTERNAL when a streaming method is called as unary.
-            extra = (
-                {grpc.StatusCode.INTERNAL}
-                if method in ("ConsumeJobs", "Work", "StreamTaskUpdates")
-                else set()
-            )
-            assert set(codes) <= ALLOWED | extra
-            assert here.observer.rejections["INTERNAL"] == 0
-            assert await here.client.submit()
-
-    run(scenario())
+        # The client library reports INTERNAL when a streaming method is called as unary.
+        extra = (
+            {grpc.StatusCode.INTERNAL} if method in ("ConsumeJobs", "Work", "StreamTaskUpdates") else set()
+        )
+        assert set(codes) <= ALLOWED | extra
+        assert here.observer.rejections["INTERNAL"] == 0
+        assert await here.client.submit()
 
 
 @settings(max_examples=10)
 @given(requests=st.lists(MESSAGES, max_size=SENT_PER_EXAMPLE))
-def test_any_requests_of_a_worker_break_nothing(requests: list[bytes]) -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            call = here.client.channel.stream_stream("/taskqueue.v1.TaskQueue/Work")()
-            register = pb.Register(session_id=f"{1:032x}", worker_id="w", task_types=["echo"], capacity=1)
-            await call.write(pb.WorkRequest(register=register).SerializeToString())
-            # A malformed message ends the stream, so later reads and writes raise.
-            with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
-                for data in requests:
-                    await call.write(data)
-                await call.done_writing()
-                while await call.read() is not grpc.aio.EOF:
-                    continue
+async def test_any_requests_of_a_worker_break_nothing(requests: list[bytes]) -> None:
+    async with serving() as here:
+        call = here.client.channel.stream_stream("/taskqueue.v1.TaskQueue/Work")()
+        register = pb.Register(session_id=f"{1:032x}", worker_id="w", task_types=["echo"], capacity=1)
+        await call.write(pb.WorkRequest(register=register).SerializeToString())
+        # A malformed message ends the stream, so later reads and writes raise.
+        with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+            for data in requests:
+                await call.write(data)
+            await call.done_writing()
+            while await call.read() is not grpc.aio.EOF:
+                continue
 
-            # The client reports a write to a closed stream as INTERNAL. The server's count is checked below.
-            assert await call.code() in ALLOWED | {grpc.StatusCode.INTERNAL}
-            assert here.observer.rejections["INTERNAL"] == 0
-            assert (await here.client.ask(enqueue_request("1"), "stackduck.StackDuckService")).success
-
-    run(scenario())
+        # The client reports a write to a closed stream as INTERNAL. The server's count is checked below.
+        assert await call.code() in ALLOWED | {grpc.StatusCode.INTERNAL}
+        assert here.observer.rejections["INTERNAL"] == 0
+        assert (await here.client.ask(enqueue_request("1"), "stackduck.StackDuckService")).success
 
 
 def enqueue_request(payload: str) -> duck.EnqueueJobRequest:

@@ -15,7 +15,6 @@ from tests.integration.broker.api.grpc.serving import (
     Client,
     methods,
     refused,
-    run,
     serving,
     trailing,
 )
@@ -109,54 +108,43 @@ async def outcome_of(client: Client, service: str, method: str) -> grpc.StatusCo
     ],
     ids=lambda value: value if isinstance(value, str) and "." not in value else None,
 )
-def test_unauthenticated_client_gets_no_validation_errors(service: str, method: str, request_: Any) -> None:
-    async def scenario() -> None:
-        async with serving(access=keyring(key("k", READ))) as here:
-            error = await refused(here.client.raw(service, method, request_.SerializeToString()))
+async def test_unauthenticated_client_gets_no_validation_errors(
+    service: str, method: str, request_: Any
+) -> None:
+    async with serving(access=keyring(key("k", READ))) as here:
+        error = await refused(here.client.raw(service, method, request_.SerializeToString()))
 
-            assert error.code() == grpc.StatusCode.UNAUTHENTICATED
-
-    run(scenario())
+        assert error.code() == grpc.StatusCode.UNAUTHENTICATED
 
 
 @pytest.mark.parametrize(
     "method", ["SubmitTask", "SubmitTasks", "GetTaskStatus", "CancelTask", "ListTasks", "StreamTaskUpdates"]
 )
-def test_malformed_request_is_authorized_and_rate_limited_before_validation(
-    method: str,
-) -> None:
-    async def scenario() -> None:
-        access = keyring(key("ci", "secret", (NEEDED[method],), rate=2), key("w", "worker", (WORK,)))
-        async with serving(access=access, rates=RateLimiter(ManualClock().monotonic_ms)) as here:
-            codes = []
-            for token in ("", "worker", "secret", "secret", "secret"):
-                error = await refused(here.connect(token).raw(TASK_QUEUE, method, b"\xff"))
-                codes.append(error.code().name)
+async def test_malformed_request_is_authorized_and_rate_limited_before_validation(method: str) -> None:
+    access = keyring(key("ci", "secret", (NEEDED[method],), rate=2), key("w", "worker", (WORK,)))
+    async with serving(access=access, rates=RateLimiter(ManualClock().monotonic_ms)) as here:
+        codes = []
+        for token in ("", "worker", "secret", "secret", "secret"):
+            error = await refused(here.connect(token).raw(TASK_QUEUE, method, b"\xff"))
+            codes.append(error.code().name)
 
-        expected = ["UNAUTHENTICATED", "PERMISSION_DENIED", "INVALID_ARGUMENT", "INVALID_ARGUMENT"]
-        assert codes == [*expected, "RESOURCE_EXHAUSTED"]
-
-    run(scenario())
+    expected = ["UNAUTHENTICATED", "PERMISSION_DENIED", "INVALID_ARGUMENT", "INVALID_ARGUMENT"]
+    assert codes == [*expected, "RESOURCE_EXHAUSTED"]
 
 
 @pytest.mark.parametrize(
     ("method", "permission"),
     [("SubmitWorkflow", SUBMIT), ("GetWorkflow", READ), ("ListSteps", READ), ("SendSignal", SUBMIT)],
 )
-def test_malformed_workflow_request_is_authorized_and_rate_limited(method, permission):
-    async def scenario():
-        access = keyring(key("ci", "secret", (permission,), rate=1), key("w", "worker", (WORK,)))
-        async with serving(access=access, rates=RateLimiter(ManualClock().monotonic_ms)) as here:
-            codes = [
-                (await refused(here.connect(token).raw("taskqueue.v1.Workflows", method, b"\xff")))
-                .code()
-                .name
-                for token in ("", "worker", "secret", "secret")
-            ]
+async def test_malformed_workflow_request_is_authorized_and_rate_limited(method, permission):
+    access = keyring(key("ci", "secret", (permission,), rate=1), key("w", "worker", (WORK,)))
+    async with serving(access=access, rates=RateLimiter(ManualClock().monotonic_ms)) as here:
+        codes = [
+            (await refused(here.connect(token).raw("taskqueue.v1.Workflows", method, b"\xff"))).code().name
+            for token in ("", "worker", "secret", "secret")
+        ]
 
-        assert codes == ["UNAUTHENTICATED", "PERMISSION_DENIED", "INVALID_ARGUMENT", "RESOURCE_EXHAUSTED"]
-
-    run(scenario())
+    assert codes == ["UNAUTHENTICATED", "PERMISSION_DENIED", "INVALID_ARGUMENT", "RESOURCE_EXHAUSTED"]
 
 
 def test_every_method_has_its_permission() -> None:
@@ -164,140 +152,113 @@ def test_every_method_has_its_permission() -> None:
 
 
 @pytest.mark.parametrize(("service", "method"), methods(), ids=[name for _, name in methods()])
-def test_method_requires_exactly_its_permission(service: str, method: str) -> None:
-    async def scenario() -> None:
-        tokens = {permission: f"{permission}-key" for permission in (SUBMIT, READ, CANCEL, WORK)}
-        access = keyring(*(key(token, token, (permission,)) for permission, token in tokens.items()))
-        async with serving(access=access) as here:
-            await here.engine.call(Submit((TaskSpec(new_id(), "a", b"[1]", queue="stackduck"),)))
-            allowed = []
-            for permission, token in tokens.items():
-                code = await outcome_of(here.connect(token), service, method)
-                if code != grpc.StatusCode.PERMISSION_DENIED:
-                    allowed.append(permission)
+async def test_method_requires_exactly_its_permission(service: str, method: str) -> None:
+    tokens = {permission: f"{permission}-key" for permission in (SUBMIT, READ, CANCEL, WORK)}
+    access = keyring(*(key(token, token, (permission,)) for permission, token in tokens.items()))
+    async with serving(access=access) as here:
+        await here.engine.call(Submit((TaskSpec(new_id(), "a", b"[1]", queue="stackduck"),)))
+        allowed = []
+        for permission, token in tokens.items():
+            code = await outcome_of(here.connect(token), service, method)
+            if code != grpc.StatusCode.PERMISSION_DENIED:
+                allowed.append(permission)
 
-            assert allowed == [permission for permission in tokens if permission == NEEDED[method]]
-            for wrong in ("", "nobody's key"):
-                code = await outcome_of(here.connect(wrong), service, method)
-                assert code == grpc.StatusCode.UNAUTHENTICATED, wrong
-
-    run(scenario())
+        assert allowed == [permission for permission in tokens if permission == NEEDED[method]]
+        for wrong in ("", "nobody's key"):
+            code = await outcome_of(here.connect(wrong), service, method)
+            assert code == grpc.StatusCode.UNAUTHENTICATED, wrong
 
 
 @pytest.mark.parametrize(
     ("service", "method"), [each for each in methods() if each[1] != "Work"], ids=lambda name: str(name)
 )
-def test_unauthenticated_call_is_refused_before_its_request_arrives(service: str, method: str) -> None:
+async def test_unauthenticated_call_is_refused_before_its_request_arrives(service: str, method: str) -> None:
     """Once a read starts, gRPC core buffers the whole message, which can be large."""
 
-    async def scenario() -> None:
-        async with serving(access=keyring(key("ci", "secret")), limits=Limits(idle_ms=400)) as here:
-            raw = here.raw()
-            for headers in ((), ((b"authorization", b"Bearer wrong"),)):
-                end = await asyncio.to_thread(raw.end_of, raw.begin(f"/{service}/{method}", *headers))
-                assert AuthenticationFailed.code.encode() in end
-
-    run(scenario())
+    async with serving(access=keyring(key("ci", "secret")), limits=Limits(idle_ms=400)) as here:
+        raw = here.raw()
+        for headers in ((), ((b"authorization", b"Bearer wrong"),)):
+            end = await asyncio.to_thread(raw.end_of, raw.begin(f"/{service}/{method}", *headers))
+            assert AuthenticationFailed.code.encode() in end
 
 
-def test_large_request_with_a_wrong_key_is_unauthenticated() -> None:
-    async def scenario() -> None:
-        async with serving(access=keyring(key("ci", "secret"))) as here:
-            error = await refused(here.connect("wrong").submit(payload=b"x" * 5_000_000))
+async def test_large_request_with_a_wrong_key_is_unauthenticated() -> None:
+    async with serving(access=keyring(key("ci", "secret"))) as here:
+        error = await refused(here.connect("wrong").submit(payload=b"x" * 5_000_000))
 
-            assert error.code() == grpc.StatusCode.UNAUTHENTICATED
-            assert await here.connect("secret").submit(payload=b"x" * 5_000_000)
-
-    run(scenario())
+        assert error.code() == grpc.StatusCode.UNAUTHENTICATED
+        assert await here.connect("secret").submit(payload=b"x" * 5_000_000)
 
 
-def test_health_check_needs_no_key() -> None:
-    async def scenario() -> None:
-        async with serving(access=keyring()) as here:
-            assert await here.client.raw("grpc.health.v1.Health", "Check", b"") == b"\x08\x01"
-
-    run(scenario())
+async def test_health_check_needs_no_key() -> None:
+    async with serving(access=keyring()) as here:
+        assert await here.client.raw("grpc.health.v1.Health", "Check", b"") == b"\x08\x01"
 
 
-def test_only_the_bearer_scheme_is_accepted() -> None:
-    async def scenario() -> None:
-        async with serving(access=keyring(key("ci", "secret"))) as here:
-            client = here.connect()
-            for value, code in (("Basic secret", grpc.StatusCode.UNAUTHENTICATED), ("bearer secret", None)):
-                call = client.channel.unary_unary("/taskqueue.v1.TaskQueue/GetStats")
-                try:
-                    await call(b"", metadata=(("authorization", value),))
-                except grpc.aio.AioRpcError as error:
-                    assert error.code() == code
-                    assert "Authorization: Bearer KEY" in str(error.details())
-                else:
-                    assert code is None
-
-    run(scenario())
+async def test_only_the_bearer_scheme_is_accepted() -> None:
+    async with serving(access=keyring(key("ci", "secret"))) as here:
+        client = here.connect()
+        for value, code in (("Basic secret", grpc.StatusCode.UNAUTHENTICATED), ("bearer secret", None)):
+            call = client.channel.unary_unary("/taskqueue.v1.TaskQueue/GetStats")
+            try:
+                await call(b"", metadata=(("authorization", value),))
+            except grpc.aio.AioRpcError as error:
+                assert error.code() == code
+                assert "Authorization: Bearer KEY" in str(error.details())
+            else:
+                assert code is None
 
 
-def test_streams_end_when_their_key_is_revoked() -> None:
-    async def scenario() -> None:
-        access = keyring(key("ci", "secret"))
-        async with serving(access=access) as here:
-            client = here.connect("secret")
-            worker = await client.worker("echo")
-            updates = client.updates(await client.submit(task_type="other"))
-            await updates.read()
-            access.replace([])
+async def test_streams_end_when_their_key_is_revoked() -> None:
+    access = keyring(key("ci", "secret"))
+    async with serving(access=access) as here:
+        client = here.connect("secret")
+        worker = await client.worker("echo")
+        updates = client.updates(await client.submit(task_type="other"))
+        await updates.read()
+        access.replace([])
 
-            assert await worker.read_to_end() == grpc.StatusCode.UNAUTHENTICATED
-            assert (await refused(updates.read())).code() == grpc.StatusCode.UNAUTHENTICATED
-
-    run(scenario())
+        assert await worker.read_to_end() == grpc.StatusCode.UNAUTHENTICATED
+        assert (await refused(updates.read())).code() == grpc.StatusCode.UNAUTHENTICATED
 
 
-def test_rate_limited_call_gets_a_retry_delay() -> None:
-    async def scenario() -> None:
-        clock = ManualClock()
-        access = keyring(key("ci", "secret", rate=2.0), clock=clock)
-        async with serving(access=access, rates=RateLimiter(clock.monotonic_ms)) as here:
-            client = here.connect("secret")
-            await client.submit()
-            await client.submit()
-            error = await refused(client.submit())
-            trailers = trailing(error)
+async def test_rate_limited_call_gets_a_retry_delay() -> None:
+    clock = ManualClock()
+    access = keyring(key("ci", "secret", rate=2.0), clock=clock)
+    async with serving(access=access, rates=RateLimiter(clock.monotonic_ms)) as here:
+        client = here.connect("secret")
+        await client.submit()
+        await client.submit()
+        error = await refused(client.submit())
+        trailers = trailing(error)
 
-            assert error.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
-            assert trailers["tq-code"] == "RATE_LIMIT_EXCEEDED"
-            assert 0 < int(trailers["tq-retry-after-ms"]) <= 1_000
-            clock.advance(1_000)
-            assert await client.submit()
-
-    run(scenario())
+        assert error.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
+        assert trailers["tq-code"] == "RATE_LIMIT_EXCEEDED"
+        assert 0 < int(trailers["tq-retry-after-ms"]) <= 1_000
+        clock.advance(1_000)
+        assert await client.submit()
 
 
-def test_rate_limited_stackduck_enqueue_returns_success_false() -> None:
-    async def scenario() -> None:
-        clock = ManualClock()
-        access = keyring(key("ci", "secret", rate=1.0), clock=clock)
-        async with serving(access=access, rates=RateLimiter(clock.monotonic_ms)) as here:
-            client = here.connect("secret")
-            answers = [await client.ask(duck.EnqueueJobRequest(payload="1"), STACKDUCK) for _ in range(2)]
+async def test_rate_limited_stackduck_enqueue_returns_success_false() -> None:
+    clock = ManualClock()
+    access = keyring(key("ci", "secret", rate=1.0), clock=clock)
+    async with serving(access=access, rates=RateLimiter(clock.monotonic_ms)) as here:
+        client = here.connect("secret")
+        answers = [await client.ask(duck.EnqueueJobRequest(payload="1"), STACKDUCK) for _ in range(2)]
 
-            assert [answer.success for answer in answers] == [True, False]
-
-    run(scenario())
+        assert [answer.success for answer in answers] == [True, False]
 
 
-def test_wait_and_update_stream_each_count_as_one_request() -> None:
-    async def scenario() -> None:
-        access = keyring(key("ci", "secret", rate=2.0), key("ops", "other", rate=100.0))
-        async with serving(access=access, rates=RateLimiter(ManualClock().monotonic_ms)) as here:
-            limited, other = here.connect("secret"), here.connect("other")
-            task_id = await other.submit()
-            updates = limited.updates(task_id)
-            await updates.read()
-            await other.ask(pb.CancelTaskRequest(task_id=task_id))
-            wait = pb.GetTaskStatusRequest(task_id=task_id, wait_seconds=5)
+async def test_wait_and_update_stream_each_count_as_one_request() -> None:
+    access = keyring(key("ci", "secret", rate=2.0), key("ops", "other", rate=100.0))
+    async with serving(access=access, rates=RateLimiter(ManualClock().monotonic_ms)) as here:
+        limited, other = here.connect("secret"), here.connect("other")
+        task_id = await other.submit()
+        updates = limited.updates(task_id)
+        await updates.read()
+        await other.ask(pb.CancelTaskRequest(task_id=task_id))
+        wait = pb.GetTaskStatusRequest(task_id=task_id, wait_seconds=5)
 
-            assert (await updates.read()).status == pb.TASK_STATUS_CANCELLED
-            assert (await limited.ask(wait)).status == pb.TASK_STATUS_CANCELLED
-            assert (await refused(limited.ask(wait))).code() == grpc.StatusCode.RESOURCE_EXHAUSTED
-
-    run(scenario())
+        assert (await updates.read()).status == pb.TASK_STATUS_CANCELLED
+        assert (await limited.ask(wait)).status == pb.TASK_STATUS_CANCELLED
+        assert (await refused(limited.ask(wait))).code() == grpc.StatusCode.RESOURCE_EXHAUSTED

@@ -18,7 +18,6 @@ from tests.integration.broker.api.grpc.serving import (
     WAIT_S,
     Client,
     refused,
-    run,
     serving,
     trailing,
 )
@@ -67,182 +66,151 @@ def watch(client: Client) -> grpc.aio.UnaryStreamCall[bytes, bytes]:
     ],
     ids=["GetTaskStatus", "StreamTaskUpdates", "ConsumeJobs", "SubmitTask", "Watch"],
 )
-def test_call_cancelled_with_its_request_is_not_leaked(path: str, message: pb.GetTaskStatusRequest) -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            raw = here.raw()
-            stream = raw.begin(path)
-            await here.until(lambda: here.server.calls_count == 1)
-            # The loop sees the request and the cancellation in the same iteration.
-            raw.send_message(stream, message.SerializeToString())
-            raw.settled()
-            raw.cancel(stream)
-            raw.settled()
+async def test_call_cancelled_with_its_request_is_not_leaked(
+    path: str, message: pb.GetTaskStatusRequest
+) -> None:
+    async with serving() as here:
+        raw = here.raw()
+        stream = raw.begin(path)
+        await here.until(lambda: here.server.calls_count == 1)
+        # The loop sees the request and the cancellation in the same iteration.
+        raw.send_message(stream, message.SerializeToString())
+        raw.settled()
+        raw.cancel(stream)
+        raw.settled()
 
-            await here.until(lambda: here.server.calls_count == 0)
-            assert here.server.open_stream_count == 0
-
-    run(scenario())
+        await here.until(lambda: here.server.calls_count == 0)
+        assert here.server.open_stream_count == 0
 
 
-def test_work_stream_cancelled_at_once_is_not_leaked() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            raw = here.raw()
-            for _ in range(20):
-                raw.cancel(raw.begin(WORK))
-            raw.settled()
-            assert await here.client.submit()
+async def test_work_stream_cancelled_at_once_is_not_leaked() -> None:
+    async with serving() as here:
+        raw = here.raw()
+        for _ in range(20):
+            raw.cancel(raw.begin(WORK))
+        raw.settled()
+        assert await here.client.submit()
 
-            await here.until(lambda: here.server.calls_count == 0)
-
-    run(scenario())
+        await here.until(lambda: here.server.calls_count == 0)
 
 
 # Incomplete requests
 
 
-def test_call_without_a_request_times_out() -> None:
-    async def scenario() -> None:
-        async with serving(limits=Limits(idle_ms=60)) as here:
-            raw = here.raw()
-            end = await asyncio.to_thread(raw.end_of, raw.begin(SUBMIT))
+async def test_call_without_a_request_times_out() -> None:
+    async with serving(limits=Limits(idle_ms=60)) as here:
+        raw = here.raw()
+        end = await asyncio.to_thread(raw.end_of, raw.begin(SUBMIT))
 
-            assert BadRequest.code.encode() in end
-            assert b"did not arrive" in end
-            await here.until(lambda: here.server.calls_count == 0)
-
-    run(scenario())
+        assert BadRequest.code.encode() in end
+        assert b"did not arrive" in end
+        await here.until(lambda: here.server.calls_count == 0)
 
 
-def test_idle_work_stream_does_not_time_out() -> None:
-    async def scenario() -> None:
-        async with serving(limits=Limits(idle_ms=60)) as here:
-            worker = here.client.work()
-            half = here.raw()
-            await asyncio.to_thread(half.end_of, half.begin(SUBMIT))
+async def test_idle_work_stream_does_not_time_out() -> None:
+    async with serving(limits=Limits(idle_ms=60)) as here:
+        worker = here.client.work()
+        half = here.raw()
+        await asyncio.to_thread(half.end_of, half.begin(SUBMIT))
 
-            assert (await worker.register("echo", capacity=1)).registered.grace_seconds > 0
-
-    run(scenario())
+        assert (await worker.register("echo", capacity=1)).registered.grace_seconds > 0
 
 
-def test_request_that_arrived_during_a_broker_stall_does_not_time_out() -> None:
-    async def scenario() -> None:
-        async with serving(limits=Limits(idle_ms=IDLE_MS)) as here:
-            raw = here.raw()
-            stream = raw.begin(SUBMIT)
-            await here.until(lambda: here.server.calls_count == 1)
-            await here.until(lambda: here.server._acceptors[0]._stalled)
-            # Send the request while the loop is blocked for longer than the idle timeout.
-            raw.send_message(stream, TASK)
-            raw.settled()
-            threading.Event().wait(2 * IDLE_MS / 1000)
+async def test_request_that_arrived_during_a_broker_stall_does_not_time_out() -> None:
+    async with serving(limits=Limits(idle_ms=IDLE_MS)) as here:
+        raw = here.raw()
+        stream = raw.begin(SUBMIT)
+        await here.until(lambda: here.server.calls_count == 1)
+        await here.until(lambda: here.server._acceptors[0]._stalled)
+        # Send the request while the loop is blocked for longer than the idle timeout.
+        raw.send_message(stream, TASK)
+        raw.settled()
+        threading.Event().wait(2 * IDLE_MS / 1000)
 
-            assert BadRequest.code.encode() not in await asyncio.to_thread(raw.end_of, stream)
-
-    run(scenario())
+        assert BadRequest.code.encode() not in await asyncio.to_thread(raw.end_of, stream)
 
 
-def test_full_server_evicts_calls_without_a_request(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_server_evicts_calls_without_a_request(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "CALLS_MAX", 2)
 
-    async def scenario() -> None:
-        async with serving() as here:
-            raw = here.raw()
-            first, _ = raw.begin(SUBMIT), raw.begin(SUBMIT)
-            await here.until(lambda: here.server.calls_count == 2)
+    async with serving() as here:
+        raw = here.raw()
+        first, _ = raw.begin(SUBMIT), raw.begin(SUBMIT)
+        await here.until(lambda: here.server.calls_count == 2)
 
-            assert await here.client.submit()
-            assert RateLimited.code.encode() in await asyncio.to_thread(raw.end_of, first)
-
-    run(scenario())
+        assert await here.client.submit()
+        assert RateLimited.code.encode() in await asyncio.to_thread(raw.end_of, first)
 
 
-def test_little_of_a_message_is_buffered_during_authentication() -> None:
-    async def scenario() -> None:
-        async with serving(access=NoVerdict()) as here:
-            raw = here.raw()
-            took = await asyncio.to_thread(lambda: raw.fill_window(raw.begin(SUBMIT), 10_000_000))
+async def test_little_of_a_message_is_buffered_during_authentication() -> None:
+    async with serving(access=NoVerdict()) as here:
+        raw = here.raw()
+        took = await asyncio.to_thread(lambda: raw.fill_window(raw.begin(SUBMIT), 10_000_000))
 
-            assert took <= 2 * server.LOOKAHEAD_BYTES
-
-    run(scenario())
+        assert took <= 2 * server.LOOKAHEAD_BYTES
 
 
-def test_slow_requests_over_the_limit_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_requests_over_the_limit_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(acceptor, "SLOW_MAX", 1)
 
-    async def scenario() -> None:
-        async with serving(limits=Limits(unread_ms=60)) as here:
-            raw = here.raw()
-            anonymous, first, second = (raw.begin(path) for path in (CHECK, SUBMIT, SUBMIT))
-            ends = await asyncio.to_thread(lambda: [raw.end_of(stream) for stream in (second, anonymous)])
-            assert all(BrokerUnavailable.code.encode() in end for end in ends)
+    async with serving(limits=Limits(unread_ms=60)) as here:
+        raw = here.raw()
+        anonymous, first, second = (raw.begin(path) for path in (CHECK, SUBMIT, SUBMIT))
+        ends = await asyncio.to_thread(lambda: [raw.end_of(stream) for stream in (second, anonymous)])
+        assert all(BrokerUnavailable.code.encode() in end for end in ends)
 
-            # The oldest call survives. Calls that need no key are evicted first.
-            raw.send_message(first, TASK)
-            assert b"grpc-status\x010" in await asyncio.to_thread(raw.end_of, first)
-
-    run(scenario())
+        # The oldest call survives. Calls that need no key are evicted first.
+        raw.send_message(first, TASK)
+        assert b"grpc-status\x010" in await asyncio.to_thread(raw.end_of, first)
 
 
 # Clients that do not read
 
 
-def test_stalled_health_watcher_does_not_block_others() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            raw = here.raw(window=0)
-            raw.call(WATCH, b"")
-            await here.until(lambda: here.server.open_stream_count == 1)
-            reading = watch(here.client)
-            first = await reading.read()
-            here.server.stop_accepting()
-            second = await reading.read()
+async def test_stalled_health_watcher_does_not_block_others() -> None:
+    async with serving() as here:
+        raw = here.raw(window=0)
+        raw.call(WATCH, b"")
+        await here.until(lambda: here.server.open_stream_count == 1)
+        reading = watch(here.client)
+        first = await reading.read()
+        here.server.stop_accepting()
+        second = await reading.read()
 
-            seen = [health_pb2.HealthCheckResponse.FromString(each).status for each in (first, second)]
-            assert seen == [
-                health_pb2.HealthCheckResponse.SERVING,
-                health_pb2.HealthCheckResponse.NOT_SERVING,
-            ]
-
-    run(scenario())
+        seen = [health_pb2.HealthCheckResponse.FromString(each).status for each in (first, second)]
+        assert seen == [
+            health_pb2.HealthCheckResponse.SERVING,
+            health_pb2.HealthCheckResponse.NOT_SERVING,
+        ]
 
 
-def test_unread_large_responses_are_bounded_per_connection() -> None:
-    async def scenario() -> None:
-        async with serving(limits=Limits(out_max_bytes=3_500_000)) as here:
-            task_id = await here.client.submit(payload=b"x" * 1_000_000)
-            request = pb.GetTaskStatusRequest(task_id=task_id, with_payload=True).SerializeToString()
-            raw = here.raw(window=0)
-            for _ in range(3):
-                raw.call(STATUS, request)
-            await here.until(lambda: here.server.calls_count == 3)
-            end = await asyncio.to_thread(raw.end_of, raw.call(STATUS, request))
-
-            assert RateLimited.code.encode() in end
-            assert len((await here.client.status(task_id, with_payload=True)).payload) == 1_000_000
-            raw.close()
-            await here.until(lambda: here.server.calls_count == 0)
-            assert here.server.unread_bytes == 0
-
-    run(scenario())
-
-
-def test_unread_response_times_out(log: StringIO) -> None:
-    async def scenario() -> None:
-        async with serving(limits=Limits(unread_ms=60)) as here:
-            task_id = await here.client.submit(payload=b"x" * 1_000_000)
-            request = pb.GetTaskStatusRequest(task_id=task_id, with_payload=True).SerializeToString()
-            raw = here.raw(window=0)
+async def test_unread_large_responses_are_bounded_per_connection() -> None:
+    async with serving(limits=Limits(out_max_bytes=3_500_000)) as here:
+        task_id = await here.client.submit(payload=b"x" * 1_000_000)
+        request = pb.GetTaskStatusRequest(task_id=task_id, with_payload=True).SerializeToString()
+        raw = here.raw(window=0)
+        for _ in range(3):
             raw.call(STATUS, request)
-            await here.until(lambda: here.observer.rejections[BrokerUnavailable.code])
+        await here.until(lambda: here.server.calls_count == 3)
+        end = await asyncio.to_thread(raw.end_of, raw.call(STATUS, request))
 
-            await here.until(lambda: here.server.calls_count == 0)
-            assert here.server.unread_bytes == 0
+        assert RateLimited.code.encode() in end
+        assert len((await here.client.status(task_id, with_payload=True)).payload) == 1_000_000
+        raw.close()
+        await here.until(lambda: here.server.calls_count == 0)
+        assert here.server.unread_bytes == 0
 
-    run(scenario())
+
+async def test_unread_response_times_out(log: StringIO) -> None:
+    async with serving(limits=Limits(unread_ms=60)) as here:
+        task_id = await here.client.submit(payload=b"x" * 1_000_000)
+        request = pb.GetTaskStatusRequest(task_id=task_id, with_payload=True).SerializeToString()
+        raw = here.raw(window=0)
+        raw.call(STATUS, request)
+        await here.until(lambda: here.observer.rejections[BrokerUnavailable.code])
+
+        await here.until(lambda: here.server.calls_count == 0)
+        assert here.server.unread_bytes == 0
     assert [json.loads(line)["event"] for line in log.getvalue().splitlines()] == ["stream_cut"]
 
 
@@ -250,108 +218,90 @@ def test_unread_response_times_out(log: StringIO) -> None:
 
 
 @pytest.mark.parametrize("path", [CHECK, WATCH, REFLECTION])
-def test_malformed_message_is_a_client_error_and_logs_no_warning(path: str, log: StringIO) -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            error = await refused(here.client.channel.stream_stream(path)(iter([MALFORMED])).read())
+async def test_malformed_message_is_a_client_error_and_logs_no_warning(path: str, log: StringIO) -> None:
+    async with serving() as here:
+        error = await refused(here.client.channel.stream_stream(path)(iter([MALFORMED])).read())
 
-            assert (error.code(), trailing(error)["tq-code"]) == (
-                grpc.StatusCode.INVALID_ARGUMENT,
-                BadRequest.code,
-            )
-
-    run(scenario())
+        assert (error.code(), trailing(error)["tq-code"]) == (
+            grpc.StatusCode.INVALID_ARGUMENT,
+            BadRequest.code,
+        )
     assert log.getvalue() == ""
 
 
-def test_key_with_invalid_utf8_is_not_logged(log: StringIO) -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            raw = here.raw()
-            stream = raw.call(SUBMIT, TASK, (b"authorization", b"Bearer geheim\xff"))
-            await asyncio.to_thread(raw.end_of, stream)
-
-    run(scenario())
+async def test_key_with_invalid_utf8_is_not_logged(log: StringIO) -> None:
+    async with serving() as here:
+        raw = here.raw()
+        stream = raw.call(SUBMIT, TASK, (b"authorization", b"Bearer geheim\xff"))
+        await asyncio.to_thread(raw.end_of, stream)
     assert "geheim" not in log.getvalue()
 
 
 # Shutdown and anonymous streams
 
 
-def test_call_during_shutdown_is_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_call_during_shutdown_is_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(completion_queue, "EVENTS_PER_TURN_MAX", 4)
 
-    async def scenario() -> None:
-        async with serving() as here:
-            raw = here.raw()
-            streams = [raw.call(SUBMIT, TASK) for _ in range(CONCURRENT_CALLS)]
-            raw.settled()
-            # gRPC core has every call, but the loop sees some only after shutdown has begun.
-            reading = asyncio.to_thread(lambda: [raw.end_of(stream) for stream in streams])
-            ends, _ = await asyncio.gather(reading, here.server.close(5_000))
+    async with serving() as here:
+        raw = here.raw()
+        streams = [raw.call(SUBMIT, TASK) for _ in range(CONCURRENT_CALLS)]
+        raw.settled()
+        # gRPC core has every call, but the loop sees some only after shutdown has begun.
+        reading = asyncio.to_thread(lambda: [raw.end_of(stream) for stream in streams])
+        ends, _ = await asyncio.gather(reading, here.server.close(5_000))
 
-            late = [end for end in ends if BrokerUnavailable.code.encode() in end]
-            assert all(b"grpc-status\x010" in end for end in ends if end not in late)
-            assert late
-            assert here.observer.requests[Submit] == CONCURRENT_CALLS - len(late)
-
-    run(scenario())
+        late = [end for end in ends if BrokerUnavailable.code.encode() in end]
+        assert all(b"grpc-status\x010" in end for end in ends if end not in late)
+        assert late
+        assert here.observer.requests[Submit] == CONCURRENT_CALLS - len(late)
 
 
 @pytest.mark.parametrize("path", [WATCH, REFLECTION])
-def test_shutdown_does_not_wait_for_anonymous_streams(path: str) -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            call = here.client.channel.stream_stream(path)()
-            await call.write(b"")
-            await call.read()
-            async with asyncio.timeout(WAIT_S / 2):
-                await here.server.close(60_000)
-            error = await refused(call.read())
+async def test_shutdown_does_not_wait_for_anonymous_streams(path: str) -> None:
+    async with serving() as here:
+        call = here.client.channel.stream_stream(path)()
+        await call.write(b"")
+        await call.read()
+        async with asyncio.timeout(WAIT_S / 2):
+            await here.server.close(60_000)
+        error = await refused(call.read())
 
-            assert (error.code(), trailing(error)["tq-code"]) == (
-                grpc.StatusCode.UNAVAILABLE,
-                BrokerUnavailable.code,
-            )
-
-    run(scenario())
+        assert (error.code(), trailing(error)["tq-code"]) == (
+            grpc.StatusCode.UNAVAILABLE,
+            BrokerUnavailable.code,
+        )
 
 
-def test_anonymous_streams_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_anonymous_streams_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "HEALTH_WATCHES_MAX", 2)
 
-    async def scenario() -> None:
-        async with serving() as here:
-            held = [watch(here.client) for _ in range(2)]
-            for each in held:
-                await each.read()
-            error = await refused(watch(here.client).read())
-            held[0].cancel()
-            await here.until(lambda: here.server.open_stream_count == 1)
+    async with serving() as here:
+        held = [watch(here.client) for _ in range(2)]
+        for each in held:
+            await each.read()
+        error = await refused(watch(here.client).read())
+        held[0].cancel()
+        await here.until(lambda: here.server.open_stream_count == 1)
 
-            assert (error.code(), trailing(error)["tq-code"]) == (
-                grpc.StatusCode.RESOURCE_EXHAUSTED,
-                RateLimited.code,
-            )
-            assert await watch(here.client).read()
-
-    run(scenario())
+        assert (error.code(), trailing(error)["tq-code"]) == (
+            grpc.StatusCode.RESOURCE_EXHAUSTED,
+            RateLimited.code,
+        )
+        assert await watch(here.client).read()
 
 
-def test_reflection_streams_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reflection_streams_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "REFLECTION_STREAMS_MAX", 1)
 
-    async def scenario() -> None:
-        async with serving() as here:
-            first = here.client.channel.stream_stream(REFLECTION)()
-            await first.write(b"")
-            await first.read()
-            second = here.client.channel.stream_stream(REFLECTION)()
+    async with serving() as here:
+        first = here.client.channel.stream_stream(REFLECTION)()
+        await first.write(b"")
+        await first.read()
+        second = here.client.channel.stream_stream(REFLECTION)()
 
-            assert (await refused(second.read())).code() == grpc.StatusCode.RESOURCE_EXHAUSTED
-            assert await watch(here.client).read()
-
-    run(scenario())
+        assert (await refused(second.read())).code() == grpc.StatusCode.RESOURCE_EXHAUSTED
+        assert await watch(here.client).read()
 
 
 def test_small_responses_cannot_exceed_the_connection_buffer_limit() -> None:

@@ -6,7 +6,7 @@ from contextlib import closing, suppress
 import pytest
 
 from tests.integration.broker.api.grpc.raw import RawClient
-from tests.integration.broker.api.grpc.serving import run, serving
+from tests.integration.broker.api.grpc.serving import serving
 from tq.broker.api.grpc.server import LENIENT_PINGS, STRICT_PINGS
 
 PINGS = 20
@@ -21,10 +21,7 @@ def count_answered_pings(address: str) -> int:
 
 
 @pytest.mark.parametrize(("pings", "is_kept"), [(STRICT_PINGS, False), (LENIENT_PINGS, True)])
-def test_only_the_lenient_port_keeps_a_client_that_pings_often(pings, is_kept) -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            host, port = await here.server.open("127.0.0.1", 0, pings=pings)
-            assert (await asyncio.to_thread(count_answered_pings, f"{host}:{port}") == PINGS) is is_kept
-
-    run(scenario())
+async def test_only_the_lenient_port_keeps_a_client_that_pings_often(pings, is_kept) -> None:
+    async with serving() as here:
+        host, port = await here.server.open("127.0.0.1", 0, pings=pings)
+        assert (await asyncio.to_thread(count_answered_pings, f"{host}:{port}") == PINGS) is is_kept

@@ -18,7 +18,6 @@ from tests.integration.broker.api.grpc.serving import (
     WAIT_S,
     Client,
     refused,
-    run,
     serving,
 )
 from tests.integration.broker.auth.certificates import Authority
@@ -46,194 +45,158 @@ def health(client: Client, service: str = "") -> Any:
     )(health_pb2.HealthCheckRequest(service=service))
 
 
-def test_reflection_lists_every_service_and_describes_ours() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            call = here.client.channel.stream_stream(
-                "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
-                request_serializer=reflection_pb2.ServerReflectionRequest.SerializeToString,
-                response_deserializer=reflection_pb2.ServerReflectionResponse.FromString,
-            )()
-            await call.write(reflection_pb2.ServerReflectionRequest(list_services=""))
-            listed = await call.read()
-            await call.write(reflection_pb2.ServerReflectionRequest(file_containing_symbol=TASK_QUEUE))
-            described = await call.read()
-            await call.done_writing()
+async def test_reflection_lists_every_service_and_describes_ours() -> None:
+    async with serving() as here:
+        call = here.client.channel.stream_stream(
+            "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+            request_serializer=reflection_pb2.ServerReflectionRequest.SerializeToString,
+            response_deserializer=reflection_pb2.ServerReflectionResponse.FromString,
+        )()
+        await call.write(reflection_pb2.ServerReflectionRequest(list_services=""))
+        listed = await call.read()
+        await call.write(reflection_pb2.ServerReflectionRequest(file_containing_symbol=TASK_QUEUE))
+        described = await call.read()
+        await call.done_writing()
 
-            names = {service.name for service in listed.list_services_response.service}
-            reflection = "grpc.reflection.v1alpha.ServerReflection"
-            assert names == {
-                TASK_QUEUE,
-                "taskqueue.v1.Schedules",
-                "taskqueue.v1.Workflows",
-                STACKDUCK,
-                "grpc.health.v1.Health",
-                reflection,
-            }
-            files = described.file_descriptor_response.file_descriptor_proto
-            assert pb.DESCRIPTOR.serialized_pb in files
-
-    run(scenario())
+        names = {service.name for service in listed.list_services_response.service}
+        reflection = "grpc.reflection.v1alpha.ServerReflection"
+        assert names == {
+            TASK_QUEUE,
+            "taskqueue.v1.Schedules",
+            "taskqueue.v1.Workflows",
+            STACKDUCK,
+            "grpc.health.v1.Health",
+            reflection,
+        }
+        files = described.file_descriptor_response.file_descriptor_proto
+        assert pb.DESCRIPTOR.serialized_pb in files
 
 
 @pytest.mark.parametrize("service", ["", TASK_QUEUE, STACKDUCK])
-def test_health_is_serving_until_the_broker_is_asked_to_stop(service: str) -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            call = health(here.client, service)
-            before = await call.read()
-            here.server.stop_accepting()
-            after = await call.read()
+async def test_health_is_serving_until_the_broker_is_asked_to_stop(service: str) -> None:
+    async with serving() as here:
+        call = health(here.client, service)
+        before = await call.read()
+        here.server.stop_accepting()
+        after = await call.read()
 
-            assert (before.status, after.status) == (SERVING, NOT_SERVING)
-            call.cancel()
-
-    run(scenario())
+        assert (before.status, after.status) == (SERVING, NOT_SERVING)
+        call.cancel()
 
 
-def test_calls_in_flight_complete_during_shutdown() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            await here.client.ask(pb.GetStatsRequest())
-            here.engine.log.holds = True
-            submitting = asyncio.ensure_future(here.client.submit())
-            await here.until(lambda: here.observer.requests[Submit])
-            closing = asyncio.ensure_future(here.server.close(5_000))
-            here.engine.log.commit_held()
-            await closing
+async def test_calls_in_flight_complete_during_shutdown() -> None:
+    async with serving() as here:
+        await here.client.ask(pb.GetStatsRequest())
+        here.engine.log.holds = True
+        submitting = asyncio.ensure_future(here.client.submit())
+        await here.until(lambda: here.observer.requests[Submit])
+        closing = asyncio.ensure_future(here.server.close(5_000))
+        here.engine.log.commit_held()
+        await closing
 
-            assert await submitting
-
-    run(scenario())
+        assert await submitting
 
 
-def test_close_is_idempotent() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            here.server.stop_accepting()
-            here.server.stop_accepting()
-            await here.server.close(0)
-            await here.server.close(0)
-
-    run(scenario())
+async def test_close_is_idempotent() -> None:
+    async with serving() as here:
+        here.server.stop_accepting()
+        here.server.stop_accepting()
+        await here.server.close(0)
+        await here.server.close(0)
 
 
-def test_every_service_is_on_a_second_port_too() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            host, port = await here.server.open("127.0.0.1", 0)
-            task_id = await here.client.submit()
-            here.address = f"{host}:{port}"
+async def test_every_service_is_on_a_second_port_too() -> None:
+    async with serving() as here:
+        host, port = await here.server.open("127.0.0.1", 0)
+        task_id = await here.client.submit()
+        here.address = f"{host}:{port}"
 
-            assert (await here.connect().status(task_id)).task_id == task_id
-
-    run(scenario())
+        assert (await here.connect().status(task_id)).task_id == task_id
 
 
-def test_port_in_use_raises_os_error() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            port = int(here.address.rpartition(":")[2])
-            with pytest.raises(OSError, match="in use"):
-                await here.server.open("127.0.0.1", port)
-
-    run(scenario())
+async def test_port_in_use_raises_os_error() -> None:
+    async with serving() as here:
+        port = int(here.address.rpartition(":")[2])
+        with pytest.raises(OSError, match="in use"):
+            await here.server.open("127.0.0.1", port)
 
 
-def test_tls_is_served_and_a_plain_client_is_not(tmp_path: Path) -> None:
+async def test_tls_is_served_and_a_plain_client_is_not(tmp_path: Path) -> None:
     authority = Authority(tmp_path, "one")
 
-    async def scenario() -> None:
-        tls = TlsContext(authority.broker(), SystemClock().monotonic_ms)
-        async with serving(tls=tls) as here:
-            trusting = here.connect(ca=read(authority.path))
+    tls = TlsContext(authority.broker(), SystemClock().monotonic_ms)
+    async with serving(tls=tls) as here:
+        trusting = here.connect(ca=read(authority.path))
 
-            assert await trusting.submit()
-            assert (await refused(here.client.submit())).code() == grpc.StatusCode.UNAVAILABLE
-
-    run(scenario())
+        assert await trusting.submit()
+        assert (await refused(here.client.submit())).code() == grpc.StatusCode.UNAVAILABLE
 
 
-def test_reloaded_certificate_applies_only_to_new_connections(tmp_path: Path) -> None:
+async def test_reloaded_certificate_applies_only_to_new_connections(tmp_path: Path) -> None:
     old, new = Authority(tmp_path, "old"), Authority(tmp_path, "new")
 
-    async def scenario() -> None:
-        tls = TlsContext(old.broker(), SystemClock().monotonic_ms)
-        async with serving(tls=tls) as here:
-            before = here.connect(ca=read(old.path))
-            worker = await before.worker("echo")
-            tls.use(tls.load(new.broker()))
-            after = here.connect(ca=read(new.path))
-            late = here.connect(ca=read(old.path))
+    tls = TlsContext(old.broker(), SystemClock().monotonic_ms)
+    async with serving(tls=tls) as here:
+        before = here.connect(ca=read(old.path))
+        worker = await before.worker("echo")
+        tls.use(tls.load(new.broker()))
+        after = here.connect(ca=read(new.path))
+        late = here.connect(ca=read(old.path))
 
-            assert await after.submit()
-            await worker.settle(await worker.delivery())
-            assert await before.submit()
-            assert (await refused(late.submit())).code() == grpc.StatusCode.UNAVAILABLE
-
-    run(scenario())
+        assert await after.submit()
+        await worker.settle(await worker.delivery())
+        assert await before.submit()
+        assert (await refused(late.submit())).code() == grpc.StatusCode.UNAVAILABLE
 
 
-def test_mutual_tls_rejects_a_client_without_a_certificate(tmp_path: Path) -> None:
+async def test_mutual_tls_rejects_a_client_without_a_certificate(tmp_path: Path) -> None:
     authority = Authority(tmp_path, "one")
     client_cert = authority.issue("client", host="client")
 
-    async def scenario() -> None:
-        files: TlsFiles = authority.broker(clients=authority)
-        async with serving(tls=TlsContext(files, SystemClock().monotonic_ms)) as here:
-            ca = read(authority.path)
-            anonymous = here.connect(ca=ca)
-            pair = (read(client_cert.key), read(client_cert.cert))
-            channel = grpc.aio.secure_channel(here.address, grpc.ssl_channel_credentials(ca, *pair))
-            here.channels.append(channel)
+    files: TlsFiles = authority.broker(clients=authority)
+    async with serving(tls=TlsContext(files, SystemClock().monotonic_ms)) as here:
+        ca = read(authority.path)
+        anonymous = here.connect(ca=ca)
+        pair = (read(client_cert.key), read(client_cert.cert))
+        channel = grpc.aio.secure_channel(here.address, grpc.ssl_channel_credentials(ca, *pair))
+        here.channels.append(channel)
 
-            assert await Client(channel).submit()
-            assert (await refused(anonymous.submit())).code() == grpc.StatusCode.UNAVAILABLE
-
-    run(scenario())
+        assert await Client(channel).submit()
+        assert (await refused(anonymous.submit())).code() == grpc.StatusCode.UNAVAILABLE
 
 
-def test_incomplete_http2_preface_uses_the_preface_timeout() -> None:
-    async def scenario() -> None:
-        async with serving(limits=Limits(preface_ms=300, handshake_ms=600_000)) as here:
-            host, _, port = here.address.rpartition(":")
-            reader, writer = await asyncio.open_connection(host, int(port))
-            writer.write(b"PRI * HTTP/2.0\r\n")
-            async with asyncio.timeout(WAIT_S):
+async def test_incomplete_http2_preface_uses_the_preface_timeout() -> None:
+    async with serving(limits=Limits(preface_ms=300, handshake_ms=600_000)) as here:
+        host, _, port = here.address.rpartition(":")
+        reader, writer = await asyncio.open_connection(host, int(port))
+        writer.write(b"PRI * HTTP/2.0\r\n")
+        async with asyncio.timeout(WAIT_S):
+            with suppress(ConnectionError):
+                await reader.read()  # the server's SETTINGS frame, then EOF
+        writer.close()
+
+
+async def test_tls_handshake_is_exempt_from_the_preface_timeout(tmp_path: Path) -> None:
+    authority = Authority(tmp_path, "one")
+    tls = TlsContext(authority.broker(), SystemClock().monotonic_ms)
+    async with serving(limits=Limits(preface_ms=1), tls=tls) as here:
+        assert await here.connect(ca=read(authority.path)).submit()
+
+
+async def test_idle_connections_time_out_and_free_their_slots() -> None:
+    async with serving(limits=Limits(connections_max=3, handshake_ms=300)) as here:
+        await here.client.ask(pb.GetStatsRequest())
+        host, _, port = here.address.rpartition(":")
+        silent = [await asyncio.open_connection(host, int(port)) for _ in range(6)]
+        # Connections over the limit close at once, the rest at the handshake timeout.
+        async with asyncio.timeout(WAIT_S):
+            for reader, _ in silent:
                 with suppress(ConnectionError):
-                    await reader.read()  # the server's SETTINGS frame, then EOF
+                    await reader.read()
+        newcomer = here.connect()
+        await newcomer.channel.channel_ready()
+
+        assert (await newcomer.ask(pb.GetStatsRequest())).pending_count == 0
+        assert (await here.client.ask(pb.GetStatsRequest())).pending_count == 0
+        for _, writer in silent:
             writer.close()
-
-    run(scenario())
-
-
-def test_tls_handshake_is_exempt_from_the_preface_timeout(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        authority = Authority(tmp_path, "one")
-        tls = TlsContext(authority.broker(), SystemClock().monotonic_ms)
-        async with serving(limits=Limits(preface_ms=1), tls=tls) as here:
-            assert await here.connect(ca=read(authority.path)).submit()
-
-    run(scenario())
-
-
-def test_idle_connections_time_out_and_free_their_slots() -> None:
-    async def scenario() -> None:
-        async with serving(limits=Limits(connections_max=3, handshake_ms=300)) as here:
-            await here.client.ask(pb.GetStatsRequest())
-            host, _, port = here.address.rpartition(":")
-            silent = [await asyncio.open_connection(host, int(port)) for _ in range(6)]
-            # Connections over the limit close at once, the rest at the handshake timeout.
-            async with asyncio.timeout(WAIT_S):
-                for reader, _ in silent:
-                    with suppress(ConnectionError):
-                        await reader.read()
-            newcomer = here.connect()
-            await newcomer.channel.channel_ready()
-
-            assert (await newcomer.ask(pb.GetStatsRequest())).pending_count == 0
-            assert (await here.client.ask(pb.GetStatsRequest())).pending_count == 0
-            for _, writer in silent:
-                writer.close()
-
-    run(scenario())

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from tests.integration.broker.api.grpc.serving import WAIT_S, Serving, run, serving
+from tests.integration.broker.api.grpc.serving import WAIT_S, Serving, serving
 from tests.integration.broker.api.grpc.stackduck_calls import complete, dequeue, enqueue, status_of
 from tq.broker.stackduck.grpc import dequeues
 from tq.messages import Claim, Register
@@ -23,143 +23,119 @@ async def until_workers(here: Serving, count: int) -> None:
             continue
 
 
-def test_many_job_types_share_a_bounded_pool() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            for number in range(100):
-                assert await dequeue(here, f"t{number}") is None
+async def test_many_job_types_share_a_bounded_pool() -> None:
+    async with serving() as here:
+        for number in range(100):
+            assert await dequeue(here, f"t{number}") is None
 
-            assert await workers(here) <= 32
-
-    run(scenario())
+        assert await workers(here) <= 32
 
 
-def test_idle_session_without_leases_is_closed() -> None:
-    async def scenario() -> None:
-        async with serving(idle_s=0.02) as here:
-            job_id = await enqueue(here, job_type="held")
-            assert await dequeue(here, "held")
-            assert await dequeue(here, "empty") is None
-            assert here.observer.requests[Register] == 2
-            await until_workers(here, 1)
+async def test_idle_session_without_leases_is_closed() -> None:
+    async with serving(idle_s=0.02) as here:
+        job_id = await enqueue(here, job_type="held")
+        assert await dequeue(here, "held")
+        assert await dequeue(here, "empty") is None
+        assert here.observer.requests[Register] == 2
+        await until_workers(here, 1)
 
-            assert await status_of(here, job_id) == "in_progress"
-            assert await complete(here, job_id)
-            assert await status_of(here, job_id) == "completed"
-            await until_workers(here, 0)
-            assert await dequeue(here, "empty") is None, "and it is opened again"
-
-    run(scenario())
+        assert await status_of(here, job_id) == "in_progress"
+        assert await complete(here, job_id)
+        assert await status_of(here, job_id) == "completed"
+        await until_workers(here, 0)
+        assert await dequeue(here, "empty") is None, "and it is opened again"
 
 
-def test_pool_size_does_not_limit_running_job_types(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pool_size_does_not_limit_running_job_types(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dequeues, "SESSIONS_MAX", 2)
 
-    async def scenario() -> None:
-        async with serving() as here:
-            types = [f"t{number}" for number in range(7)]
-            ids = [await enqueue(here, job_type=each) for each in types]
-            taken = [await dequeue(here, each) for each in types]
-            assert [job and job.id for job in taken] == ids
-            assert await workers(here) == 2
-            assert [await dequeue(here, each) for each in types] == [None] * len(types)
+    async with serving() as here:
+        types = [f"t{number}" for number in range(7)]
+        ids = [await enqueue(here, job_type=each) for each in types]
+        taken = [await dequeue(here, each) for each in types]
+        assert [job and job.id for job in taken] == ids
+        assert await workers(here) == 2
+        assert [await dequeue(here, each) for each in types] == [None] * len(types)
 
-            for job_id in ids:
-                assert await complete(here, job_id)
-                found = await here.client.status(job_id)
-                assert found.status == pb.TASK_STATUS_COMPLETED
-                assert len(found.attempts) == 1, "changing a session's type must keep its leases"
-
-    run(scenario())
+        for job_id in ids:
+            assert await complete(here, job_id)
+            found = await here.client.status(job_id)
+            assert found.status == pb.TASK_STATUS_COMPLETED
+            assert len(found.attempts) == 1, "changing a session's type must keep its leases"
 
 
-def test_concurrent_dequeues_each_get_their_own_type(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_dequeues_each_get_their_own_type(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dequeues, "SESSIONS_MAX", 3)
 
-    async def scenario() -> None:
-        async with serving() as here:
-            types = [f"t{number % 10}" for number in range(40)]
-            ids = {await enqueue(here, job_type=each) for each in types}
-            jobs = await asyncio.gather(*(dequeue(here, each) for each in types))
+    async with serving() as here:
+        types = [f"t{number % 10}" for number in range(40)]
+        ids = {await enqueue(here, job_type=each) for each in types}
+        jobs = await asyncio.gather(*(dequeue(here, each) for each in types))
 
-            assert {job.id for job in jobs if job} == ids
-            assert [job.job_type for job in jobs if job] == types
-            assert await workers(here) == 3
-
-    run(scenario())
+        assert {job.id for job in jobs if job} == ids
+        assert [job.job_type for job in jobs if job] == types
+        assert await workers(here) == 3
 
 
-def test_invalid_job_type_is_rejected_without_opening_a_session() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            with pytest.raises(AssertionError, match="1 to 255 characters"):
-                await dequeue(here, "x" * 256)
+async def test_invalid_job_type_is_rejected_without_opening_a_session() -> None:
+    async with serving() as here:
+        with pytest.raises(AssertionError, match="1 to 255 characters"):
+            await dequeue(here, "x" * 256)
 
-            assert await workers(here) == 0
-            assert await dequeue(here) is None
-
-    run(scenario())
+        assert await workers(here) == 0
+        assert await dequeue(here) is None
 
 
-def test_job_is_released_when_its_dequeue_is_cancelled() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            assert await dequeue(here) is None
-            job_id = await enqueue(here)
-            here.engine.log.holds = True
-            leaving = asyncio.ensure_future(dequeue(here))
-            await here.until(lambda: here.observer.requests[Claim] == 2)
-            leaving.cancel()
-            await here.until(lambda: here.server.calls_count == 0)
-            here.engine.log.commit_held()
-            await here.until_settled(job_id)
+async def test_job_is_released_when_its_dequeue_is_cancelled() -> None:
+    async with serving() as here:
+        assert await dequeue(here) is None
+        job_id = await enqueue(here)
+        here.engine.log.holds = True
+        leaving = asyncio.ensure_future(dequeue(here))
+        await here.until(lambda: here.observer.requests[Claim] == 2)
+        leaving.cancel()
+        await here.until(lambda: here.server.calls_count == 0)
+        here.engine.log.commit_held()
+        await here.until_settled(job_id)
 
-            job = await dequeue(here)
-            assert job is not None
-            assert (job.id, job.retry_count) == (job_id, 0)
-
-    run(scenario())
+        job = await dequeue(here)
+        assert job is not None
+        assert (job.id, job.retry_count) == (job_id, 0)
 
 
 @pytest.mark.parametrize("is_last_cancelled", [False, True])
-def test_waiting_dequeues_share_one_claim(is_last_cancelled: bool) -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            assert await dequeue(here) is None
-            job_ids = [await enqueue(here) for _ in range(9)]
-            here.engine.log.holds = True
-            calls = []
-            for _ in range(8):
-                calls.append(asyncio.ensure_future(dequeue(here)))
-                await here.until(lambda: here.server.calls_count == len(calls))
-            await workers(here)  # a round trip, so that the last call has reached the session
-            here.engine.log.commit_held()
-            here.engine.log.holds = True
-            await here.until(lambda: here.observer.requests[Claim] == 3)
-            if is_last_cancelled:
-                await calls[0]
-                calls.pop().cancel()
-                await here.until(lambda: here.server.calls_count == 6)
-            here.engine.log.commit_held()
+async def test_waiting_dequeues_share_one_claim(is_last_cancelled: bool) -> None:
+    async with serving() as here:
+        assert await dequeue(here) is None
+        job_ids = [await enqueue(here) for _ in range(9)]
+        here.engine.log.holds = True
+        calls = []
+        for _ in range(8):
+            calls.append(asyncio.ensure_future(dequeue(here)))
+            await here.until(lambda: here.server.calls_count == len(calls))
+        await workers(here)  # a round trip, so that the last call has reached the session
+        here.engine.log.commit_held()
+        here.engine.log.holds = True
+        await here.until(lambda: here.observer.requests[Claim] == 3)
+        if is_last_cancelled:
+            await calls[0]
+            calls.pop().cancel()
+            await here.until(lambda: here.server.calls_count == 6)
+        here.engine.log.commit_held()
 
-            assert [job.id for job in await asyncio.gather(*calls)] == job_ids[: len(calls)]
-            assert here.observer.requests[Claim] == 3
-            await here.until_settled(job_ids[len(calls)])
-            assert (await dequeue(here)).id == job_ids[len(calls)]
-
-    run(scenario())
+        assert [job.id for job in await asyncio.gather(*calls)] == job_ids[: len(calls)]
+        assert here.observer.requests[Claim] == 3
+        await here.until_settled(job_ids[len(calls)])
+        assert (await dequeue(here)).id == job_ids[len(calls)]
 
 
-def test_cancellation_during_registration_leaks_no_session() -> None:
-    async def scenario() -> None:
-        async with serving(idle_s=0.02) as here:
-            here.engine.log.holds = True
-            leaving = asyncio.ensure_future(dequeue(here))
-            await here.until(lambda: here.observer.requests[Register] == 1)
-            leaving.cancel()
-            await here.until(lambda: here.server.calls_count == 0)
-            here.engine.log.commit_held()
+async def test_cancellation_during_registration_leaks_no_session() -> None:
+    async with serving(idle_s=0.02) as here:
+        here.engine.log.holds = True
+        leaving = asyncio.ensure_future(dequeue(here))
+        await here.until(lambda: here.observer.requests[Register] == 1)
+        leaving.cancel()
+        await here.until(lambda: here.server.calls_count == 0)
+        here.engine.log.commit_held()
 
-            await until_workers(here, 0)
-
-    run(scenario())
+        await until_workers(here, 0)

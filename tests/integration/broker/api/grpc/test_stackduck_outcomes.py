@@ -6,7 +6,7 @@ import gc
 
 import pytest
 
-from tests.integration.broker.api.grpc.serving import Client, run, serving
+from tests.integration.broker.api.grpc.serving import Client, serving
 from tests.integration.broker.api.grpc.stackduck_calls import complete, dequeue, enqueue, status_of
 from tests.integration.broker.auth.keyring import key, keyring
 from tq.broker.api.grpc import server
@@ -19,7 +19,7 @@ from tq.proto import stackduck_pb2 as duck
 from tq.proto import taskqueue_pb2 as pb
 
 
-def test_job_completed_while_another_node_becomes_leader_is_completed(
+async def test_job_completed_while_another_node_becomes_leader_is_completed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     handle, refusals = Service.handle, [BrokerUnavailable("no leader")] * 2
@@ -30,48 +30,39 @@ def test_job_completed_while_another_node_becomes_leader_is_completed(
         else:
             handle(service, caller, request, answer)
 
-    async def scenario() -> None:
-        async with serving() as here:
-            job_id = await enqueue(here)
-            assert await dequeue(here) is not None
-            monkeypatch.setattr(Service, "handle", without_leader)
-            assert await complete(here, job_id)
-            assert (refusals, await status_of(here, job_id)) == ([], "completed")
-
-    run(scenario())
+    async with serving() as here:
+        job_id = await enqueue(here)
+        assert await dequeue(here) is not None
+        monkeypatch.setattr(Service, "handle", without_leader)
+        assert await complete(here, job_id)
+        assert (refusals, await status_of(here, job_id)) == ([], "completed")
 
 
-def test_stackduck_calls_cannot_finish_tasks_in_other_queues() -> None:
-    async def scenario() -> None:
-        keys = keyring(
-            key("worker", "worker", [Permission.WORK_TASKS]),
-            key("shop", "shop", [Permission.SUBMIT_TASKS, Permission.READ_TASKS]),
-        )
-        async with serving(access=keys) as here:
-            shop = Client(here.client.channel, "shop")
-            task_id = await shop.submit(task_type="t")
-            worker = Client(here.client.channel, "worker")
-            for request in (duck.CompleteJobRequest(job_id=task_id), duck.RetryJobRequest(job_id=task_id)):
-                assert not (await worker.duck(request)).success
-            assert (await shop.status(task_id)).status == pb.TASK_STATUS_PENDING
-
-    run(scenario())
+async def test_stackduck_calls_cannot_finish_tasks_in_other_queues() -> None:
+    keys = keyring(
+        key("worker", "worker", [Permission.WORK_TASKS]),
+        key("shop", "shop", [Permission.SUBMIT_TASKS, Permission.READ_TASKS]),
+    )
+    async with serving(access=keys) as here:
+        shop = Client(here.client.channel, "shop")
+        task_id = await shop.submit(task_type="t")
+        worker = Client(here.client.channel, "worker")
+        for request in (duck.CompleteJobRequest(job_id=task_id), duck.RetryJobRequest(job_id=task_id)):
+            assert not (await worker.duck(request)).success
+        assert (await shop.status(task_id)).status == pb.TASK_STATUS_PENDING
 
 
-def test_finished_call_is_freed_without_the_garbage_collector(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_finished_call_is_freed_without_the_garbage_collector(monkeypatch: pytest.MonkeyPatch) -> None:
     """A call that lingered would count against its connection's stream limit."""
     monkeypatch.setattr(server, "STREAMS_PER_CONNECTION_MAX", 4)
 
-    async def scenario() -> None:
+    gc.disable()
+    try:
         async with serving() as here:
             for _ in range(12):
                 job_id = await enqueue(here)
                 assert await dequeue(here) is not None
                 assert await complete(here, job_id)
                 assert await complete(here, job_id), "once more, by its id"
-
-    gc.disable()
-    try:
-        run(scenario())
     finally:
         gc.enable()

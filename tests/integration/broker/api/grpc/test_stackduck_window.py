@@ -7,7 +7,7 @@ import asyncio
 import grpc
 import pytest
 
-from tests.integration.broker.api.grpc.serving import WAIT_S, Serving, refused, run, serving
+from tests.integration.broker.api.grpc.serving import WAIT_S, Serving, refused, serving
 from tests.integration.broker.api.grpc.stackduck_calls import complete, enqueue, status_of
 from tests.support.logged import logged
 from tq.broker.stackduck.grpc import servicer, window
@@ -31,88 +31,73 @@ def test_window_follows_the_last_seconds_completions_up_to_its_limit() -> None:
     assert jobs.size() == WINDOW_JOBS_MIN
 
 
-def test_headers_arrive_before_the_first_job() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            consumer = here.client.consume("mail")
-            await asyncio.wait_for(consumer.initial_metadata(), WAIT_S)
-            job_id = await enqueue(here)
-            message = await consumer.read()
-            consumer.cancel()
+async def test_headers_arrive_before_the_first_job() -> None:
+    async with serving() as here:
+        consumer = here.client.consume("mail")
+        await asyncio.wait_for(consumer.initial_metadata(), WAIT_S)
+        job_id = await enqueue(here)
+        message = await consumer.read()
+        consumer.cancel()
 
-            assert (message.job.id, message.notification_type) == (job_id, "NewJob")
-
-    run(scenario())
+        assert (message.job.id, message.notification_type) == (job_id, "NewJob")
 
 
-def test_slow_consumer_leaves_the_backlog_to_others() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            ids = [await enqueue(here) for _ in range(100)]
-            slow = here.client.consume("mail")
-            first = [(await slow.read()).job.id for _ in range(40)]
-            other = here.connect().consume("mail")
-            second = [(await other.read()).job.id for _ in range(40)]
+async def test_slow_consumer_leaves_the_backlog_to_others() -> None:
+    async with serving() as here:
+        ids = [await enqueue(here) for _ in range(100)]
+        slow = here.client.consume("mail")
+        first = [(await slow.read()).job.id for _ in range(40)]
+        other = here.connect().consume("mail")
+        second = [(await other.read()).job.id for _ in range(40)]
 
-            assert (first, second, pending(here)) == (ids[:40], ids[40:80], 20)
-            here.server.stop_accepting()
-            assert (await refused(slow.read())).code() == grpc.StatusCode.UNAVAILABLE
-
-    run(scenario())
+        assert (first, second, pending(here)) == (ids[:40], ids[40:80], 20)
+        here.server.stop_accepting()
+        assert (await refused(slow.read())).code() == grpc.StatusCode.UNAVAILABLE
 
 
-def test_each_recent_completion_widens_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_each_recent_completion_widens_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(window, "RATE_PERIOD_S", 3_600)
 
-    async def scenario() -> None:
-        async with serving() as here:
-            ids = [await enqueue(here) for _ in range(70)]
+    async with serving() as here:
+        ids = [await enqueue(here) for _ in range(70)]
+        consumer = here.client.consume("mail")
+        for _ in range(10):
+            assert await complete(here, (await consumer.read()).job.id)
+
+        assert [(await consumer.read()).job.id for _ in range(50)] == ids[10:60]
+        assert pending(here) == 10
+        consumer.cancel()
+
+
+async def test_restarts_do_not_dead_letter_unread_jobs() -> None:
+    async with serving() as here:
+        ids = [await enqueue(here) for _ in range(60)]
+        for done in range(1, CRASH_LIMIT + 2):
             consumer = here.client.consume("mail")
-            for _ in range(10):
-                assert await complete(here, (await consumer.read()).job.id)
-
-            assert [(await consumer.read()).job.id for _ in range(50)] == ids[10:60]
-            assert pending(here) == 10
+            assert await complete(here, (await consumer.read()).job.id)
             consumer.cancel()
+            await here.until(lambda done=done: pending(here) == len(ids) - done)
 
-    run(scenario())
-
-
-def test_restarts_do_not_dead_letter_unread_jobs() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            ids = [await enqueue(here) for _ in range(60)]
-            for done in range(1, CRASH_LIMIT + 2):
-                consumer = here.client.consume("mail")
-                assert await complete(here, (await consumer.read()).job.id)
-                consumer.cancel()
-                await here.until(lambda done=done: pending(here) == len(ids) - done)
-
-            assert {await status_of(here, job_id) for job_id in ids} == {"completed", "pending"}
-
-    run(scenario())
+        assert {await status_of(here, job_id) for job_id in ids} == {"completed", "pending"}
 
 
-def test_only_the_job_that_crashes_its_consumers_is_dead_lettered() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            poison, *others = [await enqueue(here) for _ in range(10)]
-            for _ in range(CRASH_LIMIT):
-                consumer = here.client.consume("mail")
-                assert [(await consumer.read()).job.id for _ in range(10)] == [poison, *others]
-                consumer.cancel()
-                await here.until(lambda: pending(here) >= len(others))
+async def test_only_the_job_that_crashes_its_consumers_is_dead_lettered() -> None:
+    async with serving() as here:
+        poison, *others = [await enqueue(here) for _ in range(10)]
+        for _ in range(CRASH_LIMIT):
+            consumer = here.client.consume("mail")
+            assert [(await consumer.read()).job.id for _ in range(10)] == [poison, *others]
+            consumer.cancel()
+            await here.until(lambda: pending(here) >= len(others))
 
-            assert await status_of(here, poison) == "dead_letter"
-            assert {await status_of(here, job_id) for job_id in others} == {"pending"}
-
-    run(scenario())
+        assert await status_of(here, poison) == "dead_letter"
+        assert {await status_of(here, job_id) for job_id in others} == {"pending"}
 
 
-def test_consumer_that_finishes_nothing_is_logged(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_consumer_that_finishes_nothing_is_logged(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(servicer, "RENEW_INTERVAL_S", 0.02)
 
-    async def scenario() -> None:
+    with logged("warning") as log:
         async with serving() as here:
             consumer = here.client.consume("mail")
             for _ in range(WINDOW_JOBS_MIN):
@@ -120,6 +105,3 @@ def test_consumer_that_finishes_nothing_is_logged(monkeypatch: pytest.MonkeyPatc
                 await enqueue(here)
             await here.until(lambda: log.lines("consumer_stalled"))
             consumer.cancel()
-
-    with logged("warning") as log:
-        run(scenario())

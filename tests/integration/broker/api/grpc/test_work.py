@@ -7,7 +7,7 @@ import asyncio
 import grpc
 import pytest
 
-from tests.integration.broker.api.grpc.serving import GRACE_MS, TASK_QUEUE, refused, run, serving, trailing
+from tests.integration.broker.api.grpc.serving import GRACE_MS, TASK_QUEUE, refused, serving, trailing
 from tq.broker.admission.limits import Limits
 from tq.messages import Draining
 from tq.proto import taskqueue_pb2 as pb
@@ -18,79 +18,67 @@ pytestmark = pytest.mark.usefixtures("runtime")
 ID = "018f0000-0000-7000-8000-000000000001"
 
 
-def test_task_goes_to_the_worker_and_its_result_to_the_client() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            worker = await here.client.worker("echo")
-            task_id = await here.client.submit(
-                payload=b"in", metadata={"k": "v"}, priority=201, timeout_seconds=2.5
-            )
-            delivery = await worker.delivery()
-            running = await here.client.status(task_id)
-            answer = await worker.settle(delivery, result=b"out")
-            ended = await here.client.status(task_id)
+async def test_task_goes_to_the_worker_and_its_result_to_the_client() -> None:
+    async with serving() as here:
+        worker = await here.client.worker("echo")
+        task_id = await here.client.submit(
+            payload=b"in", metadata={"k": "v"}, priority=201, timeout_seconds=2.5
+        )
+        delivery = await worker.delivery()
+        running = await here.client.status(task_id)
+        answer = await worker.settle(delivery, result=b"out")
+        ended = await here.client.status(task_id)
 
-            assert (delivery.task_id, delivery.payload, delivery.attempt) == (task_id, b"in", 1)
-            assert (delivery.task_type, delivery.queue, delivery.priority) == ("echo", "default", 201)
-            assert (delivery.timeout_seconds, dict(delivery.metadata)) == (2.5, {"k": "v"})
-            assert (running.status, running.worker_id) == (pb.TASK_STATUS_IN_PROGRESS, "w1")
-            assert not answer.lost
-            assert not answer.HasField("error")
-            assert (ended.status, ended.result) == (pb.TASK_STATUS_COMPLETED, b"out")
-
-    run(scenario())
+        assert (delivery.task_id, delivery.payload, delivery.attempt) == (task_id, b"in", 1)
+        assert (delivery.task_type, delivery.queue, delivery.priority) == ("echo", "default", 201)
+        assert (delivery.timeout_seconds, dict(delivery.metadata)) == (2.5, {"k": "v"})
+        assert (running.status, running.worker_id) == (pb.TASK_STATUS_IN_PROGRESS, "w1")
+        assert not answer.lost
+        assert not answer.HasField("error")
+        assert (ended.status, ended.result) == (pb.TASK_STATUS_COMPLETED, b"out")
 
 
-def test_worker_holds_no_more_than_its_capacity() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            worker = await here.client.worker("echo", capacity=2)
-            for _ in range(5):
-                await here.client.submit()
-            first, _ = await worker.delivery(), await worker.delivery()
-            held = (await here.client.ask(pb.GetStatsRequest())).in_progress_count
-            await worker.settle(first)
-            await worker.delivery()
-            await worker.send(capacity=4)
-            await worker.delivery()
-            await worker.delivery()
+async def test_worker_holds_no_more_than_its_capacity() -> None:
+    async with serving() as here:
+        worker = await here.client.worker("echo", capacity=2)
+        for _ in range(5):
+            await here.client.submit()
+        first, _ = await worker.delivery(), await worker.delivery()
+        held = (await here.client.ask(pb.GetStatsRequest())).in_progress_count
+        await worker.settle(first)
+        await worker.delivery()
+        await worker.send(capacity=4)
+        await worker.delivery()
+        await worker.delivery()
 
-            assert held == 2
-            assert (await here.client.ask(pb.GetStatsRequest())).in_progress_count == 4
-
-    run(scenario())
+        assert held == 2
+        assert (await here.client.ask(pb.GetStatsRequest())).in_progress_count == 4
 
 
-def test_many_settlements_in_one_message_are_answered_once() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            ids = {await here.client.submit() for _ in range(50)}
-            worker = await here.client.worker("echo", capacity=50)
-            await worker.until(lambda: len(worker.deliveries) == 50)
-            items = [pb.Settlement(task_id=each.task_id, token=each.token) for each in worker.deliveries]
-            answer = await worker.send(settlements=items)
-            stats = await here.client.ask(pb.GetStatsRequest())
+async def test_many_settlements_in_one_message_are_answered_once() -> None:
+    async with serving() as here:
+        ids = {await here.client.submit() for _ in range(50)}
+        worker = await here.client.worker("echo", capacity=50)
+        await worker.until(lambda: len(worker.deliveries) == 50)
+        items = [pb.Settlement(task_id=each.task_id, token=each.token) for each in worker.deliveries]
+        answer = await worker.send(settlements=items)
+        stats = await here.client.ask(pb.GetStatsRequest())
 
-            assert {each.task_id for each in worker.deliveries} == ids
-            assert not answer.lost
-            assert (stats.completed_count, stats.in_progress_count) == (50, 0)
-
-    run(scenario())
+        assert {each.task_id for each in worker.deliveries} == ids
+        assert not answer.lost
+        assert (stats.completed_count, stats.in_progress_count) == (50, 0)
 
 
-def test_settlement_with_an_old_token_is_lost_and_changes_nothing() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            task_id = await here.client.submit()
-            worker = await here.client.worker("echo")
-            delivery = await worker.delivery()
-            delivery.token += 1
-            answer = await worker.settle(delivery)
+async def test_settlement_with_an_old_token_is_lost_and_changes_nothing() -> None:
+    async with serving() as here:
+        task_id = await here.client.submit()
+        worker = await here.client.worker("echo")
+        delivery = await worker.delivery()
+        delivery.token += 1
+        answer = await worker.settle(delivery)
 
-            assert [(lease.task_id, lease.token) for lease in answer.lost] == [(task_id, delivery.token)]
-            assert (await here.client.status(task_id)).status == pb.TASK_STATUS_IN_PROGRESS
-
-    run(scenario())
+        assert [(lease.task_id, lease.token) for lease in answer.lost] == [(task_id, delivery.token)]
+        assert (await here.client.status(task_id)).status == pb.TASK_STATUS_IN_PROGRESS
 
 
 @pytest.mark.parametrize(
@@ -104,20 +92,17 @@ def test_settlement_with_an_old_token_is_lost_and_changes_nothing() -> None:
         (pb.Settlement.CANCELLED, pb.TASK_STATUS_CANCELLED, 0),
     ],
 )
-def test_cause_determines_the_next_status(
+async def test_cause_determines_the_next_status(
     cause: pb.Settlement.Cause, status: pb.TaskStatus, retries: int
 ) -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            task_id = await here.client.submit()
-            worker = await here.client.worker("echo")
-            await worker.settle(await worker.delivery(), cause=cause, error="why", delay_seconds=60)
-            found = await here.client.status(task_id)
+    async with serving() as here:
+        task_id = await here.client.submit()
+        worker = await here.client.worker("echo")
+        await worker.settle(await worker.delivery(), cause=cause, error="why", delay_seconds=60)
+        found = await here.client.status(task_id)
 
-            assert (found.status, found.retry_count) == (status, retries)
-            assert found.attempts[0].error == "why"
-
-    run(scenario())
+        assert (found.status, found.retry_count) == (status, retries)
+        assert found.attempts[0].error == "why"
 
 
 def test_proto_enums_match_the_python_enums() -> None:
@@ -127,100 +112,85 @@ def test_proto_enums_match_the_python_enums() -> None:
     assert outside == {state.name.replace("RETRYING", "FAILED"): state.value for state in State}
 
 
-def test_reconnecting_worker_keeps_its_leases() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            kept, lost = await here.client.submit(), await here.client.submit()
-            worker = await here.client.worker("echo", capacity=2)
-            first, second = await worker.delivery(), await worker.delivery()
-            worker.call.cancel()
-            again = here.client.work()
-            again.session_id = worker.session_id
-            holds = [pb.Lease(task_id=first.task_id, token=first.token), pb.Lease(task_id=lost, token=999)]
-            answer = await again.register("echo", capacity=2, holds=holds)
-            repeated = await again.delivery()
-            await again.settle(first)
+async def test_reconnecting_worker_keeps_its_leases() -> None:
+    async with serving() as here:
+        kept, lost = await here.client.submit(), await here.client.submit()
+        worker = await here.client.worker("echo", capacity=2)
+        first, second = await worker.delivery(), await worker.delivery()
+        worker.call.cancel()
+        again = here.client.work()
+        again.session_id = worker.session_id
+        holds = [pb.Lease(task_id=first.task_id, token=first.token), pb.Lease(task_id=lost, token=999)]
+        answer = await again.register("echo", capacity=2, holds=holds)
+        repeated = await again.delivery()
+        await again.settle(first)
 
-            assert answer.registered.grace_seconds == GRACE_MS / 1000
-            assert [lease.token for lease in answer.lost] == [999]
-            assert (repeated.task_id, repeated.token) == (second.task_id, second.token)
-            assert (await here.client.status(kept)).status == pb.TASK_STATUS_COMPLETED
-
-    run(scenario())
+        assert answer.registered.grace_seconds == GRACE_MS / 1000
+        assert [lease.token for lease in answer.lost] == [999]
+        assert (repeated.task_id, repeated.token) == (second.task_id, second.token)
+        assert (await here.client.status(kept)).status == pb.TASK_STATUS_COMPLETED
 
 
-def test_disconnected_worker_loses_its_leases_after_the_grace_period() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            task_id = await here.client.submit()
-            worker = await here.client.worker("echo")
-            await worker.delivery()
-            worker.call.cancel()
-            await here.until(lambda: here.server.open_stream_count == 0)
-            await here.pass_time(GRACE_MS + 1)
-            other = await here.client.worker("echo")
-            delivery = await other.delivery()
+async def test_disconnected_worker_loses_its_leases_after_the_grace_period() -> None:
+    async with serving() as here:
+        task_id = await here.client.submit()
+        worker = await here.client.worker("echo")
+        await worker.delivery()
+        worker.call.cancel()
+        await here.until(lambda: here.server.open_stream_count == 0)
+        await here.pass_time(GRACE_MS + 1)
+        other = await here.client.worker("echo")
+        delivery = await other.delivery()
 
-            assert (delivery.task_id, delivery.attempt) == (task_id, 2)
-            assert (await here.client.status(task_id)).retry_count == 0
-
-    run(scenario())
+        assert (delivery.task_id, delivery.attempt) == (task_id, 2)
+        assert (await here.client.status(task_id)).retry_count == 0
 
 
-def test_deregistering_requeues_tasks_without_using_a_retry() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            task_id = await here.client.submit()
-            worker = await here.client.worker("echo", capacity=2)
-            await worker.delivery()
-            await worker.send(capacity=0)
-            await here.client.submit()
-            await worker.send(deregister=True)
-            await worker.call.done_writing()
-            status = await worker.read_to_end()
-            found = await here.client.status(task_id)
+async def test_deregistering_requeues_tasks_without_using_a_retry() -> None:
+    async with serving() as here:
+        task_id = await here.client.submit()
+        worker = await here.client.worker("echo", capacity=2)
+        await worker.delivery()
+        await worker.send(capacity=0)
+        await here.client.submit()
+        await worker.send(deregister=True)
+        await worker.call.done_writing()
+        status = await worker.read_to_end()
+        found = await here.client.status(task_id)
 
-            assert status == grpc.StatusCode.OK
-            assert worker.deliveries == []
-            assert (found.status, found.retry_count) == (pb.TASK_STATUS_PENDING, 0)
-
-    run(scenario())
+        assert status == grpc.StatusCode.OK
+        assert worker.deliveries == []
+        assert (found.status, found.retry_count) == (pb.TASK_STATUS_PENDING, 0)
 
 
-def test_pending_requests_are_answered_after_a_half_close() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            await here.client.submit()
-            worker = await here.client.worker("echo")
-            delivery = await worker.delivery()
-            item = pb.Settlement(task_id=delivery.task_id, token=delivery.token)
-            await worker.call.write(pb.WorkRequest(request_id=77, settlements=[item]))
-            await worker.call.done_writing()
+async def test_pending_requests_are_answered_after_a_half_close() -> None:
+    async with serving() as here:
+        await here.client.submit()
+        worker = await here.client.worker("echo")
+        delivery = await worker.delivery()
+        item = pb.Settlement(task_id=delivery.task_id, token=delivery.token)
+        await worker.call.write(pb.WorkRequest(request_id=77, settlements=[item]))
+        await worker.call.done_writing()
 
-            assert not (await worker.answer(77)).HasField("error")
-            assert await worker.read_to_end() == grpc.StatusCode.OK
-
-    run(scenario())
+        assert not (await worker.answer(77)).HasField("error")
+        assert await worker.read_to_end() == grpc.StatusCode.OK
 
 
-def test_heartbeat_carries_progress_and_an_extension_moves_the_deadline() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            task_id = await here.client.submit()
-            worker = await here.client.worker("echo")
-            delivery = await worker.delivery()
-            report = pb.TaskProgress(task_id=task_id, fraction=0.25, text="a quarter")
-            heartbeat_reply = await worker.send(heartbeat=pb.Heartbeat(running=1, progress=[report]))
-            longer = pb.Extension(task_id=task_id, token=delivery.token, seconds=3_600)
-            stale = pb.Extension(task_id=task_id, token=delivery.token + 1, seconds=3_600)
-            extended = await worker.send(extensions=[longer, stale])
-            progress = (await here.client.status(task_id)).progress
+async def test_heartbeat_carries_progress_and_an_extension_moves_the_deadline() -> None:
+    async with serving() as here:
+        task_id = await here.client.submit()
+        worker = await here.client.worker("echo")
+        delivery = await worker.delivery()
+        report = pb.TaskProgress(task_id=task_id, fraction=0.25, text="a quarter")
+        heartbeat_reply = await worker.send(heartbeat=pb.Heartbeat(running=1, progress=[report]))
+        longer = pb.Extension(task_id=task_id, token=delivery.token, seconds=3_600)
+        stale = pb.Extension(task_id=task_id, token=delivery.token + 1, seconds=3_600)
+        extended = await worker.send(extensions=[longer, stale])
+        progress = (await here.client.status(task_id)).progress
 
-            assert not heartbeat_reply.HasField("error")
-            assert [lease.token for lease in extended.lost] == [delivery.token + 1]
-            assert (progress.fraction, progress.text) == (0.25, "a quarter")
-
-    run(scenario())
+        assert not heartbeat_reply.HasField("error")
+        assert [lease.token for lease in extended.lost] == [delivery.token + 1]
+        assert (progress.fraction, progress.text) == (0.25, "a quarter")
 
 
 @pytest.mark.parametrize(
@@ -260,133 +230,112 @@ def test_heartbeat_carries_progress_and_an_extension_moves_the_deadline() -> Non
         "gone",
     ],
 )
-def test_failed_request_returns_an_error_and_keeps_the_stream_open(
+async def test_failed_request_returns_an_error_and_keeps_the_stream_open(
     request_: pb.WorkRequest, code: str, words: str
 ) -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            worker = here.client.work()
-            await worker.call.write(request_)  # Errors are reported even without a request id.
-            answer = await worker.answer(0)
-            await worker.register("echo", capacity=1)
-            await here.client.submit()
-            await worker.delivery()
+    async with serving() as here:
+        worker = here.client.work()
+        await worker.call.write(request_)  # Errors are reported even without a request id.
+        answer = await worker.answer(0)
+        await worker.register("echo", capacity=1)
+        await here.client.submit()
+        await worker.delivery()
 
-            assert answer.error.code == code
-            assert answer.error.outcome == "rejected"
-            assert words in answer.error.text
-
-    run(scenario())
+        assert answer.error.code == code
+        assert answer.error.outcome == "rejected"
+        assert words in answer.error.text
 
 
-def test_successful_request_without_an_id_gets_no_reply() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            worker = await here.client.worker("echo")
-            await worker.call.write(pb.WorkRequest(heartbeat=pb.Heartbeat()))
-            await worker.send(heartbeat=pb.Heartbeat())
+async def test_successful_request_without_an_id_gets_no_reply() -> None:
+    async with serving() as here:
+        worker = await here.client.worker("echo")
+        await worker.call.write(pb.WorkRequest(heartbeat=pb.Heartbeat()))
+        await worker.send(heartbeat=pb.Heartbeat())
 
-            assert worker.answers == {}
-
-    run(scenario())
+        assert worker.answers == {}
 
 
-def test_worker_that_does_not_read_is_disconnected_and_its_tasks_are_requeued() -> None:
-    async def scenario() -> None:
-        limits = Limits(unread_ms=2_000)  # long enough for the healthy worker to read 10 MB
-        async with serving(limits=limits) as here:
-            for _ in range(100):
-                await here.client.submit(payload=b"x" * 100_000)
-            stuck = here.connect()
-            worker = stuck.work()
-            register = pb.Register(
-                session_id=worker.session_id, worker_id="stuck", task_types=["echo"], capacity=100
-            )
-            await worker.call.write(pb.WorkRequest(register=register))
+async def test_worker_that_does_not_read_is_disconnected_and_its_tasks_are_requeued() -> None:
+    limits = Limits(unread_ms=2_000)  # long enough for the healthy worker to read 10 MB
+    async with serving(limits=limits) as here:
+        for _ in range(100):
+            await here.client.submit(payload=b"x" * 100_000)
+        stuck = here.connect()
+        worker = stuck.work()
+        register = pb.Register(
+            session_id=worker.session_id, worker_id="stuck", task_types=["echo"], capacity=100
+        )
+        await worker.call.write(pb.WorkRequest(register=register))
 
-            await here.until(lambda: here.server.open_stream_count == 1)
-            await here.until(lambda: here.server.open_stream_count == 0)
-            await here.pass_time(GRACE_MS + 1)
-            other = await here.client.worker("echo", capacity=100)
-            await other.until(lambda: len(other.deliveries) == 100)
-            assert here.observer.rejections["BROKER_UNAVAILABLE"] == 1
-
-    run(scenario())
+        await here.until(lambda: here.server.open_stream_count == 1)
+        await here.until(lambda: here.server.open_stream_count == 0)
+        await here.pass_time(GRACE_MS + 1)
+        other = await here.client.worker("echo", capacity=100)
+        await other.until(lambda: len(other.deliveries) == 100)
+        assert here.observer.rejections["BROKER_UNAVAILABLE"] == 1
 
 
-def test_results_are_accepted_while_unread_responses_fill_the_memory_budget() -> None:
+async def test_results_are_accepted_while_unread_responses_fill_the_memory_budget() -> None:
     """Refusing them would close the workers' streams and run their tasks again."""
 
-    async def scenario() -> None:
-        async with serving(limits=Limits(bytes_in_flight_total_max=1_500_000)) as here:
-            task_id = await here.client.submit(payload=b"x" * 1_000_000)
-            worker = await here.client.worker("echo")
-            delivery = await worker.delivery()
-            request = pb.GetTaskStatusRequest(task_id=task_id, with_payload=True).SerializeToString()
-            raw = here.raw(window=0)
-            for _ in range(2):
-                raw.call(f"/{TASK_QUEUE}/GetTaskStatus", request)
-            await here.until(lambda: here.server.unread_bytes > 1_500_000)
-            refusal = await refused(here.client.status(task_id))
-            heartbeat_reply = await worker.send(heartbeat=pb.Heartbeat(running=1))
-            answer = await worker.settle(delivery, result=b"out")
-            raw.close()
-            await here.until(lambda: here.server.unread_bytes == 0)
+    async with serving(limits=Limits(bytes_in_flight_total_max=1_500_000)) as here:
+        task_id = await here.client.submit(payload=b"x" * 1_000_000)
+        worker = await here.client.worker("echo")
+        delivery = await worker.delivery()
+        request = pb.GetTaskStatusRequest(task_id=task_id, with_payload=True).SerializeToString()
+        raw = here.raw(window=0)
+        for _ in range(2):
+            raw.call(f"/{TASK_QUEUE}/GetTaskStatus", request)
+        await here.until(lambda: here.server.unread_bytes > 1_500_000)
+        refusal = await refused(here.client.status(task_id))
+        heartbeat_reply = await worker.send(heartbeat=pb.Heartbeat(running=1))
+        answer = await worker.settle(delivery, result=b"out")
+        raw.close()
+        await here.until(lambda: here.server.unread_bytes == 0)
 
-            assert refusal.code() == grpc.StatusCode.UNAVAILABLE
-            assert not heartbeat_reply.HasField("error") and not answer.HasField("error")
-            assert (await here.client.status(task_id)).result == b"out"
-
-    run(scenario())
+        assert refusal.code() == grpc.StatusCode.UNAVAILABLE
+        assert not heartbeat_reply.HasField("error") and not answer.HasField("error")
+        assert (await here.client.status(task_id)).result == b"out"
 
 
-def test_large_tasks_arrive_in_messages_that_every_client_can_read() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            sizes = [900_000] * 20 + [10] * 3_000
-            tasks = [pb.TaskSpec(task_type="echo", payload=b"x" * size) for size in sizes[:20]]
-            for task in tasks:
-                await here.client.ask(pb.SubmitTaskRequest(task=task))
-            small = [pb.TaskSpec(task_type="echo", payload=b"x" * size) for size in sizes[20:]]
-            await here.client.ask(pb.SubmitTasksRequest(tasks=small))
-            worker = await here.client.worker("echo", capacity=5_000)
-            await worker.until(lambda: len(worker.deliveries) == len(sizes))
+async def test_large_tasks_arrive_in_messages_that_every_client_can_read() -> None:
+    async with serving() as here:
+        sizes = [900_000] * 20 + [10] * 3_000
+        tasks = [pb.TaskSpec(task_type="echo", payload=b"x" * size) for size in sizes[:20]]
+        for task in tasks:
+            await here.client.ask(pb.SubmitTaskRequest(task=task))
+        small = [pb.TaskSpec(task_type="echo", payload=b"x" * size) for size in sizes[20:]]
+        await here.client.ask(pb.SubmitTasksRequest(tasks=small))
+        worker = await here.client.worker("echo", capacity=5_000)
+        await worker.until(lambda: len(worker.deliveries) == len(sizes))
 
-            assert [len(each.payload) for each in worker.deliveries] == sizes
-
-    run(scenario())
+        assert [len(each.payload) for each in worker.deliveries] == sizes
 
 
-def test_worker_is_notified_of_shutdown_before_its_stream_closes() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            await here.client.submit()
-            worker = await here.client.worker("echo")
-            delivery = await worker.delivery()
-            here.server.stop_accepting()
-            here.service.drain()
-            here.server.broadcast(Draining(2_000, "the broker is stopping"))
-            await worker.until(lambda: worker.draining)
-            answer = await worker.settle(delivery)
-            closing = asyncio.ensure_future(here.server.close(1_000))
-            status = await worker.read_to_end()
-            await closing
+async def test_worker_is_notified_of_shutdown_before_its_stream_closes() -> None:
+    async with serving() as here:
+        await here.client.submit()
+        worker = await here.client.worker("echo")
+        delivery = await worker.delivery()
+        here.server.stop_accepting()
+        here.service.drain()
+        here.server.broadcast(Draining(2_000, "the broker is stopping"))
+        await worker.until(lambda: worker.draining)
+        answer = await worker.settle(delivery)
+        closing = asyncio.ensure_future(here.server.close(1_000))
+        status = await worker.read_to_end()
+        await closing
 
-            assert worker.draining[0].retry_after_ms == 2_000
-            assert not answer.HasField("error")
-            assert status == grpc.StatusCode.UNAVAILABLE
-
-    run(scenario())
+        assert worker.draining[0].retry_after_ms == 2_000
+        assert not answer.HasField("error")
+        assert status == grpc.StatusCode.UNAVAILABLE
 
 
-def test_call_to_a_closed_server_is_unavailable() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            await here.client.ask(pb.GetStatsRequest())
-            await here.server.close(0)
-            error = await refused(here.client.ask(pb.GetStatsRequest()))
+async def test_call_to_a_closed_server_is_unavailable() -> None:
+    async with serving() as here:
+        await here.client.ask(pb.GetStatsRequest())
+        await here.server.close(0)
+        error = await refused(here.client.ask(pb.GetStatsRequest()))
 
-            assert error.code() == grpc.StatusCode.UNAVAILABLE
-            assert trailing(error) == {}
-
-    run(scenario())
+        assert error.code() == grpc.StatusCode.UNAVAILABLE
+        assert trailing(error) == {}

@@ -12,7 +12,6 @@ from pathlib import Path
 import httpx
 
 from tests.integration.broker.api.serving import WAIT_S, ProtocolClient
-from tests.integration.broker.api.serving import run as run  # noqa: PLC0414  re-exported
 from tests.support.waiting import async_wait_until
 from tq.broker.admission.limits import Admission, Limits
 from tq.broker.api.rest.app import RestContext

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from starlette.routing import BaseRoute
 
-from tests.integration.broker.api.rest.serving import JSON, ScriptedServer, run, scripted
+from tests.integration.broker.api.rest.serving import JSON, ScriptedServer, scripted
 from tests.integration.broker.api.rest.test_rest_reads import VIEW
 from tq.broker.api.rest.openapi import ANY_KEY, NO_PERMISSION, PERMISSION, VERB
 from tq.broker.auth.permissions import PERMISSION_OF, AuthCallback, Permission, Principal, principal
@@ -67,24 +67,21 @@ async def calls(server: ScriptedServer) -> list[tuple[str, str, str | None]]:
     ]
 
 
-def test_every_route_declares_its_request_type_and_permission() -> None:
+async def test_every_route_declares_its_request_type_and_permission() -> None:
     verbs = {verb.__name__: permission for verb, permission in PERMISSION_OF.items()}
 
-    async def scenario() -> None:
-        async with scripted() as server:
-            document = (await server.http.get("/openapi.json")).json()
-            me = document["paths"].pop(WHO_AM_I)["get"]
-            operations = [operation for item in document["paths"].values() for operation in item.values()]
+    async with scripted() as server:
+        document = (await server.http.get("/openapi.json")).json()
+        me = document["paths"].pop(WHO_AM_I)["get"]
+        operations = [operation for item in document["paths"].values() for operation in item.values()]
 
-        assert me[PERMISSION] == ANY_KEY and VERB not in me
-        assert len(operations) >= 25
-        for operation in operations:
-            assert (verbs[operation[VERB]] or NO_PERMISSION) == operation[PERMISSION], operation
-
-    run(scenario())
+    assert me[PERMISSION] == ANY_KEY and VERB not in me
+    assert len(operations) >= 25
+    for operation in operations:
+        assert (verbs[operation[VERB]] or NO_PERMISSION) == operation[PERMISSION], operation
 
 
-def test_openapi_lists_every_route_except_the_docs() -> None:
+async def test_openapi_lists_every_route_except_the_docs() -> None:
     def paths_of(routes: list[BaseRoute]) -> set[str]:
         found: set[str] = set()
         for route in routes:
@@ -92,65 +89,50 @@ def test_openapi_lists_every_route_except_the_docs() -> None:
             found |= paths_of(inner.routes) if inner is not None else {getattr(route, "path", "")}
         return found
 
-    async def scenario() -> None:
-        async with scripted() as server:
-            document = (await server.http.get("/openapi.json")).json()
-            app = server.server.config.loaded_app._app
-            hidden = {
-                path.replace(":path", "")
-                for path in paths_of(app.routes)
-                if not any(known.endswith(path.replace(":path", "")) for known in document["paths"])
-            }
+    async with scripted() as server:
+        document = (await server.http.get("/openapi.json")).json()
+        app = server.server.config.loaded_app._app
+        hidden = {
+            path.replace(":path", "")
+            for path in paths_of(app.routes)
+            if not any(known.endswith(path.replace(":path", "")) for known in document["paths"])
+        }
 
-        assert hidden == OPEN | {"/api/v1/events"}
-
-    run(scenario())
+    assert hidden == OPEN | {"/api/v1/events"}
 
 
-def test_without_a_known_key_only_probes_are_answered() -> None:
-    async def scenario() -> None:
-        async with scripted(access=Keys()) as server:
-            server.backend.replies[GetTask] = VIEW
-            for method, path, permission in await calls(server):
-                for authorization in (None, "Bearer wrong", "Basic YTpi", "Bearer", "admin"):
-                    status = await status_of(server, method, path, authorization)
-                    assert (status == 401) == (permission is not None), (method, path, authorization)
-
-    run(scenario())
+async def test_without_a_known_key_only_probes_are_answered() -> None:
+    async with scripted(access=Keys()) as server:
+        server.backend.replies[GetTask] = VIEW
+        for method, path, permission in await calls(server):
+            for authorization in (None, "Bearer wrong", "Basic YTpi", "Bearer", "admin"):
+                status = await status_of(server, method, path, authorization)
+                assert (status == 401) == (permission is not None), (method, path, authorization)
 
 
-def test_rejected_key_gets_the_authentication_scheme() -> None:
-    async def scenario() -> None:
-        async with scripted(access=Keys()) as server:
-            answer = await server.http.get("/api/v1/stats")
+async def test_rejected_key_gets_the_authentication_scheme() -> None:
+    async with scripted(access=Keys()) as server:
+        answer = await server.http.get("/api/v1/stats")
 
-        assert answer.headers["www-authenticate"] == 'Bearer realm="tq"'
-
-    run(scenario())
+    assert answer.headers["www-authenticate"] == 'Bearer realm="tq"'
 
 
 @pytest.mark.parametrize("held", Permission)
-def test_a_key_may_call_what_its_permission_covers_and_nothing_else(held: Permission) -> None:
-    async def scenario() -> None:
-        async with scripted(access=Keys()) as server:
-            server.backend.replies[GetTask] = VIEW
-            for method, path, permission in await calls(server):
-                status = await status_of(server, method, path, f"bearer {held}")
-                may = permission in (None, ANY_KEY) or held in (permission, Permission.ADMIN)
-                assert (status == 403) != may, (method, path, held)
-                assert status != 401
-
-    run(scenario())
+async def test_a_key_may_call_what_its_permission_covers_and_nothing_else(held: Permission) -> None:
+    async with scripted(access=Keys()) as server:
+        server.backend.replies[GetTask] = VIEW
+        for method, path, permission in await calls(server):
+            status = await status_of(server, method, path, f"bearer {held}")
+            may = permission in (None, ANY_KEY) or held in (permission, Permission.ADMIN)
+            assert (status == 403) != may, (method, path, held)
+            assert status != 401
 
 
-def test_unauthenticated_body_is_not_read() -> None:
-    async def scenario() -> None:
-        async with scripted(access=Keys()) as server:
-            answer = await server.http.post("/api/v1/tasks", content=b"{", headers={"content-type": "x"})
+async def test_unauthenticated_body_is_not_read() -> None:
+    async with scripted(access=Keys()) as server:
+        answer = await server.http.post("/api/v1/tasks", content=b"{", headers={"content-type": "x"})
 
-        assert answer.status_code == 401
-
-    run(scenario())
+    assert answer.status_code == 401
 
 
 MALFORMED = [
@@ -168,51 +150,37 @@ MALFORMED = [
 
 
 @pytest.mark.parametrize(("method", "path"), MALFORMED)
-def test_authentication_precedes_validation(method: str, path: str) -> None:
-    async def scenario() -> None:
-        async with scripted(access=Keys()) as server:
-            anonymous = await server.http.request(method, path)
-            worker = {"authorization": f"bearer {Permission.WORK_TASKS}"}
-            denied = await server.http.request(method, path, headers=worker)
+async def test_authentication_precedes_validation(method: str, path: str) -> None:
+    async with scripted(access=Keys()) as server:
+        anonymous = await server.http.request(method, path)
+        worker = {"authorization": f"bearer {Permission.WORK_TASKS}"}
+        denied = await server.http.request(method, path, headers=worker)
 
-        assert anonymous.status_code == 401
-        assert denied.status_code == (400 if path.startswith("/api/v1/me?") else 403)
-
-    run(scenario())
+    assert anonymous.status_code == 401
+    assert denied.status_code == (400 if path.startswith("/api/v1/me?") else 403)
 
 
 @pytest.mark.parametrize(("method", "path"), MALFORMED)
-def test_malformed_request_counts_against_the_rate_limit(method: str, path: str) -> None:
-    async def scenario() -> None:
-        async with scripted(rates=RateLimiter(lambda: 0, per_address=2)) as server:
-            answers = [await server.http.request(method, path, headers=JSON) for _ in range(3)]
+async def test_malformed_request_counts_against_the_rate_limit(method: str, path: str) -> None:
+    async with scripted(rates=RateLimiter(lambda: 0, per_address=2)) as server:
+        answers = [await server.http.request(method, path, headers=JSON) for _ in range(3)]
 
-        assert [answer.status_code for answer in answers] == [400, 400, 429]
-        assert [answer.headers["x-ratelimit-remaining"] for answer in answers] == ["1", "0", "0"]
-
-    run(scenario())
+    assert [answer.status_code for answer in answers] == [400, 400, 429]
+    assert [answer.headers["x-ratelimit-remaining"] for answer in answers] == ["1", "0", "0"]
 
 
-def test_rejected_request_is_counted_once() -> None:
-    async def scenario() -> None:
-        async with scripted(rates=RateLimiter(lambda: 0, per_address=2)) as server:
-            server.backend.replies[Submit] = BadRequest("dependencies: do not exist")
-            answers = [await server.http.post("/api/v1/tasks", json={"task_type": "t"}) for _ in range(3)]
+async def test_rejected_request_is_counted_once() -> None:
+    async with scripted(rates=RateLimiter(lambda: 0, per_address=2)) as server:
+        server.backend.replies[Submit] = BadRequest("dependencies: do not exist")
+        answers = [await server.http.post("/api/v1/tasks", json={"task_type": "t"}) for _ in range(3)]
 
-        assert [answer.status_code for answer in answers] == [400, 400, 429]
-
-    run(scenario())
+    assert [answer.status_code for answer in answers] == [400, 400, 429]
 
 
-def test_long_poll_is_counted_once() -> None:
-    async def scenario() -> None:
-        async with scripted(rates=RateLimiter(lambda: 0, per_address=1)) as server:
-            server.backend.replies[Watch] = Watching(ended=(VIEW,), unknown=())
-            server.backend.replies[GetTask] = VIEW
-            answers = [
-                await server.http.get(f"/api/v1/tasks/{to_text(VIEW.task_id)}?wait=5") for _ in range(2)
-            ]
+async def test_long_poll_is_counted_once() -> None:
+    async with scripted(rates=RateLimiter(lambda: 0, per_address=1)) as server:
+        server.backend.replies[Watch] = Watching(ended=(VIEW,), unknown=())
+        server.backend.replies[GetTask] = VIEW
+        answers = [await server.http.get(f"/api/v1/tasks/{to_text(VIEW.task_id)}?wait=5") for _ in range(2)]
 
-        assert [answer.status_code for answer in answers] == [200, 429]
-
-    run(scenario())
+    assert [answer.status_code for answer in answers] == [200, 429]

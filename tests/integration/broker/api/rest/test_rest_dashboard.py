@@ -8,7 +8,7 @@ import tomllib
 import pytest
 from starlette.datastructures import Headers
 
-from tests.integration.broker.api.rest.serving import run, scripted
+from tests.integration.broker.api.rest.serving import scripted
 from tests.integration.broker.api.rest.test_rest_access import Keys
 from tests.support.paths import ROOT
 from tq.broker.api.rest.routes.dashboard import (
@@ -28,46 +28,37 @@ API = ("/api/v1/stats", "/health", "/livez", "/readyz", "/docs", "/openapi.json"
 @pytest.mark.parametrize(
     "path", [*sorted(PAGES), "/tasks/018f3c1e-7c2a-7b1e-9a55-3f1f6f3c2b10", "/tasks?queue=a&queue=b"]
 )
-def test_every_page_is_the_shell_and_takes_no_key(path: str) -> None:
-    async def scenario() -> None:
-        async with scripted(access=Keys()) as server:
+async def test_every_page_is_the_shell_and_takes_no_key(path: str) -> None:
+    async with scripted(access=Keys()) as server:
+        answer = await server.http.get(path)
+
+    assert answer.status_code == 200
+    assert answer.headers["content-type"] == "text/html; charset=utf-8"
+    assert answer.text.lower().startswith("<!doctype html>")
+
+
+async def test_every_answer_carries_the_policy() -> None:
+    async with scripted() as server:
+        for path in ("/", "/assets/app/main.js"):
             answer = await server.http.get(path)
-
-        assert answer.status_code == 200
-        assert answer.headers["content-type"] == "text/html; charset=utf-8"
-        assert answer.text.lower().startswith("<!doctype html>")
-
-    run(scenario())
+            assert answer.headers["content-security-policy"] == POLICY
+            assert answer.headers["x-content-type-options"] == "nosniff"
+            assert answer.headers["referrer-policy"] == "no-referrer"
+            assert answer.headers["cache-control"] == "no-cache"
 
 
-def test_every_answer_carries_the_policy() -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            for path in ("/", "/assets/app/main.js"):
-                answer = await server.http.get(path)
-                assert answer.headers["content-security-policy"] == POLICY
-                assert answer.headers["x-content-type-options"] == "nosniff"
-                assert answer.headers["referrer-policy"] == "no-referrer"
-                assert answer.headers["cache-control"] == "no-cache"
+async def test_hashed_asset_urls_are_immutable() -> None:
+    async with scripted() as server:
+        shell = (await server.http.get("/")).text
+        (main,) = re.findall(r'src="(/assets/[0-9a-f]{16}/app/main.js)"', shell)
+        kept = await server.http.get(main)
+        assert kept.headers["cache-control"] == "public, max-age=31536000, immutable"
+        assert kept.headers["content-security-policy"] == POLICY
+        assert re.findall(r'="/assets/(?![0-9a-f]{16}/)', shell) == []
 
-    run(scenario())
-
-
-def test_hashed_asset_urls_are_immutable() -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            shell = (await server.http.get("/")).text
-            (main,) = re.findall(r'src="(/assets/[0-9a-f]{16}/app/main.js)"', shell)
-            kept = await server.http.get(main)
-            assert kept.headers["cache-control"] == "public, max-age=31536000, immutable"
-            assert kept.headers["content-security-policy"] == POLICY
-            assert re.findall(r'="/assets/(?![0-9a-f]{16}/)', shell) == []
-
-            # Another node's shell, during an upgrade: it gets the file, but not to keep it there.
-            other = await server.http.get(f"/assets/{'0' * 16}/app/main.js")
-            assert (other.content, other.headers["cache-control"]) == (kept.content, "no-cache")
-
-    run(scenario())
+        # Another node's shell, during an upgrade: it gets the file, but not to keep it there.
+        other = await server.http.get(f"/assets/{'0' * 16}/app/main.js")
+        assert (other.content, other.headers["cache-control"]) == (kept.content, "no-cache")
 
 
 def test_the_hash_in_front_changes_with_any_file() -> None:
@@ -112,43 +103,34 @@ def test_the_policy_allows_nothing_from_elsewhere_and_nothing_inline() -> None:
     assert "http" not in POLICY
 
 
-def test_matching_etag_gets_304() -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            first = await server.http.get("/assets/app/main.js")
-            etag = first.headers["etag"]
-            for known in (etag, f"W/{etag}", f'"other", {etag}', "*"):
-                again = await server.http.get("/assets/app/main.js", headers={"if-none-match": known})
-                assert (again.status_code, again.content) == (304, b"")
-                assert again.headers["etag"] == etag
-            changed = await server.http.get("/assets/app/main.js", headers={"if-none-match": '"other"'})
+async def test_matching_etag_gets_304() -> None:
+    async with scripted() as server:
+        first = await server.http.get("/assets/app/main.js")
+        etag = first.headers["etag"]
+        for known in (etag, f"W/{etag}", f'"other", {etag}', "*"):
+            again = await server.http.get("/assets/app/main.js", headers={"if-none-match": known})
+            assert (again.status_code, again.content) == (304, b"")
+            assert again.headers["etag"] == etag
+        changed = await server.http.get("/assets/app/main.js", headers={"if-none-match": '"other"'})
 
-        assert changed.status_code == 200
-        assert first.headers["content-type"] == "text/javascript; charset=utf-8"
-
-    run(scenario())
+    assert changed.status_code == 200
+    assert first.headers["content-type"] == "text/javascript; charset=utf-8"
 
 
-def test_head_tells_the_same_without_the_body() -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            answer = await server.http.head("/queues")
+async def test_head_tells_the_same_without_the_body() -> None:
+    async with scripted() as server:
+        answer = await server.http.head("/queues")
 
-        assert (answer.status_code, answer.content) == (200, b"")
-        assert int(answer.headers["content-length"]) > 0
-
-    run(scenario())
+    assert (answer.status_code, answer.content) == (200, b"")
+    assert int(answer.headers["content-length"]) > 0
 
 
 @pytest.mark.parametrize("path", API)
-def test_dashboard_does_not_shadow_api_paths(path: str) -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            answer = await server.http.get(path, headers=HTML)
+async def test_dashboard_does_not_shadow_api_paths(path: str) -> None:
+    async with scripted() as server:
+        answer = await server.http.get(path, headers=HTML)
 
-        assert answer.headers.get("content-security-policy") != POLICY
-
-    run(scenario())
+    assert answer.headers.get("content-security-policy") != POLICY
 
 
 @pytest.mark.parametrize(
@@ -175,14 +157,11 @@ def test_unknown_path_gets_the_not_found_page_or_an_error(
     assert (answer is not None) == (status == 200)
 
 
-def test_a_page_is_only_read() -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            answer = await server.http.post("/queues")
+async def test_a_page_is_only_read() -> None:
+    async with scripted() as server:
+        answer = await server.http.post("/queues")
 
-        assert answer.status_code == 404
-
-    run(scenario())
+    assert answer.status_code == 404
 
 
 def test_development_files_are_not_served() -> None:

@@ -16,7 +16,6 @@ from tests.integration.broker.api.rest.serving import (
     ScriptedServer,
     read_response,
     request_bytes,
-    run,
     scripted,
 )
 from tests.integration.broker.api.rest.test_rest_access import Keys
@@ -66,31 +65,25 @@ def head_of(size: int) -> bytes:
 
 @pytest.mark.parametrize("pieces", [1, 2, 20], ids=["whole", "in two", "in many"])
 @pytest.mark.parametrize(("size", "status"), [(HEAD_BYTES_MAX, 200), (HEAD_BYTES_MAX + 1, 400)])
-def test_a_head_may_be_as_large_as_the_limit_and_not_a_byte_larger(
+async def test_a_head_may_be_as_large_as_the_limit_and_not_a_byte_larger(
     size: int, status: int, pieces: int
 ) -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            reader, writer = await server.dial()
-            sent, step = head_of(size), -(-size // pieces)
-            for start in range(0, size, step):
-                writer.write(sent[start : start + step])
-                await asyncio.sleep(0)
+    async with scripted() as server:
+        reader, writer = await server.dial()
+        sent, step = head_of(size), -(-size // pieces)
+        for start in range(0, size, step):
+            writer.write(sent[start : start + step])
+            await asyncio.sleep(0)
 
-            assert (await read_response(reader)).status == status
-
-    run(scenario())
+        assert (await read_response(reader)).status == status
 
 
-def test_pipelined_request_has_the_same_header_limit() -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            reader, writer = await server.dial()
-            writer.write(head_of(HEAD_BYTES_MAX) + head_of(HEAD_BYTES_MAX + 1))
+async def test_pipelined_request_has_the_same_header_limit() -> None:
+    async with scripted() as server:
+        reader, writer = await server.dial()
+        writer.write(head_of(HEAD_BYTES_MAX) + head_of(HEAD_BYTES_MAX + 1))
 
-            assert [(await read_response(reader)).status for _ in range(2)] == [200, 400]
-
-    run(scenario())
+        assert [(await read_response(reader)).status for _ in range(2)] == [200, 400]
 
 
 # ---------------------------------------------------------------- parameters
@@ -106,42 +99,33 @@ def test_pipelined_request_has_the_same_header_limit() -> None:
     ],
     ids=["once more", "two", "alike", "escaped"],
 )
-def test_a_parameter_that_is_given_twice_is_refused_by_name(target: str, names: list[str]) -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            answer = await server.http.get(target)
-            assert server.backend.seen == []
+async def test_a_parameter_that_is_given_twice_is_refused_by_name(target: str, names: list[str]) -> None:
+    async with scripted() as server:
+        answer = await server.http.get(target)
+        assert server.backend.seen == []
 
-        assert answer.status_code == 400
-        assert answer.json()["error"] == "; ".join(f"{name}: is given more than once" for name in names)
-
-    run(scenario())
+    assert answer.status_code == 400
+    assert answer.json()["error"] == "; ".join(f"{name}: is given more than once" for name in names)
 
 
-def test_a_wait_may_be_a_fraction_of_a_second() -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            server.backend.replies[GetTask] = VIEW
-            started = asyncio.get_running_loop().time()
-            answer = await server.http.get(f"{ONE}?wait=0.05")
-            took = asyncio.get_running_loop().time() - started
+async def test_a_wait_may_be_a_fraction_of_a_second() -> None:
+    async with scripted() as server:
+        server.backend.replies[GetTask] = VIEW
+        started = asyncio.get_running_loop().time()
+        answer = await server.http.get(f"{ONE}?wait=0.05")
+        took = asyncio.get_running_loop().time() - started
 
-        assert answer.status_code == 200
-        assert 0.05 <= took < WAIT_S
-
-    run(scenario())
+    assert answer.status_code == 200
+    assert 0.05 <= took < WAIT_S
 
 
 @pytest.mark.parametrize("wait", ["-1", "60.1", "1e1", "nan", "inf", ".5", "1.", "%201"])
-def test_a_wait_that_is_no_number_of_seconds_is_refused(wait: str) -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            answer = await server.http.get(f"{ONE}?wait={wait}")
+async def test_a_wait_that_is_no_number_of_seconds_is_refused(wait: str) -> None:
+    async with scripted() as server:
+        answer = await server.http.get(f"{ONE}?wait={wait}")
 
-        assert answer.status_code == 400
-        assert answer.json()["error"].startswith("wait: ")
-
-    run(scenario())
+    assert answer.status_code == 400
+    assert answer.json()["error"].startswith("wait: ")
 
 
 @pytest.mark.parametrize(
@@ -155,15 +139,12 @@ def test_a_wait_that_is_no_number_of_seconds_is_refused(wait: str) -> None:
         ("queue=mail", "queue"),
     ],
 )
-def test_a_filter_that_no_event_can_pass_is_refused_by_name(query: str, name: str) -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            answer = await handshake(server, f"{EVENTS}?{query}")
+async def test_a_filter_that_no_event_can_pass_is_refused_by_name(query: str, name: str) -> None:
+    async with scripted() as server:
+        answer = await handshake(server, f"{EVENTS}?{query}")
 
-        assert answer.status == 400
-        assert str(json.loads(answer.body)["error"]).startswith(f"{name}: ")
-
-    run(scenario())
+    assert answer.status == 400
+    assert str(json.loads(answer.body)["error"]).startswith(f"{name}: ")
 
 
 # ---------------------------------------------------------------- refusals
@@ -182,45 +163,36 @@ def test_a_filter_that_no_event_can_pass_is_refused_by_name(query: str, name: st
     ],
     ids=["filter", "origin", "name", "key", "path", "handshake", "version"],
 )
-def test_rejected_websocket_gets_the_error_body_and_logs_no_error(
+async def test_rejected_websocket_gets_the_error_body_and_logs_no_error(
     target: str, changed: dict[str, str], status: int, log: StringIO
 ) -> None:
-    async def scenario() -> None:
-        async with scripted(access=Keys() if "authorization" in changed else None) as server:
-            answer = await handshake(server, target, **changed)
-            assert answer.status == status
-            assert answer.headers["content-type"] == "application/json"
-            assert json.loads(answer.body).keys() == {"error", "code", "outcome", "timestamp"}
-            await server.until(lambda: not server.server.connections_held)
-
-    run(scenario())
+    async with scripted(access=Keys() if "authorization" in changed else None) as server:
+        answer = await handshake(server, target, **changed)
+        assert answer.status == status
+        assert answer.headers["content-type"] == "application/json"
+        assert json.loads(answer.body).keys() == {"error", "code", "outcome", "timestamp"}
+        await server.until(lambda: not server.server.connections_held)
     assert [line["event"] for line in lines(log) if line["level"] != "debug"] == []
 
 
-def test_a_stream_that_is_cut_when_the_broker_stops_is_no_error(log: StringIO) -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            reader, writer = await server.dial()
-            sent = [f"{name}: {value}" for name, value in HANDSHAKE.items()]
-            writer.write(request_bytes("GET", EVENTS, b"", *sent))
-            async with asyncio.timeout(WAIT_S):
-                assert b" 101 " in await reader.readuntil(b"\r\n\r\n")
-
-    run(scenario())
+async def test_a_stream_that_is_cut_when_the_broker_stops_is_no_error(log: StringIO) -> None:
+    async with scripted() as server:
+        reader, writer = await server.dial()
+        sent = [f"{name}: {value}" for name, value in HANDSHAKE.items()]
+        writer.write(request_bytes("GET", EVENTS, b"", *sent))
+        async with asyncio.timeout(WAIT_S):
+            assert b" 101 " in await reader.readuntil(b"\r\n\r\n")
     assert [line["event"] for line in lines(log) if line["level"] not in ("debug", "info")] == []
 
 
-def test_a_refused_request_has_a_line_at_debug_without_payload_or_key(log: StringIO) -> None:
-    async def scenario() -> None:
-        async with scripted(access=Keys()) as server:
-            await server.http.post(
-                TASKS,
-                json={"task_type": "", "payload": "secret"},
-                headers={"authorization": "Bearer submit_tasks"},
-            )
-            await server.http.get(TASKS, headers={"authorization": "Bearer secret"})
-
-    run(scenario())
+async def test_a_refused_request_has_a_line_at_debug_without_payload_or_key(log: StringIO) -> None:
+    async with scripted(access=Keys()) as server:
+        await server.http.post(
+            TASKS,
+            json={"task_type": "", "payload": "secret"},
+            headers={"authorization": "Bearer submit_tasks"},
+        )
+        await server.http.get(TASKS, headers={"authorization": "Bearer secret"})
     found = [line for line in lines(log) if line["event"] == "request_refused"]
     assert [(line["code"], line["component"]) for line in found] == [
         ("BAD_REQUEST", "rest"),
@@ -232,48 +204,39 @@ def test_a_refused_request_has_a_line_at_debug_without_payload_or_key(log: Strin
 # ---------------------------------------------------------------- what OpenAPI says
 
 
-def test_openapi_names_the_errors_that_can_happen() -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            paths = (await server.http.get("/openapi.json")).json()["paths"]
-            not_allowed = await server.http.get(f"{TASKS}/batch")
+async def test_openapi_names_the_errors_that_can_happen() -> None:
+    async with scripted() as server:
+        paths = (await server.http.get("/openapi.json")).json()["paths"]
+        not_allowed = await server.http.get(f"{TASKS}/batch")
 
-        operations = {
-            (path, method): operation for path, item in paths.items() for method, operation in item.items()
-        }
-        assert all("500" in each["responses"] for each in operations.values())
-        with_405 = {name for name, each in operations.items() if "405" in each["responses"]}
-        assert with_405 == {(f"{TASKS}/{{task_id}}", method) for method in ("get", "patch", "delete")}
-        assert not_allowed.status_code == 405
-        assert all(
-            ("501" in each["responses"]) == (each.get("x-tq-verb") not in (None, "Ping", "GetHealth"))
-            for each in operations.values()
-        )
-
-    run(scenario())
+    operations = {
+        (path, method): operation for path, item in paths.items() for method, operation in item.items()
+    }
+    assert all("500" in each["responses"] for each in operations.values())
+    with_405 = {name for name, each in operations.items() if "405" in each["responses"]}
+    assert with_405 == {(f"{TASKS}/{{task_id}}", method) for method in ("get", "patch", "delete")}
+    assert not_allowed.status_code == 405
+    assert all(
+        ("501" in each["responses"]) == (each.get("x-tq-verb") not in (None, "Ping", "GetHealth"))
+        for each in operations.values()
+    )
 
 
-def test_swagger_ui_is_served_entirely_by_the_broker() -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            page = await server.http.get("/docs")
-            assets = [await server.http.get(f"/{path}") for path in re.findall(r'"(docs/[^"]+)"', page.text)]
-            assert (await server.http.get("/docs/other.js")).status_code == 404
+async def test_swagger_ui_is_served_entirely_by_the_broker() -> None:
+    async with scripted() as server:
+        page = await server.http.get("/docs")
+        assets = [await server.http.get(f"/{path}") for path in re.findall(r'"(docs/[^"]+)"', page.text)]
+        assert (await server.http.get("/docs/other.js")).status_code == 404
 
-        assert page.headers["content-type"] == "text/html; charset=utf-8"
-        assert page.headers["content-security-policy"].startswith("default-src 'none'")
-        assert [asset.status_code for asset in assets] == [200] * 3
-        assert "//" not in page.text
-
-    run(scenario())
+    assert page.headers["content-type"] == "text/html; charset=utf-8"
+    assert page.headers["content-security-policy"].startswith("default-src 'none'")
+    assert [asset.status_code for asset in assets] == [200] * 3
+    assert "//" not in page.text
 
 
-def test_a_task_id_is_hexadecimal_digits_and_not_whatever_python_reads_as_a_number() -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            answer = await server.http.post(TASKS, json={"task_type": "t", "task_id": "+0_" + "1" * 29})
+async def test_a_task_id_is_hexadecimal_digits_and_not_whatever_python_reads_as_a_number() -> None:
+    async with scripted() as server:
+        answer = await server.http.post(TASKS, json={"task_type": "t", "task_id": "+0_" + "1" * 29})
 
-        assert answer.status_code == 400
-        assert "task_id: should be a UUID" in answer.json()["error"]
-
-    run(scenario())
+    assert answer.status_code == 400
+    assert "task_id: should be a UUID" in answer.json()["error"]

@@ -8,7 +8,7 @@ from datetime import datetime
 import httpx
 import pytest
 
-from tests.integration.broker.api.rest.serving import JSON, TASKS, run, scripted
+from tests.integration.broker.api.rest.serving import JSON, TASKS, scripted
 from tq.broker.api.errors import status_of
 from tq.broker.auth.rate_limit import RateLimiter
 from tq.errors import BY_CODE, OutcomeUnknown, QueueFull, TqError
@@ -32,34 +32,28 @@ def check_shape(answer: httpx.Response) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("kind", BY_CODE.values(), ids=list(BY_CODE))
-def test_every_broker_error_maps_to_its_status(kind: type[TqError]) -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            server.backend.replies[Cancel] = kind("because", retry_after_ms=1_500)
-            answer = await server.http.delete(ONE)
-            assert server.observer.rejections == {kind.code: 1}
+async def test_every_broker_error_maps_to_its_status(kind: type[TqError]) -> None:
+    async with scripted() as server:
+        server.backend.replies[Cancel] = kind("because", retry_after_ms=1_500)
+        answer = await server.http.delete(ONE)
+        assert server.observer.rejections == {kind.code: 1}
 
-        row = status_of(kind())
-        document = check_shape(answer)
-        assert (answer.status_code, document["code"], document["error"]) == (row.http, row.word, "because")
-        assert document["outcome"] == kind.outcome
-        assert answer.headers.get("retry-after") == ("2" if row.http in (429, 503) else None)
-
-    run(scenario())
+    row = status_of(kind())
+    document = check_shape(answer)
+    assert (answer.status_code, document["code"], document["error"]) == (row.http, row.word, "because")
+    assert document["outcome"] == kind.outcome
+    assert answer.headers.get("retry-after") == ("2" if row.http in (429, 503) else None)
 
 
 @pytest.mark.parametrize("path", [TASKS, f"{TASKS}/batch"])
-def test_shortcut_routes_report_errors_the_same_way(path: str) -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            server.backend.replies[Submit] = QueueFull("full", retry_after_ms=3_000)
-            task = {"task_type": "t"}
-            answer = await server.http.post(path, json={"tasks": [task]} if "batch" in path else task)
+async def test_shortcut_routes_report_errors_the_same_way(path: str) -> None:
+    async with scripted() as server:
+        server.backend.replies[Submit] = QueueFull("full", retry_after_ms=3_000)
+        task = {"task_type": "t"}
+        answer = await server.http.post(path, json={"tasks": [task]} if "batch" in path else task)
 
-        assert (answer.status_code, check_shape(answer)["code"]) == (503, "QUEUE_DEPTH_EXCEEDED")
-        assert answer.headers["retry-after"] == "3"
-
-    run(scenario())
+    assert (answer.status_code, check_shape(answer)["code"]) == (503, "QUEUE_DEPTH_EXCEEDED")
+    assert answer.headers["retry-after"] == "3"
 
 
 @pytest.mark.parametrize(
@@ -77,26 +71,20 @@ def test_shortcut_routes_report_errors_the_same_way(path: str) -> None:
         ("GET", "/api/v1/events", 426, "UPGRADE_REQUIRED"),
     ],
 )
-def test_routing_errors_use_the_standard_body(method: str, path: str, status: int, code: str) -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            answer = await server.http.request(method, path)
+async def test_routing_errors_use_the_standard_body(method: str, path: str, status: int, code: str) -> None:
+    async with scripted() as server:
+        answer = await server.http.request(method, path)
 
-        assert (answer.status_code, check_shape(answer)["code"]) == (status, code)
-
-    run(scenario())
+    assert (answer.status_code, check_shape(answer)["code"]) == (status, code)
 
 
 @pytest.mark.parametrize(
     ("path", "allowed"),
     [(TASKS, "GET, POST"), (ONE, "DELETE, GET, PATCH"), (f"{TASKS}/batch", "POST"), ("/livez", "GET")],
 )
-def test_wrong_method_gets_an_allow_header(path: str, allowed: str) -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            assert (await server.http.put(path)).headers["allow"] == allowed
-
-    run(scenario())
+async def test_wrong_method_gets_an_allow_header(path: str, allowed: str) -> None:
+    async with scripted() as server:
+        assert (await server.http.put(path)).headers["allow"] == allowed
 
 
 BAD_BODIES = {
@@ -142,30 +130,24 @@ BAD_BODIES = {
 
 
 @pytest.mark.parametrize("name", BAD_BODIES)
-def test_a_malformed_task_is_refused_with_the_field_at_fault(name: str) -> None:
+async def test_a_malformed_task_is_refused_with_the_field_at_fault(name: str) -> None:
     body, says = BAD_BODIES[name]
 
-    async def scenario() -> None:
-        async with scripted() as server:
-            answer = await server.http.post(TASKS, content=body, headers=JSON)
-            assert server.backend.seen == []
+    async with scripted() as server:
+        answer = await server.http.post(TASKS, content=body, headers=JSON)
+        assert server.backend.seen == []
 
-        assert (answer.status_code, check_shape(answer)["code"]) == (400, "BAD_REQUEST")
-        assert answer.json()["error"].startswith(says)
-
-    run(scenario())
+    assert (answer.status_code, check_shape(answer)["code"]) == (400, "BAD_REQUEST")
+    assert answer.json()["error"].startswith(says)
 
 
-def test_every_wrong_field_is_named_and_no_value_is_repeated() -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            task = {"task_type": SECRET * 30, "payload": SECRET, "queue": [SECRET], SECRET[:9]: 1}
-            text = (await server.http.post(TASKS, json=task)).json()["error"]
+async def test_every_wrong_field_is_named_and_no_value_is_repeated() -> None:
+    async with scripted() as server:
+        task = {"task_type": SECRET * 30, "payload": SECRET, "queue": [SECRET], SECRET[:9]: 1}
+        text = (await server.http.post(TASKS, json=task)).json()["error"]
 
-        assert re.findall(r"(?:^|; )(\w+):", text) == ["task_type", "queue", "payload", SECRET[:9]]
-        assert SECRET not in text
-
-    run(scenario())
+    assert re.findall(r"(?:^|; )(\w+):", text) == ["task_type", "queue", "payload", SECRET[:9]]
+    assert SECRET not in text
 
 
 @pytest.mark.parametrize(
@@ -179,27 +161,21 @@ def test_every_wrong_field_is_named_and_no_value_is_repeated() -> None:
     ids=["none", "text", "form", "gzip"],
 )
 @pytest.mark.parametrize("path", [TASKS, f"{TASKS}/purge"])
-def test_bodies_that_are_not_plain_json_are_refused(path: str, headers: dict[str, str]) -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            answer = await server.http.post(path, content=b'{"status":"completed"}', headers=headers)
+async def test_bodies_that_are_not_plain_json_are_refused(path: str, headers: dict[str, str]) -> None:
+    async with scripted() as server:
+        answer = await server.http.post(path, content=b'{"status":"completed"}', headers=headers)
 
-        assert (answer.status_code, check_shape(answer)["code"]) == (415, "UNSUPPORTED_MEDIA_TYPE")
-
-    run(scenario())
+    assert (answer.status_code, check_shape(answer)["code"]) == (415, "UNSUPPORTED_MEDIA_TYPE")
 
 
-def test_a_write_that_gets_no_answer_in_time_is_unknown_and_a_read_unavailable() -> None:
-    async def scenario() -> None:
-        async with scripted(call_s_max=0.05) as server:
-            server.backend.hold = True
-            write = await server.http.post(TASKS, json={"task_type": "t"})
-            read = await server.http.get("/api/v1/stats")
+async def test_a_write_that_gets_no_answer_in_time_is_unknown_and_a_read_unavailable() -> None:
+    async with scripted(call_s_max=0.05) as server:
+        server.backend.hold = True
+        write = await server.http.post(TASKS, json={"task_type": "t"})
+        read = await server.http.get("/api/v1/stats")
 
-        assert (write.status_code, check_shape(write)["code"]) == (504, "OUTCOME_UNKNOWN")
-        assert (read.status_code, check_shape(read)["code"]) == (503, "BROKER_UNAVAILABLE")
-
-    run(scenario())
+    assert (write.status_code, check_shape(write)["code"]) == (504, "OUTCOME_UNKNOWN")
+    assert (read.status_code, check_shape(read)["code"]) == (503, "BROKER_UNAVAILABLE")
 
 
 @pytest.mark.parametrize(
@@ -211,72 +187,60 @@ def test_a_write_that_gets_no_answer_in_time_is_unknown_and_a_read_unavailable()
     ],
     ids=["add", "remove", "transfer"],
 )
-def test_a_change_of_the_cluster_that_gets_no_answer_in_time_is_unknown(
+async def test_a_change_of_the_cluster_that_gets_no_answer_in_time_is_unknown(
     method: str, path: str, body: object
 ) -> None:
-    async def scenario() -> None:
-        async with scripted(call_s_max=0.05) as server:
-            server.backend.hold = True
-            answer = await server.http.request(method, f"/api/v1/cluster/{path}", json=body)
+    async with scripted(call_s_max=0.05) as server:
+        server.backend.hold = True
+        answer = await server.http.request(method, f"/api/v1/cluster/{path}", json=body)
 
-        assert (answer.status_code, check_shape(answer)["code"]) == (504, "OUTCOME_UNKNOWN")
-
-    run(scenario())
+    assert (answer.status_code, check_shape(answer)["code"]) == (504, "OUTCOME_UNKNOWN")
 
 
 @pytest.mark.parametrize("verb", [Submit, GetStats])
-def test_internal_error_hides_its_details(verb: type[Submit] | type[GetStats]) -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            server.backend.replies[verb] = server.backend.replies[Cancel]  # a reply of another verb
-            if verb is Submit:
-                answer = await server.http.post(TASKS, json={"task_type": "t"})
-            else:
-                answer = await server.http.get("/api/v1/stats")
+async def test_internal_error_hides_its_details(verb: type[Submit] | type[GetStats]) -> None:
+    async with scripted() as server:
+        server.backend.replies[verb] = server.backend.replies[Cancel]  # a reply of another verb
+        if verb is Submit:
+            answer = await server.http.post(TASKS, json={"task_type": "t"})
+        else:
+            answer = await server.http.get("/api/v1/stats")
 
-        assert (answer.status_code, check_shape(answer)["code"]) == (500, "INTERNAL")
-        assert "TaskRef" not in answer.text and "Traceback" not in answer.text
-
-    run(scenario())
+    assert (answer.status_code, check_shape(answer)["code"]) == (500, "INTERNAL")
+    assert "TaskRef" not in answer.text and "Traceback" not in answer.text
 
 
-def test_rate_limits_are_reported_in_headers_and_a_batch_costs_its_size() -> None:
-    async def scenario() -> None:
-        async with scripted(rates=RateLimiter(lambda: 0, per_address=10)) as server:
-            first = await server.http.post(TASKS, json={"task_type": "t"})
-            batch = await server.http.post(f"{TASKS}/batch", json={"tasks": [{"task_type": "t"}] * 9})
-            refused = await server.http.get("/api/v1/stats")
-            probe = await server.http.get("/health")
+async def test_rate_limits_are_reported_in_headers_and_a_batch_costs_its_size() -> None:
+    async with scripted(rates=RateLimiter(lambda: 0, per_address=10)) as server:
+        first = await server.http.post(TASKS, json={"task_type": "t"})
+        batch = await server.http.post(f"{TASKS}/batch", json={"tasks": [{"task_type": "t"}] * 9})
+        refused = await server.http.get("/api/v1/stats")
+        probe = await server.http.get("/health")
 
-        limits = [answer.headers["x-ratelimit-remaining"] for answer in (first, batch, refused)]
-        assert limits == ["9", "0", "0"]
-        assert (refused.status_code, check_shape(refused)["code"]) == (429, "RATE_LIMIT_EXCEEDED")
-        assert (refused.headers["x-ratelimit-limit"], refused.headers["retry-after"]) == ("10", "1")
-        assert int(refused.headers["x-ratelimit-reset"]) >= 1
-        assert probe.status_code == 200
-
-    run(scenario())
+    limits = [answer.headers["x-ratelimit-remaining"] for answer in (first, batch, refused)]
+    assert limits == ["9", "0", "0"]
+    assert (refused.status_code, check_shape(refused)["code"]) == (429, "RATE_LIMIT_EXCEEDED")
+    assert (refused.headers["x-ratelimit-limit"], refused.headers["retry-after"]) == ("10", "1")
+    assert int(refused.headers["x-ratelimit-reset"]) >= 1
+    assert probe.status_code == 200
 
 
 @pytest.mark.parametrize("origin", ["http://evil.example", "null", "http://127.0.0.1:1"])
-def test_pages_of_other_origins_may_change_nothing(origin: str) -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            headers = {"origin": origin}
-            refused = await server.http.post("/api/v1/queues/q/pause", headers=headers)
-            assert server.backend.seen == []
-            own = await server.http.post(
-                "/api/v1/queues/q/pause", headers={"origin": f"http://{server.host}:{server.port}"}
-            )
+async def test_pages_of_other_origins_may_change_nothing(origin: str) -> None:
+    async with scripted() as server:
+        headers = {"origin": origin}
+        refused = await server.http.post("/api/v1/queues/q/pause", headers=headers)
+        assert server.backend.seen == []
+        own = await server.http.post(
+            "/api/v1/queues/q/pause", headers={"origin": f"http://{server.host}:{server.port}"}
+        )
 
-        assert (refused.status_code, check_shape(refused)["code"]) == (403, "PERMISSION_DENIED")
-        assert own.status_code == 200
-
-    run(scenario())
+    assert (refused.status_code, check_shape(refused)["code"]) == (403, "PERMISSION_DENIED")
+    assert own.status_code == 200
 
 
 @pytest.mark.parametrize("place", ["", "tasks[1]."])
-def test_rules_between_fields_are_named_beside_wrong_fields(place: str) -> None:
+async def test_rules_between_fields_are_named_beside_wrong_fields(place: str) -> None:
     task = {
         "task_type": "t",
         "priority": 256,
@@ -289,26 +253,20 @@ def test_rules_between_fields_are_named_beside_wrong_fields(place: str) -> None:
     }
     path, body = (f"{TASKS}/batch", {"tasks": [{"task_type": "t"}, task]}) if place else (TASKS, task)
 
-    async def scenario() -> None:
-        async with scripted() as server:
-            text = (await server.http.post(path, json=body)).json()["error"]
+    async with scripted() as server:
+        text = (await server.http.post(path, json=body)).json()["error"]
 
-        wrong = ["priority", "payload", "schedule_at", "unique_ttl", "retry.delays_seconds"]
-        assert re.findall(r"(?:^|; )(\S+):", text) == [place + name for name in wrong]
-
-    run(scenario())
+    wrong = ["priority", "payload", "schedule_at", "unique_ttl", "retry.delays_seconds"]
+    assert re.findall(r"(?:^|; )(\S+):", text) == [place + name for name in wrong]
 
 
 @pytest.mark.parametrize("path", [TASKS, f"{TASKS}/batch"])
-def test_a_submit_of_unknown_outcome_names_the_ids_that_were_made(path: str) -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            server.backend.replies[Submit] = OutcomeUnknown()
-            task = {"task_type": "t"}
-            answer = await server.http.post(path, json={"tasks": [task, task]} if "batch" in path else task)
+async def test_a_submit_of_unknown_outcome_names_the_ids_that_were_made(path: str) -> None:
+    async with scripted() as server:
+        server.backend.replies[Submit] = OutcomeUnknown()
+        task = {"task_type": "t"}
+        answer = await server.http.post(path, json={"tasks": [task, task]} if "batch" in path else task)
 
-        [submit] = server.backend.seen
-        assert isinstance(submit, Submit)
-        assert answer.json()["task_ids"] == [to_text(each.task_id) for each in submit.tasks]
-
-    run(scenario())
+    [submit] = server.backend.seen
+    assert isinstance(submit, Submit)
+    assert answer.json()["task_ids"] == [to_text(each.task_id) for each in submit.tasks]

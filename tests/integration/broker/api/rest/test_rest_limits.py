@@ -13,7 +13,6 @@ from tests.integration.broker.api.rest.serving import (
     read_response,
     read_to_end,
     request_bytes,
-    run,
     scripted,
 )
 from tests.integration.broker.api.rest.test_rest_reads import VIEW
@@ -41,83 +40,68 @@ def chunk(data: bytes) -> bytes:
 @pytest.mark.parametrize(
     ("path", "bytes_max"), [(TASKS, SUBMIT_BODY_BYTES_MAX), (f"{TASKS}/purge", BODY_BYTES_MAX)]
 )
-def test_a_body_announced_too_large_is_refused_unread(path: str, bytes_max: int) -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            reader, writer = await server.dial()
-            writer.write(request_bytes("POST", path, length=bytes_max + 1))
-            answer = await read_response(reader)
+async def test_a_body_announced_too_large_is_refused_unread(path: str, bytes_max: int) -> None:
+    async with scripted() as server:
+        reader, writer = await server.dial()
+        writer.write(request_bytes("POST", path, length=bytes_max + 1))
+        answer = await read_response(reader)
 
-        assert (answer.status, answer.code) == (413, "PAYLOAD_TOO_LARGE")
-
-    run(scenario())
+    assert (answer.status, answer.code) == (413, "PAYLOAD_TOO_LARGE")
 
 
-def test_endless_body_is_rejected_at_the_limit() -> None:
-    async def scenario() -> None:
-        async with scripted(limits=SHORT) as server:
-            reader, writer = await server.dial()
-            writer.write(request_bytes("POST", f"{TASKS}/purge", b"", *CHUNKED))
-            sent = 0
-            answering = asyncio.ensure_future(read_response(reader))
-            while not answering.done():
-                writer.write(chunk(b" " * 16_384))
-                sent += 16_384
-                await writer.drain()
-                await asyncio.sleep(0)
-            assert (answering.result().status, answering.result().code) == (413, "PAYLOAD_TOO_LARGE")
-            assert server.parts.bodies.held_bytes == 0
+async def test_endless_body_is_rejected_at_the_limit() -> None:
+    async with scripted(limits=SHORT) as server:
+        reader, writer = await server.dial()
+        writer.write(request_bytes("POST", f"{TASKS}/purge", b"", *CHUNKED))
+        sent = 0
+        answering = asyncio.ensure_future(read_response(reader))
+        while not answering.done():
+            writer.write(chunk(b" " * 16_384))
+            sent += 16_384
+            await writer.drain()
+            await asyncio.sleep(0)
+        assert (answering.result().status, answering.result().code) == (413, "PAYLOAD_TOO_LARGE")
+        assert server.parts.bodies.held_bytes == 0
 
-            await server.until(lambda: server.server.connections_held == 0)
-
-    run(scenario())
+        await server.until(lambda: server.server.connections_held == 0)
 
 
-def test_the_largest_payload_passes_and_one_byte_more_does_not() -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            largest = await server.http.post(
-                TASKS, json={"task_type": "t", "payload_json": "x" * (PAYLOAD_BYTES_MAX - 2)}
-            )
-            over = await server.http.post(
-                TASKS, json={"task_type": "t", "payload_json": "x" * (PAYLOAD_BYTES_MAX - 1)}
-            )
+async def test_the_largest_payload_passes_and_one_byte_more_does_not() -> None:
+    async with scripted() as server:
+        largest = await server.http.post(
+            TASKS, json={"task_type": "t", "payload_json": "x" * (PAYLOAD_BYTES_MAX - 2)}
+        )
+        over = await server.http.post(
+            TASKS, json={"task_type": "t", "payload_json": "x" * (PAYLOAD_BYTES_MAX - 1)}
+        )
 
-        assert largest.status_code == 201
-        assert (over.status_code, over.json()["code"]) == (413, "PAYLOAD_TOO_LARGE")
-
-    run(scenario())
+    assert largest.status_code == 201
+    assert (over.status_code, over.json()["code"]) == (413, "PAYLOAD_TOO_LARGE")
 
 
-def test_all_bodies_together_are_bounded() -> None:
-    async def scenario() -> None:
-        async with scripted(bodies=BodyReader(total_bytes_max=100_000)) as server:
-            reader, writer = await server.dial()
-            writer.write(request_bytes("POST", TASKS, b" " * 90_000, length=1_000_000))
-            await server.until(lambda: server.parts.bodies.held_bytes == 90_000)
+async def test_all_bodies_together_are_bounded() -> None:
+    async with scripted(bodies=BodyReader(total_bytes_max=100_000)) as server:
+        reader, writer = await server.dial()
+        writer.write(request_bytes("POST", TASKS, b" " * 90_000, length=1_000_000))
+        await server.until(lambda: server.parts.bodies.held_bytes == 90_000)
 
-            refused = await server.http.post(TASKS, content=b" " * 20_000)
-            writer.transport.abort()
-            await server.until(lambda: not server.parts.bodies.held_bytes)
-            passed = await server.http.post(TASKS, json={"task_type": "t"})
+        refused = await server.http.post(TASKS, content=b" " * 20_000)
+        writer.transport.abort()
+        await server.until(lambda: not server.parts.bodies.held_bytes)
+        passed = await server.http.post(TASKS, json={"task_type": "t"})
 
-        assert (refused.status_code, refused.json()["code"]) == (503, "BROKER_UNAVAILABLE")
-        assert passed.status_code == 201
-
-    run(scenario())
+    assert (refused.status_code, refused.json()["code"]) == (503, "BROKER_UNAVAILABLE")
+    assert passed.status_code == 201
 
 
-def test_a_head_without_end_is_refused() -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            reader, writer = await server.dial()
-            writer.write(b"GET / HTTP/1.1\r\n" + b"X-Filler: y\r\n" * 10_000)
-            answer = await read_response(reader)
+async def test_a_head_without_end_is_refused() -> None:
+    async with scripted() as server:
+        reader, writer = await server.dial()
+        writer.write(b"GET / HTTP/1.1\r\n" + b"X-Filler: y\r\n" * 10_000)
+        answer = await read_response(reader)
 
-            assert (answer.status, answer.code) == (400, "BAD_REQUEST")
-            writer.close()
-
-    run(scenario())
+        assert (answer.status, answer.code) == (400, "BAD_REQUEST")
+        writer.close()
 
 
 # ---------------------------------------------------------------- times
@@ -133,18 +117,15 @@ def test_a_head_without_end_is_refused() -> None:
     ],
     ids=["method", "head", "body", "large body"],
 )
-def test_incomplete_request_times_out_with_408(sent: bytes) -> None:
-    async def scenario() -> None:
-        async with scripted(limits=SHORT) as server:
-            reader, writer = await server.dial()
-            writer.write(sent)
-            answer = await read_response(reader)
+async def test_incomplete_request_times_out_with_408(sent: bytes) -> None:
+    async with scripted(limits=SHORT) as server:
+        reader, writer = await server.dial()
+        writer.write(sent)
+        answer = await read_response(reader)
 
-            assert (answer.status, answer.code) == (408, "REQUEST_TIMEOUT")
-            assert await read_to_end(reader) == b""
-            await server.until(lambda: server.server.connections_held == 0)
-
-    run(scenario())
+        assert (answer.status, answer.code) == (408, "REQUEST_TIMEOUT")
+        assert await read_to_end(reader) == b""
+        await server.until(lambda: server.server.connections_held == 0)
 
 
 @pytest.mark.parametrize(
@@ -152,68 +133,54 @@ def test_incomplete_request_times_out_with_408(sent: bytes) -> None:
     [request_bytes("POST", TASKS, b"{", length=9), request_bytes("POST", TASKS, b"", *CHUNKED) + b"9\r\n{"],
     ids=["length", "chunks"],
 )
-def test_sweep_tolerates_a_closed_connection(sent: bytes) -> None:
+async def test_sweep_tolerates_a_closed_connection(sent: bytes) -> None:
     """A sweep looks at its connections in slices, and may come to one that has gone since it began."""
 
-    async def scenario() -> None:
-        async with scripted() as server:
-            _, writer = await server.dial()
-            writer.write(sent)
-            await server.until(lambda: server.server.connections_held)
-            (connection,) = server.server.state.connections
-            assert isinstance(connection, HttpConnection)
-            await server.until(lambda: connection.phase is Phase.BODY)
-            writer.transport.abort()
-            await server.until(lambda: not server.server.connections_held)
+    async with scripted() as server:
+        _, writer = await server.dial()
+        writer.write(sent)
+        await server.until(lambda: server.server.connections_held)
+        (connection,) = server.server.state.connections
+        assert isinstance(connection, HttpConnection)
+        await server.until(lambda: connection.phase is Phase.BODY)
+        writer.transport.abort()
+        await server.until(lambda: not server.server.connections_held)
 
-            for now_ms in (FAR_MS, 2 * FAR_MS, 3 * FAR_MS):
-                connection.sweep(now_ms)
-
-    run(scenario())
+        for now_ms in (FAR_MS, 2 * FAR_MS, 3 * FAR_MS):
+            connection.sweep(now_ms)
 
 
-def test_trickled_headers_time_out() -> None:
-    async def scenario() -> None:
-        async with scripted(limits=SHORT) as server:
-            reader, writer = await server.dial()
-            answering = asyncio.ensure_future(read_response(reader))
-            for byte in request_bytes("GET", "/livez", b"", "X-Filler: " + "y" * 10_000):
-                if answering.done():
-                    break
-                writer.write(bytes([byte]))
-                await asyncio.sleep(0.005)
+async def test_trickled_headers_time_out() -> None:
+    async with scripted(limits=SHORT) as server:
+        reader, writer = await server.dial()
+        answering = asyncio.ensure_future(read_response(reader))
+        for byte in request_bytes("GET", "/livez", b"", "X-Filler: " + "y" * 10_000):
+            if answering.done():
+                break
+            writer.write(bytes([byte]))
+            await asyncio.sleep(0.005)
 
-            assert (await answering).status == 408
-
-    run(scenario())
+        assert (await answering).status == 408
 
 
-def test_a_connection_that_says_nothing_is_closed() -> None:
-    async def scenario() -> None:
-        async with scripted(limits=SHORT) as server:
-            reader, _ = await server.dial()
+async def test_a_connection_that_says_nothing_is_closed() -> None:
+    async with scripted(limits=SHORT) as server:
+        reader, _ = await server.dial()
 
-            assert await read_to_end(reader) == b""
-
-    run(scenario())
+        assert await read_to_end(reader) == b""
 
 
-def test_client_that_does_not_read_is_disconnected() -> None:
-    async def scenario() -> None:
-        async with scripted(limits=SHORT) as server:
-            page = server.backend.replies[ListTasks]
-            assert isinstance(page, TaskPage)
-            server.backend.replies[ListTasks] = page._replace(
-                tasks=(VIEW._replace(error="x" * 10_000),) * 1_000
-            )
-            _, writer = await server.dial()
-            writer.transport.pause_reading()  # type: ignore[attr-defined]
-            writer.write(request_bytes("GET", TASKS))
+async def test_client_that_does_not_read_is_disconnected() -> None:
+    async with scripted(limits=SHORT) as server:
+        page = server.backend.replies[ListTasks]
+        assert isinstance(page, TaskPage)
+        server.backend.replies[ListTasks] = page._replace(tasks=(VIEW._replace(error="x" * 10_000),) * 1_000)
+        _, writer = await server.dial()
+        writer.transport.pause_reading()  # type: ignore[attr-defined]
+        writer.write(request_bytes("GET", TASKS))
 
-            await server.until(lambda: server.backend.seen)
-            await server.until(lambda: server.server.connections_held == 0)
-
-    run(scenario())
+        await server.until(lambda: server.backend.seen)
+        await server.until(lambda: server.server.connections_held == 0)
 
 
 # ---------------------------------------------------------------- one request after the other
@@ -226,31 +193,25 @@ async def answers_to(server: ScriptedServer, sent: bytes, count: int) -> list[tu
     return [(answer.status, answer.body) for answer in found]
 
 
-def test_pipelined_requests_are_served_in_order() -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            sent = [request_bytes("GET", path) for path in ("/livez", "/nothing", "/readyz", "/metrics")]
-            found = await answers_to(server, b"".join(sent), 4)
+async def test_pipelined_requests_are_served_in_order() -> None:
+    async with scripted() as server:
+        sent = [request_bytes("GET", path) for path in ("/livez", "/nothing", "/readyz", "/metrics")]
+        found = await answers_to(server, b"".join(sent), 4)
 
-            assert [status for status, _ in found] == [200, 404, 200, 200]
-
-    run(scenario())
+        assert [status for status, _ in found] == [200, 404, 200, 200]
 
 
-def test_request_received_during_another_waits_its_turn() -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            server.backend.hold = True
-            reader, writer = await server.dial()
-            writer.write(request_bytes("POST", "/api/v1/queues/q/resume"))
-            await server.until(lambda: server.backend.held)
-            writer.write(request_bytes("GET", "/nothing") + request_bytes("GET", "/metrics"))
-            await writer.drain()
-            server.backend.release()
+async def test_request_received_during_another_waits_its_turn() -> None:
+    async with scripted() as server:
+        server.backend.hold = True
+        reader, writer = await server.dial()
+        writer.write(request_bytes("POST", "/api/v1/queues/q/resume"))
+        await server.until(lambda: server.backend.held)
+        writer.write(request_bytes("GET", "/nothing") + request_bytes("GET", "/metrics"))
+        await writer.drain()
+        server.backend.release()
 
-            assert [(await read_response(reader)).status for _ in range(3)] == [200, 404, 200]
-
-    run(scenario())
+        assert [(await read_response(reader)).status for _ in range(3)] == [200, 404, 200]
 
 
 REQUESTS = {
@@ -268,7 +229,7 @@ REQUESTS = {
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-def test_a_request_in_one_piece_is_answered_like_the_same_in_two(name: str) -> None:
+async def test_a_request_in_one_piece_is_answered_like_the_same_in_two(name: str) -> None:
     sent = REQUESTS[name]
     body_at = sent.index(b"\r\n\r\n") + 4
 
@@ -288,14 +249,11 @@ def test_a_request_in_one_piece_is_answered_like_the_same_in_two(name: str) -> N
         seen, server.backend.seen = server.backend.seen, []
         return sorted(line for line in head.lower().split(b"\r\n") if not line.startswith(b"date")), seen
 
-    async def scenario() -> None:
-        async with scripted() as server:
-            whole = await ask(server, sent)
-            assert whole == await ask(server, sent[:10], sent[10:])
-            if body_at < len(sent):
-                assert whole == await ask(server, sent[:body_at], sent[body_at:])
-
-    run(scenario())
+    async with scripted() as server:
+        whole = await ask(server, sent)
+        assert whole == await ask(server, sent[:10], sent[10:])
+        if body_at < len(sent):
+            assert whole == await ask(server, sent[:body_at], sent[body_at:])
 
 
 AMBIGUOUS = {
@@ -310,21 +268,18 @@ AMBIGUOUS = {
 
 
 @pytest.mark.parametrize("name", AMBIGUOUS)
-def test_ambiguous_framing_is_rejected(name: str) -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            host = [] if name == "no host" else ["Host: x"]
-            head = [f"POST {TASKS} HTTP/1.1", *host, "Content-Type: application/json", *AMBIGUOUS[name]]
-            smuggled = request_bytes("POST", "/api/v1/queues/q/pause")
-            reader, writer = await server.dial()
-            writer.write("\r\n".join([*head, "", ""]).encode() + TASK + smuggled)
-            answer = await read_response(reader)
+async def test_ambiguous_framing_is_rejected(name: str) -> None:
+    async with scripted() as server:
+        host = [] if name == "no host" else ["Host: x"]
+        head = [f"POST {TASKS} HTTP/1.1", *host, "Content-Type: application/json", *AMBIGUOUS[name]]
+        smuggled = request_bytes("POST", "/api/v1/queues/q/pause")
+        reader, writer = await server.dial()
+        writer.write("\r\n".join([*head, "", ""]).encode() + TASK + smuggled)
+        answer = await read_response(reader)
 
-            assert (400 <= answer.status < 500) or answer.status == 501
-            assert await read_to_end(reader) == b""
-            assert [verb for verb in server.backend.seen if type(verb) in (PauseQueue, Submit)] == []
-
-    run(scenario())
+        assert (400 <= answer.status < 500) or answer.status == 501
+        assert await read_to_end(reader) == b""
+        assert [verb for verb in server.backend.seen if type(verb) in (PauseQueue, Submit)] == []
 
 
 @pytest.mark.parametrize(
@@ -341,42 +296,33 @@ def test_ambiguous_framing_is_rejected(name: str) -> None:
     ],
     ids=["tls", "resp", "http/2", "http/0.9", "nothing", "half a websocket", "post as a websocket"],
 )
-def test_non_http_input_is_rejected(sent: bytes) -> None:
-    async def scenario() -> None:
-        async with scripted(limits=SHORT) as server:
-            reader, writer = await server.dial()
-            writer.write(sent)
-            text = await read_to_end(reader)
+async def test_non_http_input_is_rejected(sent: bytes) -> None:
+    async with scripted(limits=SHORT) as server:
+        reader, writer = await server.dial()
+        writer.write(sent)
+        text = await read_to_end(reader)
 
-            assert text == b"" or 400 <= int(text.split()[1]) < 500, text
-            assert (await server.http.get("/api/v1/stats")).status_code == 200
-            assert [type(verb) for verb in server.backend.seen] == [GetStats]
-
-    run(scenario())
+        assert text == b"" or 400 <= int(text.split()[1]) < 500, text
+        assert (await server.http.get("/api/v1/stats")).status_code == 200
+        assert [type(verb) for verb in server.backend.seen] == [GetStats]
 
 
-def test_response_is_json_with_nosniff() -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            answer = await server.http.get("/api/v1/stats")
+async def test_response_is_json_with_nosniff() -> None:
+    async with scripted() as server:
+        answer = await server.http.get("/api/v1/stats")
 
-        assert json.loads(answer.content)
-        assert answer.headers["x-content-type-options"] == "nosniff"
-        assert "server" not in answer.headers and "date" in answer.headers
-
-    run(scenario())
+    assert json.loads(answer.content)
+    assert answer.headers["x-content-type-options"] == "nosniff"
+    assert "server" not in answer.headers and "date" in answer.headers
 
 
-def test_a_body_in_a_million_pieces_is_refused_after_some_thousand() -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            reader, writer = await server.dial()
-            writer.write(request_bytes("POST", TASKS, b"", *CHUNKED) + chunk(b" ") * 100_000)
-            answer = await read_response(reader)
-            assert answer.status == 400
-            assert b"chunks of 1 bytes; send larger ones" in answer.body
-
-    run(scenario())
+async def test_a_body_in_a_million_pieces_is_refused_after_some_thousand() -> None:
+    async with scripted() as server:
+        reader, writer = await server.dial()
+        writer.write(request_bytes("POST", TASKS, b"", *CHUNKED) + chunk(b" ") * 100_000)
+        answer = await read_response(reader)
+        assert answer.status == 400
+        assert b"chunks of 1 bytes; send larger ones" in answer.body
 
 
 CHUNKED_SUBMIT = request_bytes("POST", TASKS, b"", *CHUNKED) + chunk(TASK)
@@ -390,48 +336,36 @@ UNUSUAL_SUBMITS = {
 
 
 @pytest.mark.parametrize("name", UNUSUAL_SUBMITS)
-def test_unusual_valid_request_is_served_and_keeps_the_connection(name: str) -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            reader, writer = await server.dial()
-            for _ in range(2):
-                writer.write(UNUSUAL_SUBMITS[name])
-                assert (await read_response(reader)).status == 201
-
-    run(scenario())
-
-
-def test_continue_is_sent_before_the_body_arrives() -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            reader, writer = await server.dial()
-            writer.write(request_bytes("POST", TASKS, b"", "Expect: 100-continue", length=len(TASK)))
-            assert (await read_response(reader)).status == 100
-            writer.write(TASK)
+async def test_unusual_valid_request_is_served_and_keeps_the_connection(name: str) -> None:
+    async with scripted() as server:
+        reader, writer = await server.dial()
+        for _ in range(2):
+            writer.write(UNUSUAL_SUBMITS[name])
             assert (await read_response(reader)).status == 201
 
-    run(scenario())
+
+async def test_continue_is_sent_before_the_body_arrives() -> None:
+    async with scripted() as server:
+        reader, writer = await server.dial()
+        writer.write(request_bytes("POST", TASKS, b"", "Expect: 100-continue", length=len(TASK)))
+        assert (await read_response(reader)).status == 100
+        writer.write(TASK)
+        assert (await read_response(reader)).status == 201
 
 
-def test_pipelining_after_a_chunked_body_closes_after_the_first_response() -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            reader, writer = await server.dial()
-            writer.write(UNUSUAL_SUBMITS["chunked"] + REQUESTS["get"])
-            first = await read_response(reader)
+async def test_pipelining_after_a_chunked_body_closes_after_the_first_response() -> None:
+    async with scripted() as server:
+        reader, writer = await server.dial()
+        writer.write(UNUSUAL_SUBMITS["chunked"] + REQUESTS["get"])
+        first = await read_response(reader)
 
-            assert (first.status, first.headers["connection"]) == (201, "close")
-            assert await read_to_end(reader) == b""
-            assert [type(request) for request in server.backend.seen] == [Submit]
-
-    run(scenario())
+        assert (first.status, first.headers["connection"]) == (201, "close")
+        assert await read_to_end(reader) == b""
+        assert [type(request) for request in server.backend.seen] == [Submit]
 
 
-def test_endless_trailer_is_rejected() -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            reader, writer = await server.dial()
-            writer.write(CHUNKED_SUBMIT + b"0\r\nX-Filler: " + b"y" * 1_000_000)
-            assert b"trailers are larger" in (await read_response(reader)).body
-
-    run(scenario())
+async def test_endless_trailer_is_rejected() -> None:
+    async with scripted() as server:
+        reader, writer = await server.dial()
+        writer.write(CHUNKED_SUBMIT + b"0\r\nX-Filler: " + b"y" * 1_000_000)
+        assert b"trailers are larger" in (await read_response(reader)).body

@@ -7,20 +7,18 @@ import re
 
 import jsonschema_rs
 import pytest
+import uvloop
 
-from tests.integration.broker.api.rest.serving import run, scripted
+from tests.integration.broker.api.rest.serving import scripted
 
 
 @pytest.fixture(scope="module")
 def document():
-    found = {}
-
     async def read():
         async with scripted() as server:
-            found.update((await server.http.get("/openapi.json")).json())
+            return (await server.http.get("/openapi.json")).json()
 
-    run(read())
-    return found
+    return uvloop.run(read())
 
 
 def described_default(field):

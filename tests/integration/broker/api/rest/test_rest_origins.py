@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.integration.broker.api.rest.serving import run, scripted
+from tests.integration.broker.api.rest.serving import scripted
 from tests.integration.broker.api.rest.test_rest_access import Keys
 from tq.broker.auth.permissions import Permission
 
@@ -20,44 +20,32 @@ def page_at(host: str) -> dict[str, str]:
 @pytest.mark.parametrize(
     "host", ["evil.example", "evil.example:8080", "localhost.evil.example", "127.0.0.1.evil.example"]
 )
-def test_rebindable_host_name_is_rejected(host: str) -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            refused = await server.http.post(PAUSE, headers=page_at(host))
-            assert server.backend.seen == []
-            program = await server.http.post(PAUSE, headers={"host": host})
+async def test_rebindable_host_name_is_rejected(host: str) -> None:
+    async with scripted() as server:
+        refused = await server.http.post(PAUSE, headers=page_at(host))
+        assert server.backend.seen == []
+        program = await server.http.post(PAUSE, headers={"host": host})
 
-        assert (refused.status_code, refused.json()["code"]) == (403, "PERMISSION_DENIED")
-        assert "localhost" in refused.json()["error"] and "auth.enabled" in refused.json()["error"]
-        assert program.status_code == 200
-
-    run(scenario())
+    assert (refused.status_code, refused.json()["code"]) == (403, "PERMISSION_DENIED")
+    assert "localhost" in refused.json()["error"] and "auth.enabled" in refused.json()["error"]
+    assert program.status_code == 200
 
 
 @pytest.mark.parametrize("host", ["localhost:8080", "tq.localhost", "127.0.0.1", "[::1]:8080", "LOCALHOST"])
-def test_localhost_and_ip_addresses_are_accepted(host: str) -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            assert (await server.http.post(PAUSE, headers=page_at(host))).status_code == 200
-
-    run(scenario())
+async def test_localhost_and_ip_addresses_are_accepted(host: str) -> None:
+    async with scripted() as server:
+        assert (await server.http.post(PAUSE, headers=page_at(host))).status_code == 200
 
 
-def test_with_keys_a_page_may_have_any_name() -> None:
-    async def scenario() -> None:
-        async with scripted(access=Keys()) as server:
-            headers = page_at("tq.example") | {"authorization": f"Bearer {Permission.ADMIN}"}
-            assert (await server.http.post(PAUSE, headers=headers)).status_code == 200
-
-    run(scenario())
+async def test_with_keys_a_page_may_have_any_name() -> None:
+    async with scripted(access=Keys()) as server:
+        headers = page_at("tq.example") | {"authorization": f"Bearer {Permission.ADMIN}"}
+        assert (await server.http.post(PAUSE, headers=headers)).status_code == 200
 
 
-def test_an_origin_that_is_no_address_is_refused() -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            assert (await server.http.post(PAUSE, headers={"origin": "http://["})).status_code == 403
-
-    run(scenario())
+async def test_an_origin_that_is_no_address_is_refused() -> None:
+    async with scripted() as server:
+        assert (await server.http.post(PAUSE, headers={"origin": "http://["})).status_code == 403
 
 
 @pytest.mark.parametrize(
@@ -71,25 +59,17 @@ def test_an_origin_that_is_no_address_is_refused() -> None:
         ("http://rebound.example", {"x-forwarded-host": "rebound.example"}, 403),
     ],
 )
-def test_the_origin_must_match_the_host_that_a_proxy_passes_on(origin, headers, status) -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            assert (
-                await server.http.post(PAUSE, headers={"origin": origin, **headers})
-            ).status_code == status
-
-    run(scenario())
+async def test_the_origin_must_match_the_host_that_a_proxy_passes_on(origin, headers, status) -> None:
+    async with scripted() as server:
+        assert (await server.http.post(PAUSE, headers={"origin": origin, **headers})).status_code == status
 
 
 @pytest.mark.parametrize("prefix", ["tq", "//other.example", "/a/../b", '/"><b>', "/" + "a" * 200])
-def test_an_invalid_prefix_is_named_on_pages_and_does_not_fail_a_submit(prefix) -> None:
-    async def scenario() -> None:
-        async with scripted() as server:
-            headers = {"x-forwarded-prefix": prefix}
-            for path in ("/", "/openapi.json"):
-                page = await server.http.get(path, headers=headers)
-                assert page.status_code == 400 and "X-Forwarded-Prefix" in page.json()["error"]
-            submitted = await server.http.post("/api/v1/tasks", json={"task_type": "a"}, headers=headers)
-            assert submitted.headers["location"].startswith("/api/v1/tasks/")
-
-    run(scenario())
+async def test_an_invalid_prefix_is_named_on_pages_and_does_not_fail_a_submit(prefix) -> None:
+    async with scripted() as server:
+        headers = {"x-forwarded-prefix": prefix}
+        for path in ("/", "/openapi.json"):
+            page = await server.http.get(path, headers=headers)
+            assert page.status_code == 400 and "X-Forwarded-Prefix" in page.json()["error"]
+        submitted = await server.http.post("/api/v1/tasks", json={"task_type": "a"}, headers=headers)
+        assert submitted.headers["location"].startswith("/api/v1/tasks/")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from urllib.parse import quote
 
-from tests.integration.broker.api.rest.serving import run, running
+from tests.integration.broker.api.rest.serving import running
 from tests.integration.broker.api.rest.test_rest_overview import failed, get
 from tests.support.json_schemas import conforming
 from tq.json_views.stats import TIMINGS
@@ -21,28 +21,25 @@ INVALID = {
 }
 
 
-def test_search_and_timings(tmp_path):
+async def test_search_and_timings(tmp_path):
     text = "50% & <b>'; --"
 
-    async def scenario():
-        async with running(tmp_path) as broker:
-            ids = [await broker.submit(payload_json={"note": text}) for _ in range(2)]
-            await failed(broker, "boom")
+    async with running(tmp_path) as broker:
+        ids = [await broker.submit(payload_json={"note": text}) for _ in range(2)]
+        await failed(broker, "boom")
 
-            first = await get(broker, f"/search?text={quote(text)}&limit=1&since=2001-01-01T00:00:00Z")
-            second = await get(broker, f"/search?text={quote(text)}&cursor={first['next_cursor']}")
-            assert [task["task_id"] for task in first["tasks"] + second["tasks"]] == ids[::-1]
-            assert conforming(SEARCH_PAGE, second)["tasks"][0]["arguments"] == f'{{"note": "{text}"}}'
-            assert second["next_cursor"] is None
-            assert (await get(broker, "/search?until=2001-01-01T00:00:00Z"))["tasks"] == []
+        first = await get(broker, f"/search?text={quote(text)}&limit=1&since=2001-01-01T00:00:00Z")
+        second = await get(broker, f"/search?text={quote(text)}&cursor={first['next_cursor']}")
+        assert [task["task_id"] for task in first["tasks"] + second["tasks"]] == ids[::-1]
+        assert conforming(SEARCH_PAGE, second)["tasks"][0]["arguments"] == f'{{"note": "{text}"}}'
+        assert second["next_cursor"] is None
+        assert (await get(broker, "/search?until=2001-01-01T00:00:00Z"))["tasks"] == []
 
-            listed = (await get(broker, "/tasks?status=pending&with_arguments=true"))["tasks"]
-            assert listed[0]["arguments"] == second["tasks"][0]["arguments"]
-            (timings,) = conforming(TIMINGS, await get(broker, "/timings?minutes=5"))["task_types"]
-            assert (timings["task_type"], timings["error_rate"]) == ("t", 1)
+        listed = (await get(broker, "/tasks?status=pending&with_arguments=true"))["tasks"]
+        assert listed[0]["arguments"] == second["tasks"][0]["arguments"]
+        (timings,) = conforming(TIMINGS, await get(broker, "/timings?minutes=5"))["task_types"]
+        assert (timings["task_type"], timings["error_rate"]) == ("t", 1)
 
-            for path, cause in INVALID.items():
-                answer = await broker.http.get(f"/api/v1{path}")
-                assert (answer.status_code, cause in answer.json()["error"]) == (400, True), answer.text
-
-    run(scenario())
+        for path, cause in INVALID.items():
+            answer = await broker.http.get(f"/api/v1{path}")
+            assert (answer.status_code, cause in answer.json()["error"]) == (400, True), answer.text

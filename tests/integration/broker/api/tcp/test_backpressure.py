@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.integration.broker.api.serving import run, serving
+from tests.integration.broker.api.serving import serving
 from tq.broker.admission.limits import Limits
 from tq.broker.backend import PacedPeer
 from tq.ids import new_id
@@ -10,25 +10,22 @@ from tq.messages import Deliver, Register, Submit
 from tq.task import TaskSpec
 
 
-def test_a_peer_that_does_not_read_is_behind_until_it_has() -> None:
-    async def scenario() -> None:
-        async with serving(Limits(out_high_bytes=64 * 1024, out_low_bytes=1024)) as here:
-            worker, client = await here.dial("worker"), await here.dial()
-            await worker.ask(Register(new_id(), "w", ("default",), ("t",), 16))
-            [connection] = here.backend.workers
-            assert isinstance(connection, PacedPeer)
-            assert not connection.is_behind
-            worker.stop_reading()
-            tasks = tuple(TaskSpec(new_id(), "t", bytes(1024 * 1024)) for _ in range(15))
-            await client.ask(Submit(tasks))
-            await here.until(lambda: connection.is_behind)
+async def test_a_peer_that_does_not_read_is_behind_until_it_has() -> None:
+    async with serving(Limits(out_high_bytes=64 * 1024, out_low_bytes=1024)) as here:
+        worker, client = await here.dial("worker"), await here.dial()
+        await worker.ask(Register(new_id(), "w", ("default",), ("t",), 16))
+        [connection] = here.backend.workers
+        assert isinstance(connection, PacedPeer)
+        assert not connection.is_behind
+        worker.stop_reading()
+        tasks = tuple(TaskSpec(new_id(), "t", bytes(1024 * 1024)) for _ in range(15))
+        await client.ask(Submit(tasks))
+        await here.until(lambda: connection.is_behind)
 
-            worker.resume_reading()
-            delivered = 0
-            while delivered < len(tasks):
-                push = await worker.next_push()
-                assert isinstance(push, Deliver)
-                delivered += len(push.tasks)
-            await here.until(lambda: not connection.is_behind)
-
-    run(scenario())
+        worker.resume_reading()
+        delivered = 0
+        while delivered < len(tasks):
+            push = await worker.next_push()
+            assert isinstance(push, Deliver)
+            delivered += len(push.tasks)
+        await here.until(lambda: not connection.is_behind)

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from tests.integration.broker.api.serving import WAIT_S, ProtocolClient, Serving, run, serving
+from tests.integration.broker.api.serving import WAIT_S, ProtocolClient, Serving, serving
 from tq.broker.admission.limits import Limits
 from tq.broker.api.tcp import server
 from tq.errors import BrokerUnavailable, TooManyConnections
@@ -18,68 +18,57 @@ from tq.protocol.events import CloseReceived
 from tq.task import TaskSpec, TaskView
 
 
-def test_excess_connection_gets_the_limit_and_the_others_stay_open() -> None:
-    async def scenario() -> None:
-        async with serving(Limits(connections_max=2)) as here:
-            first, second = await here.dial(), await here.dial()
-            reader, writer = await here.connect_raw()
-            core = Connection(Role.PEER)
-            core.start_hello("client")
-            writer.write(core.data_to_send())
+async def test_excess_connection_gets_the_limit_and_the_others_stay_open() -> None:
+    async with serving(Limits(connections_max=2)) as here:
+        first, second = await here.dial(), await here.dial()
+        reader, writer = await here.connect_raw()
+        core = Connection(Role.PEER)
+        core.start_hello("client")
+        writer.write(core.data_to_send())
 
-            (closed,) = core.receive(await reader.read(-1))
+        (closed,) = core.receive(await reader.read(-1))
 
-            assert isinstance(closed, CloseReceived)
-            assert isinstance(closed.error, TooManyConnections)
-            writer.close()
-            assert await first.ask(Ping()) == await second.ask(Ping()) == Done()
-            await first.hang_up()
-            await here.until(lambda: here.observer.connections_open == 1)
-            assert await (await here.dial()).ask(Ping()) == Done()
-
-    run(scenario())
+        assert isinstance(closed, CloseReceived)
+        assert isinstance(closed.error, TooManyConnections)
+        writer.close()
+        assert await first.ask(Ping()) == await second.ask(Ping()) == Done()
+        await first.hang_up()
+        await here.until(lambda: here.observer.connections_open == 1)
+        assert await (await here.dial()).ask(Ping()) == Done()
 
 
-def test_only_connections_without_a_hello_are_evicted(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_only_connections_without_a_hello_are_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "EVICTABLE_MS", 0)
 
-    async def scenario() -> None:
-        async with serving(Limits(connections_max=3)) as here:
-            first = await here.dial()
-            silent = [await here.connect_raw() for _ in range(2)]
-            silent[1][1].write(b"\0\0")
-            await here.until(lambda: here.observer.connections_open == 3)
-            others = [await here.dial() for _ in range(2)]
+    async with serving(Limits(connections_max=3)) as here:
+        first = await here.dial()
+        silent = [await here.connect_raw() for _ in range(2)]
+        silent[1][1].write(b"\0\0")
+        await here.until(lambda: here.observer.connections_open == 3)
+        others = [await here.dial() for _ in range(2)]
 
-            for reader, _ in silent:
-                with suppress(ConnectionResetError):
-                    assert await reader.read(-1) == b""
-            for peer in (first, *others):
-                assert await peer.ask(Ping()) == Done()
-            assert here.observer.connections_closed["made_room"] == 2
-            told, _ = await here.connect_raw()
-            assert await told.read(-1), "nobody is silent any more"
-
-    run(scenario())
+        for reader, _ in silent:
+            with suppress(ConnectionResetError):
+                assert await reader.read(-1) == b""
+        for peer in (first, *others):
+            assert await peer.ask(Ping()) == Done()
+        assert here.observer.connections_closed["made_room"] == 2
+        told, _ = await here.connect_raw()
+        assert await told.read(-1), "nobody is silent any more"
 
 
-def test_rejections_over_their_limit_are_aborted() -> None:
-    async def scenario() -> None:
-        async with serving(Limits(connections_max=1, refusals_max=1, linger_ms=int(WAIT_S * 1000))) as here:
-            kept = await here.dial()
-            told, _ = await here.connect_raw()
-            assert await told.read(-1)
-            dropped, _ = await here.connect_raw()
+async def test_rejections_over_their_limit_are_aborted() -> None:
+    async with serving(Limits(connections_max=1, refusals_max=1, linger_ms=int(WAIT_S * 1000))) as here:
+        kept = await here.dial()
+        told, _ = await here.connect_raw()
+        assert await told.read(-1)
+        dropped, _ = await here.connect_raw()
 
-            with pytest.raises(ConnectionResetError):
-                if not await dropped.read(-1):
-                    raise ConnectionResetError
-            assert await kept.ask(Ping()) == Done()
-            assert here.observer.connections_open == 1
-
-    run(scenario())
+        with pytest.raises(ConnectionResetError):
+            if not await dropped.read(-1):
+                raise ConnectionResetError
+        assert await kept.ask(Ping()) == Done()
+        assert here.observer.connections_open == 1
 
 
 async def _stuff(here: Serving, client: ProtocolClient, payload_bytes: int) -> int:
@@ -92,136 +81,113 @@ async def _stuff(here: Serving, client: ProtocolClient, payload_bytes: int) -> i
     return sent
 
 
-def test_a_connection_with_too_many_bytes_unanswered_is_not_read_until_half_are_answered() -> None:
-    async def scenario() -> None:
-        most = 256 * 1024
-        async with serving(Limits(bytes_in_flight_max=most)) as here:
-            greedy, honest = await here.dial(), await here.dial()
-            here.backend.hold = True
-            sent = await _stuff(here, greedy, 50_000)
-            held = here.backend.held_count
+async def test_a_connection_with_too_many_bytes_unanswered_is_not_read_until_half_are_answered() -> None:
+    most = 256 * 1024
+    async with serving(Limits(bytes_in_flight_max=most)) as here:
+        greedy, honest = await here.dial(), await here.dial()
+        here.backend.hold = True
+        sent = await _stuff(here, greedy, 50_000)
+        held = here.backend.held_count
 
-            # One read can overshoot the limit; kernel buffers are not counted.
-            assert held * 50_000 <= most + 512 * 1024
-            ping = honest.send(Ping())
-            await here.until_held(held + 1)
-            here.backend.release()
-            assert await honest.reply_to(ping) == Done()
-            await here.until(lambda: len(here.backend.tasks) == sent)
-
-    run(scenario())
+        # One read can overshoot the limit; kernel buffers are not counted.
+        assert held * 50_000 <= most + 512 * 1024
+        ping = honest.send(Ping())
+        await here.until_held(held + 1)
+        here.backend.release()
+        assert await honest.reply_to(ping) == Done()
+        await here.until(lambda: len(here.backend.tasks) == sent)
 
 
-def test_total_bytes_in_flight_are_limited() -> None:
-    async def scenario() -> None:
-        async with serving(Limits(bytes_in_flight_total_max=300_000)) as here:
-            first, second = await here.dial(), await here.dial()
-            here.backend.hold = True
-            for client in (first, second):
-                client.send(Submit((TaskSpec(new_id(), "t", b"x" * 200_000),)))
-            await here.until_held(2)
-            assert here.server.is_full
-            late = second.send(Ping())
-            third = await here.dial()  # a round trip in which the late ping would have been read
-            late_too = third.send(Ping())
-            fourth = await here.dial()
-            assert here.backend.held_count == 2
+async def test_total_bytes_in_flight_are_limited() -> None:
+    async with serving(Limits(bytes_in_flight_total_max=300_000)) as here:
+        first, second = await here.dial(), await here.dial()
+        here.backend.hold = True
+        for client in (first, second):
+            client.send(Submit((TaskSpec(new_id(), "t", b"x" * 200_000),)))
+        await here.until_held(2)
+        assert here.server.is_full
+        late = second.send(Ping())
+        third = await here.dial()  # a round trip in which the late ping would have been read
+        late_too = third.send(Ping())
+        fourth = await here.dial()
+        assert here.backend.held_count == 2
 
-            here.backend.release()
+        here.backend.release()
 
-            assert await second.reply_to(late) == await third.reply_to(late_too) == Done()
-            assert await fourth.ask(Ping()) == Done()
-            assert not here.server.is_full
-
-    run(scenario())
+        assert await second.reply_to(late) == await third.reply_to(late_too) == Done()
+        assert await fourth.ask(Ping()) == Done()
+        assert not here.server.is_full
 
 
-def test_long_poll_does_not_hold_bytes_in_flight() -> None:
-    async def scenario() -> None:
-        async with serving(Limits(bytes_in_flight_total_max=300_000)) as here:
-            client = await here.dial()
-            here.backend.hold = True
-            task = TaskSpec(new_id(), "t", b"x" * 400_000)
-            submit = client.core.send_request(Submit((task,)))
-            client.send(GetTask(task.task_id, wait_ms=60_000))
-            await here.until_held(2)
-            assert here.server.is_full
+async def test_long_poll_does_not_hold_bytes_in_flight() -> None:
+    async with serving(Limits(bytes_in_flight_total_max=300_000)) as here:
+        client = await here.dial()
+        here.backend.hold = True
+        task = TaskSpec(new_id(), "t", b"x" * 400_000)
+        submit = client.core.send_request(Submit((task,)))
+        client.send(GetTask(task.task_id, wait_ms=60_000))
+        await here.until_held(2)
+        assert here.server.is_full
 
-            here.backend.release_one()
+        here.backend.release_one()
 
-            assert isinstance(await client.reply_to(submit), Submitted)
-            assert not here.server.is_full
-
-    run(scenario())
+        assert isinstance(await client.reply_to(submit), Submitted)
+        assert not here.server.is_full
 
 
-def test_bytes_of_a_peer_that_has_left_no_longer_count() -> None:
-    async def scenario() -> None:
-        async with serving(Limits(bytes_in_flight_total_max=300_000)) as here:
-            gone, stays = await here.dial(), await here.dial()
-            here.backend.hold = True
-            gone.send(Submit((TaskSpec(new_id(), "t", b"x" * 400_000),)))
-            await here.until(lambda: here.server.is_full)
-            gone.writer.transport.abort()
-            # A connection that is not read is only seen to be gone once it is written to.
-            while here.server.is_full:
-                here.server.broadcast(Draining(1, ""))
-                await asyncio.sleep(0.002)
+async def test_bytes_of_a_peer_that_has_left_no_longer_count() -> None:
+    async with serving(Limits(bytes_in_flight_total_max=300_000)) as here:
+        gone, stays = await here.dial(), await here.dial()
+        here.backend.hold = True
+        gone.send(Submit((TaskSpec(new_id(), "t", b"x" * 400_000),)))
+        await here.until(lambda: here.server.is_full)
+        gone.writer.transport.abort()
+        # A connection that is not read is only seen to be gone once it is written to.
+        while here.server.is_full:
+            here.server.broadcast(Draining(1, ""))
+            await asyncio.sleep(0.002)
 
-            here.backend.release()
-            assert await stays.ask(Ping()) == Done()
-
-    run(scenario())
+        here.backend.release()
+        assert await stays.ask(Ping()) == Done()
 
 
-def test_largest_partial_frame_is_dropped_at_the_limit() -> None:
-    async def scenario() -> None:
-        async with serving(Limits(bytes_unfinished_total_max=1_000_000)) as here:
-            greedy, modest, honest = await here.dial(), await here.dial(), await here.dial()
-            begun = _submit_bytes(greedy, 900_000)
-            greedy.writer.write(begun[:-1])
-            await here.until(lambda: here.server.unfinished_bytes == len(begun) - 1)
-            large = _submit_bytes(modest, 500_000)
-            modest.writer.write(large[:-1])
+async def test_largest_partial_frame_is_dropped_at_the_limit() -> None:
+    async with serving(Limits(bytes_unfinished_total_max=1_000_000)) as here:
+        greedy, modest, honest = await here.dial(), await here.dial(), await here.dial()
+        begun = _submit_bytes(greedy, 900_000)
+        greedy.writer.write(begun[:-1])
+        await here.until(lambda: here.server.unfinished_bytes == len(begun) - 1)
+        large = _submit_bytes(modest, 500_000)
+        modest.writer.write(large[:-1])
 
-            assert isinstance(await greedy.close_reason(), BrokerUnavailable)
-            modest.writer.write(large[-1:])
-            assert isinstance(await modest.reply_to(1), Submitted)
-            assert await honest.ask(Ping()) == Done()
-            assert here.server.unfinished_bytes == 0
-            assert here.observer.connections_closed == {"unfinished": 1}
-
-    run(scenario())
+        assert isinstance(await greedy.close_reason(), BrokerUnavailable)
+        modest.writer.write(large[-1:])
+        assert isinstance(await modest.reply_to(1), Submitted)
+        assert await honest.ask(Ping()) == Done()
+        assert here.server.unfinished_bytes == 0
+        assert here.observer.connections_closed == {"unfinished": 1}
 
 
-def test_frame_closest_to_completion_survives_a_stream_of_competitors() -> None:
-    async def scenario() -> None:
-        async with serving(Limits(bytes_unfinished_total_max=1_000_000)) as here:
-            first = await here.dial()
-            frame = _submit_bytes(first, 400_000)
-            first.writer.write(frame[:-1])
-            await here.until(lambda: here.server.unfinished_bytes == len(frame) - 1)
-            for _ in range(5):
-                competitor = await here.dial()
-                competitor.writer.write(_submit_bytes(competitor, 400_000)[:350_000])
-            await here.until(lambda: here.observer.connections_closed["unfinished"] >= 4)
+async def test_frame_closest_to_completion_survives_a_stream_of_competitors() -> None:
+    async with serving(Limits(bytes_unfinished_total_max=1_000_000)) as here:
+        first = await here.dial()
+        frame = _submit_bytes(first, 400_000)
+        first.writer.write(frame[:-1])
+        await here.until(lambda: here.server.unfinished_bytes == len(frame) - 1)
+        for _ in range(5):
+            competitor = await here.dial()
+            competitor.writer.write(_submit_bytes(competitor, 400_000)[:350_000])
+        await here.until(lambda: here.observer.connections_closed["unfinished"] >= 4)
 
-            first.writer.write(frame[-1:])
-            assert isinstance(await first.reply_to(1), Submitted)
-
-    run(scenario())
+        first.writer.write(frame[-1:])
+        assert isinstance(await first.reply_to(1), Submitted)
 
 
-def test_completed_frames_do_not_count_as_partial() -> None:
-    async def scenario() -> None:
-        async with serving(Limits(bytes_unfinished_total_max=1_000_000)) as here:
-            client = await here.dial()
-            for _ in range(5):
-                assert isinstance(
-                    await client.ask(Submit((TaskSpec(new_id(), "t", b"x" * 900_000),))), Submitted
-                )
-
-    run(scenario())
+async def test_completed_frames_do_not_count_as_partial() -> None:
+    async with serving(Limits(bytes_unfinished_total_max=1_000_000)) as here:
+        client = await here.dial()
+        for _ in range(5):
+            assert isinstance(await client.ask(Submit((TaskSpec(new_id(), "t", b"x" * 900_000),))), Submitted)
 
 
 def _submit_bytes(client: ProtocolClient, payload_bytes: int) -> bytes:
@@ -230,76 +196,64 @@ def _submit_bytes(client: ProtocolClient, payload_bytes: int) -> bytes:
     return client.core.data_to_send()
 
 
-def test_a_connection_with_too_many_requests_unanswered_is_not_read_until_half_are_answered() -> None:
-    async def scenario() -> None:
-        async with serving(Limits(requests_in_flight_max=10)) as here:
-            client = await here.dial()
-            here.backend.hold = True
-            first = [client.send(Ping()) for _ in range(10)]
-            await here.until_held(10)
-            late = client.send(Ping())
-            honest = await here.dial()
-            honest.send(Ping())
-            await here.until_held(11)  # the honest one's; the late one waits in the kernel
+async def test_a_connection_with_too_many_requests_unanswered_is_not_read_until_half_are_answered() -> None:
+    async with serving(Limits(requests_in_flight_max=10)) as here:
+        client = await here.dial()
+        here.backend.hold = True
+        first = [client.send(Ping()) for _ in range(10)]
+        await here.until_held(10)
+        late = client.send(Ping())
+        honest = await here.dial()
+        honest.send(Ping())
+        await here.until_held(11)  # the honest one's; the late one waits in the kernel
 
-            here.backend.release()
-            assert [await client.reply_to(request_id) for request_id in (*first, late)] == [Done()] * 11
-
-    run(scenario())
+        here.backend.release()
+        assert [await client.reply_to(request_id) for request_id in (*first, late)] == [Done()] * 11
 
 
-def test_a_peer_that_does_not_read_its_replies_is_closed_and_others_are_unharmed() -> None:
-    async def scenario() -> None:
-        limits = Limits(unread_ms=100, linger_ms=60, out_high_bytes=64 * 1024, out_low_bytes=1024)
-        async with serving(limits) as here:
-            deaf, honest = await here.dial(), await here.dial()
-            task = TaskSpec(new_id(), "t", b"x" * 1024 * 1024)
-            await honest.ask(Submit((task,)))
-            deaf.stop_reading()
-            for _ in range(30):
-                deaf.send(GetTask(task.task_id))
+async def test_a_peer_that_does_not_read_its_replies_is_closed_and_others_are_unharmed() -> None:
+    limits = Limits(unread_ms=100, linger_ms=60, out_high_bytes=64 * 1024, out_low_bytes=1024)
+    async with serving(limits) as here:
+        deaf, honest = await here.dial(), await here.dial()
+        task = TaskSpec(new_id(), "t", b"x" * 1024 * 1024)
+        await honest.ask(Submit((task,)))
+        deaf.stop_reading()
+        for _ in range(30):
+            deaf.send(GetTask(task.task_id))
 
-            while here.observer.connections_closed["unread"] == 0:
-                assert isinstance(await honest.ask(GetTask(task.task_id)), TaskView)
-            await here.until(lambda: here.server.connections_held == 1)
-            assert await honest.ask(Ping()) == Done()
-
-    run(scenario())
+        while here.observer.connections_closed["unread"] == 0:
+            assert isinstance(await honest.ask(GetTask(task.task_id)), TaskView)
+        await here.until(lambda: here.server.connections_held == 1)
+        assert await honest.ask(Ping()) == Done()
 
 
-def test_a_slow_reader_that_makes_progress_gets_all_its_replies() -> None:
-    async def scenario() -> None:
-        limits = Limits(unread_ms=200, unread_bytes_min=1, out_high_bytes=64 * 1024, out_low_bytes=1024)
-        async with serving(limits) as here:
-            client = await here.dial()
-            task = TaskSpec(new_id(), "t", b"x" * 1024 * 1024)
-            await client.ask(Submit((task,)))
-            ids = [client.send(GetTask(task.task_id)) for _ in range(10)]
+async def test_a_slow_reader_that_makes_progress_gets_all_its_replies() -> None:
+    limits = Limits(unread_ms=200, unread_bytes_min=1, out_high_bytes=64 * 1024, out_low_bytes=1024)
+    async with serving(limits) as here:
+        client = await here.dial()
+        task = TaskSpec(new_id(), "t", b"x" * 1024 * 1024)
+        await client.ask(Submit((task,)))
+        ids = [client.send(GetTask(task.task_id)) for _ in range(10)]
 
-            for request_id in ids:
-                view = await client.reply_to(request_id)
-                assert isinstance(view, TaskView)
-                await asyncio.sleep(0.02)
-            assert here.observer.connections_closed["unread"] == 0
-
-    run(scenario())
+        for request_id in ids:
+            view = await client.reply_to(request_id)
+            assert isinstance(view, TaskView)
+            await asyncio.sleep(0.02)
+        assert here.observer.connections_closed["unread"] == 0
 
 
-def test_a_peer_whose_unread_replies_pass_all_bounds_is_cut_immediately() -> None:
-    async def scenario() -> None:
-        limits = Limits(out_high_bytes=1024, out_low_bytes=512, out_max_bytes=1024 * 1024)
-        async with serving(limits) as here:
-            client = await here.dial()
-            client.stop_reading()
-            task = TaskSpec(new_id(), "t", b"x" * 1024 * 1024)
-            await (await here.dial()).ask(Submit((task,)))
-            here.backend.hold = True
-            for _ in range(20):
-                client.send(GetTask(task.task_id))
-            await here.until_held(20)
+async def test_a_peer_whose_unread_replies_pass_all_bounds_is_cut_immediately() -> None:
+    limits = Limits(out_high_bytes=1024, out_low_bytes=512, out_max_bytes=1024 * 1024)
+    async with serving(limits) as here:
+        client = await here.dial()
+        client.stop_reading()
+        task = TaskSpec(new_id(), "t", b"x" * 1024 * 1024)
+        await (await here.dial()).ask(Submit((task,)))
+        here.backend.hold = True
+        for _ in range(20):
+            client.send(GetTask(task.task_id))
+        await here.until_held(20)
 
-            while here.observer.connections_closed["unread"] == 0:
-                here.backend.release_one()
-                await asyncio.sleep(0)
-
-    run(scenario())
+        while here.observer.connections_closed["unread"] == 0:
+            here.backend.release_one()
+            await asyncio.sleep(0)

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Callable
 
 import pytest
 
-from tests.integration.broker.api.serving import run, serving
+from tests.integration.broker.api.serving import serving
 from tq.broker.admission.limits import Limits
 from tq.broker.auth.permissions import Access, AuthCallback, Permission, Principal, principal
 from tq.errors import (
@@ -45,113 +44,92 @@ def submit(count: int = 1, payload: bytes = b"p") -> Submit:
     return Submit(tuple(TaskSpec(new_id(), "t", payload) for _ in range(count)))
 
 
-def test_a_task_goes_from_client_to_worker_and_its_result_back() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            client, worker = await here.dial(), await here.dial("worker")
-            order = submit()
-            assert isinstance(await client.ask(order), Submitted)
+async def test_a_task_goes_from_client_to_worker_and_its_result_back() -> None:
+    async with serving() as here:
+        client, worker = await here.dial(), await here.dial("worker")
+        order = submit()
+        assert isinstance(await client.ask(order), Submitted)
 
-            register = Register(new_id(), "w1", ("default",), ("t",), 1)
-            assert isinstance(await worker.ask(register), Registered)
-            pushed = await worker.next_push()
-            assert isinstance(pushed, Deliver)
-            (delivery,) = pushed.tasks
-            await worker.ask(Settle((SettleItem(delivery.task_id, delivery.token, result=b"r"),)))
+        register = Register(new_id(), "w1", ("default",), ("t",), 1)
+        assert isinstance(await worker.ask(register), Registered)
+        pushed = await worker.next_push()
+        assert isinstance(pushed, Deliver)
+        (delivery,) = pushed.tasks
+        await worker.ask(Settle((SettleItem(delivery.task_id, delivery.token, result=b"r"),)))
 
-            view = await client.ask(GetTask(order.tasks[0].task_id))
-            assert isinstance(view, TaskView)
-            assert (view.state, view.result) == (COMPLETED, b"r")
-
-    run(scenario())
+        view = await client.ask(GetTask(order.tasks[0].task_id))
+        assert isinstance(view, TaskView)
+        assert (view.state, view.result) == (COMPLETED, b"r")
 
 
-def test_the_hello_is_answered_with_the_name_of_the_node() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            reader, writer = await here.connect_raw()
-            core = Connection(Role.PEER)
-            core.start_hello("client", "", "me")
-            writer.write(core.data_to_send())
-            (welcomed,) = core.receive(await reader.read(65_536))
-            assert isinstance(welcomed, Welcomed)
-            assert welcomed.node_id == "node1"
-            writer.close()
-
-    run(scenario())
+async def test_the_hello_is_answered_with_the_name_of_the_node() -> None:
+    async with serving() as here:
+        reader, writer = await here.connect_raw()
+        core = Connection(Role.PEER)
+        core.start_hello("client", "", "me")
+        writer.write(core.data_to_send())
+        (welcomed,) = core.receive(await reader.read(65_536))
+        assert isinstance(welcomed, Welcomed)
+        assert welcomed.node_id == "node1"
+        writer.close()
 
 
-def test_answers_may_come_in_another_order_than_requests() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            client = await here.dial()
-            here.backend.hold = True
-            missing = client.send(GetTask(new_id()))
-            ping = client.send(Ping())
-            await here.until_held(2)
+async def test_answers_may_come_in_another_order_than_requests() -> None:
+    async with serving() as here:
+        client = await here.dial()
+        here.backend.hold = True
+        missing = client.send(GetTask(new_id()))
+        ping = client.send(Ping())
+        await here.until_held(2)
 
-            here.backend.release(newest_first=True)
+        here.backend.release(newest_first=True)
 
-            assert (await client.next(ReplyReceived)).request_id == ping
-            assert isinstance(await client.reply_to(missing), TaskNotFound)
-
-    run(scenario())
+        assert (await client.next(ReplyReceived)).request_id == ping
+        assert isinstance(await client.reply_to(missing), TaskNotFound)
 
 
-def test_answers_of_one_loop_turn_leave_in_one_write() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            client = await here.dial()
-            here.backend.hold = True
-            for _ in range(100):
-                client.send(Ping())
-            await here.until_held(100)
+async def test_answers_of_one_loop_turn_leave_in_one_write() -> None:
+    async with serving() as here:
+        client = await here.dial()
+        here.backend.hold = True
+        for _ in range(100):
+            client.send(Ping())
+        await here.until_held(100)
 
-            here.backend.release()
+        here.backend.release()
 
-            data = await client.reader.read(1024 * 1024)
-            assert len(client.core.receive(data)) == 100
-
-    run(scenario())
+        data = await client.reader.read(1024 * 1024)
+        assert len(client.core.receive(data)) == 100
 
 
-def test_requests_that_arrive_with_the_welcome_still_in_flight_are_answered() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            client = await here.dial()
-            ids = [client.core.send_request(Ping()) for _ in range(3)]
-            client.flush()
+async def test_requests_that_arrive_with_the_welcome_still_in_flight_are_answered() -> None:
+    async with serving() as here:
+        client = await here.dial()
+        ids = [client.core.send_request(Ping()) for _ in range(3)]
+        client.flush()
 
-            assert [await client.reply_to(request_id) for request_id in ids] == [Done()] * 3
-
-    run(scenario())
+        assert [await client.reply_to(request_id) for request_id in ids] == [Done()] * 3
 
 
-def test_an_invalid_request_is_refused_and_the_connection_stays_open() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            client = await here.dial()
+async def test_an_invalid_request_is_refused_and_the_connection_stays_open() -> None:
+    async with serving() as here:
+        client = await here.dial()
 
-            assert isinstance(await client.ask(GetTask(b"an id has 16 bytes")), BadRequest)
-            assert await client.ask(Ping()) == Done()
-            assert here.observer.rejections["BAD_REQUEST"] == 1
-
-    run(scenario())
+        assert isinstance(await client.ask(GetTask(b"an id has 16 bytes")), BadRequest)
+        assert await client.ask(Ping()) == Done()
+        assert here.observer.rejections["BAD_REQUEST"] == 1
 
 
-def test_a_submit_over_the_queue_depth_is_refused_with_a_time_to_try_again() -> None:
-    async def scenario() -> None:
-        async with serving(Limits(queue_depth_max=3)) as here:
-            client = await here.dial()
-            assert isinstance(await client.ask(submit(3)), Submitted)
+async def test_a_submit_over_the_queue_depth_is_refused_with_a_time_to_try_again() -> None:
+    async with serving(Limits(queue_depth_max=3)) as here:
+        client = await here.dial()
+        assert isinstance(await client.ask(submit(3)), Submitted)
 
-            refusal = await client.ask(submit(1))
+        refusal = await client.ask(submit(1))
 
-            assert isinstance(refusal, QueueFull)
-            assert refusal.retry_after_ms > 0
-            assert here.observer.rejections["QUEUE_DEPTH_EXCEEDED"] == 1
-
-    run(scenario())
+        assert isinstance(refusal, QueueFull)
+        assert refusal.retry_after_ms > 0
+        assert here.observer.rejections["QUEUE_DEPTH_EXCEEDED"] == 1
 
 
 class OneKey(Access):
@@ -177,179 +155,148 @@ class OneKey(Access):
         self.waiting = []
 
 
-def test_a_key_decides_what_a_connection_may_do() -> None:
-    async def scenario() -> None:
-        access = OneKey()
-        async with serving(access=access) as here:
-            dialling = asyncio.ensure_future(here.dial(token="right"))
-            await here.until(lambda: access.waiting)
-            access.decide()
-            client = await dialling
+async def test_a_key_decides_what_a_connection_may_do() -> None:
+    access = OneKey()
+    async with serving(access=access) as here:
+        dialling = asyncio.ensure_future(here.dial(token="right"))
+        await here.until(lambda: access.waiting)
+        access.decide()
+        client = await dialling
 
-            assert isinstance(await client.ask(submit()), Submitted)
-            assert isinstance(await client.ask(Cancel(new_id())), PermissionDenied)
-
-    run(scenario())
+        assert isinstance(await client.ask(submit()), Submitted)
+        assert isinstance(await client.ask(Cancel(new_id())), PermissionDenied)
 
 
-def test_unknown_key_gets_an_error_and_is_disconnected() -> None:
-    async def scenario() -> None:
-        access = OneKey()
-        async with serving(access=access) as here:
-            reader, writer = await here.connect_raw()
-            core = Connection(Role.PEER)
-            core.start_hello("client", "wrong")
-            writer.write(core.data_to_send())
-            await here.until(lambda: access.waiting)
-            access.decide()
+async def test_unknown_key_gets_an_error_and_is_disconnected() -> None:
+    access = OneKey()
+    async with serving(access=access) as here:
+        reader, writer = await here.connect_raw()
+        core = Connection(Role.PEER)
+        core.start_hello("client", "wrong")
+        writer.write(core.data_to_send())
+        await here.until(lambda: access.waiting)
+        access.decide()
 
-            (closed,) = core.receive(await reader.read(-1))
-            assert isinstance(closed, CloseReceived)
-            assert isinstance(closed.error, AuthenticationFailed)
-            assert here.backend.seen == []
-            writer.close()
-
-    run(scenario())
+        (closed,) = core.receive(await reader.read(-1))
+        assert isinstance(closed, CloseReceived)
+        assert isinstance(closed.error, AuthenticationFailed)
+        assert here.backend.seen == []
+        writer.close()
 
 
-def test_a_verdict_for_a_peer_that_has_left_changes_nothing() -> None:
-    async def scenario() -> None:
-        access = OneKey()
-        async with serving(access=access) as here:
-            _, writer = await here.connect_raw()
-            core = Connection(Role.PEER)
-            core.start_hello("client", "right")
-            writer.write(core.data_to_send())
-            await here.until(lambda: access.waiting)
-            writer.transport.abort()
-            # Reading is paused during authentication, so the server sees the disconnect only afterwards.
-            access.decide()
-            await here.until(lambda: here.observer.connections_open == 0)
-
-    run(scenario())
+async def test_a_verdict_for_a_peer_that_has_left_changes_nothing() -> None:
+    access = OneKey()
+    async with serving(access=access) as here:
+        _, writer = await here.connect_raw()
+        core = Connection(Role.PEER)
+        core.start_hello("client", "right")
+        writer.write(core.data_to_send())
+        await here.until(lambda: access.waiting)
+        writer.transport.abort()
+        # Reading is paused during authentication, so the server sees the disconnect only afterwards.
+        access.decide()
+        await here.until(lambda: here.observer.connections_open == 0)
 
 
 @pytest.mark.parametrize("leave", ["close", "abort"])
-def test_backend_is_notified_of_a_disconnect_once(leave: str) -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            client = await here.dial("worker")
-            await client.ask(Register(new_id(), "w1", ("default",), ("t",), 1))
-            if leave == "close":
-                client.writer.close()
-            else:
-                client.writer.transport.abort()
-            await here.until(lambda: here.observer.connections_open == 0)
-            await here.until(lambda: not here.server.connections_held)
-
-            assert len(here.backend.gone) == 1
-            here.backend.gone[0].push(Deliver(()))  # swallowed
-
-    run(scenario())
-
-
-def test_backend_is_not_notified_without_a_handshake() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            _, writer = await here.connect_raw()
-            await here.until(lambda: here.observer.connections_open == 1)
-            writer.close()
-            await here.until(lambda: not here.server.connections_held)
-
-            assert here.backend.gone == []
-
-    run(scenario())
-
-
-def test_close_frame_ends_the_connection() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            client = await here.dial()
-            client.core.send_close()
-            client.flush()
-
-            await client.read_to_end()
-
-            assert here.observer.connections_closed["peer_closed"] == 1
-            assert len(here.backend.gone) == 1
-
-    run(scenario())
-
-
-def test_a_reply_for_a_peer_that_has_left_is_dropped() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            client = await here.dial()
-            here.backend.hold = True
-            client.send(submit())
-            await here.until_held(1)
+async def test_backend_is_notified_of_a_disconnect_once(leave: str) -> None:
+    async with serving() as here:
+        client = await here.dial("worker")
+        await client.ask(Register(new_id(), "w1", ("default",), ("t",), 1))
+        if leave == "close":
+            client.writer.close()
+        else:
             client.writer.transport.abort()
-            await here.until(lambda: not here.server.connections_held)
+        await here.until(lambda: here.observer.connections_open == 0)
+        await here.until(lambda: not here.server.connections_held)
 
-            here.backend.release()
-
-            assert len(here.backend.tasks) == 1
-
-    run(scenario())
+        assert len(here.backend.gone) == 1
+        here.backend.gone[0].push(Deliver(()))  # swallowed
 
 
-def test_shutdown_pushes_draining_finishes_requests_and_sends_close() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            client = await here.dial()
-            here.backend.hold = True
-            under_way = client.send(submit())
-            await here.until_held(1)
+async def test_backend_is_not_notified_without_a_handshake() -> None:
+    async with serving() as here:
+        _, writer = await here.connect_raw()
+        await here.until(lambda: here.observer.connections_open == 1)
+        writer.close()
+        await here.until(lambda: not here.server.connections_held)
 
-            here.server.stop_accepting()
-            here.service.drain()
-            here.server.broadcast(DRAINING)
-            refused = client.send(submit())
-            assert await client.next_push() == DRAINING
-            assert isinstance(await client.reply_to(refused), BrokerUnavailable)
-            assert not await here.server.wait_idle(10)
-            waiting = asyncio.ensure_future(here.server.wait_idle(10_000))
-            await asyncio.sleep(0)
-            here.backend.release()
-            assert await waiting
-            assert isinstance(await client.reply_to(under_way), Submitted)
-
-            here.server.close_connections(BrokerUnavailable("the broker stopped"))
-            emptied = asyncio.ensure_future(here.server.wait_disconnected(10_000))
-            error = await client.close_reason()
-            assert isinstance(error, BrokerUnavailable)
-            await client.hang_up()
-            assert await emptied
-            with pytest.raises(ConnectionError):
-                await here.connect_raw()
-
-    run(scenario())
+        assert here.backend.gone == []
 
 
-def test_a_peer_that_does_not_hang_up_cannot_hold_up_a_stop() -> None:
-    async def scenario() -> None:
-        async with serving() as here:
-            client = await here.dial()
+async def test_close_frame_ends_the_connection() -> None:
+    async with serving() as here:
+        client = await here.dial()
+        client.core.send_close()
+        client.flush()
 
-            here.server.close_connections(BrokerUnavailable("the broker stopped"))
-            assert not await here.server.wait_disconnected(20)
-            await here.server.abort()
+        await client.read_to_end()
 
-            assert not here.server.connections_held
-            await client.hang_up()
-
-    run(scenario())
+        assert here.observer.connections_closed["peer_closed"] == 1
+        assert len(here.backend.gone) == 1
 
 
-@pytest.mark.parametrize("run_on", [run, asyncio.run], ids=["uvloop", "asyncio"])
-def test_close_reaches_the_others_when_a_peer_has_hung_up_unnoticed(run_on: Callable[..., None]) -> None:
+async def test_a_reply_for_a_peer_that_has_left_is_dropped() -> None:
+    async with serving() as here:
+        client = await here.dial()
+        here.backend.hold = True
+        client.send(submit())
+        await here.until_held(1)
+        client.writer.transport.abort()
+        await here.until(lambda: not here.server.connections_held)
+
+        here.backend.release()
+
+        assert len(here.backend.tasks) == 1
+
+
+async def test_shutdown_pushes_draining_finishes_requests_and_sends_close() -> None:
+    async with serving() as here:
+        client = await here.dial()
+        here.backend.hold = True
+        under_way = client.send(submit())
+        await here.until_held(1)
+
+        here.server.stop_accepting()
+        here.service.drain()
+        here.server.broadcast(DRAINING)
+        refused = client.send(submit())
+        assert await client.next_push() == DRAINING
+        assert isinstance(await client.reply_to(refused), BrokerUnavailable)
+        assert not await here.server.wait_idle(10)
+        waiting = asyncio.ensure_future(here.server.wait_idle(10_000))
+        await asyncio.sleep(0)
+        here.backend.release()
+        assert await waiting
+        assert isinstance(await client.reply_to(under_way), Submitted)
+
+        here.server.close_connections(BrokerUnavailable("the broker stopped"))
+        emptied = asyncio.ensure_future(here.server.wait_disconnected(10_000))
+        error = await client.close_reason()
+        assert isinstance(error, BrokerUnavailable)
+        await client.hang_up()
+        assert await emptied
+        with pytest.raises(ConnectionError):
+            await here.connect_raw()
+
+
+async def test_a_peer_that_does_not_hang_up_cannot_hold_up_a_stop() -> None:
+    async with serving() as here:
+        client = await here.dial()
+
+        here.server.close_connections(BrokerUnavailable("the broker stopped"))
+        assert not await here.server.wait_disconnected(20)
+        await here.server.abort()
+
+        assert not here.server.connections_held
+        await client.hang_up()
+
+
+@pytest.mark.parametrize("loop_kind", ["uvloop", "asyncio"])
+async def test_close_reaches_the_others_when_a_peer_has_hung_up_unnoticed(loop_kind: str) -> None:
     """`tq.testing` runs the server on the standard asyncio loop."""
-
-    async def scenario() -> None:
-        async with serving() as here:
-            with socket.create_connection((here.host, here.port)):
-                other = await here.dial()
-            here.server.close_connections(BrokerUnavailable("the broker stopped"))
-            assert isinstance(await other.close_reason(), BrokerUnavailable)
-
-    run_on(scenario())
+    async with serving() as here:
+        with socket.create_connection((here.host, here.port)):
+            other = await here.dial()
+        here.server.close_connections(BrokerUnavailable("the broker stopped"))
+        assert isinstance(await other.close_reason(), BrokerUnavailable)

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from tests.integration.broker.api.serving import ProtocolClient, Serving, run, serving
+from tests.integration.broker.api.serving import ProtocolClient, Serving, serving
 from tq.broker.admission.limits import Limits
 from tq.errors import TqError
 from tq.ids import new_id
@@ -77,26 +77,22 @@ def _some_request(here: Serving, rng: random.Random) -> Submit | GetTask | Ping:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_random_peers_harm_neither_an_honest_one_nor_the_server(seed: int) -> None:
-    async def scenario() -> None:
-        rng = random.Random(seed)
-        async with serving(LIMITS) as here:
-            honest = await here.dial()
-            crowd = [
-                asyncio.ensure_future(rng.choice([babble, vanish, flood, work])(here, rng))
-                for _ in range(PEERS)
-            ]
-            while not all(peer.done() for peer in crowd):
-                here.backend.hold = rng.random() < 0.5
-                await asyncio.sleep(0.001)
-                here.backend.release()
-                assert await honest.ask(Ping()) == Done()
-            # Rejection and disconnection are expected; anything else is a bug in the test.
-            ends = await asyncio.gather(*crowd, return_exceptions=True)
-            assert not [end for end in ends if end and not isinstance(end, OSError | TqError)]
-
-            await here.until(lambda: here.server.connections_held == 1)
-            assert here.observer.connections_open == 1
+async def test_random_peers_harm_neither_an_honest_one_nor_the_server(seed: int) -> None:
+    rng = random.Random(seed)
+    async with serving(LIMITS) as here:
+        honest = await here.dial()
+        crowd = [
+            asyncio.ensure_future(rng.choice([babble, vanish, flood, work])(here, rng)) for _ in range(PEERS)
+        ]
+        while not all(peer.done() for peer in crowd):
+            here.backend.hold = rng.random() < 0.5
+            await asyncio.sleep(0.001)
+            here.backend.release()
             assert await honest.ask(Ping()) == Done()
+        # Rejection and disconnection are expected; anything else is a bug in the test.
+        ends = await asyncio.gather(*crowd, return_exceptions=True)
+        assert not [end for end in ends if end and not isinstance(end, OSError | TqError)]
 
-    run(scenario())
+        await here.until(lambda: here.server.connections_held == 1)
+        assert here.observer.connections_open == 1
+        assert await honest.ask(Ping()) == Done()

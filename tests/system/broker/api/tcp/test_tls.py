@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.broker.api.serving import run, serving
+from tests.integration.broker.api.serving import serving
 from tq.broker.admission.limits import Limits
 from tq.errors import BrokerUnavailable
 from tq.ids import new_id
@@ -39,56 +39,46 @@ def client_side(certificate: Path) -> ssl.SSLContext:
     return ssl.create_default_context(cafile=str(certificate / "cert.pem"))
 
 
-def test_requests_and_large_replies_pass_through_tls(certificate: Path) -> None:
-    async def scenario() -> None:
-        async with serving(tls=server_side(certificate)) as here:
-            client = await here.dial(tls=client_side(certificate))
-            task = TaskSpec(new_id(), "t", b"x" * 3_000_000)
-            await client.ask(Submit((task,)))
+async def test_requests_and_large_replies_pass_through_tls(certificate: Path) -> None:
+    async with serving(tls=server_side(certificate)) as here:
+        client = await here.dial(tls=client_side(certificate))
+        task = TaskSpec(new_id(), "t", b"x" * 3_000_000)
+        await client.ask(Submit((task,)))
 
-            view = await client.ask(GetTask(task.task_id))
+        view = await client.ask(GetTask(task.task_id))
 
-            assert isinstance(view, TaskView)
-            assert view.payload == task.payload
-
-    run(scenario())
+        assert isinstance(view, TaskView)
+        assert view.payload == task.payload
 
 
-def test_a_close_is_read_through_tls(certificate: Path) -> None:
-    async def scenario() -> None:
-        async with serving(tls=server_side(certificate)) as here:
-            client = await here.dial(tls=client_side(certificate))
-            here.server.close_connections(BrokerUnavailable("the broker stopped"))
+async def test_a_close_is_read_through_tls(certificate: Path) -> None:
+    async with serving(tls=server_side(certificate)) as here:
+        client = await here.dial(tls=client_side(certificate))
+        here.server.close_connections(BrokerUnavailable("the broker stopped"))
 
-            assert isinstance(await client.close_reason(), BrokerUnavailable)
-            client.writer.close()
-            assert await here.server.wait_disconnected(10_000)
-
-    run(scenario())
+        assert isinstance(await client.close_reason(), BrokerUnavailable)
+        client.writer.close()
+        assert await here.server.wait_disconnected(10_000)
 
 
-def test_a_plain_client_on_a_tls_port_is_disconnected_and_others_are_unharmed(certificate: Path) -> None:
-    async def scenario() -> None:
-        async with serving(tls=server_side(certificate)) as here:
-            honest = await here.dial(tls=client_side(certificate))
-            reader, writer = await here.connect_raw()
-            writer.write(b"\0\0\0\x10 this is no handshake")
+async def test_a_plain_client_on_a_tls_port_is_disconnected_and_others_are_unharmed(
+    certificate: Path,
+) -> None:
+    async with serving(tls=server_side(certificate)) as here:
+        honest = await here.dial(tls=client_side(certificate))
+        reader, writer = await here.connect_raw()
+        writer.write(b"\0\0\0\x10 this is no handshake")
 
-            await asyncio.gather(reader.read(-1), return_exceptions=True)
+        await asyncio.gather(reader.read(-1), return_exceptions=True)
 
-            assert await honest.ask(Ping()) == Done()
-            assert here.observer.connections_open == 1
-
-    run(scenario())
+        assert await honest.ask(Ping()) == Done()
+        assert here.observer.connections_open == 1
 
 
-def test_a_tls_handshake_that_never_comes_is_dropped(certificate: Path) -> None:
-    async def scenario() -> None:
-        async with serving(Limits(handshake_ms=60), tls=server_side(certificate)) as here:
-            reader, _ = await here.connect_raw()
+async def test_a_tls_handshake_that_never_comes_is_dropped(certificate: Path) -> None:
+    async with serving(Limits(handshake_ms=60), tls=server_side(certificate)) as here:
+        reader, _ = await here.connect_raw()
 
-            await asyncio.gather(reader.read(-1), return_exceptions=True)
+        await asyncio.gather(reader.read(-1), return_exceptions=True)
 
-            assert here.observer.connections_total == 0
-
-    run(scenario())
+        assert here.observer.connections_total == 0
