@@ -7,7 +7,7 @@ import sys
 import time
 
 from tests.sim.campaign import Totals, run_many, shrunken
-from tests.sim.makes import MAKES
+from tests.sim.factories import FACTORIES
 from tests.sim.run import Report, run
 from tests.sim.schedule import from_seed, short_schedule
 
@@ -21,7 +21,9 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=100, help="how many (100)")
     parser.add_argument("--first", type=int, default=1, help="the first of them (1)")
     parser.add_argument("--processes", type=int, default=2, help="run so many at once (2)")
-    parser.add_argument("--kind", choices=sorted(MAKES), default=next(reversed(MAKES)), help="of node")
+    parser.add_argument(
+        "--kind", choices=sorted(FACTORIES), default=next(reversed(FACTORIES)), help="of node"
+    )
     parser.add_argument("--seed", type=int, help="run this one alone and show what it did")
     parser.add_argument("--keep", help="of its faults only these, by position")
     parser.add_argument(
@@ -36,7 +38,7 @@ def _one(arguments: argparse.Namespace) -> int:
     schedule = (short_schedule if arguments.short else from_seed)(arguments.seed).with_everything()
     if arguments.keep is not None:
         schedule = schedule.keep([int(position) for position in arguments.keep.split(",") if position])
-    report = run(schedule, MAKES[arguments.kind])
+    report = run(schedule, FACTORIES[arguments.kind])
     _show(report, arguments, list(range(len(schedule.faults))), arguments.keep)
     totals = Totals()
     totals.add(report)
@@ -61,7 +63,7 @@ def _many(arguments: argparse.Namespace) -> int:
     for report in [] if arguments.no_shrink else totals.failed[:SHRINK_MAX]:
         schedule, kept = shrunken(report, arguments.kind)
         keep = ",".join(map(str, kept))
-        _show(run(schedule, MAKES[arguments.kind]), arguments, kept, keep)
+        _show(run(schedule, FACTORIES[arguments.kind]), arguments, kept, keep)
     return 1 if totals.failed else 0
 
 

@@ -8,7 +8,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 
-from tests.sim.makes import MAKES
+from tests.sim.factories import FACTORIES
 from tests.sim.run import Report, run
 from tests.sim.schedule import Schedule, from_seed, short_schedule
 from tests.sim.shrink import shrink
@@ -76,7 +76,7 @@ class Totals:
 
 def run_seed(name: str, seed: int, *, is_short: bool = False) -> Report:
     """In a process of its own: what is run is named, not sent."""
-    return run((short_schedule if is_short else from_seed)(seed).with_everything(), MAKES[name])
+    return run((short_schedule if is_short else from_seed)(seed).with_everything(), FACTORIES[name])
 
 
 def run_many(name: str, seeds: Iterable[int], *, processes: int, is_short: bool = False) -> Iterator[Report]:
@@ -94,7 +94,7 @@ def shrunken(report: Report, name: str) -> tuple[Schedule, list[int]]:
     schedule, kinds = report.schedule, set(report.kinds)
 
     def fails(kept: list[int]) -> bool:
-        return bool(kinds & set(run(schedule.keep(kept), MAKES[name]).kinds))
+        return bool(kinds & set(run(schedule.keep(kept), FACTORIES[name]).kinds))
 
     kept = shrink(len(schedule.faults), fails)
     return schedule.keep(kept), kept

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from tests.sim.ablations import ABLATIONS, Ablation, Scene, Seeds
+from tests.sim.ablations import ABLATIONS, Ablation, Scenario, Seeds
 from tests.sim.run import run
 
 MITIGATIONS = (
@@ -20,7 +20,7 @@ MITIGATIONS = (
     | {f"O{number}" for number in range(1, 10)}
     | {"ID1", "ID2", "ID3"}
 )
-SCENE_SECONDS_MAX = 120
+SCENARIO_SECONDS_MAX = 120
 NOT_NOTICED = (NameError, AttributeError, TypeError, LookupError)
 """What a change that went wrong by itself would raise: it proves nothing."""
 
@@ -29,7 +29,7 @@ def name_of(ablation: Ablation) -> str:
     return f"{ablation.codes}-{ablation.name}".replace(" ", "-")
 
 
-SCENES = [ablation for ablation in ABLATIONS if isinstance(ablation.trap, Scene)]
+SCENARIOS = [ablation for ablation in ABLATIONS if isinstance(ablation.trap, Scenario)]
 SEEDS = [ablation for ablation in ABLATIONS if isinstance(ablation.trap, Seeds)]
 
 
@@ -39,11 +39,11 @@ def test_every_safeguard_can_be_switched_off() -> None:
     assert sorted(MITIGATIONS - covered) == []
 
 
-@pytest.mark.parametrize("ablation", SCENES, ids=map(name_of, SCENES))
-def test_without_the_safeguard_a_scene_does_not_hold(
+@pytest.mark.parametrize("ablation", SCENARIOS, ids=map(name_of, SCENARIOS))
+def test_without_the_safeguard_a_scenario_does_not_hold(
     ablation: Ablation, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert isinstance(ablation.trap, Scene)
+    assert isinstance(ablation.trap, Scenario)
     test, arguments, by = ablation.trap
     fixtures = {"tmp_path": tmp_path, "monkeypatch": monkeypatch}
     settings = {name: fixtures[name] for name in fixtures if name in inspect.signature(test).parameters}
@@ -51,7 +51,7 @@ def test_without_the_safeguard_a_scene_does_not_hold(
     with ablation.in_force():
         try:
             if inspect.iscoroutine(running := test(**arguments, **settings)):
-                uvloop.run(asyncio.wait_for(running, SCENE_SECONDS_MAX))
+                uvloop.run(asyncio.wait_for(running, SCENARIO_SECONDS_MAX))
         except (Exception, pytest.fail.Exception) as raised:  # noqa: BLE001 - whatever shows it
             error = raised
 

@@ -6,11 +6,11 @@ Each names a trap that must detect it: fixed seeds or a scripted scenario. The i
 
 from __future__ import annotations
 
-from tests.sim.ablations.ablation import Ablation, Scene, Seeds
-from tests.sim.ablations.driving import DRIVING
-from tests.sim.ablations.keeping import KEEPING
+from tests.sim.ablations.ablation import Ablation, Scenario, Seeds
+from tests.sim.ablations.consensus import CONSENSUS
 from tests.sim.ablations.messages import MESSAGES
+from tests.sim.ablations.storage import STORAGE
 
-ABLATIONS: tuple[Ablation, ...] = MESSAGES + KEEPING + DRIVING
+ABLATIONS: tuple[Ablation, ...] = MESSAGES + STORAGE + CONSENSUS
 
-__all__ = ["ABLATIONS", "Ablation", "Scene", "Seeds"]
+__all__ = ["ABLATIONS", "Ablation", "Scenario", "Seeds"]

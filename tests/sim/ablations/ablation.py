@@ -48,7 +48,7 @@ class Seeds(NamedTuple):
             yield schedule._replace(options=options, faults=self.faults or schedule.faults)
 
 
-class Scene(NamedTuple):
+class Scenario(NamedTuple):
     """A test that must fail without the safeguard. by: the expected error, if a broken patch could raise it
     too.
     """
@@ -64,7 +64,7 @@ class Ablation(NamedTuple):
     codes: str
     name: str
     changes: tuple[Change, ...]
-    trap: Seeds | Scene
+    trap: Seeds | Scenario
 
     def make(self) -> NodeFactory:
         """Return a factory of nodes that lack the safeguard."""

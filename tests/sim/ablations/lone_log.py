@@ -8,8 +8,8 @@ from random import Random
 from tests.sim.database import Image, SimDatabase
 from tests.sim.disk import SimDisk, SimDiskThread
 from tests.sim.loop import SimLoop
+from tests.sim.manual_core import TIMES, MemorySnapshots
 from tests.sim.world import World
-from tests.unit.sim.reproductions.lone import TIMES, MemorySnapshots
 from tq.broker.replication.cluster.raft_log import NodeIdentity, RaftLog
 from tq.broker.replication.journal.rocks import FAMILIES, Journal
 from tq.broker.replication.raft.membership import Configuration

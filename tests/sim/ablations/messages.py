@@ -8,8 +8,8 @@ from typing import Any
 
 from tests.integration.broker.replication import test_transport
 from tests.sim import members
-from tests.sim.ablations import scenes
-from tests.sim.ablations.ablation import Ablation, Change, Scene, Seeds, edited
+from tests.sim.ablations import scenarios
+from tests.sim.ablations.ablation import Ablation, Change, Scenario, Seeds, edited
 from tests.sim.schedule import LEADER, Fault
 from tests.unit.broker.replication import test_core, test_elections, test_inbound
 from tests.unit.sim.reproductions import test_tq_elections, test_tq_replication
@@ -61,31 +61,33 @@ MESSAGES = (
         "M1",
         "a stream begins with a proof",
         (Change(handshake, "hmac", SimpleNamespace(compare_digest=lambda *_: True, digest=hmac.digest)),),
-        Scene(test_transport.test_proof_is_of_one_secret_one_side_and_these_hellos),
+        Scenario(test_transport.test_proof_is_of_one_secret_one_side_and_these_hellos),
     ),
     Ablation(
         "M1 ID1 ID2",
         "a node is its name and its disk",
         (Change(PeerDisks, "check", _nothing),),
-        Scene(test_transport.test_node_is_trusted_with_the_disk_it_came_with_first_and_after_a_restart),
+        Scenario(test_transport.test_node_is_trusted_with_the_disk_it_came_with_first_and_after_a_restart),
     ),
     Ablation(
         "ID1",
         "votes and answers of an unbelieved peer do not count",
         (_ANYBODY,),
-        Scene(test_inbound.test_peer_that_is_not_trusted_is_followed_but_its_votes_and_answers_do_not_count),
+        Scenario(
+            test_inbound.test_peer_that_is_not_trusted_is_followed_but_its_votes_and_answers_do_not_count
+        ),
     ),
     Ablation(
         "ID2",
         "what a disk said does not count for the next one",
         (_ANYBODY,),
-        Scene(test_inbound.test_what_a_disk_acknowledged_does_not_count_once_the_log_names_another),
+        Scenario(test_inbound.test_what_a_disk_acknowledged_does_not_count_once_the_log_names_another),
     ),
     Ablation(
         "ID1",
         "only voters that are believed vouch for a leader",
         (_ANYBODY,),
-        Scene(test_inbound.test_voucher_of_an_untrusted_peer_is_ignored),
+        Scenario(test_inbound.test_voucher_of_an_untrusted_peer_is_ignored),
     ),
     Ablation(
         "M1 ID1 ID2",
@@ -111,43 +113,43 @@ MESSAGES = (
         "M2",
         "frames of a replaced stream are dropped",
         (_ANY_EPOCH,),
-        Scene(test_inbound.test_answer_from_another_term_or_connection_commits_nothing),
+        Scenario(test_inbound.test_answer_from_another_term_or_connection_commits_nothing),
     ),
     Ablation(
         "M5",
         "answers of another term are dropped",
         (_ANY_TERM,),
-        Scene(test_tq_replication.test_t2_an_acknowledgement_of_an_earlier_term_commits_nothing),
+        Scenario(test_tq_replication.test_t2_an_acknowledgement_of_an_earlier_term_commits_nothing),
     ),
     Ablation(
         "M3",
         "an observer deposes no leader",
         (Change(MessageHandler, "_follows_another", lambda self, peer: False),),
-        Scene(test_inbound.test_observer_neither_deposes_a_leader_nor_is_voted_for),
+        Scenario(test_inbound.test_observer_neither_deposes_a_leader_nor_is_voted_for),
     ),
     Ablation(
         "M3",
         "votes come from voters",
         (Change(MessageHandler, "_is_voter", lambda self, peer: True),),
-        Scene(test_inbound.test_vote_of_one_node_counts_once_and_that_of_an_observer_never),
+        Scenario(test_inbound.test_vote_of_one_node_counts_once_and_that_of_an_observer_never),
     ),
     Ablation(
         "M4",
         "a leader of an earlier term is not heard",
         (edited(MessageHandler, "_accepts_leader", ("if term < self._raft.term:", "if False:")),),
-        Scene(test_inbound.test_older_term_is_rejected_and_changes_nothing),
+        Scenario(test_inbound.test_older_term_is_rejected_and_changes_nothing),
     ),
     Ablation(
         "M4",
         "two leaders of one term stop the node",
         (edited(MessageHandler, "_accepts_leader", ("if term == self._raft.term:", "if False:")),),
-        Scene(test_inbound.test_two_leaders_of_one_term_stop_the_node),
+        Scenario(test_inbound.test_two_leaders_of_one_term_stop_the_node),
     ),
     Ablation(
         "M4",
         "terms within a message do not go back",
         (edited(MessageHandler, "_keep", ("if not term <= entry_term <= append.term:", "if False:")),),
-        Scene(test_inbound.test_entries_whose_terms_go_back_or_ahead_of_the_leaders_stop_the_node),
+        Scenario(test_inbound.test_entries_whose_terms_go_back_or_ahead_of_the_leaders_stop_the_node),
     ),
     Ablation(
         "M4",
@@ -159,13 +161,13 @@ MESSAGES = (
         "M4",
         "a conflict is answered with the first entry of its term",
         (edited(MessageHandler, "_mismatch", ("while previous - 1 > commit and", "while False and")),),
-        Scene(test_inbound.test_conflict_is_current_replyed_with_the_first_entry_of_its_term_in_one_round),
+        Scenario(test_inbound.test_conflict_is_current_replyed_with_the_first_entry_of_its_term_in_one_round),
     ),
     Ablation(
         "M4",
         "a leader that names a committed entry with another term stops the node",
         (edited(MessageHandler, "_mismatch", ("if previous <= commit:", "if False:")),),
-        Scene(
+        Scenario(
             test_inbound.test_leader_that_contradicts_a_committed_entry_stops_the_node,
             {"previous": 3, "entries": [], "prev_term": 2},
         ),
@@ -174,7 +176,7 @@ MESSAGES = (
         "M4",
         "a committed entry is never cut",
         (edited(MessageHandler, "_keep", ("if index <= self._raft.commit_index:", "if False:")),),
-        Scene(
+        Scenario(
             test_inbound.test_leader_that_contradicts_a_committed_entry_stops_the_node,
             {"previous": 2, "entries": [(2, b"other")], "prev_term": None},
         ),
@@ -183,7 +185,7 @@ MESSAGES = (
         "M4",
         "equal index and term with another content stop the node",
         (edited(MessageHandler, "_mismatch", ("if held.crc != append.prev_crc:", "if False:")),),
-        Scene(test_inbound.test_same_term_and_another_content_stops_the_node),
+        Scenario(test_inbound.test_same_term_and_another_content_stops_the_node),
     ),
     Ablation(
         "M4",
@@ -205,31 +207,31 @@ MESSAGES = (
                 Replicator, "on_ack", ("if ack.is_reject and ack.seq >= progress.fence:", "if ack.is_reject:")
             ),
         ),
-        Scene(scenes.rejection_from_before_a_match_changes_nothing),
+        Scenario(scenarios.rejection_from_before_a_match_changes_nothing),
     ),
     Ablation(
         "M5",
         "the next entry to send never goes back by an older answer",
         (edited(Replicator, "on_ack", ("max(progress.next_index, match + 1)", "match + 1")),),
-        Scene(scenes.match_of_an_older_message_sends_nothing_twice),
+        Scenario(scenarios.match_of_an_older_message_sends_nothing_twice),
     ),
     Ablation(
         "M5",
         "a follower that claims more than there is stops the leader",
         (edited(Replicator, "on_ack", ("if match > self._journal.last.index:", "if False:")),),
-        Scene(test_inbound.test_answer_that_claims_more_than_the_log_holds_stops_the_node),
+        Scenario(test_inbound.test_answer_that_claims_more_than_the_log_holds_stops_the_node),
     ),
     Ablation(
         "M6",
         "a voter counts once in a term",
         (edited(Elections, "on_vote", ("if peer not in self._voted[1]:", "if True:")),),
-        Scene(scenes.voter_who_answers_twice_does_not_elect),
+        Scenario(scenarios.voter_who_answers_twice_does_not_elect),
     ),
     Ablation(
         "M6",
         "no vote while a leader is heard",
         (edited(Elections, "on_vote_request", ("and self.hears_leader and", "and False and")),),
-        Scene(test_inbound.test_vote_request_is_not_heard_while_a_leader_is_unless_that_leader_hands_over),
+        Scenario(test_inbound.test_vote_request_is_not_heard_while_a_leader_is_unless_that_leader_hands_over),
     ),
     Ablation(
         "M6 O3",
@@ -241,7 +243,7 @@ MESSAGES = (
                 ("if self._round and self._is_majority(self._granted | {self._node_id}):", "if True:"),
             ),
         ),
-        Scene(scenes.node_that_cannot_win_does_not_campaign),
+        Scenario(scenarios.node_that_cannot_win_does_not_campaign),
     ),
     Ablation(
         "M6",
@@ -253,13 +255,13 @@ MESSAGES = (
                 ("if is_waiting or self._round_term != self._raft.term:", "if False:"),
             ),
         ),
-        Scene(test_elections.test_voting_discards_earlier_pre_votes),
+        Scenario(test_elections.test_voting_discards_earlier_pre_votes),
     ),
     Ablation(
         "M6",
         "the granted candidate goes first",
         (edited(Elections, "_yield_to", ("self.postpone()", "pass")),),
-        Scene(
+        Scenario(
             test_elections.test_survivors_of_a_leader_elect_the_next_one_in_one_term_on_slow_links,
             {"size": 3},
         ),
@@ -274,7 +276,7 @@ MESSAGES = (
                 ("if term > self._raft.term and self._is_member(peer):", "if False:"),
             ),
         ),
-        Scene(test_tq_elections.test_t18_a_leader_whose_term_is_over_gives_up_at_once),
+        Scenario(test_tq_elections.test_t18_a_leader_whose_term_is_over_gives_up_at_once),
     ),
     Ablation(
         "M7",
@@ -283,13 +285,13 @@ MESSAGES = (
             edited(Elections, "step_down", ("self.postpone()", "pass")),
             edited(RaftCore, "role_changed", ("self._elections.postpone()", "pass")),
         ),
-        Scene(scenes.deposed_leader_waits_a_whole_timeout),
+        Scenario(scenarios.deposed_leader_waits_a_whole_timeout),
     ),
     Ablation(
         "M8",
         "a snapshot of what is committed is not taken",
         (edited(MessageHandler, "_on_snapshot_chunk", ("if chunk.last_index <= commit:", "if False:")),),
-        Scene(test_tq_replication.test_t20_a_snapshot_of_what_is_committed_changes_nothing),
+        Scenario(test_tq_replication.test_t20_a_snapshot_of_what_is_committed_changes_nothing),
     ),
     Ablation(
         "M8",
@@ -301,24 +303,26 @@ MESSAGES = (
                 ("chunk.term, 0)", "chunk.term, self._journal.last.index)"),
             ),
         ),
-        Scene(test_tq_replication.test_t22_a_deposed_leader_commits_nothing_on_the_first_chunk_of_a_snapshot),
+        Scenario(
+            test_tq_replication.test_t22_a_deposed_leader_commits_nothing_on_the_first_chunk_of_a_snapshot
+        ),
     ),
     Ablation(
         "M8",
         "the log stands still while a snapshot is installed",
         (edited(MessageHandler, "_on_append", ("if self._snapshots_in.is_installing:", "if False:")),),
-        Scene(scenes.log_stands_still_while_a_snapshot_is_installed),
+        Scenario(scenarios.log_stands_still_while_a_snapshot_is_installed),
     ),
     Ablation(
         "M8",
         "pieces of a snapshot follow each other",
         (edited(SnapshotReceiver, "on_chunk", ("chunk.offset == self._offset and", "")),),
-        Scene(scenes.piece_of_a_snapshot_at_another_offset_is_not_kept),
+        Scenario(scenarios.piece_of_a_snapshot_at_another_offset_is_not_kept),
     ),
     Ablation(
         "M9",
         "entries are taken by the leader only",
         (edited(LeaderRequests, "_refusal", ("if not self._raft.is_leader:", "if False:")),),
-        Scene(test_core.test_followers_refuse_proposals_and_name_the_leader),
+        Scenario(test_core.test_followers_refuse_proposals_and_name_the_leader),
     ),
 )

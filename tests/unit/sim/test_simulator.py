@@ -10,8 +10,8 @@ import pytest
 
 from tests.sim.database import Image, SimDatabase
 from tests.sim.disk import SimDisk, SimDiskThread
+from tests.sim.factories import FACTORIES
 from tests.sim.loop import SimLoop
-from tests.sim.makes import MAKES
 from tests.sim.network import Network
 from tests.sim.run import run
 from tests.sim.schedule import FAULTS, from_seed, short_schedule
@@ -65,11 +65,11 @@ def two_ends(*, is_late: bool = False) -> tuple[World, Network, End, End]:
     return world, network, one, other
 
 
-@pytest.mark.parametrize("kind", sorted(MAKES))
+@pytest.mark.parametrize("kind", sorted(FACTORIES))
 def test_seed_determines_the_run(kind: str) -> None:
     schedule = from_seed(7, seconds=6.0)
 
-    first, second = run(schedule, MAKES[kind]), run(schedule, MAKES[kind])
+    first, second = run(schedule, FACTORIES[kind]), run(schedule, FACTORIES[kind])
 
     assert first == second
     assert first.acknowledged > 10
@@ -178,7 +178,7 @@ def test_healing_ends_what_a_slow_disk_is_at() -> None:
 
 def test_commit_under_a_short_lived_configuration_is_valid() -> None:
     """Between removing one of two voters and adding another, the leader rightly commits alone."""
-    report = run(short_schedule(407320), MAKES["hardened"])
+    report = run(short_schedule(407320), FACTORIES["hardened"])
     assert (report.violations, report.coverage["membership changes"] > 1) == ([], True)
 
 

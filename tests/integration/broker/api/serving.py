@@ -79,11 +79,11 @@ async def serving(
     service = Service(backend, access or OpenAccess(), admission, observer, unhandled.append)
     server = TcpServer(service, admission, observer, SystemClock(), node_id="node1")
     host, port = await server.open("127.0.0.1", 0, tls)
-    here = Serving(server, backend, service, observer, host, port, [])
+    api = Serving(server, backend, service, observer, host, port, [])
     try:
-        yield here
+        yield api
     finally:
-        for writer in here.writers:
+        for writer in api.writers:
             writer.transport.abort()
         backend.release()
         await server.abort()

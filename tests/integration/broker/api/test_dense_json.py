@@ -70,18 +70,18 @@ async def test_rest_names_the_invalid_field(path: str) -> None:
 
 async def test_stackduck_serves_others_while_a_job_is_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
     gate = Gate(monkeypatch)
-    async with grpc_serving.serving() as here:
-        enqueuing = asyncio.create_task(enqueue(here, job_type="dense", payload=json.dumps(DENSE)))
+    async with grpc_serving.serving() as api:
+        enqueuing = asyncio.create_task(enqueue(api, job_type="dense", payload=json.dumps(DENSE)))
         await gate.reached.wait()
-        await enqueue(here)
+        await enqueue(api)
         gate.open.set()
         await enqueuing
 
         gate.open.clear()
         gate.reached.clear()
-        dequeuing = asyncio.create_task(dequeue(here, "dense"))
+        dequeuing = asyncio.create_task(dequeue(api, "dense"))
         await gate.reached.wait()
-        assert await dequeue(here) is not None
+        assert await dequeue(api) is not None
         gate.open.set()
         job = await dequeuing
         assert job is not None
@@ -95,12 +95,12 @@ async def test_job_is_requeued_when_the_parser_process_dies(monkeypatch: pytest.
         monkeypatch.setattr(ParserProcess, "run", run_as_usual)
         raise BrokerUnavailable("it died")
 
-    async with grpc_serving.serving() as here:
-        job_id = await enqueue(here, payload=json.dumps(DENSE))
+    async with grpc_serving.serving() as api:
+        job_id = await enqueue(api, payload=json.dumps(DENSE))
         monkeypatch.setattr(ParserProcess, "run", died)
-        answer = await here.client.duck(duck.DequeueJobRequest(queue_name="mail", worker_id="w"))
+        answer = await api.client.duck(duck.DequeueJobRequest(queue_name="mail", worker_id="w"))
         assert (answer.success, answer.error_message) == (False, "it died")
-        job = await dequeue(here)
+        job = await dequeue(api)
         assert job is not None and job.id == job_id
 
 
@@ -113,8 +113,8 @@ async def test_rate_limited_request_is_not_parsed(monkeypatch: pytest.MonkeyPatc
 
 
 async def test_stackduck_rejects_invalid_json() -> None:
-    async with grpc_serving.serving() as here:
-        refusal = await grpc_serving.refused(enqueue(here, payload=json.dumps(DENSE)[:-1]))
+    async with grpc_serving.serving() as api:
+        refusal = await grpc_serving.refused(enqueue(api, payload=json.dumps(DENSE)[:-1]))
         assert refusal.code() is grpc.StatusCode.INVALID_ARGUMENT
         assert str(refusal.details()).startswith("Invalid JSON payload: ")
 
@@ -125,9 +125,9 @@ async def test_rejected_calls_are_freed_without_garbage_collection(monkeypatch: 
 
     gc.disable()
     try:
-        async with grpc_serving.serving() as here:
+        async with grpc_serving.serving() as api:
             for _ in range(12):
-                refusal = await grpc_serving.refused(enqueue(here, payload=json.dumps(DENSE)[:-1]))
+                refusal = await grpc_serving.refused(enqueue(api, payload=json.dumps(DENSE)[:-1]))
                 assert refusal.code() is grpc.StatusCode.INVALID_ARGUMENT
     finally:
         gc.enable()

@@ -133,8 +133,8 @@ async def test_authentication_timeout_is_retryable() -> None:
         def authenticate(self, token: str, verdict: AuthCallback, address: str = "") -> None:
             return
 
-    async with serving(Limits(handshake_ms=60), Busy()) as here:
-        reader, writer = await here.connect_raw()
+    async with serving(Limits(handshake_ms=60), Busy()) as api:
+        reader, writer = await api.connect_raw()
         core = Connection(Role.PEER)
         core.start_hello("client", "a-key")
         writer.write(core.data_to_send())

@@ -46,10 +46,10 @@ def events(out: StringIO) -> list[str]:
     return [json.loads(line)["message"] for line in out.getvalue().splitlines()]
 
 
-async def is_accepted(here: Serving, trust: ssl.SSLContext) -> bool:
+async def is_accepted(api: Serving, trust: ssl.SSLContext) -> bool:
     """With TLS 1.3 a client whose certificate is refused learns it only when it reads."""
     try:
-        peer = await here.dial(tls=trust)
+        peer = await api.dial(tls=trust)
     except (OSError, ConnectionError):
         return False
     return await peer.ask(Ping()) == Done()
@@ -59,14 +59,14 @@ async def test_tls_older_than_1_2_is_refused(ours: Authority) -> None:
     logged("critical")
     context = make_tls(ours.broker()).context
     assert context.minimum_version is ssl.TLSVersion.TLSv1_2
-    async with serving(tls=context) as here:
+    async with serving(tls=context) as api:
         old = ours.trusting()
         old.set_ciphers("DEFAULT@SECLEVEL=0")
         with pytest.warns(DeprecationWarning):
             old.minimum_version = ssl.TLSVersion.TLSv1_1
             old.maximum_version = ssl.TLSVersion.TLSv1_1
-        assert not await is_accepted(here, old)
-        assert await is_accepted(here, ours.trusting())
+        assert not await is_accepted(api, old)
+        assert await is_accepted(api, ours.trusting())
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
@@ -74,7 +74,7 @@ async def test_client_certificate_must_come_from_the_configured_ca(
     ours: Authority, theirs: Authority, version: ssl.TLSVersion
 ) -> None:
     out = logged()
-    async with serving(tls=make_tls(ours.broker(clients=ours)).context) as here:
+    async with serving(tls=make_tls(ours.broker(clients=ours)).context) as api:
         contexts = [
             ours.trusting(ours.issue("client")),
             ours.trusting(),
@@ -83,16 +83,16 @@ async def test_client_certificate_must_come_from_the_configured_ca(
         for context in contexts:
             context.maximum_version = version
 
-        assert [await is_accepted(here, context) for context in contexts] == [True, False, False]
+        assert [await is_accepted(api, context) for context in contexts] == [True, False, False]
     assert events(out)[0] == "a client presented no certificate; this broker requires one"
     assert "certificate verify failed" in events(out)[1]
 
 
 async def test_client_without_a_certificate_gets_a_tls_alert(ours: Authority) -> None:
     logged("critical")
-    async with serving(tls=make_tls(ours.broker(clients=ours)).context) as here:
+    async with serving(tls=make_tls(ours.broker(clients=ours)).context) as api:
         with pytest.raises(ssl.SSLError, match="CERTIFICATE_REQUIRED"):
-            await here.dial(tls=ours.trusting())
+            await api.dial(tls=ours.trusting())
 
 
 async def test_a_reload_reaches_new_connections_and_leaves_open_ones_alone(
@@ -100,16 +100,16 @@ async def test_a_reload_reaches_new_connections_and_leaves_open_ones_alone(
 ) -> None:
     logged("critical")
     tls = make_tls(ours.broker())
-    async with serving(tls=tls.context) as here:
-        before = await here.dial(tls=ours.trusting())
+    async with serving(tls=tls.context) as api:
+        before = await api.dial(tls=ours.trusting())
 
         tls.use(tls.load(theirs.broker()))
 
         assert await before.ask(Ping()) == Done()
-        assert await is_accepted(here, theirs.trusting())
-        assert not await is_accepted(here, ours.trusting())
+        assert await is_accepted(api, theirs.trusting())
+        assert not await is_accepted(api, ours.trusting())
         tls.use(tls.load(ours.broker("renewed")))
-        assert await is_accepted(here, ours.trusting())
+        assert await is_accepted(api, ours.trusting())
         assert await before.ask(Ping()) == Done()
 
 
@@ -120,16 +120,16 @@ async def test_removed_client_ca_is_rejected_even_on_session_resumption(
     logged("critical")
     files = ours.broker(clients=ours)
     tls = make_tls(files)
-    async with serving(tls=tls.context) as here:
+    async with serving(tls=tls.context) as api:
         trust = ours.trusting(ours.issue("client"))
         trust.maximum_version = version
-        first = await asyncio.to_thread(handshake, here.port, trust, None)
+        first = await asyncio.to_thread(handshake, api.port, trust, None)
         assert first is not None
 
         tls.use(tls.load(files._replace(client_ca_path=theirs.path)))
 
-        assert await asyncio.to_thread(handshake, here.port, trust, first) is None
-        assert await is_accepted(here, ours.trusting(theirs.issue("client")))
+        assert await asyncio.to_thread(handshake, api.port, trust, first) is None
+        assert await is_accepted(api, ours.trusting(theirs.issue("client")))
 
 
 def handshake(port: int, trust: ssl.SSLContext, session: ssl.SSLSession | None) -> ssl.SSLSession | None:
@@ -222,8 +222,8 @@ def test_unusable_file_is_reported_and_its_reload_changes_nothing(
 
 async def test_plaintext_client_gets_a_hint_and_is_logged(ours: Authority) -> None:
     out = logged()
-    async with serving(tls=make_tls(ours.broker()).context) as here:
-        reader, writer = await here.connect_raw()
+    async with serving(tls=make_tls(ours.broker()).context) as api:
+        reader, writer = await api.connect_raw()
         core = Connection(Role.PEER)
         core.start_hello("client")
         writer.write(core.data_to_send())
@@ -233,14 +233,14 @@ async def test_plaintext_client_gets_a_hint_and_is_logged(ours: Authority) -> No
         assert isinstance(failed, Failed)
         assert "switch TLS on" in failed.error.text
         writer.close()
-        assert await is_accepted(here, ours.trusting())
+        assert await is_accepted(api, ours.trusting())
     assert events(out) == ["a client without TLS connected to a port where TLS is on"]
 
 
 async def test_a_plain_http_client_gets_an_answer_it_can_read(ours: Authority) -> None:
     logged("critical")
-    async with serving(tls=make_tls(ours.broker()).context) as here:
-        reader, writer = await here.connect_raw()
+    async with serving(tls=make_tls(ours.broker()).context) as api:
+        reader, writer = await api.connect_raw()
         writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
 
         head = (await reader.readuntil(b"\r\n\r\n")).split(b"\r\n")
@@ -255,18 +255,18 @@ async def test_a_plain_http_client_gets_an_answer_it_can_read(ours: Authority) -
 
 async def test_failed_handshakes_are_log_limited_and_not_counted_as_connections(ours: Authority) -> None:
     clock, out = ManualClock(), logged()
-    async with serving(tls=make_tls(ours.broker(), clock).context) as here:
+    async with serving(tls=make_tls(ours.broker(), clock).context) as api:
         for _ in range(FAILURE_LOGS_MAX + 5):
-            reader, writer = await here.connect_raw()
+            reader, writer = await api.connect_raw()
             writer.write(b"\0\0\0\x10 this is no handshake")
             await reader.read(100)
             writer.close()
         clock.advance(FAILURE_LOG_INTERVAL_MS)
-        reader, writer = await here.connect_raw()
+        reader, writer = await api.connect_raw()
         writer.write(b"\0\0\0\x10 this is no handshake")
         await reader.read(100)
         writer.close()
-        assert here.observer.connections_total == 0
+        assert api.observer.connections_total == 0
     assert events(out)[FAILURE_LOGS_MAX] == "5 more TLS handshakes failed"
     assert len(events(out)) == FAILURE_LOGS_MAX + 2
 

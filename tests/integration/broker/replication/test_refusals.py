@@ -67,24 +67,24 @@ async def test_unauthenticated_peer_gets_no_reason() -> None:
 
 
 def test_refused_empty_node_abstains_until_it_receives_entries() -> None:
-    bench = SingleCore()
-    bench.hear("b", Refusal(0, "a connected with another data directory than before"))
-    bench.now += 100
-    assert bench.turn() == []
-    assert bench.hear("c", PreVoteRequest(1, 5, 9, 1)) == [("c", PreVote(0, 5, is_granted=False))]
-    assert bench.hear("c", VoteRequest(2, 9, 1, is_transfer=False)) == []
-    bench.append(0, ONES, term=1)
-    assert bench.ask().last_index == len(ONES)
+    node = SingleCore()
+    node.hear("b", Refusal(0, "a connected with another data directory than before"))
+    node.now += 100
+    assert node.turn() == []
+    assert node.hear("c", PreVoteRequest(1, 5, 9, 1)) == [("c", PreVote(0, 5, is_granted=False))]
+    assert node.hear("c", VoteRequest(2, 9, 1, is_transfer=False)) == []
+    node.append(0, ONES, term=1)
+    assert node.ask().last_index == len(ONES)
 
 
 def test_empty_node_stands_when_the_peer_that_refused_it_speaks_to_it_after_all() -> None:
-    bench = SingleCore()
-    bench.hear("b", Refusal(0, "no"))
-    bench.hear("b", PreVote(0, 1, is_granted=False))
-    assert bench.ask().last_index == 0
+    node = SingleCore()
+    node.hear("b", Refusal(0, "no"))
+    node.hear("b", PreVote(0, 1, is_granted=False))
+    assert node.ask().last_index == 0
 
 
 def test_node_with_a_log_votes_even_if_a_peer_refuses_it() -> None:
-    bench = SingleCore(ONES)
-    bench.hear("b", Refusal(0, "no"))
-    assert bench.ask().last_index == len(ONES)
+    node = SingleCore(ONES)
+    node.hear("b", Refusal(0, "no"))
+    assert node.ask().last_index == len(ONES)

@@ -179,7 +179,7 @@ class LocalBackend:
         answer(HEALTH if isinstance(request, GetHealth) else Done())
 
 
-class Bench:
+class Follower:
     def __init__(self) -> None:
         self.view, self.own = FakeClusterView(), LocalBackend()
         self.links = PeerClients(self.view)
@@ -203,21 +203,21 @@ class Bench:
 
 
 @pytest.fixture
-async def bench():
-    bench = Bench()
-    yield bench
-    await bench.backend.stop()
+async def follower():
+    follower = Follower()
+    yield follower
+    await follower.backend.stop()
 
 
-async def test_request_goes_to_the_leader_and_what_is_about_this_node_stays(bench: Bench) -> None:
-    bench.a.script = {Submit: [SUBMITTED]}
-    assert await bench.ask(SUBMIT) == SUBMITTED
-    assert await bench.ask(GetHealth()) == HEALTH
-    assert await bench.ask(GetTask(new_id(), consistency=0)) == Done()
-    assert (len(bench.a.asked), len(bench.own.asked)) == (1, 2)
-    bench.view.is_leader, bench.view.leader = True, "here"
-    assert await bench.ask(SUBMIT) == Done()
-    assert len(bench.a.asked) == 1
+async def test_request_goes_to_the_leader_and_what_is_about_this_node_stays(follower: Follower) -> None:
+    follower.a.script = {Submit: [SUBMITTED]}
+    assert await follower.ask(SUBMIT) == SUBMITTED
+    assert await follower.ask(GetHealth()) == HEALTH
+    assert await follower.ask(GetTask(new_id(), consistency=0)) == Done()
+    assert (len(follower.a.asked), len(follower.own.asked)) == (1, 2)
+    follower.view.is_leader, follower.view.leader = True, "here"
+    assert await follower.ask(SUBMIT) == Done()
+    assert len(follower.a.asked) == 1
 
 
 @pytest.mark.parametrize(
@@ -226,129 +226,131 @@ async def test_request_goes_to_the_leader_and_what_is_about_this_node_stays(benc
     ids=["not leader", "unavailable", "lost on the way"],
 )
 async def test_submit_is_sent_again_with_the_same_ids_until_a_leader_takes_it(
-    bench: Bench, first: TqError | None
+    follower: Follower, first: TqError | None
 ) -> None:
-    bench.a.script = {Submit: [first, SUBMITTED]}
-    assert await bench.ask(SUBMIT) == SUBMITTED
-    assert bench.a.asked == [SUBMIT, SUBMIT]
+    follower.a.script = {Submit: [first, SUBMITTED]}
+    assert await follower.ask(SUBMIT) == SUBMITTED
+    assert follower.a.asked == [SUBMIT, SUBMIT]
 
 
-async def test_requests_that_wait_for_a_leader_find_out_together_that_there_is_none(bench: Bench) -> None:
+async def test_requests_that_wait_for_a_leader_find_out_together_that_there_is_none(
+    follower: Follower,
+) -> None:
     """Each by itself kept 10,000 of them the loop busy for most of an election."""
 
-    bench.a.script = {Submit: [SUBMITTED]}
-    bench.view.leader = ""
-    answers = [bench.begin(SUBMIT) for _ in range(100)]
-    begun_with = bench.view.times_asked
-    await until(lambda: bench.view.times_asked >= begun_with + 3)
-    assert bench.view.times_asked < begun_with + 100
-    bench.view.leader = "a"
+    follower.a.script = {Submit: [SUBMITTED]}
+    follower.view.leader = ""
+    answers = [follower.begin(SUBMIT) for _ in range(100)]
+    begun_with = follower.view.times_asked
+    await until(lambda: follower.view.times_asked >= begun_with + 3)
+    assert follower.view.times_asked < begun_with + 100
+    follower.view.leader = "a"
     assert await asyncio.gather(*answers) == [SUBMITTED] * 100
 
 
 @pytest.mark.parametrize(
     "refusal", [QueueFull("full"), PermissionDenied("no"), OutcomeUnknown("lost")], ids=lambda each: each.code
 )
-async def test_answers_of_the_leader_are_passed_on_as_they_are(bench: Bench, refusal: TqError) -> None:
-    bench.a.script = {Cancel: [refusal]}
+async def test_answers_of_the_leader_are_passed_on_as_they_are(follower: Follower, refusal: TqError) -> None:
+    follower.a.script = {Cancel: [refusal]}
     with pytest.raises(type(refusal), match=refusal.text):
-        await bench.ask(Cancel(new_id()))
-    assert len(bench.a.asked) == 1
+        await follower.ask(Cancel(new_id()))
+    assert len(follower.a.asked) == 1
 
 
-async def test_link_that_is_lost_in_the_turn_of_a_request_writes_no_more(bench: Bench) -> None:
+async def test_link_that_is_lost_in_the_turn_of_a_request_writes_no_more(follower: Follower) -> None:
     """What escapes a turn of the loop ends the broker, and the leader's death takes links in any turn."""
 
     escaped: list[object] = []
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(lambda _, context: escaped.append(context["message"]))
-    bench.a.script = {Submit: [SUBMITTED]}
-    await bench.ask(SUBMIT)
-    bench.a.visits[0].abort()
-    waiting = bench.begin(Cancel(new_id()))
+    follower.a.script = {Submit: [SUBMITTED]}
+    await follower.ask(SUBMIT)
+    follower.a.visits[0].abort()
+    waiting = follower.begin(Cancel(new_id()))
     with pytest.raises(OutcomeUnknown):
         await asyncio.wait_for(waiting, 60)
     assert escaped == []
 
 
-async def test_what_must_not_happen_twice_is_unknown_when_its_answer_is_lost(bench: Bench) -> None:
-    bench.a.script = {Cancel: [None, Done()]}
+async def test_what_must_not_happen_twice_is_unknown_when_its_answer_is_lost(follower: Follower) -> None:
+    follower.a.script = {Cancel: [None, Done()]}
     with pytest.raises(OutcomeUnknown):
-        await bench.ask(Cancel(new_id()))
-    assert len(bench.a.asked) == 1
+        await follower.ask(Cancel(new_id()))
+    assert len(follower.a.asked) == 1
 
 
-async def test_request_waits_for_a_leader_and_is_unavailable_when_none_comes(bench: Bench) -> None:
-    bench.view.leader = ""
-    waiting = bench.begin(SUBMIT)
-    bench.b.script = {Submit: [SUBMITTED]}
-    asyncio.get_running_loop().call_later(0.02, setattr, bench.view, "leader", "b")
+async def test_request_waits_for_a_leader_and_is_unavailable_when_none_comes(follower: Follower) -> None:
+    follower.view.leader = ""
+    waiting = follower.begin(SUBMIT)
+    follower.b.script = {Submit: [SUBMITTED]}
+    asyncio.get_running_loop().call_later(0.02, setattr, follower.view, "leader", "b")
     assert await asyncio.wait_for(waiting, 60) == SUBMITTED
-    bench.view.leader = "nobody that can be reached"
+    follower.view.leader = "nobody that can be reached"
     with pytest.raises(BrokerUnavailable):
-        await bench.ask(SUBMIT)
+        await follower.ask(SUBMIT)
 
 
-async def test_leader_that_hangs_is_left_for_the_next_one(bench: Bench) -> None:
-    bench.b.script = {Submit: [SUBMITTED]}
+async def test_leader_that_hangs_is_left_for_the_next_one(follower: Follower) -> None:
+    follower.b.script = {Submit: [SUBMITTED]}
 
     async def hang(node: str, visitor: asyncio.Protocol) -> None:
         if node == "b":
-            await FakeClusterView.open_tunnel(bench.view, node, visitor)
+            await FakeClusterView.open_tunnel(follower.view, node, visitor)
 
-    bench.view.open_tunnel = hang
-    waiting = bench.begin(SUBMIT)
-    bench.view.leader = "b"
-    bench.backend.leader_changed("b")
+    follower.view.open_tunnel = hang
+    waiting = follower.begin(SUBMIT)
+    follower.view.leader = "b"
+    follower.backend.leader_changed("b")
     assert await asyncio.wait_for(waiting, 60) == SUBMITTED
 
 
-async def test_worker_has_a_link_of_its_own_and_is_let_go_when_it_ends(bench: Bench) -> None:
-    bench.a.script = {Register: [Registered((), 5_000)], Settle: [Settled(b"\0"), None]}
+async def test_worker_has_a_link_of_its_own_and_is_let_go_when_it_ends(follower: Follower) -> None:
+    follower.a.script = {Register: [Registered((), 5_000)], Settle: [Settled(b"\0"), None]}
     register = Register(new_id(), "w", ("default",), ("t",), 1)
     settle = Settle((SettleItem(new_id(), 1),))
-    assert await bench.ask(register) == Registered((), 5_000)
-    bench.a.push(Deliver(()))
-    assert isinstance(await bench.peer.next(), Deliver)
-    assert await bench.ask(settle) == Settled(b"\0")
+    assert await follower.ask(register) == Registered((), 5_000)
+    follower.a.push(Deliver(()))
+    assert isinstance(await follower.peer.next(), Deliver)
+    assert await follower.ask(settle) == Settled(b"\0")
     with pytest.raises(OutcomeUnknown):
-        await bench.ask(settle)
-    assert [type(error) for error in bench.peer.dismissals] == [NotLeader]
-    bench.backend.disconnected(bench.peer)
+        await follower.ask(settle)
+    assert [type(error) for error in follower.peer.dismissals] == [NotLeader]
+    follower.backend.disconnected(follower.peer)
 
 
-async def test_wait_for_a_task_follows_the_leader(bench: Bench) -> None:
+async def test_wait_for_a_task_follows_the_leader(follower: Follower) -> None:
     task_id = new_id()
-    bench.a.script = bench.b.script = {Watch: [Watching()]}
-    assert await bench.ask(Watch((task_id,))) == Watching()
-    bench.view.leader = "b"
-    for visit in list(bench.a.visits):
+    follower.a.script = follower.b.script = {Watch: [Watching()]}
+    assert await follower.ask(Watch((task_id,))) == Watching()
+    follower.view.leader = "b"
+    for visit in list(follower.a.visits):
         visit.abort()
-    await until(lambda: bool(bench.b.asked))
+    await until(lambda: bool(follower.b.asked))
     view = TaskView(task_id, "t", "default", COMPLETED, "", *[0] * 7, "")
-    bench.b.push(TaskEnded((view,)))
-    pushed = await bench.peer.next()
+    follower.b.push(TaskEnded((view,)))
+    pushed = await follower.peer.next()
     assert isinstance(pushed, TaskEnded)
     assert pushed.tasks[0].task_id == task_id
 
 
 @pytest.mark.parametrize("later", [NotLeader("no leader"), QueueFull("full")], ids=lambda error: error.code)
 async def test_write_that_may_have_happened_stays_unknown_when_later_tries_are_refused(
-    bench: Bench, later: TqError
+    follower: Follower, later: TqError
 ) -> None:
-    bench.a.script = {Submit: [OutcomeUnknown("deposed"), later], GetTask: [OutcomeUnknown(), later]}
-    ends = await asyncio.gather(bench.ask(SUBMIT), bench.ask(GetTask(new_id())), return_exceptions=True)
+    follower.a.script = {Submit: [OutcomeUnknown("deposed"), later], GetTask: [OutcomeUnknown(), later]}
+    ends = await asyncio.gather(follower.ask(SUBMIT), follower.ask(GetTask(new_id())), return_exceptions=True)
     assert isinstance(ends[0], OutcomeUnknown)
     assert ends[0].text == f"deposed; tried again: {later.text}"
     assert isinstance(ends[1], BrokerUnavailable | QueueFull), "a read leaves no doubt"
 
 
-async def test_write_that_may_have_happened_stays_unknown_when_the_node_stops(bench: Bench) -> None:
-    bench.a.script = {Submit: [OutcomeUnknown("deposed")]}
-    submitted = bench.begin(SUBMIT)
-    await until(lambda: bool(bench.a.asked))
-    bench.view.leader = ""
-    await until(lambda: bench.view.times_asked > 0)
-    await bench.backend.stop()
+async def test_write_that_may_have_happened_stays_unknown_when_the_node_stops(follower: Follower) -> None:
+    follower.a.script = {Submit: [OutcomeUnknown("deposed")]}
+    submitted = follower.begin(SUBMIT)
+    await until(lambda: bool(follower.a.asked))
+    follower.view.leader = ""
+    await until(lambda: follower.view.times_asked > 0)
+    await follower.backend.stop()
     with pytest.raises(OutcomeUnknown):
         await submitted

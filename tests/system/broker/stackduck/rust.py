@@ -26,7 +26,7 @@ return popped[1]
 """
 
 
-async def enqueue(here: Deployment, job_type: str = "mail", *, priority: int = 2, **fields: Any) -> str:
+async def enqueue(deployment: Deployment, job_type: str = "mail", *, priority: int = 2, **fields: Any) -> str:
     """Write the row, queue member and cache entry, and return the job id."""
     job_id = str(uuid4())
     now = datetime.now(UTC)
@@ -46,7 +46,7 @@ async def enqueue(here: Deployment, job_type: str = "mail", *, priority: int = 2
         "created_at": text(now),
         "updated_at": text(now),
     } | fields
-    await here.sql(
+    await deployment.sql(
         "INSERT INTO jobs (id, job_type, payload, status, priority, retry_count, max_retries,"
         " delay, scheduled_at)"
         " VALUES ($1, $2, $3, 'Queued', $4, $5, $6, $7, $8)",
@@ -65,15 +65,15 @@ async def enqueue(here: Deployment, job_type: str = "mail", *, priority: int = 2
         else int(datetime.fromisoformat(job["scheduled_at"]).timestamp())
     )
     member = _dumped(job)
-    await here.redis.zadd(f"Stackduck:queue:{job_type}", {member: due_s + (3 - priority) * 1000})
-    await here.redis.set(f"Stackduck:job:{job_id}", member, ex=3600)
+    await deployment.redis.zadd(f"Stackduck:queue:{job_type}", {member: due_s + (3 - priority) * 1000})
+    await deployment.redis.set(f"Stackduck:job:{job_id}", member, ex=3600)
     return job_id
 
 
-async def dequeue(here: Deployment, job_type: str = "mail") -> dict[str, Any] | None:
+async def dequeue(deployment: Deployment, job_type: str = "mail") -> dict[str, Any] | None:
     """One job, by its script."""
     now = int(time.time())
-    found = await here.redis.eval(
+    found = await deployment.redis.eval(
         DEQUEUE,
         3,
         f"Stackduck:queue:{job_type}",
@@ -87,21 +87,21 @@ async def dequeue(here: Deployment, job_type: str = "mail") -> dict[str, Any] | 
     return None if found is None else read(found)
 
 
-async def complete(here: Deployment, job_id: str) -> None:
+async def complete(deployment: Deployment, job_id: str) -> None:
     """As CompleteJob does: in this order, and only this."""
-    await _end_run(here, job_id)
-    job = read(await here.redis.get(f"Stackduck:job:{job_id}")) | {"status": "completed"}
-    await here.redis.set(f"Stackduck:job:{job_id}", _dumped(job), ex=3600)
-    await here.sql("UPDATE jobs SET status = 'completed', completed_at = NOW() WHERE id = $1", job_id)
+    await _end_run(deployment, job_id)
+    job = read(await deployment.redis.get(f"Stackduck:job:{job_id}")) | {"status": "completed"}
+    await deployment.redis.set(f"Stackduck:job:{job_id}", _dumped(job), ex=3600)
+    await deployment.sql("UPDATE jobs SET status = 'completed', completed_at = NOW() WHERE id = $1", job_id)
 
 
-async def fail(here: Deployment, job_id: str) -> None:
+async def fail(deployment: Deployment, job_id: str) -> None:
     """As FailJob does while there are retries left."""
-    job = read(await here.redis.get(f"Stackduck:job:{job_id}"))
+    job = read(await deployment.redis.get(f"Stackduck:job:{job_id}"))
     due = datetime.now(UTC) + timedelta(seconds=job["delay"] * 2 ** job["retry_count"])
     job |= {"retry_count": job["retry_count"] + 1, "status": "Queued", "started_at": None}
     job |= {"scheduled_at": text(due), "error_message": "boom"}
-    await here.sql(
+    await deployment.sql(
         "UPDATE jobs SET status = 'Queued', retry_count = $2, scheduled_at = $3, error_message ="
         " 'boom', started_at = NULL"
         " WHERE id = $1",
@@ -109,16 +109,16 @@ async def fail(here: Deployment, job_id: str) -> None:
         job["retry_count"],
         due,
     )
-    await _end_run(here, job_id)
+    await _end_run(deployment, job_id)
     member, score = _dumped(job), int(due.timestamp()) + (3 - job["priority"]) * 1000
-    await here.redis.zadd(f"Stackduck:queue:{job['job_type']}", {member: score})
-    await here.redis.set(f"Stackduck:job:{job_id}", member, ex=3600)
+    await deployment.redis.zadd(f"Stackduck:queue:{job['job_type']}", {member: score})
+    await deployment.redis.set(f"Stackduck:job:{job_id}", member, ex=3600)
 
 
-async def _end_run(here: Deployment, job_id: str) -> None:
-    for member in await here.redis.zrange("Stackduck:running", 0, -1):
+async def _end_run(deployment: Deployment, job_id: str) -> None:
+    for member in await deployment.redis.zrange("Stackduck:running", 0, -1):
         if member.startswith(job_id.encode()):
-            await here.redis.zrem("Stackduck:running", member)
+            await deployment.redis.zrem("Stackduck:running", member)
 
 
 def _dumped(job: dict[str, Any]) -> str:

@@ -168,14 +168,14 @@ async def deployed(servers: Servers, *, with_redis: bool = True) -> AsyncIterato
     client = aioredis.Redis.from_url(servers.redis.url, protocol=2)
     await client.flushall()
     redis_url = servers.redis.url if with_redis else None
-    here = Deployment(servers, redis_url, f"{servers.postgres.url.rpartition('/')[0]}/{name}", client)
+    deployment = Deployment(servers, redis_url, f"{servers.postgres.url.rpartition('/')[0]}/{name}", client)
     try:
-        yield here
+        yield deployment
     finally:
-        for each in here.brokers:
+        for each in deployment.brokers:
             await each.stop()
         await client.aclose()
-    for each in here.brokers:
+    for each in deployment.brokers:
         assert each.defects == [], each.defects
 
 

@@ -21,8 +21,8 @@ from tq.ids import from_text
 from tq.messages import ForgetMany
 
 
-async def admin(here: Deployment, address: str, *arguments: str, code: int = 0) -> Any:
-    stores = ("--redis-url", here.servers.redis.url, "--database-url", here.database_url)
+async def admin(deployment: Deployment, address: str, *arguments: str, code: int = 0) -> Any:
+    stores = ("--redis-url", deployment.servers.redis.url, "--database-url", deployment.database_url)
     stores = stores if arguments[0] == "stackduck" else ()
     command = [program("tq-admin"), "--broker-addr", address, "--format", "json", *arguments, *stores]
     done = await asyncio.to_thread(
@@ -32,23 +32,23 @@ async def admin(here: Deployment, address: str, *arguments: str, code: int = 0) 
     return json.loads(done.stdout)
 
 
-async def deployment_of_every_kind(here: Deployment) -> dict[str, str]:
+async def deployment_of_every_kind(deployment: Deployment) -> dict[str, str]:
     """One job of each kind; ids by kind."""
-    broker = await here.broker()
+    broker = await deployment.broker()
     ids = {"completed": await broker.enqueue(), "dead": await broker.enqueue(priority=2)}
     assert await broker.complete((await broker.dequeued()).id)
     assert await broker.fail((await broker.dequeued()).id, "it broke")
     await broker.stop()
-    here.brokers.clear()
-    ids["running"] = await rust.enqueue(here, "slow", priority=3)
-    assert await rust.dequeue(here, "slow") is not None
-    ids["queued"] = await rust.enqueue(here, priority=1)
-    ids["scheduled"] = await rust.enqueue(here, scheduled_at="2099-01-01T00:00:00Z")
-    ids["orphan"] = await rust.enqueue(here, "lost")
-    await here.redis.delete("Stackduck:queue:lost")
-    ids["redis_only"] = await rust.enqueue(here, "norow")
-    await here.sql("DELETE FROM jobs WHERE id = $1", ids["redis_only"])
-    await here.redis.zadd("Stackduck:queue:mail", {b"\xffno job": 5})
+    deployment.brokers.clear()
+    ids["running"] = await rust.enqueue(deployment, "slow", priority=3)
+    assert await rust.dequeue(deployment, "slow") is not None
+    ids["queued"] = await rust.enqueue(deployment, priority=1)
+    ids["scheduled"] = await rust.enqueue(deployment, scheduled_at="2099-01-01T00:00:00Z")
+    ids["orphan"] = await rust.enqueue(deployment, "lost")
+    await deployment.redis.delete("Stackduck:queue:lost")
+    ids["redis_only"] = await rust.enqueue(deployment, "norow")
+    await deployment.sql("DELETE FROM jobs WHERE id = $1", ids["redis_only"])
+    await deployment.redis.zadd("Stackduck:queue:mail", {b"\xffno job": 5})
     return ids
 
 
@@ -68,27 +68,29 @@ COUNTS = {
 
 
 async def test_deployment_is_adopted_once_with_every_count(servers: Servers, tmp_path: Path) -> None:
-    async with deployed(servers) as here:
-        ids = await deployment_of_every_kind(here)
-        before = (await here.queue(), await here.running())
+    async with deployed(servers) as deployment:
+        ids = await deployment_of_every_kind(deployment)
+        before = (await deployment.queue(), await deployment.running())
         with start_broker(tmp_path, *TCP_ONLY) as native:
             address = await asyncio.to_thread(broker_address, native)
-            dry = await admin(here, address, "stackduck", "adopt", "--dry-run")
+            dry = await admin(deployment, address, "stackduck", "adopt", "--dry-run")
             assert dry == {"dry_run": True, **COUNTS, "moved": 0, "already_there": 0}
-            first = await admin(here, address, "stackduck", "adopt")
+            first = await admin(deployment, address, "stackduck", "adopt")
             assert first == {"dry_run": False, **COUNTS, "moved": 7, "already_there": 0}
-            again = await admin(here, address, "stackduck", "adopt")
+            again = await admin(deployment, address, "stackduck", "adopt")
             assert again == {"dry_run": False, **COUNTS, "moved": 0, "already_there": 7}
-            dry = await admin(here, address, "stackduck", "adopt", "--dry-run")
+            dry = await admin(deployment, address, "stackduck", "adopt", "--dry-run")
             assert dry == {"dry_run": True, **COUNTS, "moved": 0, "already_there": 7}
-            assert (await here.queue(), await here.running()) == before, "the stores are left as they were"
+            assert (await deployment.queue(), await deployment.running()) == before, (
+                "the stores are left as they were"
+            )
 
             async with AsyncClient(address) as client:
-                await looks_as_it_did(here, client, ids)
+                await looks_as_it_did(deployment, client, ids)
                 assert await client.retry_task(ids["dead"]) == "pending"
 
 
-async def looks_as_it_did(here: Deployment, client: AsyncClient, ids: dict[str, str]) -> None:
+async def looks_as_it_did(deployment: Deployment, client: AsyncClient, ids: dict[str, str]) -> None:
     by_id = {task.task_id: task.status for task in (await client.list_tasks(limit=50)).tasks}
     assert {name: by_id[each] for name, each in ids.items()} == {
         "completed": "completed",
@@ -102,7 +104,7 @@ async def looks_as_it_did(here: Deployment, client: AsyncClient, ids: dict[str, 
     dead = (await client.get_task(ids["dead"])).view
     assert (dead.error, dead.retry_count, len(dead.attempts)) == ("it broke", 0, 1)
     done = (await client.get_task(ids["completed"])).view
-    [row] = await here.sql("SELECT created_at, completed_at FROM jobs WHERE id = $1", ids["completed"])
+    [row] = await deployment.sql("SELECT created_at, completed_at FROM jobs WHERE id = $1", ids["completed"])
     for found_ms, when in ((done.created_ms, row["created_at"]), (done.ended_ms, row["completed_at"])):
         assert abs(found_ms - when.timestamp() * 1000) <= 1
 
@@ -114,10 +116,10 @@ HISTORY = 450
 async def test_adoption_that_is_killed_half_way_goes_on_and_keeps_every_job_as_it_ended(
     servers: Servers, tmp_path: Path
 ) -> None:
-    async with deployed(servers) as here:
-        await (await here.broker()).stop()  # has made the tables
-        here.brokers.clear()
-        await here.sql(
+    async with deployed(servers) as deployment:
+        await (await deployment.broker()).stop()  # has made the tables
+        deployment.brokers.clear()
+        await deployment.sql(
             "INSERT INTO jobs (job_type, payload, status, retry_count, max_retries,"
             " error_message, completed_at)"
             " SELECT 'mail', '{}', CASE WHEN n % 3 = 0 THEN 'failed' ELSE 'completed' END, n %"
@@ -126,7 +128,7 @@ async def test_adoption_that_is_killed_half_way_goes_on_and_keeps_every_job_as_i
         )
         with start_broker(tmp_path, *TCP_ONLY) as native:
             address = await asyncio.to_thread(broker_address, native)
-            stores = ("--redis-url", here.servers.redis.url, "--database-url", here.database_url)
+            stores = ("--redis-url", deployment.servers.redis.url, "--database-url", deployment.database_url)
             command = (program("tq-admin"), "--broker-addr", address, "stackduck", "adopt", *stores)
             async with AsyncClient(address) as client:
 
@@ -142,7 +144,7 @@ async def test_adoption_that_is_killed_half_way_goes_on_and_keeps_every_job_as_i
                     half.kill()
                 await half.wait()
 
-                again = await admin(here, address, "stackduck", "adopt")
+                again = await admin(deployment, address, "stackduck", "adopt")
                 assert again["moved"] + again["already_there"] == HISTORY
                 assert await ended() == HISTORY
                 assert (await client.stats()).dead_letter_count == HISTORY // 3
@@ -159,46 +161,46 @@ async def test_unconvertible_job_is_skipped_and_named(servers: Servers, tmp_path
         "nothing": ("mail", "{}", "Queued", 3),
     }
 
-    async with deployed(servers) as here:
-        await (await here.broker()).stop()  # has made the tables
-        here.brokers.clear()
+    async with deployed(servers) as deployment:
+        await (await deployment.broker()).stop()  # has made the tables
+        deployment.brokers.clear()
         found = {}
         for reason, row in values.items():
-            [made] = await here.sql(
+            [made] = await deployment.sql(
                 "INSERT INTO jobs (job_type, payload, status, max_retries) VALUES ($1, $2, $3,"
                 " $4) RETURNING id",
                 *row,
             )
             found[str(made["id"])] = reason
-        await here.sql(
+        await deployment.sql(
             "UPDATE jobs SET scheduled_at = 'infinity', created_at = '-infinity', retry_count ="
             " -3, delay = 2147483647"
             " WHERE job_type = 'odd'"
         )
         with start_broker(tmp_path, *TCP_ONLY) as native:
             address = await asyncio.to_thread(broker_address, native)
-            dry = await admin(here, address, "stackduck", "adopt", "--dry-run")
-            done = await admin(here, address, "stackduck", "adopt")
+            dry = await admin(deployment, address, "stackduck", "adopt", "--dry-run")
+            done = await admin(deployment, address, "stackduck", "adopt")
             assert (dry["refused"], dry["refused_jobs"]) == (done["refused"], done["refused_jobs"])
             assert (done["refused"], done["moved"]) == (4, 3)
             for job_id, reason in done["refused_jobs"].items():
                 assert reason.startswith(found[job_id])
-            assert (await admin(here, address, "stackduck", "adopt"))["already_there"] == 3
+            assert (await admin(deployment, address, "stackduck", "adopt"))["already_there"] == 3
 
 
 async def test_adoption_into_a_full_broker_takes_what_fits_and_names_the_limit(
     servers: Servers, tmp_path: Path
 ) -> None:
-    async with deployed(servers) as here:
-        await (await here.broker()).stop()  # has made the tables
-        here.brokers.clear()
-        await here.sql(
+    async with deployed(servers) as deployment:
+        await (await deployment.broker()).stop()  # has made the tables
+        deployment.brokers.clear()
+        await deployment.sql(
             "INSERT INTO jobs (job_type, payload, status) SELECT 'mail', '{}', 'Queued' FROM"
             " generate_series(1, 30)"
         )
         with start_broker(tmp_path, *TCP_ONLY, "--queue-depth-threshold", "20") as native:
             address = await asyncio.to_thread(broker_address, native)
-            stores = ("--redis-url", here.servers.redis.url, "--database-url", here.database_url)
+            stores = ("--redis-url", deployment.servers.redis.url, "--database-url", deployment.database_url)
             command = (
                 program("tq-admin"),
                 "--broker-addr",
@@ -242,19 +244,19 @@ def test_address_with_a_password_that_is_not_escaped_is_refused_and_not_shown(
 
 
 async def test_check_names_what_one_store_has_and_the_other_has_not(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        ids = await deployment_of_every_kind(here)
-        await here.redis.rpush("Stackduck:queue:odd", "x")
-        await here.redis.set("Stackduck:dlq:odd", "x")
-        deferred = await rust.enqueue(here, "odd2")
-        await here.redis.delete("Stackduck:queue:odd2")
-        await here.sql("UPDATE jobs SET status = 'Deferred' WHERE id = $1", deferred)
-        [foreign] = await here.sql(
+    async with deployed(servers) as deployment:
+        ids = await deployment_of_every_kind(deployment)
+        await deployment.redis.rpush("Stackduck:queue:odd", "x")
+        await deployment.redis.set("Stackduck:dlq:odd", "x")
+        deferred = await rust.enqueue(deployment, "odd2")
+        await deployment.redis.delete("Stackduck:queue:odd2")
+        await deployment.sql("UPDATE jobs SET status = 'Deferred' WHERE id = $1", deferred)
+        [foreign] = await deployment.sql(
             "INSERT INTO jobs (job_type, payload, status) VALUES ('mail', '[1e400]',"
             " 'completed') RETURNING id"
         )
 
-        found = await admin(here, "127.0.0.1:1", "stackduck", "check", code=1)
+        found = await admin(deployment, "127.0.0.1:1", "stackduck", "check", code=1)
         assert found["findings"] == {
             "rows_in_no_queue": [ids["orphan"]],
             "rows_nobody_runs": [deferred],
@@ -266,46 +268,48 @@ async def test_check_names_what_one_store_has_and_the_other_has_not(servers: Ser
             "misused_keys": ["Stackduck:queue:odd (a list)", "Stackduck:dlq:odd (a string)"],
         }
         assert found["unreadable"] == 1
-        await here.redis.delete("Stackduck:queue:odd", "Stackduck:dlq:odd")
-        await here.sql("DELETE FROM jobs WHERE id = ANY($1)", [deferred, foreign["id"]])
+        await deployment.redis.delete("Stackduck:queue:odd", "Stackduck:dlq:odd")
+        await deployment.sql("DELETE FROM jobs WHERE id = ANY($1)", [deferred, foreign["id"]])
 
-        broker = await here.broker()
+        broker = await deployment.broker()
 
         async def put_right() -> bool:
-            return len(await here.queue("lost")) == 1
+            return len(await deployment.queue("lost")) == 1
 
         await until(put_right)
         assert (await broker.dequeued()).id == ids["queued"]
         assert (await broker.dequeued("norow")).id == ids["redis_only"]
-        found = await admin(here, "127.0.0.1:1", "stackduck", "check")
+        found = await admin(deployment, "127.0.0.1:1", "stackduck", "check")
         assert not any(found["findings"].values())
 
 
 async def test_purged_jobs_are_not_adopted_as_dead_letters(servers: Servers, tmp_path: Path) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         dead, kept, revived = [await broker.enqueue() for _ in range(3)]
         for _ in range(3):
             assert await broker.fail((await broker.dequeued()).id)
         assert await broker.retry(revived)
         assert await broker.complete((await broker.dequeued()).id)
         await broker.ask(ForgetMany(task_ids=(from_text(dead), from_text(revived))))
-        letters = await here.redis.lrange("Stackduck:dlq:mail", 0, -1)
+        letters = await deployment.redis.lrange("Stackduck:dlq:mail", 0, -1)
         assert [json.loads(each)["job_id"] for each in letters] == [kept]
         with start_broker(tmp_path, *TCP_ONLY) as native:
             address = await asyncio.to_thread(broker_address, native)
-            assert (await admin(here, address, "stackduck", "adopt"))["moved"] == 1
+            assert (await admin(deployment, address, "stackduck", "adopt"))["moved"] == 1
 
 
 async def test_redis_that_takes_no_writes_is_checked_and_read(servers: Servers, tmp_path: Path) -> None:
-    async with deployed(servers) as here:
-        await deployment_of_every_kind(here)
-        await here.redis.replicaof("127.0.0.1", 1)
+    async with deployed(servers) as deployment:
+        await deployment_of_every_kind(deployment)
+        await deployment.redis.replicaof("127.0.0.1", 1)
         try:
             with start_broker(tmp_path, *TCP_ONLY) as native:
                 address = await asyncio.to_thread(broker_address, native)
-                dry = await admin(here, address, "stackduck", "adopt", "--dry-run")
+                dry = await admin(deployment, address, "stackduck", "adopt", "--dry-run")
                 assert dry == {"dry_run": True, **COUNTS, "moved": 0, "already_there": 0}
-                assert "rows_in_no_queue" in str(await admin(here, address, "stackduck", "check", code=1))
+                assert "rows_in_no_queue" in str(
+                    await admin(deployment, address, "stackduck", "check", code=1)
+                )
         finally:
-            await here.redis.replicaof("NO", "ONE")
+            await deployment.redis.replicaof("NO", "ONE")

@@ -10,8 +10,8 @@ from tq.messages import GetTask
 
 
 async def test_concurrent_requests_do_not_cause_a_redis_outage(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         task_id = from_text(await broker.enqueue())
         # More than redis-py opens connections.
         views = await asyncio.gather(*(broker.ask(GetTask(task_id)) for _ in range(150)))

@@ -17,10 +17,10 @@ SELECT 'mail', '{}', 'failed', made::timestamptz FROM generate_series(1, 3),
 
 @pytest.mark.parametrize("oldest_first", [False, True])
 async def test_pages_show_every_row_once_and_in_order(servers: Servers, oldest_first: bool) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
-        await here.sql(ROWS)
-        ids = [row["id"].bytes for row in await here.sql("SELECT id FROM jobs ORDER BY created_at, id")]
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
+        await deployment.sql(ROWS)
+        ids = [row["id"].bytes for row in await deployment.sql("SELECT id FROM jobs ORDER BY created_at, id")]
         ids, cursor = ids if oldest_first else ids[::-1], 0
         for start in range(0, len(ids), 2):
             page = await broker.ask(ListTasks(limit=2, cursor=cursor, oldest_first=oldest_first))
@@ -33,9 +33,9 @@ async def test_pages_show_every_row_once_and_in_order(servers: Servers, oldest_f
 
 @pytest.mark.parametrize("verb", [ForgetMany, RetryMany])
 async def test_steps_change_every_row(servers: Servers, verb: type[ForgetMany | RetryMany]) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
-        await here.sql(ROWS)
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
+        await deployment.sql(ROWS)
         cursor = 0
         for count in (4, 4, 4, 3):
             step = await broker.ask(verb(limit=4, cursor=cursor))

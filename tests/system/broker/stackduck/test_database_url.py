@@ -17,8 +17,13 @@ UNKNOWN = "channel_binding=require&schema=hunter2&connect_timeout=5&statement-ca
 
 async def test_unknown_parameters_are_ignored_and_logged_once_without_values(servers: Servers) -> None:
     with logged("warning") as log:
-        async with deployed(servers) as here:
-            there = Deployment(here.servers, here.redis_url, f"{here.database_url}?{UNKNOWN}", here.redis)
+        async with deployed(servers) as deployment:
+            there = Deployment(
+                deployment.servers,
+                deployment.redis_url,
+                f"{deployment.database_url}?{UNKNOWN}",
+                deployment.redis,
+            )
             broker = await there.broker()
             health = await broker.ask(GetHealth())
             assert isinstance(health, Health) and not health.problems

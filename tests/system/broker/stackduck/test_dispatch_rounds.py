@@ -23,9 +23,9 @@ async def test_busy_type_does_not_starve_the_others(
 ) -> None:
     monkeypatch.setattr(dispatcher, "TAKE_MAX", 1)
 
-    async with deployed(servers) as here, cutter(servers.redis.port) as way:
-        here.redis_url = here.redis_url.replace(str(servers.redis.port), str(way.port))
-        broker = await here.broker()
+    async with deployed(servers) as deployment, cutter(servers.redis.port) as way:
+        deployment.redis_url = deployment.redis_url.replace(str(servers.redis.port), str(way.port))
+        broker = await deployment.broker()
         await submit(broker, "busy", JOBS)
         rare, busy = Worker(broker, "rare"), Worker(broker, "busy")
         done = 0
@@ -49,9 +49,9 @@ async def test_busy_type_does_not_starve_the_others(
 async def test_worker_that_leaves_while_jobs_are_on_their_way_to_it_leaves_them_to_the_next(
     servers: Servers,
 ) -> None:
-    async with deployed(servers) as here, cutter(servers.postgres.port) as way:
-        here.database_url = here.database_url.replace(str(servers.postgres.port), str(way.port))
-        broker = await here.broker()
+    async with deployed(servers) as deployment, cutter(servers.postgres.port) as way:
+        deployment.database_url = deployment.database_url.replace(str(servers.postgres.port), str(way.port))
+        broker = await deployment.broker()
         await submit(broker, "mail", 50)
         first, second = Worker(broker, "mail"), Worker(broker, "mail")
         left = asyncio.Event()

@@ -22,8 +22,8 @@ UNSURE_LATE = PACE._replace(alive_ms=5_000)
 
 
 async def test_job_released_while_both_stores_are_down_runs_afterwards(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker(UNSURE_LATE)
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker(UNSURE_LATE)
         worker, task = await at_work(broker, "mail")
         servers.redis.kill()
         servers.postgres.kill()
@@ -45,10 +45,10 @@ async def test_job_released_while_both_stores_are_down_runs_afterwards(servers: 
 async def test_job_that_failed_after_losing_its_lease_is_completed_by_the_new_holder(
     servers: Servers,
 ) -> None:
-    async with deployed(servers) as here, cutter(servers.redis.port) as way:
-        second = await here.broker()
-        here.redis_url = here.redis_url.replace(str(servers.redis.port), str(way.port))
-        first = await here.broker()
+    async with deployed(servers) as deployment, cutter(servers.redis.port) as way:
+        second = await deployment.broker()
+        deployment.redis_url = deployment.redis_url.replace(str(servers.redis.port), str(way.port))
+        first = await deployment.broker()
         worker, task = await at_work(first, "mail")
         way.mark, way.reaches = b"\r\n", False
         await until(lambda: degraded(first))
@@ -62,15 +62,15 @@ async def test_job_that_failed_after_losing_its_lease_is_completed_by_the_new_ho
         await worker.ask(Settle((SettleItem(task.task_id, task.token, Cause.ERROR, b"", "boom"),)))
 
         assert await other.settle(again) == Settled(bytes([SETTLED_OK]))
-        assert await here.status(to_text(task.task_id)) == "completed"
+        assert await deployment.status(to_text(task.task_id)) == "completed"
 
 
 @pytest.mark.parametrize("is_written", [True, False])
 async def test_duplicate_settle_waits_for_the_first(servers: Servers, is_written: bool) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         worker, task = await at_work(broker, "mail")
-        holder = await asyncpg.connect(here.database_url)
+        holder = await asyncpg.connect(deployment.database_url)
         transaction = holder.transaction()
         await transaction.start()
         try:
@@ -80,10 +80,10 @@ async def test_duplicate_settle_waits_for_the_first(servers: Servers, is_written
                 "SELECT pid FROM pg_stat_activity"
                 " WHERE wait_event_type = 'Lock' AND query LIKE '%UPDATE jobs%'"
             )
-            await until(lambda: here.sql(waiting))
+            await until(lambda: deployment.sql(waiting))
             again = asyncio.ensure_future(worker.settle(task, b"3"))
             if not is_written:
-                await here.sql(waiting.replace("SELECT pid", "SELECT pg_cancel_backend(pid)"))
+                await deployment.sql(waiting.replace("SELECT pid", "SELECT pg_cancel_backend(pid)"))
                 with pytest.raises(TqError):
                     await first
         finally:
@@ -91,12 +91,12 @@ async def test_duplicate_settle_waits_for_the_first(servers: Servers, is_written
             await holder.close()
 
         assert await again == Settled(bytes([SETTLED_OK]))
-        assert await here.status(to_text(task.task_id)) == "completed"
+        assert await deployment.status(to_text(task.task_id)) == "completed"
 
 
 async def test_settle_of_a_cancelled_job_reports_a_lost_lease(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         worker, task = await at_work(broker, "mail")
         await broker.ask(Cancel(task.task_id, force=True))
 

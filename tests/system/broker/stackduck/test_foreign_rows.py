@@ -20,11 +20,11 @@ INSERT = "INSERT INTO jobs (id, job_type, payload, status) VALUES ($1, $2, $3, '
 async def test_unreadable_payload_is_shown_as_stored_and_blocks_nothing(
     servers: Servers, payload: str
 ) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         foreign, healthy = to_text(new_id()), to_text(new_id())
-        await here.sql(INSERT, foreign, "odd", payload)
-        await here.sql(INSERT, healthy, "mail", "{}")
+        await deployment.sql(INSERT, foreign, "odd", payload)
+        await deployment.sql(INSERT, healthy, "mail", "{}")
         async with asyncio.timeout(10):
             page = await broker.ask(ListTasks())
             view = await broker.ask(GetTask(from_text(foreign), with_payload=True))
@@ -33,7 +33,7 @@ async def test_unreadable_payload_is_shown_as_stored_and_blocks_nothing(
         assert json.loads(view.payload) == json.loads(payload.replace("1e400", "1" + "0" * 400))
 
         async def put_back() -> bool:
-            return bool(await here.queue("odd") and await here.queue("mail"))
+            return bool(await deployment.queue("odd") and await deployment.queue("mail"))
 
         await until(put_back, 20)
         assert (await broker.dequeued("mail")).id == healthy
@@ -56,11 +56,11 @@ async def test_unreadable_payload_is_shown_as_stored_and_blocks_nothing(
 async def test_row_with_fields_that_no_stackduck_writes_is_shown_counted_and_requeued(
     servers: Servers, changes: str
 ) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         foreign = to_text(new_id())
-        await here.sql(INSERT, foreign, "odd", "{}")
-        await here.sql(f"UPDATE jobs SET {changes} WHERE id = $1", foreign)
+        await deployment.sql(INSERT, foreign, "odd", "{}")
+        await deployment.sql(f"UPDATE jobs SET {changes} WHERE id = $1", foreign)
         async with asyncio.timeout(10):
             page = await broker.ask(ListTasks())
             stats = await broker.ask(GetStats())
@@ -71,6 +71,6 @@ async def test_row_with_fields_that_no_stackduck_writes_is_shown_counted_and_req
         assert REPLIES[TaskPage].read(page) == page, "tq's own clients can read it"
 
         async def put_back() -> bool:
-            return bool(await here.queue("odd"))
+            return bool(await deployment.queue("odd"))
 
         await until(put_back, 20)

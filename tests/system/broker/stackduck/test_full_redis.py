@@ -14,14 +14,14 @@ PAYLOAD = json.dumps("x" * 10_000)
 
 @pytest.mark.parametrize("fraction", [0.7, 0.01], ids=["filled by jobs", "full even when drained"])
 async def test_all_jobs_run_once_while_redis_is_full(servers: Servers, fraction: float) -> None:
-    async with deployed(servers) as here:
-        first = await here.broker()
+    async with deployed(servers) as deployment:
+        first = await deployment.broker()
         sent = [await first.enqueue(payload=PAYLOAD) for _ in range(80)]
         await first.stop()
-        used = (await here.redis.info("memory"))["used_memory"]
-        await here.redis.config_set("maxmemory", int(used * fraction))
+        used = (await deployment.redis.info("memory"))["used_memory"]
+        await deployment.redis.config_set("maxmemory", int(used * fraction))
         try:
-            broker = await here.broker()
+            broker = await deployment.broker()
             sent += [await broker.enqueue(payload=PAYLOAD) for _ in range(20)]
 
             async def reports_backlog() -> bool:
@@ -35,9 +35,9 @@ async def test_all_jobs_run_once_while_redis_is_full(servers: Servers, fraction:
                 assert await broker.complete(ran[-1])
 
             assert sorted(ran) == sorted(sent)
-            assert await here.running() == await here.queue() == []
-            assert not await here.sql("SELECT id FROM jobs WHERE status <> 'completed'")
+            assert await deployment.running() == await deployment.queue() == []
+            assert not await deployment.sql("SELECT id FROM jobs WHERE status <> 'completed'")
             assert (await broker.ask(GetHealth())).status == "healthy"
             assert broker.backend.store_measures().outages["redis"] == 0
         finally:
-            await here.redis.config_set("maxmemory", 0)
+            await deployment.redis.config_set("maxmemory", 0)

@@ -23,9 +23,9 @@ async def takes_tasks(broker: Broker) -> bool:
 
 
 async def test_broker_without_work_notices_that_postgres_is_down(servers: Servers) -> None:
-    async with deployed(servers) as here:
+    async with deployed(servers) as deployment:
         # The reaper also queries PostgreSQL, but rarely and on only one broker.
-        broker = await here.broker(PACE._replace(orphan_ms=3_600_000))
+        broker = await deployment.broker(PACE._replace(orphan_ms=3_600_000))
         servers.postgres.kill()
         try:
             await until(lambda: problems(broker))
@@ -40,8 +40,8 @@ async def test_broker_without_work_notices_that_postgres_is_down(servers: Server
 
 
 async def test_health_promises_no_fallback_when_both_stores_are_down(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         servers.redis.kill()
         try:
             await until(lambda: problems(broker))

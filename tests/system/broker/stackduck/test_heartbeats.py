@@ -14,8 +14,8 @@ class Text(str):
 
 
 async def test_progress_of_a_job_is_not_kept_after_its_end(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         worker, task = await at_work(broker, "mail")
         text = Text("half of it")
         await worker.ask(Heartbeat(progress=((task.task_id, 500, text),)))

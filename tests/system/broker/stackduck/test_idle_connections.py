@@ -21,43 +21,43 @@ async def run_a_job(broker):
 
 
 async def test_redis_closes_idle_connections(servers):
-    async with deployed(servers) as here:
-        broker = await here.broker(SLOW)
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker(SLOW)
         await run_a_job(broker)
-        before = len(await here.redis.client_list())
+        before = len(await deployment.redis.client_list())
 
         async def some_closed():
-            return len(await here.redis.client_list()) <= before - 3
+            return len(await deployment.redis.client_list()) <= before - 3
 
-        await here.redis.config_set("timeout", 1)
+        await deployment.redis.config_set("timeout", 1)
         try:
             await until(some_closed)
         finally:
-            await here.redis.config_set("timeout", 0)
+            await deployment.redis.config_set("timeout", 0)
         await run_a_job(broker)
         assert broker.backend.store_measures().outages == {"redis": 0, "postgres": 0}
 
 
 async def test_proxy_closes_the_subscription(servers):
-    async with deployed(servers) as here:
-        broker = await here.broker(SLOW)
-        await until(lambda: here.redis.client_kill_filter(_type="pubsub"))
-        await until(lambda: here.redis.client_list("pubsub"))
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker(SLOW)
+        await until(lambda: deployment.redis.client_kill_filter(_type="pubsub"))
+        await until(lambda: deployment.redis.client_list("pubsub"))
         assert broker.backend.store_measures().outages["redis"] == 0
 
 
 @pytest.mark.parametrize("with_redis", [True, False], ids=["redis", "postgres_only"])
 async def test_postgres_closes_idle_sessions(servers, with_redis):
-    async with deployed(servers, with_redis=with_redis) as here:
-        url = here.database_url
-        here.database_url += "?idle_session_timeout=1500"
-        broker = await here.broker(SLOW)
-        here.database_url = url
+    async with deployed(servers, with_redis=with_redis) as deployment:
+        url = deployment.database_url
+        deployment.database_url += "?idle_session_timeout=1500"
+        broker = await deployment.broker(SLOW)
+        deployment.database_url = url
         await run_a_job(broker)
-        before = set(map(tuple, await here.sql(SESSIONS)))
+        before = set(map(tuple, await deployment.sql(SESSIONS)))
 
         async def some_closed():
-            return len(before - set(map(tuple, await here.sql(SESSIONS)))) >= 3
+            return len(before - set(map(tuple, await deployment.sql(SESSIONS)))) >= 3
 
         await until(some_closed)
         await run_a_job(broker)

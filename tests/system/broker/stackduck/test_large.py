@@ -18,15 +18,15 @@ LARGE = json.dumps("x" * 300_000)
 
 
 async def test_large_jobs_are_taken_some_at_a_time_in_order_of_priority(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         ids = {}
         for n in range(12):
             job_type, priority = ("mail", "post")[n % 2], 3 - n // 4
             ids[await broker.enqueue(job_type=job_type, priority=priority, payload=LARGE)] = priority
         small = [await broker.enqueue(job_type="post", priority=priority) for priority in (1, 1, 1, 3)]
         redis = RedisQueue(
-            here.redis_url, StoreStatus("Redis", SystemClock()), broker="another", alive_ms=60_000
+            deployment.redis_url, StoreStatus("Redis", SystemClock()), broker="another", alive_ms=60_000
         )
         await redis.probe()
         now_ms = SystemClock().now_ms()
@@ -58,8 +58,8 @@ def test_first_batch_is_a_bounded_non_empty_copy() -> None:
 
 
 async def test_large_jobs_reach_one_consumer_and_end(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         ids = {await broker.enqueue(payload=LARGE) for _ in range(30)}
         stream = broker.client.consume("mail")
         found = set()
@@ -78,18 +78,18 @@ async def test_job_that_no_queue_knows_is_found_behind_many_that_wait(
 ) -> None:
     monkeypatch.setattr(orphans, "ROWS_MAX", 4)
 
-    async with deployed(servers) as here:
-        first = await here.broker(PACE._replace(orphans_every_ms=3_600_000))
+    async with deployed(servers) as deployment:
+        first = await deployment.broker(PACE._replace(orphans_every_ms=3_600_000))
         waiting = [await first.enqueue() for _ in range(10)]
         lost = await first.enqueue(job_type="post")
-        await here.redis.delete("Stackduck:queue:post")
+        await deployment.redis.delete("Stackduck:queue:post")
         await first.stop()
-        here.brokers.remove(first)
-        await here.broker()
+        deployment.brokers.remove(first)
+        await deployment.broker()
 
         async def is_queued() -> bool:
-            return bool(await here.queue("post"))
+            return bool(await deployment.queue("post"))
 
         await until(is_queued)
-        assert [json.loads(member)["id"] for member, _ in await here.queue("post")] == [lost]
-        assert sorted(json.loads(member)["id"] for member, _ in await here.queue()) == sorted(waiting)
+        assert [json.loads(member)["id"] for member, _ in await deployment.queue("post")] == [lost]
+        assert sorted(json.loads(member)["id"] for member, _ in await deployment.queue()) == sorted(waiting)

@@ -56,8 +56,8 @@ def moves_amid_a_sweep(way: Cutter, worker: Worker, broker: Broker) -> asyncio.E
 async def test_job_of_a_worker_that_goes_to_another_broker_stays_with_it(
     servers: Servers, comes_back: bool
 ) -> None:
-    async with deployed(servers) as here:
-        first, second = await here.broker(), await here.broker()
+    async with deployed(servers) as deployment:
+        first, second = await deployment.broker(), await deployment.broker()
         worker, task = await at_work(first, "mail")
 
         await worker.move(second, 1)
@@ -67,16 +67,16 @@ async def test_job_of_a_worker_that_goes_to_another_broker_stays_with_it(
         await until(lambda: has_none(left))
         await left.stop()
 
-        assert (await here.queue(), len(await here.running())) == ([], 1)
+        assert (await deployment.queue(), len(await deployment.running())) == ([], 1)
         assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
-        assert (await here.queue(), await here.running(), len(worker.tasks)) == ([], [], 1)
+        assert (await deployment.queue(), await deployment.running(), len(worker.tasks)) == ([], [], 1)
 
 
 async def test_worker_that_returns_is_not_handed_what_it_has_ended_at_another_broker(
     servers: Servers,
 ) -> None:
-    async with deployed(servers) as here:
-        first, second = await here.broker(PATIENT), await here.broker(PATIENT)
+    async with deployed(servers) as deployment:
+        first, second = await deployment.broker(PATIENT), await deployment.broker(PATIENT)
         worker, task = await at_work(first, "mail")
         await worker.move(second, 1)
         assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
@@ -90,22 +90,22 @@ async def test_worker_that_returns_is_not_handed_what_it_has_ended_at_another_br
 
 
 async def test_job_of_a_worker_that_leaves_a_broker_that_stops_stays_with_it(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        first, second = await here.broker(), await here.broker()
+    async with deployed(servers) as deployment:
+        first, second = await deployment.broker(), await deployment.broker()
         worker, task = await at_work(first, "mail")
 
         await worker.move(second, 1)
         await first.stop()
 
-        assert await here.queue() == []
+        assert await deployment.queue() == []
         assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
 
 
 async def test_job_of_a_worker_whose_broker_stops_stays_with_it_and_a_consumers_goes_back(
     servers: Servers,
 ) -> None:
-    async with deployed(servers) as here:
-        first, second = await here.broker(), await here.broker()
+    async with deployed(servers) as deployment:
+        first, second = await deployment.broker(), await deployment.broker()
         worker, task = await at_work(first, "mail")
         job_id = await first.enqueue(job_type="sms")
         assert (await first.dequeued("sms")).id == job_id
@@ -113,7 +113,7 @@ async def test_job_of_a_worker_whose_broker_stops_stays_with_it_and_a_consumers_
         await first.stop()
 
         assert (await second.dequeued("sms")).id == job_id
-        assert await here.queue() == []
+        assert await deployment.queue() == []
         await worker.move(second, 1)
         assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
 
@@ -132,13 +132,13 @@ async def test_job_of_a_worker_whose_broker_stops_stays_with_it_and_a_consumers_
 async def test_broker_that_was_down_takes_back_no_lease_that_another_one_has_by_now(
     servers: Servers, token: int, are_new: bool, owner: str
 ) -> None:
-    async with deployed(servers) as here:
+    async with deployed(servers) as deployment:
         job_id = new_id()
         member = member_of(job_id, b"{}")
-        await here.redis.zadd("Stackduck:running", {member: 9e9})
-        await here.redis.hset("tq:stackduck:leases", to_text(job_id), "5:9000000000000:second")
+        await deployment.redis.zadd("Stackduck:running", {member: 9e9})
+        await deployment.redis.hset("tq:stackduck:leases", to_text(job_id), "5:9000000000000:second")
         first = RedisQueue(
-            here.redis_url, StoreStatus("Redis", SystemClock()), broker="first", alive_ms=60_000
+            deployment.redis_url, StoreStatus("Redis", SystemClock()), broker="first", alive_ms=60_000
         )
         await first.probe()
 
@@ -150,8 +150,8 @@ async def test_broker_that_was_down_takes_back_no_lease_that_another_one_has_by_
 
 
 async def test_worker_that_registers_twice_at_once_keeps_its_job(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        first, second = await here.broker(), await here.broker()
+    async with deployed(servers) as deployment:
+        first, second = await deployment.broker(), await deployment.broker()
         worker, task = await at_work(first, "mail")
 
         await asyncio.gather(worker.move(second, 1), worker.move(second, 1))
@@ -161,10 +161,10 @@ async def test_worker_that_registers_twice_at_once_keeps_its_job(servers: Server
 
 
 async def test_capacity_is_respected_while_leases_are_adopted(servers: Servers) -> None:
-    async with deployed(servers) as here, cutter(servers.redis.port) as way:
-        first = await here.broker()
-        here.redis_url = here.redis_url.replace(str(servers.redis.port), str(way.port))
-        second = await here.broker()
+    async with deployed(servers) as deployment, cutter(servers.redis.port) as way:
+        first = await deployment.broker()
+        deployment.redis_url = deployment.redis_url.replace(str(servers.redis.port), str(way.port))
+        second = await deployment.broker()
         worker, task = await at_work(first, "mail")
         other = Worker(second, "other")
         await other.register(1)
@@ -185,31 +185,31 @@ async def test_capacity_is_respected_while_leases_are_adopted(servers: Servers) 
 async def test_job_of_a_dead_broker_stays_with_its_worker_that_moves_while_it_is_being_swept(
     servers: Servers,
 ) -> None:
-    async with deployed(servers) as here, cutter(servers.redis.port) as way:
-        direct = here.redis_url
-        here.redis_url = direct.replace(str(servers.redis.port), str(way.port))
-        sweeper = await here.broker(NO_ORPHANS)
-        [name] = await brokers_alive(here)
-        await here.redis.set("tq:stackduck:sweeper", name)  # and for good
-        here.redis_url = direct
-        other = await here.broker()
+    async with deployed(servers) as deployment, cutter(servers.redis.port) as way:
+        direct = deployment.redis_url
+        deployment.redis_url = direct.replace(str(servers.redis.port), str(way.port))
+        sweeper = await deployment.broker(NO_ORPHANS)
+        [name] = await brokers_alive(deployment)
+        await deployment.redis.set("tq:stackduck:sweeper", name)  # and for good
+        deployment.redis_url = direct
+        other = await deployment.broker()
         worker, task = await at_work(sweeper, "mail")
         # The sweeper has found a lease of a broker that is gone, and looks for what ran there.
         is_over = moves_amid_a_sweep(way, worker, other)
         lease = f"{task.token}:9000000000000:{to_text(new_id())}"
-        await here.redis.hset("tq:stackduck:leases", to_text(task.task_id), lease)
+        await deployment.redis.hset("tq:stackduck:leases", to_text(task.task_id), lease)
         await is_over.wait()
         await sweeper.stop()  # what it has begun is done then
 
-        assert (await here.queue(), len(await here.running())) == ([], 1)
+        assert (await deployment.queue(), len(await deployment.running())) == ([], 1)
         assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
 
 
 async def test_a_claim_ends_when_its_worker_registers_again(servers: Servers) -> None:
     """Otherwise the next job would be sent to the old connection."""
 
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         before, again = (Worker(broker, "mail", SESSION_ID) for _ in range(2))
         await before.register(1)
         claim = asyncio.ensure_future(before.ask(Claim(1, wait_ms=30_000)))
@@ -223,28 +223,28 @@ async def test_a_claim_ends_when_its_worker_registers_again(servers: Servers) ->
 async def test_job_that_a_broker_has_taken_over_while_it_sweeps_stays_with_its_worker(
     servers: Servers,
 ) -> None:
-    async with deployed(servers) as here, cutter(servers.redis.port) as way:
-        direct = here.redis_url
-        here.redis_url = direct.replace(str(servers.redis.port), str(way.port))
-        second = await here.broker(NO_ORPHANS)
-        [name] = await brokers_alive(here)
-        here.redis_url = direct
-        worker, task = await at_work(await here.broker(NO_ORPHANS), "mail")
+    async with deployed(servers) as deployment, cutter(servers.redis.port) as way:
+        direct = deployment.redis_url
+        deployment.redis_url = direct.replace(str(servers.redis.port), str(way.port))
+        second = await deployment.broker(NO_ORPHANS)
+        [name] = await brokers_alive(deployment)
+        deployment.redis_url = direct
+        worker, task = await at_work(await deployment.broker(NO_ORPHANS), "mail")
         worker.tasks = [task._replace(token=1)]
         # The broker sweeps after Redis has the lease but before the reply arrives.
         is_over = moves_amid_a_sweep(way, worker, second)
-        await here.redis.hset("tq:stackduck:leases", to_text(task.task_id), f"1:9000000000000:{name}")
+        await deployment.redis.hset("tq:stackduck:leases", to_text(task.task_id), f"1:9000000000000:{name}")
         await is_over.wait()
 
         assert await worker.settle(worker.tasks[0]) == Settled(bytes([SETTLED_OK]))
-        assert (await here.queue(), await here.running(), len(worker.tasks)) == ([], [], 1)
+        assert (await deployment.queue(), await deployment.running(), len(worker.tasks)) == ([], [], 1)
 
 
 async def test_worker_that_moves_while_redis_is_down_keeps_its_job_and_has_it_when_redis_is_back(
     servers: Servers,
 ) -> None:
-    async with deployed(servers) as here:
-        first, second = await here.broker(), await here.broker()
+    async with deployed(servers) as deployment:
+        first, second = await deployment.broker(), await deployment.broker()
         worker, task = await at_work(first, "mail")
         await first.stop()
         servers.redis.kill()
@@ -259,14 +259,14 @@ async def test_worker_that_moves_while_redis_is_down_keeps_its_job_and_has_it_wh
         await worker.register(1)
 
         assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
-        assert (await here.queue(), await here.running(), len(worker.tasks)) == ([], [], 1)
+        assert (await deployment.queue(), await deployment.running(), len(worker.tasks)) == ([], [], 1)
 
 
 async def test_worker_whose_outcome_was_not_answered_registers_again_while_redis_is_down(
     servers: Servers,
 ) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         worker, task = await at_work(broker, "mail")
         assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
         servers.redis.kill()

@@ -16,30 +16,30 @@ from tq.messages import ListTasks
 
 
 async def test_outcome_of_a_locked_row_is_kept_and_is_no_outage_and_blocks_no_other(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         for _ in range(4):
             await broker.enqueue()
         ids = [(await broker.dequeued()).id for _ in range(4)]
-        holder = await asyncpg.connect(here.database_url)
+        holder = await asyncpg.connect(deployment.database_url)
         completed = "SELECT 1 FROM jobs WHERE status = 'completed' HAVING count(*) = $1"
         try:
             await holder.execute("BEGIN")
             await holder.execute("SELECT 1 FROM jobs WHERE id = ANY($1::uuid[]) FOR UPDATE", ids[:2])
             assert all(await asyncio.gather(*map(broker.complete, ids)))
             assert broker.backend.store_measures().outages["postgres"] == 0
-            await until(lambda: here.sql(completed, 2))
+            await until(lambda: deployment.sql(completed, 2))
             waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
-            assert len(await here.sql(waiting)) <= 1
+            assert len(await deployment.sql(waiting)) <= 1
         finally:
             await holder.close()
-        await until(lambda: here.sql(completed, 4))
+        await until(lambda: deployment.sql(completed, 4))
 
 
 async def test_calls_do_not_wait_for_a_locked_table_one_after_the_other(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
-        holder = await asyncpg.connect(here.database_url)
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
+        holder = await asyncpg.connect(deployment.database_url)
         try:
             await holder.execute("BEGIN; LOCK jobs")
             async with asyncio.timeout(4 * LOCK_S):
@@ -54,27 +54,27 @@ async def test_calls_do_not_wait_for_a_locked_table_one_after_the_other(servers:
 async def test_locked_row_keeps_no_other_from_being_marked_and_no_ended_job_runs_for_it(
     servers: Servers,
 ) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         locked, free, ended = [await broker.enqueue() for _ in range(3)]
-        await here.sql("UPDATE jobs SET status = 'Cancelled' WHERE id = $1", ended)
-        holder, worker = await asyncpg.connect(here.database_url), Worker(broker, "mail")
+        await deployment.sql("UPDATE jobs SET status = 'Cancelled' WHERE id = $1", ended)
+        holder, worker = await asyncpg.connect(deployment.database_url), Worker(broker, "mail")
         try:
             await holder.execute(f"BEGIN; SELECT FROM jobs WHERE id = '{locked}' FOR UPDATE")
             await worker.register(3)
             await worker.task(WAIT_S)
             assert {to_text(task.task_id) for task in worker.tasks} == {locked, free}
-            assert await here.status(free) == "running"
+            assert await deployment.status(free) == "running"
         finally:
             await holder.close()
 
 
 async def test_without_redis_the_job_of_a_locked_row_waits_alone(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         async with redis_outage(servers, broker):
             locked, free = await broker.enqueue(priority=1), await broker.enqueue()
-            holder = await asyncpg.connect(here.database_url)
+            holder = await asyncpg.connect(deployment.database_url)
             try:
                 await holder.execute(f"BEGIN; SELECT FROM jobs WHERE id = '{locked}' FOR UPDATE")
                 job = await broker.dequeue()

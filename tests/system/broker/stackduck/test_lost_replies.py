@@ -28,12 +28,12 @@ LOOK_S = 15.0
 async def behind_a_cutter(
     servers: Servers, intervals: Intervals = PACE
 ) -> AsyncIterator[tuple[Deployment, Broker, Cutter]]:
-    async with deployed(servers) as here, cutter(servers.postgres.port) as way:
-        direct = here.database_url
-        here.database_url = direct.replace(f":{servers.postgres.port}/", f":{way.port}/")
-        broker = await here.broker(intervals)
-        here.database_url = direct
-        yield here, broker, way
+    async with deployed(servers) as deployment, cutter(servers.postgres.port) as way:
+        direct = deployment.database_url
+        deployment.database_url = direct.replace(f":{servers.postgres.port}/", f":{way.port}/")
+        broker = await deployment.broker(intervals)
+        deployment.database_url = direct
+        yield deployment, broker, way
 
 
 def task() -> TaskSpec:
@@ -44,11 +44,11 @@ def task() -> TaskSpec:
 async def test_interrupted_insert_is_unknown_and_a_resubmit_gives_one_job(
     servers: Servers, reaches: bool
 ) -> None:
-    async with behind_a_cutter(servers) as (here, broker, way):
+    async with behind_a_cutter(servers) as (deployment, broker, way):
         spec = task()
 
         async def is_there() -> bool:
-            return bool(await here.sql("SELECT 1 FROM jobs WHERE id = $1", to_text(spec.task_id)))
+            return bool(await deployment.sql("SELECT 1 FROM jobs WHERE id = $1", to_text(spec.task_id)))
 
         way.mark, way.reaches = MARK, reaches
         way.done = (lambda: until(is_there)) if reaches else None
@@ -67,19 +67,23 @@ async def test_interrupted_insert_is_unknown_and_a_resubmit_gives_one_job(
         await until(accepted)
         assert isinstance(replies[0], Submitted)
         assert (len(replies[0].existing), replies[0].states) == (int(reaches), bytes([PENDING]))
-        assert len(await here.sql("SELECT 1 FROM jobs")) == 1
+        assert len(await deployment.sql("SELECT 1 FROM jobs")) == 1
         job = await broker.dequeued()
         assert job.id == to_text(spec.task_id)
         assert await broker.complete(job.id)
-        assert (await broker.dequeue(), await here.queue(), await here.running()) == (None, [], [])
+        assert (await broker.dequeue(), await deployment.queue(), await deployment.running()) == (
+            None,
+            [],
+            [],
+        )
 
 
 async def test_job_with_an_interrupted_insert_runs_without_a_resubmit(servers: Servers) -> None:
-    async with behind_a_cutter(servers) as (here, broker, way):
+    async with behind_a_cutter(servers) as (deployment, broker, way):
         spec = task()
 
         async def is_there() -> bool:
-            return bool(await here.sql("SELECT 1 FROM jobs"))
+            return bool(await deployment.sql("SELECT 1 FROM jobs"))
 
         way.mark, way.done = MARK, lambda: until(is_there)
         with pytest.raises(OutcomeUnknown):
@@ -90,7 +94,7 @@ async def test_job_with_an_interrupted_insert_runs_without_a_resubmit(servers: S
 
 
 async def test_a_retry_and_a_purge_that_are_interrupted_are_unknown(servers: Servers) -> None:
-    async with behind_a_cutter(servers) as (here, broker, way):
+    async with behind_a_cutter(servers) as (deployment, broker, way):
         job_id = await broker.enqueue(max_retries=0)
         await broker.dequeued()
         assert await broker.fail(job_id)
@@ -112,12 +116,12 @@ async def test_a_retry_and_a_purge_that_are_interrupted_are_unknown(servers: Ser
                 await broker.ask(request)
             way.mark = b""
         assert way.cuts == 2
-        assert await here.status(job_id) == "failed"
+        assert await deployment.status(job_id) == "failed"
 
 
 async def test_committed_insert_is_accepted_despite_a_later_disconnect(servers: Servers) -> None:
-    async with behind_a_cutter(servers) as (here, broker, way):
-        await here.sql("ALTER TABLE jobs ADD CONSTRAINT refused CHECK (job_type <> 'refused')")
+    async with behind_a_cutter(servers) as (deployment, broker, way):
+        await deployment.sql("ALTER TABLE jobs ADD CONSTRAINT refused CHECK (job_type <> 'refused')")
         asked: list[asyncio.Task[Reply]] = []
 
         async def ask_for_three() -> None:
@@ -141,16 +145,16 @@ async def test_committed_insert_is_accepted_despite_a_later_disconnect(servers: 
 
 
 async def test_job_in_doubt_survives_a_concurrent_resubmit_of_another(servers: Servers) -> None:
-    async with behind_a_cutter(servers, NO_ORPHANS) as (here, broker, way):
+    async with behind_a_cutter(servers, NO_ORPHANS) as (deployment, broker, way):
         specs = tuple(task() for _ in range(PAGE + 1))  # the last is looked for after the others
 
         async def are_there() -> bool:
-            return bool(await here.sql("SELECT 1 FROM jobs"))
+            return bool(await deployment.sql("SELECT 1 FROM jobs"))
 
         async def come_again() -> None:
             """The first, which is new once more."""
             way.mark = b""
-            await here.sql("DELETE FROM jobs WHERE id = $1", to_text(specs[0].task_id))
+            await deployment.sql("DELETE FROM jobs WHERE id = $1", to_text(specs[0].task_id))
             assert isinstance(await broker.ask(Submit(specs[:1])), Submitted)
 
         way.mark, way.done = MARK, lambda: until(are_there)
@@ -159,6 +163,6 @@ async def test_job_in_doubt_survives_a_concurrent_resubmit_of_another(servers: S
         way.mark, way.before = b"pg_column_size", come_again
 
         async def all_are_queued() -> bool:
-            return len(await here.queue()) == len(specs)
+            return len(await deployment.queue()) == len(specs)
 
         await until(all_are_queued, LOOK_S)

@@ -15,23 +15,23 @@ NEWS = "tq:stackduck:news"
 @asynccontextmanager
 async def listening(servers: Servers) -> AsyncIterator[tuple[Deployment, Broker]]:
     """One broker that listens, and nothing said so far."""
-    async with deployed(servers) as here:
-        broker = await here.broker()
-        await until_listeners(here, 1)
-        await here.redis.config_resetstat()
-        yield here, broker
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
+        await until_listeners(deployment, 1)
+        await deployment.redis.config_resetstat()
+        yield deployment, broker
 
 
-async def until_listeners(here: Deployment, number: int) -> None:
+async def until_listeners(deployment: Deployment, number: int) -> None:
     async def are_so_many() -> bool:
-        return bool((await here.redis.pubsub_numsub(NEWS))[0][1] == number)
+        return bool((await deployment.redis.pubsub_numsub(NEWS))[0][1] == number)
 
     await until(are_so_many)
 
 
-async def said(here: Deployment) -> int:
+async def said(deployment: Deployment) -> int:
     """Count the published messages."""
-    return int((await here.redis.info("commandstats")).get("cmdstat_publish", {}).get("calls", 0))
+    return int((await deployment.redis.info("commandstats")).get("cmdstat_publish", {}).get("calls", 0))
 
 
 async def work(broker: Broker) -> str:
@@ -43,18 +43,18 @@ async def work(broker: Broker) -> str:
 
 
 async def test_sole_broker_publishes_nothing(servers: Servers) -> None:
-    async with listening(servers) as (here, broker):
+    async with listening(servers) as (deployment, broker):
         await work(broker)
         failed = await broker.enqueue(max_retries=1, delay=1)
         await broker.dequeued()
         assert await broker.fail(failed)
-        assert await said(here) == 0
+        assert await said(deployment) == 0
 
 
 async def test_subscribers_are_notified_of_ready_and_finished_jobs(servers: Servers) -> None:
-    async with listening(servers) as (here, broker), here.redis.pubsub() as ear:
+    async with listening(servers) as (deployment, broker), deployment.redis.pubsub() as ear:
         await ear.subscribe(NEWS)
-        await until_listeners(here, 2)
+        await until_listeners(deployment, 2)
         job_id = await work(broker)
         heard: list[str] = []
 
@@ -70,10 +70,10 @@ async def test_subscribers_are_notified_of_ready_and_finished_jobs(servers: Serv
 
 @pytest.mark.parametrize("command", ["pubsub|numsub", "pubsub"])
 async def test_broker_always_publishes_if_it_cannot_count_subscribers(servers: Servers, command: str) -> None:
-    async with listening(servers) as (here, broker):
-        await here.redis.execute_command("ACL", "SETUSER", "default", f"-{command}")
+    async with listening(servers) as (deployment, broker):
+        await deployment.redis.execute_command("ACL", "SETUSER", "default", f"-{command}")
         try:
             await work(broker)
-            assert await said(here) >= 2
+            assert await said(deployment) >= 2
         finally:
-            await here.redis.execute_command("ACL", "SETUSER", "default", "+@all")
+            await deployment.redis.execute_command("ACL", "SETUSER", "default", "+@all")

@@ -19,37 +19,39 @@ from tq.messages import Retry, TaskRef
 NO_ORPHANS = PACE._replace(orphan_ms=3_600_000)
 
 
-async def brokers_alive(here: Deployment) -> list[str]:
+async def brokers_alive(deployment: Deployment) -> list[str]:
     """Their ids in Redis."""
-    return [key.decode().rpartition(":")[2] async for key in here.redis.scan_iter("tq:stackduck:broker:*")]
+    return [
+        key.decode().rpartition(":")[2] async for key in deployment.redis.scan_iter("tq:stackduck:broker:*")
+    ]
 
 
 async def test_lease_with_a_lost_reply_is_requeued_by_its_own_broker(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        first = await here.broker(NO_ORPHANS)
-        await until(lambda: brokers_alive(here))
-        [sweeper] = await brokers_alive(here)
-        await here.redis.set("tq:stackduck:sweeper", sweeper)  # and for good
-        await here.broker(NO_ORPHANS)
+    async with deployed(servers) as deployment:
+        first = await deployment.broker(NO_ORPHANS)
+        await until(lambda: brokers_alive(deployment))
+        [sweeper] = await brokers_alive(deployment)
+        await deployment.redis.set("tq:stackduck:sweeper", sweeper)  # and for good
+        await deployment.broker(NO_ORPHANS)
 
         async def second() -> list[str]:
-            return [each for each in await brokers_alive(here) if each != sweeper]
+            return [each for each in await brokers_alive(deployment) if each != sweeper]
 
         await until(second)
         [taker] = await second()
-        job_id = await rust.enqueue(here)
-        [(member, _)] = await here.queue()
+        job_id = await rust.enqueue(deployment)
+        [(member, _)] = await deployment.queue()
         # What Redis has after it gave out a job and its answer was lost.
-        await here.redis.zrem("Stackduck:queue:mail", member)
-        await here.redis.zadd("Stackduck:running", {f"{job_id}:{member}": 9e9})
-        await here.redis.hset("tq:stackduck:leases", job_id, f"1:9000000000000:{taker}")
+        await deployment.redis.zrem("Stackduck:queue:mail", member)
+        await deployment.redis.zadd("Stackduck:running", {f"{job_id}:{member}": 9e9})
+        await deployment.redis.hset("tq:stackduck:leases", job_id, f"1:9000000000000:{taker}")
 
         assert (await first.dequeued()).id == job_id
 
 
 async def test_dead_letter_that_is_retried_while_redis_is_down_runs_once_it_is_back(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker(NO_ORPHANS)
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker(NO_ORPHANS)
         job_id = await broker.enqueue()
         assert (await broker.dequeued()).id == job_id and await broker.fail(job_id)
         servers.redis.kill()
@@ -67,8 +69,8 @@ async def test_dead_letter_that_is_retried_while_redis_is_down_runs_once_it_is_b
 async def test_job_that_ended_while_postgres_was_down_is_adopted_as_ended_with_its_result(
     servers: Servers, tmp_path: Path
 ) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         worker, task = await at_work(broker, "sum")
         servers.postgres.kill()
         try:
@@ -79,7 +81,7 @@ async def test_job_that_ended_while_postgres_was_down_is_adopted_as_ended_with_i
             await asyncio.to_thread(servers.postgres.start)
         with start_broker(tmp_path, *TCP_ONLY) as native:
             address = await asyncio.to_thread(broker_address, native)
-            adopted = await admin(here, address, "stackduck", "adopt")
+            adopted = await admin(deployment, address, "stackduck", "adopt")
             assert (adopted["history"], adopted["moved"]) == (1, 1)
             async with AsyncClient(address) as client:
                 assert await client.wait_for_result(to_text(task.task_id)) == b"3"

@@ -32,40 +32,46 @@ async def healthy(broker: Broker) -> bool:
 async def test_jobs_that_come_while_redis_is_down_are_kept_worked_on_and_requeued_once(
     servers: Servers,
 ) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         before = await broker.enqueue(payload='"before"')
-        assert len(await here.queue()) == 1, "whoever asks Redis after the answer finds the job"
+        assert len(await deployment.queue()) == 1, "whoever asks Redis after the answer finds the job"
         servers.redis.kill()
         try:
             await until(lambda: degraded(broker))
             assert "Redis is unavailable" in (await health(broker)).problems[0]
             ids = [await broker.enqueue() for _ in range(5)]
-            assert [await here.status(job_id) for job_id in ids] == ["Queued"] * 5
+            assert [await deployment.status(job_id) for job_id in ids] == ["Queued"] * 5
             assert broker.backend.store_measures().in_memory == 5
             done, failed = [(await broker.dequeued()).id for _ in range(2)]
             assert await broker.complete(done)
-            assert await here.status(done) == "completed"
+            assert await deployment.status(done) == "completed"
         finally:
             await asyncio.to_thread(servers.redis.start)
 
         async def put_back() -> bool:
-            return len(await here.queue()) == 4
+            return len(await deployment.queue()) == 4
 
         await until(lambda: healthy(broker))
         await until(put_back)
-        assert [member[:37] for member, _ in await here.running()] == [f"{failed}:"], "its lease is known now"
+        assert [member[:37] for member, _ in await deployment.running()] == [f"{failed}:"], (
+            "its lease is known now"
+        )
         assert await broker.complete(failed)
         found = sorted([(await broker.dequeued()).id for _ in range(4)])
         assert found == sorted([before, *(each for each in ids if each not in (done, failed))])
         for job_id in found:
             assert await broker.complete(job_id)
-        assert (await broker.dequeue(), await here.queue(), await here.running()) == (None, [], [])
+        assert (await broker.dequeue(), await deployment.queue(), await deployment.running()) == (
+            None,
+            [],
+            [],
+        )
 
 
 async def test_stale_connections_do_not_cause_a_second_outage(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
 
         async def work() -> None:
             await broker.enqueue()
@@ -84,14 +90,14 @@ async def test_stale_connections_do_not_cause_a_second_outage(servers: Servers) 
 
 
 async def test_enqueue_waits_for_postgres_and_not_for_an_answer_of_redis(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         first = await broker.enqueue()
-        assert len(await here.queue()) == 1, "Redis has answered"
+        assert len(await deployment.queue()) == 1, "Redis has answered"
         servers.redis.pause()
         try:
             second = await broker.enqueue()
-            assert await here.status(second) == "Queued"
+            assert await deployment.status(second) == "Queued"
             assert await healthy(broker), "nobody has found out yet that Redis is silent"
         finally:
             servers.redis.resume()
@@ -100,27 +106,27 @@ async def test_enqueue_waits_for_postgres_and_not_for_an_answer_of_redis(servers
 
 
 async def test_outcome_that_redis_missed_is_reported_when_it_is_back(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         done, failed = await broker.enqueue(), await broker.enqueue(max_retries=1, delay=1)
         assert {(await broker.dequeued()).id for _ in range(2)} == {done, failed}
         servers.redis.kill()
         try:
             assert await broker.complete(done)
             assert await broker.fail(failed)
-            assert (await here.status(done), await here.status(failed)) == ("completed", "Queued")
+            assert (await deployment.status(done), await deployment.status(failed)) == ("completed", "Queued")
         finally:
             await asyncio.to_thread(servers.redis.start)
         again = await broker.dequeued()
         assert (again.id, again.retry_count) == (failed, 1)
-        assert [member[:37] for member, _ in await here.running()] == [f"{failed}:"]
+        assert [member[:37] for member, _ in await deployment.running()] == [f"{failed}:"]
 
 
 async def test_retry_of_a_job_that_redis_never_knew_runs_from_memory_and_gets_into_redis_once(
     servers: Servers,
 ) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         servers.redis.kill()
         try:
             await until(lambda: degraded(broker))
@@ -139,20 +145,20 @@ async def test_retry_of_a_job_that_redis_never_knew_runs_from_memory_and_gets_in
         await until(lambda: healthy(broker))
 
         async def put_back() -> list[tuple[str, float]]:
-            return await here.queue()
+            return await deployment.queue()
 
         await until(put_back)
-        [(member, _)] = await here.queue()
+        [(member, _)] = await deployment.queue()
         assert (member[7:43], json.loads(member)["retry_count"]) == (later, 1)
-        assert await here.running() == []
-        assert await here.redis.llen("Stackduck:dlq:mail") == 1
+        assert await deployment.running() == []
+        assert await deployment.redis.llen("Stackduck:dlq:mail") == 1
 
 
 async def test_without_postgres_enqueue_is_refused_and_work_goes_on_and_is_written_later(
     servers: Servers,
 ) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         ids = [await broker.enqueue() for _ in range(2)]
         another = duck.EnqueueJobRequest(job_type="another", payload="1")
         servers.postgres.kill()
@@ -170,33 +176,33 @@ async def test_without_postgres_enqueue_is_refused_and_work_goes_on_and_is_writt
             assert "PostgreSQL is unavailable" in (await health(broker)).problems[0]
             for _ in ids:
                 assert await broker.complete((await broker.dequeued()).id)
-            assert await here.redis.hlen("tq:stackduck:owed") == 2
+            assert await deployment.redis.hlen("tq:stackduck:owed") == 2
         finally:
             await asyncio.to_thread(servers.postgres.start)
 
         async def written() -> bool:
-            return [await here.status(job_id) for job_id in ids] == ["completed"] * 2
+            return [await deployment.status(job_id) for job_id in ids] == ["completed"] * 2
 
         await until(written)
 
         async def repaid() -> bool:
-            return await here.redis.hlen("tq:stackduck:owed") == 0
+            return await deployment.redis.hlen("tq:stackduck:owed") == 0
 
         await until(repaid)
-        assert await here.running() == []
+        assert await deployment.running() == []
 
 
 @pytest.mark.parametrize("store", ["redis", "postgres"])
 async def test_broker_starts_with_a_store_down_and_works_when_it_comes(servers: Servers, store: str) -> None:
-    async with deployed(servers) as here:
-        first = await here.broker()
+    async with deployed(servers) as deployment:
+        first = await deployment.broker()
         waiting = await first.enqueue(payload='"old"')
         await first.stop()
-        here.brokers.clear()
+        deployment.brokers.clear()
         server = servers.redis if store == "redis" else servers.postgres
         server.kill()
         try:
-            broker = await here.broker()
+            broker = await deployment.broker()
             assert await degraded(broker)
             if store == "redis":
                 await broker.enqueue()
@@ -209,16 +215,16 @@ async def test_broker_starts_with_a_store_down_and_works_when_it_comes(servers: 
 
         async def all_there() -> bool:
             if store == "redis":
-                return len(await here.queue()) == 2
-            return await here.status(waiting) == "completed"
+                return len(await deployment.queue()) == 2
+            return await deployment.status(waiting) == "completed"
 
         await until(all_there)
 
 
 async def test_job_that_ends_while_redis_is_reported_that_it_runs_runs_nowhere(servers: Servers) -> None:
-    async with deployed(servers) as here, cutter(servers.redis.port) as way:
-        here.redis_url = here.redis_url.replace(str(servers.redis.port), str(way.port))
-        broker = await here.broker()
+    async with deployed(servers) as deployment, cutter(servers.redis.port) as way:
+        deployment.redis_url = deployment.redis_url.replace(str(servers.redis.port), str(way.port))
+        broker = await deployment.broker()
         servers.redis.kill()
         try:
             job_id = await broker.enqueue()
@@ -240,34 +246,36 @@ async def test_job_that_ends_while_redis_is_reported_that_it_runs_runs_nowhere(s
         await until(is_written)
         await until(lambda: healthy(broker))
         way.mark = b""
-        assert (await here.running(), await here.redis.hlen("tq:stackduck:leases")) == ([], 0)
+        assert (await deployment.running(), await deployment.redis.hlen("tq:stackduck:leases")) == ([], 0)
 
 
 async def test_jobs_that_run_while_redis_loses_everything_run_once(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        first, second = await here.broker(), await here.broker()
+    async with deployed(servers) as deployment:
+        first, second = await deployment.broker(), await deployment.broker()
         job_id = await first.enqueue()
         assert (await first.dequeued()).id == job_id
-        await here.redis.flushall()
+        await deployment.redis.flushall()
         servers.redis.kill()
         await asyncio.to_thread(servers.redis.start)
 
         async def is_known() -> bool:
-            return bool(await here.running() or await here.queue())
+            return bool(await deployment.running() or await deployment.queue())
 
         await until(is_known)
-        assert [member[:36] for member, _ in await here.running()] == [job_id], "its worker has it still"
+        assert [member[:36] for member, _ in await deployment.running()] == [job_id], (
+            "its worker has it still"
+        )
         assert await second.dequeue() is None
         assert await first.complete(job_id)
-        assert (await here.running(), await here.status(job_id)) == ([], "completed")
+        assert (await deployment.running(), await deployment.status(job_id)) == ([], "completed")
 
 
 @pytest.mark.parametrize("is_marked", [True, False], ids=["marked", "taken_without_postgres"])
 async def test_job_whose_lease_is_wiped_out_of_redis_unnoticed_runs_once(
     servers: Servers, is_marked: bool
 ) -> None:
-    async with deployed(servers) as here:
-        first, second = await here.broker(), await here.broker()
+    async with deployed(servers) as deployment:
+        first, second = await deployment.broker(), await deployment.broker()
         job_id = await first.enqueue()
         if not is_marked:
             servers.postgres.kill()
@@ -277,41 +285,41 @@ async def test_job_whose_lease_is_wiped_out_of_redis_unnoticed_runs_once(
             if not is_marked:
                 await asyncio.to_thread(servers.postgres.start)
         await until(lambda: healthy(first))
-        await here.redis.flushall()
-        await until(here.running)
+        await deployment.redis.flushall()
+        await until(deployment.running)
         assert await second.dequeue() is None
         assert await first.complete(job_id)
-        assert (await here.queue(), await here.running()) == ([], [])
+        assert (await deployment.queue(), await deployment.running()) == ([], [])
 
 
 async def test_jobs_that_run_while_redis_loses_everything_and_postgres_is_down_run_once(
     servers: Servers,
 ) -> None:
-    async with deployed(servers) as here:
-        first = await here.broker()
+    async with deployed(servers) as deployment:
+        first = await deployment.broker()
         job_id = await first.enqueue()
         assert (await first.dequeued()).id == job_id
         servers.postgres.kill()
         try:
-            await here.redis.flushall()
+            await deployment.redis.flushall()
             servers.redis.kill()
             await asyncio.to_thread(servers.redis.start)
-            await until(here.running)
+            await until(deployment.running)
             assert await first.complete(job_id), "it is its worker's still"
         finally:
             await asyncio.to_thread(servers.postgres.start)
 
         async def is_written_down() -> bool:
-            return await here.status(job_id) == "completed"
+            return await deployment.status(job_id) == "completed"
 
         await until(is_written_down)
-        assert (await here.queue(), await here.running()) == ([], [])
+        assert (await deployment.queue(), await deployment.running()) == ([], [])
 
 
 async def test_job_that_is_taken_from_memory_while_redis_returns_is_known_to_it(servers: Servers) -> None:
-    async with deployed(servers) as here, cutter(servers.postgres.port) as way:
-        here.database_url = here.database_url.replace(str(servers.postgres.port), str(way.port))
-        broker = await here.broker()
+    async with deployed(servers) as deployment, cutter(servers.postgres.port) as way:
+        deployment.database_url = deployment.database_url.replace(str(servers.postgres.port), str(way.port))
+        broker = await deployment.broker()
         servers.redis.kill()
         await until(lambda: degraded(broker))
 
@@ -324,20 +332,20 @@ async def test_job_that_is_taken_from_memory_while_redis_returns_is_known_to_it(
         job_id = await broker.enqueue()
         assert (await broker.dequeued()).id == job_id
         assert not way.mark, "it was marked while Redis came back"
-        await until(here.running)
+        await until(deployment.running)
         assert await broker.complete(job_id)
-        assert (await here.queue(), await here.running()) == ([], [])
+        assert (await deployment.queue(), await deployment.running()) == ([], [])
 
 
 async def test_queue_that_redis_lost_is_made_again_from_postgres(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         ids = [await broker.enqueue() for _ in range(3)]
         held = (await broker.dequeued()).id
-        await here.redis.flushall()
+        await deployment.redis.flushall()
 
         async def made_again() -> bool:
-            return len(await here.queue()) == 2
+            return len(await deployment.queue()) == 2
 
         await until(made_again)
         assert await broker.complete(held)
@@ -348,16 +356,16 @@ async def test_queue_that_redis_lost_is_made_again_from_postgres(servers: Server
 async def test_row_that_no_queue_knows_is_requeued_before_all_rows_are_looked_at_again(
     servers: Servers,
 ) -> None:
-    async with deployed(servers) as here:
-        await (await here.broker()).stop()  # has made the table
-        here.brokers.clear()
-        await here.sql(
+    async with deployed(servers) as deployment:
+        await (await deployment.broker()).stop()  # has made the table
+        deployment.brokers.clear()
+        await deployment.sql(
             "INSERT INTO jobs (job_type, payload, status, updated_at)"
             " VALUES ('mail', '{}', 'Queued', NOW() - INTERVAL '1 hour')"
         )
-        await here.broker(PACE._replace(orphans_every_ms=3_600_000))
+        await deployment.broker(PACE._replace(orphans_every_ms=3_600_000))
 
         async def put_back() -> bool:
-            return len(await here.queue()) == 1
+            return len(await deployment.queue()) == 1
 
         await until(put_back)

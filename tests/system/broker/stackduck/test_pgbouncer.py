@@ -48,12 +48,14 @@ async def test_inserts_are_synchronous_and_nothing_leaks_into_the_pool(
     servers: Servers, mode: str, with_redis: bool
 ) -> None:
     with PgBouncer(servers.postgres.port, mode) as pool:
-        async with deployed(servers, with_redis=with_redis) as here:
-            direct = here.database_url
-            pooled = here.database_url = f"{pool.url}/{direct.rpartition('/')[2]}"
-            broker = await here.broker()
-            here.database_url = direct
-            await here.sql("ALTER TABLE jobs ADD synced TEXT DEFAULT current_setting('synchronous_commit')")
+        async with deployed(servers, with_redis=with_redis) as deployment:
+            direct = deployment.database_url
+            pooled = deployment.database_url = f"{pool.url}/{direct.rpartition('/')[2]}"
+            broker = await deployment.broker()
+            deployment.database_url = direct
+            await deployment.sql(
+                "ALTER TABLE jobs ADD synced TEXT DEFAULT current_setting('synchronous_commit')"
+            )
 
             async def work() -> None:
                 for _ in range(10):
@@ -62,7 +64,7 @@ async def test_inserts_are_synchronous_and_nothing_leaks_into_the_pool(
 
             await asyncio.gather(*(work() for _ in range(4)))
 
-            rows = await here.sql("SELECT status, synced, count(*) FROM jobs GROUP BY 1, 2")
+            rows = await deployment.sql("SELECT status, synced, count(*) FROM jobs GROUP BY 1, 2")
             assert list(map(tuple, rows)) == [("completed", "on", 40)]
             other = await asyncpg.connect(pooled, statement_cache_size=0)
             async with other.transaction():

@@ -21,10 +21,10 @@ INSERT = "INSERT INTO jobs (job_type, payload, status) VALUES ('mail', '{}', $1)
 
 
 @pytest.fixture
-async def here(servers):
-    async with deployed(servers, with_redis=False) as here:
-        yield here
-        assert await here.redis.dbsize() == 0
+async def deployment(servers):
+    async with deployed(servers, with_redis=False) as deployment:
+        yield deployment
+        assert await deployment.redis.dbsize() == 0
 
 
 async def nth_task(worker, count):
@@ -32,32 +32,32 @@ async def nth_task(worker, count):
     return worker.tasks[count - 1]
 
 
-async def test_job_runs_is_purged_and_leaves_nothing_behind(here):
-    broker = await here.broker(PATIENT)
+async def test_job_runs_is_purged_and_leaves_nothing_behind(deployment):
+    broker = await deployment.broker(PATIENT)
     job_id = await broker.enqueue(payload='{"b": 1, "a": 2}')
     job = await broker.dequeued()
     assert (job.id, job.payload, job.status) == (job_id, '{"a":2,"b":1}', "Queued")
-    assert await here.status(job_id) == "running"
+    assert await deployment.status(job_id) == "running"
     assert await broker.complete(job_id)
-    assert await here.sql("SELECT * FROM tq_leases") == []
+    assert await deployment.sql("SELECT * FROM tq_leases") == []
     assert await broker.ask(Purge(state=COMPLETED)) == Purged(1, False)
     assert (await broker.ask(GetHealth())).problems == ()
     assert broker.backend.store_measures().up == {"postgres": True}
 
 
-async def test_waiting_jobs_survive_a_restart_in_priority_order(here):
-    first = await here.broker(PATIENT)
+async def test_waiting_jobs_survive_a_restart_in_priority_order(deployment):
+    first = await deployment.broker(PATIENT)
     await first.enqueue(priority=1, scheduled_at="2999-01-01T00:00:00Z")
     low, normal, high = [await first.enqueue(priority=priority) for priority in (3, 2, 1)]
     await first.stop()
-    second = await here.broker(PATIENT)
+    second = await deployment.broker(PATIENT)
     await until(lambda: second.backend.depth == 4)
     assert [(await second.dequeued()).id for _ in range(3)] == [high, normal, low]
     assert await second.dequeue() is None
 
 
-async def test_two_brokers_dispatch_each_job_once(here):
-    brokers = [await here.broker(PATIENT) for _ in range(2)]
+async def test_two_brokers_dispatch_each_job_once(deployment):
+    brokers = [await deployment.broker(PATIENT) for _ in range(2)]
     await submit(brokers[0], "mail", 300)
     workers = [Worker(broker, "mail") for broker in brokers]
     settled = set()
@@ -73,45 +73,47 @@ async def test_two_brokers_dispatch_each_job_once(here):
 
     await asyncio.gather(*map(work, workers))
     assert sum(len(worker.tasks) for worker in workers) == 300
-    assert [tuple(row) for row in await here.sql("SELECT DISTINCT status FROM jobs")] == [("completed",)]
+    assert [tuple(row) for row in await deployment.sql("SELECT DISTINCT status FROM jobs")] == [
+        ("completed",)
+    ]
 
 
-async def test_job_is_failed_and_completed_at_a_broker_that_did_not_dispatch_it(here):
-    first, second = await here.broker(PATIENT), await here.broker(PATIENT)
+async def test_job_is_failed_and_completed_at_a_broker_that_did_not_dispatch_it(deployment):
+    first, second = await deployment.broker(PATIENT), await deployment.broker(PATIENT)
     job_id = await first.enqueue(max_retries=2, delay=600)
     await first.dequeued()
     assert await second.fail(job_id) and await second.fail(job_id)
-    assert (await here.row(job_id))["retry_count"] == 1
+    assert (await deployment.row(job_id))["retry_count"] == 1
     assert await second.dequeue() is None
-    await here.sql("UPDATE jobs SET scheduled_at = now()")
+    await deployment.sql("UPDATE jobs SET scheduled_at = now()")
     assert (await second.dequeued()).retry_count == 1
     assert await first.complete(job_id)
-    assert await here.status(job_id) == "completed"
+    assert await deployment.status(job_id) == "completed"
 
 
-async def test_cancel_at_another_broker_aborts_the_task(here):
-    first, second = await here.broker(PATIENT), await here.broker(PATIENT)
+async def test_cancel_at_another_broker_aborts_the_task(deployment):
+    first, second = await deployment.broker(PATIENT), await deployment.broker(PATIENT)
     worker, task = await at_work(first, "mail")
     await second.ask(Cancel(task.task_id, force=True))
     await until(lambda: worker.aborted == [task.task_id])
 
 
-async def test_worker_keeps_its_lease_across_a_restart(here):
-    first = await here.broker(PATIENT)
+async def test_worker_keeps_its_lease_across_a_restart(deployment):
+    first = await deployment.broker(PATIENT)
     worker, task = await at_work(first, "mail")
     await first.stop()
-    second = await here.broker(PATIENT)
+    second = await deployment.broker(PATIENT)
     await worker.move(second, 2)
     await worker.settle(task, b"done")
     assert (await second.ask(GetTask(task.task_id))).result == b"done"
     assert worker.tasks == [task]
 
 
-async def test_job_of_a_dead_broker_runs_again_with_a_higher_token_and_no_retry_used(here):
-    first = await here.broker()
+async def test_job_of_a_dead_broker_runs_again_with_a_higher_token_and_no_retry_used(deployment):
+    first = await deployment.broker()
     late, before = await at_work(first, "mail")
     await first.stop()
-    second = await here.broker()
+    second = await deployment.broker()
     worker = Worker(second, "mail")
     await worker.register(1)
     after = await worker.task(WAIT_S)
@@ -119,20 +121,20 @@ async def test_job_of_a_dead_broker_runs_again_with_a_higher_token_and_no_retry_
     assert after.token > before.token
     await late.move(second, 0)
     assert (await late.settle(before)).codes == bytes([SETTLED_LEASE_LOST])
-    assert await here.status(to_text(after.task_id)) == "running"
+    assert await deployment.status(to_text(after.task_id)) == "running"
 
 
-async def test_job_that_keeps_crashing_its_worker_is_dead_lettered(here):
-    worker, _ = await at_work(await here.broker(PATIENT), "mail")
+async def test_job_that_keeps_crashing_its_worker_is_dead_lettered(deployment):
+    worker, _ = await at_work(await deployment.broker(PATIENT), "mail")
     for count in range(1, CRASH_LIMIT + 1):
         task = await nth_task(worker, count)
         await worker.ask(Settle((SettleItem(task.task_id, task.token, Cause.CRASH),)))
-    assert await here.status(to_text(task.task_id)) == "failed"
-    assert await here.sql("SELECT * FROM tq_leases") == []
+    assert await deployment.status(to_text(task.task_id)) == "failed"
+    assert await deployment.sql("SELECT * FROM tq_leases") == []
 
 
-async def test_outage_refuses_the_settle_and_keeps_the_lease(here, servers):
-    broker = await here.broker(PATIENT)
+async def test_outage_refuses_the_settle_and_keeps_the_lease(deployment, servers):
+    broker = await deployment.broker(PATIENT)
     worker, task = await at_work(broker, "mail")
     servers.postgres.kill()
     try:
@@ -145,21 +147,21 @@ async def test_outage_refuses_the_settle_and_keeps_the_lease(here, servers):
         await asyncio.to_thread(servers.postgres.start)
     await until(lambda: healthy(broker))
     await worker.settle(task)
-    assert await here.status(to_text(task.task_id)) == "completed"
+    assert await deployment.status(to_text(task.task_id)) == "completed"
     assert worker.tasks == [task]
 
 
-async def test_rows_left_by_a_deployment_with_redis_all_run(here):
+async def test_rows_left_by_a_deployment_with_redis_all_run(deployment):
     with logged("warning") as log:
-        broker = await here.broker()
-        ids = {(await here.sql(INSERT, status))[0][0] for status in ("Queued", "queued", "running")}
+        broker = await deployment.broker()
+        ids = {(await deployment.sql(INSERT, status))[0][0] for status in ("Queued", "queued", "running")}
         assert {(await broker.dequeued()).id for _ in ids} == ids
     assert "a StackDuck server or a broker with Redis" in log.text
 
 
-async def test_payloads_beyond_the_byte_limit_of_one_round_are_all_dispatched(here):
-    broker = await here.broker(PATIENT)
-    await here.sql(
+async def test_payloads_beyond_the_byte_limit_of_one_round_are_all_dispatched(deployment):
+    broker = await deployment.broker(PATIENT)
+    await deployment.sql(
         "INSERT INTO jobs (job_type, payload) SELECT 'mail', to_jsonb(string_agg(md5(n::text), ''))"
         " FROM generate_series(1, 75000) AS n GROUP BY n % 3"
     )

@@ -15,13 +15,13 @@ from tq.messages import GetHealth, Health
 
 async def test_unsupported_parameters_are_ignored_and_logged_without_values(servers: Servers) -> None:
     with logged("warning") as log:
-        async with deployed(servers) as here:
-            url = f"{here.redis_url}?protocol=resp3&socket_timeout=x&pool=hunter2&client_name=duck"
-            there = Deployment(here.servers, url, here.database_url, here.redis)
+        async with deployed(servers) as deployment:
+            url = f"{deployment.redis_url}?protocol=resp3&socket_timeout=x&pool=hunter2&client_name=duck"
+            there = Deployment(deployment.servers, url, deployment.database_url, deployment.redis)
             broker = await there.broker()
             health = await broker.ask(GetHealth())
             assert isinstance(health, Health) and not health.problems
-            assert b"name=duck " in await here.redis.execute_command("CLIENT", "LIST", decode=False)
+            assert b"name=duck " in await deployment.redis.execute_command("CLIENT", "LIST", decode=False)
             await broker.complete(await broker.enqueue())
             await broker.stop()
             assert broker.defects == []

@@ -21,10 +21,10 @@ async def result_of(broker: Broker, task_id: bytes) -> bytes | None:
 
 
 async def test_result_is_kept_of_a_job_whose_row_was_lost(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         worker, task = await at_work(broker, "sum")
-        await here.sql("DELETE FROM jobs")  # as a replica lacks it that took over
+        await deployment.sql("DELETE FROM jobs")  # as a replica lacks it that took over
         await worker.settle(task, b"3")
         assert await result_of(broker, task.task_id) == b"3"
 
@@ -33,8 +33,8 @@ async def test_result_is_kept_of_a_job_whose_row_was_lost(servers: Servers) -> N
 async def test_result_of_a_completed_job_is_never_reported_to_be_none_because_postgres_is_down(
     servers: Servers, ends_before: bool
 ) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         worker, task = await at_work(broker, "sum")
         if ends_before:
             await worker.settle(task, b"3")

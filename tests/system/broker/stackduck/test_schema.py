@@ -23,9 +23,9 @@ async def execute(url, script):
         await connection.close()
 
 
-async def refusal(here):
+async def refusal(deployment):
     with pytest.raises(CannotStart) as caught:
-        await here.broker()
+        await deployment.broker()
     assert caught.value.exit_code == 2
     return str(caught.value)
 
@@ -43,14 +43,14 @@ async def refusal(here):
     ],
 )
 async def test_the_statement_in_the_message_repairs_the_database(servers, setup, cause):
-    async with deployed(servers) as here:
-        await execute(here.database_url, setup)
-        text = await refusal(here)
+    async with deployed(servers) as deployment:
+        await execute(deployment.database_url, setup)
+        text = await refusal(deployment)
         assert cause in text
-        await execute(here.database_url, text.partition("run: ")[2])
-        broker = await here.broker()
+        await execute(deployment.database_url, text.partition("run: ")[2])
+        broker = await deployment.broker()
         assert await broker.complete(await broker.enqueue())
-        ledger = await here.sql("SELECT encode(checksum, 'hex') FROM _sqlx_migrations ORDER BY version")
+        ledger = await deployment.sql("SELECT encode(checksum, 'hex') FROM _sqlx_migrations ORDER BY version")
         assert [row[0] for row in ledger] == [each[2] for each in MIGRATIONS]
 
 
@@ -66,29 +66,29 @@ async def test_the_statement_in_the_message_repairs_the_database(servers, setup,
     ],
 )
 async def test_a_database_of_another_application_is_explained(servers, setup, cause):
-    async with deployed(servers) as here:
-        await execute(here.database_url, setup)
-        assert cause in await refusal(here)
+    async with deployed(servers) as deployment:
+        await execute(deployment.database_url, setup)
+        assert cause in await refusal(deployment)
 
 
 async def test_queue_index_on_a_table_of_another_owner_is_explained(servers):
-    async with deployed(servers) as here:
-        await (await here.broker()).stop()
-        owner_url, user = here.database_url, "u" + here.database_url.rpartition("/")[2]
+    async with deployed(servers) as deployment:
+        await (await deployment.broker()).stop()
+        owner_url, user = deployment.database_url, "u" + deployment.database_url.rpartition("/")[2]
         grants = f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {user}; GRANT ALL ON SCHEMA public TO {user}"
         await execute(owner_url, f"CREATE ROLE {user} LOGIN; {grants}")
-        here.redis_url, here.database_url = None, owner_url.replace("//tq@", f"//{user}@")
-        await execute(owner_url, (await refusal(here)).partition("run: ")[2])
-        broker = await here.broker()
+        deployment.redis_url, deployment.database_url = None, owner_url.replace("//tq@", f"//{user}@")
+        await execute(owner_url, (await refusal(deployment)).partition("run: ")[2])
+        broker = await deployment.broker()
         assert await broker.enqueue() == (await broker.dequeued()).id
 
 
 async def test_a_problem_found_after_an_outage_is_in_the_health_report_until_it_is_fixed(servers):
-    async with deployed(servers) as here:
-        await execute(here.database_url, "CREATE TABLE jobs (id BIGINT)")
+    async with deployed(servers) as deployment:
+        await execute(deployment.database_url, "CREATE TABLE jobs (id BIGINT)")
         servers.postgres.kill()
         try:
-            broker = await here.broker(PACE)
+            broker = await deployment.broker(PACE)
         finally:
             await asyncio.to_thread(servers.postgres.start)
 
@@ -96,5 +96,5 @@ async def test_a_problem_found_after_an_outage_is_in_the_health_report_until_it_
             return "not StackDuck's" in "".join((await broker.ask(GetHealth())).problems)
 
         await until(is_reported)
-        await here.sql("DROP TABLE jobs")
+        await deployment.sql("DROP TABLE jobs")
         await until(lambda: healthy(broker))

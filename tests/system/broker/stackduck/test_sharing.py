@@ -43,8 +43,8 @@ from tq.task import COMPLETED, TaskSpec, TaskView
 
 
 async def test_consumer_at_one_broker_gets_what_comes_to_another_and_each_job_once(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        first, second = await here.broker(), await here.broker()
+    async with deployed(servers) as deployment:
+        first, second = await deployment.broker(), await deployment.broker()
         streams = [first.client.consume("mail"), second.client.consume("mail")]
         ids = [await first.enqueue() for _ in range(20)]
         remote = first.client.consume("other")
@@ -52,18 +52,18 @@ async def test_consumer_at_one_broker_gets_what_comes_to_another_and_each_job_on
         assert (await remote.read()).job.id == other
 
         async def ended() -> bool:
-            rows = await here.sql("SELECT id FROM jobs WHERE status = 'running' AND job_type = 'mail'")
+            rows = await deployment.sql("SELECT id FROM jobs WHERE status = 'running' AND job_type = 'mail'")
             return len(rows) == len(ids)
 
         await until(ended)
-        assert len({member[:36] for member, _ in await here.running()}) == len(ids) + 1
+        assert len({member[:36] for member, _ in await deployment.running()}) == len(ids) + 1
         for stream in (*streams, remote):
             stream.cancel()
 
 
 async def test_wait_at_one_broker_ends_when_the_job_ends_at_another(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        first, second = await here.broker(), await here.broker()
+    async with deployed(servers) as deployment:
+        first, second = await deployment.broker(), await deployment.broker()
         job_id = await first.enqueue()
         assert await second.dequeued()
 
@@ -75,71 +75,71 @@ async def test_wait_at_one_broker_ends_when_the_job_ends_at_another(servers: Ser
 async def test_job_of_a_dead_broker_returns_however_often_that_happens(servers: Servers) -> None:
     """Repeated broker crashes must not dead-letter a job that no consumer has seen."""
 
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         job_id = await broker.enqueue(payload="[1]")
         for _ in range(4):
-            job = await rust.dequeue(here)
+            job = await rust.dequeue(deployment)
             while job is None:
-                job = await rust.dequeue(here)
+                job = await rust.dequeue(deployment)
             # A dead broker: its lease exists but its liveness key does not.
-            await here.sql("UPDATE jobs SET status = 'running' WHERE id = $1", job_id)
-            await here.redis.hset("tq:stackduck:leases", job_id, "7:1:gone")
+            await deployment.sql("UPDATE jobs SET status = 'running' WHERE id = $1", job_id)
+            await deployment.redis.hset("tq:stackduck:leases", job_id, "7:1:gone")
 
             async def back() -> bool:
-                return not await here.running()
+                return not await deployment.running()
 
             await until(back)
         assert (await broker.dequeued()).id == job_id and await broker.complete(job_id)
 
 
 async def test_job_that_a_rust_server_lost_returns_after_its_half_hour_as_a_failure(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
-        job_id = await rust.enqueue(here, priority=3)
-        assert await rust.dequeue(here) is not None
-        [(member, _)] = await here.running()
-        await here.redis.zadd("Stackduck:running", {member: 1})
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
+        job_id = await rust.enqueue(deployment, priority=3)
+        assert await rust.dequeue(deployment) is not None
+        [(member, _)] = await deployment.running()
+        await deployment.redis.zadd("Stackduck:running", {member: 1})
 
         again = await broker.dequeued()
         assert (again.id, again.retry_count) == (job_id, 1)
 
 
 async def test_row_that_no_queue_knows_is_requeued_once(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
-        job_id = await rust.enqueue(here)
-        await here.redis.flushall()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
+        job_id = await rust.enqueue(deployment)
+        await deployment.redis.flushall()
 
         assert (await broker.dequeued()).id == job_id
         assert await broker.complete(job_id)
         assert await broker.dequeue() is None
 
 
-async def has_no_leases(here: Deployment, broker: Broker) -> bool:
+async def has_no_leases(deployment: Deployment, broker: Broker) -> bool:
     workers = await broker.ask(ListWorkers())
     assert isinstance(workers, Workers)
     return not (
-        any(each.task_ids for each in workers.workers) or await here.redis.hlen("tq:stackduck:leases")
+        any(each.task_ids for each in workers.workers) or await deployment.redis.hlen("tq:stackduck:leases")
     )
 
 
 async def test_job_that_fails_at_a_rust_server_runs_again_at_the_consumer_that_had_it(
     servers: Servers,
 ) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         stream = broker.client.consume("mail")
         job_id = await broker.enqueue(max_retries=1, delay=1)
         assert (await stream.read()).job.id == job_id
 
-        await rust.fail(here, job_id)
+        await rust.fail(deployment, job_id)
         again = (await stream.read()).job
         assert (again.id, again.retry_count) == (job_id, 1)
         assert await broker.complete(job_id)
-        assert await here.status(job_id) == "completed"
-        assert (await here.running(), await here.redis.llen("tq:stackduck:aside")) == ([], 0)
-        assert await has_no_leases(here, broker)
+        assert await deployment.status(job_id) == "completed"
+        assert (await deployment.running(), await deployment.redis.llen("tq:stackduck:aside")) == ([], 0)
+        assert await has_no_leases(deployment, broker)
         stream.cancel()
 
 
@@ -147,20 +147,20 @@ async def test_job_that_fails_at_a_rust_server_runs_again_at_the_consumer_that_h
 async def test_job_that_ends_at_a_rust_server_is_not_its_workers_any_more(
     servers: Servers, end: Callable[[Deployment, str], Awaitable[None]]
 ) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         job_id = await broker.enqueue(max_retries=1, delay=3600)
         assert await broker.dequeued()
-        await end(here, job_id)
-        await until(lambda: has_no_leases(here, broker))
-        assert await here.running() == []
+        await end(deployment, job_id)
+        await until(lambda: has_no_leases(deployment, broker))
+        assert await deployment.running() == []
 
 
 async def test_job_that_was_dequeued_and_never_ended_fails_when_its_time_is_over(
     servers: Servers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         job_id = await broker.enqueue(max_retries=1, delay=1)
         monkeypatch.setattr(dispatcher, "LEASE_MS", 1)
         assert await broker.dequeued()
@@ -170,12 +170,12 @@ async def test_job_that_was_dequeued_and_never_ended_fails_when_its_time_is_over
 
 
 async def test_job_in_the_hands_of_a_consumer_is_cancelled_by_force(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         job_id = await broker.enqueue()
         assert await broker.dequeued()
         assert isinstance(await broker.ask(Cancel(from_text(job_id), force=True)), TaskRef)
-        assert await here.status(job_id) == "Cancelled"
+        assert await deployment.status(job_id) == "Cancelled"
 
 
 BAD = {
@@ -195,42 +195,42 @@ HALF_A_LETTER = (
 
 
 async def test_malformed_member_is_set_aside_and_the_next_job_runs(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
-        await here.redis.zadd(
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
+        await deployment.redis.zadd(
             "Stackduck:queue:mail", {member: 1 + n for n, member in enumerate(BAD.values())}
         )
-        await here.redis.zadd("Stackduck:running", {b"rubbish": 1, b"\xff": 2, HALF_A_LETTER: 3})
+        await deployment.redis.zadd("Stackduck:running", {b"rubbish": 1, b"\xff": 2, HALF_A_LETTER: 3})
         job_id = await broker.enqueue(priority=3)
 
         assert (await broker.dequeued()).id == job_id
 
         async def all_aside() -> bool:
-            return await here.redis.llen("tq:stackduck:aside") == len(BAD) + 3
+            return await deployment.redis.llen("tq:stackduck:aside") == len(BAD) + 3
 
         await until(all_aside)
-        found = [json.loads(entry) for entry in await here.redis.lrange("tq:stackduck:aside", 0, -1)]
+        found = [json.loads(entry) for entry in await deployment.redis.lrange("tq:stackduck:aside", 0, -1)]
         assert all(entry["reason"] and entry["at"] and entry["from"] for entry in found)
         assert "hello" in {entry["member"] for entry in found}
-        assert [member[:36] for member, _ in await here.running()] == [job_id]
-        assert await here.redis.hkeys("tq:stackduck:leases") == [job_id.encode()]
+        assert [member[:36] for member, _ in await deployment.running()] == [job_id]
+        assert await deployment.redis.hkeys("tq:stackduck:leases") == [job_id.encode()]
 
 
 async def test_duplicate_member_runs_once(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         job_id = await broker.enqueue()
-        [(member, _)] = await here.queue()
-        await here.redis.zadd("Stackduck:queue:mail", {member + " ": 5, member + "  ": 6})
+        [(member, _)] = await deployment.queue()
+        await deployment.redis.zadd("Stackduck:queue:mail", {member + " ": 5, member + "  ": 6})
 
         assert (await broker.dequeued()).id == job_id
         assert await broker.dequeue() is None
         assert await broker.complete(job_id)
-        await here.redis.zadd("Stackduck:queue:mail", {member: 5})
+        await deployment.redis.zadd("Stackduck:queue:mail", {member: 5})
         assert await broker.dequeue() is None
-        assert await here.status(job_id) == "completed"
+        assert await deployment.status(job_id) == "completed"
         reasons = [
-            json.loads(each)["reason"] for each in await here.redis.lrange("tq:stackduck:aside", 0, -1)
+            json.loads(each)["reason"] for each in await deployment.redis.lrange("tq:stackduck:aside", 0, -1)
         ]
         assert sorted(reasons) == [
             "duplicate: the job has ended",
@@ -240,14 +240,14 @@ async def test_duplicate_member_runs_once(servers: Servers) -> None:
 
 
 async def test_job_without_a_row_gets_one(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         job_id = await broker.enqueue()
-        await here.sql("DELETE FROM jobs WHERE id = $1", job_id)
+        await deployment.sql("DELETE FROM jobs WHERE id = $1", job_id)
 
         assert (await broker.dequeued()).id == job_id
         assert await broker.complete(job_id)
-        assert await here.status(job_id) == "completed"
+        assert await deployment.status(job_id) == "completed"
 
 
 # ---------------------------------------------------------------- tq's own APIs
@@ -257,17 +257,17 @@ async def test_task_is_submitted_once_cancelled_and_retried(servers: Servers) ->
     async def shown(spec: TaskSpec) -> object:
         return UUID(bytes=spec.task_id)
 
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         spec = TaskSpec(new_id(), "mail", b"\x00\xff", "default")
         first, again = await broker.ask(Submit((spec,))), await broker.ask(Submit((spec,)))
         assert isinstance(first, Submitted) and not first.existing
         assert isinstance(again, Submitted) and again.existing[0].task_id == spec.task_id
-        assert len(await here.queue()) == 1
+        assert len(await deployment.queue()) == 1
 
         assert isinstance(await broker.ask(Cancel(spec.task_id)), TaskRef)
-        assert await here.queue() == []
-        assert await here.status(str(await shown(spec))) == "Cancelled"
+        assert await deployment.queue() == []
+        assert await deployment.status(str(await shown(spec))) == "Cancelled"
         assert isinstance(await broker.ask(Retry(spec.task_id)), TaskRef)
         view = await broker.ask(GetTask(spec.task_id, with_payload=True))
         assert isinstance(view, TaskView) and view.payload == b"\x00\xff"
@@ -291,8 +291,8 @@ async def test_task_is_submitted_once_cancelled_and_retried(servers: Servers) ->
 async def test_what_has_no_place_in_the_stores_is_unsupported(
     servers: Servers, changes: dict[str, object]
 ) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         spec = TaskSpec(new_id(), "mail", b"{}")._replace(**changes)
 
         with pytest.raises(Unsupported):
@@ -309,19 +309,19 @@ async def test_what_has_no_place_in_the_stores_is_unsupported(
 
 
 async def test_no_task_is_refused_for_the_sake_of_its_trace(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         traced = TaskSpec(new_id(), "mail", b"{}", metadata={"traceparent": PARENT, "tracestate": "a=1"})
         assert isinstance(await broker.ask(Submit((traced,))), Submitted)
         assert (await broker.dequeued()).id == str(UUID(bytes=traced.task_id))
 
 
 async def test_job_that_a_server_enqueues_for_a_time_long_past_is_dispatched(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
-        await rust.enqueue(here, scheduled_at="2099-01-01T00:00:00Z")
-        await rust.enqueue(here)
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
+        await rust.enqueue(deployment, scheduled_at="2099-01-01T00:00:00Z")
+        await rust.enqueue(deployment)
         await broker.dequeued()  # its queue has been looked through
         for priority in (1, 2):
-            job_id = await rust.enqueue(here, priority=priority, scheduled_at=rust.ago(minutes=1))
+            job_id = await rust.enqueue(deployment, priority=priority, scheduled_at=rust.ago(minutes=1))
             assert (await broker.dequeued()).id == job_id

@@ -26,7 +26,7 @@ class ShiftedClock(SystemClock):
         return super().monotonic_ms() + self.ahead_ms
 
 
-async def stand_still(here: Deployment, broker: Broker, clock: ShiftedClock, ms: int) -> None:
+async def stand_still(deployment: Deployment, broker: Broker, clock: ShiftedClock, ms: int) -> None:
     """Simulate a stall: timers that became due run before any input is read."""
     loop = asyncio.get_running_loop()
     time = loop.time
@@ -44,13 +44,13 @@ async def stand_still(here: Deployment, broker: Broker, clock: ShiftedClock, ms:
 
 
 async def test_broker_stall_does_not_expire_leases(servers: Servers) -> None:
-    async with deployed(servers) as here:
+    async with deployed(servers) as deployment:
         clock = ShiftedClock()
-        broker = await here.broker(clock=clock)
+        broker = await deployment.broker(clock=clock)
         worker, task = await at_work(broker, "mail")
 
-        await stand_still(here, broker, clock, LEASE_MS)
+        await stand_still(deployment, broker, clock, LEASE_MS)
 
         await worker.ask(Heartbeat())
         assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
-        assert (worker.tasks, worker.aborted, await here.queue()) == ([task], [], [])
+        assert (worker.tasks, worker.aborted, await deployment.queue()) == ([task], [], [])

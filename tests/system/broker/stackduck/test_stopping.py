@@ -19,9 +19,9 @@ TURNS = 20
 
 
 async def test_task_on_its_way_into_the_table_is_answered_and_queued(servers: Servers) -> None:
-    async with deployed(servers) as here, cutter(servers.postgres.port) as way:
-        here.database_url = here.database_url.replace(str(servers.postgres.port), str(way.port))
-        broker = await here.broker()
+    async with deployed(servers) as deployment, cutter(servers.postgres.port) as way:
+        deployment.database_url = deployment.database_url.replace(str(servers.postgres.port), str(way.port))
+        broker = await deployment.broker()
         answers: list[Reply | TqError] = []
         stopping = asyncio.Event()
         stopped: list[asyncio.Task[None]] = []
@@ -49,7 +49,10 @@ async def test_task_on_its_way_into_the_table_is_answered_and_queued(servers: Se
         assert len(answers) == asked
         taken = sum(isinstance(answer, Submitted) for answer in answers)
         assert taken == asked - 1
-        assert (len(await here.queue()), len(await here.sql("SELECT FROM jobs"))) == (taken, taken)
+        assert (len(await deployment.queue()), len(await deployment.sql("SELECT FROM jobs"))) == (
+            taken,
+            taken,
+        )
 
 
 async def test_broker_stops_though_a_question_is_answered_in_the_same_turn_of_the_loop(
@@ -63,8 +66,11 @@ async def test_broker_stops_though_a_question_is_answered_in_the_same_turn_of_th
         with pytest.raises(BrokerUnavailable):
             await broker.ask(GetTask(new_id()))
 
-    async with deployed(servers) as here:
-        here.database_url, here.redis_url = "postgresql://tq@127.0.0.1:1/tq", "redis://127.0.0.1:1"
+    async with deployed(servers) as deployment:
+        deployment.database_url, deployment.redis_url = (
+            "postgresql://tq@127.0.0.1:1/tq",
+            "redis://127.0.0.1:1",
+        )
         for turns in range(TURNS):
-            broker = await here.broker()
+            broker = await deployment.broker()
             await asyncio.gather(ask_after(turns, broker), broker.backend.stop())

@@ -93,9 +93,11 @@ async def test_missing_certificate_file_is_named(tls_postgres):
 )
 async def test_both_stores_are_reached_through_unix_sockets(servers, redis_form, postgres_form):
     with SocketRedis(fsync="no") as redis:
-        async with deployed(servers._replace(redis=redis)) as here:
-            await here.redis.execute_command("ACL", "SETUSER", "duck", "on", ">p@ss", "~*", "&*", "+@all")
-            directory, name = str(servers.postgres.directory), here.database_url.rpartition("/")[2]
+        async with deployed(servers._replace(redis=redis)) as deployment:
+            await deployment.redis.execute_command(
+                "ACL", "SETUSER", "duck", "on", ">p@ss", "~*", "&*", "+@all"
+            )
+            directory, name = str(servers.postgres.directory), deployment.database_url.rpartition("/")[2]
             env = {
                 "TQ_BACKEND": "stackduck",
                 "SERVER_ADDR": "127.0.0.1:0",
@@ -104,11 +106,13 @@ async def test_both_stores_are_reached_through_unix_sockets(servers, redis_form,
                     name=name, directory=directory, escaped=quote(directory, ""), port=servers.postgres.port
                 ),
             }
-            here.redis_url, here.database_url = load_broker(None, env).backend.stores
-            broker = await here.broker()
+            deployment.redis_url, deployment.database_url = load_broker(None, env).backend.stores
+            broker = await deployment.broker()
             assert (await broker.ask(GetHealth())).problems == ()
             assert await broker.enqueue() == (await broker.dequeued()).id
             clients = {
-                (each["db"], each["user"]) for each in await here.redis.client_list() if "U" in each["flags"]
+                (each["db"], each["user"])
+                for each in await deployment.redis.client_list()
+                if "U" in each["flags"]
             }
             assert clients == {("2", "duck" if "user=" in redis_form else "default")}

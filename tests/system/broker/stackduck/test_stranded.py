@@ -17,9 +17,9 @@ from tq.ids import from_text
 async def test_job_that_redis_missed_while_it_was_being_looked_at_gets_into_its_queue(
     servers: Servers,
 ) -> None:
-    async with deployed(servers) as here, cutter(servers.redis.port) as way:
-        here.redis_url = here.redis_url.replace(str(servers.redis.port), str(way.port))
-        broker = await here.broker(NO_ORPHANS)
+    async with deployed(servers) as deployment, cutter(servers.redis.port) as way:
+        deployment.redis_url = deployment.redis_url.replace(str(servers.redis.port), str(way.port))
+        broker = await deployment.broker(NO_ORPHANS)
         missed = asyncio.Event()
 
         async def miss_a_job() -> None:
@@ -32,16 +32,16 @@ async def test_job_that_redis_missed_while_it_was_being_looked_at_gets_into_its_
         way.mark, way.before = b"tq:stackduck:broker:", miss_a_job
         await missed.wait()
 
-        await until(here.queue)
+        await until(deployment.queue)
 
 
 @pytest.mark.parametrize("is_marked", [False, True], ids=["not-marked", "marked"])
 async def test_job_that_goes_back_into_memory_when_redis_is_there_again_gets_into_its_queue(
     servers: Servers, is_marked: bool
 ) -> None:
-    async with deployed(servers) as here, cutter(servers.postgres.port) as way:
-        here.database_url = here.database_url.replace(str(servers.postgres.port), str(way.port))
-        broker = await here.broker(NO_ORPHANS)
+    async with deployed(servers) as deployment, cutter(servers.postgres.port) as way:
+        deployment.database_url = deployment.database_url.replace(str(servers.postgres.port), str(way.port))
+        broker = await deployment.broker(NO_ORPHANS)
         servers.redis.kill()
         await until(lambda: degraded(broker))
 
@@ -59,9 +59,9 @@ async def test_job_that_goes_back_into_memory_when_redis_is_there_again_gets_int
 
 
 async def test_job_from_memory_runs_though_the_answer_that_it_was_marked_is_lost(servers: Servers) -> None:
-    async with deployed(servers) as here, cutter(servers.postgres.port) as way:
-        here.database_url = here.database_url.replace(str(servers.postgres.port), str(way.port))
-        broker = await here.broker(NO_ORPHANS)
+    async with deployed(servers) as deployment, cutter(servers.postgres.port) as way:
+        deployment.database_url = deployment.database_url.replace(str(servers.postgres.port), str(way.port))
+        broker = await deployment.broker(NO_ORPHANS)
         # The first time a statement is sent by itself, and its values follow.
         before = await broker.enqueue()
         assert (await broker.dequeued()).id == before and await broker.complete(before)
@@ -71,7 +71,7 @@ async def test_job_from_memory_runs_though_the_answer_that_it_was_marked_is_lost
             job_id = await broker.enqueue()
 
             async def is_marked() -> bool:
-                return await here.status(job_id) == "running"
+                return await deployment.status(job_id) == "running"
 
             async def marked() -> None:
                 way.mark = b""

@@ -12,8 +12,8 @@ from tq.messages import GetTask, Watch
 
 
 async def test_wait_is_over_when_its_peer_is_gone_and_no_other_is(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         job_id = from_text(await broker.enqueue())
         gone, stays = (Caller(NullPeer(), principal("tests", (Permission.ADMIN,))) for _ in range(2))
         over, other = asyncio.Event(), asyncio.Event()
@@ -25,11 +25,11 @@ async def test_wait_is_over_when_its_peer_is_gone_and_no_other_is(servers: Serve
 
 
 async def test_watch_that_is_first_to_see_an_end_tells_those_who_waited(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         job_id = from_text(await broker.enqueue())
         waiting = asyncio.ensure_future(broker.ask(GetTask(job_id, 60_000)))
         await broker.ask(GetTask(job_id, 1))
-        await here.sql("UPDATE jobs SET status = 'completed'")
+        await deployment.sql("UPDATE jobs SET status = 'completed'")
         await broker.ask(Watch((job_id,)))
         await asyncio.wait_for(waiting, WAIT_S / 2)

@@ -6,8 +6,8 @@ from tests.system.broker.stackduck.serving import Servers, deployed
 
 
 async def test_payload_that_looks_wrapped_returns_as_it_was_sent(servers: Servers) -> None:
-    async with deployed(servers) as here:
-        broker = await here.broker()
+    async with deployed(servers) as deployment:
+        broker = await deployment.broker()
         for payload in (
             '{"tq:bytes":"e30="}',
             '{"tq:bytes":"/w=="}',

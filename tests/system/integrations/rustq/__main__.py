@@ -52,7 +52,7 @@ class Broker:
 
 
 @contextmanager
-def scene(name: str) -> Iterator[tuple[Place, Victim]]:
+def servers_for(name: str) -> Iterator[tuple[Place, Victim]]:
     """The servers of one campaign, and the one that suffers."""
     queue = f"campaign-{uuid.uuid4().hex[:8]}"
     if name == "broker":
@@ -81,7 +81,7 @@ def main() -> int:
         for name in arguments.victims.split(","):
             print(f"{name}: {arguments.rounds} rounds, seed {arguments.seed}", flush=True)
             start = time.perf_counter()
-            with scene(name) as (place, victim):
+            with servers_for(name) as (place, victim):
                 history = asyncio.run(run(place, victim, rounds=arguments.rounds, seed=arguments.seed))
             print(table(history, time.perf_counter() - start), flush=True)
             violations += len(history.violations)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from random import Random
 
+from tests.sim.memory_journal import MemoryJournal
 from tests.unit.broker.replication.virtual_cluster import TIMES
-from tq.broker.replication.journal.memory import MemoryJournal
 from tq.broker.replication.journal.records import EntryId
 from tq.broker.replication.raft.core import RaftCore
 from tq.broker.replication.raft.interfaces import SnapshotInfo

@@ -50,131 +50,133 @@ def _lack(leader: Node, far: Node) -> int:
 
 
 def test_follower_that_is_behind_gets_few_entries_at_once_and_pauses_while_others_commit() -> None:
-    rig = Watched()
-    leader, far, _ = rig.fall_behind()
+    cluster = Watched()
+    leader, far, _ = cluster.fall_behind()
     while _lack(leader, far) > APPEND_ENTRIES_MAX + 4 * THROTTLED_ENTRIES_MIN:
-        rig.commit_on(leader, b"load")
-    paced = rig.appends(far)
+        cluster.commit_on(leader, b"load")
+    paced = cluster.appends(far)
     assert len(paced) > 10
     assert max(len(message.entries) for _, message in paced) <= 2 * THROTTLED_ENTRIES_MIN
-    answers = [at for at, source, _, message in rig.log if source == far.name and isinstance(message, Ack)]
+    answers = [
+        at for at, source, _, message in cluster.log if source == far.name and isinstance(message, Ack)
+    ]
     for (before, _), (after, message) in zip(paced, paced[1:], strict=False):
         answered = min(at for at in answers if at > before)
         assert after - answered >= min(answered - before, PAUSE_SECONDS_MAX), f"no rest before {message.seq}"
 
 
 def test_catch_up_is_unthrottled_when_idle() -> None:
-    rig = Watched()
-    leader, far, _ = rig.fall_behind()
-    rig.run_until(lambda: not _lack(leader, far))
-    assert max(len(message.entries) for _, message in rig.appends(far)) == APPEND_ENTRIES_MAX
+    cluster = Watched()
+    leader, far, _ = cluster.fall_behind()
+    cluster.run_until(lambda: not _lack(leader, far))
+    assert max(len(message.entries) for _, message in cluster.appends(far)) == APPEND_ENTRIES_MAX
 
 
 def test_catch_up_is_unthrottled_when_needed_for_the_quorum() -> None:
-    rig = Watched()
-    leader, far, other = rig.fall_behind()
+    cluster = Watched()
+    leader, far, other = cluster.fall_behind()
     other.crash()
-    outcome = rig.propose(b"waits", leader)
-    rig.run_until(lambda: bool(outcome), 1.0)
+    outcome = cluster.propose(b"waits", leader)
+    cluster.run_until(lambda: bool(outcome), 1.0)
     assert isinstance(outcome[0], int), outcome
-    assert max(len(message.entries) for _, message in rig.appends(far)) == APPEND_ENTRIES_MAX
+    assert max(len(message.entries) for _, message in cluster.appends(far)) == APPEND_ENTRIES_MAX
 
 
 def test_follower_that_is_behind_catches_up_however_fast_the_log_grows() -> None:
-    rig = Watched()
-    leader, far, _ = rig.fall_behind()
+    cluster = Watched()
+    leader, far, _ = cluster.fall_behind()
 
     def load() -> None:
         for number in range(10):
             leader.core.propose(b"more %d" % number, lambda _: None)
         leader.poke()
-        rig.after(0.001, load)
+        cluster.after(0.001, load)
 
     load()
-    rig.run_until(lambda: _lack(leader, far) <= 3 * THROTTLED_ENTRIES_MIN, 5.0)
+    cluster.run_until(lambda: _lack(leader, far) <= 3 * THROTTLED_ENTRIES_MIN, 5.0)
     assert len(leader.commands) > MISSED + 100, "the log did not grow"
 
 
 def test_follower_that_is_behind_catches_up_with_entries_of_which_a_message_holds_one() -> None:
-    rig = Watched()
-    leader, far, _ = rig.fall_behind(APPEND_ENTRIES_MAX + 20, LARGE)
+    cluster = Watched()
+    leader, far, _ = cluster.fall_behind(APPEND_ENTRIES_MAX + 20, LARGE)
     lack = _lack(leader, far)
 
     def go_on(_: object = None) -> None:
-        rig.after(0, lambda: (leader.core.propose(LARGE, go_on), leader.poke()))
+        cluster.after(0, lambda: (leader.core.propose(LARGE, go_on), leader.poke()))
 
     go_on()
-    rig.run(0.4)
+    cluster.run(0.4)
     assert _lack(leader, far) <= lack + 3
 
 
 def test_rest_is_over_in_time_although_nothing_else_happens() -> None:
-    rig = Watched()
-    leader, far, _ = rig.fall_behind()
-    rig.commit_on(leader, b"load")
-    rig.run(TIMES.heartbeat * 0.9)
-    times = [at for at, _ in rig.appends(far)]
+    cluster = Watched()
+    leader, far, _ = cluster.fall_behind()
+    cluster.commit_on(leader, b"load")
+    cluster.run(TIMES.heartbeat * 0.9)
+    times = [at for at, _ in cluster.appends(far)]
     assert len(times) > 5
     assert max(after - before for before, after in zip(times, times[1:], strict=False)) < PAUSE_SECONDS_MAX
 
 
 def test_reads_are_confirmed_in_a_rest() -> None:
-    rig = Watched()
-    leader, far, _ = rig.fall_behind()
-    rig.commit_on(leader, b"load")
+    cluster = Watched()
+    leader, far, _ = cluster.fall_behind()
+    cluster.commit_on(leader, b"load")
     progress = leader.core._sender.peers[far.name]
-    rig.run_until(lambda: progress.pace.is_paused(rig.now))
-    start = rig.now
+    cluster.run_until(lambda: progress.pace.is_paused(cluster.now))
+    start = cluster.now
     leader.core.read_index(lambda _: None)
     leader.poke()
     assert (start, far.name, True) in [
-        (at, target, isinstance(message, LeaderHeartbeat)) for at, _, target, message in rig.log
+        (at, target, isinstance(message, LeaderHeartbeat)) for at, _, target, message in cluster.log
     ]
 
 
 @pytest.mark.parametrize("lacks", [250, 2_000])
 def test_commit_that_waits_for_a_follower_that_is_behind_does_not_wait_for_its_pauses(lacks: int) -> None:
-    rig = Watched()
-    leader, _, other = rig.fall_behind(lacks)
-    rig.commit_on(leader, b"load")
+    cluster = Watched()
+    leader, _, other = cluster.fall_behind(lacks)
+    cluster.commit_on(leader, b"load")
     other.crash()
-    start = rig.now
-    rig.commit_on(leader, b"waits")
-    assert rig.now - start < 0.03
+    start = cluster.now
+    cluster.commit_on(leader, b"waits")
+    assert cluster.now - start < 0.03
 
 
 def test_leader_does_not_spin_when_a_follower_that_is_behind_comes_back_with_an_older_disk() -> None:
-    rig = Watched()
-    leader = rig.elect()
-    far = next(node for node in rig.nodes.values() if node is not leader)
+    cluster = Watched()
+    leader = cluster.elect()
+    far = next(node for node in cluster.nodes.values() if node is not leader)
     old = copy.deepcopy(far.journal)
-    rig.commit_on(leader, b"acknowledged by it")
-    rig.run(0.3)
+    cluster.commit_on(leader, b"acknowledged by it")
+    cluster.run(0.3)
     far.crash()
     for number in range(MISSED):
-        rig.commit_on(leader, b"%d" % number)
+        cluster.commit_on(leader, b"%d" % number)
     far.journal = old
     steps: list[float] = []
     step = leader.core.step
 
     def counted() -> bool:
-        steps.append(rig.now)
-        assert steps.count(rig.now) < 1_000, f"{leader.core.next_due} is due, and it is {rig.now}"
+        steps.append(cluster.now)
+        assert steps.count(cluster.now) < 1_000, f"{leader.core.next_due} is due, and it is {cluster.now}"
         return step()
 
     leader.core.step = counted
     far.start()
     for number in range(20):
-        rig.commit_on(leader, b"more %d" % number)
-    rig.run(0.3)
+        cluster.commit_on(leader, b"more %d" % number)
+    cluster.run(0.3)
     assert leader.core._sender.peers[far.name].has_lost_entries
-    assert leader.core.next_due > rig.now
+    assert leader.core.next_due > cluster.now
 
 
 def test_follower_that_is_behind_and_slow_to_answer_gets_more_at_once() -> None:
-    rig = Watched()
-    leader, far, _ = rig.fall_behind()
+    cluster = Watched()
+    leader, far, _ = cluster.fall_behind()
     far.sync_seconds = 0.05
-    while len(rig.appends(far)) < 4:
-        rig.commit_on(leader, b"load")
-    assert len(rig.appends(far)[-1][1].entries) >= 3 * THROTTLED_ENTRIES_MIN
+    while len(cluster.appends(far)) < 4:
+        cluster.commit_on(leader, b"load")
+    assert len(cluster.appends(far)[-1][1].entries) >= 3 * THROTTLED_ENTRIES_MIN

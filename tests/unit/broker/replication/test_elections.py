@@ -48,47 +48,47 @@ def test_leader_whose_disk_is_slow_now_and_then_stays_leader() -> None:
 
 def test_of_two_that_ask_each_other_the_one_whose_log_holds_less_yields() -> None:
     for last_index, stands in ((5, True), (6, False)):
-        bench = SingleCore(ONES)
-        question = bench.ask()
-        bench.hear("b", PreVoteRequest(1, 7, last_index, 1))
+        node = SingleCore(ONES)
+        question = node.ask()
+        node.hear("b", PreVoteRequest(1, 7, last_index, 1))
 
-        sent = bench.hear("c", PreVote(1, question.round, True))
+        sent = node.hear("c", PreVote(1, question.round, True))
 
         assert any(isinstance(message, VoteRequest) for _, message in sent) is stands
 
 
 def test_peer_that_keeps_losing_elections_does_not_block_others() -> None:
-    bench = SingleCore(ONES)
-    bench.hear("b", PreVoteRequest(1, 7, 6, 1))
-    due = bench.core.next_due
-    bench.now = due - 0.01
+    node = SingleCore(ONES)
+    node.hear("b", PreVoteRequest(1, 7, 6, 1))
+    due = node.core.next_due
+    node.now = due - 0.01
 
-    assert bench.hear("b", PreVoteRequest(1, 8, 6, 1)) == [("b", PreVote(1, 8, True))]
+    assert node.hear("b", PreVoteRequest(1, 8, 6, 1)) == [("b", PreVote(1, 8, True))]
 
-    assert bench.core.next_due == due
+    assert node.core.next_due == due
 
 
 def test_voting_discards_earlier_pre_votes() -> None:
     """Otherwise the node would campaign against the leader it just elected."""
-    bench = SingleCore(ONES)
-    question = bench.ask()
-    assert ("c", Vote(2)) in bench.hear("c", VoteRequest(2, 5, 1, False))
-    bench.hear("b", PreVote(1, question.round, True))
+    node = SingleCore(ONES)
+    question = node.ask()
+    assert ("c", Vote(2)) in node.hear("c", VoteRequest(2, 5, 1, False))
+    node.hear("b", PreVote(1, question.round, True))
 
-    assert bench.core.next_due >= bench.now + TIMES.election_min, (
+    assert node.core.next_due >= node.now + TIMES.election_min, (
         "it is not to be woken for a round that is over"
     )
-    bench.now = bench.core.next_due
-    assert asked(bench.turn()) == ["b", "c"]
+    node.now = node.core.next_due
+    assert asked(node.turn()) == ["b", "c"]
 
 
 def test_answer_to_the_first_question_of_a_round_counts_after_the_second_was_asked() -> None:
     """Otherwise slow links would never complete a pre-vote."""
-    bench = SingleCore(ONES)
-    question = bench.ask()
-    bench.now = bench.core.next_due
-    assert asked(bench.turn()) == ["b", "c"]
+    node = SingleCore(ONES)
+    question = node.ask()
+    node.now = node.core.next_due
+    assert asked(node.turn()) == ["b", "c"]
 
-    sent = bench.hear("b", PreVote(1, question.round, True))
+    sent = node.hear("b", PreVote(1, question.round, True))
 
     assert ("b", VoteRequest(2, 5, 1, False)) in sent

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from tq.broker.replication.journal.memory import MemoryJournal
+from tests.sim.memory_journal import MemoryJournal
 from tq.broker.replication.journal.records import CONTROL, LOG_START, EntryId
 from tq.broker.replication.journal.rocks import Journal
 from tq.broker.replication.raft.interfaces import RaftJournal

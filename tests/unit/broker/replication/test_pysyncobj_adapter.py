@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tq.broker.replication.journal.memory import MemoryJournal
+from tests.sim.memory_journal import MemoryJournal
 from tq.broker.replication.raft import pysyncobj_adapter
 from tq.broker.replication.raft.pysyncobj_adapter import NO_OP, LogView
 from tq.errors import Unsupported

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable
 from random import Random
 
-from tq.broker.replication.journal.memory import MemoryJournal
+from tests.sim.memory_journal import MemoryJournal
 from tq.broker.replication.journal.records import EntryId
 from tq.broker.replication.raft.core import RaftCore
 from tq.broker.replication.raft.interfaces import RaftTimeouts, SnapshotInfo
@@ -56,7 +56,7 @@ class Snapshots:
             self.made += 1
 
         if self.digest_seconds:
-            node.rig.after(self.digest_seconds, described)
+            node.cluster.after(self.digest_seconds, described)
         else:
             described()
 
@@ -95,14 +95,14 @@ class Snapshots:
             done(is_whole)
             node.poke()
 
-        node.rig.after(self.delay, finish)
+        node.cluster.after(self.delay, finish)
 
 
 class Node:
     def __init__(
-        self, rig: VirtualCluster, name: str, configuration: Configuration, trailing_entries: int
+        self, cluster: VirtualCluster, name: str, configuration: Configuration, trailing_entries: int
     ) -> None:
-        self.rig = rig
+        self.cluster = cluster
         self.name = name
         self.configuration = configuration
         self.journal = MemoryJournal(trailing_entries=trailing_entries)
@@ -133,28 +133,28 @@ class Node:
             self,
             self.snapshots,
             self,
-            clock=lambda: self.rig.now,
-            rng=Random(f"{self.rig.seed}/{self.name}/{self.incarnation}").random,
+            clock=lambda: self.cluster.now,
+            rng=Random(f"{self.cluster.seed}/{self.name}/{self.incarnation}").random,
             times=TIMES,
             applied=self.stored[-1][0] if self.stored else self.installed.index if self.installed else 0,
             installed=self.installed,
         )
-        for peer in self.rig.nodes.values():
-            self.rig.connect(self, peer)
+        for peer in self.cluster.nodes.values():
+            self.cluster.connect(self, peer)
         self.poke()
 
     def crash(self) -> None:
         self.is_down = True
         self.incarnation += 1
         self.journal.crash()
-        for peer in self.rig.nodes.values():
-            self.rig.disconnect(self, peer)
+        for peer in self.cluster.nodes.values():
+            self.cluster.disconnect(self, peer)
 
     def send(self, peer: str, message: Message) -> None:
-        self.rig.send(self.name, peer, message)
+        self.cluster.send(self.name, peer, message)
 
     def on_commit(self, index: int, data: bytes) -> None:
-        self.rig.check(self, index, data)
+        self.cluster.check(self, index, data)
         self.commands.append((index, data))
 
     def on_installed(self, link: EntryId) -> None:
@@ -163,7 +163,9 @@ class Node:
     def on_role(self, role: str, leader: str, term: int) -> None:
         self.roles.append((role, leader, term))
         if role == "leader":
-            assert self.rig.leaders.setdefault(term, self.name) == self.name, f"two leaders in term {term}"
+            assert self.cluster.leaders.setdefault(term, self.name) == self.name, (
+                f"two leaders in term {term}"
+            )
 
     def restore(self, link: EntryId, data: bytes) -> None:
         found, at = [], 0
@@ -189,7 +191,7 @@ class Node:
         if self.core.step():
             self._is_syncing = True
             incarnation = self.incarnation
-            self.rig.after(self.sync_seconds, lambda: self._synced(incarnation))
+            self.cluster.after(self.sync_seconds, lambda: self._synced(incarnation))
             self._tick_periodically(incarnation)
         else:
             self._sleep()
@@ -199,7 +201,7 @@ class Node:
         if incarnation == self.incarnation and self._is_syncing and not self.is_paused:
             due = self.core.send_heartbeats()
             if due != float("inf"):
-                self.rig.at(due, lambda: self._tick_periodically(incarnation))
+                self.cluster.at(due, lambda: self._tick_periodically(incarnation))
 
     def _synced(self, incarnation: int) -> None:
         if incarnation != self.incarnation:
@@ -210,7 +212,7 @@ class Node:
         self.poke()
 
     def _sleep(self) -> None:
-        due = max(self.core.next_due, self.rig.now)
+        due = max(self.core.next_due, self.cluster.now)
         incarnation = self.incarnation
         self._step_timer = due
 
@@ -218,7 +220,7 @@ class Node:
             if incarnation == self.incarnation and self._step_timer == due:
                 self.poke()
 
-        self.rig.at(due, ring)
+        self.cluster.at(due, ring)
 
 
 class VirtualCluster:

@@ -8,8 +8,8 @@ import pytest
 
 from tests.sim.database import Image, SimDatabase
 from tests.sim.disk import SimDisk
-from tests.unit.sim.reproductions.lone import ManualCore, append, chain, chunk
-from tq.broker.replication.journal.memory import MemoryJournal
+from tests.sim.manual_core import ManualCore, append, chain, chunk
+from tests.sim.memory_journal import MemoryJournal
 from tq.broker.replication.journal.records import EntryId, entry_key
 from tq.broker.replication.journal.rocks import FAMILIES, Journal
 from tq.broker.replication.raft.messages import unpack_message

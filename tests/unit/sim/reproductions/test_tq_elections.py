@@ -1,9 +1,9 @@
-"""The scenes of `test_bare_elections` and `test_bare_membership`, played to the production core."""
+"""The scenarios of `test_bare_elections` and `test_bare_membership`, played to the production core."""
 
 from __future__ import annotations
 
-from tests.unit.sim.reproductions.lone import ManualCore, append, chain
-from tq.broker.replication.journal.memory import MemoryJournal
+from tests.sim.manual_core import ManualCore, append, chain
+from tests.sim.memory_journal import MemoryJournal
 from tq.broker.replication.raft.membership import Configuration, pack_configuration
 from tq.broker.replication.raft.messages import Ack, TermNotice, VoteRequest
 from tq.errors import BrokerUnavailable, TqError

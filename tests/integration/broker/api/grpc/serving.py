@@ -282,14 +282,14 @@ async def serving(
         service, admission, observer, engine.feed, additions=additions, clock=_AheadClock(ahead_ms)
     )
     host, port = await server.open("127.0.0.1", 0, tls)
-    here = Serving(server, engine, service, observer, f"{host}:{port}", Client(cast(Any, None)))
-    here.client = here.connect()
+    api = Serving(server, engine, service, observer, f"{host}:{port}", Client(cast(Any, None)))
+    api.client = api.connect()
     try:
-        yield here
+        yield api
     finally:
-        for channel in here.channels:
+        for channel in api.channels:
             await channel.close()
-        for raw in here.raws:
+        for raw in api.raws:
             raw.close()
         server.stop_accepting()
         await server.close(0)

@@ -40,52 +40,52 @@ class RejectAll(OpenAccess):
 
 
 async def test_concurrent_submits_share_log_entries() -> None:
-    async with serving() as here:
-        await here.client.submit()
-        before = here.engine.log.last_index
-        here.engine.log.holds = True
-        calls = [asyncio.ensure_future(here.client.ask(TASK)) for _ in range(100)]
-        await here.until(lambda: here.observer.requests[Submit] == 101)
-        here.engine.log.holds = False
-        here.engine.log.commit_held()
+    async with serving() as api:
+        await api.client.submit()
+        before = api.engine.log.last_index
+        api.engine.log.holds = True
+        calls = [asyncio.ensure_future(api.client.ask(TASK)) for _ in range(100)]
+        await api.until(lambda: api.observer.requests[Submit] == 101)
+        api.engine.log.holds = False
+        api.engine.log.commit_held()
         await asyncio.gather(*calls)
 
-        assert here.engine.log.last_index - before < 50
+        assert api.engine.log.last_index - before < 50
 
 
 async def test_submit_abandoned_in_flight_leaks_no_call() -> None:
-    async with serving() as here:
-        await here.client.submit()
-        here.engine.log.holds = True
+    async with serving() as api:
+        await api.client.submit()
+        api.engine.log.holds = True
         # On a busy machine the deadline may pass before the call arrives.
-        while here.observer.requests[Submit] < 2:
-            left = await refused(here.client.ask(TASK, timeout=0.2))
+        while api.observer.requests[Submit] < 2:
+            left = await refused(api.client.ask(TASK, timeout=0.2))
             assert left.code() == grpc.StatusCode.DEADLINE_EXCEEDED
 
-        await here.until(lambda: here.server.calls_count == 0)
-        here.engine.log.holds = False
-        here.engine.log.commit_held()
-        assert await here.client.submit()
+        await api.until(lambda: api.server.calls_count == 0)
+        api.engine.log.holds = False
+        api.engine.log.commit_held()
+        assert await api.client.submit()
 
 
 async def test_slow_calls_do_not_block_new_ones() -> None:
-    async with serving() as here:
-        here.engine.log.holds = True
+    async with serving() as api:
+        api.engine.log.holds = True
         count = 3 * ACCEPT_SLOTS
-        calls = [asyncio.ensure_future(here.client.ask(TASK)) for _ in range(count)]
-        await here.until(lambda: here.observer.requests[Submit] == count)
-        here.engine.log.holds = False
-        here.engine.log.commit_held()
+        calls = [asyncio.ensure_future(api.client.ask(TASK)) for _ in range(count)]
+        await api.until(lambda: api.observer.requests[Submit] == count)
+        api.engine.log.holds = False
+        api.engine.log.commit_held()
 
         assert len(await asyncio.gather(*calls)) == count
 
 
 async def test_server_closes_while_a_key_is_being_checked() -> None:
-    async with serving(access=NoVerdict()) as here:
-        waiting = asyncio.ensure_future(refused(here.client.ask(TASK)))
-        await here.until(lambda: here.server.calls_count == 1)
+    async with serving(access=NoVerdict()) as api:
+        waiting = asyncio.ensure_future(refused(api.client.ask(TASK)))
+        await api.until(lambda: api.server.calls_count == 1)
         async with asyncio.timeout(WAIT_S):
-            await here.server.close(0)
+            await api.server.close(0)
 
         assert (await waiting).code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 
@@ -93,18 +93,18 @@ async def test_server_closes_while_a_key_is_being_checked() -> None:
 async def test_call_over_the_limit_is_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "CALLS_MAX", 2)
 
-    async with serving() as here:
-        here.engine.log.holds = True
-        held = [asyncio.ensure_future(here.client.ask(TASK)) for _ in range(2)]
-        await here.until(lambda: here.server.calls_count == 2)
-        error = await refused(here.client.ask(TASK))
-        here.engine.log.holds = False
-        here.engine.log.commit_held()
+    async with serving() as api:
+        api.engine.log.holds = True
+        held = [asyncio.ensure_future(api.client.ask(TASK)) for _ in range(2)]
+        await api.until(lambda: api.server.calls_count == 2)
+        error = await refused(api.client.ask(TASK))
+        api.engine.log.holds = False
+        api.engine.log.commit_held()
         await asyncio.gather(*held)
 
         assert error.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
         assert trailing(error)["tq-code"] == RateLimited.code
-        assert await here.client.submit()
+        assert await api.client.submit()
 
 
 @pytest.mark.parametrize(
@@ -113,8 +113,8 @@ async def test_call_over_the_limit_is_rate_limited(monkeypatch: pytest.MonkeyPat
     ids=["service", "method", "a method that generated code leaves to be written"],
 )
 async def test_unknown_method_is_unimplemented(path: str) -> None:
-    async with serving() as here:
-        error = await refused(here.client.channel.unary_unary(path)(b"", timeout=WAIT_S))
+    async with serving() as api:
+        error = await refused(api.client.channel.unary_unary(path)(b"", timeout=WAIT_S))
 
         assert (error.code(), trailing(error)["tq-code"]) == (
             grpc.StatusCode.UNIMPLEMENTED,
@@ -128,8 +128,8 @@ async def test_call_without_a_request_is_an_invalid_argument(method: str) -> Non
         for message in ():
             yield message
 
-    async with serving() as here:
-        call = here.client.channel.stream_unary(f"/{TASK_QUEUE}/{method}")
+    async with serving() as api:
+        call = api.client.channel.stream_unary(f"/{TASK_QUEUE}/{method}")
         error = await refused(call(nothing(), timeout=WAIT_S))
 
         assert (error.code(), error.details()) == (
@@ -141,9 +141,9 @@ async def test_call_without_a_request_is_an_invalid_argument(method: str) -> Non
 async def test_unauthenticated_worker_that_keeps_writing_gets_the_real_status() -> None:
     """grpcio's client reports a write to a closed stream as an internal error."""
 
-    async with serving(access=RejectAll()) as here:
+    async with serving(access=RejectAll()) as api:
         for _ in range(5):
-            call = here.client.channel.stream_stream(f"/{TASK_QUEUE}/Work")(timeout=WAIT_S)
+            call = api.client.channel.stream_stream(f"/{TASK_QUEUE}/Work")(timeout=WAIT_S)
             await call.write(pb.WorkRequest(request_id=1, deregister=True).SerializeToString())
 
             assert await call.code() == grpc.StatusCode.UNAUTHENTICATED

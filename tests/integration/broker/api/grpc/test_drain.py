@@ -12,17 +12,17 @@ pytestmark = pytest.mark.usefixtures("runtime")
 
 
 async def test_drained_worker_is_notified_and_gets_no_more_tasks() -> None:
-    async with serving() as here:
-        worker = await here.client.worker("echo", capacity=2)
-        running = await here.client.submit()
+    async with serving() as api:
+        worker = await api.client.worker("echo", capacity=2)
+        running = await api.client.submit()
         delivery = await worker.delivery()
 
-        assert isinstance(await here.engine.call(DrainWorker("w1")), Drained)
+        assert isinstance(await api.engine.call(DrainWorker("w1")), Drained)
         await worker.until(lambda: worker.drains)
-        waiting = await here.client.submit()
+        waiting = await api.client.submit()
         await worker.settle(delivery, result=b"done")
 
         assert worker.drains[0].reason
-        assert (await here.client.status(running)).status == pb.TASK_STATUS_COMPLETED
-        assert (await here.client.status(waiting)).status == pb.TASK_STATUS_PENDING
+        assert (await api.client.status(running)).status == pb.TASK_STATUS_COMPLETED
+        assert (await api.client.status(waiting)).status == pb.TASK_STATUS_PENDING
         await worker.send(deregister=True)

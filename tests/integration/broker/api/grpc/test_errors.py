@@ -55,12 +55,12 @@ def debug_log() -> Iterator[StringIO]:
 
 
 async def test_refused_call_is_logged_at_debug_without_payload_or_key(debug_log: StringIO) -> None:
-    async with serving(access=keyring(key("ci", "right"))) as here:
-        here.client.key = "secret-key"
-        await refused(here.client.ask(pb.GetStatsRequest()))
-        here.client.key = "right"
+    async with serving(access=keyring(key("ci", "right"))) as api:
+        api.client.key = "secret-key"
+        await refused(api.client.ask(pb.GetStatsRequest()))
+        api.client.key = "right"
         task = pb.TaskSpec(task_type="", payload=b"secret-payload")
-        await refused(here.client.ask(pb.SubmitTaskRequest(task=task)))
+        await refused(api.client.ask(pb.SubmitTaskRequest(task=task)))
     found = [json.loads(line) for line in debug_log.getvalue().splitlines()]
     refusals = [line for line in found if line["event"] == "request_refused"]
     assert [(line["level"], line["component"], line["code"]) for line in refusals] == [
@@ -74,8 +74,8 @@ async def test_refused_call_is_logged_at_debug_without_payload_or_key(debug_log:
 @pytest.mark.parametrize("code", BY_CODE)
 async def test_error_maps_to_a_status_with_code_outcome_and_retry_hints(code: str) -> None:
     sent = from_code(code, "what happened, ünd why", retry_after_ms=1234, leader="10.0.0.7:6379")
-    async with serving(backend=Failing(sent)) as here:
-        error = await refused(here.client.ask(pb.GetStatsRequest()))
+    async with serving(backend=Failing(sent)) as api:
+        error = await refused(api.client.ask(pb.GetStatsRequest()))
 
         assert error.code() == grpc.StatusCode[STATUS_OF[code].grpc]
         assert error.details() == "what happened, ünd why"
@@ -86,27 +86,27 @@ async def test_error_maps_to_a_status_with_code_outcome_and_retry_hints(code: st
             "grpc-retry-pushback-ms": "1234",
             "tq-leader": "10.0.0.7:6379",
         }
-        assert here.observer.rejections[code] == 1
+        assert api.observer.rejections[code] == 1
 
 
 async def test_absent_retry_hints_are_omitted() -> None:
-    async with serving(backend=Failing(BY_CODE["BROKER_UNAVAILABLE"]())) as here:
-        error = await refused(here.client.ask(pb.GetStatsRequest()))
+    async with serving(backend=Failing(BY_CODE["BROKER_UNAVAILABLE"]())) as api:
+        error = await refused(api.client.ask(pb.GetStatsRequest()))
 
         assert trailing(error) == {"tq-code": "BROKER_UNAVAILABLE", "tq-outcome": "unavailable"}
 
 
 async def test_long_error_text_is_truncated_to_fit_a_header() -> None:
-    async with serving(backend=Failing(BY_CODE["BAD_REQUEST"]("x" * 100_000))) as here:
-        error = await refused(here.client.ask(pb.GetStatsRequest()))
+    async with serving(backend=Failing(BY_CODE["BAD_REQUEST"]("x" * 100_000))) as api:
+        error = await refused(api.client.ask(pb.GetStatsRequest()))
 
         assert error.code() == grpc.StatusCode.INVALID_ARGUMENT
         assert error.details() == "x" * 1_000
 
 
 async def test_internal_error_reveals_no_details() -> None:
-    async with serving(backend=Unencodable()) as here:
-        error = await refused(here.client.ask(pb.GetStatsRequest()))
+    async with serving(backend=Unencodable()) as api:
+        error = await refused(api.client.ask(pb.GetStatsRequest()))
 
         assert error.code() == grpc.StatusCode.INTERNAL
         assert "secret" not in str(error.details())
@@ -117,32 +117,32 @@ async def test_internal_error_reveals_no_details() -> None:
     ("service", "method"), methods(), ids=[f"{service.split('.')[-1]}.{name}" for service, name in methods()]
 )
 async def test_malformed_message_is_an_invalid_argument(service: str, method: str) -> None:
-    async with serving() as here:
+    async with serving() as api:
         # A 100-byte field in a 3-byte message, which is invalid for every message type.
-        error = await refused(here.client.raw(service, method, b"\x0a\x64\x00"))
+        error = await refused(api.client.raw(service, method, b"\x0a\x64\x00"))
 
         assert error.code() == grpc.StatusCode.INVALID_ARGUMENT
         assert "are no" in str(error.details())
 
 
 async def test_text_that_is_not_utf_8_is_an_invalid_argument() -> None:
-    async with serving() as here:
-        error = await refused(here.client.raw(STACKDUCK, "EnqueueJob", b"\x0a\x02\xff\xfe"))
+    async with serving() as api:
+        error = await refused(api.client.raw(STACKDUCK, "EnqueueJob", b"\x0a\x02\xff\xfe"))
 
         assert error.code() == grpc.StatusCode.INVALID_ARGUMENT
 
 
 async def test_message_over_the_limit_is_refused_by_its_length() -> None:
-    async with serving() as here:
-        error = await refused(here.client.raw(TASK_QUEUE, "SubmitTask", bytes(17 * 1024 * 1024)))
+    async with serving() as api:
+        error = await refused(api.client.raw(TASK_QUEUE, "SubmitTask", bytes(17 * 1024 * 1024)))
 
         assert error.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
-        assert (await here.client.ask(pb.GetStatsRequest())).pending_count == 0
+        assert (await api.client.ask(pb.GetStatsRequest())).pending_count == 0
 
 
 async def test_method_that_does_not_exist_is_unimplemented() -> None:
-    async with serving() as here:
-        error = await refused(here.client.raw(TASK_QUEUE, "SubmitNothing", b""))
+    async with serving() as api:
+        error = await refused(api.client.raw(TASK_QUEUE, "SubmitNothing", b""))
 
         assert error.code() == grpc.StatusCode.UNIMPLEMENTED
 
@@ -151,19 +151,19 @@ async def test_requests_in_flight_are_bounded_in_bytes() -> None:
     from tq.broker.admission.limits import Limits
 
     backend = MemoryBackend()
-    async with serving(backend=backend, limits=Limits(bytes_in_flight_total_max=1_000)) as here:
-        error = await refused(here.client.submit(payload=b"x" * 2_000))
-        await here.client.submit(payload=b"x" * 100)
+    async with serving(backend=backend, limits=Limits(bytes_in_flight_total_max=1_000)) as api:
+        error = await refused(api.client.submit(payload=b"x" * 2_000))
+        await api.client.submit(payload=b"x" * 100)
 
         assert error.code() == grpc.StatusCode.UNAVAILABLE
         assert trailing(error)["tq-retry-after-ms"] == "1000"
 
 
 async def test_requests_are_counted_by_type() -> None:
-    async with serving() as here:
-        await here.client.ask(pb.GetStatsRequest())
+    async with serving() as api:
+        await api.client.ask(pb.GetStatsRequest())
 
-        assert here.observer.requests[GetStats] == 1
+        assert api.observer.requests[GetStats] == 1
 
 
 @pytest.mark.parametrize(
@@ -178,16 +178,16 @@ async def test_requests_are_counted_by_type() -> None:
     ids=["tasks", "dependencies"],
 )
 async def test_list_lengths_are_checked_before_their_items(request_: Message, text: str) -> None:
-    async with serving() as here:
-        assert (await refused(here.client.ask(request_))).details() == text
+    async with serving() as api:
+        assert (await refused(api.client.ask(request_))).details() == text
 
 
 @pytest.mark.parametrize("count", [1, 100, 1_000])
 async def test_submit_of_unknown_outcome_names_its_ids_if_they_fit_a_header(count: int) -> None:
     backend, task = Failing(OutcomeUnknown()), pb.TaskSpec(task_type="t")
     request = pb.SubmitTaskRequest(task=task) if count == 1 else pb.SubmitTasksRequest(tasks=[task] * count)
-    async with serving(backend=backend) as here:
-        trailers = trailing(await refused(here.client.ask(request)))
+    async with serving(backend=backend) as api:
+        trailers = trailing(await refused(api.client.ask(request)))
 
     [submit] = [each for each in backend.seen if isinstance(each, Submit)]
     made = ",".join(to_text(each.task_id) for each in submit.tasks)

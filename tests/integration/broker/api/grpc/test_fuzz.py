@@ -57,9 +57,9 @@ def fields(depth: int) -> st.SearchStrategy[bytes]:
 MESSAGES = st.binary(max_size=200) | fields(2)
 
 
-async def status_of(here: Serving, service: str, method: str, data: bytes) -> grpc.StatusCode:
+async def status_of(api: Serving, service: str, method: str, data: bytes) -> grpc.StatusCode:
     try:
-        call: Any = here.client.channel.unary_unary(f"/{service}/{method}")(data, timeout=CALL_S)
+        call: Any = api.client.channel.unary_unary(f"/{service}/{method}")(data, timeout=CALL_S)
         await call
     except grpc.aio.AioRpcError as error:
         return error.code()
@@ -70,23 +70,23 @@ async def status_of(here: Serving, service: str, method: str, data: bytes) -> gr
 @settings(max_examples=4)
 @given(data=st.lists(MESSAGES, min_size=SENT_PER_EXAMPLE, max_size=SENT_PER_EXAMPLE))
 async def test_any_bytes_are_answered_and_break_nothing(service: str, method: str, data: list[bytes]) -> None:
-    async with serving() as here:
-        codes = await asyncio.gather(*(status_of(here, service, method, each) for each in data))
+    async with serving() as api:
+        codes = await asyncio.gather(*(status_of(api, service, method, each) for each in data))
 
         # The client library reports INTERNAL when a streaming method is called as unary.
         extra = (
             {grpc.StatusCode.INTERNAL} if method in ("ConsumeJobs", "Work", "StreamTaskUpdates") else set()
         )
         assert set(codes) <= ALLOWED | extra
-        assert here.observer.rejections["INTERNAL"] == 0
-        assert await here.client.submit()
+        assert api.observer.rejections["INTERNAL"] == 0
+        assert await api.client.submit()
 
 
 @settings(max_examples=10)
 @given(requests=st.lists(MESSAGES, max_size=SENT_PER_EXAMPLE))
 async def test_any_requests_of_a_worker_break_nothing(requests: list[bytes]) -> None:
-    async with serving() as here:
-        call = here.client.channel.stream_stream("/taskqueue.v1.TaskQueue/Work")()
+    async with serving() as api:
+        call = api.client.channel.stream_stream("/taskqueue.v1.TaskQueue/Work")()
         register = pb.Register(session_id=f"{1:032x}", worker_id="w", task_types=["echo"], capacity=1)
         await call.write(pb.WorkRequest(register=register).SerializeToString())
         # A malformed message ends the stream, so later reads and writes raise.
@@ -99,8 +99,8 @@ async def test_any_requests_of_a_worker_break_nothing(requests: list[bytes]) -> 
 
         # The client reports a write to a closed stream as INTERNAL. The server's count is checked below.
         assert await call.code() in ALLOWED | {grpc.StatusCode.INTERNAL}
-        assert here.observer.rejections["INTERNAL"] == 0
-        assert (await here.client.ask(enqueue_request("1"), "stackduck.StackDuckService")).success
+        assert api.observer.rejections["INTERNAL"] == 0
+        assert (await api.client.ask(enqueue_request("1"), "stackduck.StackDuckService")).success
 
 
 def enqueue_request(payload: str) -> duck.EnqueueJobRequest:

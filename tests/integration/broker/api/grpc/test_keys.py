@@ -111,8 +111,8 @@ async def outcome_of(client: Client, service: str, method: str) -> grpc.StatusCo
 async def test_unauthenticated_client_gets_no_validation_errors(
     service: str, method: str, request_: Any
 ) -> None:
-    async with serving(access=keyring(key("k", READ))) as here:
-        error = await refused(here.client.raw(service, method, request_.SerializeToString()))
+    async with serving(access=keyring(key("k", READ))) as api:
+        error = await refused(api.client.raw(service, method, request_.SerializeToString()))
 
         assert error.code() == grpc.StatusCode.UNAUTHENTICATED
 
@@ -122,10 +122,10 @@ async def test_unauthenticated_client_gets_no_validation_errors(
 )
 async def test_malformed_request_is_authorized_and_rate_limited_before_validation(method: str) -> None:
     access = keyring(key("ci", "secret", (NEEDED[method],), rate=2), key("w", "worker", (WORK,)))
-    async with serving(access=access, rates=RateLimiter(ManualClock().monotonic_ms)) as here:
+    async with serving(access=access, rates=RateLimiter(ManualClock().monotonic_ms)) as api:
         codes = []
         for token in ("", "worker", "secret", "secret", "secret"):
-            error = await refused(here.connect(token).raw(TASK_QUEUE, method, b"\xff"))
+            error = await refused(api.connect(token).raw(TASK_QUEUE, method, b"\xff"))
             codes.append(error.code().name)
 
     expected = ["UNAUTHENTICATED", "PERMISSION_DENIED", "INVALID_ARGUMENT", "INVALID_ARGUMENT"]
@@ -138,9 +138,9 @@ async def test_malformed_request_is_authorized_and_rate_limited_before_validatio
 )
 async def test_malformed_workflow_request_is_authorized_and_rate_limited(method, permission):
     access = keyring(key("ci", "secret", (permission,), rate=1), key("w", "worker", (WORK,)))
-    async with serving(access=access, rates=RateLimiter(ManualClock().monotonic_ms)) as here:
+    async with serving(access=access, rates=RateLimiter(ManualClock().monotonic_ms)) as api:
         codes = [
-            (await refused(here.connect(token).raw("taskqueue.v1.Workflows", method, b"\xff"))).code().name
+            (await refused(api.connect(token).raw("taskqueue.v1.Workflows", method, b"\xff"))).code().name
             for token in ("", "worker", "secret", "secret")
         ]
 
@@ -155,17 +155,17 @@ def test_every_method_has_its_permission() -> None:
 async def test_method_requires_exactly_its_permission(service: str, method: str) -> None:
     tokens = {permission: f"{permission}-key" for permission in (SUBMIT, READ, CANCEL, WORK)}
     access = keyring(*(key(token, token, (permission,)) for permission, token in tokens.items()))
-    async with serving(access=access) as here:
-        await here.engine.call(Submit((TaskSpec(new_id(), "a", b"[1]", queue="stackduck"),)))
+    async with serving(access=access) as api:
+        await api.engine.call(Submit((TaskSpec(new_id(), "a", b"[1]", queue="stackduck"),)))
         allowed = []
         for permission, token in tokens.items():
-            code = await outcome_of(here.connect(token), service, method)
+            code = await outcome_of(api.connect(token), service, method)
             if code != grpc.StatusCode.PERMISSION_DENIED:
                 allowed.append(permission)
 
         assert allowed == [permission for permission in tokens if permission == NEEDED[method]]
         for wrong in ("", "nobody's key"):
-            code = await outcome_of(here.connect(wrong), service, method)
+            code = await outcome_of(api.connect(wrong), service, method)
             assert code == grpc.StatusCode.UNAUTHENTICATED, wrong
 
 
@@ -175,29 +175,29 @@ async def test_method_requires_exactly_its_permission(service: str, method: str)
 async def test_unauthenticated_call_is_refused_before_its_request_arrives(service: str, method: str) -> None:
     """Once a read starts, gRPC core buffers the whole message, which can be large."""
 
-    async with serving(access=keyring(key("ci", "secret")), limits=Limits(idle_ms=400)) as here:
-        raw = here.raw()
+    async with serving(access=keyring(key("ci", "secret")), limits=Limits(idle_ms=400)) as api:
+        raw = api.raw()
         for headers in ((), ((b"authorization", b"Bearer wrong"),)):
             end = await asyncio.to_thread(raw.end_of, raw.begin(f"/{service}/{method}", *headers))
             assert AuthenticationFailed.code.encode() in end
 
 
 async def test_large_request_with_a_wrong_key_is_unauthenticated() -> None:
-    async with serving(access=keyring(key("ci", "secret"))) as here:
-        error = await refused(here.connect("wrong").submit(payload=b"x" * 5_000_000))
+    async with serving(access=keyring(key("ci", "secret"))) as api:
+        error = await refused(api.connect("wrong").submit(payload=b"x" * 5_000_000))
 
         assert error.code() == grpc.StatusCode.UNAUTHENTICATED
-        assert await here.connect("secret").submit(payload=b"x" * 5_000_000)
+        assert await api.connect("secret").submit(payload=b"x" * 5_000_000)
 
 
 async def test_health_check_needs_no_key() -> None:
-    async with serving(access=keyring()) as here:
-        assert await here.client.raw("grpc.health.v1.Health", "Check", b"") == b"\x08\x01"
+    async with serving(access=keyring()) as api:
+        assert await api.client.raw("grpc.health.v1.Health", "Check", b"") == b"\x08\x01"
 
 
 async def test_only_the_bearer_scheme_is_accepted() -> None:
-    async with serving(access=keyring(key("ci", "secret"))) as here:
-        client = here.connect()
+    async with serving(access=keyring(key("ci", "secret"))) as api:
+        client = api.connect()
         for value, code in (("Basic secret", grpc.StatusCode.UNAUTHENTICATED), ("bearer secret", None)):
             call = client.channel.unary_unary("/taskqueue.v1.TaskQueue/GetStats")
             try:
@@ -211,8 +211,8 @@ async def test_only_the_bearer_scheme_is_accepted() -> None:
 
 async def test_streams_end_when_their_key_is_revoked() -> None:
     access = keyring(key("ci", "secret"))
-    async with serving(access=access) as here:
-        client = here.connect("secret")
+    async with serving(access=access) as api:
+        client = api.connect("secret")
         worker = await client.worker("echo")
         updates = client.updates(await client.submit(task_type="other"))
         await updates.read()
@@ -225,8 +225,8 @@ async def test_streams_end_when_their_key_is_revoked() -> None:
 async def test_rate_limited_call_gets_a_retry_delay() -> None:
     clock = ManualClock()
     access = keyring(key("ci", "secret", rate=2.0), clock=clock)
-    async with serving(access=access, rates=RateLimiter(clock.monotonic_ms)) as here:
-        client = here.connect("secret")
+    async with serving(access=access, rates=RateLimiter(clock.monotonic_ms)) as api:
+        client = api.connect("secret")
         await client.submit()
         await client.submit()
         error = await refused(client.submit())
@@ -242,8 +242,8 @@ async def test_rate_limited_call_gets_a_retry_delay() -> None:
 async def test_rate_limited_stackduck_enqueue_returns_success_false() -> None:
     clock = ManualClock()
     access = keyring(key("ci", "secret", rate=1.0), clock=clock)
-    async with serving(access=access, rates=RateLimiter(clock.monotonic_ms)) as here:
-        client = here.connect("secret")
+    async with serving(access=access, rates=RateLimiter(clock.monotonic_ms)) as api:
+        client = api.connect("secret")
         answers = [await client.ask(duck.EnqueueJobRequest(payload="1"), STACKDUCK) for _ in range(2)]
 
         assert [answer.success for answer in answers] == [True, False]
@@ -251,8 +251,8 @@ async def test_rate_limited_stackduck_enqueue_returns_success_false() -> None:
 
 async def test_wait_and_update_stream_each_count_as_one_request() -> None:
     access = keyring(key("ci", "secret", rate=2.0), key("ops", "other", rate=100.0))
-    async with serving(access=access, rates=RateLimiter(ManualClock().monotonic_ms)) as here:
-        limited, other = here.connect("secret"), here.connect("other")
+    async with serving(access=access, rates=RateLimiter(ManualClock().monotonic_ms)) as api:
+        limited, other = api.connect("secret"), api.connect("other")
         task_id = await other.submit()
         updates = limited.updates(task_id)
         await updates.read()

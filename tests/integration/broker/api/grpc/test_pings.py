@@ -22,6 +22,6 @@ def count_answered_pings(address: str) -> int:
 
 @pytest.mark.parametrize(("pings", "is_kept"), [(STRICT_PINGS, False), (LENIENT_PINGS, True)])
 async def test_only_the_lenient_port_keeps_a_client_that_pings_often(pings, is_kept) -> None:
-    async with serving() as here:
-        host, port = await here.server.open("127.0.0.1", 0, pings=pings)
+    async with serving() as api:
+        host, port = await api.server.open("127.0.0.1", 0, pings=pings)
         assert (await asyncio.to_thread(count_answered_pings, f"{host}:{port}") == PINGS) is is_kept

@@ -46,8 +46,8 @@ def health(client: Client, service: str = "") -> Any:
 
 
 async def test_reflection_lists_every_service_and_describes_ours() -> None:
-    async with serving() as here:
-        call = here.client.channel.stream_stream(
+    async with serving() as api:
+        call = api.client.channel.stream_stream(
             "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
             request_serializer=reflection_pb2.ServerReflectionRequest.SerializeToString,
             response_deserializer=reflection_pb2.ServerReflectionResponse.FromString,
@@ -74,10 +74,10 @@ async def test_reflection_lists_every_service_and_describes_ours() -> None:
 
 @pytest.mark.parametrize("service", ["", TASK_QUEUE, STACKDUCK])
 async def test_health_is_serving_until_the_broker_is_asked_to_stop(service: str) -> None:
-    async with serving() as here:
-        call = health(here.client, service)
+    async with serving() as api:
+        call = health(api.client, service)
         before = await call.read()
-        here.server.stop_accepting()
+        api.server.stop_accepting()
         after = await call.read()
 
         assert (before.status, after.status) == (SERVING, NOT_SERVING)
@@ -85,63 +85,63 @@ async def test_health_is_serving_until_the_broker_is_asked_to_stop(service: str)
 
 
 async def test_calls_in_flight_complete_during_shutdown() -> None:
-    async with serving() as here:
-        await here.client.ask(pb.GetStatsRequest())
-        here.engine.log.holds = True
-        submitting = asyncio.ensure_future(here.client.submit())
-        await here.until(lambda: here.observer.requests[Submit])
-        closing = asyncio.ensure_future(here.server.close(5_000))
-        here.engine.log.commit_held()
+    async with serving() as api:
+        await api.client.ask(pb.GetStatsRequest())
+        api.engine.log.holds = True
+        submitting = asyncio.ensure_future(api.client.submit())
+        await api.until(lambda: api.observer.requests[Submit])
+        closing = asyncio.ensure_future(api.server.close(5_000))
+        api.engine.log.commit_held()
         await closing
 
         assert await submitting
 
 
 async def test_close_is_idempotent() -> None:
-    async with serving() as here:
-        here.server.stop_accepting()
-        here.server.stop_accepting()
-        await here.server.close(0)
-        await here.server.close(0)
+    async with serving() as api:
+        api.server.stop_accepting()
+        api.server.stop_accepting()
+        await api.server.close(0)
+        await api.server.close(0)
 
 
 async def test_every_service_is_on_a_second_port_too() -> None:
-    async with serving() as here:
-        host, port = await here.server.open("127.0.0.1", 0)
-        task_id = await here.client.submit()
-        here.address = f"{host}:{port}"
+    async with serving() as api:
+        host, port = await api.server.open("127.0.0.1", 0)
+        task_id = await api.client.submit()
+        api.address = f"{host}:{port}"
 
-        assert (await here.connect().status(task_id)).task_id == task_id
+        assert (await api.connect().status(task_id)).task_id == task_id
 
 
 async def test_port_in_use_raises_os_error() -> None:
-    async with serving() as here:
-        port = int(here.address.rpartition(":")[2])
+    async with serving() as api:
+        port = int(api.address.rpartition(":")[2])
         with pytest.raises(OSError, match="in use"):
-            await here.server.open("127.0.0.1", port)
+            await api.server.open("127.0.0.1", port)
 
 
 async def test_tls_is_served_and_a_plain_client_is_not(tmp_path: Path) -> None:
     authority = Authority(tmp_path, "one")
 
     tls = TlsContext(authority.broker(), SystemClock().monotonic_ms)
-    async with serving(tls=tls) as here:
-        trusting = here.connect(ca=read(authority.path))
+    async with serving(tls=tls) as api:
+        trusting = api.connect(ca=read(authority.path))
 
         assert await trusting.submit()
-        assert (await refused(here.client.submit())).code() == grpc.StatusCode.UNAVAILABLE
+        assert (await refused(api.client.submit())).code() == grpc.StatusCode.UNAVAILABLE
 
 
 async def test_reloaded_certificate_applies_only_to_new_connections(tmp_path: Path) -> None:
     old, new = Authority(tmp_path, "old"), Authority(tmp_path, "new")
 
     tls = TlsContext(old.broker(), SystemClock().monotonic_ms)
-    async with serving(tls=tls) as here:
-        before = here.connect(ca=read(old.path))
+    async with serving(tls=tls) as api:
+        before = api.connect(ca=read(old.path))
         worker = await before.worker("echo")
         tls.use(tls.load(new.broker()))
-        after = here.connect(ca=read(new.path))
-        late = here.connect(ca=read(old.path))
+        after = api.connect(ca=read(new.path))
+        late = api.connect(ca=read(old.path))
 
         assert await after.submit()
         await worker.settle(await worker.delivery())
@@ -154,20 +154,20 @@ async def test_mutual_tls_rejects_a_client_without_a_certificate(tmp_path: Path)
     client_cert = authority.issue("client", host="client")
 
     files: TlsFiles = authority.broker(clients=authority)
-    async with serving(tls=TlsContext(files, SystemClock().monotonic_ms)) as here:
+    async with serving(tls=TlsContext(files, SystemClock().monotonic_ms)) as api:
         ca = read(authority.path)
-        anonymous = here.connect(ca=ca)
+        anonymous = api.connect(ca=ca)
         pair = (read(client_cert.key), read(client_cert.cert))
-        channel = grpc.aio.secure_channel(here.address, grpc.ssl_channel_credentials(ca, *pair))
-        here.channels.append(channel)
+        channel = grpc.aio.secure_channel(api.address, grpc.ssl_channel_credentials(ca, *pair))
+        api.channels.append(channel)
 
         assert await Client(channel).submit()
         assert (await refused(anonymous.submit())).code() == grpc.StatusCode.UNAVAILABLE
 
 
 async def test_incomplete_http2_preface_uses_the_preface_timeout() -> None:
-    async with serving(limits=Limits(preface_ms=300, handshake_ms=600_000)) as here:
-        host, _, port = here.address.rpartition(":")
+    async with serving(limits=Limits(preface_ms=300, handshake_ms=600_000)) as api:
+        host, _, port = api.address.rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(b"PRI * HTTP/2.0\r\n")
         async with asyncio.timeout(WAIT_S):
@@ -179,24 +179,24 @@ async def test_incomplete_http2_preface_uses_the_preface_timeout() -> None:
 async def test_tls_handshake_is_exempt_from_the_preface_timeout(tmp_path: Path) -> None:
     authority = Authority(tmp_path, "one")
     tls = TlsContext(authority.broker(), SystemClock().monotonic_ms)
-    async with serving(limits=Limits(preface_ms=1), tls=tls) as here:
-        assert await here.connect(ca=read(authority.path)).submit()
+    async with serving(limits=Limits(preface_ms=1), tls=tls) as api:
+        assert await api.connect(ca=read(authority.path)).submit()
 
 
 async def test_idle_connections_time_out_and_free_their_slots() -> None:
-    async with serving(limits=Limits(connections_max=3, handshake_ms=300)) as here:
-        await here.client.ask(pb.GetStatsRequest())
-        host, _, port = here.address.rpartition(":")
+    async with serving(limits=Limits(connections_max=3, handshake_ms=300)) as api:
+        await api.client.ask(pb.GetStatsRequest())
+        host, _, port = api.address.rpartition(":")
         silent = [await asyncio.open_connection(host, int(port)) for _ in range(6)]
         # Connections over the limit close at once, the rest at the handshake timeout.
         async with asyncio.timeout(WAIT_S):
             for reader, _ in silent:
                 with suppress(ConnectionError):
                     await reader.read()
-        newcomer = here.connect()
+        newcomer = api.connect()
         await newcomer.channel.channel_ready()
 
         assert (await newcomer.ask(pb.GetStatsRequest())).pending_count == 0
-        assert (await here.client.ask(pb.GetStatsRequest())).pending_count == 0
+        assert (await api.client.ask(pb.GetStatsRequest())).pending_count == 0
         for _, writer in silent:
             writer.close()

@@ -37,19 +37,19 @@ CLAMPED = [
 async def test_numbers_out_of_range_are_silently_replaced(
     sent: dict[str, int], shown: dict[str, int]
 ) -> None:
-    async with serving() as here:
-        await enqueue(here, **sent)
-        job = await dequeue(here)
+    async with serving() as api:
+        await enqueue(api, **sent)
+        job = await dequeue(api)
 
         assert job is not None
         assert {name: getattr(job, name) for name in shown} == shown
 
 
 async def test_job_is_shown_as_it_was_queued() -> None:
-    async with serving() as here:
-        job_id = await enqueue(here, payload='{"to": "x", "at": 1.0}', priority=1)
-        here.engine.clock.advance(5_000)
-        job = await dequeue(here)
+    async with serving() as api:
+        job_id = await enqueue(api, payload='{"to": "x", "at": 1.0}', priority=1)
+        api.engine.clock.advance(5_000)
+        job = await dequeue(api)
 
         assert job == duck.GrpcJob(
             id=job_id,
@@ -74,18 +74,18 @@ async def test_job_is_shown_as_it_was_queued() -> None:
     ids=["payload", "payload-first", "time"],
 )
 async def test_wrong_payload_or_time_is_an_invalid_argument(fields: dict[str, str], text: str) -> None:
-    async with serving() as here:
-        error = await refused(enqueue(here, **fields))
+    async with serving() as api:
+        error = await refused(enqueue(api, **fields))
 
         assert error.code() == grpc.StatusCode.INVALID_ARGUMENT
         assert str(error.details()).startswith(text)
 
 
 async def test_other_failures_are_ok_without_success() -> None:
-    async with serving(limits=Limits(queue_depth_max=1)) as here:
-        long = await here.client.duck(duck.EnqueueJobRequest(job_type="a" * 256, payload="1"))
-        await enqueue(here)
-        full = await here.client.duck(duck.EnqueueJobRequest(job_type="a", payload="1"))
+    async with serving(limits=Limits(queue_depth_max=1)) as api:
+        long = await api.client.duck(duck.EnqueueJobRequest(job_type="a" * 256, payload="1"))
+        await enqueue(api)
+        full = await api.client.duck(duck.EnqueueJobRequest(job_type="a", payload="1"))
 
         for answer in (long, full):
             assert (answer.job_id, answer.success) == ("", False)
@@ -94,44 +94,44 @@ async def test_other_failures_are_ok_without_success() -> None:
 
 @pytest.mark.parametrize("job_type", ["", "a b", "50%", "a\nb", "é"])
 async def test_any_string_is_a_valid_job_type(job_type: str) -> None:
-    async with serving() as here:
-        job_id = await enqueue(here, job_type=job_type)
-        job = await dequeue(here, job_type)
+    async with serving() as api:
+        job_id = await enqueue(api, job_type=job_type)
+        job = await dequeue(api, job_type)
 
         assert job is not None
         assert (job.id, job.job_type) == (job_id, job_type)
 
 
 async def test_blank_time_is_now_and_a_past_one_is_due() -> None:
-    async with serving() as here:
-        await enqueue(here, scheduled_at="  ")
-        await enqueue(here, scheduled_at="1960-01-01T00:00:00Z")
+    async with serving() as api:
+        await enqueue(api, scheduled_at="  ")
+        await enqueue(api, scheduled_at="1960-01-01T00:00:00Z")
 
-        assert await dequeue(here)
-        assert await dequeue(here)
+        assert await dequeue(api)
+        assert await dequeue(api)
 
 
 # ---------------------------------------------------------------- order and time
 
 
 async def test_jobs_are_dispatched_by_priority_then_fifo() -> None:
-    async with serving() as here:
+    async with serving() as api:
         ids = {
-            (priority, number): await enqueue(here, priority=priority)
+            (priority, number): await enqueue(api, priority=priority)
             for number in range(2)
             for priority in (3, 2, 1)
         }
-        taken = [job.id for _ in ids if (job := await dequeue(here))]
+        taken = [job.id for _ in ids if (job := await dequeue(api))]
 
         assert taken == [ids[place] for place in sorted(ids)]
 
 
 async def test_scheduled_job_is_not_dispatched_early() -> None:
-    async with serving() as here:
-        job_id = await enqueue(here, scheduled_at="2023-11-14T22:14:20Z")  # a minute from now
-        early = await dequeue(here)
-        await here.pass_time(60_000)
-        consumer = here.client.consume("mail")
+    async with serving() as api:
+        job_id = await enqueue(api, scheduled_at="2023-11-14T22:14:20Z")  # a minute from now
+        early = await dequeue(api)
+        await api.pass_time(60_000)
+        consumer = api.client.consume("mail")
         message = await consumer.read()
         consumer.cancel()
 
@@ -140,119 +140,119 @@ async def test_scheduled_job_is_not_dispatched_early() -> None:
 
 
 async def test_queue_without_a_due_job_is_success_without_a_job() -> None:
-    async with serving() as here:
-        await enqueue(here, job_type="other")
+    async with serving() as api:
+        await enqueue(api, job_type="other")
 
-        assert await dequeue(here) is None
+        assert await dequeue(api) is None
 
 
 # ---------------------------------------------------------------- completion
 
 
 async def test_complete_is_idempotent() -> None:
-    async with serving() as here:
-        job_id = await enqueue(here)
-        await dequeue(here)
+    async with serving() as api:
+        job_id = await enqueue(api)
+        await dequeue(api)
 
-        assert [await complete(here, job_id), await complete(here, job_id.upper())] == [True, True]
-        assert await status_of(here, job_id) == "completed"
+        assert [await complete(api, job_id), await complete(api, job_id.upper())] == [True, True]
+        assert await status_of(api, job_id) == "completed"
 
 
 @pytest.mark.parametrize("call", [complete, fail, retry], ids=["complete", "fail", "retry"])
 @pytest.mark.parametrize("job_id", ["", "no uuid", UNKNOWN])
 async def test_unknown_job_returns_success_false(call: Any, job_id: str) -> None:
-    async with serving() as here:
-        assert await call(here, job_id) is False
+    async with serving() as api:
+        assert await call(api, job_id) is False
 
 
 async def test_failed_job_runs_again_after_its_delay_until_its_retries_are_used_up() -> None:
-    async with serving() as here:
-        job_id = await enqueue(here, max_retries=2, delay=10)
+    async with serving() as api:
+        job_id = await enqueue(api, max_retries=2, delay=10)
         seen = []
         for delay_s in (10, 20):
-            job = await dequeue(here)
+            job = await dequeue(api)
             assert job is not None
             seen.append((job.retry_count, job.error_message, job.scheduled_at))
-            assert await fail(here, job_id, f"after {delay_s}")
-            await here.pass_time(delay_s * 1000 - 1)
-            assert await dequeue(here) is None
-            await here.pass_time(1)
-            await here.until_due(job_id)
-        job = await dequeue(here)
+            assert await fail(api, job_id, f"after {delay_s}")
+            await api.pass_time(delay_s * 1000 - 1)
+            assert await dequeue(api) is None
+            await api.pass_time(1)
+            await api.until_due(job_id)
+        job = await dequeue(api)
         assert job is not None
         seen.append((job.retry_count, job.error_message, job.scheduled_at))
-        assert await fail(here, job_id)
+        assert await fail(api, job_id)
 
         assert seen == [(0, "", 0), (1, "after 10", NOW_S + 10), (2, "after 20", NOW_S + 30)]
-        assert await status_of(here, job_id) == "dead_letter"
+        assert await status_of(api, job_id) == "dead_letter"
 
 
 async def test_job_without_retries_is_dead_lettered_on_first_failure() -> None:
-    async with serving() as here:
-        job_id = await enqueue(here, max_retries=0)
-        await dequeue(here)
+    async with serving() as api:
+        job_id = await enqueue(api, max_retries=0)
+        await dequeue(api)
 
-        assert await fail(here, job_id)
-        assert await status_of(here, job_id) == "dead_letter"
+        assert await fail(api, job_id)
+        assert await status_of(api, job_id) == "dead_letter"
 
 
 async def test_retry_ignores_the_limit_and_requeues_dead_letters() -> None:
-    async with serving() as here:
-        job_id = await enqueue(here, max_retries=0, delay=10)
-        await dequeue(here)
-        assert await retry(here, job_id)
-        waiting = await status_of(here, job_id)
-        await here.pass_time(10_000)
-        await here.until_due(job_id)
-        assert await dequeue(here)
-        assert await fail(here, job_id)
-        dead = await status_of(here, job_id)
-        assert await retry(here, job_id)
+    async with serving() as api:
+        job_id = await enqueue(api, max_retries=0, delay=10)
+        await dequeue(api)
+        assert await retry(api, job_id)
+        waiting = await status_of(api, job_id)
+        await api.pass_time(10_000)
+        await api.until_due(job_id)
+        assert await dequeue(api)
+        assert await fail(api, job_id)
+        dead = await status_of(api, job_id)
+        assert await retry(api, job_id)
 
-        assert (waiting, dead, await status_of(here, job_id)) == ("scheduled", "dead_letter", "pending")
-        assert await dequeue(here)
-        assert await complete(here, job_id)
-        assert not await retry(here, job_id)
+        assert (waiting, dead, await status_of(api, job_id)) == ("scheduled", "dead_letter", "pending")
+        assert await dequeue(api)
+        assert await complete(api, job_id)
+        assert not await retry(api, job_id)
 
 
 @pytest.mark.parametrize("end", [fail, retry])
 async def test_error_message_is_truncated_as_in_other_apis(end: Any) -> None:
-    async with serving() as here:
-        job_id = await enqueue(here)
-        await dequeue(here)
-        assert await end(here, job_id, "e" * (ERROR_CHARS_MAX + 1))
-        assert (await here.client.status(job_id)).error == "e" * ERROR_CHARS_MAX
+    async with serving() as api:
+        job_id = await enqueue(api)
+        await dequeue(api)
+        assert await end(api, job_id, "e" * (ERROR_CHARS_MAX + 1))
+        assert (await api.client.status(job_id)).error == "e" * ERROR_CHARS_MAX
 
 
 async def test_completing_a_pending_job_cancels_it() -> None:
-    async with serving() as here:
-        job_id = await enqueue(here)
+    async with serving() as api:
+        job_id = await enqueue(api)
 
-        assert await fail(here, job_id), "failing a pending job is a no-op"
-        assert await status_of(here, job_id) == "pending"
-        assert await complete(here, job_id)
-        assert await status_of(here, job_id) == "cancelled"
+        assert await fail(api, job_id), "failing a pending job is a no-op"
+        assert await status_of(api, job_id) == "pending"
+        assert await complete(api, job_id)
+        assert await status_of(api, job_id) == "cancelled"
 
 
 async def test_dequeued_job_times_out_after_30_minutes() -> None:
-    async with serving() as here:
-        job_id = await enqueue(here, max_retries=1)
-        await dequeue(here)
-        await here.pass_time(lease_ms(1_800_000) + 1_000)
-        await here.until_settled(job_id)
-        await here.pass_time(30_000)
-        await here.until_due(job_id)
-        job = await dequeue(here)
+    async with serving() as api:
+        job_id = await enqueue(api, max_retries=1)
+        await dequeue(api)
+        await api.pass_time(lease_ms(1_800_000) + 1_000)
+        await api.until_settled(job_id)
+        await api.pass_time(30_000)
+        await api.until_due(job_id)
+        job = await dequeue(api)
 
         assert job is not None
         assert (job.id, job.retry_count) == (job_id, 1)
-        assert await complete(here, job_id)
-        assert await status_of(here, job_id) == "completed"
+        assert await complete(api, job_id)
+        assert await status_of(api, job_id) == "completed"
 
 
 async def test_dequeue_retried_job_succeeds_only_with_a_job() -> None:
-    async with serving() as here:
-        with_job = await here.client.duck(duck.DequeueRetriedJobRequest(job=duck.GrpcJob(id="x")))
-        without = await here.client.duck(duck.DequeueRetriedJobRequest())
+    async with serving() as api:
+        with_job = await api.client.duck(duck.DequeueRetriedJobRequest(job=duck.GrpcJob(id="x")))
+        without = await api.client.duck(duck.DequeueRetriedJobRequest())
 
         assert (with_job.success, without.success) == (True, False)

@@ -31,25 +31,25 @@ LARGE = 1_000_000
 
 
 async def test_consumer_needs_a_job_type() -> None:
-    async with serving() as here:
-        error = await refused(here.client.consume().read())
+    async with serving() as api:
+        error = await refused(api.client.consume().read())
 
         assert error.code() == grpc.StatusCode.INVALID_ARGUMENT
         assert error.details() == "job_types cannot be empty"
 
 
 async def test_notification_type_marks_existing_new_and_retried_jobs() -> None:
-    async with serving() as here:
-        waiting = [await enqueue(here) for _ in range(450)]
-        consumer = here.client.consume("mail", "mail", "other")
+    async with serving() as api:
+        waiting = [await enqueue(api) for _ in range(450)]
+        consumer = api.client.consume("mail", "mail", "other")
         first = []
         for _ in waiting:
             first.append(await consumer.read())
-            assert await complete(here, first[-1].job.id)
-        fresh = await enqueue(here, job_type="other", max_retries=1, delay=1)
+            assert await complete(api, first[-1].job.id)
+        fresh = await enqueue(api, job_type="other", max_retries=1, delay=1)
         second = await consumer.read()
-        assert await fail(here, fresh, "boom")
-        await here.pass_time(1_000)
+        assert await fail(api, fresh, "boom")
+        await api.pass_time(1_000)
         third = await consumer.read()
         consumer.cancel()
 
@@ -61,12 +61,12 @@ async def test_notification_type_marks_existing_new_and_retried_jobs() -> None:
 
 
 async def test_batched_writes_are_flushed() -> None:
-    async with serving() as here:
-        waiting = [await enqueue(here) for _ in range(3)]
-        consumer = here.client.consume("mail")
+    async with serving() as api:
+        waiting = [await enqueue(api) for _ in range(3)]
+        consumer = api.client.consume("mail")
         async with asyncio.timeout(WAIT_S):
             received = [(await consumer.read()).job.id for _ in waiting]
-            fresh = await asyncio.gather(*(enqueue(here) for _ in range(3)))
+            fresh = await asyncio.gather(*(enqueue(api) for _ in range(3)))
             received_later = [(await consumer.read()).job.id for _ in fresh]
         consumer.cancel()
 
@@ -75,14 +75,14 @@ async def test_batched_writes_are_flushed() -> None:
 
 
 async def test_scheduled_job_arrives_as_retry_job() -> None:
-    async with serving() as here:
-        consumer = here.client.consume("mail")
-        await enqueue(here)
+    async with serving() as api:
+        consumer = api.client.consume("mail")
+        await enqueue(api)
         await consumer.read()
-        await enqueue(here, scheduled_at="2023-11-14T22:13:30Z")  # ten seconds from now
-        for job in (await here.client.ask(pb.ListTasksRequest(status=pb.TASK_STATUS_IN_PROGRESS))).tasks:
-            assert await complete(here, job.task_id)
-        await here.pass_time(10_000)
+        await enqueue(api, scheduled_at="2023-11-14T22:13:30Z")  # ten seconds from now
+        for job in (await api.client.ask(pb.ListTasksRequest(status=pb.TASK_STATUS_IN_PROGRESS))).tasks:
+            assert await complete(api, job.task_id)
+        await api.pass_time(10_000)
         message = await consumer.read()
         consumer.cancel()
 
@@ -90,28 +90,28 @@ async def test_scheduled_job_arrives_as_retry_job() -> None:
 
 
 async def test_disconnected_consumer_can_complete_within_the_grace_period() -> None:
-    async with serving() as here:
-        job_id = await enqueue(here)
-        consumer = here.client.consume("mail")
+    async with serving() as api:
+        job_id = await enqueue(api)
+        consumer = api.client.consume("mail")
         await consumer.read()
         consumer.cancel()
-        await here.until(lambda: here.server.open_stream_count == 0)
+        await api.until(lambda: api.server.open_stream_count == 0)
 
-        assert await complete(here, job_id)
-        assert await status_of(here, job_id) == "completed"
+        assert await complete(api, job_id)
+        assert await status_of(api, job_id) == "completed"
 
 
 async def test_new_jobs_go_only_to_connected_consumers() -> None:
-    async with serving() as here:
-        await enqueue(here)
-        gone = here.client.consume("mail")
+    async with serving() as api:
+        await enqueue(api)
+        gone = api.client.consume("mail")
         await gone.read()
-        await here.until(lambda: here.engine.backend.measures().pending == {"stackduck": 0})
+        await api.until(lambda: api.engine.backend.measures().pending == {"stackduck": 0})
         gone.cancel()
-        await here.until(lambda: here.server.open_stream_count == 0)
-        live = here.client.consume("mail")
-        await here.until(lambda: here.server.open_stream_count == 1)
-        ids = [await enqueue(here) for _ in range(10)]
+        await api.until(lambda: api.server.open_stream_count == 0)
+        live = api.client.consume("mail")
+        await api.until(lambda: api.server.open_stream_count == 1)
+        ids = [await enqueue(api) for _ in range(10)]
         notifications: dict[str, str] = {}
         while len(notifications) < len(ids):
             message = await live.read()
@@ -121,18 +121,18 @@ async def test_new_jobs_go_only_to_connected_consumers() -> None:
 
         assert set(notifications.values()) == {"NewJob"}
         for job_id in ids:
-            assert len((await here.client.status(job_id)).attempts) == 1
+            assert len((await api.client.status(job_id)).attempts) == 1
 
 
 async def test_released_job_arrives_as_new_job() -> None:
-    async with serving() as here:
-        job_id = await enqueue(here)
-        worker = await here.client.worker("mail", queues=["stackduck"])
+    async with serving() as api:
+        job_id = await enqueue(api)
+        worker = await api.client.worker("mail", queues=["stackduck"])
         taken = await worker.delivery()
-        consumer = here.client.consume("mail", "other")
+        consumer = api.client.consume("mail", "other")
         notification = "ExistingJob"
         while notification == "ExistingJob":
-            await enqueue(here, job_type="other")
+            await enqueue(api, job_type="other")
             notification = (await consumer.read()).notification_type
         await worker.send(capacity=0)
         await worker.settle(taken, cause=pb.Settlement.RELEASED)
@@ -144,12 +144,12 @@ async def test_released_job_arrives_as_new_job() -> None:
 
 
 async def test_job_of_a_dead_consumer_is_redelivered() -> None:
-    async with serving() as here:
-        job_id = await enqueue(here)
-        consumer = here.client.consume("mail")
+    async with serving() as api:
+        job_id = await enqueue(api)
+        consumer = api.client.consume("mail")
         await consumer.read()
         consumer.cancel()
-        other = here.client.consume("mail")
+        other = api.client.consume("mail")
         message = await other.read()
         other.cancel()
 
@@ -157,14 +157,14 @@ async def test_job_of_a_dead_consumer_is_redelivered() -> None:
 
 
 async def test_unread_jobs_are_redelivered() -> None:
-    async with serving() as here:
+    async with serving() as api:
         payload = f'"{"x" * 200_000}"'
-        ids = {await enqueue(here, payload=payload) for _ in range(20)}
-        stuck = here.connect().consume("mail")
+        ids = {await enqueue(api, payload=payload) for _ in range(20)}
+        stuck = api.connect().consume("mail")
         await stuck.read()
         stuck.cancel()
-        await here.until(lambda: here.server.open_stream_count == 0)
-        other = here.client.consume("mail")
+        await api.until(lambda: api.server.open_stream_count == 0)
+        other = api.client.consume("mail")
         # One was read, and some may be on the wire; both come back when the grace is over.
         seen = {(await other.read()).job.id for _ in ids}
         other.cancel()
@@ -173,13 +173,13 @@ async def test_unread_jobs_are_redelivered() -> None:
 
 
 async def test_two_consumers_share_the_jobs() -> None:
-    async with serving() as here:
-        one, two = here.client.consume("mail"), here.connect().consume("mail")
-        await here.until(lambda: here.server.open_stream_count == 2)
-        ids = {await enqueue(here) for _ in range(20)}
+    async with serving() as api:
+        one, two = api.client.consume("mail"), api.connect().consume("mail")
+        await api.until(lambda: api.server.open_stream_count == 2)
+        ids = {await enqueue(api) for _ in range(20)}
         seen: list[str] = []
         tasks = [asyncio.ensure_future(reader(call, seen)) for call in (one, two)]
-        await here.until(lambda: len(seen) == len(ids))
+        await api.until(lambda: len(seen) == len(ids))
         for task in tasks:
             task.cancel()
         one.cancel()
@@ -194,53 +194,53 @@ async def reader(call: Any, seen: list[str]) -> None:
 
 
 async def test_cancelled_job_is_taken_from_its_consumer() -> None:
-    async with serving() as here:
-        job_id = await enqueue(here)
-        consumer = here.client.consume("mail")
+    async with serving() as api:
+        job_id = await enqueue(api)
+        consumer = api.client.consume("mail")
         await consumer.read()
-        await here.client.ask(pb.CancelTaskRequest(task_id=job_id, force=True))
-        await here.until_settled(job_id)
+        await api.client.ask(pb.CancelTaskRequest(task_id=job_id, force=True))
+        await api.until_settled(job_id)
 
-        assert await complete(here, job_id)
-        assert await status_of(here, job_id) == "cancelled"
+        assert await complete(api, job_id)
+        assert await status_of(api, job_id) == "cancelled"
         consumer.cancel()
 
 
 async def test_task_with_a_non_json_payload_is_dead_lettered() -> None:
-    async with serving() as here:
+    async with serving() as api:
         spec = TaskSpec(from_text(UNKNOWN), "mail", b"\xff", queue="stackduck")
-        await here.engine.call(Submit((spec, TaskSpec(bytes(16), "mail", b"[1]", queue="stackduck"))))
-        consumer = here.client.consume("mail")
+        await api.engine.call(Submit((spec, TaskSpec(bytes(16), "mail", b"[1]", queue="stackduck"))))
+        consumer = api.client.consume("mail")
         message = await consumer.read()
         consumer.cancel()
 
         assert (message.job.id, message.job.payload) == (to_text(bytes(16)), "[1]")
-        await here.until_settled(UNKNOWN)
-        found = await here.client.status(UNKNOWN)
+        await api.until_settled(UNKNOWN)
+        found = await api.client.status(UNKNOWN)
         assert found.status == pb.TASK_STATUS_DEAD_LETTER
         assert "not JSON" in found.state_reason
 
 
 async def test_shutdown_ends_streams_and_releases_their_jobs() -> None:
-    async with serving() as here:
-        job_id, dequeued = await enqueue(here), await enqueue(here, job_type="other")
-        await dequeue(here, "other")
-        consumer = here.client.consume("mail")
+    async with serving() as api:
+        job_id, dequeued = await enqueue(api), await enqueue(api, job_type="other")
+        await dequeue(api, "other")
+        consumer = api.client.consume("mail")
         await consumer.read()
-        here.server.stop_accepting()
+        api.server.stop_accepting()
         error = await refused(consumer.read())
 
         assert error.code() == grpc.StatusCode.UNAVAILABLE
         for each in (job_id, dequeued):
-            found = await here.client.status(each)
+            found = await api.client.status(each)
             assert found.status == pb.TASK_STATUS_PENDING
             assert [attempt.outcome for attempt in found.attempts] == ["released"]
 
 
 async def test_failure_to_read_the_backlog_uses_stackducks_message() -> None:
-    async with serving() as here:
-        here.service.drain()
-        error = await refused(here.client.consume("mail").read())
+    async with serving() as api:
+        api.service.drain()
+        error = await refused(api.client.consume("mail").read())
 
         assert error.code() == grpc.StatusCode.INTERNAL
         assert error.details() == "Failed to check existing jobs"
@@ -249,29 +249,29 @@ async def test_failure_to_read_the_backlog_uses_stackducks_message() -> None:
 async def test_buffered_jobs_keep_their_leases(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(servicer, "RENEW_INTERVAL_S", 0.01)
 
-    async with serving() as here:
-        ids = [await enqueue(here, max_retries=0) for _ in range(5)]
+    async with serving() as api:
+        ids = [await enqueue(api, max_retries=0) for _ in range(5)]
         request = duck.ConsumeJobsRequest(worker_id="w", job_types=["mail"])
-        here.raw(window=0).call(f"/{STACKDUCK}/ConsumeJobs", request.SerializeToString())
+        api.raw(window=0).call(f"/{STACKDUCK}/ConsumeJobs", request.SerializeToString())
         for _ in range(3):
             # Only the second renewal is certain to start after the clock advanced.
-            kept = here.observer.requests[Extend]
-            await here.until(lambda kept=kept: here.observer.requests[Extend] >= kept + 2)
-            await here.pass_time(1_000_000)
+            kept = api.observer.requests[Extend]
+            await api.until(lambda kept=kept: api.observer.requests[Extend] >= kept + 2)
+            await api.pass_time(1_000_000)
 
-        assert {await status_of(here, job_id) for job_id in ids} == {"in_progress"}
+        assert {await status_of(api, job_id) for job_id in ids} == {"in_progress"}
 
 
 async def test_disconnect_during_registration_leaks_no_session() -> None:
-    async with serving() as here:
-        here.engine.log.holds = True
-        consumer = here.client.consume("mail")
-        await here.until(lambda: here.observer.requests[Register] == 1)
+    async with serving() as api:
+        api.engine.log.holds = True
+        consumer = api.client.consume("mail")
+        await api.until(lambda: api.observer.requests[Register] == 1)
         consumer.cancel()
-        await here.until(lambda: here.server.calls_count == 0)
-        here.engine.log.commit_held()
+        await api.until(lambda: api.server.calls_count == 0)
+        api.engine.log.commit_held()
 
-        assert (await here.client.ask(pb.GetStatsRequest())).worker_count == 0
+        assert (await api.client.ask(pb.GetStatsRequest())).worker_count == 0
 
 
 async def test_large_payloads_after_small_ones_are_loaded_on_demand(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -288,26 +288,26 @@ async def test_large_payloads_after_small_ones_are_loaded_on_demand(monkeypatch:
 
     monkeypatch.setattr(MemoryStore, "get_many", noted)
 
-    async with serving() as here:
+    async with serving() as api:
         for size in [1] * 150 + [LARGE] * 40:
-            await enqueue(here, payload=f'"{"x" * size}"')
+            await enqueue(api, payload=f'"{"x" * size}"')
         request = duck.ConsumeJobsRequest(worker_id="w", job_types=["mail"])
-        here.raw(window=LARGE).call(f"/{STACKDUCK}/ConsumeJobs", request.SerializeToString())
-        await here.until(lambda: here.engine.backend.measures().pending["stackduck"] == 0)
+        api.raw(window=LARGE).call(f"/{STACKDUCK}/ConsumeJobs", request.SerializeToString())
+        await api.until(lambda: api.engine.backend.measures().pending["stackduck"] == 0)
         for _ in range(100):
-            await here.engine.call(PauseQueue("unused"))
+            await api.engine.call(PauseQueue("unused"))
 
         assert 0 < len(read) < 30
 
 
 async def test_large_jobs_are_claimed_a_few_at_a_time() -> None:
-    async with serving() as here:
+    async with serving() as api:
         payload = f'"{"x" * 1_000_000}"'
-        ids = [await enqueue(here, payload=payload) for _ in range(30)]
+        ids = [await enqueue(api, payload=payload) for _ in range(30)]
         stuck = duck.ConsumeJobsRequest(worker_id="w", job_types=["mail"])
-        here.raw(window=0).call(f"/{STACKDUCK}/ConsumeJobs", stuck.SerializeToString())
-        await here.until(lambda: here.engine.backend.measures().pending["stackduck"] < len(ids))
-        reading = here.connect().consume("mail")
+        api.raw(window=0).call(f"/{STACKDUCK}/ConsumeJobs", stuck.SerializeToString())
+        await api.until(lambda: api.engine.backend.measures().pending["stackduck"] < len(ids))
+        reading = api.connect().consume("mail")
         seen = {(await reading.read()).job.id for _ in range(15)}
         reading.cancel()
 

@@ -30,12 +30,12 @@ async def test_job_completed_while_another_node_becomes_leader_is_completed(
         else:
             handle(service, caller, request, answer)
 
-    async with serving() as here:
-        job_id = await enqueue(here)
-        assert await dequeue(here) is not None
+    async with serving() as api:
+        job_id = await enqueue(api)
+        assert await dequeue(api) is not None
         monkeypatch.setattr(Service, "handle", without_leader)
-        assert await complete(here, job_id)
-        assert (refusals, await status_of(here, job_id)) == ([], "completed")
+        assert await complete(api, job_id)
+        assert (refusals, await status_of(api, job_id)) == ([], "completed")
 
 
 async def test_stackduck_calls_cannot_finish_tasks_in_other_queues() -> None:
@@ -43,10 +43,10 @@ async def test_stackduck_calls_cannot_finish_tasks_in_other_queues() -> None:
         key("worker", "worker", [Permission.WORK_TASKS]),
         key("shop", "shop", [Permission.SUBMIT_TASKS, Permission.READ_TASKS]),
     )
-    async with serving(access=keys) as here:
-        shop = Client(here.client.channel, "shop")
+    async with serving(access=keys) as api:
+        shop = Client(api.client.channel, "shop")
         task_id = await shop.submit(task_type="t")
-        worker = Client(here.client.channel, "worker")
+        worker = Client(api.client.channel, "worker")
         for request in (duck.CompleteJobRequest(job_id=task_id), duck.RetryJobRequest(job_id=task_id)):
             assert not (await worker.duck(request)).success
         assert (await shop.status(task_id)).status == pb.TASK_STATUS_PENDING
@@ -58,11 +58,11 @@ async def test_finished_call_is_freed_without_the_garbage_collector(monkeypatch:
 
     gc.disable()
     try:
-        async with serving() as here:
+        async with serving() as api:
             for _ in range(12):
-                job_id = await enqueue(here)
-                assert await dequeue(here) is not None
-                assert await complete(here, job_id)
-                assert await complete(here, job_id), "once more, by its id"
+                job_id = await enqueue(api)
+                assert await dequeue(api) is not None
+                assert await complete(api, job_id)
+                assert await complete(api, job_id), "once more, by its id"
     finally:
         gc.enable()

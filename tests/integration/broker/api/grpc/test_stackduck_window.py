@@ -15,8 +15,8 @@ from tq.broker.stackduck.grpc.window import WINDOW_JOBS_MAX, WINDOW_JOBS_MIN, Jo
 from tq.task import CRASH_LIMIT
 
 
-def pending(here: Serving) -> int:
-    return here.engine.backend.measures().pending["stackduck"]
+def pending(api: Serving) -> int:
+    return api.engine.backend.measures().pending["stackduck"]
 
 
 def test_window_follows_the_last_seconds_completions_up_to_its_limit() -> None:
@@ -32,10 +32,10 @@ def test_window_follows_the_last_seconds_completions_up_to_its_limit() -> None:
 
 
 async def test_headers_arrive_before_the_first_job() -> None:
-    async with serving() as here:
-        consumer = here.client.consume("mail")
+    async with serving() as api:
+        consumer = api.client.consume("mail")
         await asyncio.wait_for(consumer.initial_metadata(), WAIT_S)
-        job_id = await enqueue(here)
+        job_id = await enqueue(api)
         message = await consumer.read()
         consumer.cancel()
 
@@ -43,65 +43,65 @@ async def test_headers_arrive_before_the_first_job() -> None:
 
 
 async def test_slow_consumer_leaves_the_backlog_to_others() -> None:
-    async with serving() as here:
-        ids = [await enqueue(here) for _ in range(100)]
-        slow = here.client.consume("mail")
+    async with serving() as api:
+        ids = [await enqueue(api) for _ in range(100)]
+        slow = api.client.consume("mail")
         first = [(await slow.read()).job.id for _ in range(40)]
-        other = here.connect().consume("mail")
+        other = api.connect().consume("mail")
         second = [(await other.read()).job.id for _ in range(40)]
 
-        assert (first, second, pending(here)) == (ids[:40], ids[40:80], 20)
-        here.server.stop_accepting()
+        assert (first, second, pending(api)) == (ids[:40], ids[40:80], 20)
+        api.server.stop_accepting()
         assert (await refused(slow.read())).code() == grpc.StatusCode.UNAVAILABLE
 
 
 async def test_each_recent_completion_widens_the_window(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(window, "RATE_PERIOD_S", 3_600)
 
-    async with serving() as here:
-        ids = [await enqueue(here) for _ in range(70)]
-        consumer = here.client.consume("mail")
+    async with serving() as api:
+        ids = [await enqueue(api) for _ in range(70)]
+        consumer = api.client.consume("mail")
         for _ in range(10):
-            assert await complete(here, (await consumer.read()).job.id)
+            assert await complete(api, (await consumer.read()).job.id)
 
         assert [(await consumer.read()).job.id for _ in range(50)] == ids[10:60]
-        assert pending(here) == 10
+        assert pending(api) == 10
         consumer.cancel()
 
 
 async def test_restarts_do_not_dead_letter_unread_jobs() -> None:
-    async with serving() as here:
-        ids = [await enqueue(here) for _ in range(60)]
+    async with serving() as api:
+        ids = [await enqueue(api) for _ in range(60)]
         for done in range(1, CRASH_LIMIT + 2):
-            consumer = here.client.consume("mail")
-            assert await complete(here, (await consumer.read()).job.id)
+            consumer = api.client.consume("mail")
+            assert await complete(api, (await consumer.read()).job.id)
             consumer.cancel()
-            await here.until(lambda done=done: pending(here) == len(ids) - done)
+            await api.until(lambda done=done: pending(api) == len(ids) - done)
 
-        assert {await status_of(here, job_id) for job_id in ids} == {"completed", "pending"}
+        assert {await status_of(api, job_id) for job_id in ids} == {"completed", "pending"}
 
 
 async def test_only_the_job_that_crashes_its_consumers_is_dead_lettered() -> None:
-    async with serving() as here:
-        poison, *others = [await enqueue(here) for _ in range(10)]
+    async with serving() as api:
+        poison, *others = [await enqueue(api) for _ in range(10)]
         for _ in range(CRASH_LIMIT):
-            consumer = here.client.consume("mail")
+            consumer = api.client.consume("mail")
             assert [(await consumer.read()).job.id for _ in range(10)] == [poison, *others]
             consumer.cancel()
-            await here.until(lambda: pending(here) >= len(others))
+            await api.until(lambda: pending(api) >= len(others))
 
-        assert await status_of(here, poison) == "dead_letter"
-        assert {await status_of(here, job_id) for job_id in others} == {"pending"}
+        assert await status_of(api, poison) == "dead_letter"
+        assert {await status_of(api, job_id) for job_id in others} == {"pending"}
 
 
 async def test_consumer_that_finishes_nothing_is_logged(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(servicer, "RENEW_INTERVAL_S", 0.02)
 
     with logged("warning") as log:
-        async with serving() as here:
-            consumer = here.client.consume("mail")
+        async with serving() as api:
+            consumer = api.client.consume("mail")
             for _ in range(WINDOW_JOBS_MIN):
                 assert not log.lines("consumer_stalled")
-                await enqueue(here)
-            await here.until(lambda: log.lines("consumer_stalled"))
+                await enqueue(api)
+            await api.until(lambda: log.lines("consumer_stalled"))
             consumer.cancel()

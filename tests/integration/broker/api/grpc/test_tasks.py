@@ -16,8 +16,8 @@ ID = "018f0000-0000-7000-8000-000000000001"
 
 
 async def test_every_task_field_round_trips() -> None:
-    async with serving() as here:
-        first = await here.client.submit(task_id=ID)
+    async with serving() as api:
+        first = await api.client.submit(task_id=ID)
         sent = pb.TaskSpec(
             task_type="mail",
             queue="slow",
@@ -34,8 +34,8 @@ async def test_every_task_field_round_trips() -> None:
             result_ttl_seconds=90.5,
             metadata={"trace": "1"},
         )
-        answer = await here.client.ask(pb.SubmitTaskRequest(task=sent))
-        found = await here.client.status(answer.task_id, with_payload=True)
+        answer = await api.client.ask(pb.SubmitTaskRequest(task=sent))
+        found = await api.client.status(answer.task_id, with_payload=True)
 
         assert answer.status == found.status == pb.TASK_STATUS_BLOCKED
         assert not answer.existed
@@ -59,8 +59,8 @@ async def test_every_task_field_round_trips() -> None:
 
 
 async def test_omitted_fields_get_the_documented_defaults() -> None:
-    async with serving() as here:
-        found = await here.client.status(await here.client.submit())
+    async with serving() as api:
+        found = await api.client.status(await api.client.submit())
 
         assert found.queue == "default"
         assert (found.priority, found.timeout_seconds, found.max_retries) == (150, 300, 3)
@@ -80,39 +80,39 @@ async def test_omitted_fields_get_the_documented_defaults() -> None:
 
 
 async def test_zero_priority_and_retries_are_not_replaced_by_defaults() -> None:
-    async with serving() as here:
-        found = await here.client.status(await here.client.submit(priority=0, max_retries=0))
+    async with serving() as api:
+        found = await api.client.status(await api.client.submit(priority=0, max_retries=0))
 
         assert (found.priority, found.max_retries) == (0, 0)
 
 
 async def test_duplicate_id_returns_the_existing_task() -> None:
-    async with serving() as here:
-        first = await here.client.ask(pb.SubmitTaskRequest(task=pb.TaskSpec(task_id=ID, task_type="a")))
-        here.engine.clock.advance(5_000)
+    async with serving() as api:
+        first = await api.client.ask(pb.SubmitTaskRequest(task=pb.TaskSpec(task_id=ID, task_type="a")))
+        api.engine.clock.advance(5_000)
         again = pb.TaskSpec(task_id=ID.upper().replace("-", ""), task_type="b")
-        second = await here.client.ask(pb.SubmitTaskRequest(task=again))
+        second = await api.client.ask(pb.SubmitTaskRequest(task=again))
 
         assert not first.existed
         assert second.existed
         assert second.task_id == first.task_id == ID
         assert second.created_at == first.created_at
-        assert (await here.client.status(ID)).task_type == "a"
+        assert (await api.client.status(ID)).task_type == "a"
 
 
 async def test_batch_is_atomic_and_replies_in_order() -> None:
-    async with serving() as here:
+    async with serving() as api:
         tasks = [pb.TaskSpec(task_type=f"t{number}") for number in range(5)]
-        answers = (await here.client.ask(pb.SubmitTasksRequest(tasks=tasks))).tasks
-        types = [(await here.client.status(answer.task_id)).task_type for answer in answers]
+        answers = (await api.client.ask(pb.SubmitTasksRequest(tasks=tasks))).tasks
+        types = [(await api.client.status(answer.task_id)).task_type for answer in answers]
         error = await refused(
-            here.client.ask(pb.SubmitTasksRequest(tasks=[*tasks, pb.TaskSpec(task_type="x", priority=256)]))
+            api.client.ask(pb.SubmitTasksRequest(tasks=[*tasks, pb.TaskSpec(task_type="x", priority=256)]))
         )
 
         assert types == ["t0", "t1", "t2", "t3", "t4"]
         assert error.code() == grpc.StatusCode.INVALID_ARGUMENT
         assert "tasks[5].priority: 256" in str(error.details())
-        assert (await here.client.ask(pb.GetStatsRequest())).pending_count == 5
+        assert (await api.client.ask(pb.GetStatsRequest())).pending_count == 5
 
 
 @pytest.mark.parametrize(
@@ -139,8 +139,8 @@ async def test_batch_is_atomic_and_replies_in_order() -> None:
     ids=lambda value: "-".join(value) if isinstance(value, dict) else None,
 )
 async def test_wrong_field_is_named(fields: dict[str, object], words: str) -> None:
-    async with serving() as here:
-        error = await refused(here.client.submit(**fields))
+    async with serving() as api:
+        error = await refused(api.client.submit(**fields))
 
         assert error.code() == grpc.StatusCode.INVALID_ARGUMENT
         assert str(error.details()).startswith(words)
@@ -148,7 +148,7 @@ async def test_wrong_field_is_named(fields: dict[str, object], words: str) -> No
 
 
 async def test_every_wrong_field_is_named() -> None:
-    async with serving() as here:
+    async with serving() as api:
         bad = pb.TaskSpec(
             task_id="x",
             task_type="",
@@ -158,12 +158,12 @@ async def test_every_wrong_field_is_named() -> None:
             retry=pb.RetryPolicy(jitter=2),
             unique_ttl_seconds=1,
         )
-        one = await refused(here.client.ask(pb.SubmitTaskRequest(task=bad)))
+        one = await refused(api.client.ask(pb.SubmitTaskRequest(task=bad)))
         fine = pb.TaskSpec(task_type="t")
-        many = await refused(here.client.ask(pb.SubmitTasksRequest(tasks=[fine, bad, fine])))
+        many = await refused(api.client.ask(pb.SubmitTasksRequest(tasks=[fine, bad, fine])))
         listing = pb.ListTasksRequest(limit=2_000, offset=200_000, cursor="x", queue="q" * 256)
-        page = await refused(here.client.ask(listing))
-        lookup = await refused(here.client.ask(pb.GetTaskStatusRequest(task_id="x", wait_seconds=-1)))
+        page = await refused(api.client.ask(listing))
+        lookup = await refused(api.client.ask(pb.GetTaskStatusRequest(task_id="x", wait_seconds=-1)))
 
     fields = [
         "task_id",
@@ -187,8 +187,8 @@ def invalid_fields(error: grpc.aio.AioRpcError) -> list[str]:
 
 
 async def test_largest_payload_goes_through() -> None:
-    async with serving() as here:
-        client = here.connect(options=[("grpc.max_receive_message_length", 32 * 1024 * 1024)])
+    async with serving() as api:
+        client = api.connect(options=[("grpc.max_receive_message_length", 32 * 1024 * 1024)])
         payload = b"x" * (10 * 1024 * 1024)
         task_id = await client.submit(payload=payload)
 
@@ -196,11 +196,11 @@ async def test_largest_payload_goes_through() -> None:
 
 
 async def test_waiting_for_a_task_is_answered_when_it_ends() -> None:
-    async with serving() as here:
-        task_id = await here.client.submit()
-        waiting = asyncio.ensure_future(here.client.status(task_id, wait_seconds=60))
-        await here.until(lambda: here.server.open_stream_count)
-        worker = await here.client.worker("echo")
+    async with serving() as api:
+        task_id = await api.client.submit()
+        waiting = asyncio.ensure_future(api.client.status(task_id, wait_seconds=60))
+        await api.until(lambda: api.server.open_stream_count)
+        worker = await api.client.worker("echo")
         await worker.settle(await worker.delivery(), result=b"done")
         found = await waiting
 
@@ -210,44 +210,44 @@ async def test_waiting_for_a_task_is_answered_when_it_ends() -> None:
 
 async def test_waiting_ends_in_time_for_the_callers_deadline() -> None:
     # The server sees a deadline one second away, while the client allows the full timeout.
-    async with serving(ahead_ms=int(WAIT_S * 1000) - 1_000) as here:
-        request = pb.GetTaskStatusRequest(task_id=await here.client.submit(), wait_seconds=60)
-        found = await here.client.ask(request, timeout=WAIT_S)
+    async with serving(ahead_ms=int(WAIT_S * 1000) - 1_000) as api:
+        request = pb.GetTaskStatusRequest(task_id=await api.client.submit(), wait_seconds=60)
+        found = await api.client.ask(request, timeout=WAIT_S)
 
         assert found.status == pb.TASK_STATUS_PENDING
 
 
 async def test_wait_returns_at_once_for_a_finished_or_unknown_task() -> None:
-    async with serving() as here:
-        task_id = await here.client.submit()
-        await here.client.ask(pb.CancelTaskRequest(task_id=task_id))
-        ended = await here.client.status(task_id, wait_seconds=60)
-        unknown = await refused(here.client.status(ID, wait_seconds=60))
+    async with serving() as api:
+        task_id = await api.client.submit()
+        await api.client.ask(pb.CancelTaskRequest(task_id=task_id))
+        ended = await api.client.status(task_id, wait_seconds=60)
+        unknown = await refused(api.client.status(ID, wait_seconds=60))
 
         assert ended.status == pb.TASK_STATUS_CANCELLED
         assert unknown.code() == grpc.StatusCode.NOT_FOUND
 
 
 async def test_cancelled_wait_is_not_leaked() -> None:
-    async with serving() as here:
-        task_id = await here.client.submit()
-        waiting = asyncio.ensure_future(here.client.status(task_id, wait_seconds=60))
-        await here.until(lambda: here.server.open_stream_count == 1)
+    async with serving() as api:
+        task_id = await api.client.submit()
+        waiting = asyncio.ensure_future(api.client.status(task_id, wait_seconds=60))
+        await api.until(lambda: api.server.open_stream_count == 1)
         waiting.cancel()
 
-        await here.until(lambda: here.server.open_stream_count == 0)
+        await api.until(lambda: api.server.open_stream_count == 0)
 
 
 async def test_cancelling_follows_the_state_of_the_task() -> None:
-    async with serving() as here:
-        waiting = await here.client.submit()
-        cancelled = await here.client.ask(pb.CancelTaskRequest(task_id=waiting))
-        again = await refused(here.client.ask(pb.CancelTaskRequest(task_id=waiting)))
-        running = await here.client.submit()
-        worker = await here.client.worker("echo")
+    async with serving() as api:
+        waiting = await api.client.submit()
+        cancelled = await api.client.ask(pb.CancelTaskRequest(task_id=waiting))
+        again = await refused(api.client.ask(pb.CancelTaskRequest(task_id=waiting)))
+        running = await api.client.submit()
+        worker = await api.client.worker("echo")
         await worker.delivery()
-        unforced = await refused(here.client.ask(pb.CancelTaskRequest(task_id=running)))
-        await here.client.ask(pb.CancelTaskRequest(task_id=running, force=True))
+        unforced = await refused(api.client.ask(pb.CancelTaskRequest(task_id=running)))
+        await api.client.ask(pb.CancelTaskRequest(task_id=running, force=True))
         abort = await worker.abort()
 
         assert cancelled.status == pb.TASK_STATUS_CANCELLED
@@ -257,24 +257,24 @@ async def test_cancelling_follows_the_state_of_the_task() -> None:
 
 
 async def test_cursor_pagination() -> None:
-    async with serving() as here:
-        ids = [await here.client.submit(queue="q") for _ in range(5)]
-        await here.client.submit(queue="other")
-        first = await here.client.ask(pb.ListTasksRequest(queue="q", limit=2))
-        await here.client.submit(queue="q")
-        rest = await here.client.ask(pb.ListTasksRequest(queue="q", cursor=first.next_cursor))
+    async with serving() as api:
+        ids = [await api.client.submit(queue="q") for _ in range(5)]
+        await api.client.submit(queue="other")
+        first = await api.client.ask(pb.ListTasksRequest(queue="q", limit=2))
+        await api.client.submit(queue="q")
+        rest = await api.client.ask(pb.ListTasksRequest(queue="q", cursor=first.next_cursor))
 
         assert [task.task_id for task in [*first.tasks, *rest.tasks]] == ids[::-1]
         assert (first.total, first.limit, rest.limit, rest.next_cursor) == (5, 2, 100, "")
 
 
 async def test_lists_are_filtered_by_status_and_type() -> None:
-    async with serving() as here:
-        await here.client.submit(task_type="a")
-        later = await here.client.submit(task_type="a", delay_seconds=60)
-        await here.client.submit(task_type="b", delay_seconds=60)
+    async with serving() as api:
+        await api.client.submit(task_type="a")
+        later = await api.client.submit(task_type="a", delay_seconds=60)
+        await api.client.submit(task_type="b", delay_seconds=60)
         wanted = pb.ListTasksRequest(status=pb.TASK_STATUS_SCHEDULED, task_type="a")
-        found = await here.client.ask(wanted)
+        found = await api.client.ask(wanted)
 
         assert [task.task_id for task in found.tasks] == [later]
         assert not found.tasks[0].HasField("payload_bytes"), "listing does not read payloads"
@@ -296,19 +296,19 @@ async def test_lists_are_filtered_by_status_and_type() -> None:
     ids=lambda value: None if isinstance(value, str) else str(value).strip()[:30],
 )
 async def test_invalid_query_field_is_named(request_: pb.ListTasksRequest, words: str) -> None:
-    async with serving() as here:
-        error = await refused(here.client.ask(request_))
+    async with serving() as api:
+        error = await refused(api.client.ask(request_))
 
         assert error.code() == grpc.StatusCode.INVALID_ARGUMENT
         assert str(error.details()).startswith(words)
 
 
 async def test_statistics_count_by_state_queue_and_tier() -> None:
-    async with serving() as here:
+    async with serving() as api:
         for priority in (250, 150, 10):
-            await here.client.submit(priority=priority, queue="q")
-        await here.client.submit(delay_seconds=60)
-        found = await here.client.ask(pb.GetStatsRequest())
+            await api.client.submit(priority=priority, queue="q")
+        await api.client.submit(delay_seconds=60)
+        found = await api.client.ask(pb.GetStatsRequest())
         queues = {queue.queue: queue for queue in found.queues}
 
         assert (found.pending_count, found.scheduled_count, found.worker_count) == (3, 1, 0)
@@ -319,9 +319,9 @@ async def test_statistics_count_by_state_queue_and_tier() -> None:
 
 
 async def test_full_queue_returns_a_retry_delay() -> None:
-    async with serving(limits=Limits(queue_depth_max=1)) as here:
-        await here.client.submit()
-        error = await refused(here.client.submit())
+    async with serving(limits=Limits(queue_depth_max=1)) as api:
+        await api.client.submit()
+        error = await refused(api.client.submit())
         found = trailing(error)
 
         assert error.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
@@ -330,8 +330,8 @@ async def test_full_queue_returns_a_retry_delay() -> None:
 
 
 async def test_update_changes_the_priority_and_runs_a_scheduled_task_now():
-    async with serving() as here:
-        ask = here.client.ask
+    async with serving() as api:
+        ask = api.client.ask
         task_id = (await ask(pb.SubmitTaskRequest(task=pb.TaskSpec(task_type="t", delay_seconds=60)))).task_id
 
         assert (
@@ -340,7 +340,7 @@ async def test_update_changes_the_priority_and_runs_a_scheduled_task_now():
         assert (
             await ask(pb.UpdateTaskRequest(task_id=task_id, run_now=True))
         ).status == pb.TASK_STATUS_PENDING
-        assert (await here.client.status(task_id)).priority == 0
+        assert (await api.client.status(task_id)).priority == 0
         for invalid in ({}, {"priority": 256}):
             error = await refused(ask(pb.UpdateTaskRequest(task_id=task_id, **invalid)))
             assert error.code() == grpc.StatusCode.INVALID_ARGUMENT

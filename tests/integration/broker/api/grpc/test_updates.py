@@ -22,11 +22,11 @@ async def statuses(call: Any) -> list[str]:
 
 
 async def test_stream_sends_each_status_and_ends_with_the_result() -> None:
-    async with serving() as here:
-        task_id = await here.client.submit(max_retries=1, retry=pb.RetryPolicy(base_seconds=0, jitter=0))
-        call = here.client.updates(task_id)
+    async with serving() as api:
+        task_id = await api.client.submit(max_retries=1, retry=pb.RetryPolicy(base_seconds=0, jitter=0))
+        call = api.client.updates(task_id)
         seen = [await call.read()]
-        worker = await here.client.worker("echo")
+        worker = await api.client.worker("echo")
         delivery = await worker.delivery()
         seen.append(await call.read())
         await worker.settle(delivery, cause=pb.Settlement.ERROR, error="first")
@@ -45,40 +45,40 @@ async def test_stream_sends_each_status_and_ends_with_the_result() -> None:
 
 
 async def test_stream_of_a_finished_task_sends_only_its_final_state() -> None:
-    async with serving() as here:
-        task_id = await here.client.submit()
-        await here.client.ask(pb.CancelTaskRequest(task_id=task_id))
+    async with serving() as api:
+        task_id = await api.client.submit()
+        await api.client.ask(pb.CancelTaskRequest(task_id=task_id))
 
-        assert await statuses(here.client.updates(task_id.upper())) == ["cancelled"]
+        assert await statuses(api.client.updates(task_id.upper())) == ["cancelled"]
 
 
 async def test_stream_of_an_unknown_task_is_not_found() -> None:
-    async with serving() as here:
-        error = await refused(statuses(here.client.updates(ID)))
+    async with serving() as api:
+        error = await refused(statuses(api.client.updates(ID)))
 
         assert error.code() == grpc.StatusCode.NOT_FOUND
 
 
 async def test_cancelled_stream_unsubscribes() -> None:
-    async with serving() as here:
-        call = here.client.updates(await here.client.submit())
+    async with serving() as api:
+        call = api.client.updates(await api.client.submit())
         await call.read()
-        assert here.engine.feed.has_listeners
+        assert api.engine.feed.has_listeners
         call.cancel()
 
-        await here.until(lambda: not here.engine.feed.has_listeners)
-        assert here.server.open_stream_count == 0
+        await api.until(lambda: not api.engine.feed.has_listeners)
+        assert api.server.open_stream_count == 0
 
 
 async def test_stream_recovers_after_missing_events() -> None:
-    async with serving() as here:
-        task_id = await here.client.submit()
-        call = here.client.updates(task_id)
+    async with serving() as api:
+        task_id = await api.client.submit()
+        call = api.client.updates(task_id)
         first = await call.read()
         # Overflow the event buffer before the stream can read from it.
         too_many = ({"task_id": task_id} for _ in range(FEED_EVENTS + 1))
-        here.engine.feed.publish(0, "task_update", too_many)
-        await here.client.ask(pb.CancelTaskRequest(task_id=task_id))
+        api.engine.feed.publish(0, "task_update", too_many)
+        await api.client.ask(pb.CancelTaskRequest(task_id=task_id))
         last = await call.read()
 
         assert (first.status, last.status) == (pb.TASK_STATUS_PENDING, pb.TASK_STATUS_CANCELLED)
@@ -86,9 +86,9 @@ async def test_stream_recovers_after_missing_events() -> None:
 
 
 async def test_stream_ends_when_the_server_closes() -> None:
-    async with serving() as here:
-        call = here.client.updates(await here.client.submit())
+    async with serving() as api:
+        call = api.client.updates(await api.client.submit())
         await call.read()
-        await here.server.close(100)
+        await api.server.close(100)
 
         assert (await refused(call.read())).code() == grpc.StatusCode.UNAVAILABLE

@@ -19,15 +19,15 @@ ID = "018f0000-0000-7000-8000-000000000001"
 
 
 async def test_task_goes_to_the_worker_and_its_result_to_the_client() -> None:
-    async with serving() as here:
-        worker = await here.client.worker("echo")
-        task_id = await here.client.submit(
+    async with serving() as api:
+        worker = await api.client.worker("echo")
+        task_id = await api.client.submit(
             payload=b"in", metadata={"k": "v"}, priority=201, timeout_seconds=2.5
         )
         delivery = await worker.delivery()
-        running = await here.client.status(task_id)
+        running = await api.client.status(task_id)
         answer = await worker.settle(delivery, result=b"out")
-        ended = await here.client.status(task_id)
+        ended = await api.client.status(task_id)
 
         assert (delivery.task_id, delivery.payload, delivery.attempt) == (task_id, b"in", 1)
         assert (delivery.task_type, delivery.queue, delivery.priority) == ("echo", "default", 201)
@@ -39,12 +39,12 @@ async def test_task_goes_to_the_worker_and_its_result_to_the_client() -> None:
 
 
 async def test_worker_holds_no_more_than_its_capacity() -> None:
-    async with serving() as here:
-        worker = await here.client.worker("echo", capacity=2)
+    async with serving() as api:
+        worker = await api.client.worker("echo", capacity=2)
         for _ in range(5):
-            await here.client.submit()
+            await api.client.submit()
         first, _ = await worker.delivery(), await worker.delivery()
-        held = (await here.client.ask(pb.GetStatsRequest())).in_progress_count
+        held = (await api.client.ask(pb.GetStatsRequest())).in_progress_count
         await worker.settle(first)
         await worker.delivery()
         await worker.send(capacity=4)
@@ -52,17 +52,17 @@ async def test_worker_holds_no_more_than_its_capacity() -> None:
         await worker.delivery()
 
         assert held == 2
-        assert (await here.client.ask(pb.GetStatsRequest())).in_progress_count == 4
+        assert (await api.client.ask(pb.GetStatsRequest())).in_progress_count == 4
 
 
 async def test_many_settlements_in_one_message_are_answered_once() -> None:
-    async with serving() as here:
-        ids = {await here.client.submit() for _ in range(50)}
-        worker = await here.client.worker("echo", capacity=50)
+    async with serving() as api:
+        ids = {await api.client.submit() for _ in range(50)}
+        worker = await api.client.worker("echo", capacity=50)
         await worker.until(lambda: len(worker.deliveries) == 50)
         items = [pb.Settlement(task_id=each.task_id, token=each.token) for each in worker.deliveries]
         answer = await worker.send(settlements=items)
-        stats = await here.client.ask(pb.GetStatsRequest())
+        stats = await api.client.ask(pb.GetStatsRequest())
 
         assert {each.task_id for each in worker.deliveries} == ids
         assert not answer.lost
@@ -70,15 +70,15 @@ async def test_many_settlements_in_one_message_are_answered_once() -> None:
 
 
 async def test_settlement_with_an_old_token_is_lost_and_changes_nothing() -> None:
-    async with serving() as here:
-        task_id = await here.client.submit()
-        worker = await here.client.worker("echo")
+    async with serving() as api:
+        task_id = await api.client.submit()
+        worker = await api.client.worker("echo")
         delivery = await worker.delivery()
         delivery.token += 1
         answer = await worker.settle(delivery)
 
         assert [(lease.task_id, lease.token) for lease in answer.lost] == [(task_id, delivery.token)]
-        assert (await here.client.status(task_id)).status == pb.TASK_STATUS_IN_PROGRESS
+        assert (await api.client.status(task_id)).status == pb.TASK_STATUS_IN_PROGRESS
 
 
 @pytest.mark.parametrize(
@@ -95,11 +95,11 @@ async def test_settlement_with_an_old_token_is_lost_and_changes_nothing() -> Non
 async def test_cause_determines_the_next_status(
     cause: pb.Settlement.Cause, status: pb.TaskStatus, retries: int
 ) -> None:
-    async with serving() as here:
-        task_id = await here.client.submit()
-        worker = await here.client.worker("echo")
+    async with serving() as api:
+        task_id = await api.client.submit()
+        worker = await api.client.worker("echo")
         await worker.settle(await worker.delivery(), cause=cause, error="why", delay_seconds=60)
-        found = await here.client.status(task_id)
+        found = await api.client.status(task_id)
 
         assert (found.status, found.retry_count) == (status, retries)
         assert found.attempts[0].error == "why"
@@ -113,12 +113,12 @@ def test_proto_enums_match_the_python_enums() -> None:
 
 
 async def test_reconnecting_worker_keeps_its_leases() -> None:
-    async with serving() as here:
-        kept, lost = await here.client.submit(), await here.client.submit()
-        worker = await here.client.worker("echo", capacity=2)
+    async with serving() as api:
+        kept, lost = await api.client.submit(), await api.client.submit()
+        worker = await api.client.worker("echo", capacity=2)
         first, second = await worker.delivery(), await worker.delivery()
         worker.call.cancel()
-        again = here.client.work()
+        again = api.client.work()
         again.session_id = worker.session_id
         holds = [pb.Lease(task_id=first.task_id, token=first.token), pb.Lease(task_id=lost, token=999)]
         answer = await again.register("echo", capacity=2, holds=holds)
@@ -128,35 +128,35 @@ async def test_reconnecting_worker_keeps_its_leases() -> None:
         assert answer.registered.grace_seconds == GRACE_MS / 1000
         assert [lease.token for lease in answer.lost] == [999]
         assert (repeated.task_id, repeated.token) == (second.task_id, second.token)
-        assert (await here.client.status(kept)).status == pb.TASK_STATUS_COMPLETED
+        assert (await api.client.status(kept)).status == pb.TASK_STATUS_COMPLETED
 
 
 async def test_disconnected_worker_loses_its_leases_after_the_grace_period() -> None:
-    async with serving() as here:
-        task_id = await here.client.submit()
-        worker = await here.client.worker("echo")
+    async with serving() as api:
+        task_id = await api.client.submit()
+        worker = await api.client.worker("echo")
         await worker.delivery()
         worker.call.cancel()
-        await here.until(lambda: here.server.open_stream_count == 0)
-        await here.pass_time(GRACE_MS + 1)
-        other = await here.client.worker("echo")
+        await api.until(lambda: api.server.open_stream_count == 0)
+        await api.pass_time(GRACE_MS + 1)
+        other = await api.client.worker("echo")
         delivery = await other.delivery()
 
         assert (delivery.task_id, delivery.attempt) == (task_id, 2)
-        assert (await here.client.status(task_id)).retry_count == 0
+        assert (await api.client.status(task_id)).retry_count == 0
 
 
 async def test_deregistering_requeues_tasks_without_using_a_retry() -> None:
-    async with serving() as here:
-        task_id = await here.client.submit()
-        worker = await here.client.worker("echo", capacity=2)
+    async with serving() as api:
+        task_id = await api.client.submit()
+        worker = await api.client.worker("echo", capacity=2)
         await worker.delivery()
         await worker.send(capacity=0)
-        await here.client.submit()
+        await api.client.submit()
         await worker.send(deregister=True)
         await worker.call.done_writing()
         status = await worker.read_to_end()
-        found = await here.client.status(task_id)
+        found = await api.client.status(task_id)
 
         assert status == grpc.StatusCode.OK
         assert worker.deliveries == []
@@ -164,9 +164,9 @@ async def test_deregistering_requeues_tasks_without_using_a_retry() -> None:
 
 
 async def test_pending_requests_are_answered_after_a_half_close() -> None:
-    async with serving() as here:
-        await here.client.submit()
-        worker = await here.client.worker("echo")
+    async with serving() as api:
+        await api.client.submit()
+        worker = await api.client.worker("echo")
         delivery = await worker.delivery()
         item = pb.Settlement(task_id=delivery.task_id, token=delivery.token)
         await worker.call.write(pb.WorkRequest(request_id=77, settlements=[item]))
@@ -177,16 +177,16 @@ async def test_pending_requests_are_answered_after_a_half_close() -> None:
 
 
 async def test_heartbeat_carries_progress_and_an_extension_moves_the_deadline() -> None:
-    async with serving() as here:
-        task_id = await here.client.submit()
-        worker = await here.client.worker("echo")
+    async with serving() as api:
+        task_id = await api.client.submit()
+        worker = await api.client.worker("echo")
         delivery = await worker.delivery()
         report = pb.TaskProgress(task_id=task_id, fraction=0.25, text="a quarter")
         heartbeat_reply = await worker.send(heartbeat=pb.Heartbeat(running=1, progress=[report]))
         longer = pb.Extension(task_id=task_id, token=delivery.token, seconds=3_600)
         stale = pb.Extension(task_id=task_id, token=delivery.token + 1, seconds=3_600)
         extended = await worker.send(extensions=[longer, stale])
-        progress = (await here.client.status(task_id)).progress
+        progress = (await api.client.status(task_id)).progress
 
         assert not heartbeat_reply.HasField("error")
         assert [lease.token for lease in extended.lost] == [delivery.token + 1]
@@ -233,12 +233,12 @@ async def test_heartbeat_carries_progress_and_an_extension_moves_the_deadline() 
 async def test_failed_request_returns_an_error_and_keeps_the_stream_open(
     request_: pb.WorkRequest, code: str, words: str
 ) -> None:
-    async with serving() as here:
-        worker = here.client.work()
+    async with serving() as api:
+        worker = api.client.work()
         await worker.call.write(request_)  # Errors are reported even without a request id.
         answer = await worker.answer(0)
         await worker.register("echo", capacity=1)
-        await here.client.submit()
+        await api.client.submit()
         await worker.delivery()
 
         assert answer.error.code == code
@@ -247,8 +247,8 @@ async def test_failed_request_returns_an_error_and_keeps_the_stream_open(
 
 
 async def test_successful_request_without_an_id_gets_no_reply() -> None:
-    async with serving() as here:
-        worker = await here.client.worker("echo")
+    async with serving() as api:
+        worker = await api.client.worker("echo")
         await worker.call.write(pb.WorkRequest(heartbeat=pb.Heartbeat()))
         await worker.send(heartbeat=pb.Heartbeat())
 
@@ -257,72 +257,72 @@ async def test_successful_request_without_an_id_gets_no_reply() -> None:
 
 async def test_worker_that_does_not_read_is_disconnected_and_its_tasks_are_requeued() -> None:
     limits = Limits(unread_ms=2_000)  # long enough for the healthy worker to read 10 MB
-    async with serving(limits=limits) as here:
+    async with serving(limits=limits) as api:
         for _ in range(100):
-            await here.client.submit(payload=b"x" * 100_000)
-        stuck = here.connect()
+            await api.client.submit(payload=b"x" * 100_000)
+        stuck = api.connect()
         worker = stuck.work()
         register = pb.Register(
             session_id=worker.session_id, worker_id="stuck", task_types=["echo"], capacity=100
         )
         await worker.call.write(pb.WorkRequest(register=register))
 
-        await here.until(lambda: here.server.open_stream_count == 1)
-        await here.until(lambda: here.server.open_stream_count == 0)
-        await here.pass_time(GRACE_MS + 1)
-        other = await here.client.worker("echo", capacity=100)
+        await api.until(lambda: api.server.open_stream_count == 1)
+        await api.until(lambda: api.server.open_stream_count == 0)
+        await api.pass_time(GRACE_MS + 1)
+        other = await api.client.worker("echo", capacity=100)
         await other.until(lambda: len(other.deliveries) == 100)
-        assert here.observer.rejections["BROKER_UNAVAILABLE"] == 1
+        assert api.observer.rejections["BROKER_UNAVAILABLE"] == 1
 
 
 async def test_results_are_accepted_while_unread_responses_fill_the_memory_budget() -> None:
     """Refusing them would close the workers' streams and run their tasks again."""
 
-    async with serving(limits=Limits(bytes_in_flight_total_max=1_500_000)) as here:
-        task_id = await here.client.submit(payload=b"x" * 1_000_000)
-        worker = await here.client.worker("echo")
+    async with serving(limits=Limits(bytes_in_flight_total_max=1_500_000)) as api:
+        task_id = await api.client.submit(payload=b"x" * 1_000_000)
+        worker = await api.client.worker("echo")
         delivery = await worker.delivery()
         request = pb.GetTaskStatusRequest(task_id=task_id, with_payload=True).SerializeToString()
-        raw = here.raw(window=0)
+        raw = api.raw(window=0)
         for _ in range(2):
             raw.call(f"/{TASK_QUEUE}/GetTaskStatus", request)
-        await here.until(lambda: here.server.unread_bytes > 1_500_000)
-        refusal = await refused(here.client.status(task_id))
+        await api.until(lambda: api.server.unread_bytes > 1_500_000)
+        refusal = await refused(api.client.status(task_id))
         heartbeat_reply = await worker.send(heartbeat=pb.Heartbeat(running=1))
         answer = await worker.settle(delivery, result=b"out")
         raw.close()
-        await here.until(lambda: here.server.unread_bytes == 0)
+        await api.until(lambda: api.server.unread_bytes == 0)
 
         assert refusal.code() == grpc.StatusCode.UNAVAILABLE
         assert not heartbeat_reply.HasField("error") and not answer.HasField("error")
-        assert (await here.client.status(task_id)).result == b"out"
+        assert (await api.client.status(task_id)).result == b"out"
 
 
 async def test_large_tasks_arrive_in_messages_that_every_client_can_read() -> None:
-    async with serving() as here:
+    async with serving() as api:
         sizes = [900_000] * 20 + [10] * 3_000
         tasks = [pb.TaskSpec(task_type="echo", payload=b"x" * size) for size in sizes[:20]]
         for task in tasks:
-            await here.client.ask(pb.SubmitTaskRequest(task=task))
+            await api.client.ask(pb.SubmitTaskRequest(task=task))
         small = [pb.TaskSpec(task_type="echo", payload=b"x" * size) for size in sizes[20:]]
-        await here.client.ask(pb.SubmitTasksRequest(tasks=small))
-        worker = await here.client.worker("echo", capacity=5_000)
+        await api.client.ask(pb.SubmitTasksRequest(tasks=small))
+        worker = await api.client.worker("echo", capacity=5_000)
         await worker.until(lambda: len(worker.deliveries) == len(sizes))
 
         assert [len(each.payload) for each in worker.deliveries] == sizes
 
 
 async def test_worker_is_notified_of_shutdown_before_its_stream_closes() -> None:
-    async with serving() as here:
-        await here.client.submit()
-        worker = await here.client.worker("echo")
+    async with serving() as api:
+        await api.client.submit()
+        worker = await api.client.worker("echo")
         delivery = await worker.delivery()
-        here.server.stop_accepting()
-        here.service.drain()
-        here.server.broadcast(Draining(2_000, "the broker is stopping"))
+        api.server.stop_accepting()
+        api.service.drain()
+        api.server.broadcast(Draining(2_000, "the broker is stopping"))
         await worker.until(lambda: worker.draining)
         answer = await worker.settle(delivery)
-        closing = asyncio.ensure_future(here.server.close(1_000))
+        closing = asyncio.ensure_future(api.server.close(1_000))
         status = await worker.read_to_end()
         await closing
 
@@ -332,10 +332,10 @@ async def test_worker_is_notified_of_shutdown_before_its_stream_closes() -> None
 
 
 async def test_call_to_a_closed_server_is_unavailable() -> None:
-    async with serving() as here:
-        await here.client.ask(pb.GetStatsRequest())
-        await here.server.close(0)
-        error = await refused(here.client.ask(pb.GetStatsRequest()))
+    async with serving() as api:
+        await api.client.ask(pb.GetStatsRequest())
+        await api.server.close(0)
+        error = await refused(api.client.ask(pb.GetStatsRequest()))
 
         assert error.code() == grpc.StatusCode.UNAVAILABLE
         assert trailing(error) == {}

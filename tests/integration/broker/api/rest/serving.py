@@ -308,10 +308,10 @@ async def scripted(
     host, port = await server.open("127.0.0.1", 0)
     try:
         async with httpx.AsyncClient(base_url=f"http://{host}:{port}", timeout=WAIT_S, verify=False) as http:
-            here = ScriptedServer(server, backend, feed, parts, observer, host, port, http)
-            yield here
+            api = ScriptedServer(server, backend, feed, parts, observer, host, port, http)
+            yield api
     finally:
-        for writer in here.dialled:
+        for writer in api.dialled:
             writer.transport.abort()
         backend.release()
         await server.close(0)

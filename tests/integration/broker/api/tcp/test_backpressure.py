@@ -11,16 +11,16 @@ from tq.task import TaskSpec
 
 
 async def test_a_peer_that_does_not_read_is_behind_until_it_has() -> None:
-    async with serving(Limits(out_high_bytes=64 * 1024, out_low_bytes=1024)) as here:
-        worker, client = await here.dial("worker"), await here.dial()
+    async with serving(Limits(out_high_bytes=64 * 1024, out_low_bytes=1024)) as api:
+        worker, client = await api.dial("worker"), await api.dial()
         await worker.ask(Register(new_id(), "w", ("default",), ("t",), 16))
-        [connection] = here.backend.workers
+        [connection] = api.backend.workers
         assert isinstance(connection, PacedPeer)
         assert not connection.is_behind
         worker.stop_reading()
         tasks = tuple(TaskSpec(new_id(), "t", bytes(1024 * 1024)) for _ in range(15))
         await client.ask(Submit(tasks))
-        await here.until(lambda: connection.is_behind)
+        await api.until(lambda: connection.is_behind)
 
         worker.resume_reading()
         delivered = 0
@@ -28,4 +28,4 @@ async def test_a_peer_that_does_not_read_is_behind_until_it_has() -> None:
             push = await worker.next_push()
             assert isinstance(push, Deliver)
             delivered += len(push.tasks)
-        await here.until(lambda: not connection.is_behind)
+        await api.until(lambda: not connection.is_behind)

@@ -19,9 +19,9 @@ from tq.task import TaskSpec, TaskView
 
 
 async def test_excess_connection_gets_the_limit_and_the_others_stay_open() -> None:
-    async with serving(Limits(connections_max=2)) as here:
-        first, second = await here.dial(), await here.dial()
-        reader, writer = await here.connect_raw()
+    async with serving(Limits(connections_max=2)) as api:
+        first, second = await api.dial(), await api.dial()
+        reader, writer = await api.connect_raw()
         core = Connection(Role.PEER)
         core.start_hello("client")
         writer.write(core.data_to_send())
@@ -33,45 +33,45 @@ async def test_excess_connection_gets_the_limit_and_the_others_stay_open() -> No
         writer.close()
         assert await first.ask(Ping()) == await second.ask(Ping()) == Done()
         await first.hang_up()
-        await here.until(lambda: here.observer.connections_open == 1)
-        assert await (await here.dial()).ask(Ping()) == Done()
+        await api.until(lambda: api.observer.connections_open == 1)
+        assert await (await api.dial()).ask(Ping()) == Done()
 
 
 async def test_only_connections_without_a_hello_are_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "EVICTABLE_MS", 0)
 
-    async with serving(Limits(connections_max=3)) as here:
-        first = await here.dial()
-        silent = [await here.connect_raw() for _ in range(2)]
+    async with serving(Limits(connections_max=3)) as api:
+        first = await api.dial()
+        silent = [await api.connect_raw() for _ in range(2)]
         silent[1][1].write(b"\0\0")
-        await here.until(lambda: here.observer.connections_open == 3)
-        others = [await here.dial() for _ in range(2)]
+        await api.until(lambda: api.observer.connections_open == 3)
+        others = [await api.dial() for _ in range(2)]
 
         for reader, _ in silent:
             with suppress(ConnectionResetError):
                 assert await reader.read(-1) == b""
         for peer in (first, *others):
             assert await peer.ask(Ping()) == Done()
-        assert here.observer.connections_closed["made_room"] == 2
-        told, _ = await here.connect_raw()
+        assert api.observer.connections_closed["made_room"] == 2
+        told, _ = await api.connect_raw()
         assert await told.read(-1), "nobody is silent any more"
 
 
 async def test_rejections_over_their_limit_are_aborted() -> None:
-    async with serving(Limits(connections_max=1, refusals_max=1, linger_ms=int(WAIT_S * 1000))) as here:
-        kept = await here.dial()
-        told, _ = await here.connect_raw()
+    async with serving(Limits(connections_max=1, refusals_max=1, linger_ms=int(WAIT_S * 1000))) as api:
+        kept = await api.dial()
+        told, _ = await api.connect_raw()
         assert await told.read(-1)
-        dropped, _ = await here.connect_raw()
+        dropped, _ = await api.connect_raw()
 
         with pytest.raises(ConnectionResetError):
             if not await dropped.read(-1):
                 raise ConnectionResetError
         assert await kept.ask(Ping()) == Done()
-        assert here.observer.connections_open == 1
+        assert api.observer.connections_open == 1
 
 
-async def _stuff(here: Serving, client: ProtocolClient, payload_bytes: int) -> int:
+async def _stuff(api: Serving, client: ProtocolClient, payload_bytes: int) -> int:
     """Send submits until the server stops reading, and return how many it accepted."""
     sent = 0
     while not client.writer.transport.get_write_buffer_size():
@@ -83,80 +83,80 @@ async def _stuff(here: Serving, client: ProtocolClient, payload_bytes: int) -> i
 
 async def test_a_connection_with_too_many_bytes_unanswered_is_not_read_until_half_are_answered() -> None:
     most = 256 * 1024
-    async with serving(Limits(bytes_in_flight_max=most)) as here:
-        greedy, honest = await here.dial(), await here.dial()
-        here.backend.hold = True
-        sent = await _stuff(here, greedy, 50_000)
-        held = here.backend.held_count
+    async with serving(Limits(bytes_in_flight_max=most)) as api:
+        greedy, honest = await api.dial(), await api.dial()
+        api.backend.hold = True
+        sent = await _stuff(api, greedy, 50_000)
+        held = api.backend.held_count
 
         # One read can overshoot the limit; kernel buffers are not counted.
         assert held * 50_000 <= most + 512 * 1024
         ping = honest.send(Ping())
-        await here.until_held(held + 1)
-        here.backend.release()
+        await api.until_held(held + 1)
+        api.backend.release()
         assert await honest.reply_to(ping) == Done()
-        await here.until(lambda: len(here.backend.tasks) == sent)
+        await api.until(lambda: len(api.backend.tasks) == sent)
 
 
 async def test_total_bytes_in_flight_are_limited() -> None:
-    async with serving(Limits(bytes_in_flight_total_max=300_000)) as here:
-        first, second = await here.dial(), await here.dial()
-        here.backend.hold = True
+    async with serving(Limits(bytes_in_flight_total_max=300_000)) as api:
+        first, second = await api.dial(), await api.dial()
+        api.backend.hold = True
         for client in (first, second):
             client.send(Submit((TaskSpec(new_id(), "t", b"x" * 200_000),)))
-        await here.until_held(2)
-        assert here.server.is_full
+        await api.until_held(2)
+        assert api.server.is_full
         late = second.send(Ping())
-        third = await here.dial()  # a round trip in which the late ping would have been read
+        third = await api.dial()  # a round trip in which the late ping would have been read
         late_too = third.send(Ping())
-        fourth = await here.dial()
-        assert here.backend.held_count == 2
+        fourth = await api.dial()
+        assert api.backend.held_count == 2
 
-        here.backend.release()
+        api.backend.release()
 
         assert await second.reply_to(late) == await third.reply_to(late_too) == Done()
         assert await fourth.ask(Ping()) == Done()
-        assert not here.server.is_full
+        assert not api.server.is_full
 
 
 async def test_long_poll_does_not_hold_bytes_in_flight() -> None:
-    async with serving(Limits(bytes_in_flight_total_max=300_000)) as here:
-        client = await here.dial()
-        here.backend.hold = True
+    async with serving(Limits(bytes_in_flight_total_max=300_000)) as api:
+        client = await api.dial()
+        api.backend.hold = True
         task = TaskSpec(new_id(), "t", b"x" * 400_000)
         submit = client.core.send_request(Submit((task,)))
         client.send(GetTask(task.task_id, wait_ms=60_000))
-        await here.until_held(2)
-        assert here.server.is_full
+        await api.until_held(2)
+        assert api.server.is_full
 
-        here.backend.release_one()
+        api.backend.release_one()
 
         assert isinstance(await client.reply_to(submit), Submitted)
-        assert not here.server.is_full
+        assert not api.server.is_full
 
 
 async def test_bytes_of_a_peer_that_has_left_no_longer_count() -> None:
-    async with serving(Limits(bytes_in_flight_total_max=300_000)) as here:
-        gone, stays = await here.dial(), await here.dial()
-        here.backend.hold = True
+    async with serving(Limits(bytes_in_flight_total_max=300_000)) as api:
+        gone, stays = await api.dial(), await api.dial()
+        api.backend.hold = True
         gone.send(Submit((TaskSpec(new_id(), "t", b"x" * 400_000),)))
-        await here.until(lambda: here.server.is_full)
+        await api.until(lambda: api.server.is_full)
         gone.writer.transport.abort()
         # A connection that is not read is only seen to be gone once it is written to.
-        while here.server.is_full:
-            here.server.broadcast(Draining(1, ""))
+        while api.server.is_full:
+            api.server.broadcast(Draining(1, ""))
             await asyncio.sleep(0.002)
 
-        here.backend.release()
+        api.backend.release()
         assert await stays.ask(Ping()) == Done()
 
 
 async def test_largest_partial_frame_is_dropped_at_the_limit() -> None:
-    async with serving(Limits(bytes_unfinished_total_max=1_000_000)) as here:
-        greedy, modest, honest = await here.dial(), await here.dial(), await here.dial()
+    async with serving(Limits(bytes_unfinished_total_max=1_000_000)) as api:
+        greedy, modest, honest = await api.dial(), await api.dial(), await api.dial()
         begun = _submit_bytes(greedy, 900_000)
         greedy.writer.write(begun[:-1])
-        await here.until(lambda: here.server.unfinished_bytes == len(begun) - 1)
+        await api.until(lambda: api.server.unfinished_bytes == len(begun) - 1)
         large = _submit_bytes(modest, 500_000)
         modest.writer.write(large[:-1])
 
@@ -164,28 +164,28 @@ async def test_largest_partial_frame_is_dropped_at_the_limit() -> None:
         modest.writer.write(large[-1:])
         assert isinstance(await modest.reply_to(1), Submitted)
         assert await honest.ask(Ping()) == Done()
-        assert here.server.unfinished_bytes == 0
-        assert here.observer.connections_closed == {"unfinished": 1}
+        assert api.server.unfinished_bytes == 0
+        assert api.observer.connections_closed == {"unfinished": 1}
 
 
 async def test_frame_closest_to_completion_survives_a_stream_of_competitors() -> None:
-    async with serving(Limits(bytes_unfinished_total_max=1_000_000)) as here:
-        first = await here.dial()
+    async with serving(Limits(bytes_unfinished_total_max=1_000_000)) as api:
+        first = await api.dial()
         frame = _submit_bytes(first, 400_000)
         first.writer.write(frame[:-1])
-        await here.until(lambda: here.server.unfinished_bytes == len(frame) - 1)
+        await api.until(lambda: api.server.unfinished_bytes == len(frame) - 1)
         for _ in range(5):
-            competitor = await here.dial()
+            competitor = await api.dial()
             competitor.writer.write(_submit_bytes(competitor, 400_000)[:350_000])
-        await here.until(lambda: here.observer.connections_closed["unfinished"] >= 4)
+        await api.until(lambda: api.observer.connections_closed["unfinished"] >= 4)
 
         first.writer.write(frame[-1:])
         assert isinstance(await first.reply_to(1), Submitted)
 
 
 async def test_completed_frames_do_not_count_as_partial() -> None:
-    async with serving(Limits(bytes_unfinished_total_max=1_000_000)) as here:
-        client = await here.dial()
+    async with serving(Limits(bytes_unfinished_total_max=1_000_000)) as api:
+        client = await api.dial()
         for _ in range(5):
             assert isinstance(await client.ask(Submit((TaskSpec(new_id(), "t", b"x" * 900_000),))), Submitted)
 
@@ -197,40 +197,40 @@ def _submit_bytes(client: ProtocolClient, payload_bytes: int) -> bytes:
 
 
 async def test_a_connection_with_too_many_requests_unanswered_is_not_read_until_half_are_answered() -> None:
-    async with serving(Limits(requests_in_flight_max=10)) as here:
-        client = await here.dial()
-        here.backend.hold = True
+    async with serving(Limits(requests_in_flight_max=10)) as api:
+        client = await api.dial()
+        api.backend.hold = True
         first = [client.send(Ping()) for _ in range(10)]
-        await here.until_held(10)
+        await api.until_held(10)
         late = client.send(Ping())
-        honest = await here.dial()
+        honest = await api.dial()
         honest.send(Ping())
-        await here.until_held(11)  # the honest one's; the late one waits in the kernel
+        await api.until_held(11)  # the honest one's; the late one waits in the kernel
 
-        here.backend.release()
+        api.backend.release()
         assert [await client.reply_to(request_id) for request_id in (*first, late)] == [Done()] * 11
 
 
 async def test_a_peer_that_does_not_read_its_replies_is_closed_and_others_are_unharmed() -> None:
     limits = Limits(unread_ms=100, linger_ms=60, out_high_bytes=64 * 1024, out_low_bytes=1024)
-    async with serving(limits) as here:
-        deaf, honest = await here.dial(), await here.dial()
+    async with serving(limits) as api:
+        deaf, honest = await api.dial(), await api.dial()
         task = TaskSpec(new_id(), "t", b"x" * 1024 * 1024)
         await honest.ask(Submit((task,)))
         deaf.stop_reading()
         for _ in range(30):
             deaf.send(GetTask(task.task_id))
 
-        while here.observer.connections_closed["unread"] == 0:
+        while api.observer.connections_closed["unread"] == 0:
             assert isinstance(await honest.ask(GetTask(task.task_id)), TaskView)
-        await here.until(lambda: here.server.connections_held == 1)
+        await api.until(lambda: api.server.connections_held == 1)
         assert await honest.ask(Ping()) == Done()
 
 
 async def test_a_slow_reader_that_makes_progress_gets_all_its_replies() -> None:
     limits = Limits(unread_ms=200, unread_bytes_min=1, out_high_bytes=64 * 1024, out_low_bytes=1024)
-    async with serving(limits) as here:
-        client = await here.dial()
+    async with serving(limits) as api:
+        client = await api.dial()
         task = TaskSpec(new_id(), "t", b"x" * 1024 * 1024)
         await client.ask(Submit((task,)))
         ids = [client.send(GetTask(task.task_id)) for _ in range(10)]
@@ -239,21 +239,21 @@ async def test_a_slow_reader_that_makes_progress_gets_all_its_replies() -> None:
             view = await client.reply_to(request_id)
             assert isinstance(view, TaskView)
             await asyncio.sleep(0.02)
-        assert here.observer.connections_closed["unread"] == 0
+        assert api.observer.connections_closed["unread"] == 0
 
 
 async def test_a_peer_whose_unread_replies_pass_all_bounds_is_cut_immediately() -> None:
     limits = Limits(out_high_bytes=1024, out_low_bytes=512, out_max_bytes=1024 * 1024)
-    async with serving(limits) as here:
-        client = await here.dial()
+    async with serving(limits) as api:
+        client = await api.dial()
         client.stop_reading()
         task = TaskSpec(new_id(), "t", b"x" * 1024 * 1024)
-        await (await here.dial()).ask(Submit((task,)))
-        here.backend.hold = True
+        await (await api.dial()).ask(Submit((task,)))
+        api.backend.hold = True
         for _ in range(20):
             client.send(GetTask(task.task_id))
-        await here.until_held(20)
+        await api.until_held(20)
 
-        while here.observer.connections_closed["unread"] == 0:
-            here.backend.release_one()
+        while api.observer.connections_closed["unread"] == 0:
+            api.backend.release_one()
             await asyncio.sleep(0)

@@ -51,9 +51,9 @@ BROKEN = {
 
 @pytest.mark.parametrize("data", BROKEN.values(), ids=BROKEN.keys())
 async def test_protocol_violation_gets_an_error_and_closes_only_that_connection(data: bytes) -> None:
-    async with serving() as here:
-        honest = await here.dial()
-        reader, writer = await here.connect_raw()
+    async with serving() as api:
+        honest = await api.dial()
+        reader, writer = await api.connect_raw()
         writer.write(data)
 
         core = Connection(Role.PEER)
@@ -64,7 +64,7 @@ async def test_protocol_violation_gets_an_error_and_closes_only_that_connection(
         assert isinstance(last.error, ProtocolError)
         writer.close()
         assert await honest.ask(Ping()) == Done()
-        assert here.observer.connections_closed["protocol_error"] == 1
+        assert api.observer.connections_closed["protocol_error"] == 1
 
 
 @pytest.mark.parametrize(
@@ -77,8 +77,8 @@ async def test_protocol_violation_gets_an_error_and_closes_only_that_connection(
     ids=["HTTP", "RESP", "Redis inline"],
 )
 async def test_a_client_of_another_protocol_gets_one_readable_line(data: bytes, answer: bytes) -> None:
-    async with serving() as here:
-        reader, writer = await here.connect_raw()
+    async with serving() as api:
+        reader, writer = await api.connect_raw()
         writer.write(data)
         text = await reader.read(-1)
 
@@ -88,18 +88,18 @@ async def test_a_client_of_another_protocol_gets_one_readable_line(data: bytes, 
 
 
 async def test_a_tls_client_on_a_plain_port_is_disconnected() -> None:
-    async with serving() as here:
-        reader, writer = await here.connect_raw()
+    async with serving() as api:
+        reader, writer = await api.connect_raw()
         writer.write(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + os.urandom(64))
 
         await reader.read(-1)
-        assert here.observer.connections_closed["protocol_error"] == 1
+        assert api.observer.connections_closed["protocol_error"] == 1
         writer.close()
 
 
 async def test_a_frame_that_comes_byte_by_byte_is_understood() -> None:
-    async with serving() as here:
-        client = await here.dial()
+    async with serving() as api:
+        client = await api.dial()
         request_id = client.core.send_request(Ping())
         for byte in client.core.data_to_send():
             client.writer.write(bytes([byte]))
@@ -110,21 +110,21 @@ async def test_a_frame_that_comes_byte_by_byte_is_understood() -> None:
 
 
 async def test_disconnect_inside_a_frame_affects_no_other_connection() -> None:
-    async with serving() as here:
-        honest, client = await here.dial(), await here.dial()
+    async with serving() as api:
+        honest, client = await api.dial(), await api.dial()
         client.core.send_request(Submit((TaskSpec(new_id(), "t", b"x" * 1000),)))
         client.writer.write(client.core.data_to_send()[:500])
         await client.writer.drain()
         client.writer.close()
 
-        await here.until(lambda: here.observer.connections_open == 1)
-        assert here.backend.tasks == {}
+        await api.until(lambda: api.observer.connections_open == 1)
+        assert api.backend.tasks == {}
         assert await honest.ask(Ping()) == Done()
 
 
 async def test_handshake_timeout_sends_an_error_and_closes() -> None:
-    async with serving(QUICK) as here:
-        reader, writer = await here.connect_raw()
+    async with serving(QUICK) as api:
+        reader, writer = await api.connect_raw()
         core = Connection(Role.PEER)
         core.start_hello("client")
 
@@ -133,27 +133,27 @@ async def test_handshake_timeout_sends_an_error_and_closes() -> None:
         assert isinstance(closed, CloseReceived)
         assert closed.error is not None
         assert "hello" in closed.error.text
-        assert here.observer.connections_closed["hello_time_out"] == 1
+        assert api.observer.connections_closed["hello_time_out"] == 1
         writer.close()
 
 
 async def test_a_hello_that_drips_in_does_not_extend_its_time() -> None:
-    async with serving(QUICK) as here:
-        reader, writer = await here.connect_raw()
+    async with serving(QUICK) as api:
+        reader, writer = await api.connect_raw()
         writer.write(struct.pack(">IB", 60_000, FrameType.HELLO))
-        while not reader.at_eof() and not here.observer.connections_closed:
+        while not reader.at_eof() and not api.observer.connections_closed:
             writer.write(b"\0")
             await asyncio.sleep(0.005)
 
         await reader.read(-1)
-        assert here.observer.connections_closed["hello_time_out"] == 1
+        assert api.observer.connections_closed["hello_time_out"] == 1
         writer.close()
 
 
 async def test_a_silent_peer_is_closed_and_one_that_pings_is_not() -> None:
-    async with serving(Limits(idle_ms=200)) as here:
-        silent, pinging = await here.dial(), await here.dial()
-        while here.observer.connections_closed["idle"] == 0:
+    async with serving(Limits(idle_ms=200)) as api:
+        silent, pinging = await api.dial(), await api.dial()
+        while api.observer.connections_closed["idle"] == 0:
             assert await pinging.ask(Ping()) == Done()
             await asyncio.sleep(0.01)
 
@@ -164,20 +164,20 @@ async def test_a_silent_peer_is_closed_and_one_that_pings_is_not() -> None:
 
 
 async def test_a_peer_that_waits_for_a_reply_is_not_idle() -> None:
-    async with serving(Limits(idle_ms=60)) as here:
-        silent, waiting = await here.dial(), await here.dial()
-        here.backend.hold = True
+    async with serving(Limits(idle_ms=60)) as api:
+        silent, waiting = await api.dial(), await api.dial()
+        api.backend.hold = True
         request_id = waiting.send(Ping())
-        await here.until_held(1)
+        await api.until_held(1)
         await silent.close_reason()
 
-        here.backend.release()
+        api.backend.release()
         assert await waiting.reply_to(request_id) == Done()
 
 
 async def test_a_frame_that_never_ends_is_dropped() -> None:
-    async with serving(QUICK) as here:
-        client = await here.dial()
+    async with serving(QUICK) as api:
+        client = await api.dial()
         client.writer.write(struct.pack(">IB", 1000, FrameType.PING) + b"\x91")
 
         assert isinstance(await client.close_reason(), BrokerUnavailable)
@@ -185,8 +185,8 @@ async def test_a_frame_that_never_ends_is_dropped() -> None:
 
 async def test_a_slow_frame_that_keeps_its_pace_may_take_longer_than_the_idle_time() -> None:
     limits = Limits(idle_ms=60, receive_bytes_per_s_min=1_000)
-    async with serving(limits) as here:
-        silent, slow = await here.dial(), await here.dial()
+    async with serving(limits) as api:
+        silent, slow = await api.dial(), await api.dial()
         request_id = slow.core.send_request(Submit((TaskSpec(new_id(), "t", b"x" * 100_000),)))
         data = slow.core.data_to_send()
         slow.writer.write(data[:50_000])  # good for 50 s at this pace
@@ -201,11 +201,11 @@ async def test_a_crowd_of_bad_peers_does_not_flood_the_log() -> None:
     logs.configure("warning", "json", out)
     bad = 3 * PEER_WARNINGS_MAX + 5  # over the limit even if two sweeps fall in between
 
-    async with serving() as here:
-        writers = [(await here.connect_raw())[1] for _ in range(bad)]
+    async with serving() as api:
+        writers = [(await api.connect_raw())[1] for _ in range(bad)]
         for writer in writers:
             writer.write(b"\0\0\0\0")
-        await here.until(lambda: here.observer.connections_closed["protocol_error"] == bad)
-        await here.until(lambda: "complaints_dropped" in out.getvalue())
+        await api.until(lambda: api.observer.connections_closed["protocol_error"] == bad)
+        await api.until(lambda: "complaints_dropped" in out.getvalue())
     events = [json.loads(line)["event"] for line in out.getvalue().splitlines()]
     assert events.count("connection_failed") < bad

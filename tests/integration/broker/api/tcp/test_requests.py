@@ -45,8 +45,8 @@ def submit(count: int = 1, payload: bytes = b"p") -> Submit:
 
 
 async def test_a_task_goes_from_client_to_worker_and_its_result_back() -> None:
-    async with serving() as here:
-        client, worker = await here.dial(), await here.dial("worker")
+    async with serving() as api:
+        client, worker = await api.dial(), await api.dial("worker")
         order = submit()
         assert isinstance(await client.ask(order), Submitted)
 
@@ -63,8 +63,8 @@ async def test_a_task_goes_from_client_to_worker_and_its_result_back() -> None:
 
 
 async def test_the_hello_is_answered_with_the_name_of_the_node() -> None:
-    async with serving() as here:
-        reader, writer = await here.connect_raw()
+    async with serving() as api:
+        reader, writer = await api.connect_raw()
         core = Connection(Role.PEER)
         core.start_hello("client", "", "me")
         writer.write(core.data_to_send())
@@ -75,36 +75,36 @@ async def test_the_hello_is_answered_with_the_name_of_the_node() -> None:
 
 
 async def test_answers_may_come_in_another_order_than_requests() -> None:
-    async with serving() as here:
-        client = await here.dial()
-        here.backend.hold = True
+    async with serving() as api:
+        client = await api.dial()
+        api.backend.hold = True
         missing = client.send(GetTask(new_id()))
         ping = client.send(Ping())
-        await here.until_held(2)
+        await api.until_held(2)
 
-        here.backend.release(newest_first=True)
+        api.backend.release(newest_first=True)
 
         assert (await client.next(ReplyReceived)).request_id == ping
         assert isinstance(await client.reply_to(missing), TaskNotFound)
 
 
 async def test_answers_of_one_loop_turn_leave_in_one_write() -> None:
-    async with serving() as here:
-        client = await here.dial()
-        here.backend.hold = True
+    async with serving() as api:
+        client = await api.dial()
+        api.backend.hold = True
         for _ in range(100):
             client.send(Ping())
-        await here.until_held(100)
+        await api.until_held(100)
 
-        here.backend.release()
+        api.backend.release()
 
         data = await client.reader.read(1024 * 1024)
         assert len(client.core.receive(data)) == 100
 
 
 async def test_requests_that_arrive_with_the_welcome_still_in_flight_are_answered() -> None:
-    async with serving() as here:
-        client = await here.dial()
+    async with serving() as api:
+        client = await api.dial()
         ids = [client.core.send_request(Ping()) for _ in range(3)]
         client.flush()
 
@@ -112,24 +112,24 @@ async def test_requests_that_arrive_with_the_welcome_still_in_flight_are_answere
 
 
 async def test_an_invalid_request_is_refused_and_the_connection_stays_open() -> None:
-    async with serving() as here:
-        client = await here.dial()
+    async with serving() as api:
+        client = await api.dial()
 
         assert isinstance(await client.ask(GetTask(b"an id has 16 bytes")), BadRequest)
         assert await client.ask(Ping()) == Done()
-        assert here.observer.rejections["BAD_REQUEST"] == 1
+        assert api.observer.rejections["BAD_REQUEST"] == 1
 
 
 async def test_a_submit_over_the_queue_depth_is_refused_with_a_time_to_try_again() -> None:
-    async with serving(Limits(queue_depth_max=3)) as here:
-        client = await here.dial()
+    async with serving(Limits(queue_depth_max=3)) as api:
+        client = await api.dial()
         assert isinstance(await client.ask(submit(3)), Submitted)
 
         refusal = await client.ask(submit(1))
 
         assert isinstance(refusal, QueueFull)
         assert refusal.retry_after_ms > 0
-        assert here.observer.rejections["QUEUE_DEPTH_EXCEEDED"] == 1
+        assert api.observer.rejections["QUEUE_DEPTH_EXCEEDED"] == 1
 
 
 class OneKey(Access):
@@ -157,9 +157,9 @@ class OneKey(Access):
 
 async def test_a_key_decides_what_a_connection_may_do() -> None:
     access = OneKey()
-    async with serving(access=access) as here:
-        dialling = asyncio.ensure_future(here.dial(token="right"))
-        await here.until(lambda: access.waiting)
+    async with serving(access=access) as api:
+        dialling = asyncio.ensure_future(api.dial(token="right"))
+        await api.until(lambda: access.waiting)
         access.decide()
         client = await dialling
 
@@ -169,134 +169,134 @@ async def test_a_key_decides_what_a_connection_may_do() -> None:
 
 async def test_unknown_key_gets_an_error_and_is_disconnected() -> None:
     access = OneKey()
-    async with serving(access=access) as here:
-        reader, writer = await here.connect_raw()
+    async with serving(access=access) as api:
+        reader, writer = await api.connect_raw()
         core = Connection(Role.PEER)
         core.start_hello("client", "wrong")
         writer.write(core.data_to_send())
-        await here.until(lambda: access.waiting)
+        await api.until(lambda: access.waiting)
         access.decide()
 
         (closed,) = core.receive(await reader.read(-1))
         assert isinstance(closed, CloseReceived)
         assert isinstance(closed.error, AuthenticationFailed)
-        assert here.backend.seen == []
+        assert api.backend.seen == []
         writer.close()
 
 
 async def test_a_verdict_for_a_peer_that_has_left_changes_nothing() -> None:
     access = OneKey()
-    async with serving(access=access) as here:
-        _, writer = await here.connect_raw()
+    async with serving(access=access) as api:
+        _, writer = await api.connect_raw()
         core = Connection(Role.PEER)
         core.start_hello("client", "right")
         writer.write(core.data_to_send())
-        await here.until(lambda: access.waiting)
+        await api.until(lambda: access.waiting)
         writer.transport.abort()
         # Reading is paused during authentication, so the server sees the disconnect only afterwards.
         access.decide()
-        await here.until(lambda: here.observer.connections_open == 0)
+        await api.until(lambda: api.observer.connections_open == 0)
 
 
 @pytest.mark.parametrize("leave", ["close", "abort"])
 async def test_backend_is_notified_of_a_disconnect_once(leave: str) -> None:
-    async with serving() as here:
-        client = await here.dial("worker")
+    async with serving() as api:
+        client = await api.dial("worker")
         await client.ask(Register(new_id(), "w1", ("default",), ("t",), 1))
         if leave == "close":
             client.writer.close()
         else:
             client.writer.transport.abort()
-        await here.until(lambda: here.observer.connections_open == 0)
-        await here.until(lambda: not here.server.connections_held)
+        await api.until(lambda: api.observer.connections_open == 0)
+        await api.until(lambda: not api.server.connections_held)
 
-        assert len(here.backend.gone) == 1
-        here.backend.gone[0].push(Deliver(()))  # swallowed
+        assert len(api.backend.gone) == 1
+        api.backend.gone[0].push(Deliver(()))  # swallowed
 
 
 async def test_backend_is_not_notified_without_a_handshake() -> None:
-    async with serving() as here:
-        _, writer = await here.connect_raw()
-        await here.until(lambda: here.observer.connections_open == 1)
+    async with serving() as api:
+        _, writer = await api.connect_raw()
+        await api.until(lambda: api.observer.connections_open == 1)
         writer.close()
-        await here.until(lambda: not here.server.connections_held)
+        await api.until(lambda: not api.server.connections_held)
 
-        assert here.backend.gone == []
+        assert api.backend.gone == []
 
 
 async def test_close_frame_ends_the_connection() -> None:
-    async with serving() as here:
-        client = await here.dial()
+    async with serving() as api:
+        client = await api.dial()
         client.core.send_close()
         client.flush()
 
         await client.read_to_end()
 
-        assert here.observer.connections_closed["peer_closed"] == 1
-        assert len(here.backend.gone) == 1
+        assert api.observer.connections_closed["peer_closed"] == 1
+        assert len(api.backend.gone) == 1
 
 
 async def test_a_reply_for_a_peer_that_has_left_is_dropped() -> None:
-    async with serving() as here:
-        client = await here.dial()
-        here.backend.hold = True
+    async with serving() as api:
+        client = await api.dial()
+        api.backend.hold = True
         client.send(submit())
-        await here.until_held(1)
+        await api.until_held(1)
         client.writer.transport.abort()
-        await here.until(lambda: not here.server.connections_held)
+        await api.until(lambda: not api.server.connections_held)
 
-        here.backend.release()
+        api.backend.release()
 
-        assert len(here.backend.tasks) == 1
+        assert len(api.backend.tasks) == 1
 
 
 async def test_shutdown_pushes_draining_finishes_requests_and_sends_close() -> None:
-    async with serving() as here:
-        client = await here.dial()
-        here.backend.hold = True
+    async with serving() as api:
+        client = await api.dial()
+        api.backend.hold = True
         under_way = client.send(submit())
-        await here.until_held(1)
+        await api.until_held(1)
 
-        here.server.stop_accepting()
-        here.service.drain()
-        here.server.broadcast(DRAINING)
+        api.server.stop_accepting()
+        api.service.drain()
+        api.server.broadcast(DRAINING)
         refused = client.send(submit())
         assert await client.next_push() == DRAINING
         assert isinstance(await client.reply_to(refused), BrokerUnavailable)
-        assert not await here.server.wait_idle(10)
-        waiting = asyncio.ensure_future(here.server.wait_idle(10_000))
+        assert not await api.server.wait_idle(10)
+        waiting = asyncio.ensure_future(api.server.wait_idle(10_000))
         await asyncio.sleep(0)
-        here.backend.release()
+        api.backend.release()
         assert await waiting
         assert isinstance(await client.reply_to(under_way), Submitted)
 
-        here.server.close_connections(BrokerUnavailable("the broker stopped"))
-        emptied = asyncio.ensure_future(here.server.wait_disconnected(10_000))
+        api.server.close_connections(BrokerUnavailable("the broker stopped"))
+        emptied = asyncio.ensure_future(api.server.wait_disconnected(10_000))
         error = await client.close_reason()
         assert isinstance(error, BrokerUnavailable)
         await client.hang_up()
         assert await emptied
         with pytest.raises(ConnectionError):
-            await here.connect_raw()
+            await api.connect_raw()
 
 
 async def test_a_peer_that_does_not_hang_up_cannot_hold_up_a_stop() -> None:
-    async with serving() as here:
-        client = await here.dial()
+    async with serving() as api:
+        client = await api.dial()
 
-        here.server.close_connections(BrokerUnavailable("the broker stopped"))
-        assert not await here.server.wait_disconnected(20)
-        await here.server.abort()
+        api.server.close_connections(BrokerUnavailable("the broker stopped"))
+        assert not await api.server.wait_disconnected(20)
+        await api.server.abort()
 
-        assert not here.server.connections_held
+        assert not api.server.connections_held
         await client.hang_up()
 
 
 @pytest.mark.parametrize("loop_kind", ["uvloop", "asyncio"])
 async def test_close_reaches_the_others_when_a_peer_has_hung_up_unnoticed(loop_kind: str) -> None:
     """`tq.testing` runs the server on the standard asyncio loop."""
-    async with serving() as here:
-        with socket.create_connection((here.host, here.port)):
-            other = await here.dial()
-        here.server.close_connections(BrokerUnavailable("the broker stopped"))
+    async with serving() as api:
+        with socket.create_connection((api.host, api.port)):
+            other = await api.dial()
+        api.server.close_connections(BrokerUnavailable("the broker stopped"))
         assert isinstance(await other.close_reason(), BrokerUnavailable)

@@ -28,35 +28,35 @@ LIMITS = Limits(
 )
 
 
-async def babble(here: Serving, rng: random.Random) -> None:
+async def babble(api: Serving, rng: random.Random) -> None:
     """Random bytes, from the first one on."""
-    _, writer = await here.connect_raw()
+    _, writer = await api.connect_raw()
     writer.write(rng.randbytes(rng.randrange(1, 2000)))
     await asyncio.sleep(rng.random() / 50)
     writer.transport.abort()
 
 
-async def vanish(here: Serving, rng: random.Random) -> None:
+async def vanish(api: Serving, rng: random.Random) -> None:
     """Connect and disconnect immediately."""
-    _, writer = await here.connect_raw()
+    _, writer = await api.connect_raw()
     writer.transport.abort()
 
 
-async def flood(here: Serving, rng: random.Random) -> None:
+async def flood(api: Serving, rng: random.Random) -> None:
     """Send requests without reading replies, then disconnect mid-frame."""
-    peer = await here.dial()
+    peer = await api.dial()
     peer.stop_reading()
     for _ in range(rng.randrange(1, 300)):
-        peer.send(_some_request(here, rng))
+        peer.send(_some_request(api, rng))
     await asyncio.sleep(rng.random() / 20)
     peer.core.send_request(Submit((TaskSpec(new_id(), "t", bytes(1000)),)))
     peer.writer.write(peer.core.data_to_send()[: rng.randrange(1000)])
     await _end(peer, rng)
 
 
-async def work(here: Serving, rng: random.Random) -> None:
+async def work(api: Serving, rng: random.Random) -> None:
     """Registers, takes what is pushed, leaves without settling."""
-    peer = await here.dial("worker")
+    peer = await api.dial("worker")
     peer.send(Register(new_id(), "w", ("default",), ("t",), rng.randrange(1, 50)))
     await asyncio.sleep(rng.random() / 50)
     await _end(peer, rng)
@@ -69,30 +69,30 @@ async def _end(peer: ProtocolClient, rng: random.Random) -> None:
         peer.writer.close()
 
 
-def _some_request(here: Serving, rng: random.Random) -> Submit | GetTask | Ping:
+def _some_request(api: Serving, rng: random.Random) -> Submit | GetTask | Ping:
     if rng.random() < 0.3:
         return Submit((TaskSpec(new_id(), "t", bytes(rng.randrange(20_000))),))
-    known = next(reversed(here.backend.tasks), None)
+    known = next(reversed(api.backend.tasks), None)
     return GetTask(known) if known and rng.random() < 0.8 else Ping()
 
 
 @pytest.mark.parametrize("seed", range(5))
 async def test_random_peers_harm_neither_an_honest_one_nor_the_server(seed: int) -> None:
     rng = random.Random(seed)
-    async with serving(LIMITS) as here:
-        honest = await here.dial()
+    async with serving(LIMITS) as api:
+        honest = await api.dial()
         crowd = [
-            asyncio.ensure_future(rng.choice([babble, vanish, flood, work])(here, rng)) for _ in range(PEERS)
+            asyncio.ensure_future(rng.choice([babble, vanish, flood, work])(api, rng)) for _ in range(PEERS)
         ]
         while not all(peer.done() for peer in crowd):
-            here.backend.hold = rng.random() < 0.5
+            api.backend.hold = rng.random() < 0.5
             await asyncio.sleep(0.001)
-            here.backend.release()
+            api.backend.release()
             assert await honest.ask(Ping()) == Done()
         # Rejection and disconnection are expected; anything else is a bug in the test.
         ends = await asyncio.gather(*crowd, return_exceptions=True)
         assert not [end for end in ends if end and not isinstance(end, OSError | TqError)]
 
-        await here.until(lambda: here.server.connections_held == 1)
-        assert here.observer.connections_open == 1
+        await api.until(lambda: api.server.connections_held == 1)
+        assert api.observer.connections_open == 1
         assert await honest.ask(Ping()) == Done()

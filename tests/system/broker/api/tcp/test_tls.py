@@ -40,8 +40,8 @@ def client_side(certificate: Path) -> ssl.SSLContext:
 
 
 async def test_requests_and_large_replies_pass_through_tls(certificate: Path) -> None:
-    async with serving(tls=server_side(certificate)) as here:
-        client = await here.dial(tls=client_side(certificate))
+    async with serving(tls=server_side(certificate)) as api:
+        client = await api.dial(tls=client_side(certificate))
         task = TaskSpec(new_id(), "t", b"x" * 3_000_000)
         await client.ask(Submit((task,)))
 
@@ -52,33 +52,33 @@ async def test_requests_and_large_replies_pass_through_tls(certificate: Path) ->
 
 
 async def test_a_close_is_read_through_tls(certificate: Path) -> None:
-    async with serving(tls=server_side(certificate)) as here:
-        client = await here.dial(tls=client_side(certificate))
-        here.server.close_connections(BrokerUnavailable("the broker stopped"))
+    async with serving(tls=server_side(certificate)) as api:
+        client = await api.dial(tls=client_side(certificate))
+        api.server.close_connections(BrokerUnavailable("the broker stopped"))
 
         assert isinstance(await client.close_reason(), BrokerUnavailable)
         client.writer.close()
-        assert await here.server.wait_disconnected(10_000)
+        assert await api.server.wait_disconnected(10_000)
 
 
 async def test_a_plain_client_on_a_tls_port_is_disconnected_and_others_are_unharmed(
     certificate: Path,
 ) -> None:
-    async with serving(tls=server_side(certificate)) as here:
-        honest = await here.dial(tls=client_side(certificate))
-        reader, writer = await here.connect_raw()
+    async with serving(tls=server_side(certificate)) as api:
+        honest = await api.dial(tls=client_side(certificate))
+        reader, writer = await api.connect_raw()
         writer.write(b"\0\0\0\x10 this is no handshake")
 
         await asyncio.gather(reader.read(-1), return_exceptions=True)
 
         assert await honest.ask(Ping()) == Done()
-        assert here.observer.connections_open == 1
+        assert api.observer.connections_open == 1
 
 
 async def test_a_tls_handshake_that_never_comes_is_dropped(certificate: Path) -> None:
-    async with serving(Limits(handshake_ms=60), tls=server_side(certificate)) as here:
-        reader, _ = await here.connect_raw()
+    async with serving(Limits(handshake_ms=60), tls=server_side(certificate)) as api:
+        reader, _ = await api.connect_raw()
 
         await asyncio.gather(reader.read(-1), return_exceptions=True)
 
-        assert here.observer.connections_total == 0
+        assert api.observer.connections_total == 0

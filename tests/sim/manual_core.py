@@ -7,7 +7,7 @@ from hashlib import sha256
 from random import Random
 from typing import TypeVar
 
-from tq.broker.replication.journal.memory import MemoryJournal
+from tests.sim.memory_journal import MemoryJournal
 from tq.broker.replication.journal.records import LOG_START, EntryId, pack_entry
 from tq.broker.replication.raft.core import RaftCore
 from tq.broker.replication.raft.interfaces import RaftTimeouts, SnapshotInfo

@@ -32,7 +32,7 @@ async def test_more_jobs_than_go_together_are_queued_in_their_order_and_kept(dep
         assert all(await redis.smismember("jobs:Pending", ids))
 
 
-async def test_a_lot_whose_queue_was_deleted_is_queued_all_the_same(deployment: Deployment) -> None:
+async def test_a_batch_whose_queue_was_deleted_is_queued_all_the_same(deployment: Deployment) -> None:
     async with deployment.queue() as queue, deployment.stores() as (_, channel):
         await queue.add("work", 0)
         await channel.queue_delete(deployment.name)
@@ -65,7 +65,7 @@ async def test_a_job_that_is_queued_keeps_its_record_when_it_is_added_again_with
         assert await queue.get_job_status(job_id) is JobStatus.PENDING
 
 
-async def test_a_lot_that_rabbitmq_does_not_confirm_in_time_is_unknown_and_keeps_its_records(
+async def test_a_batch_that_rabbitmq_does_not_confirm_in_time_is_unknown_and_keeps_its_records(
     deployment: Deployment, rabbit_server: RabbitServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with deployment.queue(timeout="3s") as queue, deployment.stores() as (redis, _):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.sim.ablations import disk_scenes, scenes
-from tests.sim.ablations.ablation import ABSENT, Ablation, Change, Scene, Seeds, edited
+from tests.sim.ablations import disk_scenarios, scenarios
+from tests.sim.ablations.ablation import ABSENT, Ablation, Change, Scenario, Seeds, edited
 from tests.sim.ablations.messages import BUSY
 from tests.sim.broker import Broker
 from tests.unit.broker.replication import test_core, test_inbound, test_membership, test_pysyncobj_adapter
@@ -37,24 +37,24 @@ def _nothing(*_: Any, **__: Any) -> None:
     return None
 
 
-DRIVING = (
+CONSENSUS = (
     Ablation(
         "M10 D1",
         "what escapes the core ends the process",
         (edited(RaftLog, "_fail", ("self._on_fatal(error)", "pass")),),
-        Scene(disk_scenes.what_escapes_the_core_ends_the_process),
+        Scenario(disk_scenarios.what_escapes_the_core_ends_the_process),
     ),
     Ablation(
         "D3",
         "the links are opened when the log has begun",
         (edited(RaftLog, "start", ("await self._started", "pass")),),
-        Scene(disk_scenes.start_returns_when_a_node_alone_leads),
+        Scenario(disk_scenarios.start_returns_when_a_node_alone_leads),
     ),
     Ablation(
         "D2",
         "a late process gives its leader time",
         (edited(RaftCore, "step", ("self._elections.postpone()", "pass")),),
-        Scene(scenes.late_process_gives_its_leader_a_fresh_timeout),
+        Scenario(scenarios.late_process_gives_its_leader_a_fresh_timeout),
     ),
     Ablation(
         "D2",
@@ -67,7 +67,7 @@ DRIVING = (
                 ("self._requests.expire()", "self._requests.expire(); self._inbox.deliver()"),
             ),
         ),
-        Scene(scenes.what_arrived_is_heard_before_time_is_looked_at),
+        Scenario(scenarios.what_arrived_is_heard_before_time_is_looked_at),
     ),
     Ablation(
         "D4",
@@ -79,13 +79,13 @@ DRIVING = (
                 ("(is_due or progress.next_index <= self._journal.last.index)", "is_due"),
             ),
         ),
-        Scene(test_tq_replication.test_t17_an_entry_larger_than_a_message_is_sent_whole),
+        Scenario(test_tq_replication.test_t17_an_entry_larger_than_a_message_is_sent_whole),
     ),
     Ablation(
         "D5",
         "proposals in flight are bounded",
         (edited(PendingProposals, "is_full", ("len(self._waiting) >= PROPOSALS_MAX", "False")),),
-        Scene(scenes.proposals_under_way_are_bounded),
+        Scenario(scenarios.proposals_under_way_are_bounded),
     ),
     Ablation(
         "D6",
@@ -97,7 +97,7 @@ DRIVING = (
         "D6",
         "what a snapshot skips is unknown",
         (Change(PendingProposals, "skipped", _nothing),),
-        Scene(
+        Scenario(
             test_tq_durability.test_t13_what_waits_on_a_leader_whose_log_a_snapshot_replaces_ends_as_unknown
         ),
     ),
@@ -117,25 +117,25 @@ DRIVING = (
                 ("leaderFallbackTimeout=times.election_max", "leaderFallbackTimeout=30.0"),
             ),
         ),
-        Scene(test_core.test_leader_that_hears_no_majority_steps_down_within_the_longest_timeout),
+        Scenario(test_core.test_leader_that_hears_no_majority_steps_down_within_the_longest_timeout),
     ),
     Ablation(
         "D9",
         "a leader that hands over takes nothing more",
         (edited(LeaderRequests, "_refusal", ("if self._transfer_target:", "if False:")),),
-        Scene(scenes.leader_that_hands_over_takes_nothing_more),
+        Scenario(scenarios.leader_that_hands_over_takes_nothing_more),
     ),
     Ablation(
         "D9",
         "who takes over has everything",
         (edited(LeaderRequests, "hand_over", ("and progress.match == self._journal.last.index", "")),),
-        Scene(scenes.target_stands_when_it_has_everything_and_not_before),
+        Scenario(scenarios.target_stands_when_it_has_everything_and_not_before),
     ),
     Ablation(
         "D1",
         "the only voter sends nothing of a term that is not on its disk",
         (edited(RaftCore, "step", (" and not self._replica.view.has_new_term", "")),),
-        Scene(scenes.only_voter_sends_nothing_of_a_term_that_is_not_on_its_disk),
+        Scenario(scenarios.only_voter_sends_nothing_of_a_term_that_is_not_on_its_disk),
     ),
     Ablation(
         "D10",
@@ -153,7 +153,7 @@ DRIVING = (
         "O1",
         "the library reads no commands",
         (Change(SyncObjOverrides, "_SyncObj__doApplyCommand", ABSENT),),
-        Scene(
+        Scenario(
             test_tq_durability.test_t6_every_entry_is_delivered_once_whatever_its_content,
             by=TypeError,
         ),
@@ -162,19 +162,19 @@ DRIVING = (
         "O2 Z3",
         "the library loads no dump",
         (Change(SyncObjOverrides, "_SyncObj__loadDumpFile", ABSENT),),
-        Scene(scenes.library_loads_no_dump),
+        Scenario(scenarios.library_loads_no_dump),
     ),
     Ablation(
         "O3",
         "the library does not stand by itself",
         (Change(SyncObjOverrides, "_SyncObj__connectedToAnyone", ABSENT),),
-        Scene(test_tq_replication.test_t2_an_acknowledgement_of_an_earlier_term_commits_nothing),
+        Scenario(test_tq_replication.test_t2_an_acknowledgement_of_an_earlier_term_commits_nothing),
     ),
     Ablation(
         "O4",
         "the library reads no configuration",
         (Change(SyncObjOverrides, "_SyncObj__parseChangeClusterRequest", ABSENT),),
-        Scene(scenes.library_reads_no_configuration),
+        Scenario(scenarios.library_reads_no_configuration),
     ),
     Ablation(
         "O5",
@@ -186,19 +186,19 @@ DRIVING = (
                 ("if self._membership.changed_at > self._applied():", "if False:"),
             ),
         ),
-        Scene(test_tq_elections.test_t3_the_second_change_of_members_waits_for_the_first),
+        Scenario(test_tq_elections.test_t3_the_second_change_of_members_waits_for_the_first),
     ),
     Ablation(
         "O5",
         "two configurations that follow each other share a majority",
         (edited(LeaderRequests, "_check_change", ("if len(added) + len(removed) > 1:", "if False:")),),
-        Scene(scenes.two_voters_do_not_go_at_once),
+        Scenario(scenarios.two_voters_do_not_go_at_once),
     ),
     Ablation(
         "O6",
         "a restart knows the members that the log holds",
         (edited(Replica, "__init__", ("in journal.control_entries():", "in ():")),),
-        Scene(test_tq_elections.test_t19_after_a_restart_the_members_in_the_log_count),
+        Scenario(test_tq_elections.test_t19_after_a_restart_the_members_in_the_log_count),
     ),
     Ablation(
         "O6",
@@ -208,7 +208,7 @@ DRIVING = (
                 Replica, "_rebase", ("self._journal.set_members(pack_configuration(configuration))", "pass")
             ),
         ),
-        Scene(
+        Scenario(
             test_membership.test_configuration_survives_a_restart_of_all_nodes_and_the_trimming_of_its_entry
         ),
     ),
@@ -216,7 +216,7 @@ DRIVING = (
         "O6",
         "a configuration that was cut off counts no more",
         (Change(Membership, "truncated", lambda self, index: False),),
-        Scene(test_membership.test_change_that_yields_to_another_leader_is_undone, {"seed": 0}),
+        Scenario(test_membership.test_change_that_yields_to_another_leader_is_undone, {"seed": 0}),
     ),
     Ablation(
         "O6",
@@ -229,7 +229,7 @@ DRIVING = (
                 ("if not self.has_caught_up(node):", "if False:"),
             ),
         ),
-        Scene(test_membership.test_node_votes_only_after_it_was_an_observer_that_caught_up, by=IndexError),
+        Scenario(test_membership.test_node_votes_only_after_it_was_an_observer_that_caught_up, by=IndexError),
     ),
     Ablation(
         "O7",
@@ -241,7 +241,7 @@ DRIVING = (
                 ("min(count or APPLY_ENTRIES_MAX, APPLY_ENTRIES_MAX)", "10**9"),
             ),
         ),
-        Scene(scenes.one_step_applies_no_more_than_its_share),
+        Scenario(scenarios.one_step_applies_no_more_than_its_share),
     ),
     Ablation(
         "O8",
@@ -253,7 +253,7 @@ DRIVING = (
                 ('"monotonicTime": clock,', '"monotonicTime": lambda: 0.0,'),
             ),
         ),
-        Scene(
+        Scenario(
             test_pysyncobj_adapter.test_nodes_of_one_process_have_their_own_clock_and_leave_the_package_alone
         ),
     ),
@@ -261,13 +261,13 @@ DRIVING = (
         "O1 Z3",
         "pickle, dumps and forks are closed",
         (Change(pysyncobj_adapter, "_refuse", _nothing),),
-        Scene(test_pysyncobj_adapter.test_pickle_is_closed),
+        Scenario(test_pysyncobj_adapter.test_pickle_is_closed),
     ),
     Ablation(
         "O",
         "only the audited library runs",
         (edited(pysyncobj_adapter, "_code", ("if found != expected:", "if False:")),),
-        Scene(test_pysyncobj_adapter.test_changed_source_is_refused),
+        Scenario(test_pysyncobj_adapter.test_changed_source_is_refused),
     ),
     Ablation(
         "ID3",
@@ -282,6 +282,6 @@ DRIVING = (
                 ),
             ),
         ),
-        Scene(test_inbound.test_follower_that_lost_acknowledged_entries_gets_no_more),
+        Scenario(test_inbound.test_follower_that_lost_acknowledged_entries_gets_no_more),
     ),
 )

@@ -8,15 +8,15 @@ from typing import Any
 from rocksdict import DBRecoveryMode, Options
 
 from tests.integration.broker.replication import test_store_snapshots
-from tests.sim.ablations import disk_scenes, scenes
-from tests.sim.ablations.ablation import ABSENT, Ablation, Change, Scene, Seeds, edited
+from tests.sim.ablations import disk_scenarios, scenarios
+from tests.sim.ablations.ablation import ABSENT, Ablation, Change, Scenario, Seeds, edited
 from tests.sim.hardened import ProductionNode
+from tests.sim.memory_journal import MemoryJournal
 from tests.unit.broker.replication import test_core, test_snapshot_transfer
 from tests.unit.sim.reproductions import test_tq_durability, test_tq_replication
 from tq.broker.replication.cluster import snapshots
 from tq.broker.replication.cluster.raft_log import RaftLog
 from tq.broker.replication.journal import cache, records, rocks
-from tq.broker.replication.journal.memory import MemoryJournal
 from tq.broker.replication.journal.rocks import Journal
 from tq.broker.replication.raft.outbox import Outbox
 from tq.broker.replication.raft.pysyncobj_adapter import LogView, SyncObjOverrides
@@ -59,7 +59,7 @@ def _with_default_recovery(*, create: bool) -> Options:
     return options
 
 
-KEEPING = (
+STORAGE = (
     Ablation(
         "J1 D1",
         "answers wait for the sync",
@@ -82,7 +82,7 @@ KEEPING = (
         "J2",
         "all changes of a step are one batch",
         (Change(Journal, "sync", _one_by_one),),
-        Scene(disk_scenes.changes_of_one_step_are_one_batch),
+        Scenario(disk_scenarios.changes_of_one_step_are_one_batch),
     ),
     Ablation(
         "J3",
@@ -94,19 +94,19 @@ KEEPING = (
                 ("leaves_entries < TRAILING_ENTRIES and leaves_bytes < TRAILING_BYTES", "False"),
             ),
         ),
-        Scene(disk_scenes.trimming_leaves_what_a_follower_may_still_need),
+        Scenario(disk_scenarios.trimming_leaves_what_a_follower_may_still_need),
     ),
     Ablation(
         "J4",
         "every entry has a checksum",
         (edited(records, "unpack_entry", ("if zlib.crc32(", "if crc != crc and zlib.crc32(")),),
-        Scene(disk_scenes.entry_with_a_changed_byte_is_damage),
+        Scenario(disk_scenarios.entry_with_a_changed_byte_is_damage),
     ),
     Ablation(
         "J4",
         "every entry names the one before",
         (edited(records, "unpack_entry", ("if previous is not None and", "if False and")),),
-        Scene(disk_scenes.entry_that_does_not_follow_the_one_before_is_damage),
+        Scenario(disk_scenarios.entry_that_does_not_follow_the_one_before_is_damage),
     ),
     Ablation(
         "J4",
@@ -118,7 +118,7 @@ KEEPING = (
                 ("if key != entry_key(last.index + 1):\n            raise", "if False:\n            raise"),
             ),
         ),
-        Scene(disk_scenes.log_with_a_hole_is_damage),
+        Scenario(disk_scenarios.log_with_a_hole_is_damage),
     ),
     Ablation(
         "J5",
@@ -130,7 +130,7 @@ KEEPING = (
                 ("min(self._state.commit_index, self._last.index)", "self._state.commit_index"),
             ),
         ),
-        Scene(disk_scenes.stored_commit_index_ahead_of_the_log_does_not_count),
+        Scenario(disk_scenarios.stored_commit_index_ahead_of_the_log_does_not_count),
     ),
     Ablation(
         "J5",
@@ -142,7 +142,7 @@ KEEPING = (
                 ("min(self._seen.commit_index, self.last.index)", "self._seen.commit_index"),
             ),
         ),
-        Scene(
+        Scenario(
             test_tq_durability.test_t12_a_commit_index_ahead_of_a_cut_log_commits_nothing_of_the_next_leader
         ),
     ),
@@ -150,7 +150,7 @@ KEEPING = (
         "J6",
         "a failed sync ends the process",
         (edited(RaftLog, "_synced", ("if isinstance(result, Exception):", "if False:")),),
-        Scene(disk_scenes.failed_sync_ends_the_process_and_acknowledges_nothing),
+        Scenario(disk_scenarios.failed_sync_ends_the_process_and_acknowledges_nothing),
     ),
     Ablation(
         "J7 J8",
@@ -161,13 +161,13 @@ KEEPING = (
             Change(integrity, "_check_sequence", _accept),
             Change(rocks, "check_sync_point", _accept),
         ),
-        Scene(disk_scenes.bit_flipped_in_the_newest_log_is_refused),
+        Scenario(disk_scenarios.bit_flipped_in_the_newest_log_is_refused),
     ),
     Ablation(
         "J8",
         "the witness knows how far the log was synced",
         (Change(rocks, "check_sync_point", _accept),),
-        Scene(disk_scenes.log_that_ends_sooner_than_it_was_synced_is_damage),
+        Scenario(disk_scenarios.log_that_ends_sooner_than_it_was_synced_is_damage),
     ),
     Ablation(
         "J9",
@@ -182,7 +182,7 @@ KEEPING = (
                 ),
             ),
         ),
-        Scene(scenes.library_sees_entries_as_tuples),
+        Scenario(scenarios.library_sees_entries_as_tuples),
     ),
     Ablation(
         "J10",
@@ -194,13 +194,13 @@ KEEPING = (
                 ("while len(held) > TAIL_ENTRIES_MAX or self._bytes > TAIL_BYTES_MAX:", "while False:"),
             ),
         ),
-        Scene(disk_scenes.journal_holds_no_more_than_its_tail_in_memory),
+        Scenario(disk_scenarios.journal_holds_no_more_than_its_tail_in_memory),
     ),
     Ablation(
         "Z1 O9",
         "the library sends nothing by itself",
         (Change(SyncObjOverrides, "_SyncObj__sendAppendEntries", ABSENT),),
-        Scene(
+        Scenario(
             test_core.test_cluster_elects_a_leader_and_applies_everything_on_every_node_in_order,
             {"size": 3},
             AttributeError,
@@ -214,7 +214,7 @@ KEEPING = (
                 Replicator, "send_all", ("if not is_sent and is_due:", "for _ in range(1 if is_sent else 3):")
             ),
         ),
-        Scene(test_tq_replication.test_t21_follower_gets_only_heartbeats_while_a_snapshot_is_made),
+        Scenario(test_tq_replication.test_t21_follower_gets_only_heartbeats_while_a_snapshot_is_made),
     ),
     Ablation(
         "Z4",
@@ -254,7 +254,7 @@ KEEPING = (
         "Z5",
         "the log is kept behind a snapshot that is on its way",
         (Change(SnapshotSender, "lowest_index", lambda self, behind: None),),
-        Scene(test_snapshot_transfer.test_log_is_not_trimmed_behind_a_snapshot_that_is_on_its_way),
+        Scenario(test_snapshot_transfer.test_log_is_not_trimmed_behind_a_snapshot_that_is_on_its_way),
     ),
     Ablation(
         "Z6 M8",
@@ -266,13 +266,13 @@ KEEPING = (
                 ("if digest.digest() != info.digest or stream.stat().st_size != info.size:", "if False:"),
             ),
         ),
-        Scene(test_store_snapshots.test_stream_with_one_changed_byte_is_never_installed),
+        Scenario(test_store_snapshots.test_stream_with_one_changed_byte_is_never_installed),
     ),
     Ablation(
         "Z2",
         "an installation that was begun is finished",
         (edited(snapshots, "_unpack", ('write_durably(root / "install.json", _pack_info(info))', "pass")),),
-        Scene(
+        Scenario(
             test_store_snapshots.test_crash_within_the_swap_is_finished_by_the_next_start,
             {"crash": "before the swap"},
         ),
@@ -287,7 +287,7 @@ KEEPING = (
                 ('if document["crc32"] != zlib.crc32(repr(fields).encode()):', "if False:"),
             ),
         ),
-        Scene(test_store_snapshots.test_corrupt_note_of_an_installation_is_not_guessed_at),
+        Scenario(test_store_snapshots.test_corrupt_note_of_an_installation_is_not_guessed_at),
     ),
     Ablation(
         "Z6",
@@ -297,6 +297,6 @@ KEEPING = (
                 Replica, "_join", ("if not journal.base.index <= applied <= journal.last.index:", "if False:")
             ),
         ),
-        Scene(test_tq_durability.test_t9_state_and_log_that_do_not_meet_keep_the_node_from_starting),
+        Scenario(test_tq_durability.test_t9_state_and_log_that_do_not_meet_keep_the_node_from_starting),
     ),
 )

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.sim.reproductions.lone import ManualCore, ack, append, chain, chunk
-from tq.broker.replication.journal.memory import MemoryJournal
+from tests.sim.manual_core import ManualCore, ack, append, chain, chunk
+from tests.sim.memory_journal import MemoryJournal
 from tq.broker.replication.raft.leader import PROPOSALS_MAX
 from tq.broker.replication.raft.membership import Configuration
 from tq.broker.replication.raft.messages import (

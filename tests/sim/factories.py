@@ -6,4 +6,4 @@ from tests.sim.consensus import NodeFactory
 from tests.sim.hardened import HARDENED
 from tests.sim.stock import STOCK
 
-MAKES: dict[str, NodeFactory] = {make.name: make for make in (STOCK, HARDENED)}
+FACTORIES: dict[str, NodeFactory] = {factory.name: factory for factory in (STOCK, HARDENED)}
