@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from hashlib import sha256
 from random import Random
 from typing import TypeVar
@@ -90,7 +90,7 @@ class ManualCore:
         others: str,
         *,
         journal: MemoryJournal | None = None,
-        observers: str = "",
+        observers: Sequence[str] = (),
         applied: int = 0,
     ) -> None:
         self.me = me
@@ -111,11 +111,11 @@ class ManualCore:
             times=TIMES,
             applied=applied,
         )
-        for peer in others + observers:
+        for peer in (*others, *observers):
             self.core.connected(peer, 1)
         self.go()
 
-    # ------------------------------------------------------------ what the core tells
+    # ------------------------------------------------------------ callbacks of the core
 
     def send(self, peer: str, message: Message) -> None:
         self.out.append((peer, message))
@@ -129,21 +129,22 @@ class ManualCore:
     def on_role(self, role: str, leader: str, term: int) -> None:
         """Asked for where it matters."""
 
-    # ------------------------------------------------------------ what the hand does
+    # ------------------------------------------------------------ actions of the test
 
-    def go(self) -> None:
-        """Step and sync until the node is idle."""
+    def go(self) -> list[tuple[str, Message]]:
+        """Step and sync until the node is idle. Returns what it sent meanwhile."""
+        start = len(self.out)
         for _ in range(STEPS_MAX):
             if self.core.step():
                 self.journal.sync()
                 self.core.synced()
-            elif self.core.next_due != float("-inf"):
-                return
+            elif self.core.next_due > self.now:
+                return self.out[start:]
         raise AssertionError("the core does not come to rest")
 
-    def hear(self, peer: str, message: Message, *, epoch: int = 1) -> None:
+    def hear(self, peer: str, message: Message, *, epoch: int = 1) -> list[tuple[str, Message]]:
         self.core.receive(peer, epoch, message)
-        self.go()
+        return self.go()
 
     def wait(self, seconds: float) -> None:
         end = self.now + seconds

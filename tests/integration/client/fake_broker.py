@@ -35,13 +35,18 @@ class Fault(Enum):
 
 
 Plan = Fault | TqError
+Script = Callable[[messages.Request], messages.Reply | TqError | None]
 
 
 class FakeBroker:
-    """`with FakeBroker() as broker: Client(broker.address)`."""
+    """`with FakeBroker() as broker: Client(broker.address)`.
 
-    def __init__(self, tls: ssl.SSLContext | None = None) -> None:
+    `script` replaces the built-in replies to everything but Ping. If it returns None, no reply is sent.
+    """
+
+    def __init__(self, tls: ssl.SSLContext | None = None, *, script: Script | None = None) -> None:
         self._tls = tls
+        self._script = script
         self.tasks: dict[bytes, TaskView] = {}
         self.order: list[bytes] = []
         self.requests: list[messages.Request] = []
@@ -181,7 +186,9 @@ class FakeBroker:
 
     # ------------------------------------------------------------ requests
 
-    def answer(self, request: messages.Request, watched: set[bytes]) -> messages.Reply | TqError:
+    def answer(self, request: messages.Request, watched: set[bytes]) -> messages.Reply | TqError | None:
+        if self._script is not None and not isinstance(request, messages.Ping):
+            return self._script(request)
         match request:
             case messages.Submit(tasks):
                 return self._submit(tasks)
@@ -343,7 +350,8 @@ class _Peer(asyncio.Protocol):
         if plan is Fault.CUT_AFTER:
             self.cut()
             return False
-        self._connection.send_reply(request_id, reply)
+        if reply is not None:
+            self._connection.send_reply(request_id, reply)
         return True
 
     def _flush(self) -> None:

@@ -8,13 +8,13 @@ import asyncio
 
 import pytest
 
-from tests.integration.broker.auth.samples import SAMPLES
 from tests.integration.broker.engine.harness import (
     WAIT_SECONDS,
     FakePeer,
     running_engine,
     start_request,
 )
+from tests.support.samples import SAMPLES
 from tq import messages as m
 from tq.broker.stackduck.model.names import QUEUE
 from tq.errors import InvalidStatus, Outcome, TaskNotFound, TqError, Unsupported
@@ -242,7 +242,7 @@ async def features_are_accepted_or_unsupported_as_declared(client):
 
 @contract
 async def every_request_gets_its_reply_type_or_is_rejected(client):
-    for request_type, request in SAMPLES.items():
+    for request_type, (request, *_) in SAMPLES.items():
         if request_type is m.Backup and client.backend.capabilities.backup:
             continue  # would write to the working directory
         future = start_request(client.backend, client, request)  # must not raise

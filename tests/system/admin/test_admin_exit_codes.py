@@ -10,8 +10,8 @@ import threading
 
 import pytest
 
+from tests.integration.client.fake_broker import FakeBroker
 from tests.support.admin import COMMAND_SECONDS_MAX, UNREACHABLE_ADDRESS, Admin
-from tests.system.admin.scripted import scripted_broker
 from tq import messages
 from tq.admin import session
 from tq.admin.main import COMMANDS, main
@@ -72,17 +72,17 @@ def test_unresponsive_brokers_are_skipped() -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as frozen,
         socket.create_server(("127.0.0.1", 0)) as cut_off,
-        scripted_broker(lambda request: messages.Workers(())) as address,
+        FakeBroker(script=lambda request: messages.Workers(())) as broker,
     ):
         silent = [f"127.0.0.1:{each.getsockname()[1]}" for each in (frozen, cut_off)]
-        done = Admin(",".join([*silent, address])).run("workers")
+        done = Admin(",".join([*silent, broker.address])).run("workers")
     assert done.exit_code == 0, done.errors
 
 
 def test_a_submit_without_a_reply_exits_4_and_explains_the_retry() -> None:
     task_id = to_text(new_id())
-    with scripted_broker(lambda request: None) as address:
-        done = Admin(address).run("submit", "--type", "t", "--task-id", task_id, "--timeout", "2")
+    with FakeBroker(script=lambda request: None) as broker:
+        done = Admin(broker.address).run("submit", "--type", "t", "--task-id", task_id, "--timeout", "2")
     assert (done.exit_code, done.out) == (4, "")
     assert f"--task-id {task_id}" in done.errors
 
@@ -94,8 +94,8 @@ def test_ctrl_c_in_the_middle_of_a_change_exits_4() -> None:
         asked.set()
 
     with (
-        scripted_broker(never) as address,
-        Admin(address).start("submit", "--type", "t", stdout=subprocess.PIPE) as process,
+        FakeBroker(script=never) as broker,
+        Admin(broker.address).start("submit", "--type", "t", stdout=subprocess.PIPE) as process,
     ):
         assert asked.wait(COMMAND_SECONDS_MAX)
         process.send_signal(signal.SIGINT)
@@ -111,8 +111,8 @@ def test_ctrl_c_during_a_query_exits_130() -> None:
         asked.set()
 
     with (
-        scripted_broker(never) as address,
-        Admin(address).start("stats", stdout=subprocess.PIPE) as process,
+        FakeBroker(script=never) as broker,
+        Admin(broker.address).start("stats", stdout=subprocess.PIPE) as process,
     ):
         assert asked.wait(COMMAND_SECONDS_MAX)
         process.send_signal(signal.SIGINT)
@@ -130,15 +130,16 @@ def test_ctrl_c_during_a_query_exits_130() -> None:
     ],
 )
 def test_the_exit_code_reflects_the_outcome(error: TqError, code: int) -> None:
-    with scripted_broker(lambda request: error) as address:
-        done = Admin(address).run("pause", "q", "--timeout", "20")
+    with FakeBroker(script=lambda request: error) as broker:
+        done = Admin(broker.address).run("pause", "q", "--timeout", "20")
     assert done.exit_code == code, done.errors
     assert done.out == ""
 
 
 def test_a_key_the_broker_does_not_know_exits_1() -> None:
-    with scripted_broker(lambda request: None, refusal=AuthenticationFailed("who is that?")) as address:
-        done = Admin(address).run("stats", TQ_API_KEY="hunter2")
+    with FakeBroker() as broker:
+        broker.refuse_hello = AuthenticationFailed("who is that?")
+        done = Admin(broker.address).run("stats", TQ_API_KEY="hunter2")
     assert done.exit_code == 1
     assert "who is that?" in done.errors
     assert "hunter2" not in done.errors
@@ -152,9 +153,9 @@ def test_unwritable_output_exits_4_and_says_that_the_request_succeeded(format: s
     task_id = to_text(new_id())
     command = ("submit", "--type", "t", "--task-id", task_id, "--format", format)
     with (
-        scripted_broker(accept) as address,
+        FakeBroker(script=accept) as broker,
         open("/dev/full", "wb") as full,
-        Admin(address).start(*command, stdout=full) as process,
+        Admin(broker.address).start(*command, stdout=full) as process,
     ):
         _, errors = process.communicate(timeout=COMMAND_SECONDS_MAX)
     assert process.returncode == 4, errors
@@ -173,18 +174,18 @@ def test_purge_runs_in_batches_and_reports_progress_on_failure() -> None:
         )
 
     command = ("purge", "--status", "completed", "--older-than", "7d", "--yes")
-    with scripted_broker(answer) as address:
-        assert Admin(address).document(*command)["purged"] == 1007
+    with FakeBroker(script=answer) as broker:
+        assert Admin(broker.address).document(*command)["purged"] == 1007
         steps[:] = [messages.Purged(1000, True), PermissionDenied("no more")]
-        failed = Admin(address).run(*command)
+        failed = Admin(broker.address).run(*command)
     assert failed.exit_code == 1
     assert "1,000 tasks were purged before the failure" in failed.errors
 
 
 def test_health_exits_1_for_a_degraded_broker() -> None:
     health = messages.Health("degraded", True, "n", 0, 0, "strict", ("the disk is slow",))
-    with scripted_broker(lambda request: health) as address:
-        done = Admin(address).run("health")
+    with FakeBroker(script=lambda request: health) as broker:
+        done = Admin(broker.address).run("health")
     assert done.exit_code == 1
     assert "the disk is slow" in done.out
 
@@ -211,19 +212,19 @@ def test_waiting_for_a_leader_prints_a_hint(monkeypatch: pytest.MonkeyPatch) -> 
             return LEADERLESS
         return NotLeader("no leader", retry_after_ms=10 if not was_printed.is_set() else TOO_LATE_MS)
 
-    with scripted_broker(answer) as address:
-        done = Admin(address).run("stats", "--timeout", "30")
+    with FakeBroker(script=answer) as broker:
+        done = Admin(broker.address).run("stats", "--timeout", "30")
     assert done.exit_code == 3
     assert "still waiting; no node is known to lead; n2 is gone" in done.errors
 
 
 def test_status_of_a_cluster_without_a_leader_says_why() -> None:
     cluster = messages.Cluster((messages.Member("n1", "h:1", "follower", 1, 1, 1, is_self=True),), "")
-    with scripted_broker(
-        lambda request: LEADERLESS if isinstance(request, messages.GetHealth) else cluster
-    ) as at:
-        assert "n2 is gone" in Admin(at).run("cluster-status").out
-        assert Admin(at).document("cluster-status")["problems"] == list(LEADERLESS.problems)
+    with FakeBroker(
+        script=lambda request: LEADERLESS if isinstance(request, messages.GetHealth) else cluster
+    ) as broker:
+        assert "n2 is gone" in Admin(broker.address).run("cluster-status").out
+        assert Admin(broker.address).document("cluster-status")["problems"] == list(LEADERLESS.problems)
 
 
 def test_membership_commands_send_their_requests_and_show_the_result() -> None:
@@ -235,15 +236,15 @@ def test_membership_commands_send_their_requests_and_show_the_result() -> None:
         asked.append(request)
         return cluster
 
-    with scripted_broker(answer) as address:
-        done = Admin(address).run("add-node", "n2", "h:2")
+    with FakeBroker(script=answer) as broker:
+        done = Admin(broker.address).run("add-node", "n2", "h:2")
         for command in (
             ("add-node", "n3", "h:3", "--observer"),
             ("remove-node", "n2"),
             ("transfer-leadership",),
             ("transfer-leadership", "n2"),
         ):
-            assert Admin(address).run(*command).exit_code == 0
+            assert Admin(broker.address).run(*command).exit_code == 0
     assert "observer, joining" in done.out
     assert asked == [
         messages.AddNode("n2", "h:2"),

@@ -8,15 +8,12 @@ import pytest
 
 from tests.integration.broker.auth.api_clients import (
     APIS,
-    CALLS,
-    UNARY,
-    WORK_PARTS,
     Recorder,
     RequestType,
     server_parts,
 )
 from tests.integration.broker.auth.keyring import key, keyring
-from tests.integration.broker.auth.samples import SAMPLES
+from tests.support.samples import SAMPLES
 from tq.broker.auth.permissions import PERMISSION_OF, Permission
 from tq.messages import (
     AddNode,
@@ -150,7 +147,7 @@ HOLDERS: dict[str, str | None] = {
 CASES = [
     pytest.param(name, request_type, id=f"{name}-{request_type.__name__}")
     for name, api in APIS.items()
-    for request_type in sorted(REQUEST_TYPES - api.lacks, key=lambda request_type: request_type.__name__)
+    for request_type in sorted(api.offers, key=lambda request_type: request_type.__name__)
 ]
 
 
@@ -163,17 +160,6 @@ def test_rules_match_the_brokers_permission_table() -> None:
 
 def test_every_request_has_a_sample() -> None:
     assert SAMPLES.keys() == REQUEST_TYPES
-
-
-@pytest.mark.parametrize("name", APIS)
-def test_every_request_is_tested_or_listed_as_absent(name: str) -> None:
-    sent = {
-        "tcp": REQUEST_TYPES,
-        "rest": frozenset(CALLS) | {Ping, Watch},
-        "grpc": frozenset(UNARY) | frozenset(WORK_PARTS),
-    }
-
-    assert sent[name] == REQUEST_TYPES - APIS[name].lacks
 
 
 @pytest.mark.parametrize(("name", "request_type"), CASES)

@@ -11,7 +11,7 @@ import pytest
 
 from tests.integration.broker.auth.api_clients import Recorder, server_parts
 from tests.integration.broker.auth.keyring import key, keyring
-from tests.integration.broker.auth.samples import TASK_ID
+from tests.support.samples import TASK_ID
 from tq import ids
 from tq.broker.api.grpc.server import GrpcServer
 from tq.broker.auth.permissions import Permission

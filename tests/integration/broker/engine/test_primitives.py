@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from tests.integration.broker.auth.samples import SAMPLES
 from tests.integration.broker.engine.harness import FakePeer, running_engine
+from tests.support.samples import SAMPLES
 from tq.broker.engine import topics
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.subscriptions import Subscriptions
@@ -22,7 +22,7 @@ async def test_every_request_waits_for_cluster_version_2():
     async with running_engine(settings=EngineSettings(max_cluster_version=1)) as engine:
         for kind in (KvPut, KvGet, KvDelete, KvWatch, KvUnwatch, Publish, Subscribe, Unsubscribe):
             with pytest.raises(Unsupported, match=f"{kind.__name__} needs cluster version 2"):
-                await engine.call(SAMPLES[kind])
+                await engine.call(SAMPLES[kind].request)
         assert list(engine.store.scan(KV_TABLE)) == []
 
 

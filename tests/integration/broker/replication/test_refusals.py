@@ -70,7 +70,7 @@ def test_refused_empty_node_abstains_until_it_receives_entries() -> None:
     node = SingleCore()
     node.hear("b", Refusal(0, "a connected with another data directory than before"))
     node.now += 100
-    assert node.turn() == []
+    assert node.go() == []
     assert node.hear("c", PreVoteRequest(1, 5, 9, 1)) == [("c", PreVote(0, 5, is_granted=False))]
     assert node.hear("c", VoteRequest(2, 9, 1, is_transfer=False)) == []
     node.append(0, ONES, term=1)

@@ -8,8 +8,8 @@ from uuid import UUID
 
 import pytest
 
-from tests.integration.broker.auth.samples import SAMPLES
 from tests.integration.telemetry.test_tracing import PARENT
+from tests.support.samples import SAMPLES
 from tests.system.broker.stackduck import rust
 from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, until
 from tq.broker.stackduck.backend import dispatcher
@@ -302,7 +302,7 @@ async def test_what_has_no_place_in_the_stores_is_unsupported(
         with pytest.raises(Unsupported, match="UpdateTask"):
             await broker.ask(UpdateTask(spec.task_id, 200))
         workflows = (SubmitWorkflow, GetWorkflow, SaveStep, AwaitStep, LoadSteps, ListSteps, Signal)
-        for request in (SAMPLES[kind] for kind in (KvPut, Subscribe, ListSchedules, *workflows)):
+        for request in (SAMPLES[kind].request for kind in (KvPut, Subscribe, ListSchedules, *workflows)):
             with pytest.raises(Unsupported, match=type(request).__name__):
                 await broker.ask(request)
         assert not broker.backend.capabilities.dependencies

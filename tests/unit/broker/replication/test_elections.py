@@ -79,7 +79,7 @@ def test_voting_discards_earlier_pre_votes() -> None:
         "it is not to be woken for a round that is over"
     )
     node.now = node.core.next_due
-    assert asked(node.turn()) == ["b", "c"]
+    assert asked(node.go()) == ["b", "c"]
 
 
 def test_answer_to_the_first_question_of_a_round_counts_after_the_second_was_asked() -> None:
@@ -87,7 +87,7 @@ def test_answer_to_the_first_question_of_a_round_counts_after_the_second_was_ask
     node = SingleCore(ONES)
     question = node.ask()
     node.now = node.core.next_due
-    assert asked(node.turn()) == ["b", "c"]
+    assert asked(node.go()) == ["b", "c"]
 
     sent = node.hear("b", PreVote(1, question.round, True))
 

@@ -92,7 +92,7 @@ def test_two_leaders_of_one_term_stop_the_node() -> None:
     with pytest.raises(BrokenCluster, match="both lead"):
         node.hear("c", LeaderHeartbeat(2, 1, 0))
     node = SingleCore(ONES)
-    term = node.lead()
+    term = node.win_election()
     with pytest.raises(BrokenCluster, match="both lead"):
         node.hear("c", LeaderHeartbeat(term, 1, 0))
 
@@ -122,11 +122,11 @@ def test_older_term_is_rejected_and_changes_nothing() -> None:
 def test_answer_from_another_term_or_connection_commits_nothing() -> None:
     """Reproduction t2."""
     node = SingleCore(ONES)
-    term = node.lead()
+    term = node.win_election()
     before = node.core.status.commit_index
     node.hear("b", Ack(term - 1, 1, 7, is_match=True, is_reject=False))
     node.core.connected("b", 10)
-    node.hear("b", Ack(term, 1, 7, is_match=True, is_reject=False), epoch=0)
+    node.hear("b", Ack(term, 1, 7, is_match=True, is_reject=False), epoch=1)
     node.hear("watcher", Ack(term, 1, 7, is_match=True, is_reject=False))
     assert node.core.status.commit_index == before
     node.hear("b", Ack(term, 1, 7, is_match=True, is_reject=False), epoch=10)
@@ -153,7 +153,7 @@ def test_higher_term_in_any_answer_makes_a_leader_step_down() -> None:
     """The library ignored it and led on for half a minute (reproduction t18)."""
     for message in (Ack(99, 1, 1, False, False), TermNotice(99)):
         node = SingleCore(ONES)
-        node.lead()
+        node.win_election()
         node.hear("b", message)
         assert (node.core.status.role, node.core.status.term) == ("follower", 99)
         assert node.journal.durable_vote == (99, "")
@@ -175,7 +175,7 @@ def test_candidate_that_does_not_vote_by_an_older_configuration_is_voted_for_whe
     """The leader made it a voter and died; of the two that are left, one has not read that yet."""
     node = SingleCore(ONES)
     node.core.connected("newcomer", 3)
-    epoch = {"watcher": 2, "newcomer": 3}[candidate]
+    epoch = {"watcher": 1, "newcomer": 3}[candidate]
     asked = PreVoteRequest(1, 5, 6, 1)
     assert node.hear(candidate, asked, epoch=epoch) == [(candidate, PreVote(1, 5, True))]
     assert node.hear(candidate, VoteRequest(2, 6, 1, False), epoch=epoch) == [(candidate, Vote(2))]
@@ -263,11 +263,11 @@ def test_what_a_disk_acknowledged_does_not_count_once_the_log_names_another() ->
     """Its answers were under way when the leader took the node in under its new disk."""
     node = SingleCore(ONES)
     node.core.connected("b", 10, PeerIdentity("b's first/1"))
-    node.turn()
-    term = node.lead(epoch=10)
+    node.go()
+    term = node.win_election(epoch=10)
     node.hear("c", Ack(term, 1, 7, is_match=True, is_reject=False))
     node.core.change_members(B_ANEW, lambda _: None)
-    node.turn()
+    node.go()
     node.hear("b", Ack(term, 1, 8, is_match=True, is_reject=False), epoch=10)
     assert node.core.status.match["b"] == 0
     node.core.connected("b", 11, PeerIdentity("b's second/1", is_familiar=False))
@@ -285,19 +285,19 @@ def test_vote_request_is_not_heard_while_a_leader_is_unless_that_leader_hands_ov
 
 def test_follower_that_lost_acknowledged_entries_gets_no_more() -> None:
     node = SingleCore(ONES)
-    term = node.lead()
+    term = node.win_election()
     node.hear("b", Ack(term, 1, 7, is_match=True, is_reject=False))
     node.core.propose(b"more", lambda _: None)
-    node.turn()
+    node.go()
     sent = node.hear("b", Ack(term, 10**6, 3, is_match=False, is_reject=True))
     node.now += 3 * TIMES.heartbeat
-    sent += node.turn()
+    sent += node.go()
     assert not any(peer == "b" and isinstance(message, Append) for peer, message in sent)
     assert node.core.status.match["b"] == 6
 
 
 def test_answer_that_claims_more_than_the_log_holds_stops_the_node() -> None:
     node = SingleCore(ONES)
-    term = node.lead()
+    term = node.win_election()
     with pytest.raises(AssertionError, match="claims entry"):
         node.hear("b", Ack(term, 1, 50, is_match=True, is_reject=False))

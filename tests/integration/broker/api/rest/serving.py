@@ -12,6 +12,7 @@ from pathlib import Path
 import httpx
 
 from tests.integration.broker.api.serving import WAIT_S, ProtocolClient
+from tests.support.samples import SAMPLES
 from tests.support.waiting import async_wait_until
 from tq.broker.admission.limits import Admission, Limits
 from tq.broker.api.rest.app import RestContext
@@ -27,79 +28,17 @@ from tq.broker.node import Node
 from tq.broker.service import Service
 from tq.clock import SystemClock
 from tq.config import load_broker
-from tq.errors import ScheduleNotFound, TqError
+from tq.errors import TqError
 from tq.ids import new_id
 from tq.messages import (
-    AddNode,
-    Cancel,
-    CancelMany,
-    Changed,
-    Cluster,
-    DeadLetters,
-    DeleteSchedule,
     Deliver,
     Done,
-    Drained,
-    DrainWorker,
-    Failures,
-    ForgetMany,
-    GetCluster,
-    GetHealth,
-    GetSeries,
-    GetStats,
-    GetTask,
-    GetTimings,
-    GetWorkflow,
-    GroupDeadLetters,
-    Health,
-    Import,
-    Latency,
-    ListFailures,
-    ListLimits,
-    ListQueues,
-    ListSchedules,
-    ListSteps,
-    ListTasks,
-    ListWorkers,
-    PauseQueue,
-    PauseSchedule,
-    Ping,
-    Purge,
-    Purged,
-    Queues,
     Register,
     Registered,
-    RemoveNode,
     Reply,
     Request,
-    ResumeQueue,
-    Retry,
-    RetryMany,
-    ScheduleDeleted,
-    SchedulePage,
-    SearchPage,
-    SearchTasks,
-    Series,
-    SetLimit,
     Settle,
     SettleItem,
-    Signal,
-    Stats,
-    StepPage,
-    Submit,
-    Submitted,
-    SubmitWorkflow,
-    TaskPage,
-    TaskRef,
-    Timings,
-    TransferLeadership,
-    TriggerSchedule,
-    UpdateTask,
-    Watch,
-    Watching,
-    Workers,
-    WorkflowTree,
-    flow,
 )
 from tq.protocol.events import Welcomed
 
@@ -175,7 +114,9 @@ class ScriptedBackend:
     depth = 0
 
     def __init__(self) -> None:
-        self.replies: dict[type[Request], Reply | TqError] = dict(DEFAULT_REPLIES)
+        self.replies: dict[type[Request], Reply | TqError] = {
+            cls: sample.reply for cls, sample in SAMPLES.items() if sample.reply is not None
+        }
         self.held: list[tuple[Peer, ReplyCallback]] = []
         self.hold = False
         self.seen: list[Request] = []
@@ -204,52 +145,6 @@ class ScriptedBackend:
         held, self.held, self.hold = self.held, [], False
         for _, answer in held:
             answer(Done())
-
-
-REF = TaskRef(bytes(16), 3)
-STATS = Stats(*[0] * 17, queues=())
-SERIES = Series(60_000, 60_000, *[(-1,)] * 6, Latency(300_000))
-DEFAULT_REPLIES: dict[type[Request], Reply | TqError] = {
-    Submit: Submitted(1_700_000_000_000, bytes([3])),
-    GetTask: REF,  # replaced by tests that look
-    Watch: Watching(),
-    ListSchedules: SchedulePage((), 0),
-    PauseSchedule: ScheduleNotFound(),
-    TriggerSchedule: REF,
-    SubmitWorkflow: REF,
-    GetWorkflow: WorkflowTree(()),
-    ListSteps: StepPage((), 0),
-    Signal: REF,
-    DeleteSchedule: ScheduleDeleted(existed=False),
-    Cancel: REF,
-    Retry: REF,
-    UpdateTask: REF,
-    ListTasks: TaskPage((), 0, 100, 0, 0),
-    Purge: Purged(0, False),
-    PauseQueue: Done(),
-    ResumeQueue: Done(),
-    ListLimits: flow.Limits((), (), 0),
-    SetLimit: Done(),
-    GetStats: STATS,
-    ListWorkers: Workers(()),
-    GetCluster: Cluster((), ""),
-    AddNode: Cluster((), ""),
-    RemoveNode: Cluster((), ""),
-    TransferLeadership: Cluster((), ""),
-    GetHealth: Health("healthy", True, "node1", 0, 0, "strict"),
-    Ping: Done(),
-    DrainWorker: Drained(()),
-    GetSeries: SERIES,
-    ListQueues: Queues(()),
-    ListFailures: Failures(()),
-    SearchTasks: SearchPage((), 0, 0),
-    GetTimings: Timings((), 0),
-    GroupDeadLetters: DeadLetters((), 0, 0),
-    CancelMany: Changed(0, 0, 0),
-    RetryMany: Changed(0, 0, 0),
-    ForgetMany: Changed(0, 0, 0),
-    Import: Changed(0, 0, 0),
-}
 
 
 @dataclass

@@ -10,6 +10,7 @@ import pytest
 import uvloop
 
 from tests.integration.broker.api.rest.serving import scripted
+from tests.support.samples import SAMPLES
 
 
 @pytest.fixture(scope="module")
@@ -90,3 +91,11 @@ def test_validators_still_enforce_cross_field_rules(document, model, valid, inva
 
     assert is_valid(document, schema, valid)
     assert not is_valid(document, schema, invalid)
+
+
+def test_every_request_that_a_route_sends_has_a_rest_sample(document):
+    routed = {
+        operation.get("x-tq-verb") for path in document["paths"].values() for operation in path.values()
+    }
+
+    assert routed - {cls.__name__ for cls, sample in SAMPLES.items() if sample.rest} <= {None}
