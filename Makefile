@@ -185,6 +185,7 @@ duckfaults: setup servers  ## StackDuck: kill and pause Redis, PostgreSQL and th
 	@$(BIN)/python -m tests.system.broker.stackduck --rounds $(ROUNDS)
 
 sim: setup  ## simulate SEEDS (100) fault schedules, starting at seed FIRST (1); SHORT=1 for short ones
+	@$(PYTEST_SERIAL) tests/sim/pysyncobj_defects </dev/null
 	@$(BIN)/python -m tests.sim --seeds $(SEEDS) --first $(FIRST) --processes $(JOBS) $(if $(SHORT),--short)
 
 chaos: setup tracers  ## inject faults into NODES (3) real brokers for MINUTES (5) and verify what they acknowledged

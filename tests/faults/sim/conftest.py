@@ -1,15 +1,1 @@
-"""Cleanup for simulator tests."""
-
-from __future__ import annotations
-
-from asyncio.events import _set_running_loop
-from collections.abc import Iterator
-
-import pytest
-
-
-@pytest.fixture(autouse=True)
-def _no_virtual_loop_is_left() -> Iterator[None]:
-    """A virtual loop stays registered as running, which would make the next asyncio.run fail."""
-    yield
-    _set_running_loop(None)
+from tests.sim.conftest import unregister_virtual_loop  # noqa: F401  an autouse fixture

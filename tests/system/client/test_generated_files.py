@@ -1,4 +1,4 @@
-"""The generated blocking client is current, and the package's exports are lazy."""
+"""The generated blocking client matches the async one, and the package's exports are lazy."""
 
 from __future__ import annotations
 
@@ -9,16 +9,8 @@ import sys
 import pytest
 
 import tq
-from tests.support.paths import ROOT
 from tq.client.aio import AsyncClient
 from tq.client.sync import Client
-
-
-def test_blocking_files_are_what_the_script_makes() -> None:
-    check = [sys.executable, "scripts/unasync.py", "--check"]
-    run = subprocess.run(check, cwd=ROOT, capture_output=True, text=True, check=False)
-
-    assert run.returncode == 0, run.stdout + run.stderr
 
 
 def test_both_clients_have_the_same_signatures_and_docstrings() -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from pysyncobj.journal import FileJournal
 
-from tests.unit.sim.reproductions.bare import NO_OP, Bare, append, bare_library, command
+from tests.sim.pysyncobj_defects.bare import NO_OP, Bare, append, bare_library, command
 
 # The library opens its journal's files and does not close all of them.
 pytestmark = [

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pickle
 from typing import Any
 
-from tests.unit.sim.reproductions.bare import (
+from tests.sim.pysyncobj_defects.bare import (
     VERSION,
     Bare,
     ack,

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from pysyncobj.node import Node
 
-from tests.unit.sim.reproductions.bare import MEMBERSHIP, NO_OP, Bare, ack, append, bare_library, vote
+from tests.sim.pysyncobj_defects.bare import MEMBERSHIP, NO_OP, Bare, ack, append, bare_library, vote
 
 # The library opens its journal's files and does not close all of them.
 pytestmark = [

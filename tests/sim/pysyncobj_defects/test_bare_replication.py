@@ -6,7 +6,7 @@ from typing import Any
 
 from pysyncobj.node import Node
 
-from tests.unit.sim.reproductions.bare import (
+from tests.sim.pysyncobj_defects.bare import (
     NO_OP,
     Bare,
     ack,

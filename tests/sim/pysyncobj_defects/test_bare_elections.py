@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pysyncobj.node import Node
 
-from tests.unit.sim.reproductions.bare import append, bare_library, command, vote
+from tests.sim.pysyncobj_defects.bare import append, bare_library, command, vote
 
 
 def test_t14_one_voter_who_answers_twice_elects() -> None:
