@@ -164,6 +164,7 @@ class RabbitServer(Server):
         return f"tq{self.port}@localhost"
 
     def stop(self) -> None:
+        self.kill()  # a clean shutdown takes seconds, for data that is about to be deleted
         super().stop()
         self._resources.close()
 

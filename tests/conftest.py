@@ -11,7 +11,12 @@ from hypothesis import HealthCheck, settings
 
 import tq.broker.api.grpc  # noqa: F401  sets variables that grpc reads when it is first imported
 
-pytest_plugins = ["tests.support.async_tests", "tests.support.durations", "tests.support.watchdog"]
+pytest_plugins = [
+    "tests.support.async_tests",
+    "tests.support.durations",
+    "tests.support.scheduling",
+    "tests.support.watchdog",
+]
 collect_ignore = ["interop", "sim"]  # these run only when named, as by `make interop` and `make sim`
 
 # No deadlines, because test machines are shared. `--hypothesis-profile random` draws new examples.

@@ -25,6 +25,12 @@ class SmallMessageServer(RabbitServer):
         return env
 
 
+@pytest.fixture(scope="module")
+def small_url():
+    with SmallMessageServer() as server:
+        yield server.url
+
+
 async def add_job(deployment: Deployment, amqp_url: str, timeout_s: float) -> None:
     async with AsyncQueue(deployment.name, deployment.redis_url, amqp_url, timeout=timeout_s) as queue:
         await queue.add("work", 1)
@@ -42,28 +48,29 @@ async def test_a_virtual_host_that_is_not_there_is_named(deployment: Deployment)
 
 async def test_a_job_that_is_too_large_for_rabbitmq_is_refused_and_those_beside_it_are_added(
     deployment: Deployment,
+    small_url: str,
 ) -> None:
-    with SmallMessageServer() as server:
-        async with AsyncQueue(deployment.name, deployment.redis_url, server.url, timeout=3_600) as queue:
-            large, *others = await asyncio.gather(
-                queue.add("work", "x" * 10_000),
-                *(queue.add("work", number) for number in range(5)),
-                return_exceptions=True,
-            )
-            assert isinstance(large, BadRequest) and "max_message_size" in large.text
-            assert all(isinstance(other, str) for other in others)
+    async with AsyncQueue(deployment.name, deployment.redis_url, small_url, timeout=3_600) as queue:
+        large, *others = await asyncio.gather(
+            queue.add("work", "x" * 10_000),
+            *(queue.add("work", number) for number in range(5)),
+            return_exceptions=True,
+        )
+        assert isinstance(large, BadRequest) and "max_message_size" in large.text
+        assert all(isinstance(other, str) for other in others)
 
 
-async def test_a_job_that_its_error_makes_too_large_for_rabbitmq_has_failed(deployment: Deployment) -> None:
-    with SmallMessageServer() as server:
-        async with AsyncQueue(deployment.name, deployment.redis_url, server.url) as queue:
-            job_id = await queue.add("work", "x" * 4_600)
+async def test_a_job_that_its_error_makes_too_large_for_rabbitmq_has_failed(
+    deployment: Deployment, small_url: str
+) -> None:
+    async with AsyncQueue(deployment.name, deployment.redis_url, small_url) as queue:
+        job_id = await queue.add("work", "x" * 4_600)
 
-            async def work(_: object) -> None:
-                raise ValueError("y" * 3_000)
+        async def work(_: object) -> None:
+            raise ValueError("y" * 3_000)
 
-            async with serving(queue, WorkerOptions(grace=0), work=work):
-                await ended(queue, job_id, JobStatus.FAILED)
+        async with serving(queue, WorkerOptions(grace=0), work=work):
+            await ended(queue, job_id, JobStatus.FAILED)
 
 
 class PollCountingStorage(RedisStorage):
@@ -79,58 +86,56 @@ class PollCountingStorage(RedisStorage):
 
 
 async def test_a_job_that_is_too_large_to_be_queued_again_does_not_keep_the_others_from_it(
-    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
+    deployment: Deployment, small_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deployment_worker, "CHECK_SECONDS", 0.05)
 
-    with SmallMessageServer() as server:
-        storage = PollCountingStorage(deployment.redis_url)
-        async with (
-            deployment.queue() as before,
-            AsyncQueue(deployment.name, "", server.url, storage=storage) as queue,
-        ):
-            options = JobOptions(timeout="1m")
-            ids = await before.add_many("work", range(20), options)
-            large = await before.add("work", "x" * 10_000, options)
+    storage = PollCountingStorage(deployment.redis_url)
+    async with (
+        deployment.queue() as before,
+        AsyncQueue(deployment.name, "", small_url, storage=storage) as queue,
+    ):
+        options = JobOptions(timeout="1m")
+        ids = await before.add_many("work", range(20), options)
+        large = await before.add("work", "x" * 10_000, options)
 
-            async def work(_: object) -> None: ...
+        async def work(_: object) -> None: ...
 
-            async with serving(queue, work=work) as worker:
-                for job_id in ids:
-                    await ended(queue, job_id)
-                while not storage.looks.locked():
-                    await storage.looks.acquire()
-                for _ in range(5):
-                    await storage.looks.acquire()
-                await ended(queue, await queue.add("work", 0, JobOptions(priority="low")))
-            assert worker.get_metrics().duplicates == 0
-            assert await queue.get_job_status(large) is JobStatus.PENDING
+        async with serving(queue, work=work) as worker:
+            for job_id in ids:
+                await ended(queue, job_id)
+            while not storage.looks.locked():
+                await storage.looks.acquire()
+            for _ in range(5):
+                await storage.looks.acquire()
+            await ended(queue, await queue.add("work", 0, JobOptions(priority="low")))
+        assert worker.get_metrics().duplicates == 0
+        assert await queue.get_job_status(large) is JobStatus.PENDING
 
 
 async def test_an_overdue_job_that_is_too_large_to_be_queued_again_does_not_end_the_worker(
-    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
+    deployment: Deployment, small_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deployment_worker, "CHECK_SECONDS", 0.05)
 
-    with SmallMessageServer() as server:
-        storage = PollCountingStorage(deployment.redis_url)
-        async with (
-            deployment.queue() as before,
-            AsyncQueue(deployment.name, "", server.url, storage=storage) as queue,
-            deployment.stores() as (redis, _),
-        ):
-            large = await before.add("work", "x" * 10_000, JobOptions(delay="1h"))
-            late = await before.add("work", 1, JobOptions(delay="1h"))
-            await redis.zadd(f"tq:rustq:due:{deployment.name}", {large: 1, late: 2})
+    storage = PollCountingStorage(deployment.redis_url)
+    async with (
+        deployment.queue() as before,
+        AsyncQueue(deployment.name, "", small_url, storage=storage) as queue,
+        deployment.stores() as (redis, _),
+    ):
+        large = await before.add("work", "x" * 10_000, JobOptions(delay="1h"))
+        late = await before.add("work", 1, JobOptions(delay="1h"))
+        await redis.zadd(f"tq:rustq:due:{deployment.name}", {large: 1, late: 2})
 
-            async def work(_: object) -> None: ...
+        async def work(_: object) -> None: ...
 
-            async with serving(queue, work=work):
-                await ended(queue, late)
-                for _ in range(3):
-                    await storage.looks.acquire()
-                await ended(queue, await queue.add("work", 2))
-            assert await queue.get_job_status(large) is JobStatus.PENDING
+        async with serving(queue, work=work):
+            await ended(queue, late)
+            for _ in range(3):
+                await storage.looks.acquire()
+            await ended(queue, await queue.add("work", 2))
+        assert await queue.get_job_status(large) is JobStatus.PENDING
 
 
 async def test_a_message_that_cannot_be_put_off_is_read_again(
