@@ -36,24 +36,31 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 COVERAGE_VARIABLE = "COVERAGE_PROCESS_START"
 COVERAGE_CONFIG = os.environ.get(COVERAGE_VARIABLE)
+MEASURED_CHILDREN = ("tests/system/integrations/celery/", "tests/system/integrations/django/")
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item):
-    """Measure child processes only for integrations, whose frameworks need processes of their own.
+    """Measure child processes only for Celery and Django, which need processes of their own.
 
     Coverage multiplies a broker's start-up time, and in-process tests meet the gates for the rest of tq.
     """
-    if COVERAGE_CONFIG and "/integrations/" in item.nodeid:
+    if COVERAGE_CONFIG and item.nodeid.startswith(MEASURED_CHILDREN):
         os.environ[COVERAGE_VARIABLE] = COVERAGE_CONFIG
     else:
         os.environ.pop(COVERAGE_VARIABLE, None)
 
 
-def pytest_collection_finish():
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
     """Exempt the imported suite from garbage collection, which every in-process broker runs at start-up."""
-    gc.collect()
-    gc.freeze()
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.fixture(autouse=True)

@@ -1,5 +1,7 @@
 """Flow control through the Python API, on the virtual clock."""
 
+import asyncio
+
 import pytest
 
 from tq import App, BadRequest, Concurrency, Debounce, Rate, Task
@@ -40,7 +42,7 @@ def test_tenants_take_turns(app, tq_app):
     assert drained(tq_app) == [("a",), ("b",), ("a",), ("a",)]
 
 
-async def test_debounce_runs_once_with_the_latest_arguments(app, tq_app):
+def test_debounce_runs_once_with_the_latest_arguments(app, tq_app):
     @app.task(debounce=Debounce("2s", key="{doc_id}", max_wait="1m"))
     def reindex(doc_id: int, revision: int) -> int:
         return revision
@@ -48,9 +50,12 @@ async def test_debounce_runs_once_with_the_latest_arguments(app, tq_app):
     first = reindex.send(1, 1)
     tq_app.advance("1s")
 
-    handle = await reindex.asend(1, 2)
-    await tq_app.async_client_of(app).close()
-    second = handle
+    async def send_again():
+        handle = await reindex.asend(1, 2)
+        await tq_app.async_client_of(app).close()
+        return handle
+
+    second = asyncio.run(send_again())
     tq_app.advance("1.5s")
 
     assert first.id == second.id

@@ -17,3 +17,8 @@ class ServerScheduling(LoadFileScheduling):
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config, log):
     return ServerScheduling(config, log) if config.getoption("dist") == "loadfile" else None
+
+
+def pytest_collection_modifyitems(items):
+    """Start those directories first, so that none of them runs alone at the end."""
+    items.sort(key=lambda item: not item.nodeid.startswith(SHARED_SERVERS))

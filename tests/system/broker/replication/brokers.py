@@ -22,7 +22,7 @@ class Brokers:
     """Starts the nodes in `first`; the other `names` can join later.
 
     settings: extra YAML for every node. line: maps a Raft port to the port that peers dial, such as a
-    proxy's.
+    proxy's. grpc: also serve gRPC, which slows every start.
     """
 
     def __init__(
@@ -36,12 +36,14 @@ class Brokers:
         as_list: bool = False,
         line: Callable[[int], int] = lambda port: port,
         commands: dict[str, Sequence[str]] | None = None,
+        grpc: bool = False,
     ) -> None:
         self._directory = directory
         self._stack = stack
         self.commands = commands or {}
         """Programs to run instead of tq-broker, by node."""
         self._first = first
+        self._grpc_port = 0 if grpc else "null"
         self._settings = settings
         self._as_list = as_list
         # Nodes name each other's ports before they start, and come back to their own.
@@ -84,7 +86,7 @@ class Brokers:
             f"raft: {{enabled: true, node_id: {name}, bind: '127.0.0.1:{self._raft[name]}', "
             f"advertise: '{self.raft(name)}', join: {str(join).lower()}, "
             f"peers: {peers}, secret: {SECRET}}}\n"
-            f"api: {{rest_port: 0, grpc_port: 0}}\n{self._settings}"
+            f"api: {{rest_port: 0, grpc_port: {self._grpc_port}}}\n{self._settings}"
         )
         command = [*self.commands.get(name, [program("tq-broker")]), "--config", str(home / "tq.yaml")]
         broker = self._stack.enter_context(Process(command, log_path=home / "log"))

@@ -26,7 +26,7 @@ TASK = {"task_type": "echo", "payload": "aGk=", "queue": "nobody"}
 @pytest.fixture(scope="module")
 def brokers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Brokers]:
     with ExitStack() as stack:
-        cluster = Brokers(tmp_path_factory.mktemp("cluster"), stack)
+        cluster = Brokers(tmp_path_factory.mktemp("cluster"), stack, grpc=True)
         cluster.leader()
         yield cluster
 

@@ -19,7 +19,7 @@ SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.Health
 @pytest.fixture(scope="module")
 def running(tmp_path_factory):
     with ExitStack() as stack:
-        yield Brokers(tmp_path_factory.mktemp("health"), stack)
+        yield Brokers(tmp_path_factory.mktemp("health"), stack, grpc=True)
 
 
 @pytest.fixture

@@ -56,7 +56,7 @@ class Holder:
 @pytest.mark.parametrize("change", ["transfer", "kill"])
 def test_jobs_and_streams_live_through_a_change_of_leader(tmp_path: Path, change: str) -> None:
     with ExitStack() as stack:
-        brokers = Brokers(tmp_path, stack)
+        brokers = Brokers(tmp_path, stack, grpc=True)
         leader, followers = brokers.leader(), brokers.followers()
         holders = [
             Holder(stack.enter_context(grpc.insecure_channel(brokers.api_address(name, "grpc"))), name)
@@ -89,7 +89,7 @@ def test_jobs_and_streams_live_through_a_change_of_leader(tmp_path: Path, change
 
 def test_job_is_ended_at_any_node(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        brokers = Brokers(tmp_path, stack)
+        brokers = Brokers(tmp_path, stack, grpc=True)
         brokers.leader()
         holders = [
             Holder(stack.enter_context(grpc.insecure_channel(brokers.api_address(name, "grpc"))), name)
