@@ -161,7 +161,7 @@ MESSAGES = (
         "M4",
         "a conflict is answered with the first entry of its term",
         (edited(MessageHandler, "_mismatch", ("while previous - 1 > commit and", "while False and")),),
-        Scenario(test_inbound.test_conflict_is_current_replyed_with_the_first_entry_of_its_term_in_one_round),
+        Scenario(test_inbound.test_conflict_is_answered_with_the_first_entry_of_its_term_in_one_round),
     ),
     Ablation(
         "M4",
