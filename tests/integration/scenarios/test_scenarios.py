@@ -77,12 +77,12 @@ async def started(directory: Path) -> AsyncIterator[dict[str, str]]:
 
     node = Node(load_broker(str(file), {}, flags), SystemClock(), Fatal(die), tls=None)
     addresses = await node.start()
-    hurry = asyncio.Event()
-    hurry.set()
+    force_stop = asyncio.Event()
+    force_stop.set()
     try:
         yield addresses
     finally:
-        await node.stop(hurry)
+        await node.stop(force_stop)
 
 
 class Worker:

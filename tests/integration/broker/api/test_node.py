@@ -101,10 +101,10 @@ async def test_forced_stop_does_not_wait_for_requests(tmp_path: Path) -> None:
     broker = node(config(tmp_path))
     client = await dial(await broker.start())
     waiting = client.send(GetTask(new_id(), wait_ms=60_000))
-    hurry = asyncio.Event()
-    hurry.set()
+    force_stop = asyncio.Event()
+    force_stop.set()
 
-    await broker.stop(hurry)
+    await broker.stop(force_stop)
 
     assert waiting
     await client.hang_up()
