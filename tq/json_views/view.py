@@ -118,7 +118,7 @@ def _field_schema(field: Field) -> Document:
 def _compile(name: str, fields: tuple[Field, ...]) -> Callable[[Any], Document]:
     """Generate a function that builds the object in one expression, as `dataclasses` generates methods.
 
-    A loop over the fields would be much slower, and a page of tasks has thousands of them.
+    A loop would add work for every field, and a page of tasks has thousands of them.
     """
     functions: dict[str, Any] = {}
 

@@ -93,6 +93,10 @@ def submit_latest(site: Site) -> str:
     newsletter = shop.send_email.options(queue="newsletter")
     newsletter.send_many([(f"reader{n}@example.org", n) for n in range(40)])
     shop.resize_photo.send_many([(f"products/{n}.jpg", 1280) for n in range(4_000, 4_120)])
+    for order in range(47_111, 47_115):
+        shop.charge_card.send(order, "EUR")
+        shop.send_email.send(f"customer{order % 977}@example.org", order)
+        shop.resize_photo.send(f"reviews/{order}.jpg", 640)
     site.wait_for_status("dead_letter", failed.id)
     eventually(lambda: all(worker.memory_bytes for worker in site.client.workers()), "no heartbeats")
     return failed.id

@@ -1,7 +1,7 @@
 """A web shop's tasks and an hour of its traffic, which give the screenshots their history.
 
-The tasks really run, but TIME_SCALE times faster than in the story, and so does the broker's clock until it
-reaches the present. `python -m tests.system.broker.api.dashboard.shop PRESENT_MS FLAGS...` runs that broker.
+The tasks really run. To fit the hour into minutes, they and the broker's clock run TIME_SCALE times fast.
+`python -m tests.system.broker.api.dashboard.shop PRESENT_MS FLAGS...` runs such a broker.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ HISTORY_S = MINUTES * 60 / TIME_SCALE
 """The real time that the hour takes."""
 SCALE_VARIABLE = "SHOP_TIME_SCALE"
 MAIL_OUTAGE = range(34, 39)
-PHOTO_IMPORTS = {9: 600, 44: 850}
+PHOTO_IMPORTS = dict.fromkeys((7, 8, 9, 43, 44, 45, 46), 240)
 """minute -> photos"""
 SALE = range(21, 28)
 
