@@ -1,4 +1,4 @@
-"""One Redis and PostgreSQL per test process. Each test gets its own database and an empty Redis."""
+"""One Redis and PostgreSQL per test process. Each test gets an empty database and an empty Redis."""
 
 from __future__ import annotations
 

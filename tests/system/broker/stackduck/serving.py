@@ -32,6 +32,7 @@ from tq.proto import stackduck_pb2 as duck
 WAIT_S = 60.0
 """Timeout that only a failing test reaches."""
 GRACE_MS = 300
+DATABASE = "deployment"
 
 
 class Servers(NamedTuple):
@@ -158,17 +159,31 @@ class Deployment:
         return [(member.decode(errors="replace"), score) for member, score in found]
 
 
+async def empty_database(postgres: PostgresServer) -> str:
+    """Reset the tests' database and return its URL. Creating one per test costs hundreds of files each."""
+    admin = await asyncpg.connect(postgres.url)
+    if not await admin.fetchval("SELECT true FROM pg_database WHERE datname = $1", DATABASE):
+        await admin.execute(f"CREATE DATABASE {DATABASE}")
+    await admin.execute(f"ALTER DATABASE {DATABASE} RESET ALL")
+    await admin.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = $1", DATABASE)
+    await admin.close()
+    url = f"{postgres.url.rpartition('/')[0]}/{DATABASE}"
+    owner = await asyncpg.connect(url)
+    await owner.execute(
+        "DROP SCHEMA IF EXISTS public CASCADE; CREATE SCHEMA public; GRANT USAGE ON SCHEMA public TO PUBLIC"
+    )
+    await owner.close()
+    return url
+
+
 @asynccontextmanager
 async def deployed(servers: Servers, *, with_redis: bool = True) -> AsyncIterator[Deployment]:
     """Provide an empty deployment, and fail if a broker hit an internal error."""
-    name = f"d{new_id().hex()}"
-    admin = await asyncpg.connect(servers.postgres.url)
-    await admin.execute(f"CREATE DATABASE {name}")
-    await admin.close()
+    database_url = await empty_database(servers.postgres)
     client = aioredis.Redis.from_url(servers.redis.url, protocol=2)
     await client.flushall()
     redis_url = servers.redis.url if with_redis else None
-    deployment = Deployment(servers, redis_url, f"{servers.postgres.url.rpartition('/')[0]}/{name}", client)
+    deployment = Deployment(servers, redis_url, database_url, client)
     try:
         yield deployment
     finally:

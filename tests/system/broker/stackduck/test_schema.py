@@ -6,7 +6,7 @@ import asyncpg
 import pytest
 
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import deployed, until
+from tests.system.broker.stackduck.serving import DATABASE, deployed, until
 from tests.system.broker.stackduck.test_outages import healthy
 from tq.broker.lifecycle import CannotStart
 from tq.broker.stackduck.stores.schema import MIGRATIONS
@@ -21,6 +21,13 @@ async def execute(url, script):
         await connection.execute(script)
     finally:
         await connection.close()
+
+
+@pytest.fixture(autouse=True)
+async def _drop_database(servers):
+    """These tests change the system catalog, which emptying the database does not undo."""
+    yield
+    await execute(servers.postgres.url, f"DROP DATABASE IF EXISTS {DATABASE} WITH (FORCE)")
 
 
 async def refusal(deployment):
