@@ -86,14 +86,14 @@ async def test_a_dry_run_counts_and_changes_nothing_and_the_run_moves_everything
         "broken_left": 0,
     }
 
-    counted = adopt(deployment, broker, "--dry-run")
+    counted = await asyncio.to_thread(adopt, deployment, broker, "--dry-run")
     assert {name: counted[name] for name in moved} == moved
     assert counted["dry_run"] is True
 
-    first = adopt(deployment, broker)
+    first = await asyncio.to_thread(adopt, deployment, broker)
     assert {name: first[name] for name in moved} == moved
-    foreseen = adopt(deployment, broker, "--dry-run")
-    second = adopt(deployment, broker)
+    foreseen = await asyncio.to_thread(adopt, deployment, broker, "--dry-run")
+    second = await asyncio.to_thread(adopt, deployment, broker)
     assert foreseen == second | {"dry_run": True}
     assert (second["moved"], second["messages"], second["unreadable"]) == (0, 1, 1)
     kept = Admin(broker).document("status", ids["completed"])
@@ -147,19 +147,20 @@ async def test_jobs_that_no_task_can_be_are_left_and_named(deployment: Deploymen
         await rust.store_job(redis, body_of(deployment, id=ended, job_type=odd))
         await rust.update_status(redis, ended, "Failed")
     types = ("--types", f"{deployment.name},{odd}")
-    dry = json.loads(run(deployment, broker, deployment.name, *types, "--dry-run").out)
-    done = json.loads(run(deployment, broker, deployment.name, *types).out)
+    dry = json.loads((await run_adopt(deployment, broker, deployment.name, *types, "--dry-run")).out)
+    done = json.loads((await run_adopt(deployment, broker, deployment.name, *types)).out)
     for counted in (dry, done):
         assert (counted["moved"], counted["refused_left"]) == (1, 2)
         assert counted["refused_jobs"].keys() == {waiting, ended}
         assert "no control characters" in counted["refused_jobs"][waiting]
-    again = json.loads(run(deployment, broker, deployment.name, *types).out)
+    again = json.loads((await run_adopt(deployment, broker, deployment.name, *types)).out)
     assert (again["messages"], again["refused_left"]) == (1, 2), "its message is still there"
 
 
-def run(deployment: Deployment, broker: str, queue: str, *options: str) -> Any:
+async def run_adopt(deployment: Deployment, broker: str, queue: str, *options: str) -> Any:
     """Without the types, which documents do not tell of their queue."""
-    return Admin(broker).run(
+    return await asyncio.to_thread(
+        Admin(broker).run,
         *("rustq", "adopt", queue, *options, "--format", "json"),
         *("--redis-url", deployment.redis_url, "--amqp-url", deployment.amqp_url),
     )
@@ -174,17 +175,19 @@ async def test_jobs_of_another_queue_stay_there_and_are_reported(deployment: Dep
             await rust.store_job(redis, body)
             if has_message:
                 await rust.push(channel, deployment.name, body)
-    done = run(deployment, broker, deployment.name)
+    done = await run_adopt(deployment, broker, deployment.name)
     assert done.exit_code == 0, done.errors
     counted = json.loads(done.out)
     assert (counted["moved"], counted["waiting"]) == (2, 1)
     assert other in done.errors and "--types" in done.errors
-    again = json.loads(run(deployment, broker, deployment.name, "--types", f"{own},{other}").out)
+    again = json.loads(
+        (await run_adopt(deployment, broker, deployment.name, "--types", f"{own},{other}")).out
+    )
     assert (again["moved"], again["already_there"]) == (1, 2)
 
 
-def test_a_queue_that_is_not_there_is_refused(deployment: Deployment, broker: str) -> None:
-    done = run(deployment, broker, deployment.name + "-mistyped")
+async def test_a_queue_that_is_not_there_is_refused(deployment: Deployment, broker: str) -> None:
+    done = await run_adopt(deployment, broker, deployment.name + "-mistyped")
     assert (done.exit_code, done.out) == (1, "")
     assert "RabbitMQ has no queue" in done.errors
 
