@@ -111,7 +111,7 @@ def _digest_parts(state: MachineState) -> Iterator[object]:
         kind = state.kinds_by_number.get(number)
         if kind is None:
             continue
-        yield kind.queue, kind.task_type, kind.paused, kind.counts
+        yield kind.queue, kind.task_type, kind.queue in state.pauses, kind.counts
         yield kind.peek().record() if kind.mask else None
     # Sorted, because a restored node holds its sessions and leases in a different order.
     for session_id in _sample(sorted(state.sessions), SAMPLED_SESSIONS, state.index):

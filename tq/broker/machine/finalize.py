@@ -13,7 +13,7 @@ from tq.broker.machine.state import (
     MachineState,
     MinuteCounts,
 )
-from tq.broker.machine.timers import UNIQUE
+from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE
 from tq.broker.machine.versions import BASE_VERSION
 from tq.broker.machine.workflows.endings import on_task_ended
 from tq.broker.tables import Table
@@ -107,7 +107,7 @@ def _end_one(state: MachineState, task: LiveTask, end: int, *, reason: str, leas
     elif old == PENDING:
         task.policy.kind.discard(task, task.policy.priority)
     elif old in (SCHEDULED, RETRYING):
-        state.timers.mark_stale()
+        state.timers.cancel(task.due_ms, DUE, task)
     if task.extras is not None and task.extras.flow is not None:
         state.flow.remove(task)
     del state.live_tasks[task.task_id]
@@ -171,7 +171,7 @@ def _release_extras(state: MachineState, task: LiveTask, extras: TaskExtras, old
             for deferred in state.deferred_by_dependency.get(dependency, ()):
                 deferred.tasks.pop(task.task_id, None)
     if extras.expires_at_ms and not task.attempts:
-        state.timers.mark_stale()
+        state.timers.cancel(extras.expires_at_ms, EXPIRY, task)
     if extras.unique_key:
         _release_unique(state, extras.unique_key)
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from tq.broker.machine.candidates import FAIR, KEYED, PLAIN, Source
 from tq.broker.machine.flow.invariants import check_flow
 from tq.broker.machine.flow.selection import has_work
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import ISOLATED, LiveTask
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE, Timer, is_live
+from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE, Timer
 from tq.task import BLOCKED, COMPLETED, IN_PROGRESS, LIVE_STATES, PENDING, RETRYING, SCHEDULED
 
 
@@ -37,9 +38,12 @@ def _check_counts(state: MachineState) -> None:
         if task.state == PENDING:
             tiers[task.policy.tier] += 1
     assert state.tiers == tiers, "tiers count the pending tasks"
-    listed = [kind for kinds in state.kinds_by_queue.values() for kind in kinds]
-    assert len(listed) == len(live) == len(state.kinds), "every kind is registered by name, number and queue"
-    assert all(state.kinds_by_queue.values()), "a listed queue has a kind"
+    assert len(live) == len(state.kinds), "every kind is registered by name and number"
+    for index in (state.kinds_by_queue, state.kinds_by_type):
+        listed = [kind.number for kinds in index.values() for kind in kinds]
+        assert sorted(listed) == sorted(live), "kinds are indexed"
+        assert all(index.values()), "a listed queue or type has a kind"
+    assert list(state.queue_names) == sorted(state.kinds_by_queue), "queue names are in order"
     totals = [0] * 10
     for kind in state.kinds.values():
         name = f"{kind.queue}/{kind.task_type}"
@@ -125,17 +129,27 @@ def _check_group(state: MachineState, group: ConsumerGroup) -> None:
     assert group.free & ~group.occupied == 0, "free positions are occupied"
     for kind in state.kinds.values():
         assert (group in kind.groups) == group.serves(kind), "kinds know the groups that serve them"
-        shown = bool(kind.mask) and not kind.paused and group.serves(kind)
-        assert (kind.number in group.ready) == shown, "groups list exactly the ready kinds"
-    if group.ready:
-        best = group.best()
-        assert best.rank() == min(kind.rank() for kind in group.ready.values()), (
-            "a group takes the best it sees"
-        )
-    if has_work(state.flow, group):
+    _check_candidates(state, group)
+    if has_work(group):
         assert not group.free | group.prefetching or group.is_awake, (
             "a ready task waits beside a free slot that could run it"
         )
+
+
+def _check_candidates(state: MachineState, group: ConsumerGroup) -> None:
+    sources: list[Source] = [kind for kind in state.kinds.values() if kind.mask]
+    sources = [source for source in (*sources, *state.flow.ready) if group.serves(source.kind)]
+    assert group.candidates.sources.keys() == set(sources), "groups list exactly the ready sources"
+    eligible = [
+        source
+        for source in sources
+        if source.kind.queue not in state.pauses
+        and all(cap.is_open for cap in state.flow.caps_of(source.kind))
+    ]
+    for category in (PLAIN, KEYED, FAIR):
+        rivals = [source for source in eligible if source.category == category]
+        best = min(rivals, key=lambda source: source.next_rank() or 0, default=None)
+        assert group.candidates.best(category) is best, "a group takes its best eligible task"
 
 
 def _check_dependents(state: MachineState) -> None:
@@ -166,17 +180,9 @@ def _check_timers(state: MachineState) -> None:
     for key, held in state.unique.items():
         if held.task_id not in state.live_tasks:
             needed.append((held.until_ms, 0, UNIQUE, key))
-    armed = {
-        timer[:3] + (id(timer[3]),)
-        for timer in state.timers.heap
-        if not isinstance(timer[3], str) and is_live(timer)
-    }
-    keys = {timer[:3] + (timer[3],) for timer in state.timers.heap if isinstance(timer[3], str)}
-    for timer in needed:
-        if isinstance(timer[3], str):
-            assert timer in keys, f"no timer frees unique key {timer[3]!r}"
-        else:
-            assert timer[:3] + (id(timer[3]),) in armed, f"no timer for {timer[3].task_id.hex()}"
+    armed = set(state.timers.armed)
+    assert armed.issuperset(needed), "a timer is missing"
+    assert all(timer[2] == UNIQUE for timer in armed.difference(needed)), "a task has a stale timer"
     assert len(state.deadlines) == leases, "every lease has one deadline"
 
 

@@ -94,10 +94,10 @@ class Machine:
 
     def next_due_ms(self) -> int | None:
         """Return the log time at which a Tick next has work, or None if there are no timers."""
-        if self.state.deferred or self.state.workflows.agenda:
+        if self.state.deferred or self.state.workflows.agenda or self.state.flow.resizes:
             return self.state.clock_ms
         timers, deadlines = self.state.timers.next_ms(), self.state.deadlines.next_ms()
-        if self.state.flow.timers and (keys := self.state.flow.next_due_ms()) is not None:
+        if self.state.flow.keys and (keys := self.state.flow.next_due_ms()) is not None:
             timers = keys if timers is None else min(timers, keys)
         if timers is None or deadlines is None:
             return deadlines if timers is None else timers

@@ -13,7 +13,8 @@ from collections.abc import Sized
 from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Protocol
 
-from tq.task import PENDING
+from tq.broker.machine.candidates import PLAIN, Candidates
+from tq.task import PENDING, PRIORITY_MAX
 
 if TYPE_CHECKING:
     from tq.broker.machine.flow.tree import Leaf
@@ -22,20 +23,22 @@ if TYPE_CHECKING:
 STALE_MIN = 1_000
 """Fewer stale entries than this are not worth a rebuild."""
 ORDER_BITS = 56
-"""Low bits of a rank that hold the task's order; the priority is above them."""
+"""The width of a turn or an order within a rank."""
+
+
+def rank_of(task: LiveTask) -> int:
+    """Pack (priority, turn, order) so that the lowest goes first. A task's own turn is its order."""
+    return ((PRIORITY_MAX - task.policy.priority) << ORDER_BITS | task.order) << ORDER_BITS | task.order
 
 
 class Consumers(Protocol):
     """A `ConsumerGroup`, as seen from the queues that it serves."""
 
+    candidates: Candidates
     slots: int
 
     @property
     def members(self) -> Sized: ...
-
-    def mark_ready(self, kind: ReadyQueue, rank: int) -> None: ...
-
-    def mark_empty(self, kind: ReadyQueue) -> None: ...
 
     def wake(self) -> None: ...
 
@@ -57,18 +60,18 @@ class ReadyQueue:
         "keyed",
         "mask",
         "number",
-        "paused",
         "queue",
         "requeued",
         "stale",
         "task_type",
     )
 
+    category = PLAIN
+
     def __init__(self, number: int, queue: str, task_type: str) -> None:
         self.number = number
         self.queue = queue
         self.task_type = task_type
-        self.paused = False
         self.counts = [0] * 10
         self.buckets: dict[int, deque[LiveTask]] = {}
         self.requeued: dict[int, list[tuple[int, LiveTask]]] = {}
@@ -76,6 +79,11 @@ class ReadyQueue:
         self.mask = 0
         self.stale = 0
         self.groups: list[Consumers] = []
+
+    @property
+    def kind(self) -> ReadyQueue:
+        """A kind is the `Source` of its own plain tasks."""
+        return self
 
     def append(self, task: LiveTask, priority: int) -> None:
         """Put a task that has just become ready at the end of its priority."""
@@ -126,21 +134,9 @@ class ReadyQueue:
         if self.stale > STALE_MIN and self.stale > self.counts[PENDING] - len(self.keyed):
             self._rebuild()
 
-    def set_paused(self, paused: bool) -> None:
-        self.paused = paused
-        if self.mask:
-            self._notify_empty() if paused else self._notify_ready()
-        if self.keyed:
-            self.wake_groups()
-
-    def wake_groups(self) -> None:
-        for group in self.groups:
-            group.wake()
-
-    def rank(self) -> int:
-        """Return the sort key of the next task. Among kinds, the lowest goes first."""
-        task = self.peek()
-        return task.order - (task.policy.priority << ORDER_BITS)
+    def next_rank(self) -> int:
+        """Return the rank of the next task. The queue must not be empty."""
+        return rank_of(self.peek())
 
     def _pop_merged(self) -> LiveTask:
         task = self.peek()
@@ -189,11 +185,11 @@ class ReadyQueue:
 
     def _notify_ready(self) -> None:
         """Notify the groups that this queue became non-empty or has a better first task."""
-        if not self.paused:
-            rank = self.rank()
-            for group in self.groups:
-                group.mark_ready(self, rank)
+        rank = self.next_rank()
+        for group in self.groups:
+            group.candidates.offer(self, rank)
+            group.wake()
 
     def _notify_empty(self) -> None:
         for group in self.groups:
-            group.mark_empty(self)
+            group.candidates.remove(self)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from typing import Any
 
+from tq.broker.machine.flow.keys import QUEUE
 from tq.broker.machine.flow.restore import FLOW_PREFIXES, rebuild_keys, restore_flow_row
 from tq.broker.machine.handlers.sessions import get_or_create_group
 from tq.broker.machine.handlers.submit import link_dependencies
@@ -20,7 +21,7 @@ from tq.broker.machine.state import (
     Pause,
     UniqueKeyOwner,
 )
-from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE, Timer
+from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE, Timer, Timers
 from tq.broker.machine.versions import BASE_VERSION, require_supported
 from tq.broker.machine.workflows.table import AGENDA_PREFIX
 from tq.broker.tables import Table
@@ -59,8 +60,7 @@ def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> Non
         state.add_kind(key, record[0], record[1])
     elif table is Table.QUEUE:
         state.pauses[key] = Pause(*record)
-        for kind in state.kinds_by_queue.get(key, ()):
-            kind.paused = True
+        state.flow.update_target((QUEUE, key))
     elif table is Table.UNIQUE:
         state.unique[key] = UniqueKeyOwner(*record)
     elif table is Table.METER:
@@ -150,7 +150,7 @@ def rebuild_indexes(state: MachineState) -> None:
     for key, held in state.unique.items():
         if held.task_id not in state.live_tasks:
             timers.append((held.until_ms, 0, UNIQUE, key))
-    state.timers.load(timers)
+    state.timers = Timers(timers)
     for session in state.sessions.values():
         session.update_availability()
 
@@ -200,6 +200,8 @@ def _parts(state: MachineState) -> Iterator[object]:
     yield from sorted(state.flow.overrides.items())
     for key_id in sorted(state.flow.keys):
         yield key_id, state.flow.keys[key_id].record()
+    for name, resize in sorted(state.flow.resizes.items()):
+        yield resize, [state.flow.keys[key_id].size for key_id in state.flow.limited if key_id[1] == name]
 
 
 def _seq(task: LiveTask) -> int:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from tq.broker.machine.candidates import PLAIN
 from tq.broker.machine.commands import TICK_TASKS_MAX
 from tq.broker.machine.effects import DeliverTasks
 from tq.broker.machine.finalize import expired_reason, finish_task
-from tq.broker.machine.flow.selection import choose, find_candidates, has_work, record_choice
-from tq.broker.machine.flow.tree import Root
+from tq.broker.machine.flow.selection import Selector, has_work
 from tq.broker.machine.records import ISOLATED, PREFETCHED, STARTED, Lease, LiveTask
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.timers import EXPIRY
 from tq.task import EXPIRED, IN_PROGRESS, lease_ms
 
 
@@ -24,7 +25,9 @@ def assign_tasks(state: MachineState) -> None:
     if state.undelivered:
         _deliver_again(state, leased)
     flow = state.flow
-    if flow.timers:
+    if flow.resizes:
+        flow.run_resizes()
+    if flow.keys:
         flow.run_timers()
     if state.woken:
         overdue_max = _serve_all(state, leased, TICK_TASKS_MAX)
@@ -49,8 +52,8 @@ def _deliver_again(state: MachineState, leased: dict[bytes, list[LiveTask]]) -> 
 def _serve_all(state: MachineState, leased: dict[bytes, list[LiveTask]], overdue_max: int) -> int:
     """Serve the woken groups, and return what is left of `overdue_max`."""
     flow = state.flow
-    free = [group for group in state.woken if group.free and has_work(flow, group)]
-    prefetching = [group for group in state.woken if group.prefetching and has_work(flow, group)]
+    free = [group for group in state.woken if group.free and has_work(group)]
+    prefetching = [group for group in state.woken if group.prefetching and has_work(group)]
     for group in state.woken:
         group.is_awake = False
     state.woken.clear()
@@ -78,8 +81,9 @@ def _serve(
     """
     overdue = 0
     position = _spread(state.index, group.occupied.bit_length()) - 1
-    while group.ready and (positions := group.prefetching if mode else group.free):
-        kind = group.best()
+    best = group.candidates.best
+    while (positions := group.prefetching if mode else group.free) and (source := best(PLAIN)):
+        kind = source.kind
         task = kind.pop()
         if task.extras is not None and _is_overdue(state, task):
             kind.requeue(task, task.policy.priority)
@@ -108,41 +112,42 @@ def _serve_keyed(
     overdue_max: int,
     mode: int,
 ) -> int:
-    """Like `_serve`, with flow control. The session is chosen first, because its weights choose the task."""
+    """Like `_serve`, with flow control. The session is chosen first, because its weights choose the task.
+
+    A task with a key that an override has yet to reach counts as overdue. The choice is then repeated.
+    """
     flow, overdue = state.flow, 0
     position = _spread(state.index, group.occupied.bit_length()) - 1
-    sole: Root | None = None
+    selector = Selector(state, group)
     while positions := group.prefetching if mode else group.free:
         session = group.next_of(positions, position)
-        # A start makes no other task eligible, so a root without rivals is served until it runs out.
-        if sole is None or sole.rank is None:
-            candidates = find_candidates(flow, group, of_every_kind=bool(session.weights))
-            if not candidates:
-                break
-            is_contested = len(candidates) > 1
-            _, kind, root = chosen = choose(session, candidates) if is_contested else candidates[0]
-            sole = None if is_contested or flow.caps else root
-        task = kind.peek() if root is None else root.peek()
-        if task.extras is not None and task.extras.expires_at_ms and _is_overdue(state, task):
+        source = selector.choose(session)
+        if source is None:
+            break
+        task = source.peek()
+        is_overdue = task.extras is not None and task.extras.expires_at_ms and _is_overdue(state, task)
+        if is_overdue or (flow.resizes and flow.has_outdated_key(task)):
             if overdue == overdue_max:
                 group.wake()
                 break
             overdue += 1
-            finish_task(state, task, EXPIRED, reason=expired_reason())
-            sole = None  # the task may have owned a key
+            if is_overdue:
+                finish_task(state, task, EXPIRED, reason=expired_reason())
+            else:
+                flow.resize_keys_of(task)
             continue
         is_suspect = task.extras is not None and task.extras.is_suspect
         if mode == PREFETCHED and (is_suspect or flow.has_rate(task)):
             # A rate counts the lease as the start, so the task waits for a free slot like a suspect.
             group.wake()
             break
-        if is_contested:
-            record_choice(state, session, chosen, candidates)
-        if root is None:
-            kind.pop()
+        if source.category == PLAIN:
+            source.kind.pop()
         flow.start(task)
+        selector.record(session, source)
         position = session.position
         _lease(state, task, session, ISOLATED if is_suspect else mode, leased)
+    selector.close()
     return overdue
 
 
@@ -162,7 +167,7 @@ def _lease(
         state.changed_sessions[session.session_id] = session
     session.held[task.task_id] = state.index
     if task.extras is not None and task.extras.expires_at_ms:
-        state.timers.mark_stale()
+        state.timers.cancel(task.extras.expires_at_ms, EXPIRY, task)
     if session.session_id in leased:
         leased[session.session_id].append(task)
     else:

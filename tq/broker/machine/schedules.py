@@ -7,6 +7,7 @@ handled once, whichever leader proposes it and however often.
 
 from __future__ import annotations
 
+from collections import Counter
 from hashlib import blake2b
 from typing import Any, NamedTuple, cast
 
@@ -20,6 +21,7 @@ from tq.broker.machine.commands import (
     SubmitTasks,
 )
 from tq.broker.machine.handlers.submit import exists, submit_tasks
+from tq.broker.machine.sorted_set import SortedSet
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.task_fields import as_of_version
 from tq.broker.tables import Table
@@ -53,6 +55,10 @@ class Schedule(NamedTuple):
     runs: tuple[tuple[int, bytes], ...] = ()
     backlog: int = 0
 
+    @property
+    def status(self) -> str:
+        return "retired" if self.retired_ms else "paused" if self.is_paused else "active"
+
 
 def decode_schedule_spec(row: object) -> ScheduleSpec:
     return cast(ScheduleSpec, schema_of(ScheduleSpec).read(row))
@@ -67,10 +73,16 @@ def declared_in_code(name: str) -> BadRequest:
 
 
 class ScheduleTable:
-    """All schedules by name. `changed` collects the names that changed, until the engine clears it."""
+    """All schedules by name.
+
+    visible: the names of those that are not retired. counts: by status.
+    changed: the names that changed, until the engine clears it.
+    """
 
     def __init__(self) -> None:
         self.records: dict[str, Schedule] = {}
+        self.visible: SortedSet[str] = SortedSet()
+        self.counts: Counter[str] = Counter()
         self.changed: dict[str, None] = {}
 
     def handlers(self) -> CommandHandlers:
@@ -90,7 +102,7 @@ class ScheduleTable:
 
     def restore(self, row: Any) -> None:
         found = Schedule(decode_schedule_spec(row[0]), *row[1:])
-        self.records[found.spec.name] = found._replace(runs=tuple((run[0], run[1]) for run in found.runs))
+        self._set(found.spec.name, found._replace(runs=tuple((run[0], run[1]) for run in found.runs)))
 
     def digest(self) -> str:
         """A hash of all schedules, or an empty string if there are none."""
@@ -155,16 +167,30 @@ class ScheduleTable:
         schedule = self.records.get(command.name)
         if schedule is None or command.revision not in (0, schedule.revision):
             return ScheduleDeleted(existed=False)
-        del self.records[command.name]
+        self._set(command.name, None)
         self.changed[command.name] = None
         state.write(Table.META, SCHEDULE_PREFIX + command.name, None)
         return ScheduleDeleted(existed=not schedule.retired_ms)
 
     def _save(self, state: MachineState, schedule: Schedule) -> None:
         name = schedule.spec.name
-        self.records[name] = schedule = schedule._replace(revision=state.index)
+        schedule = schedule._replace(revision=state.index)
+        self._set(name, schedule)
         self.changed[name] = None
         state.write(Table.META, SCHEDULE_PREFIX + name, as_of_version(schedule, state.version))
+
+    def _set(self, name: str, schedule: Schedule | None) -> None:
+        if (old := self.records.get(name)) is not None:
+            self.counts[old.status] -= 1
+        if schedule is None:
+            del self.records[name]
+        else:
+            self.records[name] = schedule
+            self.counts[schedule.status] += 1
+        if self.find(name) is None:
+            self.visible.discard(name)
+        else:
+            self.visible.add(name)
 
 
 def _backlog(state: MachineState, schedule: Schedule) -> int:

@@ -7,15 +7,12 @@ as its peers.
 
 from __future__ import annotations
 
-from heapq import heapify, heappop, heappush, heapreplace
-
+from tq.broker.machine.candidates import Candidates
 from tq.broker.machine.flow.keys import KeyId
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import ISOLATED, Lease
 
 NO_SESSION = "this session is closed; register again"
-RANKS_SPARE = 64
-"""Slack in a group's heap, beyond two entries per ready kind, before it is rebuilt."""
 
 
 class ConsumerGroup:
@@ -26,18 +23,16 @@ class ConsumerGroup:
     that can take a prefetched one.
     slots: the members' total capacity.
     weighted: how many members have queue weights.
-    ready: the non-empty, unpaused kinds.
-    ranks: a heap of (rank, kind number) with a lower bound for each ready kind, corrected lazily.
+    candidates: the queues that have a task for it.
     """
 
     __slots__ = (
+        "candidates",
         "free",
         "is_awake",
         "key",
         "members",
         "queues",
-        "ranks",
-        "ready",
         "slots",
         "occupied",
         "prefetching",
@@ -47,7 +42,11 @@ class ConsumerGroup:
     )
 
     def __init__(
-        self, queues: tuple[str, ...], task_types: tuple[str, ...], woken: list[ConsumerGroup]
+        self,
+        queues: tuple[str, ...],
+        task_types: tuple[str, ...],
+        woken: list[ConsumerGroup],
+        candidates: Candidates,
     ) -> None:
         """woken: the scheduler's work list, which the group joins when it may be able to lease."""
         self.queues = frozenset(queues)
@@ -59,8 +58,7 @@ class ConsumerGroup:
         self.prefetching = 0
         self.slots = 0
         self.weighted = 0
-        self.ready: dict[int, ReadyQueue] = {}
-        self.ranks: list[tuple[int, int]] = []
+        self.candidates = candidates
         self.woken = woken
         self.is_awake = False
 
@@ -99,37 +97,6 @@ class ConsumerGroup:
         if not self.is_awake:
             self.is_awake = True
             self.woken.append(self)
-
-    # ------------------------------------------------------------ kinds
-
-    def mark_ready(self, kind: ReadyQueue, rank: int) -> None:
-        """Record that the kind has ready tasks, the best with this rank."""
-        self.ready[kind.number] = kind
-        heappush(self.ranks, (rank, kind.number))
-        if len(self.ranks) > 2 * len(self.ready) + RANKS_SPARE:
-            self.ranks = [(other.rank(), number) for number, other in self.ready.items()]
-            heapify(self.ranks)
-        self.wake()
-
-    def mark_empty(self, kind: ReadyQueue) -> None:
-        self.ready.pop(kind.number, None)
-
-    def best(self) -> ReadyQueue:
-        """Return the ready kind with the highest-priority, oldest task. One must exist."""
-        ready = self.ready
-        if len(ready) == 1:
-            return next(iter(ready.values()))
-        ranks = self.ranks
-        while True:
-            rank, number = ranks[0]
-            kind = ready.get(number)
-            if kind is None:
-                heappop(ranks)
-                continue
-            now = kind.rank()
-            if now == rank:
-                return kind
-            heapreplace(ranks, (now, number))
 
 
 class Session:

@@ -21,7 +21,8 @@ from tq.broker.machine.kv_rows import KvRows
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskPolicy
 from tq.broker.machine.sessions import ConsumerGroup, Session
-from tq.broker.machine.timers import DUE, EXPIRY, LeaseDeadlines, TimerHeap
+from tq.broker.machine.sorted_set import SortedSet
+from tq.broker.machine.timers import DUE, EXPIRY, LeaseDeadlines, Timers
 from tq.broker.machine.versions import BASE_VERSION
 from tq.broker.machine.workflows.rows import RUNNING, Composite, Owner
 from tq.broker.machine.workflows.table import WorkflowTable
@@ -145,7 +146,9 @@ class MachineState:
         self.live_tasks: dict[bytes, LiveTask] = {}
         self.kinds: dict[tuple[str, str], ReadyQueue] = {}
         self.kinds_by_number: dict[int, ReadyQueue] = {}
-        self.kinds_by_queue: dict[str, list[ReadyQueue]] = {}
+        self.kinds_by_queue: dict[str, dict[ReadyQueue, None]] = {}
+        self.kinds_by_type: dict[str, dict[ReadyQueue, None]] = {}
+        self.queue_names: SortedSet[str] = SortedSet()
         self.sessions: dict[bytes, Session] = {}
         self.groups: dict[tuple[frozenset[str], frozenset[str]], ConsumerGroup] = {}
         self.unique: dict[str, UniqueKeyOwner] = {}
@@ -158,7 +161,7 @@ class MachineState:
         self.deferred_by_dependency: dict[bytes, list[DeferredDependents]] = {}
         self.flow = FlowControl(self)
         self.workflows = WorkflowTable(archive.kv_row)
-        self.timers = TimerHeap()
+        self.timers = Timers()
         self.deadlines = LeaseDeadlines()
         self.meter: dict[int, MinuteCounts] = {}
         self.totals = [0] * 10
@@ -219,11 +222,30 @@ class MachineState:
     def add_kind(self, number: int, queue: str, task_type: str) -> ReadyQueue:
         kind = ReadyQueue(number, queue, task_type)
         self.last_kind = max(self.last_kind, number)
-        kind.paused = queue in self.pauses
         kind.groups = [group for group in self.groups.values() if group.serves(kind)]
         self.kinds[queue, task_type] = self.kinds_by_number[number] = kind
-        self.kinds_by_queue.setdefault(queue, []).append(kind)
+        if queue not in self.kinds_by_queue:
+            self.queue_names.add(queue)
+        self.kinds_by_queue.setdefault(queue, {})[kind] = None
+        self.kinds_by_type.setdefault(task_type, {})[kind] = None
         return kind
+
+    def remove_kind(self, kind: ReadyQueue) -> None:
+        del self.kinds_by_number[kind.number], self.kinds[kind.queue, kind.task_type]
+        for index, name in ((self.kinds_by_queue, kind.queue), (self.kinds_by_type, kind.task_type)):
+            del index[name][kind]
+            if not index[name]:
+                del index[name]
+        if kind.queue not in self.kinds_by_queue:
+            self.queue_names.discard(kind.queue)
+
+    def find_kinds(self, queue: str, task_type: str) -> Collection[ReadyQueue]:
+        """Return the kinds with this queue and task type, without a scan. An empty name matches any."""
+        if queue and task_type:
+            return [kind] if (kind := self.kinds.get((queue, task_type))) else []
+        if queue:
+            return self.kinds_by_queue.get(queue, ())
+        return self.kinds_by_type.get(task_type, ()) if task_type else self.kinds.values()
 
     def intern_policy(
         self, kind: ReadyQueue, priority: int, timeout_ms: int, max_retries: int, retry: RetryPolicy | None
@@ -270,6 +292,8 @@ class MachineState:
 
     def make_ready(self, task: LiveTask) -> None:
         """Make a scheduled, retrying or blocked task pending, at the back of its priority."""
+        if task.due_ms:
+            self.timers.cancel(task.due_ms, DUE, task)
         task.due_ms = 0
         task.order = self.next_sequence()
         self.transition(task, PENDING)
@@ -292,6 +316,8 @@ class MachineState:
 
     def wait_until(self, task: LiveTask, state: int, due_ms: int) -> None:
         """Park a task as SCHEDULED or RETRYING."""
+        if task.due_ms:
+            self.timers.cancel(task.due_ms, DUE, task)
         task.due_ms = due_ms
         self.transition(task, state)
         self.timers.add(due_ms, task.seq, DUE, task)
@@ -319,14 +345,14 @@ class MachineState:
     def _dequeue(self, stale: LiveTask) -> LiveTask:
         """Remove a pending task from its ready queue without a search, and return its replacement.
 
-        Ready queues and timers recognise stale entries by their state, so the original object stays behind
+        Ready queues recognise stale entries by their state, so the original object stays behind
         marked as cancelled and a copy takes over.
         """
         task = self.live_tasks[stale.task_id] = copy(stale)
         stale.state = CANCELLED
         stale.policy.kind.discard(stale, stale.policy.priority)
         if task.extras is not None and task.extras.expires_at_ms and not task.attempts:
-            self.timers.mark_stale()
+            self.timers.cancel(task.extras.expires_at_ms, EXPIRY, stale)
             self.timers.add(task.extras.expires_at_ms, task.seq, EXPIRY, task)
         if task.seq in self.touched:
             self.attempts = [(task if owner is stale else owner, attempt) for owner, attempt in self.attempts]

@@ -1,7 +1,7 @@
 """Timers and lease deadlines.
 
-Timers (schedules, retries, expiries, unique keys) are numerous and rarely cancelled, so they use a heap with
-lazy deletion. Leases change constantly and rarely expire, so they use one-second slots with exact removal.
+Timers (schedules, retries, expiries, unique keys) are numerous and distant, so they are kept sorted. Leases
+change constantly and rarely expire, so they use one-second slots.
 
 Due items come out in an order independent of insertion history: a tick stops at a limit, and every node must
 stop at the same item.
@@ -9,70 +9,46 @@ stop at the same item.
 
 from __future__ import annotations
 
-from heapq import heapify, heappop, heappush
+from collections.abc import Iterable
+from heapq import heappop, heappush
 from typing import TypeAlias
 
 from tq.broker.machine.records import LiveTask
-from tq.task import COMPLETED, RETRYING, SCHEDULED
+from tq.broker.machine.sorted_set import SortedSet
 
 DUE, EXPIRY, UNIQUE = 0, 1, 2
 Timer: TypeAlias = "tuple[int, int, int, LiveTask | str]"
 """(when_ms, task seq or 0 for a unique key, DUE | EXPIRY | UNIQUE, the task or the unique key)"""
 
 SLOT_MS = 1_000
-SWEEP_MIN = 10_000
-"""Fewer stale timers than this are not worth a sweep."""
 SECONDS_SPARE = 1_000
 """Slack for emptied slots in the heap of seconds before it is rebuilt."""
 
 
-class TimerHeap:
-    def __init__(self) -> None:
-        self.heap: list[Timer] = []
-        self._stale = 0
+class Timers:
+    """Whoever changes a task must cancel the timers that no longer apply to it."""
+
+    def __init__(self, timers: Iterable[Timer] = ()) -> None:
+        self.armed: SortedSet[Timer] = SortedSet(timers)
 
     def add(self, when_ms: int, seq: int, what: int, subject: LiveTask | str) -> None:
-        heappush(self.heap, (when_ms, seq, what, subject))
+        self.armed.add((when_ms, seq, what, subject))
 
-    def load(self, timers: list[Timer]) -> None:
-        """Replace all timers in linear time."""
-        self.heap = timers
-        heapify(self.heap)
-        self._stale = 0
-
-    def mark_stale(self) -> None:
-        """Count one timer as stale. Overcounting only causes an earlier sweep."""
-        self._stale += 1
-        if self._stale > SWEEP_MIN and 2 * self._stale > len(self.heap):
-            self.load([timer for timer in self.heap if is_live(timer)])
+    def cancel(self, when_ms: int, what: int, task: LiveTask) -> None:
+        """Remove a task's timer, if it has this one."""
+        self.armed.discard((when_ms, task.seq, what, task))
 
     def next_ms(self) -> int | None:
-        """When the next live entry falls due."""
-        while self.heap:
-            if is_live(self.heap[0]):
-                return self.heap[0][0]
-            heappop(self.heap)
-        return None
+        first = self.armed.first()
+        return None if first is None else first[0]
 
     def pop_due(self, now_ms: int) -> Timer | None:
-        """Remove and return the next live entry due by now_ms."""
-        while self.heap and self.heap[0][0] <= now_ms:
-            timer = heappop(self.heap)
-            if is_live(timer):
-                return timer
-        return None
-
-
-def is_live(timer: Timer) -> bool:
-    """Whether a timer still applies. Its task may have finished or been rescheduled."""
-    when_ms, _, what, subject = timer
-    if isinstance(subject, str):
-        return True
-    if what == DUE:
-        return subject.due_ms == when_ms and subject.state in (SCHEDULED, RETRYING)
-    # Only a task that has never started can expire. A debounced send can postpone its expiry.
-    is_current = subject.extras is not None and subject.extras.expires_at_ms == when_ms
-    return is_current and subject.attempts == 0 and subject.state < COMPLETED
+        """Remove and return the next timer due by now_ms."""
+        first = self.armed.first()
+        if first is None or first[0] > now_ms:
+            return None
+        self.armed.discard(first)
+        return first
 
 
 class LeaseDeadlines:

@@ -12,6 +12,7 @@ from tq.broker.machine import commands
 from tq.broker.machine.commands import SetOverride, SetQueueWeights, SubmitTasks, UpdatePrefetch
 from tq.broker.machine.effects import RevokeLease
 from tq.broker.machine.flow import control
+from tq.broker.machine.flow.selection import Selector
 from tq.broker.machine.handlers import flow as flow_handlers
 from tq.broker.storage import keys
 from tq.broker.tables import Table
@@ -27,6 +28,14 @@ def broker():
     scenario = Scenario()
     scenario.apply(commands.RaiseVersion(2))
     return scenario
+
+
+@pytest.fixture
+def sliced(broker, monkeypatch):
+    """A broker at version 3 whose entries resize two keys each."""
+    monkeypatch.setattr(control, "TICK_TASKS_MAX", 2)
+    broker.apply(commands.RaiseVersion(3))
+    return broker
 
 
 def submit(broker, numbers, flow=None, **fields):
@@ -134,13 +143,58 @@ def test_keys_take_turns_with_each_other_and_with_plain_tasks(broker):
     assert run_in_turn(broker, 8) == [1, 11, 21, 2, 12, 22, 3, 31]
 
 
-def test_weights_share_a_worker_between_queues(broker):
+@pytest.mark.parametrize("version", [2, 3])
+def test_weights_share_a_worker_between_queues(broker, version):
+    broker.apply(commands.RaiseVersion(version))
     submit(broker, range(10), queue="low", priority=255)
     submit(broker, range(100, 110), queue="high")
     broker.apply(open_command(queues=("high", "low")), SetQueueWeights(b"w1", (("high", 3),)))
 
     assert [number >= 100 for number in run_in_turn(broker, 8)] == [True, True, False, True] * 2
     assert isinstance(broker.apply(SetQueueWeights(b"gone", ())).replies[0], LeaseLost)
+
+
+@pytest.mark.parametrize("version", [2, 3])
+def test_weights_hold_within_one_entry_as_queues_run_out(broker, version):
+    broker.apply(commands.RaiseVersion(version))
+    submit(broker, range(10, 16), queue="a")
+    submit(broker, range(20, 26), queue="b")
+    submit(broker, (30,), FlowSpec(1), queue="c")
+    submit(broker, (40,), FlowSpec(1), queue="d")
+    outcome = broker.apply(
+        open_command(capacity=14, queues=tuple("abcd")), SetQueueWeights(b"w1", (("a", 2),))
+    )
+
+    order = [number // 10 for number in leased(outcome)]
+    assert sorted(order) == [1] * 6 + [2] * 6 + [3]
+    assert order[:10].count(1) == 6
+
+
+def test_weighted_choice_finds_a_queue_that_gains_work_during_the_entry(sliced):
+    sliced.apply(open_command(capacity=0, queues=("a", "b")), SetQueueWeights(b"w1", (("a", 2),)))
+    state = sliced.machine.state
+    session = state.sessions[b"w1"]
+    selector = Selector(state, session.group)
+    submit(sliced, (1,), queue="a")
+    assert selector.choose(session).peek() is sliced.task(1)
+
+    sliced.cancel(1)
+    submit(sliced, (2,), queue="b")
+
+    assert selector.choose(session).peek() is sliced.task(2)
+
+
+def test_cap_on_a_type_holds_tasks_that_were_already_waiting(broker):
+    broker.open(capacity=0, queues=("a", "b"), task_types=())
+    submit(broker, (1, 2), queue="a")
+    submit(broker, (3,), queue="b")
+    submit(broker, (4,), queue="b", task_type="other")
+    weights = SetQueueWeights(b"w1", (("b", 1),))
+
+    outcome = broker.apply(SetOverride("type", "send", 1), weights, commands.ChangeCapacity(b"w1", 9))
+
+    assert leased(outcome) == [1, 4]
+    assert leased(broker.apply(SetOverride("type", "send"))) == [3, 2]
 
 
 def test_debounce_collapses_sends_until_the_task_starts(broker):
@@ -198,9 +252,67 @@ def test_overrides_apply_to_waiting_tasks(broker, monkeypatch):
     assert isinstance(broker.apply(SetOverride("type", "send", 1)).replies[0], BadRequest)
 
 
+def submit_to_keys(broker, count, each, flow_of_key):
+    """Task `10 * key + n` is the nth of its key."""
+    for key in range(count):
+        submit(broker, range(10 * key, 10 * key + each), flow_of_key(str(key)))
+
+
+def test_version_2_resizes_every_key_in_one_entry(broker, monkeypatch):
+    monkeypatch.setattr(control, "TICK_TASKS_MAX", 2)
+    broker.open(capacity=99)
+    submit_to_keys(broker, 5, 2, lambda key: FlowSpec(1, key))
+
+    assert leased(broker.apply(SetOverride("limit", "send", 2))) == [1, 11, 21, 31, 41]
+
+
+def test_raised_limit_reaches_the_keys_in_slices_and_through_a_restart(sliced):
+    sliced.open(capacity=99)
+    submit_to_keys(sliced, 5, 2, lambda key: FlowSpec(1, key))
+
+    assert leased(sliced.apply(SetOverride("limit", "send", 2))) == [1, 11]
+    sliced.node = sliced.node.restart()
+    assert sliced.machine.next_due_ms() == sliced.now_ms
+    assert [leased(sliced.wait(0)) for _ in range(2)] == [[21, 31], [41]]
+    assert sliced.machine.next_due_ms() > sliced.now_ms
+
+
+def test_lowered_concurrency_holds_at_once_for_every_key(sliced):
+    submit_to_keys(sliced, 9, 3, lambda key: FlowSpec(3, key))
+
+    outcome = sliced.apply(SetOverride("limit", "send", 1), open_command(capacity=99))
+
+    assert leased(outcome) == list(range(0, 90, 10))
+
+
+def test_lowered_rate_holds_for_keys_that_it_reaches_after_the_old_interval(sliced):
+    sliced.open(capacity=99)
+    submit_to_keys(sliced, 9, 2, lambda key: FlowSpec(rate_count=1, rate_key=key))
+    sliced.apply(SetOverride("limit", "send", 0, 1, 60_000))
+
+    assert not any(leased(sliced.wait(5_000)) for _ in range(11))
+    assert sorted(number for _ in range(5) for number in leased(sliced.wait(5_000))) == list(range(1, 90, 10))
+
+
+def test_task_that_declares_a_size_during_a_resize_keeps_the_override(sliced):
+    submit_to_keys(sliced, 9, 1, lambda key: FlowSpec(1, key))
+    sliced.apply(SetOverride("limit", "send", 2))
+    submit(sliced, (81, 82), FlowSpec(5, "8"))
+
+    assert leased(sliced.open(capacity=99))[-2:] == [80, 81]
+
+
+def test_override_that_changes_before_it_has_reached_every_key_survives_a_restart(sliced):
+    submit_to_keys(sliced, 9, 4, lambda key: FlowSpec(1, key))
+    for size in (4, 3, 0, 2):
+        sliced.apply(SetOverride("limit", "send", size), SetOverride("limit", "unused", size))
+        sliced.node = sliced.node.restart()
+
+    assert len(leased(sliced.open(capacity=99))) == 18
+
+
 def test_work_per_entry_is_bounded(broker, monkeypatch):
     monkeypatch.setattr(control, "TICK_TASKS_MAX", 2)
-    monkeypatch.setattr(control, "TIMERS_SPARE", -9)
     monkeypatch.setattr("tq.broker.machine.scheduler.TICK_TASKS_MAX", 2)
     broker.open(capacity=6)
     for key in range(3):
@@ -270,11 +382,15 @@ def random_command(rng, broker, has_overrides):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_limits_hold_and_restored_nodes_agree(broker, seed):
+def test_limits_hold_and_restored_nodes_agree(broker, seed, monkeypatch):
     """The invariants, checked after every entry, show that no eligible task waits beside a free slot."""
     rng, has_overrides = random.Random(seed), seed % 2
     restored, flows, starts = [], {}, defaultdict(list)
     for step in range(300):
+        if seed >= 3 and step == 60:
+            monkeypatch.setattr(control, "TICK_TASKS_MAX", 1)
+            broker.apply(commands.RaiseVersion(3))
+            restored = [broker.node.restart()]
         broker.now_ms += rng.choice((0, 0, 3, 100, 400, 3_000))
         outcome = broker.apply(
             *[random_command(rng, broker, has_overrides) for _ in range(rng.choice((1, 3)))]

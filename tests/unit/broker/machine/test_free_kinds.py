@@ -16,6 +16,19 @@ def scenario():
     return scenario
 
 
+def test_kinds_are_found_by_queue_and_type():
+    it = Scenario()
+    it.submit(
+        spec(1, queue="a", task_type="s"),
+        spec(2, queue="a", task_type="t"),
+        spec(3, queue="b", task_type="s"),
+    )
+    found = {("", ""): [1, 2, 3], ("a", ""): [1, 2], ("", "s"): [1, 3], ("b", "s"): [3], ("b", "t"): []}
+
+    for names, numbers in found.items():
+        assert [kind.number for kind in it.machine.state.find_kinds(*names)] == numbers
+
+
 def test_only_kinds_without_tasks_are_freed(scenario):
     scenario.submit(spec(1, task_type="live"), spec(2, task_type="ended"), spec(3), spec(4, queue="other"))
     for number in (2, 3, 4):

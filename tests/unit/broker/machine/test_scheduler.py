@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from tests.unit.broker.machine.scenario import Scenario, leased, leased_to, open_command, spec, task_id
-from tq.broker.machine import ready_queue, scheduler, sessions, timers
+from tq.broker.machine import candidates, ready_queue, scheduler, timers
 from tq.broker.machine.commands import CancelTask, ClaimTasks, CloseSession, SubmitTasks
 from tq.task import EXPIRED, IN_PROGRESS, PENDING, Cause
 
@@ -159,15 +159,14 @@ def test_stale_entries_of_a_bucket_do_not_leak(big: Scenario, monkeypatch: pytes
     big.machine.check()
 
 
-def test_stale_timers_do_not_leak(big: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(timers, "SWEEP_MIN", 50)
+def test_stale_timers_do_not_leak(big: Scenario) -> None:
     big.submit(*[spec(number, delay_ms=10_000 + number) for number in range(500)])
     big.submit(*[spec(number, expires_at_ms=big.now_ms + 99_000) for number in range(500, 1_000)])
     big.open(capacity=1_000)
 
     big.apply(*[CancelTask(task_id(number), False) for number in range(490)])
 
-    assert len(big.machine.state.timers.heap) <= 62
+    assert len(list(big.machine.state.timers.armed)) == 10
     big.machine.check()
 
 
@@ -186,14 +185,16 @@ def test_slots_of_deadlines_that_come_and_go_do_not_leak(
 
 
 def test_ranks_of_kinds_that_come_and_go_do_not_leak(big: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sessions, "RANKS_SPARE", 20)
-    big.open()
+    monkeypatch.setattr(candidates, "ENTRIES_SPARE", 20)
+    big.open(capacity=0, task_types=())
+    big.submit(spec(999, task_type="other"))
     for number in range(100):
         big.submit(spec(number))
-        big.settle(number)
+        big.cancel(number)
 
     (group,) = big.machine.state.groups.values()
-    assert len(group.ranks) <= 23
+    (node,) = group.candidates.sources.values()
+    assert len(node.heap) <= 23
 
 
 def test_ten_thousand_kinds_cost_a_lease_no_search(big: Scenario) -> None:
@@ -204,10 +205,10 @@ def test_ten_thousand_kinds_cost_a_lease_no_search(big: Scenario) -> None:
     class Counting(ready_queue.ReadyQueue):
         __slots__ = ()
 
-        def rank(self) -> int:
+        def next_rank(self) -> int:
             nonlocal calls
             calls += 1
-            return super().rank()
+            return super().next_rank()
 
     for kind in big.machine.state.kinds.values():
         kind.__class__ = Counting

@@ -360,13 +360,8 @@ class Purger(Component):
 
     def _search(self, request: Purge) -> AgeSearch:
         state = request.state
-        buckets = [
-            (INDEX_CLASS[state], kind.number)
-            for kind in self._state.kinds.values()
-            if kind.counts[state]
-            and (not request.queue or kind.queue == request.queue)
-            and (not request.task_type or kind.task_type == request.task_type)
-        ]
+        kinds = self._state.find_kinds(request.queue, request.task_type)
+        buckets = [(INDEX_CLASS[state], kind.number) for kind in kinds if kind.counts[state]]
         before_ms = self._now_ms() - request.older_than_ms
         return AgeSearch(state, buckets, before_ms=before_ms, limit=request.limit)
 

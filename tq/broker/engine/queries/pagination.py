@@ -80,8 +80,7 @@ class PageSearch:
             if request.state in (0, IN_PROGRESS):
                 self._find_running()
         else:
-            kinds = state.kinds_by_queue.get(request.queue, []) if request.queue else state.kinds.values()
-            self._kinds = list(kinds)
+            self._kinds = list(state.find_kinds(request.queue, "" if self._type_part else request.task_type))
         self._step(done, requester)
 
     def _step(self, done: Callable[[IndexPage | Exception], None], requester: object) -> None:

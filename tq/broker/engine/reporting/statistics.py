@@ -107,7 +107,7 @@ def _select_queues(state: MachineState, *, after: str) -> Job[tuple[list[str], i
 def _queue_stats(
     state: MachineState, queue: str, now_ms: int, rates: Mapping[str, tuple[int, int]]
 ) -> QueueStats:
-    kinds = state.kinds_by_queue.get(queue, [])
+    kinds = state.find_kinds(queue, "")
     in_per_minute, out_per_minute = rates.get(queue, _UNKNOWN)
     counts = [sum(of_state) for of_state in zip(*[kind.counts for kind in kinds], strict=True)] or [0] * 10
     pause = state.pauses.get(queue)

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from asyncio import AbstractEventLoop
-from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from heapq import nsmallest
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
@@ -91,12 +89,8 @@ class ScheduleService(Component):
             changed.clear()
 
     def measures(self) -> ScheduleSamples:
-        counts = Counter(
-            "retired" if each.retired_ms else "paused" if each.is_paused else "active"
-            for each in self._table.records.values()
-        )
         return ScheduleSamples(
-            {state: counts[state] for state in ("active", "paused", "retired")},
+            {state: self._table.counts[state] for state in ("active", "paused", "retired")},
             self._timers.submitted,
             self._timers.skipped,
         )
@@ -135,11 +129,11 @@ class ScheduleService(Component):
             self._proposer.add(RemoveSchedule(request.name), on_reply)
 
     def _list(self, peer: Peer, request: ListSchedules, on_reply: ReplyCallback) -> None:
-        records = self._table.records
-        visible = [name for name, each in records.items() if not each.retired_ms]
-        names = nsmallest(request.limit + 1, (name for name in visible if name >= request.start))
+        table = self._table
+        names = table.visible.page(request.start, request.limit + 1)
         next_start = names.pop() if len(names) > request.limit else ""
-        on_reply(SchedulePage(tuple(self._view(records[name]) for name in names), len(visible), next_start))
+        views = tuple(self._view(table.records[name]) for name in names)
+        on_reply(SchedulePage(views, len(table.records) - table.counts["retired"], next_start))
 
     def _show(self, name: str, on_reply: ReplyCallback, reply: Reply | TqError) -> None:
         if isinstance(reply, TqError):

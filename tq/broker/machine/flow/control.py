@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from heapq import heapify, heappop, heappush
+from collections.abc import Collection, Iterable, Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
+from tq.broker.machine.candidates import FAIR, Target
 from tq.broker.machine.commands import TICK_TASKS_MAX
 from tq.broker.machine.flow import tree
 from tq.broker.machine.flow.keys import (
@@ -14,9 +14,12 @@ from tq.broker.machine.flow.keys import (
     LIMIT,
     OVERRIDE_PREFIX,
     QUEUE,
+    RESIZABLE_ROLES,
+    RESIZE_PREFIX,
     TYPE,
     Key,
     KeyId,
+    Resize,
     Size,
     declared_keys,
     effective_size,
@@ -24,20 +27,23 @@ from tq.broker.machine.flow.keys import (
 )
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import LiveTask, TaskExtras
+from tq.broker.machine.sorted_set import SortedSet
 from tq.broker.tables import Table
 from tq.task import COMPLETED, IN_PROGRESS, FlowSpec
 
 if TYPE_CHECKING:
     from tq.broker.machine.state import MachineState
 
-TIMERS_SPARE = 1_000
-"""Slack in the timer heap, beyond two entries per key, before it is rebuilt."""
+SLICED_RESIZE_VERSION = 3
+"""From this version, an override reaches the keys of a limit over several entries."""
 _task_count = attrgetter("tasks")
 
 
 class FlowControl:
     """keys: those in use, caps included.
-    caps: by (scope, name).
+    limited: the ids of the concurrency and rate keys.
+    caps: by (scope, name). closed: the queues and task types that a pause or a closed cap holds.
+    resizes: by the name of the limit.
     roots: by (kind number, whether its tasks have fairness keys). ready: those with an eligible task.
     debounced: (kind number, debounce key) -> the id of the task that collects the sends.
     changed: keys whose rows this entry must write.
@@ -48,11 +54,14 @@ class FlowControl:
         self._state = state
         self.keys: dict[KeyId, Key] = {}
         self.caps: dict[tuple[str, str], Key] = {}
+        self.closed: dict[Target, None] = {}
+        self.limited: SortedSet[KeyId] = SortedSet()
+        self.resizes: dict[str, Resize] = {}
         self.overrides: dict[tuple[str, str], Size] = {}
         self.roots: dict[tuple[int, bool], tree.Root] = {}
         self.ready: dict[tree.Root, None] = {}
         self.debounced: dict[tuple[int, str], bytes] = {}
-        self.timers: list[tuple[int, KeyId]] = []
+        self.timers: SortedSet[tuple[int, KeyId]] = SortedSet()
         self.changed: dict[KeyId, None] = {}
         self.collapsed = 0
 
@@ -67,9 +76,11 @@ class FlowControl:
             key = self.keys.get(key_id)
             is_first = key is None
             if key is None:
-                key = self.keys[key_id] = Key(key_id)
+                key = self.register(Key(key_id))
             key.tasks += 1
             if (is_new or is_first) and key.declared != declared:
+                if self.resizes:
+                    self._catch_up(key)
                 key.declared = declared
                 self._resize(key)
             elif key.due_ms:
@@ -103,7 +114,7 @@ class FlowControl:
         for key in task.extras.keys:
             key.waiting -= 1
         if (emptied := tree.detach(kind.keyed.pop(task.seq))) is not None:
-            del self.roots[kind.number, emptied.is_fair]
+            del self.roots[kind.number, emptied.category == FAIR]
 
     def start(self, task: LiveTask) -> None:
         """Charge the keys and caps of a task that is about to be leased, and dequeue it if it is keyed."""
@@ -198,15 +209,16 @@ class FlowControl:
     # ------------------------------------------------------------ overrides
 
     def set_override(self, scope: str, name: str, size: Size | None) -> None:
-        """Set an override, or clear it with None. This visits every key."""
+        """Set an override, or clear it with None."""
+        before = tuple((one, old) for one in (LIMIT, TYPE) if (old := self.overrides.get((one, name))))
+        is_change = size != self.overrides.get((scope, name))
         self._state.write(Table.META, f"{OVERRIDE_PREFIX}{scope}/{name}", size and (scope, name, size))
         cap_id = (scope, name, "")
         if size is None:
             self.overrides.pop((scope, name), None)
             if self.caps.pop((scope, name), None) is not None:
-                del self.keys[cap_id]
-                self.changed[cap_id] = None
-                self._wake_all()
+                self._forget(self.keys[cap_id])
+                self.update_target((scope, name))
         else:
             self.overrides[scope, name] = size
             if scope != LIMIT and cap_id not in self.keys:
@@ -214,77 +226,149 @@ class FlowControl:
                 cap.running = sum(kind.counts[IN_PROGRESS] for kind in self.kinds_of(cap)) + sum(
                     cap_id in held for one in self._state.sessions.values() for held in one.revoked.values()
                 )
-        for key in [key for key_id, key in self.keys.items() if key_id[1] == name]:
-            if key.size != effective_size(key, self.overrides):
-                self._resize(key)
+        if cap_id in self.keys and self.keys[cap_id].size != size:
+            self._resize(self.keys[cap_id])
+        if is_change and scope != QUEUE:
+            self._begin_resize(name, before)
 
-    def kinds_of(self, cap: Key) -> Sequence[ReadyQueue]:
+    def kinds_of(self, cap: Key) -> Collection[ReadyQueue]:
         scope, name, _ = cap.id
-        if scope == QUEUE:
-            return self._state.kinds_by_queue.get(name, ())
-        return [kind for kind in self._state.kinds.values() if kind.task_type == name]
+        return self._state.find_kinds(name, "") if scope == QUEUE else self._state.find_kinds("", name)
+
+    def update_target(self, target: Target) -> None:
+        """Call when a pause or a cap changes."""
+        cap = self.caps.get(target)
+        if (cap is not None and not cap.is_open) or (target[0] == QUEUE and target[1] in self._state.pauses):
+            self.closed[target] = None
+        elif target in self.closed:
+            del self.closed[target]
+            for group in self._state.groups.values():
+                if group.candidates.reopen(target):
+                    group.wake()
+
+    # ------------------------------------------------------------ resizes
+
+    def _begin_resize(self, name: str, before: tuple[tuple[str, Size], ...]) -> None:
+        state = self._state
+        if name in self.resizes:
+            before = self.resizes[name].before
+        self.resizes[name] = Resize(name, state.clock_ms, (RESIZABLE_ROLES[0], name, ""), before)
+        if state.version < SLICED_RESIZE_VERSION:
+            self._advance_resize(name, len(self.keys) + 1)
+        else:
+            self._write_resize(name)
+
+    def run_resizes(self) -> None:
+        """Visit up to TICK_TASKS_MAX keys, in order of name and id."""
+        budget = TICK_TASKS_MAX
+        for name in sorted(self.resizes):
+            budget -= self._advance_resize(name, budget) or 1
+            self._write_resize(name)
+            if not budget:
+                break
+
+    def _advance_resize(self, name: str, budget: int) -> int:
+        """Return the number of keys visited."""
+        resize = self.resizes[name]
+        key_ids: list[KeyId] = []
+        for role in RESIZABLE_ROLES:
+            start = max(resize.cursor, (role, name, ""))
+            key_ids += self.limited.page(start, budget + 1 - len(key_ids), end=(role, name + "\0", ""))
+        for key_id in key_ids[:budget]:
+            if self._is_outdated(key := self.keys[key_id]):
+                self._update(key)
+        if len(key_ids) > budget:
+            self.resizes[name] = resize._replace(cursor=key_ids.pop())
+        else:
+            del self.resizes[name]
+        return len(key_ids)
+
+    def _write_resize(self, name: str) -> None:
+        self._state.write(Table.META, RESIZE_PREFIX + name, self.resizes.get(name))
+
+    def has_outdated_key(self, task: LiveTask) -> bool:
+        """Whether an override has yet to reach one of the task's keys. It must not start until then."""
+        return task.extras is not None and any(map(self._is_outdated, task.extras.keys))
+
+    def resize_keys_of(self, task: LiveTask) -> None:
+        for key in flow_of(task)[0].keys:
+            self._update(key)
+
+    def _is_outdated(self, key: Key) -> bool:
+        return key.id[1] in self.resizes and key.size != effective_size(key, self.overrides)
+
+    def _catch_up(self, key: Key) -> None:
+        """Give a key the size that it would have had since the override changed."""
+        if self._is_outdated(key):
+            size = effective_size(key, self.overrides)
+            key.resize(size, self.resizes[key.id[1]].since_ms, self._state.clock_ms)
+            self.changed[key.id] = None
 
     # ------------------------------------------------------------ keys
 
+    def register(self, key: Key) -> Key:
+        self.keys[key.id] = key
+        if key.id[0] in RESIZABLE_ROLES:
+            self.limited.add(key.id)
+        return key
+
+    def _forget(self, key: Key) -> None:
+        del self.keys[key.id]
+        if key.id[0] in RESIZABLE_ROLES:
+            self.limited.discard(key.id)
+        if key.due_ms:
+            self.timers.discard((key.due_ms, key.id))
+        if key.turn or key.id[0] != FAIRNESS:
+            self.changed[key.id] = None
+
     def _resize(self, key: Key) -> None:
         size = effective_size(key, self.overrides) if self.overrides else key.declared
-        key.resize(size, self._state.clock_ms)
+        key.resize(size, self._state.clock_ms, self._state.clock_ms)
         self.changed[key.id] = None
         self._update(key)
 
     def _update(self, key: Key) -> None:
         """Call after any change to a key. Forgets it if it is idle."""
+        if self.resizes:
+            self._catch_up(key)
         if key.tasks or key.running or key.is_cap or key.arrival_us > self._state.clock_ms * 1000:
             self.reindex(key)
-            return
-        del self.keys[key.id]
-        if key.turn or key.id[0] != FAIRNESS:
-            self.changed[key.id] = None
+        else:
+            self._forget(key)
 
     def reindex(self, key: Key) -> None:
         """Derive the key's timer, and the visibility of its tasks, from its stored state."""
         if key.arrival_us and (due_ms := key.timer_ms()) != key.due_ms:
+            if key.due_ms:
+                self.timers.discard((key.due_ms, key.id))
             key.due_ms = due_ms
             if due_ms:
-                self._add_timer(key)
+                self.timers.add((due_ms, key.id))
         is_open = not (key.is_throttled or key.owner or key.is_full)
         if is_open != key.is_open:
             key.is_open = is_open
             for node in key.nodes.values():
                 tree.refresh(node)
-            if is_open and key.is_cap:
-                self._wake_all()
+            if key.is_cap:
+                self.update_target(key.id[:2])
         if key.owner:
             owner = self._state.live_tasks[key.owner]
             if (leaf := owner.policy.kind.keyed.get(owner.seq)) is not None:
                 tree.set_visible(leaf, not key.is_full)
 
-    def _wake_all(self) -> None:
-        for group in self._state.groups.values():
-            group.wake()
-
     # ------------------------------------------------------------ timers and rows
 
-    def _add_timer(self, key: Key) -> None:
-        heappush(self.timers, (key.due_ms, key.id))
-        if len(self.timers) > 2 * len(self.keys) + TIMERS_SPARE:
-            self.timers = [(one.due_ms, one.id) for one in self.keys.values() if one.due_ms]
-            heapify(self.timers)
-
     def next_due_ms(self) -> int | None:
-        while self.timers:
-            due_ms, key_id = self.timers[0]
-            if key_id in self.keys and self.keys[key_id].due_ms == due_ms:
-                return due_ms
-            heappop(self.timers)
-        return None
+        first = self.timers.first()
+        return None if first is None else first[0]
 
     def run_timers(self) -> None:
         """Reopen or forget up to TICK_TASKS_MAX keys, in order of time and id."""
         budget = TICK_TASKS_MAX
-        while budget and (due_ms := self.next_due_ms()) is not None and due_ms <= self._state.clock_ms:
+        while budget and (first := self.timers.first()) is not None and first[0] <= self._state.clock_ms:
             budget -= 1
-            key = self.keys[heappop(self.timers)[1]]
+            self.timers.discard(first)
+            key = self.keys[first[1]]
             key.due_ms, key.is_throttled = 0, False
             self.changed[key.id] = None
             self._update(key)
@@ -293,7 +377,11 @@ class FlowControl:
         """Sorted, because a restored node visits keys in a different order."""
         for key_id in sorted(self.changed):
             key = self.keys.get(key_id)
-            self._state.write(Table.META, row_name(key_id), None if key is None else key.record())
+            row = None if key is None else key.record()
+            # A row that has a size keeps it right, since every change of size rewrites the row.
+            if key is not None and row is not None and key_id[1] in self.resizes:
+                row = (*row, key.size)
+            self._state.write(Table.META, row_name(key_id), row)
         self.changed.clear()
 
 

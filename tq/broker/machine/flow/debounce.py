@@ -29,9 +29,9 @@ def collapse(state: MachineState, spec: TaskSpec, flow: FlowSpec) -> LiveTask | 
     extras, _ = flow_of(task)
     # The task stands for all its sends, so it expires only when they all have.
     if extras.expires_at_ms and not 0 < spec.expires_at_ms <= extras.expires_at_ms:
+        state.timers.cancel(extras.expires_at_ms, EXPIRY, task)
         extras.expires_at_ms = spec.expires_at_ms
         state.touched[task.seq] = task
-        state.timers.mark_stale()
         if spec.expires_at_ms:
             state.timers.add(spec.expires_at_ms, task.seq, EXPIRY, task)
     due_ms = debounced_due_ms(flow, task.created_ms, state.clock_ms)
@@ -42,5 +42,4 @@ def collapse(state: MachineState, spec: TaskSpec, flow: FlowSpec) -> LiveTask | 
             state.flow.dequeue(task)
         if task.state != BLOCKED:
             state.wait_until(task, SCHEDULED, due_ms)
-            state.timers.mark_stale()
     return task

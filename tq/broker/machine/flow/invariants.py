@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections import Counter
 
 from tq.broker.machine.flow.control import flow_of
-from tq.broker.machine.flow.keys import Key, KeyId, effective_size
-from tq.broker.machine.flow.tree import not_before, rank_of
+from tq.broker.machine.flow.keys import QUEUE, RESIZABLE_ROLES, Key, KeyId, effective_size
+from tq.broker.machine.flow.tree import not_before
+from tq.broker.machine.ready_queue import rank_of
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
 from tq.task import PENDING
@@ -33,13 +34,19 @@ def _check_keys(state: MachineState, keyed: list[LiveTask]) -> None:
     for session in state.sessions.values():
         running.update(key.id for task_id in session.held for key in flow.keys_of(state.live_tasks[task_id]))
         running.update(key_id for held in session.revoked.values() for key_id in held)
-    timers = set(flow.timers)
+    timers = sorted((key.due_ms, name) for name, key in flow.keys.items() if key.due_ms)
+    assert list(flow.timers) == timers, "exactly the keys that are due have timers"
+    limited = sorted(name for name in flow.keys if name[0] in RESIZABLE_ROLES)
+    assert list(flow.limited) == limited, "the keys of limits are listed in order"
+    closed = {(QUEUE, queue) for queue in state.pauses}
+    closed |= {target for target, cap in flow.caps.items() if not cap.is_open}
+    assert flow.closed.keys() == closed, "a target is closed if it is paused or its cap is closed"
     for name, key in flow.keys.items():
         counts = tasks[name], waiting[name], running[name]
         assert (key.tasks, key.waiting, key.running) == counts, f"counts of {name}"
-        assert key.size == effective_size(key, flow.overrides), f"size of {name}"
+        is_ahead = name[1] in flow.resizes and name >= flow.resizes[name[1]].cursor and not key.is_cap
+        assert is_ahead or key.size == effective_size(key, flow.overrides), f"size of {name}"
         assert key.due_ms == key.timer_ms(), f"timer of {name}"
-        assert not key.due_ms or (key.due_ms, name) in timers, f"no timer for {name}"
         assert key.tasks or key.running or key.due_ms or key.is_cap, f"{name} is idle and in memory"
         assert key.waiting or not key.nodes, f"{name} has nodes without tasks"
         assert key.is_open == _admits(key, None), f"{name} is open if and only if it admits a task"

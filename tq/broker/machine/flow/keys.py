@@ -12,13 +12,15 @@ if TYPE_CHECKING:
 
 CONCURRENCY, RATE, FAIRNESS = "concurrency", "rate", "fairness"
 """The roles of keys that tasks declare."""
+RESIZABLE_ROLES = CONCURRENCY, RATE
+"""The roles of the keys that an override resizes, in sorted order."""
 QUEUE, TYPE, LIMIT = "queue", "type", "limit"
 """The scopes of overrides. The first two are also the roles of caps: keys that count a whole scope."""
 
 KeyId: TypeAlias = tuple[str, str, str]
 """(role, name, key). The name is that of the limit, or the queue for a fairness key."""
 
-KEY_PREFIX, OVERRIDE_PREFIX = "quota/", "override/"
+KEY_PREFIX, OVERRIDE_PREFIX, RESIZE_PREFIX = "quota/", "override/", "resize/"
 """Prefixes of META keys. They sort after the row that holds the version."""
 CATCH_UP_US = 10_000
 """How late a start may be without lowering a fast rate. Ticks are a few milliseconds apart."""
@@ -46,10 +48,25 @@ _shared_size = lru_cache(SIZES_MAX, typed=True)(Size)
 """Keys of one limit share their size, which saves memory and a cache miss per start."""
 
 
+class Resize(NamedTuple):
+    """The row of a change of overrides that has not yet reached every key of the limit `name`.
+
+    since_ms: the time of the latest change, as of which keys are resized.
+    cursor: the keys before this id have their new size.
+    before: the (scope, size) of the name's overrides before the first change. It gives the size of a key
+    whose row has none.
+    """
+
+    name: str
+    since_ms: int
+    cursor: KeyId
+    before: tuple[tuple[str, Size], ...]
+
+
 class Key:
     """One key of a limit, one fairness key, or one cap.
 
-    declared, size: as last submitted, and after overrides.
+    declared, size: as last submitted, and after the overrides that have reached it.
     tasks, waiting: the live and the pending tasks that name it.
     running: its leases, including revoked ones that are not yet settled.
     owner: the id of the ordered task that keeps it between attempts, or empty.
@@ -113,13 +130,13 @@ class Key:
         self.arrival_us = max(self.arrival_us, start_us) + interval_us
         self.is_throttled = self.opens_us > now_us
 
-    def resize(self, size: Size, now_ms: int) -> None:
-        """Change the size. Starts that the old rate still counts are repaid at the new one."""
-        old_us, now_us = self.size.interval_us, now_ms * 1000
+    def resize(self, size: Size, since_ms: int, now_ms: int) -> None:
+        """Change the size. Starts that the old rate still counted at `since_ms` are repaid at the new one."""
+        old_us, since_us = self.size.interval_us, since_ms * 1000
         self.size = size
-        if self.arrival_us > now_us:
-            self.arrival_us = now_us + (self.arrival_us - now_us) * size.interval_us // old_us
-        self.is_throttled = self.opens_us > now_us
+        if self.arrival_us > since_us:
+            self.arrival_us = since_us + (self.arrival_us - since_us) * size.interval_us // old_us
+        self.is_throttled = self.opens_us > now_ms * 1000
 
     def record(self) -> tuple[object, ...] | None:
         """Return its row. A fairness key has none until it is served."""
@@ -132,6 +149,8 @@ def key_from_record(record: Any) -> Key:
     key = Key((record[0], record[1], record[2]))
     key.declared = Size(*record[3])
     key.owner, key.arrival_us, key.is_throttled, key.turn = record[4:8]
+    if len(record) > 8:
+        key.size = Size(*record[8])
     return key
 
 

@@ -4,10 +4,19 @@ from __future__ import annotations
 
 from typing import Any
 
-from tq.broker.machine.flow.keys import KEY_PREFIX, OVERRIDE_PREFIX, Size, effective_size, key_from_record
+from tq.broker.machine.flow.keys import (
+    KEY_PREFIX,
+    OVERRIDE_PREFIX,
+    RESIZE_PREFIX,
+    UNLIMITED,
+    Resize,
+    Size,
+    effective_size,
+    key_from_record,
+)
 from tq.broker.machine.state import MachineState
 
-FLOW_PREFIXES = (KEY_PREFIX, OVERRIDE_PREFIX)
+FLOW_PREFIXES = (KEY_PREFIX, OVERRIDE_PREFIX, RESIZE_PREFIX)
 
 
 def restore_flow_row(state: MachineState, name: str, record: Any) -> None:
@@ -15,8 +24,11 @@ def restore_flow_row(state: MachineState, name: str, record: Any) -> None:
     if name.startswith(OVERRIDE_PREFIX):
         flow.overrides[record[0], record[1]] = Size(*record[2])
         return
-    key = key_from_record(record)
-    flow.keys[key.id] = key
+    if name.startswith(RESIZE_PREFIX):
+        before = tuple((scope, Size(*size)) for scope, size in record[3])
+        flow.resizes[record[0]] = Resize(record[0], record[1], tuple(record[2]), before)
+        return
+    key = flow.register(key_from_record(record))
     if key.is_cap:
         flow.caps[key.id[:2]] = key
 
@@ -27,7 +39,11 @@ def rebuild_keys(state: MachineState) -> None:
     if state.version == 1:
         return
     for key in flow.keys.values():
-        key.size = effective_size(key, flow.overrides)
+        resize = None if key.is_cap else flow.resizes.get(key.id[1])
+        if resize is None:
+            key.size = effective_size(key, flow.overrides)
+        elif key.size == UNLIMITED:
+            key.size = effective_size(key, {(scope, resize.name): size for scope, size in resize.before})
     for task in state.live_tasks.values():
         if task.extras is not None and task.extras.flow is not None:
             flow.add(task, is_new=False)

@@ -2,69 +2,137 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias
+from heapq import heapify, heappop, heapreplace
 
-from tq.broker.machine.flow.control import FlowControl
-from tq.broker.machine.flow.tree import Root, not_before, rank_of
-from tq.broker.machine.ready_queue import ReadyQueue
+from tq.broker.machine.candidates import FAIR, Source
+from tq.broker.machine.flow.tree import not_before
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
 
-Candidate: TypeAlias = tuple[int, ReadyQueue, Root | None]
-"""(rank, kind, root) of a queue's first eligible task. The root is None for the kind's plain tasks."""
+LAZY_ROTATION_VERSION = 3
+"""From this version, the queues that share a weighted round robin are listed per entry, not per lease."""
 
 
-def find_candidates(flow: FlowControl, group: ConsumerGroup, *, of_every_kind: bool) -> list[Candidate]:
-    """Return the group's candidates, in no particular order. It is empty if no task is eligible."""
-    found: list[Candidate] = []
-    for root in flow.ready:
-        if group in root.kind.groups and not root.kind.paused:
-            found.append((root.rank or 0, root.kind, root))
-    if group.ready:
-        kinds = group.ready.values() if of_every_kind or flow.caps else (group.best(),)
-        found += [(rank_of(kind.peek()), kind, None) for kind in kinds]
-    if flow.caps:
-        return [one for one in found if all(cap.is_open for cap in flow.caps_of(one[1]))]
-    return found
-
-
-def has_work(flow: FlowControl, group: ConsumerGroup) -> bool:
+def has_work(group: ConsumerGroup) -> bool:
     """Whether the group could lease a task if it had a free slot."""
-    if flow.ready or flow.caps:
-        return bool(find_candidates(flow, group, of_every_kind=False))
-    return bool(group.ready)
+    return bool(group.candidates.sources and group.candidates.best_of_each())
 
 
-def choose(session: Session, candidates: list[Candidate]) -> Candidate:
-    """Pick a queue by weight, then by priority and turn. Tasks without a fairness key share one turn."""
-    if session.weights:
-        queue = max(sorted(_queues(candidates)), key=lambda name: _next_balance(session, name))
-        candidates = [one for one in candidates if one[1].queue == queue]
-    turn = session.shared_turn
-    return min(candidates, key=lambda one: one[0] if _is_fair(one) else not_before(one[0], turn))
+class Selector:
+    """Chooses the tasks of one group during one entry. Call `close` at the end."""
+
+    def __init__(self, state: MachineState, group: ConsumerGroup) -> None:
+        self._state = state
+        self._group = group
+        self._rotations: dict[Session, _Rotation] = {}
+        self._queues: list[str] = []
+        self._has_fair = False
+
+    def choose(self, session: Session) -> Source | None:
+        """Pick a queue by weight, then by priority and turn. Tasks without a fairness key share one turn."""
+        sources = self._group.candidates.best_of_each()
+        if not sources:
+            return None
+        self._has_fair = sources[-1].category == FAIR
+        if session.weights:
+            sources = self._choose_queue(session)
+        if len(sources) == 1:
+            return sources[0]
+        return min(sources, key=lambda source: _rank(source, session.shared_turn))
+
+    def record(self, session: Session, chosen: Source) -> None:
+        """Advance the session's turn and weighted round robin, once the chosen task has left its queue."""
+        state = self._state
+        if self._has_fair and chosen.category != FAIR:
+            session.shared_turn = state.next_sequence()
+            state.changed_sessions[session.session_id] = session
+        if session.weights:
+            has_more = bool(self._group.candidates.best_of_queue(chosen.kind.queue))
+            if self._rotations[session].advance(has_more=has_more):
+                state.changed_sessions[session.session_id] = session
+
+    def close(self) -> None:
+        for rotation in self._rotations.values():
+            rotation.store()
+        self._rotations.clear()
+
+    def _choose_queue(self, session: Session) -> list[Source]:
+        """Return the sources of the session's next queue. Some queue must have an eligible task."""
+        best_of_queue = self._group.candidates.best_of_queue
+        must_list = not self._queues or self._state.version < LAZY_ROTATION_VERSION
+        while True:
+            if must_list:
+                self.close()
+                self._queues = list(filter(best_of_queue, session.queues))
+            if session not in self._rotations:
+                self._rotations[session] = _Rotation(session, self._queues)
+            rotation = self._rotations[session]
+            while (queue := rotation.next_queue()) is not None:
+                if sources := best_of_queue(queue):
+                    return sources
+                rotation.drop()
+            must_list = True  # a task that expired has freed a key for another queue
 
 
-def record_choice(
-    state: MachineState, session: Session, chosen: Candidate, candidates: list[Candidate]
-) -> None:
-    """Advance the session's turn and its smooth weighted round robin past a contested choice."""
-    if not _is_fair(chosen) and any(map(_is_fair, candidates)):
-        session.shared_turn = state.next_sequence()
-        state.changed_sessions[session.session_id] = session
-    if session.weights and len(queues := _queues(candidates)) > 1:
+def _rank(source: Source, shared_turn: int) -> int:
+    rank = source.next_rank() or 0
+    return rank if source.category == FAIR else not_before(rank, shared_turn)
+
+
+class _Rotation:
+    """Smooth weighted round robin: a step adds each queue's weight to its balance, and serves the highest.
+
+    Queues of equal weight keep their order from step to step, so each weight has a heap of
+    (weight * steps - balance, queue), and a step costs one comparison per distinct weight.
+    """
+
+    def __init__(self, session: Session, queues: list[str]) -> None:
+        self._balances = balances = session.balances
+        self._heaps: dict[int, list[tuple[int, str]]] = {}
+        self._count = len(queues)
+        self._steps = self._total = self._next_weight = 0
         for queue in queues:
-            session.balances[queue] = _next_balance(session, queue)
-        session.balances[chosen[1].queue] -= sum(session.weights.get(queue, 1) for queue in queues)
-        state.changed_sessions[session.session_id] = session
+            weight = session.weights.get(queue, 1)
+            self._heaps.setdefault(weight, []).append((-balances.get(queue, 0), queue))
+            self._total += weight
+        for heap in self._heaps.values():
+            heapify(heap)
 
+    def next_queue(self) -> str | None:
+        if not self._count:
+            return None
+        steps = self._steps + 1
+        _, queue, self._next_weight = min(
+            (heap[0][0] - weight * steps, heap[0][1], weight) for weight, heap in self._heaps.items() if heap
+        )
+        return queue
 
-def _is_fair(candidate: Candidate) -> bool:
-    return candidate[2] is not None and candidate[2].is_fair
+    def advance(self, *, has_more: bool) -> bool:
+        """Serve the next queue. Returns whether it had rivals; otherwise no balance changes."""
+        is_contested = self._count > 1
+        heap = self._heaps[self._next_weight]
+        debt, queue = heap[0]
+        if is_contested:
+            self._steps += 1
+            debt += self._total
+        if has_more:
+            heapreplace(heap, (debt, queue))
+        else:
+            heap[0] = debt, queue
+            self.drop()
+        return is_contested
 
+    def drop(self) -> None:
+        """Remove the next queue, which has no eligible task."""
+        weight = self._next_weight
+        debt, queue = heappop(self._heaps[weight])
+        self._count -= 1
+        self._total -= weight
+        if self._steps:
+            self._balances[queue] = weight * self._steps - debt
 
-def _queues(candidates: list[Candidate]) -> dict[str, None]:
-    return dict.fromkeys(kind.queue for _, kind, _ in candidates)
-
-
-def _next_balance(session: Session, queue: str) -> int:
-    return session.balances.get(queue, 0) + session.weights.get(queue, 1)
+    def store(self) -> None:
+        """Write the balances back to the session."""
+        if self._steps:
+            for weight, heap in self._heaps.items():
+                self._balances.update((queue, weight * self._steps - debt) for debt, queue in heap)

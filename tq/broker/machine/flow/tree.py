@@ -1,31 +1,24 @@
-"""The keyed queue: a tree of heaps that finds the best pending task whose keys are all open.
+"""The keyed queue: a tree that finds the best pending task whose keys are all open.
 
 A task is a leaf below one node per key that it names. A node's rank is that of its best child, or None while
 its key is closed, so closing a key hides any number of tasks at once. The best task does not depend on the
-order of the keys along a path. Deletion is lazy: a heap entry is stale if its child's rank has changed.
+order of the keys along a path.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from heapq import heapify, heappop, heappush, heapreplace
 from typing import TYPE_CHECKING
 
-from tq.broker.machine.ready_queue import ORDER_BITS, ReadyQueue
-from tq.task import PRIORITY_MAX
+from tq.broker.machine.candidates import FAIR, KEYED
+from tq.broker.machine.ready_queue import ORDER_BITS, ReadyQueue, rank_of
+from tq.broker.machine.sorted_set import SortedSet
 
 if TYPE_CHECKING:
     from tq.broker.machine.flow.keys import Key
     from tq.broker.machine.records import LiveTask
 
-ENTRIES_SPARE = 4
-"""Slack in a heap, beyond two entries per child, before it is rebuilt."""
 _ORDER_MASK = (1 << ORDER_BITS) - 1
-
-
-def rank_of(task: LiveTask) -> int:
-    """Pack (priority, turn, order) so that the lowest goes first. A task's own turn is its order."""
-    return ((PRIORITY_MAX - task.policy.priority) << ORDER_BITS | task.order) << ORDER_BITS | task.order
 
 
 def not_before(rank: int, turn: int) -> int:
@@ -34,63 +27,47 @@ def not_before(rank: int, turn: int) -> int:
     return rank + (delay << ORDER_BITS) if delay > 0 else rank
 
 
-class _Ranked:
-    __slots__ = ("rank",)
+class Node:
+    """ranked: the children that have a rank. No two ranks are equal, since each ends with a task's order."""
 
-    rank: int | None
-
-    def __lt__(self, other: _Ranked) -> bool:
-        """Break heap ties, which involve a stale or duplicate entry."""
-        return False
-
-
-class Node(_Ranked):
-    __slots__ = ("children", "heap")
+    __slots__ = ("children", "rank", "ranked")
 
     def __init__(self) -> None:
-        self.rank = None
+        self.rank: int | None = None
         self.children = 0
-        self.heap: list[tuple[int, Branch | Leaf]] = []
+        self.ranked: SortedSet[tuple[int, Branch | Leaf]] = SortedSet()
 
-    def push(self, rank: int, child: Branch | Leaf) -> None:
-        heap = self.heap
-        if heap and heap[0][1] is child:
-            # The usual case after a start: one sift both drops the stale entry and adds the new one.
-            heapreplace(heap, (rank, child))
-            return
-        heappush(heap, (rank, child))
-        if len(self.heap) > 2 * self.children + ENTRIES_SPARE:
-            self.heap = list(dict.fromkeys(entry for entry in self.heap if entry[1].rank == entry[0]))
-            heapify(self.heap)
-
-    def best_rank(self) -> int | None:
-        heap = self.heap
-        while heap:
-            rank, child = heap[0]
-            if child.rank == rank:
-                return rank
-            heappop(heap)
-        return None
+    def set_rank(self, child: Branch | Leaf, rank: int | None) -> None:
+        if child.rank is not None:
+            self.ranked.discard((child.rank, child))
+        child.rank = rank
+        if rank is not None:
+            self.ranked.add((rank, child))
 
 
 class Root(Node):
     """The tasks of one kind that have a fairness key, or those that have none."""
 
-    __slots__ = ("is_fair", "kind", "ready")
+    __slots__ = ("category", "kind", "ready")
 
     def __init__(self, kind: ReadyQueue, is_fair: bool, ready: dict[Root, None]) -> None:
         """ready: the roots that have an eligible task. Each root maintains its own membership."""
         super().__init__()
         self.kind = kind
-        self.is_fair = is_fair
+        self.category = FAIR if is_fair else KEYED
         self.ready = ready
+
+    def next_rank(self) -> int | None:
+        return self.rank
 
     def peek(self) -> LiveTask:
         """Return the best eligible task. One must exist."""
-        child = self.heap[0][1]
-        while isinstance(child, Branch):
-            child = child.heap[0][1]
-        return child.task
+        node: Node | Leaf = self
+        while isinstance(node, Node):
+            first = node.ranked.first()
+            assert first is not None, "a node with a rank has a child with one"
+            node = first[1]
+        return node.task
 
 
 class Branch(Node):
@@ -102,11 +79,11 @@ class Branch(Node):
         self.key = key
 
 
-class Leaf(_Ranked):
-    __slots__ = ("parent", "task")
+class Leaf:
+    __slots__ = ("parent", "rank", "task")
 
     def __init__(self, parent: Node, task: LiveTask) -> None:
-        self.rank = None
+        self.rank: int | None = None
         self.parent = parent
         self.task = task
 
@@ -125,19 +102,17 @@ def attach(root: Root, keys: Iterable[Key], task: LiveTask) -> Leaf:
 
 
 def set_visible(leaf: Leaf, is_visible: bool) -> None:
-    leaf.rank = rank_of(leaf.task) if is_visible else None
-    if leaf.rank is not None:
-        leaf.parent.push(leaf.rank, leaf)
+    leaf.parent.set_rank(leaf, rank_of(leaf.task) if is_visible else None)
     refresh(leaf.parent)
 
 
 def detach(leaf: Leaf) -> Root | None:
     """Remove a leaf and the branches that it leaves empty. Returns the root if that is empty too."""
-    leaf.rank = None
     node = leaf.parent
+    node.set_rank(leaf, None)
     node.children -= 1
     while not node.children and isinstance(node, Branch):
-        node.rank = None
+        node.parent.set_rank(node, None)
         del node.key.nodes[node.parent]
         node = node.parent
         node.children -= 1
@@ -146,22 +121,24 @@ def detach(leaf: Leaf) -> Root | None:
 
 
 def refresh(node: Node) -> None:
-    """Recompute ranks from a node upwards, and wake the kind's groups if it gains an eligible task."""
+    """Recompute ranks from a node upwards, and tell the kind's groups of a better task or of none."""
     while isinstance(node, Branch):
         key = node.key
-        rank = node.best_rank() if key.is_open else None
-        if rank is not None and key.turn:
-            rank = not_before(rank, key.turn)
+        first = node.ranked.first() if key.is_open else None
+        rank = None if first is None else not_before(first[0], key.turn) if key.turn else first[0]
         if rank == node.rank:
             return
-        node.rank = rank
-        if rank is not None:
-            node.parent.push(rank, node)
+        node.parent.set_rank(node, rank)
         node = node.parent
     assert isinstance(node, Root), "every path ends at a root"
-    node.rank = node.best_rank()
-    if node.rank is None:
-        node.ready.pop(node, None)
-    elif node not in node.ready:
+    old, first = node.rank, node.ranked.first()
+    node.rank = rank = None if first is None else first[0]
+    if rank is not None and (old is None or rank < old):
         node.ready[node] = None
-        node.kind.wake_groups()
+        for group in node.kind.groups:
+            group.candidates.offer(node, rank)
+            group.wake()
+    elif rank is None and old is not None:
+        del node.ready[node]
+        for group in node.kind.groups:
+            group.candidates.remove(node)

@@ -13,6 +13,7 @@ from tq.broker.machine.commands import (
     SetPause,
 )
 from tq.broker.machine.finalize import finish_task, record_attempt
+from tq.broker.machine.flow.keys import QUEUE
 from tq.broker.machine.state import CommandHandlers, MachineState, Pause
 from tq.broker.machine.versions import BASE_VERSION
 from tq.broker.machine.workflows.resume import resume
@@ -71,7 +72,6 @@ def change_task(state: MachineState, command: ChangeTask) -> TaskRef | TqError:
             if task.extras.is_owner:
                 end_sleeps(state, task)
         state.make_ready(task)
-        state.timers.mark_stale()
     return TaskRef(task_id, task.state)
 
 
@@ -119,28 +119,19 @@ def set_pause(state: MachineState, command: SetPause) -> Done:
         state.write(Table.QUEUE, command.queue, pause)
     elif state.pauses.pop(command.queue, None) is not None:
         state.write(Table.QUEUE, command.queue, None)
-    for kind in state.kinds_by_queue.get(command.queue, ()):
-        kind.set_paused(command.paused)
+    state.flow.update_target((QUEUE, command.queue))
     return Done()
 
 
 def free_kinds(state: MachineState, command: FreeKinds) -> Done:
-    queues: dict[str, None] = {}
     for number in command.numbers:
         kind = state.kinds_by_number.get(number)
         if kind is None or any(kind.counts):
             continue
-        del state.kinds_by_number[number], state.kinds[kind.queue, kind.task_type]
+        state.remove_kind(kind)
         state.changed_counts.pop(number, None)
         state.write(Table.KIND, number, None)
         state.write(Table.COUNT, number, None)
-        queues[kind.queue] = None
-    for queue in queues:
-        kept = [kind for kind in state.kinds_by_queue[queue] if kind.number in state.kinds_by_number]
-        if kept:
-            state.kinds_by_queue[queue] = kept
-        else:
-            del state.kinds_by_queue[queue]
     return Done()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tq.broker.machine.candidates import Candidates
 from tq.broker.machine.commands import (
     ChangeCapacity,
     ClaimTasks,
@@ -90,23 +91,33 @@ def get_or_create_group(
     key = (frozenset(queues), frozenset(task_types))
     group = state.groups.get(key)
     if group is None:
-        group = state.groups[key] = ConsumerGroup(queues, task_types, state.woken)
+        flow = state.flow
+        candidates = Candidates(flow.caps, flow.closed)
+        group = state.groups[key] = ConsumerGroup(queues, task_types, state.woken, candidates)
         for kind in _kinds_of(state, group):
             kind.groups.append(group)
-            if kind.mask and not kind.paused:
-                group.mark_ready(kind, kind.rank())
+            if kind.mask:
+                candidates.offer(kind, kind.next_rank())
+            for is_fair in (False, True) if kind.keyed else ():
+                root = flow.roots.get((kind.number, is_fair))
+                if root is not None and root.rank is not None:
+                    candidates.offer(root, root.rank)
     return group
 
 
 def _kinds_of(state: MachineState, group: ConsumerGroup) -> list[ReadyQueue]:
-    """Return the kinds a group serves, scanning its own pairs or all kinds, whichever is fewer."""
+    """Return the kinds a group serves. Each queue costs its kinds or the group's types, whichever is less."""
     queues, task_types = group.key
-    if not task_types:
-        return [kind for queue in queues for kind in state.kinds_by_queue.get(queue, ())]
-    if len(queues) * len(task_types) > len(state.kinds):
-        return [kind for kind in state.kinds.values() if group.serves(kind)]
-    pairs = [(queue, task_type) for queue in queues for task_type in task_types]
-    return [state.kinds[pair] for pair in pairs if pair in state.kinds]
+    found: list[ReadyQueue] = []
+    for queue in queues:
+        kinds = state.kinds_by_queue.get(queue, ())
+        if not task_types:
+            found += kinds
+        elif len(kinds) < len(task_types):
+            found += [kind for kind in kinds if kind.task_type in group.task_types]
+        else:
+            found += [kind for name in task_types if (kind := state.kinds.get((queue, name)))]
+    return found
 
 
 def _leave(state: MachineState, session: Session) -> None:

@@ -214,7 +214,7 @@ def _finish_part(state: MachineState, root: Composite, caller: _Caller | None) -
     extras, member = membership(task)
     state.touched[task.seq] = task
     if extras.expires_at_ms:
-        state.timers.mark_stale()
+        state.timers.cancel(extras.expires_at_ms, EXPIRY, task)
     extras.expires_at_ms = state.clock_ms + STAGING_MS if root.missing else 0
     if root.missing:
         state.timers.add(extras.expires_at_ms, task.seq, EXPIRY, task)

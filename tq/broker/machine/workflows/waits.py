@@ -67,8 +67,6 @@ def wake(state: MachineState, owner: Durable, number: int) -> None:
         owner.is_woken = True
         return
     assert task.extras is not None, "an owner has extras"
-    if task.state == SCHEDULED:
-        state.timers.mark_stale()
     owner.waits, task.extras.is_held, task.extras.missing = (), False, 0
     state.make_ready(task)
 

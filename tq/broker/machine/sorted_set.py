@@ -1,0 +1,80 @@
+"""A sorted set in which no operation takes time in proportion to its size.
+
+A heap cannot remove an arbitrary item, so it collects stale ones, and dropping those can stall an entry.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from operator import itemgetter
+from typing import Any, Generic, TypeVar
+
+CHUNK_ITEMS_MAX = 512
+_Item = TypeVar("_Item", bound=str | tuple[Any, ...])
+_last = itemgetter(-1)
+
+
+class SortedSet(Generic[_Item]):
+    """The items are in consecutive sorted chunks, none of which is empty."""
+
+    __slots__ = ("_chunks",)
+
+    def __init__(self, items: Iterable[_Item] = ()) -> None:
+        """The items must be distinct."""
+        self._chunks: list[list[_Item]] = []
+        if items:
+            ordered, size = sorted(items), CHUNK_ITEMS_MAX
+            self._chunks += [ordered[start : start + size] for start in range(0, len(ordered), size)]
+
+    def __iter__(self) -> Iterator[_Item]:
+        return chain.from_iterable(self._chunks)
+
+    def first(self) -> _Item | None:
+        return self._chunks[0][0] if self._chunks else None
+
+    def page(self, start: _Item, limit: int, *, end: _Item | None = None) -> list[_Item]:
+        """Return the first `limit` items from `start` up to, but excluding, `end`."""
+        chunks = self._chunks
+        found: list[_Item] = []
+        for index in range(bisect_left(chunks, start, key=_last), len(chunks)):
+            chunk = chunks[index]
+            stop = len(chunk) if end is None else bisect_left(chunk, end)
+            found += chunk[bisect_left(chunk, start) : stop]
+            if len(found) >= limit or stop < len(chunk):
+                break
+        return found[:limit]
+
+    def add(self, item: _Item) -> None:
+        chunks = self._chunks
+        if not chunks:
+            self._chunks = [[item]]
+            return
+        index = len(chunks) - 1
+        chunk = chunks[index]
+        if item > chunk[-1]:  # type: ignore[operator]
+            chunk.append(item)
+        else:
+            index = bisect_left(chunks, item, key=_last)
+            chunk = chunks[index]
+            position = bisect_left(chunk, item)
+            if chunk[position] != item:
+                chunk.insert(position, item)
+        if len(chunk) > CHUNK_ITEMS_MAX:
+            half = len(chunk) // 2
+            chunks[index : index + 1] = chunk[:half], chunk[half:]
+
+    def discard(self, item: _Item) -> None:
+        chunks = self._chunks
+        index = position = 0
+        if not chunks or chunks[0][0] != item:
+            index = bisect_left(chunks, item, key=_last)
+            if index == len(chunks):
+                return
+            position = bisect_left(chunks[index], item)
+            if chunks[index][position] != item:
+                return
+        del chunks[index][position]
+        if not chunks[index]:
+            del chunks[index]
