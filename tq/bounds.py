@@ -44,10 +44,12 @@ class Since(NamedTuple):
     An older broker would ignore the field, so the sender of a request that sets it raises Unsupported.
 
     cluster_version: for a task option, the first cluster version whose log may contain it.
+    is_hint: the request is still right without the field, so it is sent to an older broker too.
     """
 
     version: int
     cluster_version: int = 1
+    is_hint: bool = False
 
 
 class OptionKind(Enum):

@@ -5,6 +5,7 @@ Clients and the REST and gRPC servers build a tree of `Call` and `Composite` and
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import NamedTuple, TypeAlias
 
@@ -79,10 +80,15 @@ def plan(root: Node, new_id: Callable[[], bytes], caller: StepRef | None = None)
             if dependency in nodes:
                 raise cycle_error(node.task, dependency)
     workflow_id, total = next(iter(nodes)), len(nodes)
-    return [
+    parts = [
         SubmitWorkflow(workflow_id, part, offset, total, caller)
         for offset, part in _split(list(nodes.values()))
     ]
+    if len(parts) > 1:
+        counts = Counter(node.task.queue for node in nodes.values()).most_common(limits.NAMES_MAX)
+        size = sum(map(node_bytes, nodes.values()))
+        parts[0] = parts[0]._replace(queue_counts=tuple(counts), total_bytes=size)
+    return parts
 
 
 def has_raw_result(node: Node) -> bool:

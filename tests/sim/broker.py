@@ -23,6 +23,7 @@ from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.ticker import Ticker
 from tq.broker.engine.topics import Topics
+from tq.broker.engine.workflows.admission import WorkflowAdmission
 from tq.broker.engine.workflows.handlers import WorkflowHandlers
 from tq.broker.engine.workflows.reader import WorkflowReader
 from tq.broker.machine.commands import ChangeTask, Command, RaiseVersion, SubmitTasks, Tick
@@ -112,10 +113,9 @@ class Broker:
         )
         self._ticker = Ticker(self._loop, next_due_ms=self._next_due_ms, now_ms=self._stamp, tick=self._tick)
         reads = ReadBatcher(around.disk_thread, self._applier.flush, around.clock.monotonic_ns)
-        limits = DepthLimits(
-            self.machine.state, queue_max=0, scheduled_max=0, now_ms=self._stamp, count_new=len
-        )
+        limits = DepthLimits(self.machine.state, self._proposer, now_ms=self._stamp, count_new=len)
         state, proposer = self.machine.state, self._proposer
+        admission = WorkflowAdmission(state, proposer, limits, self._stamp)
         components = [
             Leadership(
                 state, proposer, self._workers, self._registry, self._dispatcher, self._waiters, self._stamp
@@ -123,7 +123,8 @@ class Broker:
             self._dispatcher,
             self._workers,
             TaskHandlers(self._loop, proposer, limits, state),
-            WorkflowHandlers(proposer, limits),
+            admission,
+            WorkflowHandlers(state, proposer, admission),
             WorkflowReader(self.machine),
             KvHandlers(store, reads, self.machine, proposer, self._stamp),
             Topics(self._loop),

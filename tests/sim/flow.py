@@ -33,9 +33,7 @@ class LimitChecker:
                     self._check_start(state.clock_ms)
         assert all(count <= CONCURRENCY[key] for key, count in running.items()), "a limit is exceeded"
         for group in state.groups.values():
-            assert not (group.free and has_work(group)), (
-                "an eligible task waits beside a free slot"
-            )
+            assert not (group.free and has_work(group)), "an eligible task waits beside a free slot"
 
     def _check_start(self, now_ms):
         self._starts_ms.append(now_ms)

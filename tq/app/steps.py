@@ -146,6 +146,7 @@ class Steps:
         self._task_id, self._token = context.delivery.task_id, context.delivery.token
         self._saved: dict[tuple[int, str, int], Step] = {}
         self._is_loaded = not context.delivery.saved_steps
+        self._must_yield = False
         self._loading = threading.Lock()
         self._uses: dict[tuple[int, str], Iterator[int]] = {}
         self._thread_order = ThreadOrder()
@@ -159,6 +160,8 @@ class Steps:
         self._load()
         if (saved := self._saved.get(key)) is not None:
             return _decoded(saved, types)
+        if self._must_yield and not _ENCLOSING.get():
+            self._run(key, _postponement())
         enclosing = _ENCLOSING.set((*_ENCLOSING.get(), key))
         try:
             with _using(self._thread_order, key):
@@ -180,6 +183,8 @@ class Steps:
                 await self._aload(branches)
             if (saved := self._saved.get(key)) is not None:
                 return _decoded(saved, types)
+            if self._must_yield and not _ENCLOSING.get():
+                await self._arun(key, _postponement(), branches)
             enclosing = _ENCLOSING.set((*_ENCLOSING.get(), key))
             try:
                 value = function(*args, **kwargs)
@@ -261,8 +266,10 @@ class Steps:
             packed = pack_step_value(value, types, "the result")
         except TqError as error:
             raise _refusal(key, error) from error
+        step = yield _call(SaveStep(self._ref(key), packed))
+        self._must_yield = step.must_yield
         # Decoding makes the first run see what a replay will.
-        return _decoded((yield _call(SaveStep(self._ref(key), packed))), types)
+        return _decoded(step, types)
 
     def _outcome(self, key: _Key, subject: Any) -> _Exchange[Any]:
         if key.kind == CALL:
@@ -378,6 +385,12 @@ class Steps:
 
 _LOADING = _Key(STEP, "", 0)
 _KIND_NAMES = {STEP: "step", SLEEP: "sleep", CALL: "call", SIGNAL: "signal"}
+
+
+def _postponement() -> _Exchange[None]:
+    """Free the slot between two steps, where nothing is lost, because the broker is short of disk space."""
+    yield from ()
+    raise _Waiting(POSTPONE_MS)
 
 
 def _call(request: Request) -> Callable[[Any], Any]:

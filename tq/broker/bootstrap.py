@@ -18,6 +18,7 @@ from typing import NamedTuple, Protocol
 from tq.broker.backend import Backend
 from tq.broker.engine.applier import yield_cpu
 from tq.broker.engine.backend import EngineSettings, NativeBackend
+from tq.broker.engine.lease_limit import DiskSpace
 from tq.broker.events import EventBus
 from tq.broker.lifecycle import EXIT_UNAVAILABLE, CannotStart, Fatal, opening
 from tq.broker.metrics.samples import BackendSamples, LogSamples, StoreSamples
@@ -33,6 +34,7 @@ from tq.broker.routing.leader_check import LeaderCheck
 from tq.broker.routing.peer_client import PeerClients
 from tq.broker.routing.stats_relay import StatsRelay
 from tq.broker.stackduck.model.names import QUEUE as STACKDUCK_QUEUE
+from tq.broker.storage import ballast
 from tq.broker.storage.data_dir import DataDir, locked
 from tq.broker.storage.disk import DiskThread
 from tq.broker.storage.rebuild import quarantine
@@ -88,6 +90,7 @@ class BootContext(NamedTuple):
     fatal: Fatal
     feed: EventBus
     client_address: Callable[[], str]
+    disk_space: Callable[[], DiskSpace | None] = lambda: None
     pause_s: float = 0.0
 
 
@@ -102,6 +105,7 @@ async def open_backend(context: BootContext, stack: AsyncExitStack) -> BackendSt
     path = Path(persistence.data_dir)
     is_clustered = context.config.raft.enabled
     with opening(f"the data directory {path}"):
+        ballast.release_for_start(path)
         if is_clustered:
             context = context._replace(
                 pause_s=SNAPSHOT_RECOVERY_PAUSE_S if has_pending_install(path) else RECOVERY_PAUSE_S
@@ -236,6 +240,7 @@ def _native_backend(
         context.feed,
         cluster=member,
         on_version=directory.raise_format,
+        disk_space=context.disk_space,
     )
 
 

@@ -121,7 +121,12 @@ class Node:
     async def _start(self) -> dict[str, str]:
         async with AsyncExitStack() as stack:
             context = BootContext(
-                self._config, self._clock, self._fatal, self._feed, lambda: self._client_address
+                self._config,
+                self._clock,
+                self._fatal,
+                self._feed,
+                lambda: self._client_address,
+                lambda: self._disk,
             )
             backends = await open_backend(context, stack)
             self._member = backends.member

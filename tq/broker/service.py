@@ -23,11 +23,9 @@ from tq.messages import (
     GetHealth,
     GetTask,
     Health,
-    KvPut,
     Push,
     Reply,
     Request,
-    Signal,
     Submit,
     SubmitWorkflow,
 )
@@ -37,17 +35,33 @@ STOPPING_RETRY_MS = 2_000
 """Roughly the duration of a restart."""
 
 _WHILE_DRAINING = requests_where(lambda operation: operation.while_draining)
-_CHECKED = Resource.NEW_DATA | Resource.LARGE_REPLY
-_USES = {request: operation.uses for request, operation in OPERATIONS.items() if operation.uses & _CHECKED}
+
+
+class _Checks(NamedTuple):
+    """An operation's resources, as booleans because those are faster to test than flags."""
+
+    is_new_data: bool
+    uses_reserve: bool
+    adds_tasks: bool
+    has_large_reply: bool
+
+
+_CHECKED = (Resource.NEW_DATA, Resource.RESERVE, Resource.TASKS, Resource.LARGE_REPLY)
+_CHECKS = {
+    request: _Checks(*(resource in operation.uses for resource in _CHECKED))
+    for request, operation in OPERATIONS.items()
+    if any(resource in operation.uses for resource in _CHECKED)
+}
 
 
 class Caller(NamedTuple):
     """An authenticated peer, created per connection or per call.
 
     address: the peer's host, or empty if unknown.
-    also: request types that the API server may send on its behalf regardless of permissions.
-    has_paid: an earlier request of the same call has passed the rate limit.
+    extra_requests: request types that the API server may send on its behalf regardless of permissions.
+    is_charged: an earlier request of the same call has passed the rate limit.
     cost: if not 0, what the request counts against the rate limit, on behalf of the whole call.
+    is_worker: it runs tasks, so what it stores is the output of running work.
     """
 
     peer: Peer
@@ -56,6 +70,7 @@ class Caller(NamedTuple):
     extra_requests: frozenset[type[Request]] = frozenset()
     is_charged: bool = False
     cost: int = 0
+    is_worker: bool = False
 
 
 class NullPeer:
@@ -147,8 +162,8 @@ class Service:
             on_reply(rejection)
             return
         try:
-            if request_type in _USES:
-                self._handle_checked(caller.peer, request, on_reply)
+            if (checks := _CHECKS.get(request_type)) is not None:
+                self._handle_checked(caller, request, on_reply, checks)
             elif request_type is GetHealth and self._disk is not None:
                 self._backend.handle(caller.peer, request, partial(_report_disk, self._disk, on_reply))
             else:
@@ -156,30 +171,26 @@ class Service:
         except Exception as error:  # noqa: BLE001  the backend's state may now be inconsistent
             self._on_fatal(error)
 
-    def _handle_checked(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
-        """Start a request that the reply budget, the disk reserve or the depth limit affects."""
-        rejection: TqError | None = None
-        if isinstance(request, Submit):
-            rejection = self._check_submit(request)
-        elif isinstance(request, SubmitWorkflow):
-            rejection = self._check_workflow(request)
-        elif Resource.NEW_DATA in _USES[type(request)]:
-            rejection = self._check_disk(request)
-        elif self._replies is not None:
-            on_reply = partial(
-                self._replies.deliver, peer, partial(self._repeat_read, peer, request), on_reply
-            )
-        if rejection is None:
-            self._backend.handle(peer, request, on_reply)
-        else:
+    def _handle_checked(
+        self, caller: Caller, request: Request, on_reply: ReplyCallback, checks: _Checks
+    ) -> None:
+        """Start a request once each resource that its operation declares admits it."""
+        peer = caller.peer
+        if checks.adds_tasks and (rejection := self._check_depth(request)) is not None:
             on_reply(rejection)
-
-    def _check_disk(self, request: Request) -> TqError | None:
-        rejection = None if self._disk is None else self._disk.refuse_tasks()
-        if rejection is None or not isinstance(request, KvPut | Signal):
-            return rejection
-        text = f"{'puts' if isinstance(request, KvPut) else 'signals'} are rejected while {rejection.text}"
-        return BrokerUnavailable(text, retry_after_ms=rejection.retry_after_ms)
+            return
+        if self._disk is not None and (checks.is_new_data or checks.uses_reserve):
+            uses_reserve = checks.uses_reserve and (caller.is_worker or not checks.is_new_data)
+            admitted = self._disk.admit(request, on_reply, uses_reserve=uses_reserve)
+            if not isinstance(admitted, TqError):
+                on_reply = admitted
+            elif not self._is_resend(request):
+                on_reply(admitted)
+                return
+        if checks.has_large_reply and self._replies is not None:
+            repeat = partial(self._repeat_read, peer, request)
+            on_reply = partial(self._replies.deliver, peer, repeat, on_reply)
+        self._backend.handle(peer, request, on_reply)
 
     def _repeat_read(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
         if self._stage is _Stage.CLOSED:
@@ -189,23 +200,26 @@ class Service:
         else:
             self._backend.handle(peer, request, on_reply)
 
-    def _check_submit(self, request: Submit) -> TqError | None:
-        tasks, depth = request.tasks, self._backend.depth
-        if self._disk is not None and (no_space := self._disk.refuse_tasks()):
-            return no_space if self._backend.count_new(tasks) else None
-        rejection = self._admission.refuse_submit(len(tasks), depth)
-        if rejection is None:
-            return None
-        # Duplicates add no tasks, and a client that resends must learn that they were accepted.
-        return self._admission.refuse_submit(self._backend.count_new(tasks), depth)
+    def _check_depth(self, request: Request) -> TqError | None:
+        """Check the broker's limit. The engine checks each queue, and counts what only the state tells."""
+        depth = self._backend.depth
+        if type(request) is Submit:
+            if self._admission.refuse_submit(len(request.tasks), depth) is None:
+                return None
+            # Duplicates add no tasks, and a client that resends must learn that they were accepted.
+            return self._admission.refuse_submit(self._backend.count_new(request.tasks), depth)
+        if type(request) is not SubmitWorkflow:
+            return self._admission.refuse_submit(1, depth)
+        if request.offset or request.caller is not None:
+            return None  # the first part has reserved space for the others, and a call has an allowance
+        rejection = self._admission.refuse_submit(request.total, depth)
+        return None if rejection is None or self._is_resend(request) else rejection
 
-    def _check_workflow(self, request: SubmitWorkflow) -> TqError | None:
-        """Admit the whole workflow with its first part, so that it is never left waiting for space."""
-        if request.offset:
-            return None
-        rejection: TqError | None = None if self._disk is None else self._disk.refuse_tasks()
-        rejection = rejection or self._admission.refuse_submit(request.total, self._backend.depth)
-        return rejection if rejection and self._backend.count_new((request.nodes[0].task,)) else None
+    def _is_resend(self, request: Request) -> bool:
+        """Whether the request only repeats tasks that are stored."""
+        if type(request) is SubmitWorkflow:
+            return not self._backend.count_new((request.nodes[0].task,))
+        return type(request) is Submit and not self._backend.count_new(request.tasks)
 
     async def call(self, caller: Caller, request: Request) -> Reply:
         """Await the reply to a request, or raise its TqError. Cancelling does not undo the request."""

@@ -177,6 +177,8 @@ class Health(NamedTuple):
     """`status` is healthy or degraded, `problems` says why, and `takes_tasks` whether submits work.
 
     is_only_missing_nodes: it is degraded for no other reason, and the cluster has a quorum.
+    is_ready: the node should get traffic. A full one still must, for workers and purges.
+    disk_spare_bytes: what running tasks may still write on this node; -1 if there is no limit.
     """
 
     status: str
@@ -189,6 +191,8 @@ class Health(NamedTuple):
     takes_tasks: bool = True
     is_disk_full: Annotated[bool, Since(2)] = False
     is_only_missing_nodes: Annotated[bool, Since(2)] = False
+    is_ready: Annotated[bool, Since(3)] = True
+    disk_spare_bytes: Annotated[IntOrUnset, Since(3)] = -1
 
     @property
     def passes(self) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated, NamedTuple, TypeAlias
 
 from tq import limits
-from tq.bounds import Bounds, IntOrUnset, LongText, Uuid
+from tq.bounds import Bounds, Columns, IntOrUnset, LongText, Since, Uuid
 from tq.messages.requests import LEADER, LINEARIZABLE, LOCAL
 from tq.retry import DELAY_MS_MAX
 from tq.task import Name, TaskSpec
@@ -24,6 +24,7 @@ WAITING, DONE, FAILED, TIMED_OUT = 0, 1, 2, 3
 """Step states. Only a call fails, and only the wait for a signal times out."""
 
 _InputMode: TypeAlias = Annotated[int, Bounds(NO_INPUT, AS_PAYLOAD)]
+_QueueCount: TypeAlias = Annotated[tuple[Name, int], Columns("queue", "count")]
 _Value: TypeAlias = Annotated[bytes, Bounds(0, limits.STEP_BYTES_MAX)]
 
 
@@ -71,6 +72,8 @@ class SubmitWorkflow(NamedTuple):
     offset, total: the nodes in earlier parts, and in all parts.
     caller: makes the workflow a child of a running task, which then waits for it as in `AwaitStep`. If that
     step already has a child, the reply names it and the new workflow is discarded.
+    queue_counts, total_bytes: in the first of several parts, the nodes per queue and the bytes in all parts.
+    With them, a workflow that does not fit is rejected before any of it is stored.
     """
 
     workflow_id: Uuid
@@ -78,6 +81,8 @@ class SubmitWorkflow(NamedTuple):
     offset: Annotated[int, Bounds(0, limits.WORKFLOW_NODES_MAX)]
     total: Annotated[int, Bounds(1, limits.WORKFLOW_NODES_MAX)]
     caller: StepRef | None = None
+    queue_counts: Annotated[tuple[_QueueCount, ...], Bounds(0, limits.NAMES_MAX), Since(3, is_hint=True)] = ()
+    total_bytes: Annotated[int, Since(3, is_hint=True)] = 0
 
 
 class SaveStep(NamedTuple):
@@ -110,6 +115,7 @@ class Step(NamedTuple):
     child_id: the task, chain or group of a call.
     error: why the child failed.
     is_awaited: false for a signal that the task has not asked for yet.
+    must_yield: in reply to a save, disk space is short, so the task should snooze before its next step.
     """
 
     kind: int
@@ -124,6 +130,7 @@ class Step(NamedTuple):
     child_id: Uuid | None = None
     error: LongText = ""
     is_awaited: bool = True
+    must_yield: Annotated[bool, Since(3)] = False
 
 
 class LoadSteps(NamedTuple):

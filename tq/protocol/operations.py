@@ -142,9 +142,12 @@ class Resource(Flag):
 
     NONE = 0
     NEW_DATA = auto()
-    """Stores new work. It waits while free disk space is below the reserve, unless a worker sends it."""
+    """Stores new work. It waits while free disk space is below the reserve."""
     RESERVE = auto()
-    """Stores the output of running work or an operator's change, for which it may use the disk reserve."""
+    """Stores the output of running work or an operator's change, for which it may use the disk reserve.
+
+    Together with NEW_DATA, only on a worker's connection: a Celery result is a put, for example.
+    """
     UPKEEP = auto()
     """Deletes data or keeps a session alive. It stores little, and is accepted however full the disk is."""
     TASKS = auto()
@@ -195,7 +198,7 @@ TASKS, LARGE = Resource.TASKS, Resource.LARGE_REPLY
 # A comment gives the reason for the idempotency of the row below it.
 _TABLE = (
     # The client generates the task ids.
-    _Op(m.Submit, m.Submitted, F.SUBMIT_TASK, SUBMIT, SAFE, LEADER, NEW | TASKS),
+    _Op(m.Submit, m.Submitted, F.SUBMIT_TASK, SUBMIT, SAFE, LEADER, NEW | RESERVE | TASKS),
     _Op(m.GetTask, TaskView, F.QUERY_STATUS, VIEW, READ, CHOSEN, LARGE, long_poll=True),
     _Op(m.Watch, m.Watching, F.WATCH, VIEW, READ, LEADER, NONE),
     _Op(m.Cancel, m.TaskRef, F.CANCEL_TASK, CANCEL, CHECKED, LEADER, UPKEEP),
@@ -243,7 +246,7 @@ _TABLE = (
     _Op(m.TriggerSchedule, m.TaskRef, F.TRIGGER_SCHEDULE, SUBMIT, SAFE, LEADER, NEW | TASKS, since=2),
     _Op(m.DeleteSchedule, m.ScheduleDeleted, F.DELETE_SCHEDULE, CANCEL, SAFE, LEADER, UPKEEP, since=2),
     # `put_id` identifies it.
-    _Op(m.KvPut, m.KvWritten, F.KV_PUT, WRITE_KV, SAFE, LEADER, NEW, since=2),
+    _Op(m.KvPut, m.KvWritten, F.KV_PUT, WRITE_KV, SAFE, LEADER, NEW | RESERVE, since=2),
     _Op(m.KvGet, m.KvPage, F.KV_GET, READ_KV, READ, CHOSEN, LARGE, since=2),
     _Op(m.KvDelete, m.Done, F.KV_DELETE, WRITE_KV, SAFE, LEADER, UPKEEP, since=2),
     _Op(m.KvWatch, m.Done, F.KV_WATCH, READ_KV, READ, LEADER, NONE, since=2),

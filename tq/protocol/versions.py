@@ -48,7 +48,7 @@ def _fields_to_check(cls: type, version: int) -> tuple[tuple[str, int], ...]:
     fields = []
     for name, hint in get_type_hints(cls, include_extras=True).items():
         since = marker_of(hint, Since) or Since(1)
-        if since.version > version or _contains_new_field(hint, version):
+        if (since.version > version and not since.is_hint) or _contains_new_field(hint, version):
             fields.append((name, since.version))
     return tuple(fields)
 

@@ -107,8 +107,9 @@ class MemoryBroker:
         disk = DiskThread(self._loop, self._fatal)
         disk.start()
         events = EventBus(EVENTS_KEPT)
+        settings = EngineSettings(queue_depth_threshold=Limits().queue_depth_max)
         self._backend = backend = NativeBackend(
-            MemoryStore(), MemoryLog(), disk, self.clock, self._loop, EngineSettings(), self._fatal, events
+            MemoryStore(), MemoryLog(), disk, self.clock, self._loop, settings, self._fatal, events
         )
         # Connections use real time, so that advancing the clock does not trigger idle timeouts.
         admission, counters = Admission(Limits()), RequestCounters()

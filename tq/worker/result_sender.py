@@ -17,7 +17,7 @@ from tq import ids
 from tq.client.routing import back_off_s
 from tq.errors import LeaseLost, Outcome, OutcomeUnknown, TqError
 from tq.limits import BATCH_ITEMS_MAX
-from tq.messages import SETTLED_OK, Reply, Request, Settle, Settled, SettleItem
+from tq.messages import SETTLED_OK, Extend, Reply, Request, Settle, Settled, SettleItem
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import CANCELLED, ERROR, LEASE_LOST
 
@@ -143,6 +143,8 @@ class ResultSender:
             self._failures += 1
             self._unconfirmed.update((item.task_id, item.token) for item in batch)
             pause_s = error.retry_after_ms / 1000 if isinstance(error, TqError) else 0.0
+            if pause_s:
+                self._extend_leases([*batch, *self._waiting], pause_s)
             self._resend(batch, pause_s or back_off_s(self._failures, self._rng))
         else:
             self._on_rejected(batch, error)
@@ -167,6 +169,14 @@ class ResultSender:
             # New results wait too: the broker asked for a pause or is not replying.
             self._flush_due = True
             self._loop.call_later(pause_s, self._flush)
+
+    def _extend_leases(self, items: list[SettleItem], pause_s: float) -> None:
+        """Keep the leases while the broker has no space for the results. Otherwise they would time out."""
+        if self._connection is not None:
+            lease_ms = int((pause_s + 2 * SETTLE_WAIT_S) * 1000)
+            leases = tuple((item.task_id, item.token, lease_ms) for item in items[:BATCH_ITEMS_MAX])
+            extending = self._connection.request(Extend(leases), self._loop.time() + SETTLE_WAIT_S)
+            extending.add_done_callback(lambda done: done.cancelled() or done.exception())
 
     def _on_rejected(self, batch: list[SettleItem], error: TqError) -> None:
         """Resend a rejected batch item by item to isolate the bad one, whose result becomes an error."""

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from tq.app.app import App
 from tq.app.connection import ConnectionSettings
+from tq.client.role import declare_worker_process
 from tq.client.tls import client_context
 from tq.worker.loading import load_app
 from tq.worker.output import application_logging
@@ -31,6 +32,7 @@ class StartupSettings(NamedTuple):
 
     def load_app(self) -> App:
         """Import the App from the working directory and set up logging. Call once per process."""
+        declare_worker_process()
         sys.path.insert(0, os.getcwd())
         with application_logging(self.log_level, self.log_format):
             return load_app(self.app_path)

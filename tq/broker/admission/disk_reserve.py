@@ -1,20 +1,27 @@
-"""Rejects new tasks before the disk fills up, leaving space for settles, purges and restarts.
+"""Stops writes before the disk fills up, leaving space for purges, compactions and restarts.
 
-The leader decides. It rejects them if its own disk is below the reserve, or if the quorum depends on a voter
-whose disk is. A full leader hands over if a majority has space, so one full node does not stop the cluster.
+As free space falls, new work waits first, then leasing stops, and last results wait on their workers.
+
+The leader decides. It goes by its own disk, or by a voter's if the quorum depends on that one and it has less
+space. A full leader hands over if a majority has space, so one full node does not stop the cluster.
 """
 
 from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from pathlib import Path
 
+import msgpack
+
+from tq.broker.backend import ReplyCallback
 from tq.broker.routing.cluster_view import ClusterView
 from tq.broker.routing.peer_client import PeerClients
+from tq.broker.storage import ballast
 from tq.errors import BrokerUnavailable, TqError
-from tq.messages import GetHealth, Health
+from tq.messages import GetHealth, Health, Reply, Request, SubmitWorkflow
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("broker")
@@ -23,6 +30,16 @@ MIB = 1024 * 1024
 DEFAULT_RESERVE_BYTES = 1024 * MIB
 """Capped at a third of the file system, so that small volumes remain usable."""
 WARNING_FACTOR = 2
+LEASE_FLOOR, RESULT_FLOOR = 3 / 4, 1 / 2
+"""The shares of the reserve, or of the default if that is less, at which leasing stops and results wait."""
+SMALL_BYTES = 64 * 1024
+"""Such a write may use half of what is left then, so that most tasks can still end."""
+COPIES = 4
+"""For a while, new data is in a log and in a table file of both the journal and the store."""
+NEAR_BYTES = 2048 * MIB
+"""Requests are weighed only this close to the reserve. It is more than all requests in flight can write."""
+UNMEASURED_S = 0.1
+"""How long after its reply a request's data may be missing from a measurement."""
 MEASURE_INTERVAL_MS = 20
 """How long a measurement is reused. Submits would otherwise cost a system call each."""
 POLL_S = 1.0
@@ -47,6 +64,11 @@ class DiskReserve:
         self._measured_ms = now_ms()
         self._cluster = cluster
         self._quorum_problem = ""
+        self._lease_floor_bytes = int(min(self.reserve_bytes, default) * LEASE_FLOOR)
+        self._result_floor_bytes = int(min(self.reserve_bytes, default) * RESULT_FLOOR)
+        self._unmeasured_bytes = 0
+        self._quorum_shortfall_bytes = 0
+        """How much less spare space than this node the fullest voter of the best quorum has."""
 
     @property
     def free_bytes(self) -> int:
@@ -61,27 +83,76 @@ class DiskReserve:
     def is_full(self) -> bool:
         return self.free_bytes < self.reserve_bytes
 
-    def refuse_tasks(self) -> BrokerUnavailable | None:
-        """Return a retryable error if there is no space for new tasks."""
-        problem = self._local_problem() if self.is_full else self._quorum_problem
-        if not problem or (self._cluster is not None and not self._cluster.is_leader):
+    def admit(
+        self, request: Request, on_reply: ReplyCallback, *, uses_reserve: bool
+    ) -> ReplyCallback | TqError:
+        """Return the callback to start the request with, or a retryable error if its data does not fit."""
+        whole_bytes = request.total_bytes if type(request) is SubmitWorkflow else 0
+        if self._usable_bytes() - whole_bytes > self.reserve_bytes + NEAR_BYTES and not self._quorum_problem:
+            return on_reply
+        size = COPIES * len(msgpack.packb(request))
+        refusal = self._refuse_output(size) if uses_reserve else self.refuse_new_data(max(size, whole_bytes))
+        if refusal is not None:
+            return refusal
+        self._unmeasured_bytes += size
+
+        def on_stored(reply: Reply | TqError) -> None:
+            asyncio.get_running_loop().call_later(UNMEASURED_S, self._on_measured, size)
+            on_reply(reply)
+
+        return on_stored
+
+    def refuse_new_data(self, size: int = 0) -> BrokerUnavailable | None:
+        """Return a retryable error if writing `size` bytes would leave less than the reserve."""
+        if not self._is_deciding:
             return None
-        return BrokerUnavailable(f"new tasks are rejected: {problem}", retry_after_ms=RETRY_MS)
+        if self._quorum_problem and not self.is_full:
+            return _refusal("new work is rejected", self._quorum_problem)
+        if self._usable_bytes() - size < self.reserve_bytes:
+            return _refusal("new work is rejected", self._local_problem(size))
+        return None
+
+    def result_room_bytes(self) -> int | None:
+        """The total size of the results that tasks started from now on may have, or None for no limit."""
+        return (
+            max(0, self._usable_bytes() - self._lease_floor_bytes) // COPIES if self.reserve_bytes else None
+        )
 
     def add_to_health(self, health: Health) -> Health:
         """Report low space. Readiness is unaffected, because workers and purges must still reach the node."""
-        if rejection := self.refuse_tasks():
-            health = health.degraded(rejection.text)
+        if rejection := self.refuse_new_data():
+            health = health.degraded(rejection.text)._replace(takes_tasks=False)
         elif self.free_bytes < WARNING_FACTOR * self.reserve_bytes:
             health = health._replace(problems=(*health.problems, self._local_problem()))
-        return health._replace(is_disk_full=self.is_full)
+        spare_bytes = self._spare_bytes() if self.reserve_bytes else -1
+        return health._replace(is_disk_full=self.is_full, disk_spare_bytes=spare_bytes)
+
+    @property
+    def _is_deciding(self) -> bool:
+        return self._cluster is None or self._cluster.is_leader
+
+    def _spare_bytes(self) -> int:
+        return max(0, self.free_bytes - self._result_floor_bytes)
+
+    def _usable_bytes(self) -> int:
+        return self.free_bytes - self._unmeasured_bytes - self._quorum_shortfall_bytes
+
+    def _refuse_output(self, size: int) -> BrokerUnavailable | None:
+        floor_bytes = self._result_floor_bytes // (2 if size <= SMALL_BYTES else 1)
+        if not self._is_deciding or self._usable_bytes() - size >= floor_bytes:
+            return None
+        return _refusal("nothing more can be stored", self._quorum_problem or self._local_problem(size))
+
+    def _on_measured(self, size: int) -> None:
+        self._unmeasured_bytes -= size
 
     async def monitor(self) -> None:
-        """Log changes and, on the leader, poll the other voters. Runs until cancelled."""
+        """Keep the ballast, log changes and, on the leader, poll the other voters. Runs until cancelled."""
         cluster, was_full = self._cluster, False
         peers = None if cluster is None else PeerClients(cluster)
         try:
             while True:
+                await asyncio.to_thread(ballast.adjust, Path(self._path), self.reserve_bytes)
                 if self.is_full != was_full:
                     was_full = not was_full
                     if was_full:
@@ -97,36 +168,56 @@ class DiskReserve:
 
     async def _check_quorum(self, cluster: ClusterView, peers: PeerClients) -> None:
         states = await _poll_voters(cluster, peers) if cluster.is_leader else {}
-        full = [node_id for node_id, is_full in states.items() if is_full]
-        with_space = [node_id for node_id, is_full in states.items() if is_full is False]
+        healths = {node_id: health for node_id, health in states.items() if health is not None}
+        full = [node_id for node_id, health in healths.items() if health.is_disk_full]
+        with_space = [node_id for node_id in healths if node_id not in full]
+        self._quorum_shortfall_bytes = _shortfall(self._spare_bytes(), healths.values(), len(states) + 1)
         has_majority = 2 * (len(with_space) + (not self.is_full)) > len(states) + 1
         self._quorum_problem = ""
         if full and not has_majority:
             self._quorum_problem = f"disk space is below the reserve on {', '.join(full)}; {REMEDY}"
-        elif with_space and has_majority and self.is_full:
+        # Nodes with equal disks reach the reserve together, and a transfer would only cause an election.
+        enough_bytes = self._spare_bytes() + self._result_floor_bytes
+        roomy = [
+            node_id for node_id in with_space if not 0 <= healths[node_id].disk_spare_bytes < enough_bytes
+        ]
+        if roomy and has_majority and self.is_full:
             lags = {member.node_id: member.lag for member in cluster.view().members}
             try:
-                await cluster.transfer(min(with_space, key=lambda node_id: lags.get(node_id, 0)))
+                await cluster.transfer(min(roomy, key=lambda node_id: lags.get(node_id, 0)))
             except TqError:
                 await asyncio.sleep(TRANSFER_RETRY_S)
 
-    def _local_problem(self) -> str:
+    def _local_problem(self, size: int = 0) -> str:
+        free_bytes = self._free_bytes - self._quorum_shortfall_bytes
+        needed = f"{size // MIB:,} MiB needed, " if size >= MIB else ""
         return (
-            f"disk space is low ({self._free_bytes // MIB:,} MiB free, "
+            f"disk space is low ({needed}{free_bytes // MIB:,} MiB free, "
             f"persistence.disk_reserve_bytes is {self.reserve_bytes // MIB:,} MiB); {REMEDY}"
         )
 
 
-async def _poll_voters(cluster: ClusterView, peers: PeerClients) -> dict[str, bool | None]:
-    """Return whether each other voter's disk is full, or None if it is unreachable."""
+def _refusal(consequence: str, problem: str) -> BrokerUnavailable:
+    return BrokerUnavailable(f"{consequence}: {problem}", retry_after_ms=RETRY_MS)
 
-    async def is_full(node_id: str) -> bool | None:
+
+def _shortfall(own_bytes: int, others: Iterable[Health], voters: int) -> int:
+    """Compare this node's spare space with that of the last voter that it needs for a majority."""
+    spare = [own_bytes if each.disk_spare_bytes < 0 else each.disk_spare_bytes for each in others]
+    needed = sorted(spare, reverse=True)[: voters // 2]
+    return own_bytes - min((own_bytes, *needed))
+
+
+async def _poll_voters(cluster: ClusterView, peers: PeerClients) -> dict[str, Health | None]:
+    """Return the health of each other voter, or None if it is unreachable."""
+
+    async def health_of(node_id: str) -> Health | None:
         try:
             health = await peers.call(node_id, GetHealth(), POLL_S)
         except TqError:
             return None
-        return isinstance(health, Health) and health.is_disk_full
+        return health if isinstance(health, Health) else None
 
     members = cluster.view().members
     voters = [member.node_id for member in members if not member.is_self and member.role != "observer"]
-    return dict(zip(voters, await asyncio.gather(*map(is_full, voters)), strict=True))
+    return dict(zip(voters, await asyncio.gather(*map(health_of, voters)), strict=True))

@@ -21,6 +21,7 @@ from tq.broker.engine.handlers.tasks import TaskHandlers
 from tq.broker.engine.handlers.workers import WorkerHandlers
 from tq.broker.engine.kv.handlers import KvHandlers
 from tq.broker.engine.leadership import Leadership, renew_leases
+from tq.broker.engine.lease_limit import DiskSpace, LeaseLimiter
 from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.reader import TaskReader
@@ -33,6 +34,7 @@ from tq.broker.engine.schedules.service import ScheduleService
 from tq.broker.engine.ticker import Ticker
 from tq.broker.engine.topics import Topics
 from tq.broker.engine.versioning import DIGEST_INTERVAL_MS, VersionManager
+from tq.broker.engine.workflows.admission import WorkflowAdmission
 from tq.broker.engine.workflows.handlers import WorkflowHandlers
 from tq.broker.engine.workflows.reader import WorkflowReader
 from tq.broker.events import EventBus
@@ -69,8 +71,7 @@ class EngineSettings(NamedTuple):
     recovery_pause_s: see `Applier.recover`.
     max_cluster_version: do not raise the cluster version above this; 0 for no limit.
     settle_by_id_queue: the queue whose claimed tasks may be settled without a token; empty for none.
-    max_queue_depth, max_scheduled_tasks: see `DepthLimits`; 0 for no limit.
-    queue_depth_threshold: the waiting tasks at which schedules are postponed; 0 for no limit.
+    queue_depth_threshold, max_queue_depth, max_scheduled_tasks: see `DepthLimits`; 0 for no limit.
     max_completed_tasks: how many completed tasks are kept; 0 for no limit.
     max_history_bytes: the size of stored tasks above which completed ones are deleted; 0 for no limit.
     data_dir: where backups are staged; empty if the store has no data directory.
@@ -109,15 +110,18 @@ class NativeBackend:
         *,
         cluster: ClusterStatus | None = None,
         on_version: Callable[[int], None] | None = None,
+        disk_space: Callable[[], DiskSpace | None] = lambda: None,
     ) -> None:
         """on_fatal: receives errors that must stop the process: failed writes, broken invariants, corruption.
         feed: receives task and worker events.
         cluster: None for a standalone broker.
         on_version: see `Applier`.
+        disk_space: returns None if the store has no disk, or it is not watched yet.
         """
         self._store = store
         self._log = log
         self._disk = disk
+        self._disk_space = disk_space
         self._is_clustered = cluster is not None
         self._loop = loop
         self._settings = settings
@@ -150,11 +154,14 @@ class NativeBackend:
         )
         self._limits = DepthLimits(
             self._state,
+            self._proposer,
+            broker_max=settings.queue_depth_threshold,
             queue_max=settings.max_queue_depth,
             scheduled_max=settings.max_scheduled_tasks,
             now_ms=self._now_ms,
             count_new=self._applier.count_new,
         )
+        self._lease_limiter = LeaseLimiter(self._state, self._proposer, disk_space)
         self.checkpoint = self._applier.checkpoint
         self._build_worker_components(feed)
         self._build_query_components()
@@ -197,6 +204,7 @@ class NativeBackend:
             clock,
             loop,
             counters=self._counters,
+            limits=self._limits,
             now_ms=self._now_ms,
             durability=settings.durability,
             log_tasks=self._log_tasks,
@@ -221,7 +229,7 @@ class NativeBackend:
         self._kv = KvHandlers(store, reads, self._applier.machine, self._proposer, self._now_ms)
         self._topics = Topics(loop)
         self._schedules = ScheduleService(
-            loop, self._applier.machine, self._proposer, self._now_ms, self._is_full
+            loop, self._applier.machine, self._proposer, self._now_ms, self._limits, self._is_disk_low
         )
         self._backups = BackupRunner(loop, self.checkpoint, lambda: self._state.version, settings.data_dir)
 
@@ -231,13 +239,17 @@ class NativeBackend:
         leadership = Leadership(
             state, proposer, self._workers, self._registry, self._dispatcher, self._waiters, self._now_ms
         )
+        workflow_admission = WorkflowAdmission(state, proposer, self._limits, self._clock.monotonic_ms)
         components = [
             leadership,
             self._dispatcher,
             self._workers,
             TaskHandlers(self._loop, proposer, self._limits, state),
             FlowHandlers(state, proposer),
-            WorkflowHandlers(proposer, self._limits),
+            self._limits,
+            self._lease_limiter,
+            workflow_admission,
+            WorkflowHandlers(state, proposer, workflow_admission),
             WorkflowReader(self._applier.machine),
             self._reader,
             self._kv,
@@ -265,7 +277,7 @@ class NativeBackend:
 
     @property
     def depth(self) -> int:
-        return self._state.waiting + self._proposer.unapplied_tasks - self._limits.exempt_tasks
+        return self._limits.broker_depth
 
     def measures(self) -> BackendSamples:
         """Collect metrics; see `TaskCounters.measures`."""
@@ -277,6 +289,7 @@ class NativeBackend:
             primitives=self._kv.measures(self._topics),
             schedules=self._schedules.measures(),
             flow=measure_flow(self._state),
+            lease_limit=self._lease_limiter.limit,
         )
 
     def count_new(self, tasks: Sequence[TaskSpec]) -> int:
@@ -372,8 +385,9 @@ class NativeBackend:
             else len(self._state.sessions),
             pending_tasks=self._state.totals[PENDING],
             durability=self._settings.durability,
-            problems=self._limits.problems(),
-            takes_tasks=not self._is_stopped,
+            problems=(*self._limits.problems(), *self._lease_limiter.problems()),
+            takes_tasks=not self._is_stopped and not self._limits.is_broker_full,
+            is_ready=not self._is_stopped,
         )
 
     def _publish_stats(self) -> None:
@@ -406,8 +420,9 @@ class NativeBackend:
             for hook in self._components.sweep:
                 hook()
 
-    def _is_full(self) -> bool:
-        return 0 < self._settings.queue_depth_threshold <= self.depth
+    def _is_disk_low(self) -> bool:
+        disk = self._disk_space()
+        return disk is not None and disk.refuse_new_data() is not None
 
     def _now_ms(self) -> int:
         return self._entry_clock.now_ms(may_jump=not self._state.totals[IN_PROGRESS])

@@ -85,6 +85,7 @@ class Proposer:
         self._idle: Future[None] | None = None
         self._is_stopped = False
         self._in_flight_new = 0
+        self._largest_output = 0
         self.unapplied_tasks = 0
         """Submitted tasks that are not applied yet. They count towards the queue depth."""
         self._elapsed_ns = elapsed_ns
@@ -120,10 +121,18 @@ class Proposer:
             on_reply(error)
             return
         self._waiting.append((command, on_reply, tasks, size, new))
-        self.unapplied_tasks += new
+        if new:
+            self.unapplied_tasks += new
+        elif size > self._largest_output * tasks:
+            self._largest_output = size // tasks
         self._is_urgent = self._is_urgent or not may_linger or len(self._waiting) >= LINGERING_COMMANDS_MAX
         if self._in_flight is None and not self._is_due:
             self._schedule()
+
+    def take_largest_output(self) -> int:
+        """Return the most bytes per task in a command that creates none, since the last call."""
+        size, self._largest_output = self._largest_output, 0
+        return size
 
     def _check_command(self, command: Command) -> Unsupported | None:
         if error := self.check_version(*COMMANDS[type(command)][1:]):

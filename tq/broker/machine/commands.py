@@ -251,6 +251,12 @@ class SetQueueWeights(NamedTuple):
     weights: tuple[tuple[str, int], ...]
 
 
+class LimitLeases(NamedTuple):
+    """Grant no lease while `limit` tasks are running; NO_LEASE_LIMIT lifts it. Reply: Done."""
+
+    limit: int
+
+
 class AddWorkflowPart(NamedTuple):
     """See the SubmitWorkflow request. Reply: TaskRef, BadRequest or LeaseLost."""
 
@@ -320,6 +326,7 @@ Command: TypeAlias = (
     | RecordStep
     | WaitForStep
     | AddSignal
+    | LimitLeases
 )
 
 
@@ -366,9 +373,11 @@ COMMANDS: dict[type[Command], CommandRow] = {
     RecordStep: CommandRow(44, 2, "a durable step"),
     WaitForStep: CommandRow(45, 2, "a durable step"),
     AddSignal: CommandRow(46, 2, "a signal"),
+    LimitLeases: CommandRow(47, 3, "a limit on leases"),
 }
 """Codes are never reused. The log decoder of each command derives from its annotations."""
 COMMAND_CODES = {command: row.code for command, row in COMMANDS.items()}
 
+NO_LEASE_LIMIT = 1_000_000_000
 TICK_TASKS_MAX = 2_000
 """Bounds the time one entry may take to apply."""

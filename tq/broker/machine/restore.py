@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from typing import Any
 
+from tq.broker.machine.commands import NO_LEASE_LIMIT
 from tq.broker.machine.flow.keys import QUEUE
 from tq.broker.machine.flow.restore import FLOW_PREFIXES, rebuild_keys, restore_flow_row
 from tq.broker.machine.handlers.sessions import get_or_create_group
@@ -56,6 +57,7 @@ def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> Non
         # Without this field, any existing task may have been imported.
         state.imported_seq = record[4] if len(record) > 4 else state.sequence
         state.last_kind = record[5] if len(record) > 5 else 0
+        state.lease_limit = record[6] if len(record) > 6 else NO_LEASE_LIMIT
     elif table is Table.KIND:
         state.add_kind(key, record[0], record[1])
     elif table is Table.QUEUE:

@@ -83,6 +83,9 @@ def _serve(
     position = _spread(state.index, group.occupied.bit_length()) - 1
     best = group.candidates.best
     while (positions := group.prefetching if mode else group.free) and (source := best(PLAIN)):
+        if state.totals[IN_PROGRESS] >= state.lease_limit:
+            group.wake()
+            break
         kind = source.kind
         task = kind.pop()
         if task.extras is not None and _is_overdue(state, task):
@@ -120,6 +123,9 @@ def _serve_keyed(
     position = _spread(state.index, group.occupied.bit_length()) - 1
     selector = Selector(state, group)
     while positions := group.prefetching if mode else group.free:
+        if state.totals[IN_PROGRESS] >= state.lease_limit:
+            group.wake()
+            break
         session = group.next_of(positions, position)
         source = selector.choose(session)
         if source is None:

@@ -14,7 +14,7 @@ from copy import copy
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
-from tq.broker.machine.commands import Command
+from tq.broker.machine.commands import NO_LEASE_LIMIT, Command
 from tq.broker.machine.effects import Effect, RevokeLease, RowValue
 from tq.broker.machine.flow.control import FlowControl
 from tq.broker.machine.kv_rows import KvRows
@@ -143,6 +143,7 @@ class MachineState:
         # suggests.
         self.imported_seq = 0
         self.last_kind = 0
+        self.lease_limit = NO_LEASE_LIMIT
         self.live_tasks: dict[bytes, LiveTask] = {}
         self.kinds: dict[tuple[str, str], ReadyQueue] = {}
         self.kinds_by_number: dict[int, ReadyQueue] = {}
@@ -170,11 +171,12 @@ class MachineState:
         self.begin_entry(0, 0)
 
     def record(self) -> tuple[int, ...]:
-        """Return the META row. Version 1 has only the first three fields."""
+        """Return the META row. Each cluster version has added fields."""
         row = (self.index, self.clock_ms, self.sequence)
-        return (
-            row if self.version == BASE_VERSION else (*row, self.version, self.imported_seq, self.last_kind)
-        )
+        if self.version == BASE_VERSION:
+            return row
+        added = (self.version, self.imported_seq, self.last_kind)
+        return (*row, *added) if self.version == 2 else (*row, *added, self.lease_limit)
 
     # ------------------------------------------------------------ one entry
 

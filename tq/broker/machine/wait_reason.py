@@ -12,7 +12,7 @@ from tq.broker.machine.workflows.waits import is_suspended
 from tq.ids import to_text
 from tq.messages.workflows import CALL, SLEEP
 from tq.parsing import format_rate
-from tq.task import BLOCKED, PENDING, RETRYING, SCHEDULED
+from tq.task import BLOCKED, IN_PROGRESS, PENDING, RETRYING, SCHEDULED
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 DEPENDENCIES_SHOWN_MAX = 3
@@ -80,11 +80,20 @@ def _why_pending(state: MachineState, task: LiveTask) -> str:
     slots = sum(group.slots for group in kind.groups)
     if not slots:
         return f"every worker that serves type {kind.task_type!r} is draining"
+    if state.totals[IN_PROGRESS] >= state.lease_limit:
+        return describe_lease_limit(state)
     return (
         f"waiting for a free slot; in use: {_pluralize(slots, 'slot')}"
         f" of {_pluralize(workers, 'worker')} that can run it;"
         f" pending: {_pluralize(kind.counts[PENDING], 'task')} of this type"
     )
+
+
+def describe_lease_limit(state: MachineState) -> str:
+    allowed = (
+        f"only {_pluralize(state.lease_limit, 'task')} may run" if state.lease_limit else "no task starts"
+    )
+    return f"{allowed}, to leave disk space for results; purge finished tasks or add disk space"
 
 
 def _why_held(key: Key) -> str:

@@ -74,6 +74,8 @@ def of_backend(measures: BackendSamples) -> Iterator[Metric]:
         yield _gauges("tq_schedules", "Schedules by state.", "state", schedules.counts)
         yield _counter("tq_schedule_runs", "Runs that this node submitted as leader.", schedules.submitted)
         yield _counter("tq_schedule_skips", "Due times left out for an earlier run.", schedules.skipped)
+    if measures.lease_limit is not None:
+        yield _gauge("tq_lease_limit", "Running tasks whose results fit on the disk.", measures.lease_limit)
     if measures.primitives is not None:
         yield from _of_primitives(measures.primitives)
     if (flow := measures.flow) is not None:

@@ -109,6 +109,7 @@ class BackendSamples(NamedTuple):
     primitives: PrimitiveSamples | None = None
     schedules: ScheduleSamples | None = None
     flow: FlowSamples | None = None
+    lease_limit: float | None = None
 
 
 class LogSamples(NamedTuple):

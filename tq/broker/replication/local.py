@@ -105,7 +105,12 @@ class LocalLog:
         return future
 
     def release(self, upto: int) -> None:
+        first_index = self._journal.first_index
         self._journal.trim(upto)
+        if self._journal.first_index != first_index and self._loop is not None:
+            # An idle broker would otherwise never free the space.
+            self._later(0, self._journal.sync)
+            self._later(MARKER_SYNC_SECONDS, self._journal.flush_sync_marker)
 
     async def close(self) -> None:
         """Wait for the entry in flight and sync. Calling it twice is allowed."""

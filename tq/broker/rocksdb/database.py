@@ -161,6 +161,14 @@ class Database:
                 except Exception as error:
                     raise self._failed(error) from error
 
+    def compact_below(self, name: str, end: bytes) -> None:
+        """Free the space of the deleted rows before `end`. It blocks, but releases the GIL."""
+        self._check_usable()
+        try:
+            self.families[name].compact_range(None, end)
+        except Exception as error:
+            raise self._failed(error) from error
+
     def history_bytes(self, rows_max: int) -> int:
         """Estimate the size of the history families' files, counting at most `rows_max` rows of each.
 

@@ -7,7 +7,13 @@ from collections.abc import Sequence
 
 from rocksdict import AccessType, Cache, DbClosedError, Rdict
 
-from tq.broker.rocksdb.options import Family, database_options, family_options
+from tq.broker.rocksdb.options import (
+    Family,
+    database_options,
+    family_options,
+    fit_small_disk,
+    is_on_small_disk,
+)
 from tq.errors import StoreDamaged
 
 _CORRUPTION_PREFIXES = ("Corruption", "Invalid argument", "Not found", "Not implemented")
@@ -27,13 +33,13 @@ def open_rdict(
 ) -> Rdict:
     """Open with exactly these column families. Raises StoreDamaged, or OSError if locked or unreadable."""
     access = AccessType.read_only(False) if is_read_only else AccessType.read_write()
+    options = database_options(create=create)
+    by_family = {f.name: family_options(f, cache, create=create) for f in families}
+    if is_on_small_disk(path):
+        for each in (options, *by_family.values()):
+            fit_small_disk(each)
     try:
-        return Rdict(
-            path,
-            database_options(create=create),
-            column_families={f.name: family_options(f, cache, create=create) for f in families},
-            access_type=access,
-        )
+        return Rdict(path, options, column_families=by_family, access_type=access)
     except Exception as error:
         raise translate_error(error, path) from error
 

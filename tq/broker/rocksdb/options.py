@@ -6,6 +6,7 @@ replayed WAL (`WAL_BYTES_MAX`).
 
 from __future__ import annotations
 
+import shutil
 from typing import NamedTuple
 
 from rocksdict import (
@@ -27,6 +28,9 @@ TOMBSTONE_RATIO = 0.6
 """A history file with this share of deletions is compacted at once. Steady retention gives 0.5."""
 RANDOM_KEY_BASE_LEVEL_BYTES = 32 * 1024**2
 """With random keys, each compaction of level 0 rewrites the whole next level. The default is 256 MiB."""
+SMALL_DISK_BYTES = 3 * 1024**3
+"""On a smaller file system the disk reserve is under 1 GiB, so logs and compactions must need less space."""
+SMALL_FILE_BYTES = 8 * 1024**2
 LOG_FILES_KEPT = 3
 LOG_FILE_BYTES_MAX = 4 * 1024**2
 """Size of each RocksDB info log (`LOG`)."""
@@ -65,6 +69,22 @@ def database_options(*, create: bool) -> Options:
     options.set_stats_dump_period_sec(0)
     options.set_stats_persist_period_sec(0)
     return options
+
+
+def is_on_small_disk(path: str) -> bool:
+    try:
+        return shutil.disk_usage(path).total < SMALL_DISK_BYTES
+    except OSError:
+        return False  # opening the database reports it
+
+
+def fit_small_disk(options: Options) -> None:
+    """Trade write amplification for short logs and for compactions with little temporary output."""
+    options.set_db_write_buffer_size(SMALL_FILE_BYTES)
+    options.set_max_total_wal_size(SMALL_FILE_BYTES)
+    options.set_target_file_size_base(SMALL_FILE_BYTES)
+    options.set_max_compaction_bytes(3 * SMALL_FILE_BYTES)
+    options.set_level_zero_file_num_compaction_trigger(2)
 
 
 def family_options(family: Family, cache: Cache, *, create: bool) -> Options:

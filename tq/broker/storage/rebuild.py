@@ -6,6 +6,7 @@ import shutil
 from pathlib import Path
 
 from tq.broker.rocksdb.files import sync_directory, write_durably
+from tq.broker.storage import ballast
 from tq.broker.storage.data_dir import (
     INITIAL_FORMAT,
     LOCK_NAME,
@@ -41,7 +42,7 @@ def quarantine(directory: Path, clock: Clock) -> Path | None:
     target = directory / f"{QUARANTINE_PREFIX}{generation - 1}"
     target.mkdir(exist_ok=True)
     # Keep the peers' disk identities: without them, the node could not detect a replaced disk.
-    kept = {LOCK_NAME, MARKER_NAME, "peers.json"}
+    kept = {LOCK_NAME, MARKER_NAME, "peers.json", *ballast.NAMES}
     for path in sorted(directory.iterdir()):
         if path.name not in kept and not path.name.startswith(QUARANTINE_PREFIX):
             path.rename(target / path.name)

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf
 
+from tq.client.role import process_role
 from tq.client.routing import Address, NodeSelector, RetryState, Rng, unreachable
 from tq.client.transport.sync_connection import CONNECT_SECONDS, KEEPALIVE_SECONDS, ClientConnection
 from tq.client.transport.sync_waits import Signal, clock, pause
@@ -191,6 +192,7 @@ class ConnectionPool:
             try:
                 connection = ClientConnection.open(
                     address,
+                    role=process_role(),
                     token=options.api_key,
                     name=options.name,
                     tls=options.tls,

@@ -203,6 +203,7 @@ def test_command_codes_are_never_reused() -> None:
         "RecordStep": 44,
         "WaitForStep": 45,
         "AddSignal": 46,
+        "LimitLeases": 47,
     }
 
 

@@ -49,7 +49,7 @@ async def test_runs_are_postponed_while_the_broker_is_full():
         with pytest.raises(QueueFull):
             await engine.call(TriggerSchedule("s", new_id()))
         await engine.call(Cancel(task_id))
-        assert (await advance(engine, 1_000)).submitted == 2
+        assert (await advance(engine, 1_000)).submitted == 1  # the second run waits for space too
 
 
 async def test_retired_schedule_is_deleted_after_a_week(engine):

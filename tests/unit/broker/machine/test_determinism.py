@@ -23,6 +23,7 @@ from tq.broker.machine.commands import (
     ExtendLeases,
     FreeKinds,
     ImportTasks,
+    LimitLeases,
     RaiseVersion,
     RetryTask,
     SetPause,
@@ -67,6 +68,8 @@ def _command(rng: random.Random, scenario: Scenario) -> Command:
         session = rng.choice(list(state.sessions.values()))
         started, returned = (tuple(one for one in session.held.items() if rng.random() < 0.2) for _ in "ab")
         return UpdatePrefetch(session.session_id, rng.choice((None, 0, 3, 5)), started, returned)
+    if state.version > 2 and rng.random() < 0.05:
+        return LimitLeases(rng.choice((0, 2, 1_000, 1_000)))
     roll = rng.randrange(20)
     if roll < 7:
         depend = [rng.randrange(60)] if rng.random() < 0.3 else []

@@ -64,7 +64,7 @@ class Health:
         replied = asyncio.Event()
 
         def on_reply(reply: messages.Reply | TqError) -> None:
-            is_ready = isinstance(reply, messages.Health) and reply.takes_tasks
+            is_ready = isinstance(reply, messages.Health) and reply.is_ready
             if is_ready != self._is_ready:
                 self._is_ready = is_ready
                 self._notify()

@@ -21,7 +21,7 @@ from tq.broker.auth.permissions import BUSY_RETRY_MS, Principal
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Caller, Service
 from tq.errors import AuthenticationFailed, BrokerUnavailable, ProtocolError, TqError
-from tq.messages import Push, Reply
+from tq.messages import Push, Reply, Settle
 from tq.protocol.connection import Connection, Role
 from tq.protocol.encoder import Encoder
 from tq.protocol.events import CloseReceived, Event, Failed, HelloReceived, RequestReceived, RequestRefused
@@ -92,6 +92,7 @@ class TcpConnection(asyncio.Protocol):
         "_host",
         "_is_dirty",
         "_is_reading",
+        "_is_worker",
         "_name",
         "_peer",
         "_sent_mark",
@@ -108,6 +109,7 @@ class TcpConnection(asyncio.Protocol):
         self._transport: asyncio.Transport  # set by connection_made
         self._caller: Caller | None = None
         self._name = ""
+        self._is_worker = False
         self._host = self._peer = ""
         self._stage = _HELLO
         # Start of the current stage, and arrival of the last complete frame.
@@ -252,6 +254,7 @@ class TcpConnection(asyncio.Protocol):
     def _on_hello(self, hello: HelloReceived) -> None:
         self._server.on_hello(self)
         self._name = hello.name or hello.role
+        self._is_worker = hello.role == "worker"
         self._stage = _AUTHENTICATING
         self._server.service.authenticate(hello.token, self._on_authenticated, self._host)
 
@@ -264,7 +267,9 @@ class TcpConnection(asyncio.Protocol):
             self._core.refuse_hello(verdict)
             self._shutdown("hello_refused")
             return
-        self._caller = Caller(self, verdict, self._host)
+        self._caller = Caller(
+            self, verdict, self._host, is_worker=self._is_worker and Settle in verdict.request_types
+        )
         self._stage, self._since_ms = _OPEN, self._server.now_ms()
         self._core.accept_hello(self._server.node_id)
         self._schedule_flush()

@@ -9,15 +9,18 @@ ends at the newest task that existed when it began, or it would chase tasks that
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.engine.codec import unpack_ended
+from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error
 from tq.broker.engine.queries.dead_letters import DeadLetterReader, GroupPage
 from tq.broker.engine.queries.pagination import PageSearch
+from tq.broker.engine.revivals import revivals
 from tq.broker.machine.commands import CancelTask, Command, DeleteTasks, RetryTask
 from tq.broker.machine.state import MachineState
 from tq.broker.storage.store import Store
@@ -51,12 +54,14 @@ class BulkOperations:
         state: MachineState,
         proposer: Proposer,
         dead_letters: DeadLetterReader,
+        limits: DepthLimits,
     ) -> None:
         self._store = store
         self._reads = reads
         self._state = state
         self._proposer = proposer
         self._dead_letters = dead_letters
+        self._limits = limits
         self._retry_ends: dict[RetryMany, int] = {}
         """A retry's next request, without its limit -> the last seq to retry."""
 
@@ -69,8 +74,15 @@ class BulkOperations:
 
     def retry(self, peer: Peer, request: RetryMany, on_reply: ReplyCallback) -> None:
         def change(task_ids: Sequence[bytes], next_cursor: int) -> None:
+            counts: Counter[str] = Counter()
+            for each in revivals(self._state, self._limits, task_ids):
+                counts.update(each)
+            if refusal := self._limits.refuse(counts):
+                on_reply(refusal)
+                return
             commands = [RetryTask(task_id, request.max_retries) for task_id in task_ids]
-            self._propose(commands, next_cursor, self._updating_groups(request, on_reply))
+            finish = self._limits.reserve_until(counts, self._updating_groups(request, on_reply))
+            self._propose(commands, next_cursor, finish)
 
         def ordered(task_ids: list[bytes] | Exception) -> None:
             if isinstance(task_ids, Exception):
@@ -124,6 +136,8 @@ class BulkOperations:
                 return
             rows, next_cursor, _ = result
             if isinstance(request, RetryMany):
+                if (count := max(1, self._count_fitting(rows))) < len(rows):
+                    rows, next_cursor = rows[:count], rows[count - 1][0]
                 rows, next_cursor = self._up_to_end(request, rows, next_cursor)
             change([task_id for _, task_id in rows], next_cursor)
 
@@ -156,6 +170,16 @@ class BulkOperations:
             done=found,
             oldest_first=isinstance(request, RetryMany),
         )
+
+    def _count_fitting(self, rows: list[tuple[int, bytes]]) -> int:
+        """Count the leading tasks for which the queues have space. The next page has the others."""
+        rooms: dict[str, int] = {}
+        for position, counts in enumerate(revivals(self._state, self._limits, (row[1] for row in rows))):
+            for queue, count in counts.items():
+                rooms[queue] = (rooms[queue] if queue in rooms else self._limits.room(queue)) - count
+                if rooms[queue] < 0:
+                    return position
+        return len(rows)
 
     def _up_to_end(
         self, request: RetryMany, rows: list[tuple[int, bytes]], next_cursor: int

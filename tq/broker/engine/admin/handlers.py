@@ -8,6 +8,7 @@ from collections.abc import Callable
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.admin.bulk import BulkOperations
 from tq.broker.engine.component import Component
+from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.dead_letters import DeadLetterReader
@@ -56,6 +57,7 @@ class AdminHandlers(Component):
         loop: AbstractEventLoop,
         *,
         counters: TaskCounters,
+        limits: DepthLimits,
         now_ms: Callable[[], int],
         durability: str,
         log_tasks: Callable[[ApplyResult, list[LiveTask]], None],
@@ -69,7 +71,7 @@ class AdminHandlers(Component):
         self._now_ms = now_ms
         self._durability = durability
         self.dead_letters = DeadLetterReader(store, reads, state, clock.monotonic_ms, loop.call_later)
-        self._bulk = BulkOperations(store, reads, state, proposer, self.dead_letters)
+        self._bulk = BulkOperations(store, reads, state, proposer, self.dead_letters, limits)
         self._time_series = TimeSeries(state, counters, now_ms)
         self._timings = TimingHistory(counters, now_ms)
         self.throttle = ReadThrottle(reads, clock.monotonic_ns)

@@ -8,6 +8,7 @@ from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
 from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.proposer import Proposer
+from tq.broker.engine.revivals import revivals
 from tq.broker.machine.commands import CancelTask, ChangeTask, RetryTask, SubmitTasks
 from tq.broker.machine.records import PREFETCHED
 from tq.broker.machine.state import MachineState
@@ -33,7 +34,7 @@ class TaskHandlers(Component):
 
     def _submit(self, peer: Peer, request: Submit, on_reply: ReplyCallback) -> None:
         tasks, count = request.tasks, len(request.tasks)
-        if self._limits.is_enabled:
+        if self._limits.checks_submits:
             admitted = self._limits.admit(tasks, on_reply)
             if isinstance(admitted, TqError):
                 on_reply(admitted)
@@ -50,7 +51,12 @@ class TaskHandlers(Component):
         self._change_waiting(CancelTask(request.task_id, request.force), on_reply)
 
     def _retry(self, peer: Peer, request: Retry, on_reply: ReplyCallback) -> None:
-        self._proposer.add(RetryTask(request.task_id, request.max_retries), on_reply)
+        (counts,) = revivals(self._state, self._limits, (request.task_id,))
+        if refusal := self._limits.refuse(counts):
+            on_reply(refusal)
+        else:
+            command = RetryTask(request.task_id, request.max_retries)
+            self._proposer.add(command, self._limits.reserve_until(counts, on_reply))
 
     def _update(self, peer: Peer, request: UpdateTask, on_reply: ReplyCallback) -> None:
         if request.priority is None and not request.run_now:

@@ -86,7 +86,8 @@ class HealthReporter(Component):
         health = health._replace(problems=(*health.problems, *self._cluster.problems))
         if not leader:
             waits = "no leader: writes are unavailable until one is elected"
-            health = health.degraded(waits, *self._cluster.no_leader_reasons)._replace(takes_tasks=False)
+            health = health.degraded(waits, *self._cluster.no_leader_reasons)
+            health = health._replace(takes_tasks=False, is_ready=False)
         if missing := self._cluster.missing_nodes:
             health = health.degraded(*missing)._replace(is_only_missing_nodes=health.passes)
         on_reply(health._replace(leader=leader))

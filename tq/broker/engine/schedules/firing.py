@@ -8,6 +8,7 @@ from functools import partial
 from heapq import heapify, heappop, heappush
 from typing import TypeAlias
 
+from tq.broker.engine.depth_limits import BROKER, Counts, DepthLimits
 from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.schedules.planning import next_due_ms, plan_runs
 from tq.broker.engine.ticker import Ticker
@@ -42,13 +43,15 @@ class ScheduleTimers:
         table: ScheduleTable,
         proposer: Proposer,
         now_ms: Callable[[], int],
-        is_full: Callable[[], bool],
+        limits: DepthLimits,
+        is_disk_low: Callable[[], bool],
     ) -> None:
-        """is_full: whether the broker has no capacity for new tasks, in which case runs are postponed."""
+        """Runs are postponed while their queue or the broker is full, or disk space is below the reserve."""
         self._records = table.records
         self._proposer = proposer
         self._now_ms = now_ms
-        self._is_full = is_full
+        self._limits = limits
+        self._is_disk_low = is_disk_low
         self._heap: list[_Timer] = []
         self._is_active = False
         self._ticker = Ticker(loop, next_due_ms=self._next_ms, now_ms=now_ms, tick=self._fire_due)
@@ -94,15 +97,20 @@ class ScheduleTimers:
     def _fire_due(self, done: Callable[[], None]) -> None:
         now_ms, steps = self._now_ms(), 0
         commands: dict[str, FireSchedule | RemoveSchedule] = {}
+        reserved: dict[str, Counts] = {}
         while self._heap and self._heap[0][0] <= now_ms and steps < STEPS_MAX:
             schedule = self._schedule_of(heappop(self._heap))
             command = None if schedule is None else self._plan(schedule, now_ms)
             steps += _size(command)
-            if command is not None:
+            if schedule is not None and command is not None and command.name not in commands:
+                count = len(command.runs) if isinstance(command, FireSchedule) else 0
                 commands[command.name] = command
+                reserved[command.name] = {schedule.spec.task.queue: count, BROKER: count}
+                self._limits.reserve(reserved[command.name])
 
         def on_applied(name: str, reply: Reply | TqError) -> None:
             command = commands.pop(name)
+            self._limits.release(reserved.pop(name))
             if isinstance(reply, Changed):
                 self.submitted += reply.done
                 self.skipped += reply.skipped
@@ -114,8 +122,7 @@ class ScheduleTimers:
         if not commands:
             done()
         for name, command in list(commands.items()):
-            count = _size(command)
-            self._proposer.add(command, partial(on_applied, name), tasks=count, new=count)
+            self._proposer.add(command, partial(on_applied, name), tasks=_size(command))
 
     def _plan(self, schedule: Schedule, now_ms: int) -> FireSchedule | RemoveSchedule | None:
         """Return the schedule's command, or set its timer again."""
@@ -128,8 +135,9 @@ class ScheduleTimers:
             _log.error("schedule_failed", f"this node cannot fire a schedule: {error.text}", schedule=name)
             at_ms = now_ms + UNREADABLE_RETRY_MS
         if at_ms <= now_ms:
-            if not self._is_full():
-                return plan_runs(schedule, at_ms, now_ms)
+            queues = (schedule.spec.task.queue, BROKER)
+            if not self._is_disk_low() and not self._limits.refuse(dict.fromkeys(queues, 1)):
+                return plan_runs(schedule, at_ms, now_ms, min(map(self._limits.room, queues)))
             at_ms = now_ms + RETRY_MS
         heappush(self._heap, (at_ms, name, schedule.revision))
         return None

@@ -16,13 +16,15 @@ def next_due_ms(schedule: Schedule) -> int:
     return timing_of(schedule.spec, schedule.cursor_ms).after(schedule.cursor_ms)
 
 
-def plan_runs(schedule: Schedule, first_ms: int, now_ms: int) -> FireSchedule:
-    """Return the command that handles every due time from `first_ms` to `now_ms`."""
+def plan_runs(schedule: Schedule, first_ms: int, now_ms: int, room: int) -> FireSchedule:
+    """Return the command that handles the due times from `first_ms` to `now_ms`, or the first `room` runs."""
     spec = schedule.spec
     timing = timing_of(spec, schedule.cursor_ms)
     runs_max = SCHEDULE_BACKLOG_MAX if spec.missed == "all" else 1
     due_times = [first_ms]
     while (following_ms := timing.after(due_times[-1])) <= now_ms:
+        if len(due_times) == room < runs_max:
+            break
         if len(due_times) < runs_max:
             due_times.append(following_ms)
         else:

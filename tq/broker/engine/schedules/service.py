@@ -9,9 +9,10 @@ from functools import partial
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
+from tq.broker.engine.depth_limits import BROKER, DepthLimits
 from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.schedules.declarations import Declarations
-from tq.broker.engine.schedules.firing import RETRY_MS, ScheduleTimers
+from tq.broker.engine.schedules.firing import ScheduleTimers
 from tq.broker.engine.schedules.planning import next_due_ms
 from tq.broker.machine.commands import (
     PutSchedule,
@@ -23,7 +24,7 @@ from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.schedules import Schedule, declared_in_code, not_found
 from tq.broker.metrics.samples import ScheduleSamples
-from tq.errors import BadRequest, PayloadTooLarge, QueueFull, TqError
+from tq.errors import BadRequest, PayloadTooLarge, TqError
 from tq.messages import (
     DeclareSchedules,
     DeleteSchedule,
@@ -48,14 +49,14 @@ class ScheduleService(Component):
         machine: Machine,
         proposer: Proposer,
         now_ms: Callable[[], int],
-        is_full: Callable[[], bool],
+        limits: DepthLimits,
+        is_disk_low: Callable[[], bool],
     ) -> None:
-        """is_full: whether the broker has no capacity for new tasks."""
         self._state = machine.state
         self._table = machine.schedules
         self._proposer = proposer
-        self._is_full = is_full
-        self._timers = ScheduleTimers(loop, self._table, proposer, now_ms, is_full)
+        self._limits = limits
+        self._timers = ScheduleTimers(loop, self._table, proposer, now_ms, limits, is_disk_low)
         self._declarations = Declarations(machine, proposer, now_ms)
         self.catch_up = self._timers.catch_up
 
@@ -116,11 +117,13 @@ class ScheduleService(Component):
         self._proposer.add(SetSchedulePause(*request), partial(self._show, request.name, on_reply))
 
     def _trigger(self, peer: Peer, request: TriggerSchedule, on_reply: ReplyCallback) -> None:
-        if self._is_full() and not self._task_state(request.task_id):
-            text = "too many tasks are waiting; add workers or raise broker.queue_depth_threshold"
-            on_reply(QueueFull(text, retry_after_ms=RETRY_MS))
+        schedule = self._table.find(request.name)
+        is_new = schedule is not None and not self._task_state(request.task_id)
+        counts = {schedule.spec.task.queue: 1, BROKER: 1} if schedule and is_new else {}
+        if refusal := self._limits.refuse(counts):
+            on_reply(refusal)
         else:
-            self._proposer.add(RunSchedule(*request), on_reply, new=1)
+            self._proposer.add(RunSchedule(*request), self._limits.reserve_until(counts, on_reply))
 
     def _delete(self, peer: Peer, request: DeleteSchedule, on_reply: ReplyCallback) -> None:
         if self._declarations.is_declared(request.name):

@@ -4,20 +4,23 @@ from __future__ import annotations
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
-from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.proposer import Proposer
+from tq.broker.engine.workflows.admission import WorkflowAdmission
 from tq.broker.machine.commands import AddSignal, AddWorkflowPart, RecordStep, WaitForStep
+from tq.broker.machine.state import MachineState
 from tq.errors import BadRequest, TqError
 from tq.limits import BATCH_DEPENDENCIES_MAX
-from tq.messages import AwaitStep, SaveStep, Signal, SubmitWorkflow
+from tq.messages import AwaitStep, Reply, SaveStep, Signal, Step, SubmitWorkflow
 from tq.messages.workflows import TASK
+from tq.task import IN_PROGRESS
 from tq.workflow import check_node, node_bytes
 
 
 class WorkflowHandlers(Component):
-    def __init__(self, proposer: Proposer, limits: DepthLimits) -> None:
+    def __init__(self, state: MachineState, proposer: Proposer, admission: WorkflowAdmission) -> None:
+        self._state = state
         self._proposer = proposer
-        self._limits = limits
+        self._admission = admission
 
     def handlers(self) -> HandlerTable:
         return {
@@ -29,29 +32,22 @@ class WorkflowHandlers(Component):
 
     def _submit(self, peer: Peer, request: SubmitWorkflow, on_reply: ReplyCallback) -> None:
         nodes = request.nodes
-        refusal = check_part(request)
-        if refusal is not None:
-            on_reply(refusal)
+        admitted = check_part(request) or self._admission.admit(request, on_reply)
+        if isinstance(admitted, TqError):
+            on_reply(admitted)
             return
-        # Refusing a later part would leave the earlier ones to fill the queue.
-        if self._limits.is_enabled and not request.offset:
-            admitted = self._limits.admit([node.task for node in nodes], on_reply)
-            if isinstance(admitted, TqError):
-                on_reply(admitted)
-                return
-            on_reply = admitted
         size = sum(map(node_bytes, nodes))
         dependencies = sum([len(node.task.dependencies) for node in nodes])
-        self._proposer.add(
-            AddWorkflowPart(*request),
-            on_reply,
-            tasks=2 * len(nodes) + dependencies,
-            size=size,
-            new=len(nodes),
-        )
+        command = AddWorkflowPart(request.workflow_id, nodes, request.offset, request.total, request.caller)
+        self._proposer.add(command, admitted, tasks=2 * len(nodes) + dependencies, size=size, new=len(nodes))
 
     def _save(self, peer: Peer, request: SaveStep, on_reply: ReplyCallback) -> None:
-        self._proposer.add(RecordStep(*request), on_reply, size=len(request.value))
+        def on_saved(reply: Reply | TqError) -> None:
+            if self._state.totals[IN_PROGRESS] > self._state.lease_limit and isinstance(reply, Step):
+                reply = reply._replace(must_yield=True)
+            on_reply(reply)
+
+        self._proposer.add(RecordStep(*request), on_saved, size=len(request.value))
 
     def _await(self, peer: Peer, request: AwaitStep, on_reply: ReplyCallback) -> None:
         self._proposer.add(WaitForStep(*request), on_reply)

@@ -8,6 +8,7 @@ from tq.broker.machine.commands import (
     ChangeTask,
     DeleteTasks,
     FreeKinds,
+    LimitLeases,
     RaiseVersion,
     RetryTask,
     SetPause,
@@ -135,6 +136,11 @@ def free_kinds(state: MachineState, command: FreeKinds) -> Done:
     return Done()
 
 
+def limit_leases(state: MachineState, command: LimitLeases) -> Done:
+    state.lease_limit = command.limit
+    return Done()
+
+
 def raise_version(state: MachineState, command: RaiseVersion) -> Done:
     if state.version == BASE_VERSION:
         # Version 1 does not store this, so restarted nodes disagree on it. Use a common upper bound.
@@ -150,5 +156,6 @@ HANDLERS: CommandHandlers = {
     DeleteTasks: delete_tasks,
     SetPause: set_pause,
     FreeKinds: free_kinds,
+    LimitLeases: limit_leases,
     RaiseVersion: raise_version,
 }

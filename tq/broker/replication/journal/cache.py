@@ -17,6 +17,8 @@ TRAILING_BYTES = 64 * 1024**2
 TRIM_ENTRIES_MIN = 10_000
 TRIM_BYTES_MIN = 16 * 1024**2
 """Trimming less than both is not worth a range tombstone."""
+SMALL_DISK_WEIGHT = 8
+"""On a small disk each byte counts this many times, so the log is trimmed sooner and further."""
 MARK_ENTRIES = 1_000
 MARK_BYTES = 1024**2
 """The maximum distance between trim points."""
@@ -60,14 +62,15 @@ class TrimMark(NamedTuple):
 class TrimMarks:
     """Remembers occasional entry ids, so that trimming needs no disk read."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_small_disk: bool = False) -> None:
+        self._weight = SMALL_DISK_WEIGHT if is_small_disk else 1
         self._marks: deque[TrimMark] = deque()
         self._base = TrimMark(EntryId(0, 0, 0), 0)
         self._last = self._base
 
     def note(self, entry_id: EntryId, data_bytes: int) -> None:
         """Record an appended entry."""
-        self._last = TrimMark(entry_id, self._last.bytes_total + data_bytes)
+        self._last = TrimMark(entry_id, self._last.bytes_total + self._weight * data_bytes)
         before = self._marks[-1] if self._marks else self._base
         if (
             entry_id.index - before.entry_id.index >= MARK_ENTRIES

@@ -42,7 +42,7 @@ from tq.broker.replication.journal.records import (
 from tq.broker.rocksdb.database import Database
 from tq.broker.rocksdb.integrity import OnVerified, ignore_progress
 from tq.broker.rocksdb.opening import corruption_error
-from tq.broker.rocksdb.options import Family
+from tq.broker.rocksdb.options import Family, is_on_small_disk
 from tq.broker.rocksdb.preallocation import truncate_torn_write
 from tq.errors import StoreDamaged
 
@@ -93,7 +93,9 @@ class Journal:
         self._state = HardState()
         self._last = LOG_START
         self._tail = EntryCache()
-        self._marks = TrimMarks()
+        self._is_on_small_disk = is_on_small_disk(database.path)
+        self._marks = TrimMarks(is_small_disk=self._is_on_small_disk)
+        self._compacted_index = 0
         self._cuts = 0
         self._members = b""
         self._controls: list[tuple[int, bytes]] = []
@@ -303,6 +305,10 @@ class Journal:
     def flush_sync_marker(self) -> None:
         """Sync the marker file and preallocate the WAL. Call about once a second."""
         self._database.fsync_marker()
+        if self._is_on_small_disk and self._compacted_index != self.first_index and not self._changes:
+            # RocksDB would keep trimmed entries until more are written, which a low disk does not allow.
+            self._compacted_index = self.first_index
+            self._database.compact_below(ENTRIES, entry_key(self._compacted_index))
         if not self._state.is_relaxed:
             self._database.preallocate_wal()
 

@@ -62,6 +62,7 @@ class Replica:
         self._journal.trim(min(upto, self.applied))
         base = self._journal.base.index
         if base != before:
+            self.view.is_dirty = True  # an idle node would otherwise never free the space
             self._rebase(base, self.membership.as_of(base))
 
     def reset(self, base: EntryId, members: bytes) -> None:

@@ -302,6 +302,7 @@ class StackDuckBackend:
             durability="strict",
             problems=tuple(problems),
             takes_tasks=self._row_store.is_up and not self._is_stopped,
+            is_ready=self._row_store.is_up and not self._is_stopped,
         )
 
     def _cluster(self) -> Cluster:

@@ -9,6 +9,7 @@ from typing import Any
 from celery.concurrency.base import BasePool
 from celery.exceptions import ImproperlyConfigured
 
+from tq.client.role import declare_worker_process
 from tq.integrations.celery.endpoint import is_tq_url
 from tq.integrations.celery.settings import check_settings
 
@@ -20,6 +21,7 @@ _workers: list[weakref.ref[Any]] = []
 def on_worker_init(sender: Any, **_: Any) -> None:
     from celery.worker import WorkController  # deferred: producers do not need it
 
+    declare_worker_process()
     conf = sender.app.conf
     if isinstance(sender, WorkController) and is_tq_url(conf.broker_read_url or conf.broker_url):
         _workers[:] = [weakref.ref(sender)]

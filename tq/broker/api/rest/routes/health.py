@@ -48,7 +48,7 @@ def add_health_routes(root: Router, stopping: asyncio.Event, render: RenderMetri
     async def readyz(request: Request, query: NoParameters) -> Response:
         """Readiness probe. Returns 503 while the node cannot accept tasks."""
         found = await root.dispatcher.send(probe_caller, GetHealth(), Health)
-        is_ready = found.takes_tasks and not stopping.is_set()
+        is_ready = found.is_ready and not stopping.is_set()
         return json_response(PROBE.encode("ready" if is_ready else "not ready"), 200 if is_ready else 503)
 
     @root.handle(
@@ -57,7 +57,7 @@ def add_health_routes(root: Router, stopping: asyncio.Event, render: RenderMetri
     async def leaderz(request: Request, query: NoParameters) -> Response:
         """Leader probe, for TCP proxies. Returns 200 only at a node that leads and is ready."""
         found = await root.dispatcher.send(probe_caller, GetHealth(), Health)
-        leads = found.is_leader and found.takes_tasks and not stopping.is_set()
+        leads = found.is_leader and found.is_ready and not stopping.is_set()
         return json_response(PROBE.encode("leader" if leads else "not leader"), 200 if leads else 503)
 
     if render is not None:

@@ -1,0 +1,47 @@
+"""A node whose disk another program has filled completely starts, serves reads and purges, and recovers."""
+
+import os
+
+import pytest
+
+from lab.processes import TCP_ONLY, broker_address, program, start_broker
+from lab.small_disk import small_disk
+from tests.support.waiting import wait_until
+from tq import BrokerUnavailable, Client
+
+MIB = 1024**2
+
+
+def write_until_refused(write):
+    with pytest.raises(BrokerUnavailable, match="disk space is low"):
+        for number in range(300):
+            write(number)
+
+
+@pytest.mark.parametrize("kind", ["tasks", "keys"])
+def test_a_full_node_starts_and_a_purge_makes_it_take_work_again(tmp_path, kind):
+    with small_disk(tmp_path / "data", 300 * MIB) as disk:
+
+        def start():
+            return start_broker(tmp_path, *TCP_ONLY, command=(*disk.enter, program("tq-broker")))
+
+        with start() as broker, Client(broker_address(broker), timeout=1) as client:
+            kept = client.submit_task("kept", b"payload", queue="kept", call_timeout=60)
+            wait_until((disk.outside / "ballast-2").exists)
+            if kind == "tasks":
+                write_until_refused(lambda _: client.submit_task("large", os.urandom(MIB)))
+            else:
+                write_until_refused(lambda number: client.kv.put("large", os.urandom(MIB), field=str(number)))
+            disk.fill()
+            wait_until(lambda: not (disk.outside / "ballast-2").exists() or not broker.is_running)
+            broker.kill()
+        disk.fill()
+        assert disk.free_bytes == 0
+
+        with start() as broker, Client(broker_address(broker)) as client:
+            assert client.get_task(kept, with_payload=True).payload == b"payload"
+            assert not client.health().takes_tasks
+            client.purge("pending", queue="default")
+            client.kv.delete("large")
+
+            client.submit_task("new", call_timeout=40)

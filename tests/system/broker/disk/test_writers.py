@@ -1,0 +1,156 @@
+"""No writer fills a real file system of 300 MiB, whose reserve is 100 MiB."""
+
+import os
+import sys
+import time
+from contextlib import ExitStack, closing
+
+import msgpack
+import pytest
+from celery import Celery
+
+from lab.cluster import Brokers
+from lab.network import Direct
+from lab.processes import TCP_ONLY, Process, broker_address, program, start_broker, start_worker
+from lab.small_disk import small_disk
+from tests.support.paths import ROOT
+from tests.support.waiting import wait_until
+from tq import BrokerUnavailable, Client, Task
+from tq.messages.workflows import GROUP
+from tq.workflow import Call, Composite
+
+MIB = 1024**2
+WRITERS = "tests.system.broker.disk.writers"
+
+
+@pytest.fixture
+def disk(tmp_path):
+    with small_disk(tmp_path / "data", 300 * MIB) as disk:
+        yield disk
+
+
+@pytest.fixture
+def address(disk, tmp_path):
+    with start_broker(tmp_path, *TCP_ONLY, command=(*disk.enter, program("tq-broker"))) as broker:
+        yield broker_address(broker)
+        assert broker.is_running, broker.log_tail()
+
+
+@pytest.fixture
+def client(address):
+    with Client(address) as client:
+        yield client
+
+
+def start_writers(directory, address, concurrency):
+    arguments = (f"{WRITERS}:app", "--concurrency", str(concurrency))
+    return start_worker(directory, address, *arguments, python_path=ROOT)
+
+
+def call(name, *args):
+    return Task(name, msgpack.packb((args, {})), max_retries=0)
+
+
+def has_stopped_leasing(client):
+    return "no task starts" in " ".join(client.health().problems) and not client.stats().in_progress_count
+
+
+def test_large_results_stop_leasing_on_three_nodes_until_a_purge(tmp_path):
+    names = ("n1", "n2", "n3")
+    with ExitStack() as stack:
+        disks = {
+            name: stack.enter_context(small_disk(tmp_path / f"{name}-disk", 300 * MIB)) for name in names
+        }
+        brokers = Brokers(
+            tmp_path,
+            stack.enter_context(closing(Direct(names))),
+            names,
+            data_dir=lambda name: disks[name].path / "data",
+            command=lambda name: (*disks[name].enter, program("tq-broker")),
+            election_ms=3000,
+        )
+        stack.callback(brokers.close)
+        for name in names:
+            brokers.start(name)
+        brokers.wait_for_leader()
+        client = stack.enter_context(Client(brokers.addresses, timeout=60))
+        wait_until(lambda: {member.cluster_version for member in client.cluster().members} >= {3}, every=0.2)
+        client.submit_tasks([call("produce", 1_000_000) for _ in range(300)])
+        stack.enter_context(start_writers(tmp_path, brokers.addresses, 300))
+
+        wait_until(lambda: has_stopped_leasing(client), 120, every=0.2)
+        (waiting,) = client.list_tasks(status="pending", limit=1).tasks
+        assert "to leave disk space for results" in waiting.state_reason
+        assert not client.health().takes_tasks
+
+        purged = 0
+
+        def all_have_run():
+            nonlocal purged
+            purged += client.purge("completed")
+            return purged == 300
+
+        wait_until(all_have_run, 180, every=0.5)
+        assert "unreachable" not in {member.role for member in client.cluster().members}
+
+
+def test_tasks_stop_between_steps_and_repeat_none(disk, address, client, tmp_path):
+    journal = tmp_path / "journal"
+    client.submit_tasks([call("save_steps", str(journal), number, 100) for number in range(8)])
+
+    with start_writers(tmp_path, address, 8):
+        wait_until(lambda: has_stopped_leasing(client), 120, every=0.2)
+
+    tasks = client.list_tasks().tasks
+    assert not any(task.has_ended for task in tasks)
+    assert sum(len(client.list_steps(task.task_id)) for task in tasks) == len(journal.read_text().split())
+
+
+def test_schedules_are_postponed(disk, client):
+    disk.fill(leave_bytes=115 * MIB)
+    for number in range(200):
+        client.schedules.set(f"s{number}", Task("echo", os.urandom(8000)), every="1s")
+
+    wait_until(lambda: not client.health().takes_tasks, 60, every=0.2)
+    disk.fill(leave_bytes=95 * MIB)
+    due_at = client.schedules.get("s0").next_run_at.timestamp()
+    wait_until(lambda: time.time() > due_at + 2.5)
+    assert client.schedules.get("s0").next_run_at.timestamp() <= due_at + 1
+
+    (disk.outside / "filler").unlink()
+    wait_until(lambda: client.schedules.get("s0").next_run_at.timestamp() > due_at + 1, 60, every=0.2)
+
+
+def test_a_group_that_does_not_fit_is_refused_whole(client):
+    payload = os.urandom(200_000)
+    group = Composite(GROUP, tuple(Call(Task("echo", payload).spec_with(b"")) for _ in range(2000)))
+
+    with pytest.raises(BrokerUnavailable, match=r"381 MiB needed.*persistence.disk_reserve_bytes"):
+        client.submit_workflow(group, call_timeout=1)
+
+    assert client.list_tasks().total == 0
+    assert client.health().takes_tasks
+
+
+def test_a_celery_worker_starts_below_the_reserve_and_finishes_a_chain(disk, address, client, tmp_path):
+    with Celery(broker=f"tq://{address}", backend=f"tq://{address}", set_as_current=False) as celery:
+        result = (celery.signature("add", (1, 2)) | celery.signature("add", (4,))).delay()
+        disk.fill(leave_bytes=90 * MIB)
+        wait_until(lambda: not client.health().takes_tasks)
+        with pytest.raises(BrokerUnavailable, match="disk space is low"):
+            client.kv.put("new", b"data", call_timeout=1)
+
+        command = [
+            sys.executable,
+            "-m",
+            "celery",
+            "-A",
+            f"{WRITERS}:celery",
+            "worker",
+            "-c1",
+            "--without-mingle",
+        ]
+        with Process(
+            command, log_path=tmp_path / "celery.log", env={"TQ_BROKER_ADDR": address}, directory=ROOT
+        ):
+            assert result.get(timeout=90) == 7
