@@ -102,6 +102,7 @@ DISTRIBUTIONS = {
 }
 """library -> the distribution it comes in, where the two differ"""
 LOADED = {
+    "tzdata": "tq/schedules/timing.py",
     "fastapi_offline": "tq/broker/api/rest/routes/docs.py",
     "pysyncobj": "tq/broker/replication/raft/pysyncobj_adapter.py",
 }

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime, tzinfo
+from bisect import bisect_left
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta, tzinfo
 from functools import cache
 from zoneinfo import ZoneInfo, available_timezones
 
@@ -11,10 +13,14 @@ from cronsim import CronSim, CronSimError
 
 from tq.errors import BadRequest
 from tq.limits import SCHEDULE_INTERVAL_MS_MIN
-from tq.parsing import Duration, duration_ms, from_epoch_ms, to_epoch_ms
+from tq.parsing import Duration, duration_ms
 from tq.retry import DELAY_MS_MAX
 
 FIELDS = 5
+SEARCH_YEARS = 50
+"""How far a due time is searched for. The rarest date, 29 February on one weekday, recurs within 40."""
+_DAY_S = 86_400
+_EPOCH, _SECOND = datetime(1970, 1, 1), timedelta(seconds=1)
 _FIELD_SIZES = (60, 24, 31, 12, 7)
 _MACROS = {
     "@hourly": "0 * * * *",
@@ -43,13 +49,12 @@ class Cron:
         self._zone = tz if isinstance(tz, tzinfo) else _zone(tz)
         try:
             self._fields = _normalize(expression)
-            next(CronSim(self._fields, datetime.now(self._zone)))
+            self._is_fixed = not any(field.startswith("*") for field in self._fields.split()[:2])
+            self.after(int(datetime.now(UTC).timestamp()) * 1000)
         except (CronSimError, ValueError) as error:
             raise BadRequest(
                 f"cron {expression!r}: {error}; expected five fields, such as '0 3 * * *' for 03:00 daily"
             ) from None
-        except StopIteration:
-            raise BadRequest(f"cron {expression!r}: there is no such day; try '0 3 1 * *'") from None
 
     def warnings(self) -> list[str]:
         """Describe the parts of the expression that probably do not mean what was intended."""
@@ -61,26 +66,66 @@ class Cron:
 
     def after(self, ms: int) -> int:
         """Return the first due time after `ms`. Both are milliseconds since the Unix epoch."""
-        # In a repeated hour, cronsim first yields a time from the earlier pass.
-        due_times = (to_epoch_ms(due, "cron") for due in CronSim(self._fields, self._local(ms)))
-        return next(due_ms for due_ms in due_times if due_ms > ms)
+        now_s, later = ms // 1000, []
+        wall_s = self._wall_s(now_s)
+        # During the first pass of a repeated hour, earlier wall times are still to come again.
+        start_s = wall_s if self._is_fixed else wall_s - (self._instants(wall_s)[-1] - now_s)
+        for due_times in self._search(start_s, reverse=False):
+            later += [due_s for due_s in due_times if due_s > now_s]
+            if due_times[0] > now_s:
+                return min(later) * 1000
+        raise self._never_due()
 
     def latest(self, ms: int) -> int:
         """Return the last due time at or before `ms`."""
-        earlier = CronSim(self._fields, self._local(ms + 1000), reverse=True)
-        found_ms = next(due_ms for due in earlier if (due_ms := to_epoch_ms(due, "cron")) <= ms)
-        # In a repeated hour, cronsim misses the fixed times that the earlier pass has already reached.
-        while (due_ms := self.after(found_ms)) <= ms:
-            found_ms = due_ms
-        return found_ms
+        now_s, earlier = ms // 1000, []
+        wall_s = self._wall_s(now_s)
+        # During the second pass, later wall times have already occurred.
+        start_s = wall_s + (now_s - self._instants(wall_s)[0])
+        for due_times in self._search(start_s + 1, reverse=True):
+            earlier += [due_s for due_s in due_times if due_s <= now_s]
+            if due_times[-1] <= now_s:
+                return max(earlier) * 1000
+        raise self._never_due()
 
     def __str__(self) -> str:
         return f"{self.expression} ({self.tz})"
 
-    def _local(self, ms: int) -> datetime:
-        found = from_epoch_ms(ms)
-        assert found is not None, "the time is after 1970"
-        return found.replace(microsecond=0).astimezone(self._zone)
+    def _search(self, start_s: int, *, reverse: bool) -> Iterator[list[int]]:
+        """Yield the due times of each matching wall time beyond `start_s`, if it has any.
+
+        cronsim gets no time zone. With one, it skips runs or never returns if a clock change is not from one
+        full hour to another.
+        """
+        start = _EPOCH + start_s * _SECOND
+        for wall in CronSim(self._fields, start, reverse=reverse):
+            if abs(wall.year - start.year) > SEARCH_YEARS:
+                return
+            wall_s = (wall - _EPOCH) // _SECOND
+            instants = self._instants(wall_s)
+            if self._is_fixed:
+                yield instants[:1] or [self._end_of_gap_s(wall_s)]
+            elif instants:
+                yield instants
+
+    def _wall_s(self, instant_s: int) -> int:
+        """What the zone's clocks show at an instant, in seconds since they showed 1970."""
+        offset = datetime.fromtimestamp(instant_s, self._zone).utcoffset()
+        return instant_s + (offset // _SECOND if offset else 0)
+
+    def _instants(self, wall_s: int) -> list[int]:
+        """When the clocks show a wall time: never if they skip it, and twice if they repeat it."""
+        offsets = {self._wall_s(near_s) - near_s for near_s in (wall_s - _DAY_S, wall_s + _DAY_S)}
+        found = sorted(wall_s - offset for offset in offsets)
+        return found if len(found) == 1 else [each for each in found if self._wall_s(each) == wall_s]
+
+    def _end_of_gap_s(self, wall_s: int) -> int:
+        """The instant at which the clocks skip a wall time."""
+        nearby = range(wall_s - _DAY_S, wall_s + _DAY_S)
+        return nearby[bisect_left(nearby, wall_s, key=self._wall_s)]
+
+    def _never_due(self) -> BadRequest:
+        return BadRequest(f"cron {self.expression!r}: there is no such day; try '0 3 1 * *'")
 
 
 class Interval:
@@ -140,5 +185,5 @@ def _zone(name: str) -> tzinfo:
         if known := _zone_names().get(name.lower()):
             return ZoneInfo(known)
         raise BadRequest(
-            f"tz: no time zone {name!r} is installed; use a name such as Europe/Paris, or install tzdata"
+            f"tz: no time zone {name!r} is installed; use a name such as Europe/Paris, or upgrade tzdata"
         ) from None
