@@ -44,7 +44,7 @@ async def test_a_batch_whose_queue_was_deleted_is_queued_all_the_same(deployment
 
 @pytest.mark.parametrize("number", [5, 2 * ADD_BATCH_MAX + 5])
 async def test_jobs_that_cannot_be_queued_leave_no_record(deployment: Deployment, number: int) -> None:
-    async with deployment.queue() as queue, deployment.stores() as (redis, channel):
+    async with deployment.queue(timeout=180) as queue, deployment.stores() as (redis, channel):
         await channel.declare_queue(f"{deployment.name}.tq.delay.200", durable=True)
         before = await redis.scard("jobs:Pending")
         with pytest.raises(BadRequest, match="other arguments"):
