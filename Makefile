@@ -9,8 +9,8 @@ FIRST ?= 1
 JOBS ?= 2
 MINUTES ?= 5
 NODES ?= 3
-# Test processes: one more than there are cores, because tests also wait.
-TESTERS ?= 3
+# Test processes: two for each core, because system tests wait about half of the time.
+TESTERS ?= 4
 
 BIN := $(VENV)/bin
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
@@ -28,20 +28,26 @@ debian = command -v $(1) >/dev/null \
 
 # Without cached bytecode, every test process would rewrite the assertions of every test module again.
 PYTEST_SERIAL := PYTHONHASHSEED=0 PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest
-# A module runs in one process, so that its broker starts once. xdist 3.8 ignores `loadgroup` under pytest 9.2.
+# A module runs in one process, so that its broker starts once.
 PYTEST := $(PYTEST_SERIAL) -n $(TESTERS) --dist loadfile --no-loadscope-reorder
+DURATIONS := --durations=15
 FAST_TIERS := tests/integration tests/unit tests/static
-# Coverage slows tests two to four times, and these repeat lines that other tests cover. Longest first.
-WITHOUT_COVERAGE := tests/system/e2e $(BROWSER_TESTS) tests/faults tests/system/broker/api/rest \
-  tests/system/broker/replication tests/system/proxies tests/system/deploy tests/integration/scenarios tests/unit/sim \
+# Coverage slows tests two to four times, and the gates do not need these. Longest first.
+WITHOUT_COVERAGE := tests/system/e2e tests/faults/cluster $(BROWSER_TESTS) tests/system/broker/replication \
+  tests/system/broker/api/rest tests/system/test_demo.py tests/system/proxies tests/system/deploy \
+  $(addprefix tests/faults/,rustq crash workflows storage sim) tests/system/broker/machine \
+  tests/unit/sim tests/integration/scenarios $(addprefix $(API_TESTS)/rest/test_rest_,errors.py limits.py access.py) \
+  tests/integration/broker/auth/test_matrix.py tests/integration/worker/test_periodic.py \
+  tests/unit/broker/replication/test_catch_up.py tests/unit/protocol/test_properties.py \
   $(addprefix tests/unit/broker/machine/test_workflow_,model.py requests.py) tests/static
-WITH_COVERAGE := tests/system tests/integration tests/unit $(addprefix --ignore=,$(WITHOUT_COVERAGE))
+WITH_COVERAGE := tests/system tests/faults tests/integration tests/unit $(addprefix --ignore=,$(WITHOUT_COVERAGE))
+CHECKS := types style layers generated docs
 COVERAGE_DATA := COVERAGE_FILE=$(CURDIR)/build/coverage/data
 # These need 100 % branch coverage.
 EXHAUSTIVE := tq/broker/machine/*,tq/protocol/*,tq/retry.py
 
 .DEFAULT_GOAL := help
-.PHONY: help setup node tools tracers h2load chromium servers demo test test-fast test-ranges test-celery interop bench-stackduck protoc bytecode check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim chaos soak fuzz clean
+.PHONY: help setup node tools tracers h2load chromium servers demo test test-fast test-ranges test-celery interop bench-stackduck protoc bytecode collect check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim chaos soak fuzz clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -99,12 +105,13 @@ demo: $(VENV)/.runtime  ## run a real job on two workers, kill one, and verify e
 test-fast: check bytecode  ## static checks, unit and integration tests; needs only Python
 	@$(PYTEST) $(FAST_TIERS) </dev/null
 
-test: check dashboard bytecode node chromium servers tracers  ## checks, tests and coverage gates; not interop, test-celery or test-ranges
+test: setup tools node chromium servers tracers  ## checks, tests and coverage gates; not interop, test-celery or test-ranges
 	@rm -rf build/coverage && mkdir -p build/coverage
-	@$(PYTEST_SERIAL) --collect-only tests >build/collected.txt </dev/null || { tail -n 50 build/collected.txt; exit 1; }
+	@$(MAKE) --no-print-directory --jobs=$(JOBS) --output-sync=target $(CHECKS) collect dashboard
+	@echo "checks passed"
 	@status=0; \
-	$(COVERAGE_DATA) COVERAGE_PROCESS_START=$(CURDIR)/pyproject.toml $(PYTEST) $(WITH_COVERAGE) </dev/null || status=1; \
-	$(PYTEST) $(WITHOUT_COVERAGE) </dev/null || status=1; \
+	$(COVERAGE_DATA) COVERAGE_PROCESS_START=$(CURDIR)/pyproject.toml $(PYTEST) $(DURATIONS) $(WITH_COVERAGE) </dev/null || status=1; \
+	$(PYTEST) $(DURATIONS) $(WITHOUT_COVERAGE) </dev/null || status=1; \
 	exit $$status
 	@$(COVERAGE_DATA) $(BIN)/coverage combine --quiet && rm -f build/coverage/data.*
 	@for gate in '--fail-under=100 --include=$(EXHAUSTIVE)' '--fail-under=90'; do \
@@ -132,8 +139,13 @@ interop: setup servers protoc  ## test against StackDuck, Go, Rust, generated cl
 bytecode: setup
 	@$(BIN)/python -m compileall -q -x node_modules tq lab examples
 
+# Likewise for the test modules, whose assertions pytest rewrites.
+collect: bytecode
+	@mkdir -p build && $(PYTEST_SERIAL) --collect-only tests >build/collected.txt </dev/null \
+	  || { tail -n 50 build/collected.txt; exit 1; }
+
 check: setup  ## style, types, import layers, generated files and the manual
-	@$(MAKE) --no-print-directory --jobs=$(JOBS) --output-sync=target types style layers generated docs
+	@$(MAKE) --no-print-directory --jobs=$(JOBS) --output-sync=target $(CHECKS)
 	@echo "checks passed"
 
 style: setup
