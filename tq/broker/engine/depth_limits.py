@@ -12,6 +12,7 @@ from typing import TypeAlias
 from tq.broker.backend import ReplyCallback
 from tq.broker.engine.component import Component
 from tq.broker.engine.proposer import Proposer
+from tq.broker.engine.queue_depths import QueueDepths
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.state import MachineState
 from tq.errors import BadRequest, QueueFull, TqError
@@ -52,7 +53,9 @@ class DepthLimits(Component):
         self._limits = {BROKER: broker_max, SCHEDULE: scheduled_max, WORKFLOW_QUEUE: 0}
         self._has_schedule = bool(scheduled_max)
         self._now_ms = now_ms
-        self._counted_states = (PENDING, BLOCKED, RETRYING) + (() if scheduled_max else (SCHEDULED,))
+        self._depths = QueueDepths(
+            state, (PENDING, BLOCKED, RETRYING) + (() if scheduled_max else (SCHEDULED,))
+        )
         self._reserved: dict[str, int] = {}
         self._overfull: set[str] = set()
         self._rejected: dict[str, int] = {}
@@ -143,6 +146,7 @@ class DepthLimits(Component):
 
     def on_applied(self, outcome: ApplyResult) -> None:
         """Note the queues that tasks took over their limit by becoming due."""
+        self._depths.update()
         if self._has_schedule and self._queue_max:
             queues = {task.policy.kind.queue for task in outcome.changed if task.state == PENDING}
             self._overfull = set(filter(self._excess, self._overfull | queues))
@@ -159,15 +163,11 @@ class DepthLimits(Component):
             # Tasks that became due in a full queue keep their place here, and so take none from other queues.
             stored = self._state.totals[SCHEDULED] + sum(map(self._excess, self._overfull))
         else:
-            stored = self._waiting_in(queue)
+            stored = self._depths.of(queue)
         return stored + self._reserved.get(queue, 0)
 
-    def _waiting_in(self, queue: str) -> int:
-        kinds = self._state.kinds_by_queue.get(queue, ())
-        return sum([kind.counts[state] for kind in kinds for state in self._counted_states])
-
     def _excess(self, queue: str) -> int:
-        return max(0, self._waiting_in(queue) - self.limit(queue))
+        return max(0, self._depths.of(queue) - self.limit(queue))
 
     def _describe(self, queue: str) -> str:
         usage = f"{self._depth(queue):,} of {self.limit(queue):,} tasks"

@@ -46,6 +46,17 @@ class CloseSession(NamedTuple):
     cause: int
 
 
+class ReleaseLeases(NamedTuple):
+    """Requeue `limit` tasks of a session that is about to be closed, and lease it no more. Reply: Done.
+
+    The session stays open, so a worker that registers again keeps the rest. cause: see `CloseSession`.
+    """
+
+    session_id: bytes
+    cause: int
+    limit: int
+
+
 class ChangeCapacity(NamedTuple):
     """Reply: Done, or LeaseLost when the session is not open."""
 
@@ -295,6 +306,7 @@ Command: TypeAlias = (
     SubmitTasks
     | OpenSession
     | CloseSession
+    | ReleaseLeases
     | ChangeCapacity
     | ClaimTasks
     | SettleTasks
@@ -374,6 +386,7 @@ COMMANDS: dict[type[Command], CommandRow] = {
     WaitForStep: CommandRow(45, 2, "a durable step"),
     AddSignal: CommandRow(46, 2, "a signal"),
     LimitLeases: CommandRow(47, 3, "a limit on leases"),
+    ReleaseLeases: CommandRow(50, 3, "closing a session in steps"),
 }
 """Codes are never reused. The log decoder of each command derives from its annotations."""
 COMMAND_CODES = {command: row.code for command, row in COMMANDS.items()}

@@ -43,7 +43,9 @@ def _check_counts(state: MachineState) -> None:
         listed = [kind.number for kinds in index.values() for kind in kinds]
         assert sorted(listed) == sorted(live), "kinds are indexed"
         assert all(index.values()), "a listed queue or type has a kind"
-    assert list(state.queue_names) == sorted(state.kinds_by_queue), "queue names are in order"
+    assert list(state.queue_names) == sorted({*state.kinds_by_queue, *state.pauses}), (
+        "queue names are in order"
+    )
     totals = [0] * 10
     for kind in state.kinds.values():
         name = f"{kind.queue}/{kind.task_type}"
@@ -127,6 +129,9 @@ def _check_group(state: MachineState, group: ConsumerGroup) -> None:
         "slots are those of the members"
     )
     assert group.free & ~group.occupied == 0, "free positions are occupied"
+    if group.linking is not None:
+        assert not group.free | group.prefetching, "a group with a free slot is linked"
+        return
     for kind in state.kinds.values():
         assert (group in kind.groups) == group.serves(kind), "kinds know the groups that serve them"
     _check_candidates(state, group)

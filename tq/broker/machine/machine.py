@@ -13,12 +13,13 @@ from tq.broker.machine.commands import (
 )
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.finalize import update_meter
+from tq.broker.machine.groups import unlink_groups
 from tq.broker.machine.handlers import control, flow, prefetch, sessions, settle, submit, tick
 from tq.broker.machine.invariants import check_invariants
 from tq.broker.machine.kv import KeyValueStore
 from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.restore import digest, rebuild_indexes, restore_row
-from tq.broker.machine.scheduler import assign_tasks
+from tq.broker.machine.scheduler import assign_tasks, has_unfilled_slots
 from tq.broker.machine.schedules import SCHEDULE_PREFIX, ScheduleTable
 from tq.broker.machine.state import INDEX_CLASS, Archive, MachineState
 from tq.broker.machine.wait_reason import wait_reason
@@ -68,6 +69,8 @@ class Machine:
         replies = [self._handlers[type(command)](state, command) for command in commands]
         if state.workflows.agenda:
             run_agenda(state)
+        if state.unlinking:
+            unlink_groups(state)
         assign_tasks(state)
         if state.runs_ms or state.failed_count:
             update_meter(state)
@@ -94,8 +97,11 @@ class Machine:
 
     def next_due_ms(self) -> int | None:
         """Return the log time at which a Tick next has work, or None if there are no timers."""
-        if self.state.deferred or self.state.workflows.agenda or self.state.flow.resizes:
-            return self.state.clock_ms
+        state = self.state
+        if state.deferred or state.workflows.agenda or state.flow.resizes or state.unlinking:
+            return state.clock_ms
+        if state.woken and has_unfilled_slots(state):
+            return state.clock_ms
         timers, deadlines = self.state.timers.next_ms(), self.state.deadlines.next_ms()
         if self.state.flow.keys and (keys := self.state.flow.next_due_ms()) is not None:
             timers = keys if timers is None else min(timers, keys)

@@ -7,9 +7,8 @@ from hashlib import blake2b
 from typing import Any
 
 from tq.broker.machine.commands import NO_LEASE_LIMIT
-from tq.broker.machine.flow.keys import QUEUE
 from tq.broker.machine.flow.restore import FLOW_PREFIXES, rebuild_keys, restore_flow_row
-from tq.broker.machine.handlers.sessions import get_or_create_group
+from tq.broker.machine.groups import get_or_create_group
 from tq.broker.machine.handlers.submit import link_dependencies
 from tq.broker.machine.records import ISOLATED, Lease, LiveTask, decode_retry_policy, extras_from_record
 from tq.broker.machine.sessions import Session
@@ -61,8 +60,7 @@ def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> Non
     elif table is Table.KIND:
         state.add_kind(key, record[0], record[1])
     elif table is Table.QUEUE:
-        state.pauses[key] = Pause(*record)
-        state.flow.update_target((QUEUE, key))
+        state.set_pause(key, Pause(*record))
     elif table is Table.UNIQUE:
         state.unique[key] = UniqueKeyOwner(*record)
     elif table is Table.METER:
@@ -109,6 +107,7 @@ def _restore_counts(state: MachineState, number: int, record: Any) -> None:
 def _restore_session(state: MachineState, session_id: bytes, record: Any) -> None:
     worker_id, queues, task_types, capacity, host, pid, version, position, credit, revoked = record[:10]
     group = get_or_create_group(state, tuple(queues), tuple(task_types))
+    group.link()
     session = state.sessions[session_id] = Session(session_id, group)
     session.worker_id, session.capacity, session.credit = worker_id, capacity, credit
     session.revoked = dict.fromkeys(map(tuple, revoked), ())
@@ -203,7 +202,7 @@ def _parts(state: MachineState) -> Iterator[object]:
     for key_id in sorted(state.flow.keys):
         yield key_id, state.flow.keys[key_id].record()
     for name, resize in sorted(state.flow.resizes.items()):
-        yield resize, [state.flow.keys[key_id].size for key_id in state.flow.limited if key_id[1] == name]
+        yield resize, [state.flow.keys[key_id].size for key_id in state.flow.key_ids if key_id[1] == name]
 
 
 def _seq(task: LiveTask) -> int:

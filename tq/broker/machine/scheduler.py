@@ -13,6 +13,9 @@ from tq.broker.machine.state import MachineState
 from tq.broker.machine.timers import EXPIRY
 from tq.task import EXPIRED, IN_PROGRESS, lease_ms
 
+ENTRY_LEASES_MAX = 1_000
+"""From version 3, the leases that one entry grants. Ticks grant the rest."""
+
 
 def assign_tasks(state: MachineState) -> None:
     """Lease each group's best ready tasks to its free sessions until either runs out.
@@ -30,14 +33,24 @@ def assign_tasks(state: MachineState) -> None:
     if flow.keys:
         flow.run_timers()
     if state.woken:
-        overdue_max = _serve_all(state, leased, TICK_TASKS_MAX)
+        running_max = state.lease_limit
+        if state.version >= 3:
+            running_max = min(running_max, state.totals[IN_PROGRESS] + ENTRY_LEASES_MAX)
+        overdue_max = _serve_all(state, leased, TICK_TASKS_MAX, running_max)
         # An expired task may have owned an ordered key, for which a group that was already served waits.
         if flow.keys and overdue_max < TICK_TASKS_MAX:
-            _serve_all(state, leased, overdue_max)
+            _serve_all(state, leased, overdue_max, running_max)
     if flow.changed:
         flow.write_rows()
     for session_id, tasks in leased.items():
         state.effects.append(DeliverTasks(session_id, tuple(tasks)))
+
+
+def has_unfilled_slots(state: MachineState) -> bool:
+    """Whether the last entry stopped at one of its bounds while it could still have filled a slot."""
+    if state.version < 3 or state.totals[IN_PROGRESS] >= state.lease_limit:
+        return False
+    return any(group.free and has_work(group) for group in state.woken)
 
 
 def _deliver_again(state: MachineState, leased: dict[bytes, list[LiveTask]]) -> None:
@@ -49,7 +62,9 @@ def _deliver_again(state: MachineState, leased: dict[bytes, list[LiveTask]]) -> 
             leased[session_id] = sorted(tasks, key=_redelivery_order)
 
 
-def _serve_all(state: MachineState, leased: dict[bytes, list[LiveTask]], overdue_max: int) -> int:
+def _serve_all(
+    state: MachineState, leased: dict[bytes, list[LiveTask]], overdue_max: int, running_max: int
+) -> int:
     """Serve the woken groups, and return what is left of `overdue_max`."""
     flow = state.flow
     free = [group for group in state.woken if group.free and has_work(group)]
@@ -64,7 +79,9 @@ def _serve_all(state: MachineState, leased: dict[bytes, list[LiveTask]], overdue
             groups = groups[turn:] + groups[:turn]
         for group in groups:
             is_plain = not (flow.ready or flow.caps or group.weighted)
-            overdue_max -= (_serve if is_plain else _serve_keyed)(state, group, leased, overdue_max, mode)
+            overdue_max -= (_serve if is_plain else _serve_keyed)(
+                state, group, leased, overdue_max, running_max, mode
+            )
     return overdue_max
 
 
@@ -73,17 +90,18 @@ def _serve(
     group: ConsumerGroup,
     leased: dict[bytes, list[LiveTask]],
     overdue_max: int,
+    running_max: int,
     mode: int,
 ) -> int:
     """Lease tasks to one group and return how many were found expired.
 
-    After `overdue_max` expired tasks, the rest is left to the next entry.
+    After `overdue_max` expired tasks, or once `running_max` tasks run, the rest is left to the next entry.
     """
     overdue = 0
     position = _spread(state.index, group.occupied.bit_length()) - 1
     best = group.candidates.best
     while (positions := group.prefetching if mode else group.free) and (source := best(PLAIN)):
-        if state.totals[IN_PROGRESS] >= state.lease_limit:
+        if state.totals[IN_PROGRESS] >= running_max:
             group.wake()
             break
         kind = source.kind
@@ -113,6 +131,7 @@ def _serve_keyed(
     group: ConsumerGroup,
     leased: dict[bytes, list[LiveTask]],
     overdue_max: int,
+    running_max: int,
     mode: int,
 ) -> int:
     """Like `_serve`, with flow control. The session is chosen first, because its weights choose the task.
@@ -123,7 +142,7 @@ def _serve_keyed(
     position = _spread(state.index, group.occupied.bit_length()) - 1
     selector = Selector(state, group)
     while positions := group.prefetching if mode else group.free:
-        if state.totals[IN_PROGRESS] >= state.lease_limit:
+        if state.totals[IN_PROGRESS] >= running_max:
             group.wake()
             break
         session = group.next_of(positions, position)

@@ -7,6 +7,9 @@ as its peers.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from itertools import islice
+
 from tq.broker.machine.candidates import Candidates
 from tq.broker.machine.flow.keys import KeyId
 from tq.broker.machine.ready_queue import ReadyQueue
@@ -24,6 +27,7 @@ class ConsumerGroup:
     slots: the members' total capacity.
     weighted: how many members have queue weights.
     candidates: the queues that have a task for it.
+    linking: takes a step per kind that has yet to be linked to the group, or None; see `groups`.
     """
 
     __slots__ = (
@@ -31,6 +35,7 @@ class ConsumerGroup:
         "free",
         "is_awake",
         "key",
+        "linking",
         "members",
         "queues",
         "slots",
@@ -59,11 +64,17 @@ class ConsumerGroup:
         self.slots = 0
         self.weighted = 0
         self.candidates = candidates
+        self.linking: Iterator[None] | None = None
         self.woken = woken
         self.is_awake = False
 
     def serves(self, kind: ReadyQueue) -> bool:
         return kind.queue in self.queues and (kind.task_type in self.task_types or not self.task_types)
+
+    def link(self, limit: int | None = None) -> None:
+        """Link up to `limit` more kinds, or all."""
+        if self.linking is not None and len(list(islice(self.linking, limit))) != limit:
+            self.linking = None
 
     # ------------------------------------------------------------ sessions
 
@@ -186,6 +197,8 @@ class Session:
         group.free = group.free | bit if self.can_lease() else group.free & ~bit
         group.prefetching = group.prefetching | bit if self.can_prefetch() else group.prefetching & ~bit
         if (group.free | group.prefetching) & bit:
+            if group.linking is not None:
+                group.link()
             group.wake()
 
     def resize(self, capacity: int) -> None:

@@ -46,6 +46,11 @@ class SortedSet(Generic[_Item]):
                 break
         return found[:limit]
 
+    def count_from(self, start: _Item) -> int:
+        """Count the items that are not below `start`. This takes a step per chunk."""
+        chunks = self._chunks[bisect_left(self._chunks, start, key=_last) :]
+        return sum(map(len, chunks)) - bisect_left(chunks[0], start) if chunks else 0
+
     def add(self, item: _Item) -> None:
         chunks = self._chunks
         if not chunks:

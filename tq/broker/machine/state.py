@@ -9,7 +9,7 @@ Rules for this package:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from copy import copy
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol, TypeAlias
@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 from tq.broker.machine.commands import NO_LEASE_LIMIT, Command
 from tq.broker.machine.effects import Effect, RevokeLease, RowValue
 from tq.broker.machine.flow.control import FlowControl
+from tq.broker.machine.flow.keys import QUEUE
 from tq.broker.machine.kv_rows import KvRows
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskPolicy
@@ -149,9 +150,13 @@ class MachineState:
         self.kinds_by_number: dict[int, ReadyQueue] = {}
         self.kinds_by_queue: dict[str, dict[ReadyQueue, None]] = {}
         self.kinds_by_type: dict[str, dict[ReadyQueue, None]] = {}
+        # The queues that have a kind or are paused.
         self.queue_names: SortedSet[str] = SortedSet()
+        self._removed_kinds = 0
         self.sessions: dict[bytes, Session] = {}
         self.groups: dict[tuple[frozenset[str], frozenset[str]], ConsumerGroup] = {}
+        # The steps that detach removed groups from their kinds.
+        self.unlinking: deque[Iterator[None]] = deque()
         self.unique: dict[str, UniqueKeyOwner] = {}
         self.pauses: dict[str, Pause] = {}
         # Task id -> the tasks blocked on it, by id, in ascending order of `LiveTask.order`.
@@ -238,8 +243,22 @@ class MachineState:
             del index[name][kind]
             if not index[name]:
                 del index[name]
-        if kind.queue not in self.kinds_by_queue:
+        if kind.queue not in self.kinds_by_queue and kind.queue not in self.pauses:
             self.queue_names.discard(kind.queue)
+        self._removed_kinds += 1
+        if self._removed_kinds > len(self.kinds):
+            # A dict does not shrink, and iterating over it visits the places of deleted items too.
+            self.kinds, self._removed_kinds = dict(self.kinds), 0
+
+    def set_pause(self, queue: str, pause: Pause | None) -> None:
+        if pause is not None:
+            self.pauses[queue] = pause
+            self.queue_names.add(queue)
+        else:
+            del self.pauses[queue]
+            if queue not in self.kinds_by_queue:
+                self.queue_names.discard(queue)
+        self.flow.update_target((QUEUE, queue))
 
     def find_kinds(self, queue: str, task_type: str) -> Collection[ReadyQueue]:
         """Return the kinds with this queue and task type, without a scan. An empty name matches any."""

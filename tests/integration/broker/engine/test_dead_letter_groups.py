@@ -24,12 +24,15 @@ class Rows:
         self.fully_scanned: list[list[int]] = []
         self.after_walk: Callable[[], None] = lambda: None
 
-    def kinds(self, task_type: str, queue: str) -> tuple[list[int], int]:
-        return ([1] if self.left else [], len(self.left))
+    def kinds(self, scope: GroupDeadLetters) -> list[ReadyQueue]:
+        return [ReadyQueue(1, "default", "echo")] if self.left else []
+
+    def total(self, scope: GroupDeadLetters) -> int:
+        return len(self.left)
 
     def walk(
         self,
-        kinds: Sequence[int],
+        scope: GroupDeadLetters,
         cursor: int,
         take: Callable[[list[DeadLetterRow] | TqError], bool],
         peer: object,

@@ -42,3 +42,18 @@ async def test_scheduled_tasks_count_only_towards_their_own_limit() -> None:
             await engine.submit(spec(delay_ms=60_000))
         await engine.submit(spec(schedule_at_ms=1))
         assert engine.backend.depth == 1
+
+
+async def test_limit_holds_for_a_queue_of_many_task_types() -> None:
+    async with running_engine(settings=EngineSettings(max_queue_depth=50)) as engine:
+        task_ids = await engine.submit(*[spec(f"type-{number}") for number in range(49)])
+        await engine.submit(spec())
+        with pytest.raises(QueueFull, match="50 of 50"):
+            await engine.submit(spec())
+
+        await engine.call(Cancel(task_ids[0]))
+        await engine.worker()
+
+        await engine.submit(spec(), spec("new"))
+        with pytest.raises(QueueFull, match="50 of 50"):
+            await engine.submit(spec())

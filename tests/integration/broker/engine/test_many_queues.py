@@ -7,11 +7,24 @@ import pytest
 
 from tests.integration.broker.engine.harness import spec
 from tests.integration.broker.engine.test_result_ttl import MINUTE_MS, pass_time
-from tq.broker.engine.queries import pagination
+from tq.broker.engine.admin import retention
+from tq.broker.engine.queries import dead_letters, pagination
 from tq.broker.engine.reporting import counters, slices, statistics
 from tq.broker.engine.reporting.slices import SliceRunner, visit
-from tq.messages import Cancel, GetStats, ListQueues, ListTasks, PauseQueue, Purge
-from tq.task import CANCELLED
+from tq.ids import new_id
+from tq.messages import (
+    Cancel,
+    GetStats,
+    GroupDeadLetters,
+    Import,
+    ListLimits,
+    ListQueues,
+    ListTasks,
+    PauseQueue,
+    Purge,
+    SetLimit,
+)
+from tq.task import CANCELLED, DEAD_LETTER, PENDING, EndedTask, FlowSpec
 
 NAMES = [f"q{number:02}" for number in range(20)]
 
@@ -44,6 +57,50 @@ async def test_statistics_list_the_first_queues_and_cover_all(engine):
 
     assert [queue.queue for queue in stats.queues] == NAMES[:8]
     assert (stats.omitted_queues, stats.pending_count, stats.oldest_pending_age_ms) == (12, 21, MINUTE_MS)
+
+
+async def test_queue_of_many_types_is_summed_and_lists_the_busiest(engine, monkeypatch):
+    monkeypatch.setattr(statistics, "TYPES_SHOWN_MAX", 2)
+    await engine.submit(*[spec(name) for name in (*NAMES, NAMES[7])])
+
+    (queue,) = (await engine.call(ListQueues())).queues
+
+    assert (queue.stats.pending, queue.stats.unserved) == (21, tuple(NAMES))
+    assert [(one.task_type, one.pending) for one in queue.task_types] == [(NAMES[7], 2), (NAMES[0], 1)]
+
+
+async def test_limits_list_the_busiest_of_many_keys_and_caps(engine):
+    await engine.submit(*[spec(queue=name, flow=FlowSpec(1, name)) for name in (*NAMES, NAMES[7])])
+    await engine.call(SetLimit("type", "echo", 5))
+
+    limits = await engine.call(ListLimits(2))
+
+    assert [(key.role, key.key, key.waiting) for key in limits.keys] == [
+        ("type", "", 21),
+        ("concurrency", NAMES[7], 2),
+    ]
+
+
+async def test_dead_letters_of_many_queues_are_grouped_and_listed(engine, monkeypatch):
+    for name, size in (("STEP_BUCKETS", 3), ("STEP_ROWS", 4), ("INDEX_ROWS", 6)):
+        monkeypatch.setattr(dead_letters, name, size)
+    tasks = [EndedTask(new_id(), "echo", DEAD_LETTER, queue=name) for name in (*NAMES, NAMES[7])]
+    await engine.call(Import(tuple(tasks)))
+
+    reply = await engine.call(GroupDeadLetters())
+
+    assert (reply.total, reply.scanned) == (21, 21)
+    assert {group.queue: group.tasks for group in reply.groups} == dict.fromkeys(NAMES, 1) | {NAMES[7]: 2}
+
+
+async def test_purge_of_many_queues_removes_them_from_the_statistics(engine, monkeypatch):
+    monkeypatch.setattr(retention, "KINDS_KEPT_MAX", 5)
+    await engine.submit(*[spec(queue=name) for name in NAMES], spec("other", queue="kept"))
+
+    await engine.call(Purge(PENDING, task_type="echo"))
+    await engine.call(PauseQueue("kept"))  # follows the entry that frees them
+
+    assert [queue.queue for queue in (await engine.call(GetStats())).queues] == ["kept"]
 
 
 async def test_pages_of_queues_list_each_queue_once(engine):

@@ -204,6 +204,7 @@ def test_command_codes_are_never_reused() -> None:
         "WaitForStep": 45,
         "AddSignal": 46,
         "LimitLeases": 47,
+        "ReleaseLeases": 50,
     }
 
 

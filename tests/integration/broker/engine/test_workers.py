@@ -325,3 +325,43 @@ async def test_worker_that_reconnects_as_it_times_out_is_kept(engine: Engine) ->
     await registered
     await engine.submit(spec())
     assert len(await new.delivered(1)) == 1
+
+
+async def test_session_with_many_leases_is_closed_over_several_entries(engine, monkeypatch):
+    monkeypatch.setattr("tq.broker.engine.handlers.workers.RELEASE_TASKS_MAX", 2)
+    await engine.submit(*[spec() for _ in range(5)])
+    peer = await engine.worker(capacity=5)
+    entries = len(engine.log.entries)
+
+    await engine.call(Deregister(), peer)
+
+    assert len(engine.log.entries) == entries + 3
+    assert (await engine.call(GetStats())).pending_count == 5
+    assert not (await engine.call(ListWorkers())).workers
+
+
+async def test_worker_that_registers_while_its_session_closes_in_steps_keeps_it(engine, monkeypatch):
+    monkeypatch.setattr("tq.broker.engine.handlers.workers.RELEASE_TASKS_MAX", 2)
+    await engine.submit(*[spec() for _ in range(5)])
+    session_id = new_id()
+    peer = await engine.worker(capacity=5, session_id=session_id)
+
+    closing = engine.begin(Deregister(), peer)
+    await engine.worker(capacity=5, session_id=session_id)
+    await closing
+
+    (worker,) = (await engine.call(ListWorkers())).workers
+    assert (worker.status, len(worker.task_ids)) == ("active", 5)
+
+
+async def test_worker_of_many_types_registers_over_several_entries(engine, monkeypatch):
+    for module in ("groups", "handlers.sessions"):
+        monkeypatch.setattr(f"tq.broker.machine.{module}.LINKS_MAX", 2)
+    types = tuple("abcde")
+    task_ids = await engine.submit(*map(spec, types))
+    entries = len(engine.log.entries)
+
+    peer = await engine.worker(capacity=5, types=types)
+
+    assert len(engine.log.entries) == entries + 4
+    assert [task.task_id for task in await peer.delivered(5)] == task_ids

@@ -26,6 +26,7 @@ from tq.broker.machine.commands import (
     ImportTasks,
     OpenSession,
     RaiseVersion,
+    ReleaseLeases,
     RetryTask,
     SetPause,
     SettleTasks,
@@ -59,7 +60,7 @@ STEPS = (
     *("pass_time",) * 5,
     *("change",) * 5,
     *("cancel", "retry", "forget", "import_tasks", "reopen", "extend") * 2,
-    *("close", "resize", "claim", "pause", "drain", "restart", "take_over"),
+    *("close", "release", "resize", "claim", "pause", "drain", "restart", "take_over"),
 )
 """Step names, repeated by weight."""
 ids = st.sampled_from(IDS)
@@ -241,6 +242,11 @@ class Comparison(RuleBasedStateMachine):
         session_id = data.draw(sessions)
         cause = int(data.draw(st.sampled_from((Cause.RELEASED, Cause.LEASE_LOST, Cause.CRASH))))
         self.do(CloseSession(session_id, cause), lambda: self.model.close(session_id, cause), ends)
+
+    def release(self, data: st.DataObject, ends: bool) -> None:
+        cause = int(data.draw(st.sampled_from((Cause.RELEASED, Cause.LEASE_LOST))))
+        command = ReleaseLeases(data.draw(sessions), cause, data.draw(st.integers(1, 3)))
+        self.do(command, lambda: self.model.release(*command), ends)
 
     def resize(self, data: st.DataObject, ends: bool) -> None:
         session_id, capacity = data.draw(sessions), data.draw(st.integers(0, 4))

@@ -214,6 +214,12 @@ class Model:
         for task in sorted((one for one in leases if one), key=lambda one: one.place):
             self.conclude(task, cause, -1)
 
+    def release(self, session: bytes, cause: int, limit: int) -> None:
+        if worker := self.workers.get(session):
+            worker.capacity = worker.credit = 0
+            held = sorted(one for one in worker.slots if self.holds(session, *one))
+            self.settle(session, [(*one, cause, -1) for one in held[:limit]])
+
     def settle(self, session: bytes, items: list[tuple[bytes, int, int, int]]) -> list[int]:
         codes = []
         for task_id, token, cause, delay in items:

@@ -367,7 +367,9 @@ def random_command(rng, broker, has_overrides):
         (
             open_command(name, rng.randrange(1, 4), queues=queues, task_types=(), holds=some),
             open_command(name, 2, queues=("x", "y"), task_types=(), holds=tuple(leases)),
-            commands.CloseSession(name.encode(), Cause.LEASE_LOST),
+            commands.ReleaseLeases(name.encode(), Cause.LEASE_LOST, 1)
+            if state.version >= 3 and rng.random() < 0.5
+            else commands.CloseSession(name.encode(), Cause.LEASE_LOST),
             UpdatePrefetch(name.encode(), rng.choice((0, 3)), returned=some[:1]),
             SetQueueWeights(name.encode(), rng.choice(((), (("x", 3),)))),
             commands.CancelTask(live, True),
@@ -389,6 +391,7 @@ def test_limits_hold_and_restored_nodes_agree(broker, seed, monkeypatch):
     for step in range(300):
         if seed >= 3 and step == 60:
             monkeypatch.setattr(control, "TICK_TASKS_MAX", 1)
+            monkeypatch.setattr("tq.broker.machine.scheduler.ENTRY_LEASES_MAX", 1 + seed % 3)
             broker.apply(commands.RaiseVersion(3))
             restored = [broker.node.restart()]
         broker.now_ms += rng.choice((0, 0, 3, 100, 400, 3_000))

@@ -20,6 +20,7 @@ def test_agrees_with_a_set(monkeypatch):
         ordered = sorted(expected)
 
         assert list(items) == ordered
+        assert items.count_from(start) == sum(one >= start for one in ordered)
         assert items.first() == min(expected, default=None)
         assert (
             items.page(start, limit, end=end)

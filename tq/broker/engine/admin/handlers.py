@@ -84,8 +84,8 @@ class AdminHandlers(Component):
     def handlers(self) -> HandlerTable:
         return {
             GetStats: lambda peer, request, on_reply: self._slices.run(self._build_stats(), on_reply),
-            ListWorkers: lambda peer, request, on_reply: on_reply(
-                build_worker_list(self._state, self._registry)
+            ListWorkers: lambda peer, request, on_reply: self._slices.run(
+                build_worker_list(self._state, self._registry), on_reply
             ),
             ListQueues: self._list_queues,
             GetSeries: lambda peer, request, on_reply: on_reply(self._time_series.series()),

@@ -31,7 +31,15 @@ from tq.broker.engine.codec import unpack_ended
 from tq.broker.engine.component import Component
 from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.queries.batcher import ReadBatcher
-from tq.broker.engine.queries.pagination import SEQ_MAX, STATES, Bucket, IndexPage, PageSearch, bucket_rows
+from tq.broker.engine.queries.pagination import (
+    SEQ_MAX,
+    STATES,
+    STEP_KINDS,
+    Bucket,
+    IndexPage,
+    PageSearch,
+    bucket_rows,
+)
 from tq.broker.machine.commands import CancelTask, DeleteTasks, FreeKinds
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.state import INDEX_CLASS, MachineState
@@ -57,7 +65,7 @@ SPAN_MS = 60_000
 class AgeSearch:
     """A search for up to `limit` tasks in one state that were last updated by before_ms.
 
-    buckets: those remaining, searched from the last.
+    buckets: those remaining, searched from the last. kinds: those not yet examined for a bucket.
     above: the seq reached in the current bucket.
     found: the matching ids, which may exceed `limit`.
     now_ms, imported_seq: the machine's values when the step was queued. Any update that the step cannot see
@@ -70,15 +78,17 @@ class AgeSearch:
         "buckets",
         "found",
         "imported_seq",
+        "kinds",
         "limit",
         "now_ms",
         "read_rows",
         "state",
     )
 
-    def __init__(self, state: int, buckets: list[Bucket], *, before_ms: int, limit: int) -> None:
+    def __init__(self, state: int, kinds: list[ReadyQueue], *, before_ms: int, limit: int) -> None:
         self.state = state
-        self.buckets = buckets
+        self.kinds = kinds
+        self.buckets: list[Bucket] = []
         self.before_ms = before_ms
         self.limit = limit
         self.above = self.read_rows = 0
@@ -88,11 +98,22 @@ class AgeSearch:
     @property
     def has_more(self) -> bool:
         """Whether the search reached a limit before the end."""
-        return len(self.found) > self.limit or (bool(self.buckets) and self.read_rows >= SEARCHED_ROWS_MAX)
+        return len(self.found) > self.limit or (not self._is_at_end and self.read_rows >= SEARCHED_ROWS_MAX)
 
     @property
     def is_done(self) -> bool:
-        return not self.buckets or self.has_more
+        return self._is_at_end or self.has_more
+
+    @property
+    def _is_at_end(self) -> bool:
+        return not self.buckets and not self.kinds
+
+    def find_buckets(self) -> None:
+        """Examine the next kinds if no bucket is left. Runs on the loop."""
+        if not self.buckets:
+            state, kinds = self.state, self.kinds[-STEP_KINDS:]
+            del self.kinds[-STEP_KINDS:]
+            self.buckets = [(INDEX_CLASS[state], kind.number) for kind in kinds if kind.counts[state]]
 
 
 class _Span(NamedTuple):
@@ -114,7 +135,7 @@ class OldTaskScanner:
     def step(self, search: AgeSearch) -> None:
         """Advance a search by about STEP_ROWS rows. Runs on the disk thread."""
         budget = STEP_ROWS
-        while budget > 0 and not search.is_done:
+        while budget > 0 and search.buckets and not search.has_more:
             budget -= BUCKET_ROWS + self._advance(search, budget)
 
     def forget(self, kinds: Iterable[int]) -> None:
@@ -194,6 +215,8 @@ def _last_seq(span: _Span) -> int:
     return span.last_seq
 
 
+KINDS_KEPT_MAX = 50
+"""With more kinds, one that a purge empties is freed at once and not by the next retention pass."""
 RETENTION_CHUNK = 1_000
 DELETE_CHUNK_TASKS = 500
 """Tasks per delete command: about 10 ms on the loop, including cancels. Other requests run in between."""
@@ -331,17 +354,26 @@ class Purger(Component):
         unused = tuple([kind.number for kind in kinds[-RETENTION_CHUNK:] if not any(kind.counts)])
         del kinds[-RETENTION_CHUNK:]
         if unused:
-            for scanner in (self._purge_scanner, self._retention_scanner):
-                self._reads.call(partial(scanner.forget, unused), lambda _: None)
-            self._proposer.add(
-                FreeKinds(unused),
-                lambda reply: self._free_kinds([] if isinstance(reply, TqError) else kinds),
-                tasks=len(unused),
+            self._propose_free(
+                unused, lambda reply: self._free_kinds([] if isinstance(reply, TqError) else kinds)
             )
         elif kinds:
             self._call_later(0, lambda: self._free_kinds(kinds))
         else:
             self._is_enforcing = False
+
+    def _free_emptied_kinds(self) -> None:
+        """Free the kinds that the last entry emptied, if there are so many kinds that they slow reports."""
+        state = self._state
+        if len(state.kinds) > KINDS_KEPT_MAX and state.version > BASE_VERSION:
+            unused = tuple([number for number, kind in state.changed_counts.items() if not any(kind.counts)])
+            if unused:
+                self._propose_free(unused, ignore_reply)
+
+    def _propose_free(self, numbers: tuple[int, ...], on_reply: ReplyCallback) -> None:
+        for scanner in (self._purge_scanner, self._retention_scanner):
+            self._reads.call(partial(scanner.forget, numbers), lambda _: None)
+        self._proposer.add(FreeKinds(numbers), on_reply, tasks=len(numbers))
 
     def _run(
         self, scanner: OldTaskScanner, request: Purge, on_reply: ReplyCallback, *, pause_s: float
@@ -359,16 +391,15 @@ class Purger(Component):
         self._advance(scanner, search, on_deleted, pause_s=pause_s)
 
     def _search(self, request: Purge) -> AgeSearch:
-        state = request.state
-        kinds = self._state.find_kinds(request.queue, request.task_type)
-        buckets = [(INDEX_CLASS[state], kind.number) for kind in kinds if kind.counts[state]]
+        kinds = list(self._state.find_kinds(request.queue, request.task_type))
         before_ms = self._now_ms() - request.older_than_ms
-        return AgeSearch(state, buckets, before_ms=before_ms, limit=request.limit)
+        return AgeSearch(request.state, kinds, before_ms=before_ms, limit=request.limit)
 
     def _advance(
         self, scanner: OldTaskScanner, search: AgeSearch, on_reply: ReplyCallback, *, pause_s: float
     ) -> None:
         """Run the search to its end, pausing `pause_s` between steps, and delete what it finds."""
+        search.find_buckets()
         if search.is_done:
             self._delete(search.state, search.found[: search.limit], search.has_more, on_reply)
             return
@@ -398,6 +429,7 @@ class Purger(Component):
 
             def on_deleted(reply: Reply | TqError) -> None:
                 if isinstance(reply, Purged):
+                    self._free_emptied_kinds()
                     delete_from(start + DELETE_CHUNK_TASKS, purged + reply.purged)
                 else:
                     # Report the partial progress; the client's next request gets the error.

@@ -25,6 +25,7 @@ from tq.broker.engine.reporting.publisher import (
     EventPublisher,
 )
 from tq.broker.machine.commands import (
+    COMMANDS,
     ChangeCapacity,
     ClaimTasks,
     CloseSession,
@@ -32,14 +33,16 @@ from tq.broker.machine.commands import (
     DrainSessions,
     ExtendLeases,
     OpenSession,
+    ReleaseLeases,
     SetQueueWeights,
     SettleTasks,
     UpdatePrefetch,
 )
+from tq.broker.machine.groups import LINKS_MAX, has_many_unlinked
 from tq.broker.machine.state import MachineState
 from tq.broker.sessions.registry import WorkerRegistry, not_registered_error, stepped_down_error
 from tq.broker.sessions.waiters import Waiters
-from tq.errors import TqError
+from tq.errors import BrokerUnavailable, TqError
 from tq.messages import (
     SETTLED_LEASE_LOST,
     Abort,
@@ -62,6 +65,8 @@ from tq.messages import (
 )
 from tq.task import BLOCKED, PENDING, Cause
 
+RELEASE_TASKS_MAX = 1_000
+"""A session with more leases is closed over several entries."""
 _Key = TypeVar("_Key")
 
 
@@ -147,9 +152,28 @@ class WorkerHandlers(Component):
             request.pid,
             request.version,
         )
-        self._proposer.add(command, registered)
-        if request.queue_weights:
-            self._proposer.add(SetQueueWeights(request.session_id, request.queue_weights), ignore_reply)
+
+        def open_session(reply: Reply | TqError | None = None) -> None:
+            if isinstance(reply, TqError):
+                registered(reply)
+            elif self._registering[request.session_id] > 1 and reply is not None:
+                # A later registration, on a newer connection, must not be overridden.
+                registered(BrokerUnavailable("the session registered again"))
+            elif is_new and has_many_unlinked(self._state, command.queues, command.task_types):
+                # Each such command links some more kinds, so no entry has to link them all.
+                self._proposer.add(command._replace(capacity=0, holds=()), open_session, tasks=LINKS_MAX)
+            else:
+                # Checking a lease or a queue costs about a tenth as much as a submit.
+                self._proposer.add(
+                    command, registered, tasks=1 + (len(command.holds) + len(command.queues)) // 10
+                )
+                if request.queue_weights:
+                    self._proposer.add(
+                        SetQueueWeights(request.session_id, request.queue_weights), ignore_reply
+                    )
+
+        is_new = request.session_id not in self._state.sessions
+        open_session()
 
     def heartbeat(self, peer: Peer, request: Heartbeat, on_reply: ReplyCallback) -> None:
         session_id = self._session_of(peer, on_reply)
@@ -202,7 +226,9 @@ class WorkerHandlers(Component):
     def extend(self, peer: Peer, request: Extend, on_reply: ReplyCallback) -> None:
         session_id = self._session_of(peer, on_reply)
         if session_id is not None:
-            self._propose(ExtendLeases(session_id, request.items), on_reply)
+            self._proposer.add(
+                ExtendLeases(session_id, request.items), on_reply, tasks=len(request.items) or 1
+            )
 
     def set_capacity(self, peer: Peer, request: SetCapacity, on_reply: ReplyCallback) -> None:
         session_id = self._session_of(peer, on_reply)
@@ -315,7 +341,24 @@ class WorkerHandlers(Component):
                 self._registry.remove(session_id)
             on_reply(reply)
 
-        self._propose(CloseSession(session_id, int(cause)), closed)
+        def released(reply: Reply | TqError) -> None:
+            if isinstance(reply, TqError):
+                closed(reply)
+            elif session_id in self._registering or self._registry.presence(session_id) is not presence:
+                # The worker is back, and keeps the leases that are left.
+                self._registry.cancel_close(session_id)
+                on_reply(reply)
+            else:
+                self._close(session_id, cause, on_reply)
+
+        presence, session = self._registry.presence(session_id), self._state.sessions.get(session_id)
+        leases = 0 if session is None else len(session.held)
+        if leases > RELEASE_TASKS_MAX and self._state.version >= COMMANDS[ReleaseLeases].version:
+            command = ReleaseLeases(session_id, int(cause), RELEASE_TASKS_MAX)
+            self._proposer.add(command, released, tasks=2 * RELEASE_TASKS_MAX)
+        else:
+            # Requeueing a task costs about as much as submitting two.
+            self._proposer.add(CloseSession(session_id, int(cause)), closed, tasks=2 * leases or 1)
 
     def _propose(self, command: Command, on_reply: ReplyCallback) -> None:
         self._proposer.add(command, on_reply)

@@ -21,7 +21,15 @@ from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.engine.codec import unpack_attempt, unpack_ended
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.error_location import error_location
-from tq.broker.engine.queries.pagination import SEQ_MAX, bucket_rows, scan_newest_first
+from tq.broker.engine.queries.pagination import (
+    SEQ_MAX,
+    STEP_BUCKETS,
+    STEP_KINDS,
+    IndexPage,
+    PageSearch,
+    bucket_rows,
+    scan_newest_first,
+)
 from tq.broker.engine.reporting.failures import summary_line
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import EndedRecord
@@ -30,11 +38,13 @@ from tq.broker.storage import keys
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
 from tq.errors import TqError
-from tq.messages import DeadLetterGroup, DeadLetters, GroupDeadLetters
+from tq.messages import DeadLetterGroup, DeadLetters, GroupDeadLetters, ListTasks
 from tq.task import DEAD_LETTER
 
 STEP_ROWS = 400
 """Rows per job on the disk thread: a few milliseconds."""
+INDEX_ROWS = 10 * STEP_ROWS
+"""Index rows per search of many kinds, which has to visit them all."""
 ERROR_CHARS_MAX = 300
 REASONS_MAX = 10_000
 """Size of the fingerprint cache."""
@@ -71,16 +81,13 @@ class DeadLetterScanner:
         # Only the disk thread touches it.
         self._fingerprints: dict[tuple[int, str, str], tuple[str, str, str]] = {}
 
-    def kinds(self, task_type: str, queue: str) -> tuple[list[int], int]:
-        """Return the numbers of the matching kinds that have dead letters, and their total count."""
-        kinds = [
-            kind
-            for kind in self._state.kinds.values()
-            if kind.counts[DEAD_LETTER]
-            and (not task_type or kind.task_type == task_type)
-            and (not queue or kind.queue == queue)
-        ]
-        return [kind.number for kind in kinds], sum(kind.counts[DEAD_LETTER] for kind in kinds)
+    def kinds(self, scope: GroupDeadLetters) -> list[ReadyQueue]:
+        return list(self._state.find_kinds(scope.queue, scope.task_type))
+
+    def total(self, scope: GroupDeadLetters) -> int:
+        if not scope.queue and not scope.task_type:
+            return self._state.totals[DEAD_LETTER]
+        return sum([kind.counts[DEAD_LETTER] for kind in self.kinds(scope)])
 
     def step(
         self,
@@ -95,30 +102,73 @@ class DeadLetterScanner:
 
         peer: the requester, or None for a background read that no disconnect cancels.
         """
-
-        def read(rows: list[DeadLetterRow] | Exception) -> None:
-            if isinstance(rows, Exception) and not isinstance(rows, TqError):
-                rows = TqError(f"reading the store failed: {rows}")
-            done(rows)
-
-        self._reads.call(lambda: self._read(kinds, cursor, oldest_first), read, peer)
+        self._reads.call(
+            lambda: self._read(kinds, cursor, oldest_first), lambda rows: done(_or_error(rows)), peer
+        )
 
     def walk(
         self,
-        kinds: Sequence[int],
+        scope: GroupDeadLetters,
         cursor: int,
         take: Callable[[list[DeadLetterRow] | TqError], bool],
         peer: Peer | None,
         *,
         oldest_first: bool = False,
     ) -> None:
-        """Pass batches of rows after the cursor to `take` until it returns False."""
+        """Pass batches of rows after the cursor to `take` until it returns False. A short one is the last."""
+        if len(self._state.find_kinds(scope.queue, scope.task_type)) > STEP_BUCKETS:
+            request = ListTasks(
+                DEAD_LETTER,
+                scope.task_type,
+                scope.queue,
+                INDEX_ROWS,
+                cursor=cursor,
+                oldest_first=oldest_first,
+            )
+            self._walk_pages(request, [], take, peer)
+            return
 
         def stepped(rows: list[DeadLetterRow] | TqError) -> None:
             if take(rows) and isinstance(rows, list):
-                self.walk(kinds, rows[-1].seq, take, peer, oldest_first=oldest_first)
+                self.walk(scope, rows[-1].seq, take, peer, oldest_first=oldest_first)
 
+        kinds = [kind.number for kind in self.kinds(scope) if kind.counts[DEAD_LETTER]]
         self.step(kinds, cursor, stepped, peer, oldest_first=oldest_first)
+
+    def _walk_pages(
+        self,
+        request: ListTasks,
+        rows: list[DeadLetterRow],
+        take: Callable[[list[DeadLetterRow] | TqError], bool],
+        peer: Peer | None,
+    ) -> None:
+        """Walk more kinds than one job may open. rows: those read but not yet taken."""
+
+        def on_page(page: IndexPage | Exception) -> None:
+            if isinstance(page, Exception):
+                take(_or_error(page))
+            elif page.rows:
+                index = page.rows[: STEP_ROWS - len(rows)]
+                rest = page._replace(rows=page.rows[len(index) :])
+                self._reads.call(lambda: self._read_rows(index), lambda found: on_rows(found, rest), peer)
+            elif page.next_cursor:
+                self._walk_pages(request._replace(cursor=page.next_cursor), rows, take, peer)
+            else:
+                take(rows)
+
+        def on_rows(found: list[DeadLetterRow] | Exception, rest: IndexPage) -> None:
+            nonlocal rows
+            if isinstance(found, Exception):
+                take(_or_error(found))
+                return
+            rows += found
+            if len(rows) == STEP_ROWS:
+                batch, rows = rows, []
+                if not take(batch):
+                    return
+            on_page(rest)
+
+        PageSearch(self._store, self._reads, self._state, request).run(on_page, peer)
 
     def _read(self, kinds: Sequence[int], cursor: int, oldest_first: bool) -> list[DeadLetterRow]:
         """Runs on the disk thread."""
@@ -132,15 +182,17 @@ class DeadLetterScanner:
             ]
         else:
             scans = scan_newest_first(self._store, self._state, buckets, cursor or SEQ_MAX, wanted=STEP_ROWS)
-        index = list(islice(merge(*scans, reverse=not oldest_first), STEP_ROWS))
+        return self._read_rows(list(islice(merge(*scans, reverse=not oldest_first), STEP_ROWS)))
+
+    def _read_rows(self, index: list[tuple[int, bytes]]) -> list[DeadLetterRow]:
+        """Runs on the disk thread. Skips tasks that were retried or deleted since the index was read."""
         values = self._store.get_many(Table.ENDED, [task_id for _, task_id in index])
         rows = []
         for (seq, task_id), value in zip(index, values, strict=True):
-            # The index row and the record are written atomically.
-            assert value is not None, f"an index row without a record: task number {seq}"
-            record = unpack_ended(value)
-            details = self._fingerprint(record.kind, record.reason, self._location(record))
-            rows.append(DeadLetterRow(seq, task_id, record.kind, record.ended_ms, *details))
+            record = None if value is None else unpack_ended(value)
+            if record is not None and record.state == DEAD_LETTER:
+                details = self._fingerprint(record.kind, record.reason, self._location(record))
+                rows.append(DeadLetterRow(seq, task_id, record.kind, record.ended_ms, *details))
         return rows
 
     def _location(self, record: EndedRecord) -> str:
@@ -159,6 +211,10 @@ class DeadLetterScanner:
             known = (fingerprint_of(kind, error, location), error, location)
             self._fingerprints[kind, reason, location] = known
         return known
+
+
+def _or_error(rows: list[DeadLetterRow] | Exception) -> list[DeadLetterRow] | TqError:
+    return rows if isinstance(rows, list | TqError) else TqError(f"reading the store failed: {rows}")
 
 
 def fingerprint_of(kind: int, error: str, location: str = "") -> str:
@@ -243,7 +299,7 @@ class DeadLetterGrouper:
     def _scan_newest(self, peer: Peer, request: GroupDeadLetters) -> None:
         """Group the newest rows and reply to every waiting request."""
         began_ms = self._elapsed_ms()
-        kinds, total = self._rows.kinds(request.task_type, request.queue)
+        total = self._rows.total(request)
         found = _GroupBuilder()
 
         def take(rows: list[DeadLetterRow] | TqError) -> bool:
@@ -261,7 +317,7 @@ class DeadLetterGrouper:
                 self._start_full_scan(request)
             return False
 
-        self._rows.walk(kinds, 0, take, peer)
+        self._rows.walk(request, 0, take, peer)
 
     def _reply_all(self, request: GroupDeadLetters, reply: DeadLetters | TqError) -> None:
         for on_reply in self._waiting.pop(request):
@@ -278,7 +334,7 @@ class DeadLetterGrouper:
 
     def _with_current_total(self, request: GroupDeadLetters, reply: DeadLetters) -> DeadLetters:
         """Update a cached reply's total. Tasks added since count as not scanned."""
-        total = self._rows.kinds(request.task_type, request.queue)[1]
+        total = self._rows.total(request)
         if total == reply.total:
             return reply
         if total == 0:
@@ -288,16 +344,18 @@ class DeadLetterGrouper:
     # ------------------------------------------------------------ full scan
 
     def _start_full_scan(self, request: GroupDeadLetters) -> None:
-        if self._full_scan is None:
-            kinds = self._rows.kinds(request.task_type, request.queue)[0]
-            if kinds:  # every dead letter may have been removed since the last scan
-                self._full_scan = _FullScan(request, kinds, self._elapsed_ms())
-                self._advance(self._full_scan)
+        # Every dead letter may have been removed since the last scan.
+        if self._full_scan is None and self._rows.total(request):
+            self._full_scan = _FullScan(request, self._rows.kinds(request), self._elapsed_ms())
+            self._advance(self._full_scan)
 
     def _advance(self, scan: _FullScan) -> None:
         """Run one step, within a single kind so that it reads one key range."""
         scan.step_ms = self._elapsed_ms()
-        self._rows.step(scan.kinds[-1:], scan.cursor, lambda rows: self._on_scan_step(scan, rows), None)
+        scan.skip_empty_kinds()
+        self._rows.step(
+            [scan.kinds[-1].number], scan.cursor, lambda rows: self._on_scan_step(scan, rows), None
+        )
 
     def _on_scan_step(self, scan: _FullScan, rows: list[DeadLetterRow] | TqError) -> None:
         took_ms = self._elapsed_ms() - scan.step_ms
@@ -311,7 +369,7 @@ class DeadLetterGrouper:
             self._call_later(pause_s, lambda: self._advance(scan))
             return
         self._full_scan = None
-        total = self._rows.kinds(scan.request.task_type, scan.request.queue)[1]
+        total = self._rows.total(scan.request)
         reply = scan.found.reply(self._kinds, total)
         for fingerprint, tasks in scan.removed.items():
             reply = _subtract(reply, fingerprint, tasks)
@@ -325,7 +383,7 @@ class _FullScan:
     removed: fingerprint -> tasks removed since the scan began.
     """
 
-    def __init__(self, request: GroupDeadLetters, kinds: list[int], now_ms: int) -> None:
+    def __init__(self, request: GroupDeadLetters, kinds: list[ReadyQueue], now_ms: int) -> None:
         self.request = request
         self.kinds = kinds
         self.cursor = 0
@@ -333,6 +391,14 @@ class _FullScan:
         self.removed: Counter[str] = Counter()
         self.work_ms = 0
         self.step_ms = now_ms
+
+    def skip_empty_kinds(self) -> None:
+        """Drop some kinds without dead letters, but not the last."""
+        for _ in range(min(STEP_KINDS, len(self.kinds) - 1)):
+            if self.kinds[-1].counts[DEAD_LETTER]:
+                return
+            self.kinds.pop()
+            self.cursor = 0
 
     def take(self, rows: list[DeadLetterRow]) -> None:
         self.found.count(rows)
@@ -487,5 +553,4 @@ class DeadLetterReader:
                 return True
             return False
 
-        kinds = self._rows.kinds(scope.task_type, scope.queue)[0]
-        self._rows.walk(kinds, cursor, take, peer, oldest_first=oldest_first)
+        self._rows.walk(scope, cursor, take, peer, oldest_first=oldest_first)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from asyncio import get_running_loop
 from collections import deque
-from collections.abc import Callable, Collection, Generator
+from collections.abc import Callable, Collection, Generator, Iterable
 from typing import Any, TypeAlias, TypeVar
 
 SLICE_ITEMS = 500
@@ -27,6 +27,19 @@ def visit(items: Collection[_Item], on_slice: Callable[[list[_Item]], None]) -> 
     for start in range(0, len(copy), SLICE_ITEMS):
         yield
         on_slice(copy[start : start + SLICE_ITEMS])
+
+
+def visit_groups(
+    groups: Iterable[tuple[Collection[_Item], Callable[[list[_Item]], None]]],
+) -> Job[None]:
+    """Like `visit` for each (items, on_slice). Small groups share a slice."""
+    size = 0
+    for items, on_slice in groups:
+        size += len(items) or 1
+        yield from visit(items, on_slice)
+        if size > SLICE_ITEMS:
+            size = 0
+            yield
 
 
 def run_now(job: Job[_Result]) -> _Result:

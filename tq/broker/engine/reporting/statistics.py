@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 
-from tq.broker.engine.reporting.slices import Job, visit
+from tq.broker.engine.reporting.slices import Job, visit, visit_groups
 from tq.broker.machine.finalize import MINUTE_MS
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.sessions import Session
@@ -41,15 +41,13 @@ def build_stats(
 ) -> Job[Stats]:
     """now_ms: the entry clock. rates: queue -> (submitted, finished) per minute."""
     queues: list[QueueStats] = []
-    ages = [0]
-    names, omitted = yield from _select_queues(state, after="")
-    yield from visit(
-        names, lambda some: queues.extend(_queue_stats(state, name, now_ms, rates) for name in some)
-    )
-    yield from visit(
-        state.kinds.values(),
-        lambda some: ages.append(max([oldest_age_ms(kind, now_ms) for kind in some], default=0)),
-    )
+    omitted = yield from _summarize(state, "", now_ms, lambda one: queues.append(one.stats(state, rates)))
+    ages = [0, *[queue.oldest_pending_age_ms for queue in queues]]
+    if omitted:
+        yield from visit(
+            state.kinds.values(),
+            lambda some: ages.append(max([oldest_age_ms(kind, now_ms) for kind in some], default=0)),
+        )
     totals = state.totals
     since = now_ms // MINUTE_MS - HOUR_MINUTES
     minutes = [counts for minute, counts in state.meter.items() if minute > since]
@@ -79,53 +77,65 @@ def build_stats(
     )
 
 
-def _select_queues(state: MachineState, *, after: str) -> Job[tuple[list[str], int]]:
-    """Return the first QUEUES_SHOWN_MAX names that sort after `after`, and the number of later ones."""
-    page: list[str] = []
-    total = 0
+class _QueueSummary:
+    """The sums over one queue's kinds. busiest: those with the most pending tasks."""
 
-    def add(names: list[str]) -> None:
-        nonlocal total
-        names = [name for name in names if name > after]
-        total += len(names)
-        page.extend(names)
-        page.sort()
-        del page[QUEUES_SHOWN_MAX:]
+    def __init__(self, queue: str, now_ms: int) -> None:
+        self._queue = queue
+        self._now_ms = now_ms
+        self._counts = [0] * 10
+        self._age_ms = 0
+        self._unserved: list[str] = []
+        self.busiest: list[ReadyQueue] = []
 
-    paused: dict[str, None] = {}
+    def add(self, kinds: list[ReadyQueue]) -> None:
+        self._counts = list(map(sum, zip(self._counts, *[kind.counts for kind in kinds], strict=True)))
+        for kind in kinds:
+            if kind.counts[PENDING]:
+                self._age_ms = max(self._age_ms, oldest_age_ms(kind, self._now_ms))
+                if not kind.groups:
+                    self._unserved.append(kind.task_type)
+        self.busiest += kinds
+        if len(self.busiest) > 1:
+            self.busiest.sort(key=lambda kind: (-kind.counts[PENDING], kind.task_type))
+            del self.busiest[TYPES_SHOWN_MAX:]
 
-    def add_paused(names: list[str]) -> None:
-        paused.update(dict.fromkeys(names))
-        add(names)
+    def stats(self, state: MachineState, rates: Mapping[str, tuple[int, int]]) -> QueueStats:
+        counts, pause = self._counts, state.pauses.get(self._queue)
+        in_per_minute, out_per_minute = rates.get(self._queue, _UNKNOWN)
+        return QueueStats(
+            queue=self._queue,
+            pending=counts[PENDING],
+            in_progress=counts[IN_PROGRESS],
+            scheduled=counts[SCHEDULED],
+            blocked=counts[BLOCKED],
+            retrying=counts[RETRYING],
+            dead_letter=counts[DEAD_LETTER],
+            oldest_pending_age_ms=self._age_ms,
+            paused=pause is not None,
+            paused_reason=pause.reason if pause is not None else "",
+            unserved=tuple(self._unserved),
+            in_per_minute=in_per_minute,
+            out_per_minute=out_per_minute,
+        )
 
-    # A paused queue is listed even if it has no kind.
-    yield from visit(state.pauses, add_paused)
-    yield from visit(state.kinds_by_queue, lambda names: add([name for name in names if name not in paused]))
-    return page, total - len(page)
 
+def _summarize(
+    state: MachineState, after: str, now_ms: int, on_queue: Callable[[_QueueSummary], None]
+) -> Job[int]:
+    """Summarize the first QUEUES_SHOWN_MAX queues that sort after `after`, and count the later ones."""
+    start = after + "\0"
+    names = state.queue_names.page(start, QUEUES_SHOWN_MAX)
+    omitted = state.queue_names.count_from(start) - len(names)
 
-def _queue_stats(
-    state: MachineState, queue: str, now_ms: int, rates: Mapping[str, tuple[int, int]]
-) -> QueueStats:
-    kinds = state.find_kinds(queue, "")
-    in_per_minute, out_per_minute = rates.get(queue, _UNKNOWN)
-    counts = [sum(of_state) for of_state in zip(*[kind.counts for kind in kinds], strict=True)] or [0] * 10
-    pause = state.pauses.get(queue)
-    return QueueStats(
-        queue=queue,
-        pending=counts[PENDING],
-        in_progress=counts[IN_PROGRESS],
-        scheduled=counts[SCHEDULED],
-        blocked=counts[BLOCKED],
-        retrying=counts[RETRYING],
-        dead_letter=counts[DEAD_LETTER],
-        oldest_pending_age_ms=max((oldest_age_ms(kind, now_ms) for kind in kinds), default=0),
-        paused=pause is not None,
-        paused_reason=pause.reason if pause is not None else "",
-        unserved=tuple(kind.task_type for kind in kinds if kind.counts[PENDING] and not kind.groups),
-        in_per_minute=in_per_minute,
-        out_per_minute=out_per_minute,
-    )
+    def groups() -> Iterator[tuple[Collection[ReadyQueue], Callable[[list[ReadyQueue]], None]]]:
+        for name in names:
+            summary = _QueueSummary(name, now_ms)
+            yield state.find_kinds(name, ""), summary.add
+            on_queue(summary)
+
+    yield from visit_groups(groups())
+    return omitted
 
 
 def build_queue_list(
@@ -134,19 +144,14 @@ def build_queue_list(
     """List a page of queues with their task types and worker counts."""
     queues: list[QueueView] = []
 
-    def add(names: list[str]) -> None:
-        for name in names:
-            types = [
-                TypeStats(
-                    kind.task_type, kind.counts[PENDING], sum(len(group.members) for group in kind.groups)
-                )
-                for kind in state.kinds_by_queue.get(name, ())
-            ]
-            types.sort(key=lambda one: (-one.pending, one.task_type))
-            queues.append(QueueView(_queue_stats(state, name, now_ms, rates), tuple(types[:TYPES_SHOWN_MAX])))
+    def add(summary: _QueueSummary) -> None:
+        types = [
+            TypeStats(kind.task_type, kind.counts[PENDING], sum(len(group.members) for group in kind.groups))
+            for kind in summary.busiest
+        ]
+        queues.append(QueueView(summary.stats(state, rates), tuple(types)))
 
-    names, omitted = yield from _select_queues(state, after=after)
-    yield from visit(names, add)
+    omitted = yield from _summarize(state, after, now_ms, add)
     return Queues(tuple(queues), omitted)
 
 
@@ -160,8 +165,12 @@ def oldest_age_ms(kind: ReadyQueue, now_ms: int) -> int:
     return max(now_ms - min(since), 0) if since else 0
 
 
-def build_worker_list(state: MachineState, registry: WorkerRegistry) -> Workers:
-    return Workers(tuple(_worker_view(session, registry) for session in state.sessions.values()))
+def build_worker_list(state: MachineState, registry: WorkerRegistry) -> Job[Workers]:
+    views: list[WorkerView] = []
+    yield from visit(
+        state.sessions.values(), lambda some: views.extend(_worker_view(one, registry) for one in some)
+    )
+    return Workers(tuple(views))
 
 
 def _worker_view(session: Session, registry: WorkerRegistry) -> WorkerView:

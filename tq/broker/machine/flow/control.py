@@ -41,13 +41,13 @@ _task_count = attrgetter("tasks")
 
 class FlowControl:
     """keys: those in use, caps included.
-    limited: the ids of the concurrency and rate keys.
+    key_ids: their ids in order.
     caps: by (scope, name). closed: the queues and task types that a pause or a closed cap holds.
     resizes: by the name of the limit.
     roots: by (kind number, whether its tasks have fairness keys). ready: those with an eligible task.
     debounced: (kind number, debounce key) -> the id of the task that collects the sends.
     changed: keys whose rows this entry must write.
-    collapsed: sends collapsed by this process, for metrics.
+    pending, collapsed: the pending keyed tasks, and the sends collapsed by this process, for metrics.
     """
 
     def __init__(self, state: MachineState) -> None:
@@ -55,7 +55,7 @@ class FlowControl:
         self.keys: dict[KeyId, Key] = {}
         self.caps: dict[tuple[str, str], Key] = {}
         self.closed: dict[Target, None] = {}
-        self.limited: SortedSet[KeyId] = SortedSet()
+        self.key_ids: SortedSet[KeyId] = SortedSet()
         self.resizes: dict[str, Resize] = {}
         self.overrides: dict[tuple[str, str], Size] = {}
         self.roots: dict[tuple[int, bool], tree.Root] = {}
@@ -63,7 +63,7 @@ class FlowControl:
         self.debounced: dict[tuple[int, str], bytes] = {}
         self.timers: SortedSet[tuple[int, KeyId]] = SortedSet()
         self.changed: dict[KeyId, None] = {}
-        self.collapsed = 0
+        self.pending = self.collapsed = 0
 
     # ------------------------------------------------------------ tasks
 
@@ -98,6 +98,7 @@ class FlowControl:
         root = self.roots.get(name)
         if root is None:
             root = self.roots[name] = tree.Root(kind, name[1], self.ready)
+        self.pending += 1
         for key in keys:
             key.waiting += 1
         # An owner bypasses its key, which is closed to all other tasks.
@@ -111,6 +112,7 @@ class FlowControl:
     def dequeue(self, task: LiveTask) -> None:
         assert task.extras is not None, "a keyed task has extras"
         kind = task.policy.kind
+        self.pending -= 1
         for key in task.extras.keys:
             key.waiting -= 1
         if (emptied := tree.detach(kind.keyed.pop(task.seq))) is not None:
@@ -222,7 +224,7 @@ class FlowControl:
         else:
             self.overrides[scope, name] = size
             if scope != LIMIT and cap_id not in self.keys:
-                cap = self.keys[cap_id] = self.caps[scope, name] = Key(cap_id)
+                cap = self.caps[scope, name] = self.register(Key(cap_id))
                 cap.running = sum(kind.counts[IN_PROGRESS] for kind in self.kinds_of(cap)) + sum(
                     cap_id in held for one in self._state.sessions.values() for held in one.revoked.values()
                 )
@@ -273,7 +275,7 @@ class FlowControl:
         key_ids: list[KeyId] = []
         for role in RESIZABLE_ROLES:
             start = max(resize.cursor, (role, name, ""))
-            key_ids += self.limited.page(start, budget + 1 - len(key_ids), end=(role, name + "\0", ""))
+            key_ids += self.key_ids.page(start, budget + 1 - len(key_ids), end=(role, name + "\0", ""))
         for key_id in key_ids[:budget]:
             if self._is_outdated(key := self.keys[key_id]):
                 self._update(key)
@@ -308,14 +310,12 @@ class FlowControl:
 
     def register(self, key: Key) -> Key:
         self.keys[key.id] = key
-        if key.id[0] in RESIZABLE_ROLES:
-            self.limited.add(key.id)
+        self.key_ids.add(key.id)
         return key
 
     def _forget(self, key: Key) -> None:
         del self.keys[key.id]
-        if key.id[0] in RESIZABLE_ROLES:
-            self.limited.discard(key.id)
+        self.key_ids.discard(key.id)
         if key.due_ms:
             self.timers.discard((key.due_ms, key.id))
         if key.turn or key.id[0] != FAIRNESS:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from tq.broker.machine.flow.control import flow_of
-from tq.broker.machine.flow.keys import QUEUE, RESIZABLE_ROLES, Key, KeyId, effective_size
+from tq.broker.machine.flow.keys import QUEUE, Key, KeyId, effective_size
 from tq.broker.machine.flow.tree import not_before
 from tq.broker.machine.ready_queue import rank_of
 from tq.broker.machine.records import LiveTask
@@ -20,6 +20,7 @@ def check_flow(state: MachineState) -> None:
     _check_roots(state, pending)
     leaves = [leaf.task for kind in state.kinds.values() for leaf in kind.keyed.values()]
     assert sorted(map(id, leaves)) == sorted(map(id, pending)), "exactly the pending keyed tasks are queued"
+    assert state.flow.pending == len(pending), "the pending keyed tasks are counted"
     debounced = [task.task_id for task in keyed if flow_of(task)[1].debounce_ms]
     assert sorted(state.flow.debounced.values()) == sorted(debounced), "a debounce key has one task"
 
@@ -36,8 +37,7 @@ def _check_keys(state: MachineState, keyed: list[LiveTask]) -> None:
         running.update(key_id for held in session.revoked.values() for key_id in held)
     timers = sorted((key.due_ms, name) for name, key in flow.keys.items() if key.due_ms)
     assert list(flow.timers) == timers, "exactly the keys that are due have timers"
-    limited = sorted(name for name in flow.keys if name[0] in RESIZABLE_ROLES)
-    assert list(flow.limited) == limited, "the keys of limits are listed in order"
+    assert list(flow.key_ids) == sorted(flow.keys), "the ids of the keys are in order"
     closed = {(QUEUE, queue) for queue in state.pauses}
     closed |= {target for target, cap in flow.caps.items() if not cap.is_open}
     assert flow.closed.keys() == closed, "a target is closed if it is paused or its cap is closed"

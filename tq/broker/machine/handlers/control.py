@@ -14,7 +14,6 @@ from tq.broker.machine.commands import (
     SetPause,
 )
 from tq.broker.machine.finalize import finish_task, record_attempt
-from tq.broker.machine.flow.keys import QUEUE
 from tq.broker.machine.state import CommandHandlers, MachineState, Pause
 from tq.broker.machine.versions import BASE_VERSION
 from tq.broker.machine.workflows.resume import resume
@@ -115,12 +114,10 @@ def delete_tasks(state: MachineState, command: DeleteTasks) -> Purged:
 
 
 def set_pause(state: MachineState, command: SetPause) -> Done:
-    if command.paused:
-        pause = state.pauses[command.queue] = Pause(command.reason, state.clock_ms)
+    pause = Pause(command.reason, state.clock_ms) if command.paused else None
+    if command.paused or command.queue in state.pauses:
+        state.set_pause(command.queue, pause)
         state.write(Table.QUEUE, command.queue, pause)
-    elif state.pauses.pop(command.queue, None) is not None:
-        state.write(Table.QUEUE, command.queue, None)
-    state.flow.update_target((QUEUE, command.queue))
     return Done()
 
 

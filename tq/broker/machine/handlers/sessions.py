@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from tq.broker.machine.candidates import Candidates
+from itertools import chain, filterfalse, islice
+
 from tq.broker.machine.commands import (
     ChangeCapacity,
     ClaimTasks,
     CloseSession,
     DrainSessions,
     OpenSession,
+    ReleaseLeases,
 )
 from tq.broker.machine.effects import NotifyDrain, RevokeLease
+from tq.broker.machine.groups import LINKS_MAX, get_or_create_group, leave_group
 from tq.broker.machine.handlers.prefetch import (
     confirm_started,
     is_near_crash_limit,
@@ -18,9 +21,8 @@ from tq.broker.machine.handlers.prefetch import (
     requeue_unstarted,
 )
 from tq.broker.machine.handlers.settle import resolve_attempt
-from tq.broker.machine.ready_queue import ReadyQueue
-from tq.broker.machine.records import PREFETCHED, LiveTask
-from tq.broker.machine.sessions import NO_SESSION, ConsumerGroup, Session
+from tq.broker.machine.records import PREFETCHED, STARTED, LiveTask
+from tq.broker.machine.sessions import NO_SESSION, Session
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.versions import BASE_VERSION
 from tq.broker.tables import Table
@@ -70,12 +72,13 @@ def _review_revoked(state: MachineState, session: Session, listed: frozenset[tup
 def _session_of(state: MachineState, command: OpenSession) -> Session:
     queues, task_types = tuple(dict.fromkeys(command.queues)), tuple(dict.fromkeys(command.task_types))
     group = get_or_create_group(state, queues, task_types)
+    group.link(None if command.capacity else LINKS_MAX)
     session = state.sessions.get(command.session_id)
     if session is None:
         session = state.sessions[command.session_id] = Session(command.session_id, group)
         group.join(session, group.first_unused_position())
     elif session.group is not group:
-        _leave(state, session)
+        leave_group(state, session)
         group.join(session, group.first_unused_position())
     session.resize(command.capacity)
     session.worker_id = command.worker_id
@@ -84,83 +87,61 @@ def _session_of(state: MachineState, command: OpenSession) -> Session:
     return session
 
 
-def get_or_create_group(
-    state: MachineState, queues: tuple[str, ...], task_types: tuple[str, ...]
-) -> ConsumerGroup:
-    """Return the group for exactly these queues and task types."""
-    key = (frozenset(queues), frozenset(task_types))
-    group = state.groups.get(key)
-    if group is None:
-        flow = state.flow
-        candidates = Candidates(flow.caps, flow.closed)
-        group = state.groups[key] = ConsumerGroup(queues, task_types, state.woken, candidates)
-        for kind in _kinds_of(state, group):
-            kind.groups.append(group)
-            if kind.mask:
-                candidates.offer(kind, kind.next_rank())
-            for is_fair in (False, True) if kind.keyed else ():
-                root = flow.roots.get((kind.number, is_fair))
-                if root is not None and root.rank is not None:
-                    candidates.offer(root, root.rank)
-    return group
-
-
-def _kinds_of(state: MachineState, group: ConsumerGroup) -> list[ReadyQueue]:
-    """Return the kinds a group serves. Each queue costs its kinds or the group's types, whichever is less."""
-    queues, task_types = group.key
-    found: list[ReadyQueue] = []
-    for queue in queues:
-        kinds = state.kinds_by_queue.get(queue, ())
-        if not task_types:
-            found += kinds
-        elif len(kinds) < len(task_types):
-            found += [kind for kind in kinds if kind.task_type in group.task_types]
-        else:
-            found += [kind for name in task_types if (kind := state.kinds.get((queue, name)))]
-    return found
-
-
-def _leave(state: MachineState, session: Session) -> None:
-    group = session.group
-    group.leave(session)
-    if not group.members:
-        del state.groups[group.queues, group.task_types]
-        for kind in _kinds_of(state, group):
-            kind.groups.remove(group)
-
-
 def close_session(state: MachineState, command: CloseSession) -> Done:
-    """Close a session and requeue its tasks at their original positions.
+    """Close a session and requeue its tasks."""
+    session = state.sessions.get(command.session_id)
+    if session is None:
+        return Done()
+    tasks = sorted((state.live_tasks[task_id] for task_id in session.held), key=_order)
+    _requeue_tasks(state, session, tasks, command.cause)
+    for revoked in list(session.revoked):
+        state.end_revoked(session, revoked)
+    del state.sessions[command.session_id]
+    leave_group(state, session)
+    state.changed_sessions.pop(command.session_id, None)
+    state.write(Table.SESSION, session.session_id, None)
+    return Done()
+
+
+def release_leases(state: MachineState, command: ReleaseLeases) -> Done | LeaseLost:
+    """Unconfirmed leases go last, so that every step sees them and makes its tasks suspects."""
+    session = state.sessions.get(command.session_id)
+    if session is None:
+        return Done()
+    task_ids, find = sorted(session.held), state.live_tasks.__getitem__
+    tasks = chain(
+        filterfalse(_is_unconfirmed, map(find, task_ids)), filter(_is_unconfirmed, map(find, task_ids))
+    )
+    _requeue_tasks(state, session, list(islice(tasks, command.limit)), command.cause)
+    session.credit = 0
+    return change_capacity(state, ChangeCapacity(session.session_id, 0))
+
+
+def _requeue_tasks(state: MachineState, session: Session, tasks: list[LiveTask], cause: int) -> None:
+    """Requeue tasks of a session that is closing, at their original positions.
 
     A prefetched task may not have started, so it is not blamed for the loss of its worker. But one of them
     may be the cause, so all the session's tasks are isolated from now on. From version 2, so is any task that
     one more loss would dead-letter.
     """
-    session = state.sessions.get(command.session_id)
-    if session is None:
-        return Done()
-    text = _RELEASED if command.cause == Cause.RELEASED else f"worker {session.worker_id} fell silent"
-    tasks = sorted((state.live_tasks[task_id] for task_id in session.held), key=_order)
-    leases = [state.release(task) for task in tasks]
-    is_lost = command.cause != Cause.RELEASED
-    is_cause_unknown = is_lost and any(lease.mode for lease in leases)
+    is_lost = cause != Cause.RELEASED
+    text = f"worker {session.worker_id} fell silent" if is_lost else _RELEASED
+    is_cause_unknown = is_lost and any(_is_unconfirmed(state.live_tasks[task_id]) for task_id in session.held)
     isolates_last_attempt = (
-        is_lost and state.version > BASE_VERSION and len(tasks) <= LAST_ATTEMPT_SUSPECTS_MAX
+        is_lost and state.version > BASE_VERSION and len(session.held) <= LAST_ATTEMPT_SUSPECTS_MAX
     )
+    leases = [state.release(task) for task in tasks]
     for task, lease in zip(tasks, leases, strict=True):
         if is_cause_unknown or (isolates_last_attempt and is_near_crash_limit(task, within=2)):
             mark_suspect(task)
         if lease.mode == PREFETCHED:
             requeue_unstarted(state, task)
         else:
-            resolve_attempt(state, task, lease, cause=command.cause, error=text)
-    for revoked in list(session.revoked):
-        state.end_revoked(session, revoked)
-    del state.sessions[command.session_id]
-    _leave(state, session)
-    state.changed_sessions.pop(command.session_id, None)
-    state.write(Table.SESSION, session.session_id, None)
-    return Done()
+            resolve_attempt(state, task, lease, cause=cause, error=text)
+
+
+def _is_unconfirmed(task: LiveTask) -> bool:
+    return task.lease is not None and task.lease.mode != STARTED
 
 
 _RELEASED = "handed back by a worker that is stopping"
@@ -210,6 +191,7 @@ def claim_tasks(state: MachineState, command: ClaimTasks) -> Done | LeaseLost:
 HANDLERS: CommandHandlers = {
     OpenSession: open_session,
     CloseSession: close_session,
+    ReleaseLeases: release_leases,
     ChangeCapacity: change_capacity,
     ClaimTasks: claim_tasks,
     DrainSessions: drain_sessions,

@@ -1,0 +1,97 @@
+"""Creates and removes consumer groups, and links them to the kinds that they serve.
+
+A group can serve every kind there is, so both directions can be spread over several entries. The links are
+not stored and change no choice: a group is fully linked before it gets its first free slot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+
+from tq.broker.machine.candidates import Candidates, Source
+from tq.broker.machine.ready_queue import ReadyQueue
+from tq.broker.machine.sessions import ConsumerGroup, Session
+from tq.broker.machine.state import MachineState
+
+LINKS_MAX = 1_000
+"""Kinds linked by a session that opens without slots, or unlinked by an entry."""
+
+
+def get_or_create_group(
+    state: MachineState, queues: tuple[str, ...], task_types: tuple[str, ...]
+) -> ConsumerGroup:
+    """Return the group for exactly these queues and task types. A new one has yet to be linked."""
+    key = (frozenset(queues), frozenset(task_types))
+    group = state.groups.get(key)
+    if group is None:
+        candidates = Candidates(state.flow.caps, state.flow.closed)
+        group = state.groups[key] = ConsumerGroup(queues, task_types, state.woken, candidates)
+        group.linking = _link(state, group)
+    return group
+
+
+def has_many_unlinked(state: MachineState, queues: tuple[str, ...], task_types: tuple[str, ...]) -> bool:
+    """Whether a session with slots for these queues and types may have to link more than LINKS_MAX kinds."""
+    group = state.groups.get((frozenset(queues), frozenset(task_types)))
+    if group is not None:
+        return group.linking is not None
+    sizes = [len(state.kinds_by_queue.get(queue, ())) for queue in queues]
+    return sum([min(size, len(task_types) or size) for size in sizes]) > LINKS_MAX
+
+
+def leave_group(state: MachineState, session: Session) -> None:
+    group = session.group
+    group.leave(session)
+    if not group.members:
+        del state.groups[group.queues, group.task_types]
+        group.linking = None
+        state.unlinking.append(_unlink(state, group))
+
+
+def unlink_groups(state: MachineState) -> None:
+    """Unlink up to LINKS_MAX kinds from removed groups."""
+    budget = LINKS_MAX
+    while state.unlinking and (budget := budget - len(list(islice(state.unlinking[0], budget)))):
+        state.unlinking.popleft()
+
+
+def _link(state: MachineState, group: ConsumerGroup) -> Iterator[None]:
+    for kind in _kinds_of(state, group):
+        # A kind that is newer than the group is linked already.
+        if group not in kind.groups:
+            kind.groups.append(group)
+            for source, rank in _ready_sources(state, kind):
+                group.candidates.offer(source, rank)
+        yield
+
+
+def _unlink(state: MachineState, group: ConsumerGroup) -> Iterator[None]:
+    for kind in _kinds_of(state, group):
+        if group in kind.groups:
+            kind.groups.remove(group)
+            for source, _ in _ready_sources(state, kind):
+                group.candidates.remove(source)
+        yield
+
+
+def _ready_sources(state: MachineState, kind: ReadyQueue) -> list[tuple[Source, int]]:
+    found: list[tuple[Source, int]] = [(kind, kind.next_rank())] if kind.mask else []
+    for is_fair in (False, True) if kind.keyed else ():
+        root = state.flow.roots.get((kind.number, is_fair))
+        if root is not None and root.rank is not None:
+            found.append((root, root.rank))
+    return found
+
+
+def _kinds_of(state: MachineState, group: ConsumerGroup) -> Iterator[ReadyQueue]:
+    """Each queue costs its kinds or the group's types, whichever is less. Kinds may change between steps."""
+    queues, task_types = group.key
+    for queue in queues:
+        kinds = state.kinds_by_queue.get(queue, ())
+        if not task_types:
+            yield from list(kinds)
+        elif len(kinds) < len(task_types):
+            yield from [kind for kind in kinds if kind.task_type in group.task_types]
+        else:
+            yield from [kind for name in task_types if (kind := state.kinds.get((queue, name)))]
