@@ -10,7 +10,7 @@ from pathlib import Path
 
 from benchmarks.harness import Lab, lab, memory_of
 from lab.processes import broker_address, stop_on_signals
-from tq import AsyncClient, Task
+from tq import AsyncClient, Concurrency, Rate, Task
 from tq.broker.storage.data_dir import STORE_NAME
 
 PAYLOAD_BYTES = 200
@@ -59,9 +59,22 @@ def _table_bytes(directory: Path) -> int:
     return sum(path.stat().st_size for path in (directory / "data" / STORE_NAME).glob("*.sst"))
 
 
+def _task_with_one_key(payload: bytes) -> Task:
+    return Task("noop", payload, concurrency=Concurrency(2, key=payload[:8].hex()))
+
+
+def _task_with_three_keys(payload: bytes) -> Task:
+    key = payload[:8].hex()
+    return Task(
+        "noop", payload, concurrency=Concurrency(2, key=key), rate=Rate("100/m", key=key), fair_by=key
+    )
+
+
 async def _measure_all(total: int) -> None:
     await _measure("pending", total, lambda payload: Task("noop", payload))
     await _measure("scheduled", total, lambda payload: Task("noop", payload, delay="1d"))
+    await _measure("pending, with a concurrency key of its own", total, _task_with_one_key)
+    await _measure("pending, with three keys of its own", total, _task_with_three_keys)
     await _measure("completed", total, lambda payload: Task("noop", payload), has_worker=True)
     await _measure(
         "finished, holding a unique key",
