@@ -68,9 +68,7 @@ def plan(root: Node, new_id: Callable[[], bytes], caller: StepRef | None = None)
     nodes: dict[bytes, WorkflowNode] = {}
     for node in _flatten(root, new_id, parent_id=None, depth=0, has_input=False, is_result_used=True):
         if len(nodes) == limits.WORKFLOW_NODES_MAX:
-            raise BadRequest(
-                f"the workflow has more than {limits.WORKFLOW_NODES_MAX:,} tasks, chains and groups; split it"
-            )
+            raise too_large_error()
         if nodes.setdefault(node.task.task_id, node) is not node:
             raise BadRequest(f"the task id {to_text(node.task.task_id)} is used twice in the workflow")
         if problem := check_node(node):
@@ -128,6 +126,12 @@ def cycle_error(task: TaskSpec, dependency: bytes) -> BadRequest:
     return BadRequest(
         f"{task.task_type} depends on task {to_text(dependency)}, which could form a cycle: dependencies must"
         " be older than the workflow; use a chain to order its tasks"
+    )
+
+
+def too_large_error() -> BadRequest:
+    return BadRequest(
+        f"the workflow has more than {limits.WORKFLOW_NODES_MAX:,} tasks, chains and groups; split it"
     )
 
 

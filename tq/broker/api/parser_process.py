@@ -143,11 +143,7 @@ class _Child:
             # After EOF the process has exited; on cancellation it must be killed.
             code = _kill(self._process)
             self._sink.close()
-            self._fail_pending(
-                BrokerUnavailable(
-                    "the broker could not parse this much JSON; send less at a time, or send it as bytes"
-                )
-            )
+            self._fail_pending(_out_of_memory())
         if not self.has_exited:
             self.has_exited = True
             _log.warning("offload_died", "the JSON parser process died; it restarts on demand", code=code)
@@ -202,6 +198,12 @@ def _stopping() -> BrokerUnavailable:
     return BrokerUnavailable("the broker is stopping; use another node or try again")
 
 
+def _out_of_memory() -> BrokerUnavailable:
+    return BrokerUnavailable(
+        "the broker could not parse this much JSON; send less at a time, or send it as bytes"
+    )
+
+
 def _kill(process: Popen[bytes]) -> int:
     process.kill()
     return process.wait()
@@ -231,6 +233,8 @@ def _serve() -> None:
 def _outcome(request: bytes) -> tuple[bool, object]:
     try:
         return True, pickle.loads(request)()  # noqa: S301  from the broker
+    except MemoryError:
+        return False, _out_of_memory()
     except Exception as error:  # noqa: BLE001  raised again in the caller
         return False, error
 

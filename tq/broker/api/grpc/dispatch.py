@@ -21,6 +21,7 @@ from google.protobuf.message import DecodeError, Message
 from tq.broker.admission.limits import Admission
 from tq.broker.api.auth import authenticate_token, bearer_of
 from tq.broker.api.errors import status_of, with_task_ids
+from tq.broker.api.grpc.precheck import CHECKED_BYTES_MIN, check_item_counts
 from tq.broker.api.grpc.runtime.call import (
     INTERNAL_ERROR,
     BidirectionalHandler,
@@ -272,6 +273,13 @@ def parse(cls: type[M], data: bytes, calls: GrpcDispatcher | None = None) -> M:
     """Parse a message, or raise BadRequest. With `calls`, first check the in-flight limit."""
     if calls is not None:
         calls.check_capacity()
+    if len(data) >= CHECKED_BYTES_MIN:
+        check_item_counts(cls.DESCRIPTOR, data)
+    return parse_checked(cls, data)
+
+
+def parse_checked(cls: type[M], data: bytes) -> M:
+    """Parse a message whose items have been counted, or raise BadRequest."""
     try:
         return cls.FromString(data)
     except DecodeError as error:

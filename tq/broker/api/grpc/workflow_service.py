@@ -11,7 +11,8 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from tq import ids
 from tq.broker.api.errors import renamed
 from tq.broker.api.grpc import decode, encode
-from tq.broker.api.grpc.dispatch import Context, GrpcDispatcher, parse, unary_handler
+from tq.broker.api.grpc.dispatch import Context, GrpcDispatcher, parse_checked, unary_handler
+from tq.broker.api.grpc.precheck import check_workflow_size
 from tq.broker.api.grpc.runtime.call import Handler
 from tq.broker.api.parser_process import ParserProcess
 from tq.broker.api.workflows import INLINE_BYTES_MAX, PlannedWorkflow, derived_ids, plan_workflow, send_parts
@@ -94,7 +95,8 @@ class Workflows:
 
 def read_workflow(data: bytes, spare_id: bytes, headers: Mapping[str, str]) -> PlannedWorkflow:
     """`spare_id` is used if the root has no id. Raises BadRequest or PayloadTooLarge."""
-    sent = parse(pb.SubmitWorkflowRequest, data).workflow
+    check_workflow_size(data)
+    sent = parse_checked(pb.SubmitWorkflowRequest, data).workflow
     kind = _kind_of(sent, "workflow")
     root = getattr(sent, kind)
     root.task_id = root.task_id or ids.to_text(spare_id)

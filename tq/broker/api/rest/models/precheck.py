@@ -15,6 +15,7 @@ from pydantic_core import from_json
 
 from tq.broker.api.rest.errors import FIELD_ERRORS_MAX, validation_error
 from tq.broker.api.rest.models.flow import ConcurrencyBody, DebounceBody, RateBody
+from tq.broker.api.rest.models.members import scan_members
 from tq.broker.api.rest.models.requests import (
     BATCH_TASKS_MAX,
     METADATA_MAX,
@@ -33,6 +34,8 @@ _LENGTHS_MAX = {
     "metadata": METADATA_MAX,
 }
 """Length limits by field name. Pydantic would validate every item of an oversized collection."""
+PARSED_TASKS_MAX = 20 * BATCH_TASKS_MAX
+"""A larger batch is rejected without being parsed, so its error does not give its length."""
 
 
 def precheck_body(model: type[BaseModel], body: bytes) -> None:
@@ -41,11 +44,18 @@ def precheck_body(model: type[BaseModel], body: bytes) -> None:
     This parses the body an extra time, so it is used only for large ones. Pydantic reports all the errors of
     a small body within 30 ms.
     """
+    if model is NewTasks and any(islice(scan_members(body, b"tasks"), PARSED_TASKS_MAX, None)):
+        raise BadRequest(f"tasks: should hold at most {BATCH_TASKS_MAX}, not over {PARSED_TASKS_MAX}")
     try:
         found = from_json(body, cache_strings=False)
     except ValueError:
         return  # pydantic reports the syntax error with its position
-    details = list(islice(_errors(model, found, ()), FIELD_ERRORS_MAX + 1))
+    precheck_parsed(model, found, ())
+
+
+def precheck_parsed(model: type[BaseModel], found: Any, place: tuple[str | int, ...]) -> None:
+    """Like `precheck_body`, for the parsed value at `place`."""
+    details = list(islice(_errors(model, found, place), FIELD_ERRORS_MAX + 1))
     if len(details) > FIELD_ERRORS_MAX:
         raise BadRequest(f"{validation_error(details[:FIELD_ERRORS_MAX]).text}; and more")
 
