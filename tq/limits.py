@@ -57,7 +57,7 @@ KV_ITEMS_MAX = 1_000
 KV_TTL_MS_MAX = 3650 * 86_400_000
 """Ten years. A field without a TTL is kept until it is deleted."""
 TOPIC_PAYLOAD_BYTES_MAX = 1024 * 1024
-"""Size of a published message, which the leader copies once per subscriber."""
+"""Size of a published message, which the leader encodes once per subscriber."""
 
 GROUP_MEMBERS_MAX = 50_000
 """Members of one group or chain."""

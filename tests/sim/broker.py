@@ -126,7 +126,7 @@ class Broker:
             admission,
             WorkflowHandlers(state, proposer, admission),
             WorkflowReader(self.machine),
-            KvHandlers(store, reads, self.machine, proposer, self._stamp),
+            KvHandlers(self._loop, store, reads, self.machine, proposer, self._stamp),
             Topics(self._loop),
         ]
         self.components = Components(components, proposer)

@@ -18,7 +18,7 @@ from typing import NamedTuple, Protocol
 
 from tq.broker.admission.disk_reserve import DiskReserve
 from tq.broker.admission.limits import Admission, Limits
-from tq.broker.admission.reply_budget import ReplyBudget
+from tq.broker.admission.output_budget import OutputBudget
 from tq.broker.api.auth import ScrapeGate
 from tq.broker.api.tcp.server import TcpServer
 from tq.broker.auth.expiry import check_expiry
@@ -104,7 +104,7 @@ class Node:
         self._client_address = ""
         self._disk: DiskReserve | None = None
         self._certificate_expiry_s = check_expiry(config, clock.now_ms())
-        self._output_gauges: list[Callable[[], int]] = []
+        self._output = OutputBudget(limits_of(config).reply_bytes_total_max)
         self._feed = EventBus(EVENTS_MAX, first_seq=clock.now_ms() * 1000)
 
     async def start(self) -> dict[str, str]:
@@ -153,7 +153,6 @@ class Node:
             service, forwarding_service = self._services(backends, admission, observer)
             server = TcpServer(service, admission, observer, self._clock, node_id=self._config.raft.node_id)
             stack.push_async_callback(self._close_tcp, server)
-            self._output_gauges.append(lambda: server.unread_bytes)
             self._listeners = self._create_listeners(forwarding_service, admission, observer, exporter)
             services = [service, forwarding_service, *self._create_peer_service(stack, backends)]
             for listener in self._listeners:
@@ -286,9 +285,6 @@ class Node:
     ) -> tuple[Service, Service]:
         """Return the service that redirects to the leader (TCP) and the one that forwards (REST, gRPC)."""
         security = self._security
-        replies = ReplyBudget(
-            admission.limits.reply_bytes_total_max, lambda: sum(gauge() for gauge in self._output_gauges)
-        )
 
         def over(backend: Backend) -> Service:
             return Service(
@@ -299,7 +295,7 @@ class Node:
                 self._fatal,
                 security.rates,
                 disk=self._disk,
-                replies=replies,
+                output=self._output,
             )
 
         service = over(backends.backend)
@@ -315,7 +311,15 @@ class Node:
         # All of a peer's clients share this connection, so a lowered per-client limit must not apply.
         limits = replace(limits, out_max_bytes=max(limits.out_max_bytes, Limits().out_max_bytes))
         admission, observer = Admission(limits), RequestCounters()
-        service = Service(backends.backend, OpenAccess(), admission, observer, self._fatal, disk=self._disk)
+        service = Service(
+            backends.backend,
+            OpenAccess(),
+            admission,
+            observer,
+            self._fatal,
+            disk=self._disk,
+            output=self._output,
+        )
         server = TcpServer(service, admission, observer, self._clock, node_id=member.node_id)
         stack.push_async_callback(self._close_tcp, server)
         member.transport.on_tunnel = lambda peer: server.create_protocol()
@@ -366,10 +370,6 @@ class Node:
                 bodies=BodyReader(total_bytes_max=admission.limits.body_bytes_total_max),
             )
             rest_server = RestServer(rest_context, admission)
-            connections = rest_server.state.connections
-            self._output_gauges.append(
-                lambda: sum(each.transport.get_write_buffer_size() for each in connections)
-            )
             listeners.append(Listener("rest", rest_server, api.rest_port, rest_server.open))
         if api.grpc_port is not None or api.stackduck_port is not None:
             from tq.broker.api.grpc.server import LENIENT_PINGS, GrpcServer
@@ -379,7 +379,6 @@ class Node:
             grpc_server = GrpcServer(
                 service, admission, observer, self._feed, additions=(StackDuck,), clock=self._clock
             )
-            self._output_gauges.append(lambda: grpc_server.unread_bytes)
             if api.grpc_port is not None:
                 listeners.append(Listener("grpc", grpc_server, api.grpc_port, grpc_server.open))
             if api.stackduck_port is not None:

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from tq.broker.admission.disk_reserve import DiskReserve
 from tq.broker.admission.limits import Admission
+from tq.broker.admission.output_budget import OutputBudget
 from tq.broker.admission.reply_budget import ReplyBudget
 from tq.broker.auth.permissions import PERMISSION_OF, Access, AuthCallback, Principal, denial
 from tq.broker.auth.rate_limit import Quota, RateLimiter
@@ -21,7 +22,6 @@ from tq.broker.metrics.request_counters import RequestCounters
 from tq.errors import AuthenticationFailed, BrokerUnavailable, RateLimited, TqError
 from tq.messages import (
     GetHealth,
-    GetTask,
     Health,
     Push,
     Reply,
@@ -102,9 +102,12 @@ class Service:
         rates: RateLimiter | None = None,
         *,
         disk: DiskReserve | None = None,
-        replies: ReplyBudget | None = None,
+        output: OutputBudget | None = None,
     ) -> None:
-        """`on_fatal` is called if the backend raises. Without `rates`, nothing is rate-limited."""
+        """`on_fatal` is called if the backend raises. Without `rates`, nothing is rate-limited.
+
+        `output` is shared by the services of one broker, and by their API servers.
+        """
         self._backend = backend
         self._access = access
         self._admission = admission
@@ -112,7 +115,8 @@ class Service:
         self._on_fatal = on_fatal
         self._rates = rates
         self._disk = disk
-        self._replies = replies
+        self.output = output or OutputBudget(admission.limits.reply_bytes_total_max)
+        self._replies = ReplyBudget(self.output, self._start)
         self._stage = _Stage.OPEN
         self._is_stopping = False
         self._is_guarded = not access.is_open or rates is not None
@@ -187,16 +191,15 @@ class Service:
             elif not self._is_resend(request):
                 on_reply(admitted)
                 return
-        if checks.has_large_reply and self._replies is not None:
-            repeat = partial(self._repeat_read, peer, request)
-            on_reply = partial(self._replies.deliver, peer, repeat, on_reply)
-        self._backend.handle(peer, request, on_reply)
+        if checks.has_large_reply:
+            self._replies.handle(peer, request, on_reply)
+        else:
+            self._backend.handle(peer, request, on_reply)
 
-    def _repeat_read(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
+    def _start(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
+        """Start a request that may have waited for the output budget."""
         if self._stage is _Stage.CLOSED:
             on_reply(BrokerUnavailable("the broker stopped", retry_after_ms=STOPPING_RETRY_MS))
-        elif isinstance(request, GetTask):
-            self._backend.handle(peer, request._replace(wait_ms=0), on_reply)
         else:
             self._backend.handle(peer, request, on_reply)
 
@@ -227,8 +230,7 @@ class Service:
 
     def disconnected(self, peer: Peer) -> None:
         """Report a closed connection, once."""
-        if self._replies is not None:
-            self._replies.drop(peer)
+        self.output.drop(peer)
         if self._stage is not _Stage.CLOSED:
             self._backend.disconnected(peer)
 

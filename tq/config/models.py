@@ -94,7 +94,7 @@ class BrokerSection:
     memory_budget_bytes: int = setting(
         1024**3,
         Integer(128 * 1024**2, 1024**4),
-        "Bytes of requests and large replies in flight, over all connections and APIs.",
+        "Bytes of requests, replies and pushes in flight, over all connections and APIs.",
     )
     max_cluster_version: int = setting(
         0,

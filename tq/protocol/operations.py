@@ -153,7 +153,7 @@ class Resource(Flag):
     TASKS = auto()
     """Adds waiting tasks, which count towards the queue limits."""
     LARGE_REPLY = auto()
-    """Its reply can exceed 256 KiB, and counts against the memory budget."""
+    """Its reply grows with the stored data, and waits for room in the memory budget."""
 
 
 class Operation(NamedTuple):
@@ -200,23 +200,23 @@ _TABLE = (
     # The client generates the task ids.
     _Op(m.Submit, m.Submitted, F.SUBMIT_TASK, SUBMIT, SAFE, LEADER, NEW | RESERVE | TASKS),
     _Op(m.GetTask, TaskView, F.QUERY_STATUS, VIEW, READ, CHOSEN, LARGE, long_poll=True),
-    _Op(m.Watch, m.Watching, F.WATCH, VIEW, READ, LEADER, NONE),
+    _Op(m.Watch, m.Watching, F.WATCH, VIEW, READ, LEADER, LARGE),
     _Op(m.Cancel, m.TaskRef, F.CANCEL_TASK, CANCEL, CHECKED, LEADER, UPKEEP),
     # The task may have run and failed again.
     _Op(m.Retry, m.TaskRef, F.RETRY_TASK, SUBMIT, UNSAFE, LEADER, NEW | TASKS),
     # A resent run_now could skip the next backoff too.
     _Op(m.UpdateTask, m.TaskRef, F.UPDATE_TASK, SUBMIT, UNSAFE, LEADER, RESERVE, since=2),
     _Op(m.ListTasks, m.TaskPage, F.LIST_TASKS, VIEW, READ, CHOSEN, LARGE),
-    _Op(m.SearchTasks, m.SearchPage, F.SEARCH_TASKS, VIEW, READ, LEADER, NONE, since=2),
-    _Op(m.GetTimings, m.Timings, F.GET_TIMINGS, VIEW, READ, LEADER, NONE, since=2),
+    _Op(m.SearchTasks, m.SearchPage, F.SEARCH_TASKS, VIEW, READ, LEADER, LARGE, since=2),
+    _Op(m.GetTimings, m.Timings, F.GET_TIMINGS, VIEW, READ, LEADER, LARGE, since=2),
     # A resend would also delete newer tasks, and miscount.
     _Op(m.Purge, m.Purged, F.PURGE, ADMIN, UNSAFE, LEADER, UPKEEP),
     _Op(m.PauseQueue, m.Done, F.PAUSE_QUEUE, ADMIN, SAFE, LEADER, RESERVE),
     _Op(m.ResumeQueue, m.Done, F.RESUME_QUEUE, ADMIN, SAFE, LEADER, UPKEEP),
-    _Op(m.ListLimits, m.Limits, F.LIST_LIMITS, VIEW, READ, LEADER, NONE, since=2),
+    _Op(m.ListLimits, m.Limits, F.LIST_LIMITS, VIEW, READ, LEADER, LARGE, since=2),
     _Op(m.SetLimit, m.Done, F.SET_LIMIT, ADMIN, SAFE, LEADER, RESERVE, since=2),
-    _Op(m.GetStats, m.Stats, F.STATS, VIEW, READ, CHOSEN, NONE),
-    _Op(m.ListWorkers, m.Workers, F.LIST_WORKERS, VIEW, READ, LEADER, NONE),
+    _Op(m.GetStats, m.Stats, F.STATS, VIEW, READ, CHOSEN, LARGE),
+    _Op(m.ListWorkers, m.Workers, F.LIST_WORKERS, VIEW, READ, LEADER, LARGE),
     _Op(m.GetCluster, m.Cluster, F.GET_CLUSTER, VIEW, READ, LOCAL, NONE),
     _Op(m.GetHealth, m.Health, F.GET_HEALTH, ANYONE, READ, LOCAL, NONE, while_draining=True),
     _Op(m.AddNode, m.Cluster, F.ADD_NODE, ADMIN, SAFE, MEMBERSHIP, UPKEEP),
@@ -228,9 +228,9 @@ _TABLE = (
     _Op(m.Backup, m.BackedUp, F.BACKUP, ADMIN, UNSAFE, LOCAL, NONE),
     _Op(m.DrainWorker, m.Drained, F.DRAIN_WORKER, ADMIN, SAFE, LEADER, UPKEEP),
     _Op(m.GetSeries, m.Series, F.GET_SERIES, VIEW, READ, LEADER, NONE),
-    _Op(m.ListQueues, m.Queues, F.LIST_QUEUES, VIEW, READ, LEADER, NONE),
-    _Op(m.ListFailures, m.Failures, F.LIST_FAILURES, VIEW, READ, LEADER, NONE),
-    _Op(m.GroupDeadLetters, m.DeadLetters, F.GROUP_DEAD_LETTERS, VIEW, READ, LEADER, NONE),
+    _Op(m.ListQueues, m.Queues, F.LIST_QUEUES, VIEW, READ, LEADER, LARGE),
+    _Op(m.ListFailures, m.Failures, F.LIST_FAILURES, VIEW, READ, LEADER, LARGE),
+    _Op(m.GroupDeadLetters, m.DeadLetters, F.GROUP_DEAD_LETTERS, VIEW, READ, LEADER, LARGE),
     # Other tasks may match by now.
     _Op(m.CancelMany, m.Changed, F.CANCEL_MANY, CANCEL, UNSAFE, LEADER, UPKEEP),
     # The tasks may have run and failed again.
@@ -241,7 +241,7 @@ _TABLE = (
     _Op(m.Import, m.Changed, F.IMPORT_TASKS, ADMIN, SAFE, LEADER, NEW),
     _Op(m.SetSchedule, m.ScheduleView, F.SET_SCHEDULE, SUBMIT, SAFE, LEADER, NEW, since=2),
     _Op(m.DeclareSchedules, m.Done, F.DECLARE_SCHEDULES, SUBMIT, SAFE, LEADER, RESERVE, since=2),
-    _Op(m.ListSchedules, m.SchedulePage, F.LIST_SCHEDULES, VIEW, READ, LEADER, NONE, since=2),
+    _Op(m.ListSchedules, m.SchedulePage, F.LIST_SCHEDULES, VIEW, READ, LEADER, LARGE, since=2),
     _Op(m.PauseSchedule, m.ScheduleView, F.PAUSE_SCHEDULE, CANCEL, SAFE, LEADER, UPKEEP, since=2),
     _Op(m.TriggerSchedule, m.TaskRef, F.TRIGGER_SCHEDULE, SUBMIT, SAFE, LEADER, NEW | TASKS, since=2),
     _Op(m.DeleteSchedule, m.ScheduleDeleted, F.DELETE_SCHEDULE, CANCEL, SAFE, LEADER, UPKEEP, since=2),
@@ -257,11 +257,11 @@ _TABLE = (
     _Op(m.Unsubscribe, m.Done, F.UNSUBSCRIBE, SUBSCRIBE, READ, LEADER, NONE, since=2),
     # The client generates the task ids.
     _Op(m.SubmitWorkflow, m.TaskRef, F.SUBMIT_WORKFLOW, SUBMIT, SAFE, LEADER, NEW | TASKS, since=2),
-    _Op(m.GetWorkflow, m.WorkflowTree, F.GET_WORKFLOW, VIEW, READ, CHOSEN, NONE, since=2),
-    _Op(m.SaveStep, m.Step, F.SAVE_STEP, WORK, SAFE, LEADER, RESERVE, while_draining=True, since=2),
-    _Op(m.AwaitStep, m.Step, F.AWAIT_STEP, WORK, SAFE, LEADER, RESERVE, while_draining=True, since=2),
-    _Op(m.LoadSteps, m.StepPage, F.LOAD_STEPS, WORK, READ, LEADER, NONE, while_draining=True, since=2),
-    _Op(m.ListSteps, m.StepPage, F.LIST_STEPS, VIEW, READ, CHOSEN, NONE, since=2),
+    _Op(m.GetWorkflow, m.WorkflowTree, F.GET_WORKFLOW, VIEW, READ, CHOSEN, LARGE, since=2),
+    _Op(m.SaveStep, m.Step, F.SAVE_STEP, WORK, SAFE, LEADER, RESERVE | LARGE, while_draining=True, since=2),
+    _Op(m.AwaitStep, m.Step, F.AWAIT_STEP, WORK, SAFE, LEADER, RESERVE | LARGE, while_draining=True, since=2),
+    _Op(m.LoadSteps, m.StepPage, F.LOAD_STEPS, WORK, READ, LEADER, LARGE, while_draining=True, since=2),
+    _Op(m.ListSteps, m.StepPage, F.LIST_STEPS, VIEW, READ, CHOSEN, LARGE, since=2),
     # The client generates the signal id.
     _Op(m.Signal, m.TaskRef, F.SIGNAL, SUBMIT, SAFE, LEADER, NEW, since=2),
     # The session id identifies it.
@@ -270,7 +270,7 @@ _TABLE = (
     _Op(m.SetCapacity, m.Done, F.SET_CAPACITY, WORK, SAFE, SESSION, UPKEEP, while_draining=True),
     _Op(m.Prefetch, m.Done, F.PREFETCH, WORK, SAFE, SESSION, UPKEEP, while_draining=True, since=2),
     # The lost reply may hold leases; Register recovers them.
-    _Op(m.Claim, m.Claimed, F.CLAIM_TASK, WORK, UNSAFE, SESSION, UPKEEP, long_poll=True),
+    _Op(m.Claim, m.Claimed, F.CLAIM_TASK, WORK, UNSAFE, SESSION, UPKEEP | LARGE, long_poll=True),
     # The fencing token makes a duplicate a no-op.
     _Op(m.Settle, m.Settled, F.TASK_RESULT, WORK, SAFE, SESSION, RESERVE, while_draining=True),
     _Op(m.Extend, m.Settled, F.EXTEND, WORK, SAFE, SESSION, UPKEEP, while_draining=True),

@@ -35,7 +35,7 @@ class Limits:
     body_bytes_total_max: int = 128 * MIB
     """Bytes of REST request bodies, over all connections."""
     reply_bytes_total_max: int = 256 * MIB
-    """Buffered output, over all APIs, at which large reads wait."""
+    """Buffered replies and pushes, over all APIs; see `OutputBudget`."""
     bytes_unfinished_total_max: int = 256 * MIB
     """Bytes of partially received frames, over all connections."""
     requests_in_flight_max: int = REQUESTS_MAX

@@ -1,121 +1,128 @@
-"""Bounds the memory of large read replies across all connections and APIs.
+"""Fits the replies of operations that declare LARGE_REPLY into the output budget.
 
-A reply's size is known only after the read. One that does not fit is discarded, and the read is repeated in
-arrival order once earlier replies have been sent. Small replies never wait.
+A reply's size is known only once it is built. A read whose reply does not fit is discarded, and repeated when
+there is room. A write is not repeated, so it starts only when the largest reply that it could get would fit.
 """
 
 from __future__ import annotations
 
-import asyncio
+from asyncio import Handle, get_running_loop
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
-from tq.broker.backend import Peer, ReplyCallback
-from tq.errors import BrokerUnavailable, TqError
-from tq.messages import KvPage, Reply, TaskPage
-from tq.task import TaskView
+from tq.broker.admission.message_size import message_bytes
+from tq.broker.admission.output_budget import POLL_S, WAITING_MAX, OutputBudget, Release, exhausted_error
+from tq.broker.backend import Peer, ReplyCallback, holds_up_reads
+from tq.errors import TqError
+from tq.limits import PASSED_RESULT_BYTES_MAX, STEP_BYTES_MAX
+from tq.messages import AwaitStep, Claim, GetTask, Reply, Request, SaveStep
+from tq.messages.workflows import CALL, SLEEP
+from tq.protocol.operations import Idempotency, requests_where
 
-LARGE_BYTES = 256 * 1024
-"""Smaller replies are bounded per connection. Measuring the total visits every connection."""
-POLL_S = 0.01
-WAIT_S_MAX = 20.0
-"""Below the clients' and the REST server's 30 s timeout."""
-WAITING_MAX = 10_000
-RETRY_MS = 1_000
+WRITING_BYTES_MAX = 128 * 1024 * 1024
+"""Possible replies of the writes in flight. One log entry builds them all at once."""
+
+_READS = requests_where(lambda operation: operation.idempotency is Idempotency.READ)
+
+Start: TypeAlias = Callable[[Peer, Request, ReplyCallback], None]
 
 
-class _DeferredRead(NamedTuple):
+class _Write(NamedTuple):
     peer: Peer
+    request: Request
+    on_reply: ReplyCallback
     size: int
     deadline: float
-    repeat: Callable[[ReplyCallback], None]
-    on_reply: ReplyCallback
 
 
 class ReplyBudget:
-    """Use it only from the event loop. `unsent_bytes` returns the output buffered by all API servers."""
+    """Use it only from the event loop."""
 
-    def __init__(
-        self, bytes_max: int, unsent_bytes: Callable[[], int], *, wait_s_max: float = WAIT_S_MAX
-    ) -> None:
-        self._bytes_max = bytes_max
-        self._unsent_bytes = unsent_bytes
-        self._wait_s_max = wait_s_max
-        self._reserved_bytes = 0  # admitted, but not yet in an output buffer
-        self._waiting: deque[_DeferredRead] = deque()
-        self._timer: asyncio.TimerHandle | None = None
-        self._loop = asyncio.get_running_loop()
+    def __init__(self, output: OutputBudget, start: Start) -> None:
+        """`start` passes a request to the backend."""
+        self._output = output
+        self._start = start
+        self._writes: deque[_Write] = deque()
+        self._writing_bytes = 0
+        self._writing_bytes_max = min(output.bytes_max, WRITING_BYTES_MAX)
+        self._resumption: Handle | None = None
 
-    def deliver(
-        self,
-        peer: Peer,
-        repeat: Callable[[ReplyCallback], None],
-        on_reply: ReplyCallback,
-        reply: Reply | TqError,
-    ) -> None:
-        """Pass `reply` to `on_reply`, or call `repeat` for a new one when there is capacity."""
-        size = _data_bytes(reply)
-        if size < LARGE_BYTES:
-            on_reply(reply)
-        elif not self._waiting and self._reserve(size):
-            self._send(size, on_reply, reply)
-        elif len(self._waiting) >= WAITING_MAX:
-            on_reply(_exhausted())
+    def handle(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
+        if type(request) not in _READS:
+            self._write(peer, request, on_reply)
+        elif self._output.is_slice_spent or holds_up_reads(peer):
+            self._output.wait(peer, 0, lambda _: self._read(peer, request, on_reply), on_reply)
         else:
-            deadline = self._loop.time() + self._wait_s_max
-            self._waiting.append(_DeferredRead(peer, size, deadline, repeat, on_reply))
-            self._schedule()
+            self._read(peer, request, on_reply)
 
-    def drop(self, peer: Peer) -> None:
-        """Fail the deferred reads of a peer that has disconnected."""
-        if dropped := [read for read in self._waiting if read.peer is peer]:
-            self._waiting = deque(read for read in self._waiting if read.peer is not peer)
-            for read in dropped:
-                read.on_reply(BrokerUnavailable("the client disconnected"))
+    # ------------------------------------------------------------ reads
 
-    def _reserve(self, size: int) -> bool:
-        if self._reserved_bytes + self._unsent_bytes() + size > self._bytes_max:
-            return False
-        self._reserved_bytes += size
-        return True
+    def _read(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
+        self._start(peer, request, partial(self._on_read, peer, request, on_reply))
 
-    def _send(self, size: int, on_reply: ReplyCallback, reply: Reply | TqError) -> None:
-        on_reply(reply)
-        # The servers encode and write a reply in the next loop iteration.
-        self._loop.call_later(POLL_S, self._release, size)
+    def _on_read(self, peer: Peer, request: Request, on_reply: ReplyCallback, reply: Reply | TqError) -> None:
+        size = 0 if isinstance(reply, TqError) else message_bytes(reply)
+        if self._output.take(size):
+            on_reply(reply)
+        else:
+            self._output.spend(size)
+            self._output.wait(peer, size, partial(self._repeat, peer, request, on_reply), on_reply)
 
-    def _release(self, size: int) -> None:
-        self._reserved_bytes -= size
+    def _repeat(self, peer: Peer, request: Request, on_reply: ReplyCallback, release: Release) -> None:
+        def on_repeated(reply: Reply | TqError) -> None:
+            release()
+            on_reply(reply)
 
-    def _schedule(self) -> None:
-        if self._waiting and self._timer is None:
-            self._timer = self._loop.call_later(POLL_S, self._poll)
+        self._start(peer, request._replace(wait_ms=0) if type(request) is GetTask else request, on_repeated)
 
-    def _poll(self) -> None:
-        self._timer = None
-        while self._waiting:
-            read = self._waiting[0]
-            if self._loop.time() >= read.deadline:
-                self._waiting.popleft().on_reply(_exhausted())
-            elif self._reserve(read.size):
-                self._waiting.popleft().repeat(partial(self._send, read.size, read.on_reply))
+    # ------------------------------------------------------------ writes
+
+    def _write(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
+        size = reply_bytes_max(request)
+        if not size:
+            self._start(peer, request, on_reply)
+        elif len(self._writes) >= WAITING_MAX:
+            on_reply(exhausted_error())
+        else:
+            deadline = get_running_loop().time() + self._output.wait_s_max
+            self._writes.append(_Write(peer, request, on_reply, size, deadline))
+            if len(self._writes) == 1:
+                self._start_writes()
+
+    def _start_writes(self) -> None:
+        loop = get_running_loop()
+        while self._writes:
+            write = self._writes[0]
+            is_busy = self._writing_bytes and self._writing_bytes + write.size > self._writing_bytes_max
+            if not is_busy and not self._output.is_full:
+                self._writes.popleft()
+                self._writing_bytes += write.size
+                self._start(write.peer, write.request, partial(self._on_written, write))
+            elif loop.time() >= write.deadline:
+                self._writes.popleft().on_reply(exhausted_error())
             else:
-                break
-        self._schedule()
+                self._resume_in(POLL_S)
+                return
+
+    def _on_written(self, write: _Write, reply: Reply | TqError) -> None:
+        self._writing_bytes -= write.size
+        if not isinstance(reply, TqError):
+            self._output.charge(message_bytes(reply))
+        write.on_reply(reply)
+        if self._writes:
+            self._resume_in(0)
+
+    def _resume_in(self, seconds: float) -> None:
+        if self._resumption is not None:
+            self._resumption.cancel()
+        self._resumption = get_running_loop().call_later(seconds, self._start_writes)
 
 
-def _data_bytes(reply: Reply | TqError) -> int:
-    if type(reply) is TaskView:
-        return len(reply.payload or b"") + len(reply.result or b"") + len(reply.error)
-    if type(reply) is KvPage:
-        return sum(len(item.value) for item in reply.items)
-    return sum(map(_data_bytes, reply.tasks)) if type(reply) is TaskPage else 0
-
-
-def _exhausted() -> BrokerUnavailable:
-    return BrokerUnavailable(
-        "too many large replies are waiting to be sent; try again or raise broker.memory_budget_bytes",
-        retry_after_ms=RETRY_MS,
-    )
+def reply_bytes_max(write: Request) -> int:
+    """Return the room that a write needs before it starts. The dispatcher paces the tasks of a claim."""
+    if isinstance(write, AwaitStep):
+        return {CALL: PASSED_RESULT_BYTES_MAX, SLEEP: 0}.get(write.kind, STEP_BYTES_MAX)
+    assert isinstance(write, SaveStep | Claim), f"{type(write).__name__} does not state its largest reply"
+    return STEP_BYTES_MAX if isinstance(write, SaveStep) else 0

@@ -226,7 +226,7 @@ class NativeBackend:
             completed_max=settings.max_completed_tasks,
             history_bytes_max=settings.max_history_bytes,
         )
-        self._kv = KvHandlers(store, reads, self._applier.machine, self._proposer, self._now_ms)
+        self._kv = KvHandlers(loop, store, reads, self._applier.machine, self._proposer, self._now_ms)
         self._topics = Topics(loop)
         self._schedules = ScheduleService(
             loop, self._applier.machine, self._proposer, self._now_ms, self._limits, self._is_disk_low

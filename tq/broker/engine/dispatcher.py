@@ -1,14 +1,17 @@
 """Turns the machine's effects into pushes and claim replies. Leader only.
 
-The payloads leased in one entry can total gigabytes, so they are sent in chunks as the worker reads. The list
-of unsent tasks is not persisted: a worker that reconnects gets any leases it does not list again.
+The payloads leased in one entry can total gigabytes, so they are sent in chunks as the worker reads and the
+output budget allows. The list of unsent tasks is not persisted: a worker that reconnects gets any leases it
+does not list again.
 """
 
 from __future__ import annotations
 
 from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable, Sequence
+from itertools import chain
 
+from tq.broker.admission.output_budget import output_of
 from tq.broker.backend import Peer, ReplyCallback, is_behind
 from tq.broker.engine.applier import WriteBuffer
 from tq.broker.engine.component import Component
@@ -30,6 +33,8 @@ READ_MAX = 16
 """Payloads per store read. More is no faster, and each can be 10 MiB."""
 POLL_SECONDS, POLL_SECONDS_MAX = 0.005, 0.1
 """Exponential backoff for checking whether a slow worker has caught up."""
+BUDGET_POLL_SECONDS_MAX = 0.02
+"""The same for the output budget, which many workers may be waiting for."""
 ISOLATION_SECONDS = 0.1
 """How long a worker gets no other task after a suspect one, so that its death can be attributed."""
 LAST_ISOLATION_SECONDS = 1.0
@@ -90,10 +95,10 @@ class TaskDispatcher(Component):
     def take_unsent(self, peer: Peer, limit: int) -> list[Delivery]:
         """Take one chunk of at most `limit` unsent tasks, to reply to a claim."""
         unsent, session_id = self._unsent.get(peer), self._registry.session_of(peer)
-        if unsent is None or session_id is None or self._is_stopped:
+        if unsent is None or session_id is None or self._is_stopped or not _has_room(peer):
             return []
         tasks = [task for (_, token), task in unsent.items() if _is_held(task, session_id, token)][:limit]
-        deliveries = self._read_chunk(tasks)
+        deliveries = self._take_chunk(peer, tasks)
         if deliveries:
             self._renew(session_id, tasks[: len(deliveries)])
         for delivery in deliveries:
@@ -136,18 +141,18 @@ class TaskDispatcher(Component):
             )
             seconds = LAST_ISOLATION_SECONDS if is_last else ISOLATION_SECONDS
             self._loop.call_later(seconds, self._propose, UpdatePrefetch(session_id, None, isolated))
+        peer = self._registry.peer_of(session_id)
         if session_id in self._claims:
-            deliveries = self._read_chunk(tasks)
+            deliveries = self._take_chunk(peer, tasks) if peer is None or _has_room(peer) else []
             self.end_claim(session_id, *deliveries)
             tasks = tasks[len(deliveries) :]
             if not tasks:
                 return
-        peer = self._registry.peer_of(session_id)
         if peer is None:
             # The tasks are redelivered when the worker registers again.
             return
-        if peer not in self._unsent and not is_behind(peer):
-            deliveries = self._read_chunk(tasks)
+        if peer not in self._unsent and not is_behind(peer) and _has_room(peer):
+            deliveries = self._take_chunk(peer, tasks)
             peer.push(Deliver(tuple(deliveries)))
             if len(deliveries) == len(tasks):
                 return
@@ -186,7 +191,8 @@ class TaskDispatcher(Component):
         if session_id is None or not tasks or self._is_stopped:
             del self._unsent[peer]
             return
-        now_ms, renew_ms, has_to_wait = self._clock.monotonic_ms(), RENEW_MS, is_behind(peer)
+        now_ms, renew_ms = self._clock.monotonic_ms(), RENEW_MS
+        has_to_wait = is_behind(peer) or not _has_room(peer)
         if now_ms - renewed_ms > PREFETCH_WAIT_MS_MAX and (late := _leases_in_mode(tasks, PREFETCHED)):
             # The connection is the bottleneck, so other workers should have these tasks.
             self._propose(UpdatePrefetch(session_id, 0, returned=late))
@@ -201,10 +207,10 @@ class TaskDispatcher(Component):
             renewed_ms = now_ms
             self._renew(session_id, tasks)
         if has_to_wait:
-            next_poll_s = min(2 * poll_s, POLL_SECONDS_MAX)
+            next_poll_s = min(2 * poll_s, POLL_SECONDS_MAX if is_behind(peer) else BUDGET_POLL_SECONDS_MAX)
             self._loop.call_later(poll_s, self._send_next, peer, renewed_ms, next_poll_s)
             return
-        deliveries = self._read_chunk(tasks)
+        deliveries = self._take_chunk(peer, tasks)
         peer.push(Deliver(tuple(deliveries)))
         for delivery in deliveries:
             del unsent[delivery.task_id, delivery.token]
@@ -220,8 +226,16 @@ class TaskDispatcher(Component):
 
     # ------------------------------------------------------------ reading
 
-    def _read_chunk(self, tasks: Sequence[LiveTask]) -> list[Delivery]:
-        """Build deliveries for the first tasks, until their payloads reach CHUNK_BYTES.
+    def _take_chunk(self, peer: Peer | None, tasks: Sequence[LiveTask]) -> list[Delivery]:
+        """Read a chunk and count it against the output budget."""
+        chunk, size = self._read_chunk(tasks)
+        if peer is not None and (output := output_of(peer)) is not None:
+            output.charge(size)
+            output.spend(size)
+        return chunk
+
+    def _read_chunk(self, tasks: Sequence[LiveTask]) -> tuple[list[Delivery], int]:
+        """Build deliveries for the first tasks, until they reach CHUNK_BYTES. Return them and their size.
 
         Sizes are unknown before reading, and payloads that do not fit are read again for the next chunk. The
         read size therefore adapts to how many fitted last time.
@@ -235,13 +249,15 @@ class TaskDispatcher(Component):
                 payload = payloads[task.seq]
                 if task.extras is not None and task.extras.member is not None:
                     payload = delivered_payload(task.extras.member, payload, self._buffer.member_result)
-                chunk.append(self._delivery(task, payload))
+                chunk.append(delivery := self._delivery(task, payload))
                 budget -= len(payload)
+                if delivery.metadata:
+                    budget -= sum(map(len, chain(*delivery.metadata.items())))
                 if budget <= 0:
                     self._read_count = min(len(chunk), READ_MAX)
-                    return chunk
+                    return chunk, CHUNK_BYTES - budget
             self._read_count = min(2 * self._read_count, READ_MAX)
-        return chunk
+        return chunk, CHUNK_BYTES - budget
 
     def _delivery(self, task: LiveTask, payload: bytes) -> Delivery:
         policy, lease, extras = task.policy, task.lease, task.extras
@@ -261,6 +277,12 @@ class TaskDispatcher(Component):
             lease.mode == PREFETCHED,
             self._workflows.durable(task.seq).steps if extras is not None and extras.is_owner else 0,
         )
+
+
+def _has_room(peer: Peer) -> bool:
+    """Payload sizes are unknown before reading, so a chunk may be read until the budget is full."""
+    output = output_of(peer)
+    return output is None or not (output.is_slice_spent or output.is_full)
 
 
 def _leases_in_mode(tasks: Sequence[LiveTask], mode: int) -> tuple[tuple[bytes, int], ...]:

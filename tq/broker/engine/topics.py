@@ -1,14 +1,22 @@
-"""Topics: the leader pushes each message to the current subscribers, at most once and outside the log."""
+"""Topics: the leader pushes each message to the current subscribers, at most once and outside the log.
+
+Messages are offered to their subscribers in the order of publication, a slice per loop iteration, and the
+publisher's reply follows the last offer. A subscriber that is behind, or for which the output budget has no
+room, gets the message from its backlog later. All backlogs share one copy of it.
+"""
 
 from __future__ import annotations
 
-from asyncio import AbstractEventLoop, TimerHandle
+from asyncio import AbstractEventLoop, Handle, TimerHandle
 from collections import deque
+from math import inf
 
+from tq.broker.admission.output_budget import CONGESTED_UNREAD_MS, take_room
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback, is_behind
 from tq.broker.engine.component import Component
 from tq.broker.engine.subscriptions import Subscriptions
 from tq.broker.sessions.registry import stepped_down_error
+from tq.errors import BrokerUnavailable
 from tq.messages import Done, Publish, Published, Subscribe, TopicMessage, Unsubscribe
 
 CONNECTION_TOPICS_MAX = 10_000
@@ -17,17 +25,37 @@ SUBSCRIBER_BYTES_MAX = 4 * 1024 * 1024
 """Messages held for one slow subscriber. Further ones are dropped."""
 BROKER_BYTES_MAX = 64 * 1024 * 1024
 """The same, over all subscribers."""
+PENDING_BYTES_MAX = 8 * 1024 * 1024
+"""Messages that wait for their turn. They count as requests in flight, and must not use up that limit."""
 MESSAGE_OVERHEAD_BYTES = 200
 """Added to each message's size, so that empty ones are bounded too."""
-DRAIN_SECONDS = 0.01
-DRAIN_BYTES_MAX = 1024 * 1024
-"""Sent to one subscriber per drain, because its backpressure shows only after the write."""
+REFERENCE_BYTES = 8
+SLICE_PUSHES = 1_000
+"""Offers, or pushes from backlogs, per loop iteration."""
+DRAIN_SECONDS = 0.005
+RETRY_MS = 100
+
+
+class _Publication:
+    """peers: those not yet offered the message, from its turn on. holders: the backlogs that contain it."""
+
+    __slots__ = ("holders", "message", "on_reply", "peers", "receivers", "size")
+
+    def __init__(self, message: TopicMessage, on_reply: ReplyCallback) -> None:
+        self.message = message
+        self.on_reply = on_reply
+        self.size = len(message.payload) + len(message.topic) + MESSAGE_OVERHEAD_BYTES
+        self.peers: deque[Peer] | None = None
+        self.receivers = self.holders = 0
 
 
 class _Backlog:
+    """paced_s: when the output budget, and not the subscriber, last held it up."""
+
     def __init__(self) -> None:
-        self.messages: deque[TopicMessage] = deque()
+        self.publications: deque[_Publication] = deque()
         self.size = 0
+        self.paced_s = -inf
 
 
 class Topics(Component):
@@ -41,8 +69,10 @@ class Topics(Component):
         )
         self.delivered = self.dropped = 0
         self._loop = loop
+        self._pending: deque[_Publication] = deque()
         self._backlogs: dict[Peer, _Backlog] = {}
-        self._held_bytes = 0
+        self._pending_bytes = self._held_bytes = self._offers = 0
+        self._slice_end: Handle | None = None
         self._timer: TimerHandle | None = None
 
     def handlers(self) -> HandlerTable:
@@ -53,16 +83,20 @@ class Topics(Component):
         for peer in self.subscriptions.peers():
             self.disconnected(peer)
             peer.dismiss(stepped_down_error())
+        self._abandon_pending()
 
     def disconnected(self, peer: Peer) -> None:
         self.subscriptions.remove(peer)
         if (backlog := self._backlogs.pop(peer, None)) is not None:
-            self._held_bytes -= backlog.size
-            self.dropped += len(backlog.messages)
+            self.dropped += len(backlog.publications)
+            for publication in backlog.publications:
+                self._release(publication)
 
     def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        for handle in (self._timer, self._slice_end):
+            if handle is not None:
+                handle.cancel()
+        self._abandon_pending()
 
     def _subscribe(self, peer: Peer, request: Subscribe, on_reply: ReplyCallback) -> None:
         on_reply(self.subscriptions.add(peer, request.topics) or Done())
@@ -72,43 +106,122 @@ class Topics(Component):
         on_reply(Done())
 
     def _publish(self, peer: Peer, request: Publish, on_reply: ReplyCallback) -> None:
-        message = TopicMessage(*request)
-        on_reply(
-            Published(sum(self._send(each, message) for each in self.subscriptions.peers_of(request.topic)))
-        )
+        publication = _Publication(TopicMessage(*request), on_reply)
+        if self._pending_bytes + publication.size > PENDING_BYTES_MAX:
+            text = f"the limit of {PENDING_BYTES_MAX:,} bytes of unsent topic messages is reached; try again"
+            on_reply(BrokerUnavailable(text, retry_after_ms=RETRY_MS))
+            return
+        self._pending.append(publication)
+        self._pending_bytes += publication.size
+        if len(self._pending) == 1:
+            self._fan_out()
 
-    def _send(self, peer: Peer, message: TopicMessage) -> bool:
-        """Push or buffer a message. Returns False if it was dropped."""
-        if peer not in self._backlogs and not is_behind(peer):
-            peer.push(message)
-            self.delivered += 1
-            return True
-        backlog, size = self._backlogs.get(peer) or _Backlog(), _size(message)
-        if backlog.size + size > SUBSCRIBER_BYTES_MAX or self._held_bytes + size > BROKER_BYTES_MAX:
+    # ------------------------------------------------------------ offering
+
+    def _fan_out(self) -> None:
+        """Offer pending messages until the slice ends or a subscriber must be waited for."""
+        if self._slice_end is None:
+            self._slice_end = self._loop.call_soon(self._end_slice)
+        while self._pending:
+            publication = self._pending[0]
+            subscribers = self.subscriptions.peers_of(publication.message.topic)
+            if publication.peers is None:
+                publication.peers = deque(subscribers)
+            while publication.peers:
+                peer = publication.peers[0]
+                if self._offers >= SLICE_PUSHES or (
+                    peer in subscribers and not self._offer(peer, publication)
+                ):
+                    return
+                self._offers += 1
+                publication.peers.popleft()
+            self._finish_first()
+
+    def _end_slice(self) -> None:
+        is_spent, self._offers, self._slice_end = self._offers >= SLICE_PUSHES, 0, None
+        if is_spent:
+            self._fan_out()
+
+    def _finish_first(self) -> None:
+        publication = self._pending.popleft()
+        self._pending_bytes -= publication.size
+        publication.peers = None
+        publication.on_reply(Published(publication.receivers))
+
+    def _abandon_pending(self) -> None:
+        while self._pending:
+            first = self._pending[0]
+            if first.peers is None:
+                self._pending_bytes -= self._pending.popleft().size
+                first.on_reply(BrokerUnavailable("the leader changed before the message was sent; try again"))
+            else:
+                self.dropped += len(first.peers)
+                self._finish_first()
+
+    def _offer(self, peer: Peer, publication: _Publication) -> bool:
+        """Push, hold or drop a message. Return False to offer it again after the next drain."""
+        backlog, size = self._backlogs.get(peer), publication.size
+        if backlog is None:
+            is_reading = not is_behind(peer)
+            if is_reading and take_room(peer, size):
+                publication.receivers += 1
+                self._push(peer, publication)
+                return True
+            backlog = _Backlog()
+            backlog.paced_s = self._loop.time() if is_reading else -inf
+        added = REFERENCE_BYTES + (0 if publication.holders else size)
+        if backlog.size + size <= SUBSCRIBER_BYTES_MAX and self._held_bytes + added <= BROKER_BYTES_MAX:
+            self._backlogs[peer] = backlog
+            backlog.publications.append(publication)
+            backlog.size += size
+            self._held_bytes += added
+            publication.holders += 1
+            publication.receivers += 1
+        elif is_behind(peer) and self._loop.time() > backlog.paced_s + CONGESTED_UNREAD_MS / 1000:
             self.dropped += 1
+        else:
+            self._drain_soon()
             return False
-        self._backlogs[peer] = backlog
-        backlog.messages.append(message)
-        backlog.size += size
-        self._held_bytes += size
-        if self._timer is None:
-            self._timer = self._loop.call_later(DRAIN_SECONDS, self._drain)
+        self._drain_soon()
         return True
 
+    # ------------------------------------------------------------ backlogs
+
+    def _drain_soon(self) -> None:
+        if self._timer is None:
+            self._timer = self._loop.call_later(DRAIN_SECONDS, self._drain)
+
     def _drain(self) -> None:
-        for peer, backlog in list(self._backlogs.items()):
-            sent = 0
-            while backlog.messages and sent < DRAIN_BYTES_MAX and not is_behind(peer):
-                message = backlog.messages.popleft()
-                peer.push(message)
-                self.delivered += 1
-                sent += _size(message)
-            backlog.size -= sent
-            self._held_bytes -= sent
-            if not backlog.messages:
-                del self._backlogs[peer]
-        self._timer = self._loop.call_later(DRAIN_SECONDS, self._drain) if self._backlogs else None
+        self._timer, pushes = None, 0
+        for peer in list(self._backlogs):
+            if pushes >= SLICE_PUSHES:
+                break
+            pushes += self._drain_backlog(peer, SLICE_PUSHES - pushes)
+        if self._backlogs:
+            self._drain_soon()
+        if self._pending:
+            self._fan_out()
 
+    def _drain_backlog(self, peer: Peer, limit: int) -> int:
+        """Return the number of pushes. A subscriber that got any goes last in the next drain."""
+        backlog, pushes = self._backlogs[peer], 0
+        while backlog.publications and pushes < limit and not is_behind(peer):
+            if not take_room(peer, backlog.publications[0].size):
+                backlog.paced_s = self._loop.time()
+                break
+            publication = backlog.publications.popleft()
+            backlog.size -= publication.size
+            self._release(publication)
+            self._push(peer, publication)
+            pushes += 1
+        if pushes and self._backlogs.pop(peer).publications:
+            self._backlogs[peer] = backlog
+        return pushes
 
-def _size(message: TopicMessage) -> int:
-    return len(message.payload) + len(message.topic) + MESSAGE_OVERHEAD_BYTES
+    def _push(self, peer: Peer, publication: _Publication) -> None:
+        peer.push(publication.message)
+        self.delivered += 1
+
+    def _release(self, publication: _Publication) -> None:
+        publication.holders -= 1
+        self._held_bytes -= REFERENCE_BYTES + (0 if publication.holders else publication.size)

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 
 import grpc
 
+from tq.broker.admission.output_budget import CONGESTED_UNREAD_MS, SMALL_BYTES
 from tq.broker.api.grpc.dispatch import OVERLOAD_RETRY_MS, GrpcDispatcher
-from tq.broker.api.grpc.runtime.call import Call, Handler
+from tq.broker.api.grpc.runtime.call import Call, CallEnded, Handler
 from tq.broker.api.grpc.runtime.interfaces import Listener, Options, Runtime, Stream
 from tq.broker.api.grpc.runtime.response_limit import ResponseLimit
 from tq.errors import BadRequest, BrokerUnavailable, RateLimited
 
 SLOW_MAX = 32
 """Requests that may take longer than a sweep interval to arrive. This many maximal ones fill the budget."""
+CONGESTED_BYTES_PER_MS = 1_000
+"""grpcio reports no progress within a message, so during congestion a large one gets time at this rate."""
 
 
 class Acceptor:
@@ -28,6 +32,8 @@ class Acceptor:
         """`calls_max` limits concurrent calls, and `now_s` returns wall time."""
         self.runtime = runtime
         self._shared = calls
+        self.output = calls.service.output
+        self.output.add_gauge(lambda: sum(call.unread_bytes for call in self._calls))
         self.admit = calls.admit
         self.refuse = calls.refuse
         self._calls_max = calls_max
@@ -41,6 +47,8 @@ class Acceptor:
         self.reserve_response = self._responses.add
         self._stalled: dict[Call, tuple[bool, int]] = {}
         """Calls blocked on their peer at the last sweep -> (whether on a read by the peer, since when)."""
+        self._unread: dict[tuple[Call, int], int] = {}
+        """Messages unread at the last sweep, as (call, its writes) -> since when."""
         self._none_idle = False
         """Cached until the next sweep: no call is waiting for its request."""
         self._stopped: asyncio.Future[None] | None = None
@@ -97,6 +105,20 @@ class Acceptor:
         self._refuse_slow(now_ms)
         for call, (has_to_read, since_ms) in stalled.items():
             self._end_if_due(call, has_to_read, now_ms - since_ms)
+        self._free_output(now_ms)
+
+    def _free_output(self, now_ms: int) -> None:
+        """While the output budget is congested, reset the calls whose message stays unread."""
+        messages = [(call, call.writes) for call in self._calls if call.unread_bytes > SMALL_BYTES]
+        self._unread = {message: self._unread.get(message, now_ms) for message in messages}
+        if not messages or not self.output.is_congested:
+            return
+        for (call, _), since_ms in self._unread.items():
+            if now_ms - since_ms >= CONGESTED_UNREAD_MS + call.unread_bytes // CONGESTED_BYTES_PER_MS:
+                text = "a message is unread, and other clients are waiting for broker.memory_budget_bytes"
+                with suppress(CallEnded):
+                    self._shared.note_unread(call, text)
+                call.reset()
 
     def _refuse_slow(self, now_ms: int) -> None:
         """Limit slow uploads, because grpcio does not report how much of them it has buffered.

@@ -217,6 +217,8 @@ class Work:
     def __init__(self, calls: GrpcDispatcher) -> None:
         self._calls = calls
         self._rejecting = 0
+        self._streams: set[WorkStream] = set()
+        calls.service.output.add_gauge(lambda: sum(stream.waiting_bytes for stream in self._streams))
 
     def handlers(self) -> dict[str, Handler]:
         """method name -> handler"""
@@ -230,9 +232,11 @@ class Work:
             await self._read_first_message(context)
             raise
         self._calls.register_stream(stream, stream.caller)
+        self._streams.add(stream)
         try:
             await stream.run()
         finally:
+            self._streams.remove(stream)
             self._calls.unregister_stream(stream)
             self._calls.service.disconnected(stream)
 
@@ -261,6 +265,7 @@ class WorkStream:
     def __init__(self, calls: GrpcDispatcher, context: Context) -> None:
         self._calls = calls
         self._context = context
+        self.output = calls.service.output
         self._outbox = Outbox(calls.limits.out_max_bytes)
         self._ready = asyncio.Event()
         self._can_read = asyncio.Event()
@@ -282,6 +287,10 @@ class WorkStream:
         elif isinstance(push, Drain):
             self._outbox.drain(push.reason)
         self._ready.set()
+
+    @property
+    def waiting_bytes(self) -> int:
+        return self._outbox.waiting_bytes
 
     @property
     def is_behind(self) -> bool:

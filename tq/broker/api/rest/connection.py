@@ -20,6 +20,7 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from uvicorn.server import ServerState
 
 from tq.broker.admission.limits import Limits
+from tq.broker.admission.output_budget import SMALL_BYTES, OutputBudget
 from tq.broker.api.rest.errors import ErrorResponder, HttpError, request_timeout
 from tq.errors import BadRequest, TqError
 
@@ -53,6 +54,7 @@ class ConnectionOwner(Protocol):
     config: Config
     state: ServerState
     limits: Limits
+    output: OutputBudget
     errors: ErrorResponder
 
     @property
@@ -87,9 +89,9 @@ class HttpConnection(HttpToolsProtocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        self._output = _ResponseBuffer(transport)
-        limits = self._owner.limits
-        transport.set_write_buffer_limits(limits.out_high_bytes, limits.out_low_bytes)
+        self._output = _ResponseBuffer(transport, self._owner.output)
+        # A pipelined request waits until the previous responses are read, so that they cannot add up.
+        transport.set_write_buffer_limits(SMALL_BYTES)
         self.refusal = self._owner.admit(self)
         if self.refusal is not None and self._owner.is_flooded:
             self._is_rejected = True
@@ -100,6 +102,16 @@ class HttpConnection(HttpToolsProtocol):
         self._unset_keepalive_if_required()
         self._unparsed = b""
         self._owner.on_closed(self)
+
+    def resume_writing(self) -> None:
+        super().resume_writing()
+        if self._unparsed:
+            self.loop.call_soon(self._resume_parsing)
+
+    def _resume_parsing(self) -> None:
+        if not self.transport.is_closing():
+            self.flow.resume_reading()
+            self._parse()
 
     def data_received(self, data: bytes) -> None:
         if self._is_rejected:
@@ -118,7 +130,7 @@ class HttpConnection(HttpToolsProtocol):
             while self._unparsed:
                 if self._is_in_body:
                     self._feed_body()
-                elif self.cycle is not None and not self.cycle.response_complete:
+                elif self.flow.write_paused or (self.cycle is not None and not self.cycle.response_complete):
                     self.flow.pause_reading()
                     return
                 elif not self._feed_head():
@@ -251,7 +263,7 @@ class HttpConnection(HttpToolsProtocol):
         if self.cycle is not None and not self.cycle.response_complete:
             return Phase.RESPONDING
         if self._unparsed:
-            return Phase.HEAD
+            return Phase.RESPONDING if self.flow.write_paused else Phase.HEAD
         return Phase.FRESH if self.cycle is None else Phase.IDLE
 
     @property
@@ -270,7 +282,7 @@ class HttpConnection(HttpToolsProtocol):
     def sweep(self, now_ms: int) -> None:
         """Close the connection if its phase has timed out or the client is not reading."""
         phase = self.phase
-        if self._slow_reader.has_timed_out(self.transport, self._owner.limits, now_ms):
+        if self._slow_reader.has_timed_out(self.transport, self._owner, now_ms):
             self.transport.abort()
         elif (phase, self.cycle) != self._last_phase:
             self._last_phase, self._phase_since_ms = (phase, self.cycle), now_ms
@@ -318,8 +330,9 @@ def _body_length(headers: list[tuple[bytes, bytes]], version: str) -> int | None
 class _ResponseBuffer:
     """Joins uvicorn's header and body writes into one system call. No route streams its response."""
 
-    def __init__(self, transport: asyncio.Transport) -> None:
+    def __init__(self, transport: asyncio.Transport, output: OutputBudget) -> None:
         self._transport = transport
+        self._output = output
         self._parts: list[bytes] = []
         self.is_closing = transport.is_closing
 
@@ -331,7 +344,9 @@ class _ResponseBuffer:
     def flush(self) -> None:
         parts, self._parts = self._parts, []
         if parts and not self.is_closing():
-            self._transport.write(b"".join(parts))
+            data = b"".join(parts)
+            self._output.charge(len(data))
+            self._transport.write(data)
 
     def close(self) -> None:
         self.flush()
@@ -345,14 +360,14 @@ class SlowReaderDetector:
         self._since_ms = -1
         self._left_bytes = 0
 
-    def has_timed_out(self, transport: asyncio.Transport, limits: Limits, now_ms: int) -> bool:
+    def has_timed_out(self, transport: asyncio.Transport, owner: ConnectionOwner, now_ms: int) -> bool:
         """Whether output has been pending for `unread_ms` with almost no progress."""
-        waiting = transport.get_write_buffer_size()
+        limits, waiting = owner.limits, transport.get_write_buffer_size()
         if not waiting:
             self._since_ms = -1
         elif self._since_ms < 0 or self._left_bytes - waiting >= limits.unread_bytes_min:
             self._since_ms, self._left_bytes = now_ms, waiting
         else:
             self._left_bytes = max(self._left_bytes, waiting)
-            return now_ms - self._since_ms > limits.unread_ms
+            return now_ms - self._since_ms > owner.output.unread_ms(limits.unread_ms)
         return False

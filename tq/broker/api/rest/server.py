@@ -48,6 +48,8 @@ class RestServer:
         self.now_ms = context.clock.monotonic_ms
         self.errors = ErrorResponder(context.clock, context.counters)
         self.state = ServerState()
+        self.output = context.service.output
+        self.output.add_gauge(lambda: self.unread_bytes)
         self.config = Config(
             make_app(context, self.errors),
             http=HttpConnection,
@@ -103,6 +105,11 @@ class RestServer:
     def connections_held(self) -> int:
         """Open sockets, including WebSockets and rejected connections."""
         return len(self.state.connections)
+
+    @property
+    def unread_bytes(self) -> int:
+        """Output that clients have not read."""
+        return sum(connection.transport.get_write_buffer_size() for connection in self.state.connections)
 
     def admit(self, connection: HttpConnection) -> TqError | None:
         """Admit a new connection, evicting an idle one if necessary, or return the error to send it."""

@@ -5,6 +5,7 @@ Timer callbacks must not raise: the broker stops on such an exception.
 
 from __future__ import annotations
 
+import asyncio
 import json
 from contextlib import suppress
 from http import HTTPStatus
@@ -17,6 +18,7 @@ from uvicorn.server import ServerState
 from websockets.exceptions import WebSocketException
 from websockets.http11 import Response
 
+from tq.broker.admission.output_budget import POLL_S
 from tq.broker.api.rest.connection import ConnectionOwner, SlowReaderDetector
 from tq.broker.api.rest.errors import JSON, HttpError, internal_error, upgrade_required
 from tq.errors import BadRequest, TqError
@@ -49,7 +51,15 @@ class EventSocket(WebSocketsSansIOProtocol):
         if message["type"] == "websocket.close":
             # uvicorn would block on the very client that is being dropped for not reading.
             self.writable.set()
+        elif message["type"] == "websocket.send":
+            await self._wait_for_room(len(message.get("text") or ""))
         await super().send(message)
+
+    async def _wait_for_room(self, size: int) -> None:
+        """Wait until the client has read its earlier events and the output budget admits this one."""
+        await self.writable.wait()
+        while not self.transport.is_closing() and not self._owner.output.take(size):  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
 
     async def run_asgi(self) -> None:
         """Run the application. uvicorn's version logs every rejection and shutdown as an error."""
@@ -96,5 +106,5 @@ class EventSocket(WebSocketsSansIOProtocol):
 
     def sweep(self, now_ms: int) -> None:
         """Abort if the client is not reading. Pings detect silent clients."""
-        if self._slow_reader.has_timed_out(self.transport, self._owner.limits, now_ms):
+        if self._slow_reader.has_timed_out(self.transport, self._owner, now_ms):
             self.transport.abort()

@@ -4,6 +4,7 @@
 - Replies may complete in any order. All output of a loop iteration goes in one write.
 - Reading pauses when too many requests or bytes are in flight, and resumes at half the limit. It also pauses
   while the peer is not reading its replies. Stalled and idle peers are disconnected.
+- While the output budget is congested, a peer is behind as soon as it leaves a few kilobytes unread.
 - Partial frames have one limit across all connections, because pausing would never free them.
 - `_detach` runs exactly once per connection. It notifies the backend, which gets no requests afterwards.
 """
@@ -17,6 +18,7 @@ from functools import partial
 from typing import Protocol, cast
 
 from tq.broker.admission.limits import Limits
+from tq.broker.admission.output_budget import SMALL_BYTES
 from tq.broker.auth.permissions import BUSY_RETRY_MS, Principal
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Caller, Service
@@ -101,10 +103,12 @@ class TcpConnection(asyncio.Protocol):
         "_stuck_since_ms",
         "_transport",
         "_written_bytes",
+        "output",
     )
 
     def __init__(self, server: ConnectionOwner) -> None:
         self._server = server
+        self.output = server.service.output
         self._core = Connection(Role.BROKER, server.encoder)
         self._transport: asyncio.Transport  # set by connection_made
         self._caller: Caller | None = None
@@ -127,8 +131,7 @@ class TcpConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._host, self._peer = _address_of(self._transport)
-        limits = self._server.limits
-        self._transport.set_write_buffer_limits(limits.out_high_bytes, limits.out_low_bytes)
+        self._set_usual_buffer_limits()
         self._server.on_connected(self)
 
     def data_received(self, data: bytes) -> None:
@@ -158,6 +161,7 @@ class TcpConnection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._stuck_since_ms = -1
+        self._set_usual_buffer_limits()
         self.update_flow_control()
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -219,7 +223,7 @@ class TcpConnection(asyncio.Protocol):
 
     @property
     def is_behind(self) -> bool:
-        return self._stuck_since_ms >= 0
+        return self._stuck_since_ms >= 0 or self._core.pending_out_bytes > self._server.limits.out_high_bytes
 
     holds_up_reads = is_behind
 
@@ -286,12 +290,16 @@ class TcpConnection(asyncio.Protocol):
         self._is_dirty = False
         if self._stage == _CLOSED or self._transport.is_closing():
             return
-        if self._transport.get_write_buffer_size() > self._server.limits.out_max_bytes:
+        buffered = self._transport.get_write_buffer_size()
+        if buffered > self._server.limits.out_max_bytes:
             self._abort_with_warning(
                 "unread", "the peer is not reading and its replies exceed the buffer limit"
             )
             return
+        if buffered > SMALL_BYTES:
+            self._pause_if_congested()
         if data := self._core.data_to_send():
+            self.output.charge(len(data))
             self._written_bytes += len(data)
             self._transport.write(data)
 
@@ -299,6 +307,16 @@ class TcpConnection(asyncio.Protocol):
         """Called by the server at the end of a loop iteration."""
         if self._is_dirty:
             self._flush()
+
+    def _set_usual_buffer_limits(self) -> None:
+        if not self._transport.is_closing():
+            limits = self._server.limits
+            self._transport.set_write_buffer_limits(limits.out_high_bytes, limits.out_low_bytes)
+
+    def _pause_if_congested(self) -> None:
+        """Lower the buffer's limits, so that the transport calls `pause_writing`."""
+        if self._stuck_since_ms < 0 and self.output.is_congested and not self._transport.is_closing():
+            self._transport.set_write_buffer_limits(SMALL_BYTES, SMALL_BYTES // 4)
 
     def _sent_bytes(self) -> int:
         return self._written_bytes - self._transport.get_write_buffer_size()
@@ -317,7 +335,7 @@ class TcpConnection(asyncio.Protocol):
 
     @property
     def unread_bytes(self) -> int:
-        return self._transport.get_write_buffer_size()
+        return self._transport.get_write_buffer_size() + self._core.pending_out_bytes
 
     @property
     def moving_bytes(self) -> int:
@@ -391,6 +409,8 @@ class TcpConnection(asyncio.Protocol):
     def sweep(self, now_ms: int) -> None:
         """Enforce timeouts. Called about once a second."""
         limits = self._server.limits
+        if self._stage == _OPEN and self._transport.get_write_buffer_size() > SMALL_BYTES:
+            self._pause_if_congested()
         if self._stage == _LINGERING:
             if now_ms - self._since_ms >= limits.linger_ms:
                 self.abort()
@@ -418,8 +438,10 @@ class TcpConnection(asyncio.Protocol):
         limits, taken = self._server.limits, self._sent_bytes()
         if taken - self._sent_mark >= limits.unread_bytes_min:
             self._stuck_since_ms, self._sent_mark = now_ms, taken
-        elif now_ms - self._stuck_since_ms >= limits.unread_ms:
-            text = f"{self._written_bytes - taken} bytes of replies were not read in {limits.unread_ms} ms"
+        elif now_ms - self._stuck_since_ms >= (unread_ms := self.output.unread_ms(limits.unread_ms)):
+            text = f"{self._written_bytes - taken} bytes of replies were not read in {unread_ms} ms"
+            if unread_ms < limits.unread_ms:
+                text += ", and other clients are waiting for broker.memory_budget_bytes"
             self._close_with_warning(BrokerUnavailable(text), "unread")
 
     def _close_with_warning(self, error: TqError, reason: str) -> None:

@@ -55,6 +55,7 @@ class TcpServer:
         """Upper bound on the bytes in partial frames; see `on_partial_frame`."""
         self._recount_bytes = admission.limits.bytes_unfinished_total_max
         self._admission = admission
+        service.output.add_gauge(lambda: self.unread_bytes)
         self._warning_count = 0
         self._connections: set[TcpConnection] = set()
         self._awaiting_hello: dict[TcpConnection, int] = {}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from asyncio import AbstractEventLoop
 from collections.abc import Callable
 from functools import partial
 
@@ -27,6 +28,7 @@ class KvHandlers(Component):
 
     def __init__(
         self,
+        loop: AbstractEventLoop,
         store: Store,
         reads: ReadBatcher,
         machine: Machine,
@@ -37,7 +39,7 @@ class KvHandlers(Component):
         self._store = store
         self._reads = reads
         self._proposer = proposer
-        self._watches = KeyWatches()
+        self._watches = KeyWatches(loop)
         self.collect = Collector(store, reads, machine, proposer, now_ms).collect
 
     def handlers(self) -> HandlerTable:
@@ -60,8 +62,10 @@ class KvHandlers(Component):
             peer.dismiss(stepped_down_error())
 
     def sweep(self) -> None:
-        self._watches.report_stale()
         self.collect()
+
+    def stop(self) -> None:
+        self._watches.stop()
 
     def disconnected(self, peer: Peer) -> None:
         self._watches.release(peer)

@@ -1,15 +1,19 @@
 """Pushes changes of the key-value store to the connections that watch them.
 
 A change is pushed when it is applied or not at all, so it precedes any read reply that includes it. If the
-value is large or the watcher is slow, the key is reported as stale instead and the watcher reads it again.
-A slow watcher therefore costs at most its set of keys.
+value is large, the watcher is slow, or the output budget or the entry's slice of work is used up, the key is
+reported as stale instead and the watcher reads it again. A slow watcher therefore costs at most its set of
+keys.
 """
 
 from __future__ import annotations
 
+from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Iterable, Sequence
 from itertools import islice
 
+from tq.broker.admission.message_size import message_bytes
+from tq.broker.admission.output_budget import take_room
 from tq.broker.backend import Peer, is_behind
 from tq.broker.engine.subscriptions import Subscriptions
 from tq.limits import KV_ITEMS_MAX
@@ -19,17 +23,21 @@ CONNECTION_KEYS_MAX = 100_000
 BROKER_KEYS_MAX = 250_000
 PUSHED_VALUE_BYTES_MAX = 64 * 1024
 """A larger value is read by its watchers, within the reply budget."""
-ENTRY_BYTES_MAX = 16 * 1024 * 1024
-"""Value bytes pushed for one entry, over all watchers."""
+SLICE_NOTICES = 10_000
+"""Pairs of a watcher and a change that are handled at once."""
+POLL_SECONDS = 0.01
 
 
 class KeyWatches:
     """`skipped` counts the changes that were replaced by a stale notice."""
 
-    def __init__(self) -> None:
+    def __init__(self, loop: AbstractEventLoop) -> None:
         self.keys = Subscriptions("watched keys", peer_max=CONNECTION_KEYS_MAX, total_max=BROKER_KEYS_MAX)
         self.skipped = 0
+        self._loop = loop
         self._stale: dict[Peer, dict[str, None]] = {}
+        self._stale_for_all: dict[str, None] = {}
+        self._timer: TimerHandle | None = None
 
     def remove(self, peer: Peer, keys: Iterable[str]) -> None:
         self.keys.remove(peer, keys)
@@ -44,24 +52,60 @@ class KeyWatches:
     def notify(self, changes: Sequence[KvChange]) -> None:
         """Push the changes of an applied entry."""
         due: dict[Peer, list[KvChange]] = {}
-        bytes_left = ENTRY_BYTES_MAX
+        notices_left = SLICE_NOTICES
         for change in changes:
-            size = len(change.value or b"")
-            for peer in self.keys.peers_of(change.key):
-                if size > min(PUSHED_VALUE_BYTES_MAX, bytes_left) or is_behind(peer):
-                    self._stale.setdefault(peer, {})[change.key] = None
-                    self.skipped += 1
-                else:
-                    due.setdefault(peer, []).append(change)
-                    bytes_left -= size
+            peers = self.keys.peers_of(change.key)
+            if peers and (notices_left <= 0 or len(change.value or b"") > PUSHED_VALUE_BYTES_MAX):
+                self._stale_for_all[change.key] = None
+                self.skipped += len(peers)
+                continue
+            notices_left -= len(peers)
+            for peer in peers:
+                due.setdefault(peer, []).append(change)
         for peer, own in due.items():
             for start in range(0, len(own), KV_ITEMS_MAX):
-                peer.push(KvChanged(tuple(own[start : start + KV_ITEMS_MAX])))
-        self.report_stale()
+                push = KvChanged(tuple(own[start : start + KV_ITEMS_MAX]))
+                if not _try_push(peer, push):
+                    self._stale.setdefault(peer, {}).update({change.key: None for change in push.changes})
+                    self.skipped += len(push.changes)
+        if self._timer is None:
+            self._report_stale()
 
-    def report_stale(self) -> None:
-        """Tell the watchers that have caught up which keys to read again."""
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _report_stale(self) -> None:
+        """Tell a slice of the watchers that have caught up which keys to read again."""
+        self._mark_stale()
+        notices_left = SLICE_NOTICES
         for peer in [each for each in self._stale if not is_behind(each)]:
-            keys = iter(self._stale.pop(peer))
-            while chunk := tuple(islice(keys, KV_ITEMS_MAX)):
-                peer.push(KvChanged((), chunk))
+            if notices_left <= 0:
+                break
+            stale = self._stale.pop(peer)
+            keys = tuple(islice(stale, KV_ITEMS_MAX))
+            notices_left -= len(keys)
+            if keys and _try_push(peer, KvChanged((), keys)):
+                for key in keys:
+                    del stale[key]
+            if stale:
+                self._stale[peer] = stale
+        has_more = self._stale or self._stale_for_all
+        self._timer = self._loop.call_later(POLL_SECONDS, self._report_stale) if has_more else None
+
+    def _mark_stale(self) -> None:
+        notices_left = SLICE_NOTICES
+        for key in list(islice(self._stale_for_all, SLICE_NOTICES)):
+            if notices_left <= 0:
+                return
+            del self._stale_for_all[key]
+            for peer in self.keys.peers_of(key):
+                self._stale.setdefault(peer, {})[key] = None
+                notices_left -= 1
+
+
+def _try_push(peer: Peer, push: KvChanged) -> bool:
+    if is_behind(peer) or not take_room(peer, message_bytes(push)):
+        return False
+    peer.push(push)
+    return True

@@ -25,7 +25,7 @@ from tq.broker.sessions.waiters import WaitCallback, Waiters
 from tq.broker.storage.store import Store
 from tq.errors import TaskNotFound, TqError
 from tq.ids import to_text
-from tq.messages import GetTask, GroupDeadLetters, ListTasks, Reply, TaskEnded, TaskPage, Watch, Watching
+from tq.messages import GetTask, GroupDeadLetters, ListTasks, Reply, TaskPage, Watch, Watching
 from tq.task import COMPLETED, TaskView
 
 
@@ -116,6 +116,7 @@ class TaskReader(Component):
     # ------------------------------------------------------------ watching
 
     def watch(self, peer: Peer, request: Watch, on_reply: ReplyCallback) -> None:
+        self._finished_sender.open(peer)
         tasks = self._state.live_tasks
         not_live = []
         for task_id in request.task_ids:
@@ -166,7 +167,7 @@ class TaskReader(Component):
             for peer in peers:
                 pushes.setdefault(peer, []).append(view)
         for peer, found in pushes.items():
-            peer.push(TaskEnded(tuple(found)))
+            self._finished_sender.send(peer, found)
 
     def _read_ended(self, task_ids: list[bytes]) -> list[tuple[bytes, TaskView | None]]:
         return [(task_id, self._views.ended(task_id, whole=False)) for task_id in task_ids]

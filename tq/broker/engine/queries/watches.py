@@ -1,7 +1,8 @@
 """Serves clients that wait for results: `GetTask` long polls, and `Watch` of already finished tasks.
 
 Watched results can total gigabytes, so they are read and sent in chunks. The reply carries the first chunk
-and all unknown ids. The rest follows as pushes, one at a time per peer, subject to backpressure.
+and all unknown ids. The rest follows as pushes, one at a time per peer, subject to backpressure and the
+output budget. A result that has to wait is not kept in memory, but read again.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
+from tq.broker.admission.message_size import message_bytes
+from tq.broker.admission.output_budget import SMALL_BYTES, Release, output_of, take_room
 from tq.broker.backend import Peer, ReplyCallback, is_behind
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error
 from tq.broker.engine.queries.pagination import variable_size
@@ -130,9 +133,21 @@ class FinishedTaskSender:
         # Unsent task ids per peer, in order. A missing entry means that the peer has disconnected.
         self._unsent: dict[Peer, dict[bytes, None]] = {}
 
+    def open(self, peer: Peer) -> None:
+        """Call this for every Watch, before the other methods."""
+        self._unsent.setdefault(peer, {})
+
+    def send(self, peer: Peer, views: Sequence[TaskView]) -> None:
+        """Push tasks that have just finished, now or later."""
+        push = TaskEnded(tuple(views))
+        size = message_bytes(push)
+        if (size <= SMALL_BYTES or not is_behind(peer)) and take_room(peer, size):
+            peer.push(push)
+        else:
+            self._enqueue(peer, {view.task_id: None for view in views})
+
     def reply_to_watch(self, peer: Peer, task_ids: Sequence[bytes], on_reply: ReplyCallback) -> None:
         """task_ids: the watched ids that are not live."""
-        self._unsent.setdefault(peer, {})
 
         def found(result: _FirstChunk | Exception) -> None:
             if isinstance(result, Exception):
@@ -168,10 +183,18 @@ class FinishedTaskSender:
         if is_behind(peer):
             self._loop.call_later(poll_s, self._send_next, peer, min(2 * poll_s, POLL_SECONDS_MAX))
             return
-        task_ids = list(islice(unsent, CHUNK_TASKS))
-        self._reads.call(lambda: self._read_chunk(task_ids), partial(self._push_chunk, peer), peer)
+        self._read_next(peer)
 
-    def _push_chunk(self, peer: Peer, result: dict[bytes, TaskView | None] | Exception) -> None:
+    def _read_next(self, peer: Peer, release: Release | None = None) -> None:
+        """release: frees the room that the output budget has reserved for the chunk."""
+        task_ids = list(islice(self._unsent.get(peer, ()), CHUNK_TASKS))
+        self._reads.call(lambda: self._read_chunk(task_ids), partial(self._push_chunk, peer, release), peer)
+
+    def _push_chunk(
+        self, peer: Peer, release: Release | None, result: dict[bytes, TaskView | None] | Exception
+    ) -> None:
+        if release is not None:
+            release()
         unsent = self._unsent.get(peer)
         if unsent is None or isinstance(result, BrokerUnavailable):
             return  # the peer disconnected, or the broker is stopping
@@ -179,15 +202,24 @@ class FinishedTaskSender:
             unsent.clear()
             peer.dismiss(as_error(result))
             return
+        push = TaskEnded(tuple(view for view in result.values() if view is not None))
+        output = output_of(peer)
+        if release is None and output is not None and not output.take(size := message_bytes(push)):
+            start = partial(self._read_next, peer)
+            output.wait(peer, size, start, lambda _: self._send_later(peer))
+            return
         for task_id in result:
             unsent.pop(task_id, None)
         # Tasks deleted since the reply are skipped.
         self._unknown(peer, [task_id for task_id, view in result.items() if view is None])
-        if ended := tuple(view for view in result.values() if view is not None):
-            peer.push(TaskEnded(ended))
+        if push.tasks:
+            peer.push(push)
         if unsent:
             # Only when non-empty: `_enqueue` takes an empty map to mean that no send is scheduled.
             self._loop.call_soon(self._send_next, peer)
+
+    def _send_later(self, peer: Peer) -> None:
+        self._loop.call_later(POLL_SECONDS_MAX, self._send_next, peer)
 
     def _unknown(self, peer: Peer, missing: Sequence[bytes]) -> list[bytes]:
         """Return the ids that no task has. A task that was retried during the read is watched instead."""

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import grpc
 
+from tq.broker.admission.output_budget import OutputBudget
 from tq.broker.api.grpc.runtime.interfaces import Metadata, Runtime, Status, Stream
 from tq.broker.api.grpc.runtime.response_limit import LARGE_BYTES
 from tq.broker.service import Caller
@@ -60,6 +61,7 @@ class Host(Protocol):
     """What a call needs from its server."""
 
     runtime: Runtime
+    output: OutputBudget
 
     def now_s(self) -> float:
         """Wall time."""
@@ -89,7 +91,8 @@ class CallEnded(Exception):
 class Call:
     """A handler's context. Use it only on the event loop.
 
-    `caller` and `headers` are set for authenticated methods with a single request.
+    `caller` and `headers` are set for authenticated methods with a single request. `unread_bytes` is the
+    size of the message that is being sent, and `writes` counts the streamed ones.
     """
 
     def __init__(self, stream: Stream, handler: Handler | None, host: Host) -> None:
@@ -108,7 +111,7 @@ class Call:
         self._is_closed = False
         self._is_watched = False
         self._is_sent = False
-        self._writes = 0
+        self.writes = self.unread_bytes = 0
 
     def begin(self) -> None:
         """Serve it; never raises."""
@@ -189,13 +192,15 @@ class Call:
         if self._is_ended or self._is_closed:
             raise CallEnded
         waiter: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._count_unread(data)
         self._open_stream().send(data, _resolver(waiter), more_follows=more_follows)
         self._host.runtime.poll()
-        self._writes += 1
-        if waiter.done() and (self._writes % WRITES_PER_TURN == 0 or len(data) > LARGE_BYTES):
+        self.writes += 1
+        if waiter.done() and (self.writes % WRITES_PER_TURN == 0 or len(data) > LARGE_BYTES):
             await asyncio.sleep(0)
         if not await waiter:
             raise CallEnded
+        self.unread_bytes = 0
 
     def respond(self, data: bytes) -> None:
         """Send a unary response with status OK. Ignored if the call has ended."""
@@ -205,12 +210,17 @@ class Call:
         if refusal is not None:
             self._host.refuse(self, refusal)
         else:
+            self._count_unread(data)
             self._finish(data, _OK)
 
     def end(self, code: grpc.StatusCode, details: str, trailing: Metadata = ()) -> None:
         """End the call with this status. Ignored if it has ended."""
         if not self._is_ended:
             self._finish(None, Status(code, details, trailing))
+
+    def _count_unread(self, data: bytes) -> None:
+        self.unread_bytes = len(data)
+        self._host.output.charge(len(data))
 
     def _finish(self, data: bytes | None, status: Status) -> None:
         self._is_ended = True

@@ -1,0 +1,214 @@
+"""One account for the output that is buffered for clients, over all connections and APIs.
+
+- Servers report their buffers and `charge` what they write. Written bytes are not subtracted as clients read
+  them: the buffers are counted again when the estimate reaches a limit.
+- Producers ask before they encode: `take` answers at once, and `wait` queues them.
+- Large messages leave a quarter of the account to smaller ones and to task deliveries.
+- One loop iteration produces about SLICE_BYTES, so that a fan-out cannot delay heartbeats.
+- While the account is congested, the servers stop reading from clients that have unread output, and soon
+  disconnect those that read none of it.
+"""
+
+from __future__ import annotations
+
+from asyncio import Handle, get_running_loop
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from typing import NamedTuple, TypeAlias
+
+from tq.broker.backend import Peer, holds_up_reads
+from tq.errors import BrokerUnavailable, TqError
+
+SMALL_BYTES = 4 * 1024
+"""Messages up to this size never wait for the account. Each connection may buffer this much."""
+LARGE_BYTES = 256 * 1024
+SLICE_BYTES = 4 * 1024 * 1024
+"""About 10 ms of encoding and writing."""
+SLICE_STARTS = 200
+"""Waiting producers that are started per loop iteration."""
+POLL_S = 0.01
+RECOUNT_S = 0.005
+"""Counting visits every connection, so a count is reused for this long unless much has been charged since."""
+CONGESTION_S = 1.0
+"""The account is congested for this long after something did not fit."""
+CONGESTED_UNREAD_MS = 5_000
+"""Replaces `Limits.unread_ms` during congestion."""
+WAIT_S_MAX = 20.0
+"""Below the clients' and the REST server's 30 s timeout."""
+WAITING_MAX = 50_000
+RETRY_MS = 1_000
+
+Release: TypeAlias = Callable[[], None]
+
+
+class _Waiter(NamedTuple):
+    size: int
+    deadline: float
+    start: Callable[[Release], None]
+    fail: Callable[[TqError], None]
+
+
+class OutputBudget:
+    """Use it only from the event loop."""
+
+    def __init__(self, bytes_max: int, *, wait_s_max: float = WAIT_S_MAX) -> None:
+        self.bytes_max = bytes_max
+        self.wait_s_max = wait_s_max
+        self._gauges: list[Callable[[], int]] = []
+        self._counted_bytes = self._charged_bytes = self._reserved_bytes = self._slice_bytes = 0
+        self._counted_s = self._refused_s = -inf
+        # In round-robin order. A peer's large messages have their own queue, so that the others can pass.
+        self._waiting: dict[tuple[Peer, bool], deque[_Waiter]] = {}
+        self._waiting_count = 0
+        self._is_large_blocked = False
+        self._resumption: Handle | None = None
+
+    def add_gauge(self, unread_bytes: Callable[[], int]) -> None:
+        """Add a function that returns the bytes in a server's buffers."""
+        self._gauges.append(unread_bytes)
+
+    def charge(self, size: int) -> None:
+        """Count bytes that were added to a buffer."""
+        self._charged_bytes += size
+
+    def spend(self, size: int) -> None:
+        """Count bytes that were built towards this loop iteration's slice."""
+        if size and not self._slice_bytes:
+            get_running_loop().call_soon(self._end_slice)
+        self._slice_bytes += size
+
+    @property
+    def is_slice_spent(self) -> bool:
+        return self._slice_bytes >= SLICE_BYTES
+
+    @property
+    def is_full(self) -> bool:
+        return not self._fits(0)
+
+    @property
+    def is_congested(self) -> bool:
+        return self.is_full or get_running_loop().time() < self._refused_s + CONGESTION_S
+
+    def unread_ms(self, usual_ms: int) -> int:
+        """How long a client may leave its output unread."""
+        return min(usual_ms, CONGESTED_UNREAD_MS) if self.is_congested else usual_ms
+
+    def take(self, size: int) -> bool:
+        """Count a message that is about to be sent, or return False if it must wait."""
+        if size > SMALL_BYTES and (self.is_slice_spent or not self._may_send(size)):
+            return False
+        self._charged_bytes += size
+        self.spend(size)
+        return True
+
+    def wait(
+        self, peer: Peer, size: int, start: Callable[[Release], None], fail: Callable[[TqError], None]
+    ) -> None:
+        """Later call `start`, once `size` bytes fit and the peer is reading, or else `fail`.
+
+        The bytes stay reserved until `start` calls its argument.
+        """
+        if self._waiting_count >= WAITING_MAX:
+            fail(exhausted_error())
+            return
+        loop = get_running_loop()
+        waiter = _Waiter(size, loop.time() + self.wait_s_max, start, fail)
+        self._waiting.setdefault((peer, size > LARGE_BYTES), deque()).append(waiter)
+        self._waiting_count += 1
+        if self._resumption is None:
+            self._resumption = loop.call_soon(self._resume)
+
+    def drop(self, peer: Peer) -> None:
+        """Fail the waiters of a peer that has disconnected."""
+        for is_large in (False, True):
+            for waiter in self._waiting.pop((peer, is_large), ()):
+                self._waiting_count -= 1
+                waiter.fail(BrokerUnavailable("the client disconnected"))
+
+    def _may_send(self, size: int) -> bool:
+        """Large messages keep their order, or a stream of shorter ones could starve the longest."""
+        return not (size > LARGE_BYTES and self._is_large_blocked) and self._fits(size)
+
+    def _fits(self, size: int) -> bool:
+        limit = self.bytes_max * 3 // 4 if size > LARGE_BYTES else self.bytes_max
+        # However large a message is, it fits once the account is half empty.
+        room = limit - min(size, limit // 2) - self._reserved_bytes
+        if self._counted_bytes + self._charged_bytes <= room:
+            return True
+        now_s = get_running_loop().time()
+        if self._charged_bytes > self.bytes_max // 8 or now_s >= self._counted_s + RECOUNT_S:
+            self._counted_bytes = sum(gauge() for gauge in self._gauges)
+            self._charged_bytes, self._counted_s = 0, now_s
+            if self._counted_bytes <= room:
+                return True
+        self._refused_s = now_s
+        return False
+
+    def _end_slice(self) -> None:
+        self._slice_bytes = 0
+
+    def _release(self, size: int) -> None:
+        self._reserved_bytes -= size
+        self._charged_bytes += size
+
+    def _resume(self) -> None:
+        """Start one slice of waiters. New requests get a slice of their own, so neither starves the other."""
+        self._is_large_blocked, self._slice_bytes = False, 0
+        turns, starts = deque(self._waiting), 0
+        while turns and starts < SLICE_STARTS and not self.is_slice_spent:
+            key = turns.popleft()
+            if self._start_first(key):
+                starts += 1
+                turns.append(key)
+        self._slice_bytes = 0
+        loop = get_running_loop()
+        if not self._waiting:
+            self._resumption, self._is_large_blocked = None, False
+        elif turns:
+            self._resumption = loop.call_soon(self._resume)
+        else:
+            self._resumption = loop.call_later(POLL_S, self._resume)
+
+    def _start_first(self, key: tuple[Peer, bool]) -> bool:
+        """Start or fail the first waiter of a queue. Return False if it must go on waiting."""
+        queue = self._waiting.get(key)
+        if queue is None:
+            return False
+        (peer, is_large), waiter = key, queue[0]
+        is_overdue = get_running_loop().time() >= waiter.deadline
+        if not is_overdue and holds_up_reads(peer):
+            return False
+        if not is_overdue and waiter.size > SMALL_BYTES and not self._may_send(waiter.size):
+            self._is_large_blocked |= is_large
+            return False
+        self._waiting.pop(key).popleft()
+        self._waiting_count -= 1
+        if queue:
+            self._waiting[key] = queue
+        if is_overdue:
+            waiter.fail(exhausted_error())
+        else:
+            self._reserved_bytes += waiter.size
+            self.spend(waiter.size)
+            waiter.start(partial(self._release, waiter.size))
+        return True
+
+
+def output_of(peer: Peer) -> OutputBudget | None:
+    """Return the account that a peer's pushes count against, or None if it buffers none."""
+    return getattr(peer, "output", None)
+
+
+def take_room(peer: Peer, size: int) -> bool:
+    """Count a push that is about to be sent, or return False if it must wait for the account."""
+    output = output_of(peer)
+    return output is None or output.take(size)
+
+
+def exhausted_error() -> BrokerUnavailable:
+    return BrokerUnavailable(
+        "too much output is waiting to be read by clients; try again or raise broker.memory_budget_bytes",
+        retry_after_ms=RETRY_MS,
+    )
