@@ -39,7 +39,7 @@ def plan(broker):
     schedule = broker.machine.schedules.records["s"]
     due_ms = next_due_ms(schedule)
     broker.now_ms = max(broker.now_ms, due_ms)
-    return plan_runs(schedule, due_ms, broker.now_ms)
+    return plan_runs(schedule, due_ms, broker.now_ms, room=1_000_000)
 
 
 def due_times(broker):

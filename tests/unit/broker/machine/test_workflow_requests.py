@@ -5,11 +5,10 @@ from random import Random
 import pytest
 
 from tests.unit.broker.machine.scenario import spec, task_id
-from tests.unit.broker.machine.workflows import Workflows
+from tests.unit.broker.machine.workflows import Workflows, command_of
 from tq.broker.engine.workflows.handlers import check_part
 from tq.broker.machine.commands import (
     AddSignal,
-    AddWorkflowPart,
     CancelTask,
     ChangeTask,
     DeleteTasks,
@@ -84,7 +83,7 @@ class Requests:
                     SubmitWorkflow(nodes[0].task.task_id, part, offset, len(nodes), caller)
                 )
         request = self.pending_parts.pop(0)
-        return Tick() if check_part(request) else AddWorkflowPart(*request)
+        return Tick() if check_part(request) else command_of(request)
 
     def settle(self):
         cause = self.random.choice((Cause.DONE, Cause.DONE, Cause.FATAL, Cause.SNOOZED, Cause.CRASH))

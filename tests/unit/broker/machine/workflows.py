@@ -33,8 +33,12 @@ def group(number, *members, **fields):
     return Tree(GROUP, members, task_id=task_id(number), **fields)
 
 
+def command_of(request):
+    return AddWorkflowPart(*(getattr(request, name) for name in AddWorkflowPart._fields))
+
+
 def parts(root, caller=None):
-    return [AddWorkflowPart(*part) for part in plan(root, lambda: b"", caller)]
+    return [command_of(part) for part in plan(root, lambda: b"", caller)]
 
 
 class Workflows(Scenario):
