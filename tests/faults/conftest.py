@@ -1,0 +1,6 @@
+import pytest
+
+
+@pytest.fixture
+def loop_kind():
+    return "asyncio"
