@@ -35,10 +35,10 @@ FAST_TIERS := tests/integration tests/unit tests/static
 # Coverage slows tests two to four times, and the gates do not need these. Longest first.
 WITHOUT_COVERAGE := tests/system/e2e tests/faults/cluster $(BROWSER_TESTS) tests/system/broker/replication \
   tests/system/broker/api/rest tests/system/test_demo.py tests/system/proxies tests/system/deploy \
-  $(addprefix tests/faults/,rustq crash workflows storage sim) tests/system/broker/machine \
+  $(addprefix tests/faults/,rustq crash workflows storage sim) \
   tests/unit/sim tests/integration/scenarios $(addprefix $(API_TESTS)/rest/test_rest_,errors.py limits.py access.py) \
   tests/integration/broker/auth/test_matrix.py tests/integration/worker/test_periodic.py \
-  tests/unit/broker/replication/test_catch_up.py tests/unit/protocol/test_properties.py \
+  tests/unit/broker/replication/test_catch_up.py \
   $(addprefix tests/unit/broker/machine/test_workflow_,model.py requests.py) tests/static
 WITH_COVERAGE := tests/system tests/faults tests/integration tests/unit $(addprefix --ignore=,$(WITHOUT_COVERAGE))
 CHECKS := types style layers generated docs
