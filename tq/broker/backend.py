@@ -49,6 +49,18 @@ def holds_up_reads(peer: object) -> bool:
     return bool(getattr(peer, "holds_up_reads", False))
 
 
+class ReadProgress(NamedTuple):
+    """The bytes that a peer has received, and those that still wait in the broker or its kernel."""
+
+    received: int
+    waiting: int
+
+
+def read_progress(peer: Peer) -> ReadProgress | None:
+    """Return None if it is unknown. This costs a system call, so ask only when output has to wait."""
+    return getattr(peer, "read_progress", None)
+
+
 def moving_bytes(peer: Peer) -> int:
     """A counter that changes while a large transfer progresses; 0 if there is none or it is unknown."""
     return int(getattr(peer, "moving_bytes", 0))

@@ -79,6 +79,18 @@ async def test_large_messages_reach_every_subscriber_in_order(broker):
     await each(subscribers, check)
 
 
+async def test_subscribers_that_do_not_read_cost_the_others_no_message(broker):
+    for _ in range(100):
+        (await broker.dial(m.Subscribe(("mixed",)))).stop_reading()
+    reader, publisher = await broker.dial(m.Subscribe(("mixed",))), await broker.dial()
+
+    for number in range(12):
+        payload = bytes([number]) * MIB
+        published = publisher.send(m.Publish("mixed", payload))
+        assert (await reader.next_push()).payload == payload
+        assert isinstance(await publisher.reply_to(published), m.Published)
+
+
 async def test_a_large_result_reaches_every_watcher(broker):
     task = spec(queue="watched")
     worker = await broker.dial(m.Submit((task,)), register("watched"))

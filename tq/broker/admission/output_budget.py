@@ -3,7 +3,8 @@
 - Servers report their buffers and `charge` what they write. Written bytes are not subtracted as clients read
   them: the buffers are counted again when the estimate reaches a limit.
 - Producers ask before they encode: `take` answers at once, and `wait` queues them.
-- Large messages leave a quarter of the account to smaller ones and to task deliveries.
+- Large messages may fill 3/4 of the account, or 7/8 for a peer that has read everything so far. Clients that
+  do not read therefore hold up neither those that do, nor smaller messages and task deliveries.
 - One loop iteration produces about SLICE_BYTES, so that a fan-out cannot delay heartbeats.
 - While the account is congested, the servers stop reading from clients that have unread output, and soon
   disconnect those that read none of it.
@@ -18,7 +19,7 @@ from functools import partial
 from math import inf
 from typing import NamedTuple, TypeAlias
 
-from tq.broker.backend import Peer, holds_up_reads
+from tq.broker.backend import Peer, holds_up_reads, read_progress
 from tq.errors import BrokerUnavailable, TqError
 
 SMALL_BYTES = 4 * 1024
@@ -85,7 +86,7 @@ class OutputBudget:
 
     @property
     def is_full(self) -> bool:
-        return not self._fits(0)
+        return not self._fits(0, self.bytes_max)
 
     @property
     def is_congested(self) -> bool:
@@ -95,9 +96,9 @@ class OutputBudget:
         """How long a client may leave its output unread."""
         return min(usual_ms, CONGESTED_UNREAD_MS) if self.is_congested else usual_ms
 
-    def take(self, size: int) -> bool:
+    def take(self, size: int, peer: Peer | None = None) -> bool:
         """Count a message that is about to be sent, or return False if it must wait."""
-        if size > SMALL_BYTES and (self.is_slice_spent or not self._may_send(size)):
+        if size > SMALL_BYTES and (self.is_slice_spent or not self._may_send(size, peer)):
             return False
         self._charged_bytes += size
         self.spend(size)
@@ -127,12 +128,16 @@ class OutputBudget:
                 self._waiting_count -= 1
                 waiter.fail(BrokerUnavailable("the client disconnected"))
 
-    def _may_send(self, size: int) -> bool:
-        """Large messages keep their order, or a stream of shorter ones could starve the longest."""
-        return not (size > LARGE_BYTES and self._is_large_blocked) and self._fits(size)
+    def _may_send(self, size: int, peer: Peer | None) -> bool:
+        if size <= LARGE_BYTES:
+            return self._fits(size, self.bytes_max)
+        # Large messages keep their order, or a stream of shorter ones could starve the longest.
+        if not self._is_large_blocked and self._fits(size, self.bytes_max * 3 // 4):
+            return True
+        progress = read_progress(peer) if peer and self._fits(size, self.bytes_max * 7 // 8) else None
+        return progress is not None and progress.waiting <= SMALL_BYTES
 
-    def _fits(self, size: int) -> bool:
-        limit = self.bytes_max * 3 // 4 if size > LARGE_BYTES else self.bytes_max
+    def _fits(self, size: int, limit: int) -> bool:
         # However large a message is, it fits once the account is half empty.
         room = limit - min(size, limit // 2) - self._reserved_bytes
         if self._counted_bytes + self._charged_bytes <= room:
@@ -180,7 +185,7 @@ class OutputBudget:
         is_overdue = get_running_loop().time() >= waiter.deadline
         if not is_overdue and holds_up_reads(peer):
             return False
-        if not is_overdue and waiter.size > SMALL_BYTES and not self._may_send(waiter.size):
+        if not is_overdue and waiter.size > SMALL_BYTES and not self._may_send(waiter.size, peer):
             self._is_large_blocked |= is_large
             return False
         self._waiting.pop(key).popleft()
@@ -204,7 +209,7 @@ def output_of(peer: Peer) -> OutputBudget | None:
 def take_room(peer: Peer, size: int) -> bool:
     """Count a push that is about to be sent, or return False if it must wait for the account."""
     output = output_of(peer)
-    return output is None or output.take(size)
+    return output is None or output.take(size, peer)
 
 
 def exhausted_error() -> BrokerUnavailable:

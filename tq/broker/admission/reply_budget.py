@@ -64,7 +64,7 @@ class ReplyBudget:
 
     def _on_read(self, peer: Peer, request: Request, on_reply: ReplyCallback, reply: Reply | TqError) -> None:
         size = 0 if isinstance(reply, TqError) else message_bytes(reply)
-        if self._output.take(size):
+        if self._output.take(size, peer):
             on_reply(reply)
         else:
             self._output.spend(size)

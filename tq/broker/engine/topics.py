@@ -3,6 +3,8 @@
 Messages are offered to their subscribers in the order of publication, a slice per loop iteration, and the
 publisher's reply follows the last offer. A subscriber that is behind, or for which the output budget has no
 room, gets the message from its backlog later. All backlogs share one copy of it.
+
+A full backlog drops messages. If the budget delays a subscriber that keeps reading, publishers wait instead.
 """
 
 from __future__ import annotations
@@ -11,8 +13,8 @@ from asyncio import AbstractEventLoop, Handle, TimerHandle
 from collections import deque
 from math import inf
 
-from tq.broker.admission.output_budget import CONGESTED_UNREAD_MS, take_room
-from tq.broker.backend import HandlerTable, Peer, ReplyCallback, is_behind
+from tq.broker.admission.output_budget import CONGESTED_UNREAD_MS, output_of, take_room
+from tq.broker.backend import HandlerTable, Peer, ReplyCallback, is_behind, read_progress
 from tq.broker.engine.component import Component
 from tq.broker.engine.subscriptions import Subscriptions
 from tq.broker.sessions.registry import stepped_down_error
@@ -50,12 +52,21 @@ class _Publication:
 
 
 class _Backlog:
-    """paced_s: when the output budget, and not the subscriber, last held it up."""
+    """reading_s: when the subscriber was last seen reading while the output budget held it up."""
 
     def __init__(self) -> None:
         self.publications: deque[_Publication] = deque()
         self.size = 0
-        self.paced_s = -inf
+        self.reading_s = -inf
+        self._received_bytes = -1
+
+    def observe(self, peer: Peer, now_s: float) -> None:
+        output = output_of(peer)
+        if output is None or not (output.is_slice_spent or output.is_congested):
+            return
+        progress = read_progress(peer)
+        if progress is not None and (not progress.waiting or progress.received != self._received_bytes):
+            self.reading_s, self._received_bytes = now_s, progress.received
 
 
 class Topics(Component):
@@ -162,13 +173,11 @@ class Topics(Component):
         """Push, hold or drop a message. Return False to offer it again after the next drain."""
         backlog, size = self._backlogs.get(peer), publication.size
         if backlog is None:
-            is_reading = not is_behind(peer)
-            if is_reading and take_room(peer, size):
+            if not is_behind(peer) and take_room(peer, size):
                 publication.receivers += 1
                 self._push(peer, publication)
                 return True
             backlog = _Backlog()
-            backlog.paced_s = self._loop.time() if is_reading else -inf
         added = REFERENCE_BYTES + (0 if publication.holders else size)
         if backlog.size + size <= SUBSCRIBER_BYTES_MAX and self._held_bytes + added <= BROKER_BYTES_MAX:
             self._backlogs[peer] = backlog
@@ -177,13 +186,18 @@ class Topics(Component):
             self._held_bytes += added
             publication.holders += 1
             publication.receivers += 1
-        elif is_behind(peer) and self._loop.time() > backlog.paced_s + CONGESTED_UNREAD_MS / 1000:
-            self.dropped += 1
-        else:
             self._drain_soon()
-            return False
-        self._drain_soon()
-        return True
+            return True
+        if backlog.publications:
+            backlog.observe(peer, self._loop.time())
+            should_wait = self._loop.time() < backlog.reading_s + CONGESTED_UNREAD_MS / 1000
+        else:
+            should_wait = not is_behind(peer)  # the other backlogs have taken all the space
+        if should_wait:
+            self._drain_soon()
+        else:
+            self.dropped += 1
+        return not should_wait
 
     # ------------------------------------------------------------ backlogs
 
@@ -207,13 +221,14 @@ class Topics(Component):
         backlog, pushes = self._backlogs[peer], 0
         while backlog.publications and pushes < limit and not is_behind(peer):
             if not take_room(peer, backlog.publications[0].size):
-                backlog.paced_s = self._loop.time()
                 break
             publication = backlog.publications.popleft()
             backlog.size -= publication.size
             self._release(publication)
             self._push(peer, publication)
             pushes += 1
+        if backlog.publications:
+            backlog.observe(peer, self._loop.time())
         if pushes and self._backlogs.pop(peer).publications:
             self._backlogs[peer] = backlog
         return pushes

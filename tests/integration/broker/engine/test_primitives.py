@@ -6,11 +6,13 @@ import pytest
 
 from tests.integration.broker.engine.harness import FakePeer, running_engine
 from tests.support.samples import SAMPLES
+from tests.support.waiting import async_wait_until
 from tq.broker.engine import topics
 from tq.broker.engine.backend import EngineSettings
+from tq.broker.engine.kv.watches import SLICE_NOTICES
 from tq.broker.engine.subscriptions import Subscriptions
 from tq.broker.tables import KV_TABLE
-from tq.errors import BadRequest, NotLeader, RateLimited, Unsupported
+from tq.errors import BadRequest, BrokerUnavailable, NotLeader, RateLimited, Unsupported
 from tq.messages import KvChanged, KvDelete, KvGet, KvPut, KvUnwatch, KvWatch, Publish, Subscribe, Unsubscribe
 
 
@@ -82,6 +84,52 @@ async def test_slow_subscriber_has_a_bounded_buffer_and_delays_no_other(engine):
     assert [push.payload for push in fast.pushes] == payloads
     assert [(await slow.next()).payload for _ in range(4)] == payloads[:4]
     assert (samples(engine).delivered_messages, samples(engine).dropped_messages) == (10, 2)
+
+
+async def subscribed(engine, request, count):
+    peers = [FakePeer() for _ in range(count)]
+    for peer in peers:
+        await engine.call(request, peer)
+    return peers
+
+
+async def test_a_burst_of_messages_is_sent_in_slices_and_in_order(engine):
+    peers = await subscribed(engine, Subscribe(("t",)), 300)
+    payloads = [bytes([number]) for number in range(20)]
+
+    replies = [engine.begin(Publish("t", payload)) for payload in payloads]
+
+    assert sum(len(peer.pushes) for peer in peers) == topics.SLICE_PUSHES
+    assert {reply.receivers for reply in await asyncio.gather(*replies)} == {len(peers)}
+    assert all([push.payload for push in peer.pushes] == payloads for peer in peers)
+
+
+async def test_messages_that_wait_for_their_turn_are_limited_and_refused_as_retryable(engine):
+    await subscribed(engine, Subscribe(("t",)), topics.SLICE_PUSHES + 1)
+    publish = Publish("t", bytes(topics.PENDING_BYTES_MAX // 8))
+    replies = [engine.begin(publish) for _ in range(8)]
+
+    engine.backend.on_leadership_change(False)
+
+    started, *waiting, excess = await asyncio.gather(*replies, return_exceptions=True)
+    assert (started.receivers, samples(engine).dropped_messages) == (topics.SLICE_PUSHES, 1)
+    assert {type(error) for error in (*waiting, excess)} == {BrokerUnavailable}
+    assert f"{topics.PENDING_BYTES_MAX:,} bytes" in excess.text
+
+
+async def test_changes_beyond_one_slice_reach_every_watcher_as_stale_keys(engine):
+    keys = tuple(f"k{number}" for number in range(300))
+    peers = await subscribed(engine, KvWatch(keys), 100)
+
+    await asyncio.gather(*[engine.begin(KvPut(key, "", b"v")) for key in keys])
+
+    def known(peer):
+        return {
+            key for push in peer.pushes for key in (*push.stale_keys, *(each.key for each in push.changes))
+        }
+
+    await async_wait_until(lambda: all(known(peer) == set(keys) for peer in peers))
+    assert samples(engine).skipped_changes == len(keys) * len(peers) - SLICE_NOTICES
 
 
 async def test_stepping_down_dismisses_watchers_and_subscribers(engine):

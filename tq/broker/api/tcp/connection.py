@@ -12,6 +12,9 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
+import sys
+import termios
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -20,6 +23,7 @@ from typing import Protocol, cast
 from tq.broker.admission.limits import Limits
 from tq.broker.admission.output_budget import SMALL_BYTES
 from tq.broker.auth.permissions import BUSY_RETRY_MS, Principal
+from tq.broker.backend import ReadProgress
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Caller, Service
 from tq.errors import AuthenticationFailed, BrokerUnavailable, ProtocolError, TqError
@@ -338,6 +342,11 @@ class TcpConnection(asyncio.Protocol):
         return self._transport.get_write_buffer_size() + self._core.pending_out_bytes
 
     @property
+    def read_progress(self) -> ReadProgress:
+        in_kernel = _kernel_unsent_bytes(self._transport)
+        return ReadProgress(self._sent_bytes() - in_kernel, self.unread_bytes + in_kernel)
+
+    @property
     def moving_bytes(self) -> int:
         """See `tq.broker.backend.moving_bytes`."""
         return self.unfinished_bytes + (self._sent_bytes() if self.is_behind else 0)
@@ -451,6 +460,16 @@ class TcpConnection(asyncio.Protocol):
     def _warn(self, event: str, error: TqError) -> None:
         if self._server.may_log_warning():
             _log.warning(event, error.text, code=error.code, **self.description)
+
+
+def _kernel_unsent_bytes(transport: asyncio.Transport) -> int:
+    """Return the bytes in the socket's send queue, or 0 where the system does not report them."""
+    try:
+        socket = transport.get_extra_info("socket")
+        queue = b"" if socket is None else fcntl.ioctl(socket.fileno(), termios.TIOCOUTQ, bytes(4))
+    except (OSError, ValueError):
+        return 0
+    return int.from_bytes(queue, sys.byteorder)
 
 
 def _address_of(transport: asyncio.Transport) -> tuple[str, str]:

@@ -204,7 +204,7 @@ class FinishedTaskSender:
             return
         push = TaskEnded(tuple(view for view in result.values() if view is not None))
         output = output_of(peer)
-        if release is None and output is not None and not output.take(size := message_bytes(push)):
+        if release is None and output is not None and not output.take(size := message_bytes(push), peer):
             start = partial(self._read_next, peer)
             output.wait(peer, size, start, lambda _: self._send_later(peer))
             return
