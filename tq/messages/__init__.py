@@ -117,6 +117,7 @@ from tq.messages.requests import (
     Watch as Watch,
 )
 from tq.messages.schedules import (
+    Declared as Declared,
     DeclareSchedules as DeclareSchedules,
     DeleteSchedule as DeleteSchedule,
     ListSchedules as ListSchedules,
@@ -252,6 +253,7 @@ Reply: TypeAlias = (
     | ScheduleView
     | SchedulePage
     | ScheduleDeleted
+    | Declared
     | KvWritten
     | KvPage
     | Published

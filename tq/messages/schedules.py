@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated, NamedTuple
+from typing import Annotated, NamedTuple, TypeAlias
 
 from tq import limits
-from tq.bounds import Bounds, EpochMs, Uuid
+from tq.bounds import Bounds, Columns, EpochMs, LongText, Since, Uuid
 from tq.retry import DelayMs
 from tq.task import Name, NameOrEmpty, TaskSpec
 
@@ -13,6 +13,8 @@ OVERLAP_POLICIES = ("allow", "skip")
 MISSED_POLICIES = ("once", "skip", "all")
 TEMPLATE_ID = bytes(16)
 """The id of a schedule's task. Each run gets its own."""
+
+_Rejection: TypeAlias = Annotated[tuple[Name, LongText], Columns("name", "reason")]
 
 
 class ScheduleSpec(NamedTuple):
@@ -44,11 +46,19 @@ class DeclareSchedules(NamedTuple):
     """All schedules in a worker's code, sent after each registration.
 
     started_ms: when the worker started. Where workers disagree, the latest one wins.
+    allows_partial: store the acceptable schedules and report the others. Otherwise one rejection fails all.
     """
 
     session_id: Uuid
     started_ms: EpochMs
     schedules: Annotated[tuple[ScheduleSpec, ...], Bounds(0, limits.NAMES_MAX, distinct=True)]
+    allows_partial: Annotated[bool, Since(3, is_hint=True)] = False
+
+
+class Declared(NamedTuple):
+    """`rejected` has the name of each schedule that the broker does not fire, and the reason."""
+
+    rejected: Annotated[tuple[_Rejection, ...], Since(3)] = ()
 
 
 class ListSchedules(NamedTuple):

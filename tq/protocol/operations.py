@@ -240,7 +240,7 @@ _TABLE = (
     # Existing ids are skipped.
     _Op(m.Import, m.Changed, F.IMPORT_TASKS, ADMIN, SAFE, LEADER, NEW),
     _Op(m.SetSchedule, m.ScheduleView, F.SET_SCHEDULE, SUBMIT, SAFE, LEADER, NEW, since=2),
-    _Op(m.DeclareSchedules, m.Done, F.DECLARE_SCHEDULES, SUBMIT, SAFE, LEADER, RESERVE, since=2),
+    _Op(m.DeclareSchedules, m.Declared, F.DECLARE_SCHEDULES, SUBMIT, SAFE, LEADER, RESERVE, since=2),
     _Op(m.ListSchedules, m.SchedulePage, F.LIST_SCHEDULES, VIEW, READ, LEADER, LARGE, since=2),
     _Op(m.PauseSchedule, m.ScheduleView, F.PAUSE_SCHEDULE, CANCEL, SAFE, LEADER, UPKEEP, since=2),
     _Op(m.TriggerSchedule, m.TaskRef, F.TRIGGER_SCHEDULE, SUBMIT, SAFE, LEADER, NEW | TASKS, since=2),

@@ -20,7 +20,8 @@ FIELDS = 5
 SEARCH_YEARS = 50
 """How far a due time is searched for. The rarest date, 29 February on one weekday, recurs within 40."""
 _DAY_S = 86_400
-_EPOCH, _SECOND = datetime(1970, 1, 1), timedelta(seconds=1)
+_EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001  wall times have no zone
+_SECOND = timedelta(seconds=1)
 _FIELD_SIZES = (60, 24, 31, 12, 7)
 _MACROS = {
     "@hourly": "0 * * * *",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import warnings
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, suppress
 from contextvars import copy_context
@@ -26,7 +27,18 @@ from tq.client.sync import Client
 from tq.client.transport.aio_connection import ClientConnection
 from tq.clock import Clock
 from tq.errors import BadRequest
-from tq.messages import Claim, Claimed, DeclareSchedules, Delivery, Deregister, Register, Settle, SettleItem
+from tq.messages import (
+    Claim,
+    Claimed,
+    Declared,
+    DeclareSchedules,
+    Delivery,
+    Deregister,
+    Register,
+    ScheduleSpec,
+    Settle,
+    SettleItem,
+)
 from tq.parsing import Duration, duration_ms
 from tq.testing.memory_broker import MemoryBroker
 from tq.version import VERSION
@@ -99,7 +111,18 @@ class AppUnderTest:
                 with suppress(BadRequest):  # only a worker can submit its runs
                     specs.append(declared_spec(definition))
         if specs:
-            self.client.call(DeclareSchedules(ids.new_id(), self.clock.now_ms(), tuple(specs)))
+            self._declare(tuple(specs))
+
+    def _declare(self, specs: tuple[ScheduleSpec, ...]) -> None:
+        """Declare as a worker that then stops. The schedules keep firing while no other worker connects."""
+        session_id, task = ids.new_id(), specs[0].task
+        with Client(self.address) as worker:
+            worker.call(Register(session_id, "tq.testing", (task.queue,), (task.task_type,), 0))
+            reply = worker.call(DeclareSchedules(session_id, self.clock.now_ms(), specs, allows_partial=True))
+            worker.call(Deregister())
+        assert isinstance(reply, Declared)
+        for name, reason in reply.rejected:
+            warnings.warn(f"the schedule {name!r} was not started: {reason}", stacklevel=3)
 
     def schedules_of(self, app: App) -> AppSchedules:
         """Replaces `App.schedules`."""

@@ -1,6 +1,6 @@
 """Declares the worker's periodic tasks to the broker, which fires them.
 
-If the broker cannot, every worker submits the next run itself, with an id derived from its type, queue and
+If the broker rejects one, every worker submits its next run, with an id derived from its type, queue and
 due time, and the broker deduplicates them. The run stays queued until a worker takes it, later missed runs
 are skipped, and `overlap` and `missed` have no effect.
 """
@@ -19,7 +19,7 @@ from tq.app.schedules import declared_spec, periodic_task
 from tq.client.task import Task
 from tq.clock import Clock
 from tq.errors import BadRequest, PayloadTooLarge, TqError, Unsupported
-from tq.messages import DeclareSchedules, ScheduleSpec
+from tq.messages import Declared, DeclareSchedules, ScheduleSpec
 from tq.schedules.rules import declared_run_id
 from tq.telemetry.logs import get_logger
 
@@ -70,7 +70,7 @@ class PeriodicSubmitter:
         self._started_ms = clock.now_ms()
         self._specs: dict[str, ScheduleSpec] = {}
         self._fired_by_broker: set[str] = set()
-        self._is_rejected = False
+        self._rejected: set[str] = set()
         for entry in self._entries:
             try:
                 self._specs[entry.definition.name] = declared_spec(entry.definition)
@@ -86,33 +86,40 @@ class PeriodicSubmitter:
             if registered.is_set() or not is_declared:
                 registered.clear()
                 is_declared = await self.declare(session_id)
-            wait_s = min(
-                await self.submit_due(), SLEEP_S_MAX if is_declared or self._is_rejected else RETRY_S
-            )
+            wait_s = min(await self.submit_due(), SLEEP_S_MAX if is_declared or self._rejected else RETRY_S)
             with suppress(TimeoutError):
                 async with asyncio.timeout(wait_s + rng.uniform(0, min(JITTER_S, wait_s))):
                     await registered.wait()
 
     async def declare(self, session_id: bytes) -> bool:
-        """Return whether the broker accepted the schedules. If it rejects them, `submit_due` takes over."""
-        request = DeclareSchedules(session_id, self._started_ms, tuple(self._specs.values()))
+        """Return whether the broker accepted every schedule. `submit_due` takes over the rejected ones."""
+        request = DeclareSchedules(
+            session_id, self._started_ms, tuple(self._specs.values()), allows_partial=True
+        )
         try:
             async with self._connect() as client:
-                await client.call(request, call_timeout=RETRY_S)
+                reply = await client.call(request, call_timeout=RETRY_S)
         except (Unsupported, BadRequest, PayloadTooLarge) as error:
-            self._fired_by_broker = set()
-            if not self._is_rejected:
-                self._is_rejected = True
-                text = "workers submit periodic tasks themselves, without `overlap` and `missed`"
-                log.warning("schedule_fallback", f"{text}: {error.text}")
-            return False
+            rejected = dict.fromkeys(self._specs, error.text)
         except TqError as error:
-            if not self._is_rejected:
-                self._fired_by_broker = set(self._specs)  # presumably, and its policies must hold
+            self._fired_by_broker = (
+                self._specs.keys() - self._rejected
+            )  # presumably, and its policies must hold
             self._report(error)
             return False
-        self._fired_by_broker, self._is_rejected, self._last_error_code = set(self._specs), False, ""
-        return True
+        else:
+            assert isinstance(reply, Declared)
+            rejected, self._last_error_code = dict(reply.rejected), ""
+        self._log_fallback({name: reason for name, reason in rejected.items() if name not in self._rejected})
+        self._rejected = set(rejected)
+        self._fired_by_broker = self._specs.keys() - self._rejected
+        return not rejected
+
+    def _log_fallback(self, reasons: dict[str, str]) -> None:
+        for reason in dict.fromkeys(reasons.values()):
+            names = ", ".join(name for name, each in reasons.items() if each == reason)
+            text = f"workers submit the runs of {names} themselves, without `overlap` and `missed`"
+            log.warning("schedule_fallback", f"{text}: {reason}")
 
     async def submit_due(self) -> float:
         """Submit missing runs and return the seconds until the next call is needed."""

@@ -7,9 +7,11 @@ from datetime import timedelta, timezone
 import pytest
 
 from tests.support.admin import Admin
+from tests.support.logged import logged
 from tests.support.waiting import async_wait_until
 from tq import App, AsyncClient, BadRequest, PayloadTooLarge, ScheduleNotFound, Task
 from tq.client.routing import parse_addresses
+from tq.schedules.rules import check_schedule
 from tq.worker.connection import ConnectOptions
 from tq.worker.periodic import PeriodicSubmitter
 from tq.worker.runtime import Worker, WorkerOptions
@@ -225,3 +227,41 @@ def test_admin_commands(tq_broker):
     assert "@daily (Asia/Tokyo)" in admin.run("schedules", "list").out
     assert [admin.run("schedules", "delete", "r").exit_code for _ in range(2)] == [0, 1]
     assert admin.run("schedules", "set", "r", "--type", "t", "--cron", "often").exit_code == 2
+
+
+@pytest.mark.parametrize("cause", ["run time", "time zone"])
+async def test_worker_submits_only_the_schedule_that_the_broker_rejects(tq_broker, monkeypatch, cause):
+    served = periodic_app("cron", "@daily", tz="US/Eastern")
+
+    @served.every("1h", name="poll")
+    async def poll() -> None: ...
+
+    async def is_submitted():
+        return (await client.list_tasks()).total
+
+    async with AsyncClient(tq_broker.address) as client:
+        if cause == "run time":
+            await client.schedules.set("sweep", Task("other"), every="9h")
+        else:  # the broker shares this process, so its check is given a zone that does not exist
+            monkeypatch.setattr(
+                "tq.broker.engine.schedules.declarations.check_schedule",
+                lambda spec: check_schedule(spec._replace(tz="No/Where") if spec.cron else spec),
+            )
+        with logged("warning") as log:
+            async with working(tq_broker, served):
+                await async_wait_until(is_submitted)
+                assert {each.task_type for each in (await client.list_tasks()).tasks} == {"sweep"}
+                assert [each.name for each in await client.schedules.list() if each.declared] == ["poll"]
+    for event in ("schedule_rejected", "schedule_fallback"):
+        (text,) = map(str, log.lines(event))
+        assert "sweep" in text and cause in text
+
+
+def test_serve_leaves_no_worker_and_reports_a_taken_name(tq_app):
+    tq_app.serve(periodic_app("every", "30s"))
+    assert not tq_app.client.workers()
+    tq_app.client.schedules.delete("sweep")
+    tq_app.client.schedules.set("sweep", Task("other"), every="1h")
+    with pytest.warns(UserWarning, match="created at run time"):
+        tq_app.serve(periodic_app("every", "30s"))
+    assert tq_app.client.schedules.get("sweep").every_seconds == 3600

@@ -6,12 +6,14 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple, Protocol, TypeAlias
 
 from tq.errors import PermissionDenied, TqError
-from tq.messages import Request
+from tq.messages import DeclareSchedules, Request
 from tq.protocol.operations import OPERATIONS
 from tq.protocol.operations import Permission as Permission
 
 PERMISSION_OF = {request_type: operation.permission for request_type, operation in OPERATIONS.items()}
 """request type -> required permission, or None if it needs none. Unlisted types are denied."""
+_WORKERS_ONLY = frozenset({DeclareSchedules})
+"""These also need `work_tasks`. The session id that they carry is no proof, because readers can list it."""
 
 
 class Principal(NamedTuple):
@@ -30,7 +32,8 @@ def principal(name: str, permissions: Iterable[Permission], rate_per_s: float | 
         for request_type, needed in PERMISSION_OF.items()
         if needed is None or needed in held or Permission.ADMIN in held
     )
-    return Principal(name, held, frozenset(verbs), rate_per_s)
+    denied = _WORKERS_ONLY if held.isdisjoint((Permission.WORK_TASKS, Permission.ADMIN)) else frozenset()
+    return Principal(name, held, frozenset(verbs) - denied, rate_per_s)
 
 
 def prober() -> Principal:
@@ -43,6 +46,8 @@ def denial(who: Principal, request_type: type[Request]) -> PermissionDenied:
     needed = PERMISSION_OF.get(request_type)
     if needed is None:
         return PermissionDenied(f"no permission covers {request_type.__name__}")
+    if request_type in _WORKERS_ONLY and needed in who.permissions:
+        needed = Permission.WORK_TASKS
     return PermissionDenied(
         f"API key {who.name!r} lacks the {needed} permission, needed for {request_type.__name__}"
     )

@@ -72,6 +72,12 @@ def declared_in_code(name: str) -> BadRequest:
     return BadRequest(f"schedule {name!r} is declared in code; change or remove its decorator, or pause it")
 
 
+def set_at_run_time() -> BadRequest:
+    return BadRequest(
+        "a schedule of this name was created at run time and is kept; delete it or rename the task"
+    )
+
+
 class ScheduleTable:
     """All schedules by name.
 
@@ -118,6 +124,8 @@ class ScheduleTable:
             old = Schedule(spec, is_declared, state.clock_ms)
         elif old.is_declared and not is_declared:
             return declared_in_code(spec.name)
+        elif is_declared and not old.is_declared and state.version >= 3:
+            return set_at_run_time()
         elif (old.spec.cron, old.spec.tz, old.spec.every_ms) != (spec.cron, spec.tz, spec.every_ms):
             old = old._replace(cursor_ms=state.clock_ms)
         self._save(state, old._replace(spec=spec, is_declared=is_declared, retired_ms=0))

@@ -14,7 +14,7 @@ from tests.integration.broker.auth.api_clients import (
 )
 from tests.integration.broker.auth.keyring import key, keyring
 from tests.support.samples import SAMPLES
-from tq.broker.auth.permissions import PERMISSION_OF, Permission
+from tq.broker.auth.permissions import PERMISSION_OF, Permission, denial, principal
 from tq.messages import (
     AddNode,
     AwaitStep,
@@ -180,4 +180,13 @@ async def test_request_requires_exactly_its_permission(name: str, request_type: 
 def expected(name: str, request_type: RequestType, holder: str) -> str:
     if holder in ("no key", "a wrong key"):
         return "passes" if request_type in WITHOUT_A_KEY.get(name, ()) else "AUTHENTICATION_FAILED"
+    if request_type is DeclareSchedules and holder != "admin":
+        return "PERMISSION_DENIED"  # it needs two permissions
     return "passes" if request_type in RULES[""] | RULES[holder] or holder == "admin" else "PERMISSION_DENIED"
+
+
+def test_declaring_schedules_needs_a_key_that_submits_and_works() -> None:
+    producer = principal("app", [Permission.SUBMIT_TASKS, Permission.READ_TASKS])
+    assert DeclareSchedules not in producer.request_types
+    assert "work_tasks" in denial(producer, DeclareSchedules).text
+    assert DeclareSchedules in principal("w", [Permission.SUBMIT_TASKS, Permission.WORK_TASKS]).request_types

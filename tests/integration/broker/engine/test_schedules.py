@@ -2,13 +2,22 @@
 
 import pytest
 
-from tests.integration.broker.engine.harness import running_engine, spec
+from tests.integration.broker.engine.harness import running_engine, spec, start_request
 from tests.support.waiting import async_wait_until
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.schedules.firing import RETIRED_MS
-from tq.errors import BadRequest, QueueFull, Unsupported
+from tq.errors import BadRequest, LeaseLost, QueueFull, Unsupported
 from tq.ids import new_id
-from tq.messages import Cancel, DeclareSchedules, ListSchedules, ScheduleSpec, SetSchedule, TriggerSchedule
+from tq.messages import (
+    Cancel,
+    DeclareSchedules,
+    Deregister,
+    ListSchedules,
+    Register,
+    ScheduleSpec,
+    SetSchedule,
+    TriggerSchedule,
+)
 
 SPEC = ScheduleSpec("s", spec("report"), every_ms=1_000, missed="all")
 
@@ -17,6 +26,18 @@ async def advance(engine, ms):
     engine.clock.advance(ms)
     await engine.backend.catch_up()
     return engine.backend.measures().schedules
+
+
+async def open_session(engine):
+    session_id = new_id()
+    await engine.call(Register(session_id, "w", ("other",), ("other",), 0))
+    return session_id
+
+
+async def listed(engine):
+    return {
+        each.name: (each.every_ms, each.declared) for each in (await engine.call(ListSchedules())).schedules
+    }
 
 
 async def test_cluster_version_1_answers_unsupported():
@@ -28,7 +49,7 @@ async def test_cluster_version_1_answers_unsupported():
 
 async def test_broker_validates_what_other_clients_send(engine):
     bad = SPEC._replace(every_ms=0, cron="² * * * *")
-    for request in (SetSchedule(bad), DeclareSchedules(new_id(), 1, (bad,))):
+    for request in (SetSchedule(bad), DeclareSchedules(await open_session(engine), 1, (bad,))):
         with pytest.raises(BadRequest, match="five fields"):
             await engine.call(request)
 
@@ -53,9 +74,56 @@ async def test_runs_are_postponed_while_the_broker_is_full():
 
 
 async def test_retired_schedule_is_deleted_after_a_week(engine):
-    await engine.call(DeclareSchedules(new_id(), 1, (SPEC._replace(every_ms=60_000),)))
-    await engine.worker()
+    await engine.call(DeclareSchedules(await open_session(engine), 1, (SPEC._replace(every_ms=60_000),)))
+    await engine.call(Deregister())
+    await open_session(engine)
     await advance(engine, 0)
     await advance(engine, 2_000)
     await async_wait_until(lambda: engine.backend.measures().schedules.counts["retired"])
     assert await advance(engine, RETIRED_MS) == ({"active": 0, "paused": 0, "retired": 0}, 0, 0)
+
+
+async def test_declaration_needs_an_open_session(engine):
+    closed = await open_session(engine)
+    await engine.call(Deregister())
+    for session_id in (new_id(), closed):
+        with pytest.raises(LeaseLost, match="session"):
+            await engine.call(DeclareSchedules(session_id, 1, (SPEC,)))
+    assert await listed(engine) == {}
+
+
+@pytest.mark.parametrize("version", [2, 3])
+@pytest.mark.parametrize("is_concurrent", [False, True])
+async def test_declaration_leaves_a_run_time_schedule_alone(version, is_concurrent):
+    async with running_engine(settings=EngineSettings(max_cluster_version=version)) as engine:
+        specs = (SPEC._replace(every_ms=5_000), SPEC._replace(name="free"))
+        request = DeclareSchedules(await open_session(engine), 1, specs, allows_partial=True)
+        stored = start_request(engine.backend, engine.peer, SetSchedule(SPEC))
+        if not is_concurrent:
+            await stored
+
+        ((name, reason),) = (await engine.call(request)).rejected
+
+        assert name == "s" and "created at run time" in reason
+        assert await listed(engine) == {"s": (1_000, False), "free": (1_000, True)}
+        await engine.call(Deregister())
+        await open_session(engine)
+        for ms in (0, 2_000, 0):
+            await advance(engine, ms)
+        assert await listed(engine) == {"s": (1_000, False)}
+
+
+@pytest.mark.parametrize("bad", [SPEC, SPEC._replace(name="far", every_ms=0, cron="@daily", tz="No/Where")])
+async def test_worker_of_0_2_0_gets_an_error_and_none_of_its_schedules_is_stored(engine, bad):
+    """It then submits all runs itself, so a stored interval would run twice."""
+    await engine.call(SetSchedule(SPEC))
+    with pytest.raises(BadRequest, match=f"schedule '{bad.name}'"):
+        await engine.call(DeclareSchedules(await open_session(engine), 1, (SPEC._replace(name="free"), bad)))
+    assert await listed(engine) == {"s": (1_000, False)}
+
+
+async def test_schedule_over_the_limit_is_rejected_alone(engine, monkeypatch):
+    monkeypatch.setattr("tq.broker.machine.schedules.SCHEDULES_MAX", 1)
+    specs = (SPEC, SPEC._replace(name="second"))
+    reply = await engine.call(DeclareSchedules(await open_session(engine), 1, specs, allows_partial=True))
+    assert [(name, "limit" in reason) for name, reason in reply.rejected] == [("second", True)]

@@ -132,3 +132,11 @@ def test_daylight_saving_in_both_directions(cron, start, expected):
         late.now_ms = due_ms + 45 * 60_000
         late.apply(plan(late))
         assert due_times(late) == [due_ms], "after an outage, only the latest runs"
+
+
+@pytest.mark.parametrize("version", [2, 3])
+def test_declaration_replaces_a_run_time_schedule_only_at_version_2(version):
+    broker = scheduled()
+    broker.apply(RaiseVersion(version))
+    assert isinstance(reply(broker, PutSchedule(SPEC, True)), BadRequest) == (version == 3)
+    assert broker.machine.schedules.records["s"].is_declared == (version == 2)

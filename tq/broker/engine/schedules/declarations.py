@@ -7,17 +7,36 @@ declaration revives it with its cursor, so its `missed` policy covers the gap.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable
+from functools import partial
+from typing import NamedTuple, TypeAlias
 
 from tq.broker.backend import ReplyCallback
 from tq.broker.engine.proposer import Proposer
 from tq.broker.machine.commands import PutSchedule, RetireSchedule
 from tq.broker.machine.machine import Machine
-from tq.errors import TqError
-from tq.messages import DeclareSchedules, Done, Reply, ScheduleSpec
+from tq.broker.machine.schedules import set_at_run_time
+from tq.errors import BadRequest, LeaseLost, PayloadTooLarge, TqError
+from tq.messages import Declared, DeclareSchedules, Reply, ScheduleSpec
+from tq.schedules.rules import check_schedule
+from tq.telemetry.logs import get_logger
 
 SETTLE_MS = 2_000
 """How long after a worker comes or goes schedules are retired. A worker declares just after it registers."""
+
+_log = get_logger("broker")
+_Commands: TypeAlias = dict[str, PutSchedule | RetireSchedule]
+_Errors: TypeAlias = dict[str, TqError]
+"""Both are by schedule name."""
+
+
+class _Declaration(NamedTuple):
+    """What a worker declares. The greatest is that of the most recently started worker."""
+
+    started_ms: int
+    session_id: bytes
+    specs: dict[str, ScheduleSpec]
 
 
 class Declarations:
@@ -26,26 +45,59 @@ class Declarations:
         self._table = machine.schedules
         self._proposer = proposer
         self._now_ms = now_ms
-        self._by_session: dict[bytes, DeclareSchedules] = {}
+        self._by_session: dict[bytes, _Declaration] = {}
+        self._by_name: dict[str, _Declaration] = {}
+        """The declaration that decides each schedule. Its session may have closed; see `_wanted`."""
+        self._logged: dict[bytes, set[str]] = {}
+        """The rejections that were logged per session. Workers repeat a rejected declaration."""
+        self._being_set: Counter[str] = Counter()
         self._known_sessions: set[bytes] = set()
         self._check_at_ms = 0
 
     def clear(self) -> None:
-        self._by_session, self._known_sessions, self._check_at_ms = {}, set(), 0
+        self._by_session, self._by_name, self._logged = {}, {}, {}
+        self._known_sessions, self._check_at_ms = set(), 0
 
     def is_declared(self, name: str) -> bool:
         """Whether a connected worker declares the schedule."""
-        return name in self._wanted()
+        return self._wanted(name) is not None and not self._is_run_time(name)
+
+    def reserve_until(self, name: str, on_reply: ReplyCallback) -> ReplyCallback:
+        """Keep declarations off a name while a run-time schedule is stored. Version 2 would replace it."""
+        self._being_set[name] += 1
+
+        def release(reply: Reply | TqError) -> None:
+            self._being_set[name] -= 1
+            if not self._being_set[name]:
+                del self._being_set[name]
+            on_reply(reply)
+
+        return release
 
     def declare(self, request: DeclareSchedules, on_reply: ReplyCallback) -> None:
-        """Record a worker's schedules, and answer once those that differ are stored."""
-        wanted = {spec.name: spec for spec in request.schedules}
-        if request.session_id in self._sessions:
-            self._by_session[request.session_id] = request
-            wanted = self._wanted()
-            # A retirement may be in flight, so compare again later.
-            self._check_at_ms = self._check_at_ms or self._now_ms() + SETTLE_MS
-        self._propose(self._puts(wanted[spec.name] for spec in request.schedules), on_reply)
+        """Record a worker's schedules, and reply once those that differ are stored."""
+        session = self._sessions.get(request.session_id)
+        if session is None:
+            on_reply(LeaseLost("only a worker with an open session can declare schedules; register first"))
+            return
+        specs, rejected = self._check(request.schedules)
+        if rejected and not request.allows_partial:
+            specs = {}  # the worker will submit all runs itself
+        self._record(_Declaration(request.started_ms, request.session_id, specs))
+
+        def on_stored(errors: _Errors) -> None:
+            if failures := [each for each in errors.values() if not isinstance(each, BadRequest)]:
+                on_reply(failures[0])
+                return
+            rejected.update(errors)
+            self._log_rejections(request.session_id, session.worker_id, rejected)
+            if rejected and not request.allows_partial:
+                name, error = next(iter(rejected.items()))
+                on_reply(type(error)(f"schedule {name!r}: {error.text}"))
+            else:
+                on_reply(Declared(tuple((name, error.text) for name, error in rejected.items())))
+
+        self._propose(self._puts(specs), on_stored)
 
     def sweep(self) -> None:
         """The leader's periodic job. It reads the schedules only after the set of workers has changed."""
@@ -53,46 +105,94 @@ class Declarations:
             return
         if self._sessions.keys() != self._known_sessions:
             self._known_sessions = set(self._sessions)
-            self._by_session = {key: each for key, each in self._by_session.items() if key in self._sessions}
-            # Without workers nothing is retired, so that runs are submitted throughout a deploy.
-            self._check_at_ms = (self._check_at_ms or self._now_ms() + SETTLE_MS) if self._sessions else 0
+            self._check_later()
+        if not self._sessions:
+            self._check_at_ms = 0  # nothing is retired, so that runs are submitted throughout a deploy
         if 0 < self._check_at_ms <= self._now_ms():
             self._check_at_ms = 0
-            wanted = self._wanted()
-            undeclared = [
-                RetireSchedule(name)
+            self._reindex()
+            undeclared: _Commands = {
+                name: RetireSchedule(name)
                 for name, each in self._table.records.items()
-                if each.is_declared and not each.retired_ms and name not in wanted
-            ]
-            self._propose([*self._puts(wanted.values()), *undeclared], self._on_checked)
+                if each.is_declared and not each.retired_ms and name not in self._by_name
+            }
+            self._propose(self._puts(self._by_name) | undeclared, self._on_checked)
 
-    def _on_checked(self, reply: Reply | TqError) -> None:
-        if isinstance(reply, TqError):
-            self._known_sessions = set()  # check again
+    def _on_checked(self, errors: _Errors) -> None:
+        if errors:
+            self._check_later()
 
-    def _wanted(self) -> dict[str, ScheduleSpec]:
-        """Each schedule as the most recently started worker declares it."""
-        connected = [each for key, each in self._by_session.items() if key in self._sessions]
-        connected.sort(key=lambda each: (each.started_ms, each.session_id))
-        return {spec.name: spec for each in connected for spec in each.schedules}
+    def _check_later(self) -> None:
+        self._check_at_ms = self._check_at_ms or self._now_ms() + SETTLE_MS
 
-    def _puts(self, specs: Iterable[ScheduleSpec]) -> list[PutSchedule | RetireSchedule]:
-        return [
-            PutSchedule(spec, is_declared=True)
-            for spec in specs
-            if (found := self._table.find(spec.name)) is None or not found.is_declared or found.spec != spec
-        ]
+    def _check(self, specs: Iterable[ScheduleSpec]) -> tuple[dict[str, ScheduleSpec], _Errors]:
+        """Return the acceptable schedules, and why each other one is rejected."""
+        accepted: dict[str, ScheduleSpec] = {}
+        rejected: _Errors = {}
+        for spec in specs:
+            try:
+                if self._is_run_time(spec.name):
+                    rejected[spec.name] = set_at_run_time()
+                else:
+                    accepted[spec.name] = check_schedule(spec)
+            except (BadRequest, PayloadTooLarge) as error:
+                rejected[spec.name] = error
+        return accepted, rejected
 
-    def _propose(self, commands: list[PutSchedule | RetireSchedule], on_reply: ReplyCallback) -> None:
-        """Answer with the first error, or Done."""
-        replies: list[Reply | TqError] = []
+    def _is_run_time(self, name: str) -> bool:
+        found = self._table.find(name)
+        return name in self._being_set if found is None else not found.is_declared
 
-        def on_applied(reply: Reply | TqError) -> None:
-            replies.append(reply)
+    def _log_rejections(self, session_id: bytes, worker_id: str, rejected: _Errors) -> None:
+        for name in sorted(rejected.keys() - self._logged.get(session_id, set())):
+            text = f"rejected the schedule {name!r} that {worker_id} declares: {rejected[name].text}"
+            _log.warning("schedule_rejected", text, schedule=name, worker_id=worker_id)
+        self._logged[session_id] = set(rejected)
+
+    def _record(self, declaration: _Declaration) -> None:
+        earlier = self._by_session.get(declaration.session_id)
+        self._by_session[declaration.session_id] = declaration
+        if earlier is None:
+            self._index(declaration)
+        elif earlier != declaration:
+            self._reindex()
+        self._check_later()  # a retirement may be in flight
+
+    def _index(self, declaration: _Declaration) -> None:
+        for name in declaration.specs:
+            self._by_name[name] = max(self._by_name.get(name, declaration), declaration)
+
+    def _reindex(self) -> None:
+        """Forget the sessions that have closed."""
+        self._by_session = {key: each for key, each in self._by_session.items() if key in self._sessions}
+        self._logged = {key: each for key, each in self._logged.items() if key in self._sessions}
+        self._by_name = {}
+        for declaration in self._by_session.values():
+            self._index(declaration)
+
+    def _wanted(self, name: str) -> ScheduleSpec | None:
+        """The schedule as the most recently started worker declares it."""
+        if name in self._by_name and self._by_name[name].session_id not in self._sessions:
+            self._reindex()
+        return self._by_name[name].specs[name] if name in self._by_name else None
+
+    def _puts(self, names: Iterable[str]) -> _Commands:
+        puts: _Commands = {}
+        for name in names:
+            spec, found = self._wanted(name), self._table.find(name)
+            if spec is not None and not self._is_run_time(name) and (found is None or found.spec != spec):
+                puts[name] = PutSchedule(spec, is_declared=True)
+        return puts
+
+    def _propose(self, commands: _Commands, done: Callable[[_Errors], None]) -> None:
+        replies: dict[str, Reply | TqError] = {}
+
+        def on_applied(name: str, reply: Reply | TqError) -> None:
+            replies[name] = reply
             if len(replies) == len(commands):
-                on_reply(next((each for each in replies if isinstance(each, TqError)), Done()))
+                done({key: each for key, each in replies.items() if isinstance(each, TqError)})
 
         if not commands:
-            on_reply(Done())
-        for command in commands:
-            self._proposer.add(command, on_applied)
+            done({})
+        for name, command in commands.items():
+            self._proposer.add(command, partial(on_applied, name))

@@ -102,16 +102,11 @@ class ScheduleService(Component):
         except (BadRequest, PayloadTooLarge) as error:
             on_reply(error)
         else:
-            command = PutSchedule(spec, is_declared=False)
-            self._proposer.add(command, partial(self._show, spec.name, on_reply), size=len(spec.task.payload))
+            on_stored = self._declarations.reserve_until(spec.name, partial(self._show, spec.name, on_reply))
+            self._proposer.add(PutSchedule(spec, is_declared=False), on_stored, size=len(spec.task.payload))
 
     def _declare(self, peer: Peer, request: DeclareSchedules, on_reply: ReplyCallback) -> None:
-        try:
-            specs = tuple(map(check_schedule, request.schedules))
-        except (BadRequest, PayloadTooLarge) as error:
-            on_reply(error)
-        else:
-            self._declarations.declare(request._replace(schedules=specs), on_reply)
+        self._declarations.declare(request, on_reply)
 
     def _pause(self, peer: Peer, request: PauseSchedule, on_reply: ReplyCallback) -> None:
         self._proposer.add(SetSchedulePause(*request), partial(self._show, request.name, on_reply))
