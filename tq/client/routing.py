@@ -7,7 +7,15 @@ from math import inf
 from typing import Protocol
 
 from tq import messages
-from tq.errors import BadRequest, BrokerUnavailable, NotLeader, Outcome, OutcomeUnknown, TqError
+from tq.errors import (
+    BadRequest,
+    BrokerUnavailable,
+    NotLeader,
+    Outcome,
+    OutcomeUnknown,
+    TooManyConnections,
+    TqError,
+)
 from tq.parsing import Address as Address
 from tq.parsing import parse_address as parse_address
 from tq.parsing import parse_addresses as parse_addresses
@@ -33,6 +41,8 @@ the leader less than once in a hundred times.
 SKIP_PAUSE_S = 0.02
 """Backoff after a skipped hint. Doubles with each round."""
 ROUND_DOUBLINGS_MAX = 4
+FULL_SECONDS = 10.0
+"""How long a refusal at the connection limit explains later failures, such as redirects to that node."""
 SEARCH_IDLE_S = 10.0
 """A search is over after this long without a redirect or failure. Longer than any backoff."""
 UNREACHABLE_HINTS_MAX = 16
@@ -67,6 +77,8 @@ class NodeSelector:
         self._unreachable_hints: list[Address] = []
         self._search: _Search | None = None
         self._failures = 0
+        self._full: tuple[Address, TooManyConnections, float] | None = None
+        """The node that last refused a connection for its limit, its error and the time."""
 
     @property
     def current(self) -> Address:
@@ -84,12 +96,16 @@ class NodeSelector:
     def connected(self) -> None:
         """Reset the backoff after connecting to `current`."""
         self._failures = 0
+        if self._full is not None and self._full[0] == self.current:
+            self._full = None
         if self._hint in self._unreachable_hints:
             self._unreachable_hints.remove(self._hint)
             self._search = None
 
-    def failed(self, address: Address, rng: Rng) -> float:
+    def failed(self, address: Address, rng: Rng, error: TqError | None = None) -> float:
         """Record a failed connection attempt and return the backoff in seconds."""
+        if isinstance(error, TooManyConnections):
+            self._full = address, error, self._now_s()
         if address == self._hint:
             self._hint_failed(address)
         self.leave(address)
@@ -128,7 +144,13 @@ class NodeSelector:
         return SKIP_PAUSE_S * search.scale * (1.0 + rng.random()) / 2.0
 
     def explained(self, error: TqError) -> TqError:
-        """Add the cause to an unavailability error, if it is an unreachable leader."""
+        """Add the cause to an unavailability error, if it is a full node or an unreachable leader."""
+        if self._full is not None and isinstance(error, BrokerUnavailable):
+            address, refusal, at_s = self._full
+            if self._now_s() - at_s < FULL_SECONDS and refusal.text not in error.text:
+                return TooManyConnections(
+                    f"{error.text}; {address}: {refusal.text}", retry_after_ms=refusal.retry_after_ms
+                )
         search = self._active_search()
         if search is None or search.leader is None or not isinstance(error, BrokerUnavailable):
             return error

@@ -358,7 +358,7 @@ class BrokerConnection:
             return 0.0 if self._redirects == 1 else back_off_s(self._redirects, self._rng)
         if isinstance(error, NotLeader):
             self._rotation.leave(address)  # it was reached, so it must not be remembered as unreachable
-        pause_s = max(self._rotation.failed(address, self._rng), error.retry_after_ms / 1000)
+        pause_s = max(self._rotation.failed(address, self._rng, error), error.retry_after_ms / 1000)
         if pause_s > 0:
             text = f"{self._rotation.explained(error).text}; trying again"
             log.warning("unreachable", text, address=str(address), pause_s=round(pause_s, 2))

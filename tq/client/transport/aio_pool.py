@@ -211,7 +211,7 @@ class ConnectionPool:
 
     def _failed(self, slot: _Slot, address: Address, error: TqError) -> None:
         with self._mutex:
-            pause_s = self._selector.failed(address, self._rng)
+            pause_s = self._selector.failed(address, self._rng, error)
             if isinstance(error, NotLeader):
                 self._selector.redirect(address, error.leader)
         slot.not_before = self._now_s() + max(pause_s, error.retry_after_ms / 1000)
