@@ -1,4 +1,4 @@
-# Adds workers while the oldest pending task has waited over 30 s. The metric comes from Prometheus through
+# Adds workers while a task that could start has waited over 30 s. The metric comes from Prometheus through
 # prometheus-adapter.values.yaml. Without it, the Deployment stays at minReplicas.
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
@@ -12,7 +12,7 @@ spec:
     - type: External
       external:
         metric:
-          name: tq_oldest_pending_age_seconds
+          name: tq_oldest_startable_age_seconds
           selector:
             matchLabels: {queue: default}
         target: {type: Value, value: "30"}

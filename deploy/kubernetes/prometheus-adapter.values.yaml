@@ -1,7 +1,7 @@
 # Helm values for prometheus-adapter, which serves the autoscaler's metric.
 rules:
   external:
-    - seriesQuery: tq_oldest_pending_age_seconds{namespace!=""}
+    - seriesQuery: tq_oldest_startable_age_seconds{namespace!=""}
       resources:
         overrides:
           namespace: {resource: namespace}

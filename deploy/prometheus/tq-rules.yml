@@ -30,11 +30,11 @@ groups:
         annotations:
           summary: Tasks are pending and no worker is connected.
       - alert: TqTasksWaitTooLong
-        expr: max by (queue) (tq_oldest_pending_age_seconds) > 300
+        expr: max by (queue) (tq_oldest_startable_age_seconds) > 300
         for: 5m
         labels: {severity: warn}
         annotations:
-          summary: The next task of queue {{ $labels.queue }} has been ready for {{ $value | humanizeDuration }}.
+          summary: A task of queue {{ $labels.queue }} has lacked a worker for {{ $value | humanizeDuration }}.
       - alert: TqDeadLetters
         # A series starts at 1 with the first dead letter of its type, which `increase` does not count.
         # The second branch finds such new series. It ignores a broker that was only unreachable.

@@ -14,8 +14,21 @@ from tq.broker.metrics.samples import LABELS_MAX, TASK_BOUNDS_MS, Histogram
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.ids import new_id
-from tq.messages import Cancel, GetStats, GetTask, Purge, Register, Retry, Settle, SettleItem, Stats, Submit
-from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, PENDING, Cause
+from tq.messages import (
+    Cancel,
+    GetStats,
+    GetTask,
+    PauseQueue,
+    Purge,
+    Register,
+    Retry,
+    SetLimit,
+    Settle,
+    SettleItem,
+    Stats,
+    Submit,
+)
+from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, PENDING, Cause, FlowSpec
 
 CONTRACT = {
     "tq_tasks": ("counter", {"status", "task_type"}),
@@ -26,6 +39,7 @@ CONTRACT = {
     "tq_task_queue_wait_seconds": ("histogram", {"queue"}),
     "tq_broker_queue_depth": ("gauge", {"priority"}),
     "tq_oldest_pending_age_seconds": ("gauge", {"queue"}),
+    "tq_oldest_startable_age_seconds": ("gauge", {"queue"}),
     "tq_raft_term": ("gauge", set()),
     "tq_raft_leader": ("gauge", set()),
     "tq_raft_commit_index": ("gauge", set()),
@@ -327,3 +341,29 @@ async def test_request_counters_are_exported(engine: Engine) -> None:
     assert value(found, "tq_rejections_total", code="TASK_NOT_FOUND") == 1
     assert value(found, "tq_raft_term") == 3
     assert value(found, "tq_raft_follower_lag_entries", node="node2") == 4
+
+
+@pytest.mark.parametrize(
+    ("flow", "change", "capacity", "expected_s"),
+    [
+        (None, None, 1, 40),
+        (FlowSpec(concurrency=2), None, 1, 40),
+        (FlowSpec(fair_key="tenant"), None, 1, 40),
+        (FlowSpec(rate_count=1, rate_period_ms=60_000), None, 5, 0),
+        (FlowSpec(concurrency=1, is_ordered=True), None, 5, 0),
+        (None, SetLimit("queue", "default", 1), 5, 0),
+        (None, SetLimit("type", "echo", 1), 5, 0),
+        (None, PauseQueue("default"), 5, 0),
+    ],
+)
+async def test_startable_age_counts_only_tasks_that_lack_a_worker(engine, flow, change, capacity, expected_s):
+    if change:
+        await engine.call(change)
+    await engine.submit(*(spec(flow=flow) for _ in range(3)))
+    await engine.worker(capacity=capacity, heartbeat_ms=60_000)
+    engine.clock.advance(40_000)
+
+    found = values(families(exporter_of(engine)).values())
+
+    assert value(found, "tq_oldest_pending_age_seconds", queue="default") == 40
+    assert value(found, "tq_oldest_startable_age_seconds", queue="default") == expected_s

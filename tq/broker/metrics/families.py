@@ -53,6 +53,12 @@ def of_backend(measures: BackendSamples) -> Iterator[Metric]:
         "queue",
         {queue: ms / MS for queue, ms in measures.oldest_pending_ms.items()},
     )
+    yield _gauges(
+        "tq_oldest_startable_age_seconds",
+        "How long the oldest task that a free worker could start has been ready.",
+        "queue",
+        {queue: ms / MS for queue, ms in measures.oldest_startable_ms.items()},
+    )
     yield _histograms(
         "tq_task_processing_duration_seconds",
         "Duration of attempts, from lease to settle, with any outcome.",

@@ -92,7 +92,8 @@ class BackendSamples(NamedTuple):
     """A backend's metrics. Counters start with the process, and labels are already capped.
 
     transitions: (REST status or `submitted`, task type) -> tasks that reached it.
-    stored: status -> tasks. depths: priority tier -> pending tasks. pending, oldest_pending_ms: by queue.
+    stored: status -> tasks. depths: priority tier -> pending tasks.
+    pending, oldest_pending_ms, oldest_startable_ms: by queue.
     runs: attempt durations by task type (ms). waits: queue waits by queue (ms). commits: latency (ns).
     """
 
@@ -101,6 +102,7 @@ class BackendSamples(NamedTuple):
     depths: Mapping[str, int]
     pending: Mapping[str, int]
     oldest_pending_ms: Mapping[str, int]
+    oldest_startable_ms: Mapping[str, int]
     workers: int
     runs: Mapping[str, Histogram]
     waits: Mapping[str, Histogram]

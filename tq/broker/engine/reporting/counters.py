@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from tq.broker.engine.reporting.failures import INTENTIONAL
 from tq.broker.engine.reporting.slices import Job, SliceRunner, run_now, visit
-from tq.broker.engine.reporting.statistics import oldest_age_ms
+from tq.broker.engine.reporting.statistics import oldest_age_ms, startable_age_ms
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import LiveTask
@@ -64,11 +64,12 @@ class _KindCounters:
 
 
 class _Survey(NamedTuple):
-    """submitted: by task type label. pending, oldest_ms: by queue label."""
+    """submitted: by task type label. pending, oldest_ms, startable_ms: by queue label."""
 
     submitted: Counter[str]
     pending: Counter[str]
     oldest_ms: dict[str, int]
+    startable_ms: dict[str, int]
 
 
 class CounterTotals(NamedTuple):
@@ -105,7 +106,7 @@ class TaskCounters:
         self._waits: dict[str, Histogram] = {}
         self._by_kind: dict[int, _KindCounters] = {}
         self._live_before = sum(self._state.totals[_LIVE])
-        self._last_survey = _Survey(Counter(), Counter(), {})
+        self._last_survey = _Survey(Counter(), Counter(), {}, {})
 
     def finish_replay(self) -> None:
         """Reset the counters, so that restored and replayed tasks are not counted."""
@@ -179,6 +180,7 @@ class TaskCounters:
             depths={"high": high, "normal": normal, "low": low},
             pending=survey.pending,
             oldest_pending_ms=survey.oldest_ms,
+            oldest_startable_ms=survey.startable_ms,
             workers=workers,
             runs={
                 label: one.runs
@@ -207,7 +209,9 @@ class TaskCounters:
 
     def _survey(self, now_ms: int) -> Job[_Survey]:
         """Sum the counts of all kinds by label, and drop the counters of freed kinds."""
-        survey = _Survey(Counter({label: one.freed for label, one in self._by_type.items()}), Counter(), {})
+        survey = _Survey(
+            Counter({label: one.freed for label, one in self._by_type.items()}), Counter(), {}, {}
+        )
 
         def register(kinds: list[ReadyQueue]) -> None:
             for kind in kinds:
@@ -225,6 +229,9 @@ class TaskCounters:
                 survey.pending[queue] += waiting
                 age_ms = oldest_age_ms(kind, now_ms) if waiting else 0
                 survey.oldest_ms[queue] = max(survey.oldest_ms.get(queue, 0), age_ms)
+                if age_ms and (kind.keyed or self._state.flow.closed):
+                    age_ms = startable_age_ms(kind, self._state.flow, now_ms)
+                survey.startable_ms[queue] = max(survey.startable_ms.get(queue, 0), age_ms)
 
         yield from visit(self._state.kinds.values(), register)
         yield from visit(self._by_kind.values(), add)

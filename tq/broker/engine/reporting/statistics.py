@@ -6,7 +6,10 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 
 from tq.broker.engine.reporting.slices import Job, visit, visit_groups
 from tq.broker.machine.finalize import MINUTE_MS
+from tq.broker.machine.flow.control import FlowControl
+from tq.broker.machine.flow.keys import QUEUE, TYPE
 from tq.broker.machine.ready_queue import ReadyQueue
+from tq.broker.machine.records import LiveTask
 from tq.broker.machine.sessions import Session
 from tq.broker.machine.state import MachineState
 from tq.broker.sessions.registry import WorkerRegistry
@@ -157,11 +160,29 @@ def build_queue_list(
 
 def oldest_age_ms(kind: ReadyQueue, now_ms: int) -> int:
     """Return the age of the oldest task at the front of any priority."""
+    oldest_keyed = [next(iter(kind.keyed.values())).task] if kind.keyed else []
+    return _front_age_ms(kind, oldest_keyed, now_ms)
+
+
+def startable_age_ms(kind: ReadyQueue, flow: FlowControl, now_ms: int) -> int:
+    """Like `oldest_age_ms`, but without the tasks that a pause or flow control holds back."""
+    if (QUEUE, kind.queue) in flow.closed or (TYPE, kind.task_type) in flow.closed:
+        return 0
+    keyed = []
+    if kind.keyed:
+        roots = (flow.roots.get((kind.number, is_fair)) for is_fair in (False, True))
+        keyed = [root.peek() for root in roots if root is not None and root.rank is not None]
+        oldest = next(iter(kind.keyed.values())).task
+        if all(key.is_open for key in flow.keys_of(oldest)):
+            keyed.append(oldest)
+    return _front_age_ms(kind, keyed, now_ms)
+
+
+def _front_age_ms(kind: ReadyQueue, keyed: list[LiveTask], now_ms: int) -> int:
     # Avoid a call per priority: 100 kinds can have 25,600 of them, and this runs every second.
     since = [bucket[0].updated_ms for bucket in kind.buckets.values() if bucket]
     since += [heap[0][1].updated_ms for heap in kind.requeued.values()]
-    if kind.keyed:
-        since.append(next(iter(kind.keyed.values())).task.updated_ms)
+    since += [task.updated_ms for task in keyed]
     return max(now_ms - min(since), 0) if since else 0
 
 

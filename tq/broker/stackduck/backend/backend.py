@@ -332,6 +332,7 @@ class StackDuckBackend:
             depths=depths,
             pending={QUEUE: stored["pending"]},
             oldest_pending_ms=oldest,
+            oldest_startable_ms=oldest,
             workers=self._context.registry.connected_count(),
             runs=counters.runs,
             waits={QUEUE: counters.waits},
