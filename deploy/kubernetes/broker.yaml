@@ -70,8 +70,6 @@ spec:
   serviceName: tq-peers
   # The default waits for tq-0 to be ready, which it cannot be alone.
   podManagementPolicy: Parallel
-  # Time for a restarted follower to catch up before a rolling update stops the next node.
-  minReadySeconds: 30
   selector:
     matchLabels: {app.kubernetes.io/name: tq, app.kubernetes.io/component: broker}
   template:
@@ -81,8 +79,8 @@ spec:
       # The Service `tq` would otherwise set TQ_PORT.
       enableServiceLinks: false
       automountServiceAccountToken: false
-      # A broker transfers leadership and stops within 10 s.
-      terminationGracePeriodSeconds: 15
+      # After preStop, a broker transfers leadership and stops within 10 s.
+      terminationGracePeriodSeconds: 20
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -123,11 +121,16 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+          # A broker is ready once it has caught up, so a rolling update or a drain then stops the next.
           readinessProbe:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 3
+          lifecycle:
+            # Endpoints are removed asynchronously, so requests keep arriving for a moment.
+            preStop:
+              exec: {command: [sleep, "5"]}
           resources:
             # See docs/sizing.md. A CPU limit would throttle heartbeats and cause elections.
             requests: {cpu: "1", memory: 2Gi}

@@ -28,6 +28,7 @@ from tq.broker.replication.cluster.snapshots import finish_install, has_pending_
 from tq.broker.replication.journal.records import EntryId
 from tq.broker.replication.journal.rocks import Journal
 from tq.broker.replication.local import LocalLog
+from tq.broker.routing.catch_up import wait_until_caught_up
 from tq.broker.routing.cluster_admin import ClusterAdmin
 from tq.broker.routing.forwarding import ForwardingBackend
 from tq.broker.routing.leader_check import LeaderCheck
@@ -218,6 +219,9 @@ def _open_cluster_node(
     forwarding = ForwardingBackend(leader_check, member, peers, loop, timeout_s=timeout_s)
     relay = StatsRelay(context.feed, member, peers, loop, now_ms=context.clock.now_ms)
     stack.callback(relay.stop)
+    catch_up = loop.create_task(wait_until_caught_up(member, peers))
+    catch_up.add_done_callback(lambda _: member.mark_caught_up())
+    stack.callback(catch_up.cancel)
     return BackendStack(native, leader_check, forwarding, member, member)
 
 

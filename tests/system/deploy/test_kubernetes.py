@@ -52,7 +52,9 @@ def test_services_and_the_budget_select_the_brokers_and_keep_a_quorum():
 def test_grace_periods_cover_the_shutdowns_and_the_autoscaler_watches_the_workers_queue():
     worker = WORKERS["spec"]["template"]["spec"]
     env = {each["name"]: each.get("value") for each in worker["containers"][0]["env"]}
-    assert BROKERS["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] > STOP_S_MAX
+    broker = BROKERS["spec"]["template"]["spec"]
+    _, sleep_s = broker["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
+    assert broker["terminationGracePeriodSeconds"] > int(sleep_s) + STOP_S_MAX
     assert worker["terminationGracePeriodSeconds"] >= int(env["TQ_GRACEFUL_SHUTDOWN_TIMEOUT"]) + 15
     assert resource(AUTOSCALER["scaleTargetRef"]["kind"], AUTOSCALER["scaleTargetRef"]["name"]) == WORKERS
     assert METRIC["selector"]["matchLabels"] == {"queue": env["TQ_QUEUES"]}

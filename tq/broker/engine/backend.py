@@ -136,6 +136,7 @@ class NativeBackend:
             log,
             stamp=self._now_ms,
             version=lambda: self._state.version,
+            version_obstacles=lambda version: self.versions.find_obstacles(version),
             apply=self._applier.apply,
             proposed=self._applier.flush_if_due,
             act=self._on_applied,
@@ -147,10 +148,16 @@ class NativeBackend:
         self._ticker = Ticker(loop, next_due_ms=self.next_due_ms, now_ms=self._now_ms, tick=self._tick)
         self._periodic_jobs: list[TimerHandle] = []
         self._is_stopped = self._is_started = self._is_leader = False
-        self.versions = VersionManager(self._state, self._proposer, limit=settings.max_cluster_version)
         status = cluster or Standalone(settings.node_id)
+        self.versions: VersionManager = VersionManager(
+            self._state,
+            self._proposer,
+            limit=settings.max_cluster_version,
+            node_id=settings.node_id,
+            peers=lambda: status.peer_versions,
+        )
         self._health_reporter = HealthReporter(
-            settings.node_id, log, self._state, status, self._health, self.versions.allowed
+            settings.node_id, log, self._state, status, self._health, self.versions
         )
         self._limits = DepthLimits(
             self._state,

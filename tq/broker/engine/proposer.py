@@ -55,6 +55,7 @@ class Proposer:
         on_fatal: Callable[[BaseException], None],
         wait_ms: int,
         version: Callable[[], int] = lambda: BASE_VERSION,
+        version_obstacles: Callable[[int], list[str]] = lambda _: [],
         elapsed_ns: Callable[[], int] = no_time,
     ) -> None:
         """Connect the proposer to the log and the applier.
@@ -63,12 +64,14 @@ class Proposer:
         act: performs an entry's effects, after its replies.
         wait_ms: an upper bound on lingering; 0 for the default. Other commands never wait.
         version: returns the current cluster version.
+        version_obstacles: describes the members that keep the cluster below a version.
         elapsed_ns: a monotonic clock for `commits`.
         """
         self._loop = loop
         self._log = log
         self._stamp = stamp
         self._version = version
+        self._version_obstacles = version_obstacles
         self._apply = apply
         self._on_proposed = proposed
         self._on_applied = act
@@ -144,9 +147,10 @@ class Proposer:
         """Return the error that keeps a feature out of the log while an older member could fail on it."""
         if self._version() >= required:
             return None
+        causes = "; ".join(self._version_obstacles(required)) or "it is about to rise, so try again"
         return Unsupported(
-            f"{feature} needs cluster version {required}, but the current version is {self._version()};"
-            " upgrade every broker and remove any max_cluster_version setting"
+            f"{feature} needs cluster version {required}, but the current version is {self._version()}:"
+            f" {causes}"
         )
 
     def _schedule(self) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from hashlib import blake2b
 from typing import TypeVar
@@ -36,8 +36,18 @@ class VersionManager(Component):
     allowed: the highest version this node agrees to raise the cluster to.
     """
 
-    def __init__(self, state: MachineState, proposer: Proposer, *, limit: int) -> None:
-        """limit: the operator's cap on the version; 0 for none."""
+    def __init__(
+        self,
+        state: MachineState,
+        proposer: Proposer,
+        *,
+        limit: int,
+        node_id: str,
+        peers: Callable[[], Mapping[str, tuple[int, int] | None]],
+    ) -> None:
+        """limit: the operator's cap on the version; 0 for none. peers: see `ClusterStatus.peer_versions`."""
+        self._node_id = node_id
+        self._peers = peers
         self.supported = SUPPORTED_VERSION
         self.allowed = min(limit or SUPPORTED_VERSION, SUPPORTED_VERSION)
         self._state = state
@@ -62,6 +72,19 @@ class VersionManager(Component):
             )
         elif is_standalone and self.allowed > self.current:
             await awaited(partial(self._proposer.add, RaiseVersion(self.allowed)))
+
+    def find_obstacles(self, version: int) -> list[str]:
+        """Describe each member that keeps the cluster below `version`, and what to do about it."""
+        members = {self._node_id: (self.supported, self.allowed), **self._peers()}
+        found = (_describe_obstacle(node, members[node], version) for node in sorted(members))
+        return [text for text in found if text]
+
+    def problems(self) -> tuple[str, ...]:
+        """For health reports: why the features of this release are not all available."""
+        obstacles = self.find_obstacles(self.supported) if self.current < self.supported else []
+        return tuple(
+            f"the cluster version is {self.current}, not {self.supported}: {each}" for each in obstacles
+        )
 
     def raise_to(self, version: int) -> None:
         """Propose a version that every member allows. Leader only; repeat until `current` reaches it."""
@@ -94,6 +117,17 @@ class VersionManager(Component):
         self._digests[self._state.index] = sampled_digest(self._state)
         if len(self._digests) > DIGESTS_MAX:
             del self._digests[next(iter(self._digests))]
+
+
+def _describe_obstacle(node: str, versions: tuple[int, int] | None, wanted: int) -> str:
+    if versions is None:
+        return f"{node} is unreachable, so start it or run `tq-admin remove-node {node}`"
+    supported, allowed = versions
+    if supported < wanted:
+        return f"{node} runs an older release that supports up to version {supported}, so upgrade it"
+    if allowed < wanted:
+        return f"{node} has max_cluster_version set to {allowed}, so restart it without that setting"
+    return ""
 
 
 def sampled_digest(state: MachineState) -> bytes:

@@ -12,7 +12,7 @@ from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.broker.tables import Table
 from tq.errors import BadRequest, Unsupported
-from tq.messages import Cancel, Done, GetHealth, GetTask, UpdateTask
+from tq.messages import Cancel, Done, GetHealth, GetTask, ListSchedules, UpdateTask
 from tq.protocol.operations import OPERATIONS
 from tq.task import CANCELLED, PENDING
 
@@ -130,3 +130,30 @@ async def test_health_includes_the_cluster_problems() -> None:
 
     assert (health.status, health.takes_tasks) == ("degraded", False)
     assert {"n2 is unreachable", "state differs from n3"} < set(health.problems)
+
+
+@pytest.mark.parametrize(
+    ("versions", "cause"),
+    [
+        (None, "n3 is unreachable"),
+        ((1, 1), "n3 runs an older release"),
+        ((3, 1), "n3 has max_cluster_version"),
+    ],
+)
+async def test_errors_and_health_name_the_member_that_holds_the_version(versions, cause) -> None:
+    cluster = MEMBER._replace(peer_versions={"n2": (SUPPORTED_VERSION, SUPPORTED_VERSION), "n3": versions})
+    async with running_engine(cluster=cluster) as engine:
+        (task_id,) = await engine.submit(spec())
+        for request in (UpdateTask(task_id, priority=1), ListSchedules()):
+            with pytest.raises(Unsupported, match=cause) as refused:
+                await engine.call(request)
+            assert "n2" not in refused.value.text
+        health = await engine.call(GetHealth())
+    (problem,) = health.problems
+    assert cause in problem and health.passes
+
+
+async def test_single_broker_names_its_own_limit() -> None:
+    async with running_engine(settings=HELD) as engine:
+        with pytest.raises(Unsupported, match="node1 has max_cluster_version set to 1"):
+            await engine.call(ListSchedules())

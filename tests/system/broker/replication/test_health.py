@@ -12,6 +12,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from tests.support.admin import Admin
 from tests.support.waiting import wait_until
 from tests.system.broker.replication.brokers import ANSWER_SECONDS, Brokers
+from tq import Client, Task
 
 SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
 
@@ -67,6 +68,21 @@ def test_a_missing_node_is_named_while_health_stays_200(brokers, is_hung):
     waited = admin.run("cluster-status", "--wait", "--wait-timeout", "1s", "--format", "json")
     assert waited.exit_code == 1 and f"{missing} is unreachable" in waited.errors
     assert json.loads(waited.out)["problems"] == [f"{missing} is unreachable"]
+
+
+def test_restarted_node_is_ready_only_once_it_has_caught_up(brokers):
+    behind, _ = brokers.followers()
+    brokers.kill(behind)
+    with Client(brokers.tcp(brokers.leader()), timeout=ANSWER_SECONDS) as client:
+        for _ in range(20):
+            client.submit_tasks([Task("noop")] * 1_000)
+    brokers.restart(behind)
+
+    with Client(brokers.tcp(behind)) as local:
+        health = wait_until(lambda: (found := local.health()).is_ready and found, ANSWER_SECONDS)
+
+    assert health.pending_tasks == 20_000
+    assert probe(brokers, behind, "/readyz") == 200
 
 
 def test_grpc_health_follows_the_quorum(brokers):

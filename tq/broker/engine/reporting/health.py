@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from types import MappingProxyType
 from typing import NamedTuple, Protocol
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
+from tq.broker.engine.versioning import VersionManager
 from tq.broker.machine.state import MachineState
 from tq.broker.replication.log import ReplicatedLog
 from tq.errors import Unsupported
@@ -43,6 +45,14 @@ class ClusterStatus(Protocol):
     def missing_nodes(self) -> tuple[str, ...]:
         """A description of each member that this node does not hear from."""
 
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether this node has yet to reach the end of the leader's log since it started."""
+
+    @property
+    def peer_versions(self) -> Mapping[str, tuple[int, int] | None]:
+        """Each other member's (supported, allowed) cluster versions, or None if it is unreachable."""
+
 
 class Standalone(NamedTuple):
     """The ClusterStatus of a single node, which is its own leader."""
@@ -51,6 +61,8 @@ class Standalone(NamedTuple):
     no_leader_reasons: tuple[str, ...] = ()
     problems: tuple[str, ...] = ()
     missing_nodes: tuple[str, ...] = ()
+    is_catching_up: bool = False
+    peer_versions: Mapping[str, tuple[int, int] | None] = MappingProxyType({})
 
 
 class HealthReporter(Component):
@@ -61,12 +73,12 @@ class HealthReporter(Component):
         state: MachineState,
         cluster: ClusterStatus,
         health: Callable[[], Health],
-        max_version: int,
+        versions: VersionManager,
     ) -> None:
         """health: returns the engine's own health, without the cluster's part."""
         self._node_id = node_id
         self._log = log
-        self._max_version = max_version
+        self._versions = versions
         self._state = state
         self._cluster = cluster
         self._health = health
@@ -83,11 +95,15 @@ class HealthReporter(Component):
 
     def health(self, peer: Peer, request: GetHealth, on_reply: ReplyCallback) -> None:
         health, leader = self._health(), self._cluster.leader
-        health = health._replace(problems=(*health.problems, *self._cluster.problems))
+        health = health._replace(
+            problems=(*health.problems, *self._cluster.problems, *self._versions.problems())
+        )
         if not leader:
             waits = "no leader: writes are unavailable until one is elected"
             health = health.degraded(waits, *self._cluster.no_leader_reasons)
             health = health._replace(takes_tasks=False, is_ready=False)
+        elif self._cluster.is_catching_up:
+            health = health.degraded("this node is catching up with the leader")._replace(is_ready=False)
         if missing := self._cluster.missing_nodes:
             health = health.degraded(*missing)._replace(is_only_missing_nodes=health.passes)
         on_reply(health._replace(leader=leader))
@@ -105,7 +121,7 @@ class HealthReporter(Component):
             last_index=last,
             version=VERSION,
             cluster_version=self._state.version,
-            max_cluster_version=self._max_version,
+            max_cluster_version=self._versions.allowed,
         )
         on_reply(Cluster((member,), self._node_id))
 

@@ -124,7 +124,7 @@ class ClusterMember:
         self.node_id = configured_node_id(raft)
         self._on_leader = hooks.on_leader
         self._on_lead = hooks.on_lead
-        self._is_open = False
+        self._is_open = self._has_caught_up = False
         self._loop = loop
         self._own_clock = clock
         self.clock = ClusterClock(clock)
@@ -233,6 +233,9 @@ class ClusterMember:
         await self.transport.close()
         self.snapshots.close()
 
+    def mark_caught_up(self) -> None:
+        self._has_caught_up = True
+
     def renew_certificates(self) -> None:
         """See `reload_peer_certificates`."""
         reload_peer_certificates(self.transport.security, self._raft)
@@ -288,13 +291,24 @@ class ClusterMember:
         return tuple(filter(None, (self.clock.problem, *self.diverged_peers.values())))
 
     @property
+    def is_catching_up(self) -> bool:
+        return not self._has_caught_up and not self.log.is_leader
+
+    @property
+    def peer_versions(self) -> dict[str, PeerVersions | None]:
+        heard = self._heard_peers()
+        return {
+            peer: self.transport.peer_versions.get(peer) if peer in heard else None for peer in self.peers
+        }
+
+    @property
     def missing_nodes(self) -> tuple[str, ...]:
         """A description of each member that is disconnected from this node or silent."""
+        return describe_missing(self.log.configuration, set(self.peers) - self._heard_peers())
+
+    def _heard_peers(self) -> set[str]:
         since_ms = self._own_clock.monotonic_ms() - SILENT_MS
-        heard = {
-            peer for peer in self.transport.connected if self._heard_at_ms.get(peer, since_ms) > since_ms
-        }
-        return describe_missing(self.log.configuration, set(self.peers) - heard)
+        return {peer for peer in self.transport.connected if self._heard_at_ms.get(peer, since_ms) > since_ms}
 
     def measures(self) -> LogSamples:
         return self.log.measures()._replace(diverged_peers=len(self.diverged_peers))
