@@ -148,17 +148,22 @@ class Candidates:
 
     def best(self, category: int) -> Source | None:
         """Return the source of the category's best eligible task."""
-        if len(self.sources) == 1 and not self._closed:
-            (only,) = self.sources
-            return only if only.category == category else None
-        while (source := self._tops[category].best()) is not None and self._caps and self._move(source):
+        node = self._tops[category]
+        if not self._closed:
+            if len(self.sources) == 1:
+                (only,) = self.sources
+                return only if only.category == category else None
+            if len(node.entries) == 1 and not self._caps:
+                (node,) = node.entries  # type: ignore[assignment]  # one queue, so the top decides nothing
+        while (source := node.best()) is not None and self._caps and self._move(source):
             pass
         return source
 
     def best_of_each(self) -> list[Source]:
         """Return the best source of each category that has an eligible task."""
-        tops = self._tops
-        return [one for category, top in enumerate(tops) if top.heap and (one := self.best(category))]
+        if len(self.sources) == 1 and not self._closed:
+            return list(self.sources)
+        return [one for category, top in enumerate(self._tops) if top.heap and (one := self.best(category))]
 
     def best_of_queue(self, queue: str) -> list[Source]:
         """Return some of a queue's eligible sources, among them the best of each category."""

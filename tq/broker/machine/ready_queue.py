@@ -24,11 +24,13 @@ STALE_MIN = 1_000
 """Fewer stale entries than this are not worth a rebuild."""
 ORDER_BITS = 56
 """The width of a turn or an order within a rank."""
+_PRIORITY_RANKS = [(PRIORITY_MAX - priority) << 2 * ORDER_BITS for priority in range(PRIORITY_MAX + 1)]
+_TURN_AND_ORDER = (1 << ORDER_BITS) + 1
 
 
 def rank_of(task: LiveTask) -> int:
     """Pack (priority, turn, order) so that the lowest goes first. A task's own turn is its order."""
-    return ((PRIORITY_MAX - task.policy.priority) << ORDER_BITS | task.order) << ORDER_BITS | task.order
+    return _PRIORITY_RANKS[task.policy.priority] + task.order * _TURN_AND_ORDER
 
 
 class Consumers(Protocol):
@@ -136,7 +138,7 @@ class ReadyQueue:
 
     def next_rank(self) -> int:
         """Return the rank of the next task. The queue must not be empty."""
-        return rank_of(self.peek())
+        return rank_of(self.peek() if self.requeued else self.buckets[self.mask.bit_length() - 1][0])
 
     def _pop_merged(self) -> LiveTask:
         task = self.peek()
