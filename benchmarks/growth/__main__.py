@@ -65,7 +65,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("pattern", nargs="?", default="", help="run only the cases whose name contains this")
+    parser.add_argument("pattern", nargs="?", default="", help="a regular expression that selects cases")
     parser.add_argument("--rounds", type=int, default=3, help="rounds per case (default: %(default)s)")
     options = parser.parse_args()
     SCRATCH.mkdir(parents=True, exist_ok=True)

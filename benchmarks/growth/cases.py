@@ -116,6 +116,12 @@ simple(m.Watch, lambda b: Trial(m.Watch((b.group_id,))))
 simple(m.Import, lambda b: Trial(m.Import((EndedTask(b.new_id(), "plain", COMPLETED, queue="history"),))))
 
 
+@case(m.Submit, "the largest")
+async def _submit_most(broker: Broker) -> Trial:
+    tasks = tuple(broker.task(queue="backlog") for _ in range(broker.sizes.leases))
+    return Trial(m.Submit(tasks), items=len(tasks), is_atomic=True)
+
+
 @case(m.Cancel)
 async def _cancel(broker: Broker) -> Trial:
     return Trial(m.Cancel((await pending(broker))[0]))
@@ -131,7 +137,7 @@ async def _cancel_dependency(broker: Broker) -> Trial:
 @case(m.Cancel, "a group")
 async def _cancel_group(broker: Broker) -> Trial:
     count = 2 * broker.sizes.leases
-    return Trial(m.Cancel(await broker.submit_group(count)), items=count)
+    return Trial(m.Cancel(await broker.submit_group(count, "cancelled")), items=count)
 
 
 @case(m.Retry)
@@ -293,11 +299,7 @@ fixed(m.KvUnwatch(("key-1",)))
 fixed(m.Subscribe(("other",)))
 fixed(m.Unsubscribe(("other",)))
 fixed(m.Publish("other", b"message"), "to none")
-simple(
-    m.Publish,
-    lambda b: Trial(m.Publish("all", b"message"), items=b.sizes.subscribers, is_atomic=True),
-    "to all",
-)
+fixed(m.Publish("all", b"message"), "to all", lambda b: b.sizes.subscribers)
 
 
 @case(m.KvDelete)
@@ -308,7 +310,7 @@ async def _delete_value(broker: Broker) -> Trial:
 
 # ---------------------------------------------------------------- workflows
 
-simple(m.SubmitWorkflow, lambda b: Trial(b.group(b.batch)[0]))
+simple(m.SubmitWorkflow, lambda b: Trial(b.group(b.batch, "members")[0]))
 simple(m.GetWorkflow, lambda b: Trial(m.GetWorkflow(b.group_id, members_max=2)))
 simple(m.SaveStep, lambda b: Trial(m.SaveStep(b.step(), b"value")))
 simple(m.AwaitStep, lambda b: Trial(m.AwaitStep(b.step(), SIGNAL)))
@@ -391,6 +393,14 @@ async def _settle(broker: Broker) -> Trial:
     await pending(broker, broker.batch)
     peer = await worker(broker, broker.batch)
     return Trial(settle(peer.leases), peer)
+
+
+@case(m.Settle, "the largest")
+async def _settle_all(broker: Broker) -> Trial:
+    await pending(broker, broker.sizes.leases)
+    peer = await worker(broker, broker.sizes.leases)
+    await broker.call(m.SetCapacity(0), peer)
+    return Trial(settle(peer.leases), peer, broker.sizes.leases)
 
 
 @case(m.Settle, "among many keys")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -46,10 +47,10 @@ class Growth(NamedTuple):
 def compare(
     directory: Path, gauge: Gauge, usual: Sizes, *, batch: int, rounds: int, pattern: str = ""
 ) -> list[Growth]:
-    """Measure the cases whose name contains `pattern`. Raises LookupError if an operation has no case."""
+    """Measure the cases whose name matches `pattern`. Raises LookupError if an operation has no case."""
     if missing := OPERATIONS.keys() - {case.operation for case in CASES}:
         raise LookupError(f"add a case for {', '.join(sorted(one.__name__ for one in missing))} to cases.py")
-    cases = [case for case in CASES if pattern in case.name]
+    cases = [case for case in CASES if re.search(pattern, case.name)]
     with asyncio.Runner(loop_factory=lambda: MeteredLoop(gauge)) as runner:
         return runner.run(_compare_all(directory, usual, batch, cases, rounds))
 

@@ -37,7 +37,7 @@ class Sizes(NamedTuple):
     steps: saved by one running task.
     subscribers: each has a topic of its own, shares the topic `all`, watches a key and is an idle worker.
     history: completed tasks in the queue `history`, and a tenth as many stored values.
-    served: queues of one worker. leases: held by one worker.
+    served: queues of one worker. leases: held by one worker, and the items of the largest request.
     """
 
     tasks: int
@@ -222,7 +222,7 @@ class Broker:
         await self.submit([self.task(queue="backlog") for _ in range(sizes.tasks)])
         await self.submit([self.task(queue="later", delay_ms=DAY_MS) for _ in range(sizes.tasks)])
         await self.submit([self.task("keyed", "keyed", flow=own_keys(f"key-{n}")) for n in range(sizes.keys)])
-        self.group_id = await self.submit_group(sizes.tasks // 10)
+        self.group_id = await self.submit_group(sizes.tasks // 10, "members")
         await self._save_steps()
         await self._connect_subscribers()
         requests: list[m.Request] = [
@@ -235,22 +235,24 @@ class Broker:
             m.KvPut(f"key-{number % 2}", str(number), b"value") for number in range(sizes.history // 10)
         ]
         await self.call_all((request, None) for request in requests)
+        # A backup moves the rows to table files. Otherwise only the large state would have any.
+        await self.call(m.Backup(str(self.directory / "backup")))
         await self.flush()
 
     def schedule(self) -> m.ScheduleSpec:
         return m.ScheduleSpec(self.new_name(), self.task(), every_ms=DAY_MS)
 
-    def group(self, members: int) -> list[m.SubmitWorkflow]:
+    def group(self, members: int, queue: str) -> list[m.SubmitWorkflow]:
         root = self.task("group", "members")._replace(payload=b"")
         nodes = [WorkflowNode(root, GROUP)]
-        nodes += [WorkflowNode(self.task(queue="members"), parent_id=root.task_id) for _ in range(members)]
+        nodes += [WorkflowNode(self.task(queue=queue), parent_id=root.task_id) for _ in range(members)]
         return [
             m.SubmitWorkflow(root.task_id, tuple(nodes[start : start + BATCH]), start, len(nodes))
             for start in range(0, len(nodes), BATCH)
         ]
 
-    async def submit_group(self, members: int) -> bytes:
-        for part in self.group(members):
+    async def submit_group(self, members: int, queue: str) -> bytes:
+        for part in self.group(members, queue):
             await self.call(part)
         return part.workflow_id
 

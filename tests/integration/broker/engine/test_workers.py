@@ -16,7 +16,7 @@ from tests.integration.broker.engine.harness import (
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.clock import ManualClock
-from tq.errors import InvalidStatus, LeaseLost, NotLeader
+from tq.errors import InvalidStatus, LeaseLost, NotLeader, OutcomeUnknown
 from tq.ids import new_id
 from tq.messages import (
     Abort,
@@ -365,3 +365,16 @@ async def test_worker_of_many_types_registers_over_several_entries(engine, monke
 
     assert len(engine.log.entries) == entries + 4
     assert [task.task_id for task in await peer.delivered(5)] == task_ids
+
+
+async def test_settle_in_parts_has_one_reply(engine, monkeypatch):
+    monkeypatch.setattr("tq.broker.engine.handlers.workers.PART_ITEMS_MAX", 2)
+    await engine.submit(*[spec() for _ in range(4)])
+    peer = await engine.worker(capacity=4)
+    items = [SettleItem(task.task_id, task.token) for task in await peer.delivered(4)]
+    items.insert(2, SettleItem(new_id(), 1))
+
+    assert list((await engine.call(Settle(tuple(items)), peer)).codes) == [0, 0, 1, 0, 0]
+    engine.log.fails_next = True
+    with pytest.raises(OutcomeUnknown):
+        await engine.call(Settle(tuple(items)), peer)

@@ -67,7 +67,10 @@ from tq.task import BLOCKED, PENDING, Cause
 
 RELEASE_TASKS_MAX = 1_000
 """A session with more leases is closed over several entries."""
+PART_ITEMS_MAX = 1_000
+"""A larger settle or extension takes several entries. Its items are independent."""
 _Key = TypeVar("_Key")
+_Item = TypeVar("_Item")
 
 
 class WorkerHandlers(Component):
@@ -188,10 +191,12 @@ class WorkerHandlers(Component):
             return
         session_id = self._session_of(peer, on_reply)
         if session_id is not None:
-            command = SettleTasks(session_id, request.items)
-            may_linger = not self._is_urgent(request.items)
-            size = sum([len(item.result) + len(item.error) for item in request.items])
-            self._proposer.add(command, on_reply, tasks=len(request.items), size=size, may_linger=may_linger)
+            for items, on_part in _split(request.items, on_reply):
+                command, may_linger = SettleTasks(session_id, items), not self._is_urgent(items)
+                size = sum([len(item.result) + len(item.error) for item in items])
+                self._proposer.add(
+                    command, on_part, tasks=len(request.items), size=size, may_linger=may_linger
+                )
 
     def _settle_by_id(self, item: SettleItem, on_reply: ReplyCallback) -> None:
         """Settle without a token, on behalf of the session that holds the lease.
@@ -226,9 +231,8 @@ class WorkerHandlers(Component):
     def extend(self, peer: Peer, request: Extend, on_reply: ReplyCallback) -> None:
         session_id = self._session_of(peer, on_reply)
         if session_id is not None:
-            self._proposer.add(
-                ExtendLeases(session_id, request.items), on_reply, tasks=len(request.items) or 1
-            )
+            for items, on_part in _split(request.items, on_reply):
+                self._proposer.add(ExtendLeases(session_id, items), on_part, tasks=len(request.items) or 1)
 
     def set_capacity(self, peer: Peer, request: SetCapacity, on_reply: ReplyCallback) -> None:
         session_id = self._session_of(peer, on_reply)
@@ -368,6 +372,27 @@ class WorkerHandlers(Component):
         if session_id is None:
             on_reply(not_registered_error())
         return session_id
+
+
+def _split(
+    items: tuple[_Item, ...], on_reply: ReplyCallback
+) -> list[tuple[tuple[_Item, ...], ReplyCallback]]:
+    """Return parts to propose in order. `on_reply` gets all their codes, or the first error.
+
+    Propose each with the task count of the whole, so that the parts do not share an entry.
+    """
+    if len(items) <= PART_ITEMS_MAX:
+        return [(items, on_reply)]
+    starts = range(0, len(items), PART_ITEMS_MAX)
+    replies: list[Reply | TqError] = []
+
+    def on_part(reply: Reply | TqError) -> None:
+        replies.append(reply)
+        if len(replies) == len(starts):
+            error = next((each for each in replies if isinstance(each, TqError)), None)
+            on_reply(error or Settled(b"".join(each.codes for each in replies if isinstance(each, Settled))))
+
+    return [(items[start : start + PART_ITEMS_MAX], on_part) for start in starts]
 
 
 def _decrement(counter: Counter[_Key], key: _Key) -> None:
