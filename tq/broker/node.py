@@ -18,7 +18,6 @@ from typing import NamedTuple, Protocol
 
 from tq.broker.admission.disk_reserve import DiskReserve
 from tq.broker.admission.limits import Admission, Limits
-from tq.broker.admission.output_budget import OutputBudget
 from tq.broker.api.auth import ScrapeGate
 from tq.broker.api.tcp.server import TcpServer
 from tq.broker.auth.expiry import check_expiry
@@ -33,6 +32,7 @@ from tq.broker.events import EVENTS_MAX, EventBus
 from tq.broker.lifecycle import CannotStart, Fatal, opening
 from tq.broker.metrics.exporter import Exporter
 from tq.broker.metrics.request_counters import RequestCounters
+from tq.broker.output.budget import OutputBudget
 from tq.broker.replication.cluster.member import ClusterMember
 from tq.broker.service import STOPPING_RETRY_MS, NullPeer, Service
 from tq.clock import Clock

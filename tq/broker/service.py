@@ -12,13 +12,13 @@ from typing import NamedTuple
 
 from tq.broker.admission.disk_reserve import DiskReserve
 from tq.broker.admission.limits import Admission
-from tq.broker.admission.output_budget import OutputBudget
 from tq.broker.admission.reply_budget import ReplyBudget
 from tq.broker.auth.permissions import PERMISSION_OF, Access, AuthCallback, Principal, denial
 from tq.broker.auth.rate_limit import Quota, RateLimiter
 from tq.broker.awaiting import awaited
 from tq.broker.backend import Backend, Capabilities, Peer, ReplyCallback
 from tq.broker.metrics.request_counters import RequestCounters
+from tq.broker.output.budget import OutputBudget
 from tq.errors import AuthenticationFailed, BrokerUnavailable, RateLimited, TqError
 from tq.messages import (
     GetHealth,

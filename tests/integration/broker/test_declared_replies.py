@@ -6,9 +6,9 @@ import pytest
 from tests.integration.broker.engine.harness import FakePeer, spec
 from tests.integration.broker.test_declared_resources import CASES, Broker, every_operation
 from tq import messages as m
-from tq.broker.admission.message_size import message_bytes
-from tq.broker.admission.output_budget import SMALL_BYTES
 from tq.broker.engine.backend import EngineSettings
+from tq.broker.output.budget import SMALL_BYTES
+from tq.broker.output.message_size import message_bytes
 from tq.errors import TqError, Unsupported
 from tq.ids import new_id
 from tq.messages.workflows import GROUP

@@ -8,11 +8,11 @@ import pytest
 from tests.support.samples import SAMPLES
 from tests.support.waiting import async_wait_until
 from tq import messages as m
-from tq.broker.admission import output_budget
 from tq.broker.admission.limits import MIB, Limits
-from tq.broker.admission.message_size import message_bytes
-from tq.broker.admission.output_budget import LARGE_BYTES, SLICE_BYTES, SMALL_BYTES, OutputBudget
 from tq.broker.admission.reply_budget import ReplyBudget, reply_bytes_max
+from tq.broker.output import budget
+from tq.broker.output.budget import LARGE_BYTES, SLICE_BYTES, SMALL_BYTES, OutputBudget
+from tq.broker.output.message_size import message_bytes
 from tq.broker.service import NullPeer
 from tq.errors import BrokerUnavailable
 from tq.protocol.operations import OPERATIONS, Idempotency, Resource
@@ -86,7 +86,7 @@ async def test_one_loop_iteration_builds_one_slice():
 
 
 async def test_waiting_reads_fail_on_overflow_disconnect_and_timeout(monkeypatch):
-    monkeypatch.setattr(output_budget, "WAITING_MAX", 3)
+    monkeypatch.setattr(budget, "WAITING_MAX", 3)
     account, peers = Account(BYTES_MAX, wait_s_max=0.01), [NullPeer() for _ in range(4)]
     for peer in peers:
         account.read(LARGE_BYTES, peer)

@@ -12,9 +12,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple, TypeAlias
 
-from tq.broker.admission.message_size import message_bytes
-from tq.broker.admission.output_budget import POLL_S, WAITING_MAX, OutputBudget, Release, exhausted_error
 from tq.broker.backend import Peer, ReplyCallback, holds_up_reads
+from tq.broker.output.budget import POLL_S, WAITING_MAX, OutputBudget, Release, exhausted_error
+from tq.broker.output.message_size import message_bytes
 from tq.errors import TqError
 from tq.limits import PASSED_RESULT_BYTES_MAX, STEP_BYTES_MAX
 from tq.messages import AwaitStep, Claim, GetTask, Reply, Request, SaveStep

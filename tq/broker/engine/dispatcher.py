@@ -11,7 +11,6 @@ from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable, Sequence
 from itertools import chain
 
-from tq.broker.admission.output_budget import output_of
 from tq.broker.backend import Peer, ReplyCallback, is_behind
 from tq.broker.engine.applier import WriteBuffer
 from tq.broker.engine.component import Component
@@ -21,6 +20,7 @@ from tq.broker.machine.effects import ApplyResult, DeliverTasks, RevokeLease
 from tq.broker.machine.handlers.prefetch import is_near_crash_limit
 from tq.broker.machine.records import ISOLATED, PREFETCHED, LiveTask
 from tq.broker.machine.workflows.rows import WorkflowRows
+from tq.broker.output.budget import output_of
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.clock import Clock
 from tq.limits import PREFETCH_WAIT_MS_MAX

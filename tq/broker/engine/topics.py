@@ -13,10 +13,10 @@ from asyncio import AbstractEventLoop, Handle, TimerHandle
 from collections import deque
 from math import inf
 
-from tq.broker.admission.output_budget import CONGESTED_UNREAD_MS, output_of, take_room
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback, is_behind, read_progress
 from tq.broker.engine.component import Component
 from tq.broker.engine.subscriptions import Subscriptions
+from tq.broker.output.budget import CONGESTED_UNREAD_MS, output_of, take_room
 from tq.broker.sessions.registry import stepped_down_error
 from tq.errors import BrokerUnavailable
 from tq.messages import Done, Publish, Published, Subscribe, TopicMessage, Unsubscribe

@@ -8,11 +8,11 @@ from contextlib import suppress
 
 import grpc
 
-from tq.broker.admission.output_budget import CONGESTED_UNREAD_MS, SMALL_BYTES
 from tq.broker.api.grpc.dispatch import OVERLOAD_RETRY_MS, GrpcDispatcher
 from tq.broker.api.grpc.runtime.call import Call, CallEnded, Handler
 from tq.broker.api.grpc.runtime.interfaces import Listener, Options, Runtime, Stream
 from tq.broker.api.grpc.runtime.response_limit import ResponseLimit
+from tq.broker.output.budget import CONGESTED_UNREAD_MS, SMALL_BYTES
 from tq.errors import BadRequest, BrokerUnavailable, RateLimited
 
 SLOW_MAX = 32

@@ -20,8 +20,8 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from uvicorn.server import ServerState
 
 from tq.broker.admission.limits import Limits
-from tq.broker.admission.output_budget import SMALL_BYTES, OutputBudget
 from tq.broker.api.rest.errors import ErrorResponder, HttpError, request_timeout
+from tq.broker.output.budget import SMALL_BYTES, OutputBudget
 from tq.errors import BadRequest, TqError
 
 HEAD_BYTES_MAX = 16 * 1024

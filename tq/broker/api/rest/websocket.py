@@ -18,9 +18,9 @@ from uvicorn.server import ServerState
 from websockets.exceptions import WebSocketException
 from websockets.http11 import Response
 
-from tq.broker.admission.output_budget import POLL_S
 from tq.broker.api.rest.connection import ConnectionOwner, SlowReaderDetector
 from tq.broker.api.rest.errors import JSON, HttpError, internal_error, upgrade_required
+from tq.broker.output.budget import POLL_S
 from tq.errors import BadRequest, TqError
 from tq.telemetry.logs import get_logger
 

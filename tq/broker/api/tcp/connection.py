@@ -21,10 +21,10 @@ from functools import partial
 from typing import Protocol, cast
 
 from tq.broker.admission.limits import Limits
-from tq.broker.admission.output_budget import SMALL_BYTES
 from tq.broker.auth.permissions import BUSY_RETRY_MS, Principal
 from tq.broker.backend import ReadProgress
 from tq.broker.metrics.request_counters import RequestCounters
+from tq.broker.output.budget import SMALL_BYTES
 from tq.broker.service import Caller, Service
 from tq.errors import AuthenticationFailed, BrokerUnavailable, ProtocolError, TqError
 from tq.messages import Push, Reply, Settle

@@ -12,10 +12,10 @@ from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Iterable, Sequence
 from itertools import islice
 
-from tq.broker.admission.message_size import message_bytes
-from tq.broker.admission.output_budget import take_room
 from tq.broker.backend import Peer, is_behind
 from tq.broker.engine.subscriptions import Subscriptions
+from tq.broker.output.budget import take_room
+from tq.broker.output.message_size import message_bytes
 from tq.limits import KV_ITEMS_MAX
 from tq.messages import KvChange, KvChanged
 

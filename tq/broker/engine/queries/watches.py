@@ -13,13 +13,13 @@ from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
-from tq.broker.admission.message_size import message_bytes
-from tq.broker.admission.output_budget import SMALL_BYTES, Release, output_of, take_room
 from tq.broker.backend import Peer, ReplyCallback, is_behind
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error
 from tq.broker.engine.queries.pagination import variable_size
 from tq.broker.engine.queries.views import ViewReader
 from tq.broker.machine.state import MachineState
+from tq.broker.output.budget import SMALL_BYTES, Release, output_of, take_room
+from tq.broker.output.message_size import message_bytes
 from tq.broker.sessions.waiters import Waiters
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table

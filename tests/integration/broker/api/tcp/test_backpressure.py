@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from tests.integration.broker.api.serving import serving
-from tq.broker.admission import output_budget
 from tq.broker.admission.limits import MIB, Limits
 from tq.broker.backend import PacedPeer
+from tq.broker.output import budget
 from tq.ids import new_id
 from tq.messages import Deliver, Register, Submit, TopicMessage
 from tq.task import TaskSpec
@@ -33,7 +33,7 @@ async def test_a_peer_that_does_not_read_is_behind_until_it_has() -> None:
 
 
 async def test_a_peer_that_does_not_read_is_closed_early_when_the_budget_is_full(monkeypatch) -> None:
-    monkeypatch.setattr(output_budget, "CONGESTED_UNREAD_MS", 100)
+    monkeypatch.setattr(budget, "CONGESTED_UNREAD_MS", 100)
     limits = Limits(reply_bytes_total_max=MIB, out_high_bytes=64 * MIB, unread_ms=600_000, linger_ms=100)
     async with serving(limits) as api:
         (await api.dial()).stop_reading()

@@ -15,9 +15,9 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import grpc
 
-from tq.broker.admission.output_budget import OutputBudget
 from tq.broker.api.grpc.runtime.interfaces import Metadata, Runtime, Status, Stream
 from tq.broker.api.grpc.runtime.response_limit import LARGE_BYTES
+from tq.broker.output.budget import OutputBudget
 from tq.broker.service import Caller
 from tq.errors import BadRequest, TqError, Unsupported
 from tq.telemetry.logs import get_logger

@@ -1,0 +1,1 @@
+"""The account of buffered output, which both the API servers and the engine use."""
