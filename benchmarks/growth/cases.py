@@ -12,6 +12,7 @@ from typing import NamedTuple, TypeAlias
 from benchmarks.growth.state import DAY_MS, Broker, Peer, own_keys
 from tq import messages as m
 from tq.errors import TqError, Unsupported
+from tq.limits import BATCH_ITEMS_MAX
 from tq.messages.workflows import SIGNAL
 from tq.task import COMPLETED, DEAD_LETTER, EXPIRED, IN_PROGRESS, PENDING, SCHEDULED, EndedTask, FlowSpec
 
@@ -397,10 +398,11 @@ async def _settle(broker: Broker) -> Trial:
 
 @case(m.Settle, "the largest")
 async def _settle_all(broker: Broker) -> Trial:
-    await pending(broker, broker.sizes.leases)
-    peer = await worker(broker, broker.sizes.leases)
+    count = min(2 * broker.sizes.leases, BATCH_ITEMS_MAX)  # several entries in both states
+    await pending(broker, count)
+    peer = await worker(broker, count)
     await broker.call(m.SetCapacity(0), peer)
-    return Trial(settle(peer.leases), peer, broker.sizes.leases)
+    return Trial(settle(peer.leases), peer, count)
 
 
 @case(m.Settle, "among many keys")
