@@ -22,9 +22,11 @@ WARM_UP = 300
 class ClusterLab:
     """A running cluster and its workers in a temporary directory."""
 
-    def __init__(self, directory: Path, network: AddressPlan, persistence: dict[str, object]) -> None:
+    def __init__(
+        self, directory: Path, network: AddressPlan, persistence: dict[str, object], env: dict[str, str]
+    ) -> None:
         self.directory = directory
-        self.brokers = Brokers(directory, network, NODES, persistence=persistence)
+        self.brokers = Brokers(directory, network, NODES, persistence=persistence, env=lambda _: env)
         self._workers: list[Process] = []
 
     def start(self) -> None:
@@ -61,7 +63,10 @@ class ClusterLab:
 
 @contextmanager
 def cluster_lab(
-    network: AddressPlan | None = None, *, persistence: dict[str, object] | None = None
+    network: AddressPlan | None = None,
+    *,
+    persistence: dict[str, object] | None = None,
+    env: dict[str, str] | None = None,
 ) -> Iterator[ClusterLab]:
     """Run a ClusterLab for the block. By default the nodes connect directly."""
     SCRATCH.mkdir(parents=True, exist_ok=True)
@@ -70,7 +75,7 @@ def cluster_lab(
         if network is None:
             network = direct = Direct(NODES)
             stack.callback(direct.close)
-        running = ClusterLab(Path(directory), network, persistence or {})
+        running = ClusterLab(Path(directory), network, persistence or {}, env or {})
         stack.callback(running.close)
         running.start()
         yield running

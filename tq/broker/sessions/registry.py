@@ -2,11 +2,15 @@
 
 Heartbeats are not logged. A worker is lost when it misses two, or stays disconnected beyond the grace period.
 The backend then closes its session and requeues its tasks.
+
+Thousands of workers cannot all reconnect within one grace period. It is therefore extended while they keep
+returning, in proportion to how many were away at once.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, KeysView
+from math import inf
 
 from tq.broker.backend import Peer, moving_bytes
 from tq.clock import Clock
@@ -16,6 +20,8 @@ from tq.messages import Heartbeat, Push
 MISSED_HEARTBEATS_MAX = 2
 HEARTBEAT_SLACK_MS = 1_000
 """Allowance for a heartbeat's network delay."""
+FLEET_SIZE, FLEET_GRACE_MS = 100, 500
+"""The grace period may grow by FLEET_GRACE_MS for every FLEET_SIZE workers that are away at once."""
 
 
 class WorkerPresence:
@@ -65,16 +71,27 @@ class WorkerRegistry:
         self._grace_ms = grace_ms
         self._present: dict[bytes, WorkerPresence] = {}
         self._session_of: dict[Peer, bytes] = {}
+        self._most_away = 0
+        """The most workers that were disconnected at once, since none was."""
+        self._returned_ms = 0
+        self._check_at_ms = inf
+        """No session times out before this, so `take_lost` need not visit them."""
 
     def expect(self, session_id: bytes) -> None:
         """Start the grace period of an inherited session."""
         self._present[session_id] = WorkerPresence(None, 0, self._clock.monotonic_ms(), self._clock.now_ms())
+        self._note_away()
+
+    def find_unknown(self, session_ids: KeysView[bytes]) -> list[bytes]:
+        """Return those that are neither connected nor in a grace period."""
+        return sorted(session_ids - self._present.keys())
 
     def clear(self) -> list[Peer]:
         """Drop all sessions on stepping down, and return the connected peers."""
         peers = list(self._session_of)
         self._present.clear()
         self._session_of.clear()
+        self._most_away = 0
         return peers
 
     def attach(self, session_id: bytes, peer: Peer, heartbeat_ms: int) -> None:
@@ -87,7 +104,9 @@ class WorkerRegistry:
         presence = self._present[session_id] = WorkerPresence(peer, heartbeat_ms, now_ms, wall_ms)
         if before is not None:
             presence.progress = before.progress
+            self._returned_ms = now_ms
         self._session_of[peer] = session_id
+        self._check_at_ms = min(self._check_at_ms, self._deadline_ms(presence))
 
     def release(self, peer: Peer) -> None:
         """Start the grace period of a disconnected peer's session."""
@@ -96,12 +115,19 @@ class WorkerRegistry:
             presence = self._present[session_id]
             presence.peer = None
             presence.disconnected_ms = self._clock.monotonic_ms()
+            self._note_away()
+
+    def _note_away(self) -> None:
+        away = len(self._present) - len(self._session_of)
+        self._most_away = max(self._most_away, away) if away > 1 else away
+        self._check_at_ms = min(self._check_at_ms, self._clock.monotonic_ms() + self._grace_ms)
 
     def cancel_close(self, session_id: bytes) -> None:
         """Record that the session was not closed, so that `take_lost` can return it again."""
         presence = self._present.get(session_id)
         if presence is not None:
             presence.is_closing = False
+            self._check_at_ms = 0
 
     def remove(self, session_id: bytes) -> None:
         """Drop a closed session."""
@@ -158,21 +184,31 @@ class WorkerRegistry:
     def take_lost(self) -> list[bytes]:
         """Return the sessions that have timed out, each only once. The caller closes them."""
         now_ms = self._clock.monotonic_ms()
-        found = []
+        if now_ms < self._check_at_ms:
+            return []
+        found, self._check_at_ms = [], inf
         for session_id, presence in self._present.items():
-            if not presence.is_closing and self._is_lost(presence, now_ms):
+            if presence.is_closing:
+                continue
+            if self._is_lost(presence, now_ms):
                 presence.is_closing = True
                 found.append(session_id)
+            else:
+                self._check_at_ms = min(self._check_at_ms, self._deadline_ms(presence))
         return found
 
+    def _deadline_ms(self, presence: WorkerPresence) -> int:
+        if presence.disconnected_ms is None:
+            return presence.last_seen_ms + MISSED_HEARTBEATS_MAX * presence.heartbeat_ms + HEARTBEAT_SLACK_MS
+        extension_ms_max = self._most_away // FLEET_SIZE * FLEET_GRACE_MS
+        extension_ms = min(max(self._returned_ms - presence.disconnected_ms, 0), extension_ms_max)
+        return presence.disconnected_ms + self._grace_ms + extension_ms
+
     def _is_lost(self, presence: WorkerPresence, now_ms: int) -> bool:
-        if presence.disconnected_ms is not None:
-            return now_ms - presence.disconnected_ms >= self._grace_ms
-        if (
-            now_ms - presence.last_seen_ms
-            < MISSED_HEARTBEATS_MAX * presence.heartbeat_ms + HEARTBEAT_SLACK_MS
-        ):
+        if now_ms < self._deadline_ms(presence):
             return False
+        if presence.disconnected_ms is not None:
+            return True
         assert presence.peer is not None, "a connected worker has a peer"
         moved = moving_bytes(presence.peer)
         if moved == presence.moving_bytes:

@@ -20,8 +20,8 @@ from tq.telemetry.logs import get_logger
 
 _log = get_logger("tcp")
 
-BACKLOG = 1_024
-"""Listen backlog, sized for a fleet of workers reconnecting at once."""
+BACKLOG = 8_192
+"""Listen backlog, sized for a fleet of workers reconnecting at once. `net.core.somaxconn` caps it."""
 PEER_WARNINGS_MAX = 20
 """Warnings about misbehaving peers per second; further ones are only counted."""
 EVICTABLE_MS = 250

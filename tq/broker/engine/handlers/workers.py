@@ -295,10 +295,9 @@ class WorkerHandlers(Component):
 
     def start_grace_periods(self) -> None:
         """Start the grace period of every session that the registry does not know."""
-        for session_id in self._state.sessions:
-            if self._registry.presence(session_id) is None:
-                self._registry.expect(session_id)
-                self._suspend(session_id)
+        for session_id in self._registry.find_unknown(self._state.sessions.keys()):
+            self._registry.expect(session_id)
+            self._suspend(session_id)
 
     def _close_lost(self, session_id: bytes) -> None:
         """Close a lost worker's session, unless it is registering again."""

@@ -1,0 +1,49 @@
+"""Grace periods when many workers reconnect at once."""
+
+import pytest
+
+from tq.broker.sessions.registry import WorkerRegistry
+from tq.clock import ManualClock
+
+GRACE_MS, HEARTBEAT_MS = 5_000, 60_000
+
+
+@pytest.fixture(params=["inherited", "disconnected"])
+def fleet(request):
+    """(clock, registry, the ids of 1,000 sessions whose workers are away)"""
+    clock = ManualClock()
+    registry, sessions = WorkerRegistry(clock, grace_ms=GRACE_MS), [b"%16d" % n for n in range(1_000)]
+    for session_id in sessions:
+        if request.param == "inherited":
+            registry.expect(session_id)
+        else:
+            registry.attach(session_id, peer := object(), HEARTBEAT_MS)
+            registry.release(peer)
+    return clock, registry, sessions
+
+
+def lost_after(clock, registry, ms):
+    clock.advance(ms)
+    return registry.take_lost()
+
+
+def test_grace_period_lasts_while_a_large_fleet_keeps_returning(fleet):
+    clock, registry, (dead, *others) = fleet
+    for session_id in others:
+        assert not lost_after(clock, registry, 9)
+        registry.attach(session_id, object(), HEARTBEAT_MS)
+    assert lost_after(clock, registry, GRACE_MS) == [dead]
+
+
+def test_grace_period_is_the_usual_one_if_no_worker_returns(fleet):
+    clock, registry, sessions = fleet
+    assert not lost_after(clock, registry, GRACE_MS - 1)
+    assert lost_after(clock, registry, 1) == sessions
+
+
+def test_worker_that_keeps_reconnecting_extends_it_only_up_to_the_limit(fleet):
+    clock, registry, (flapping, *others) = fleet
+    for _ in range(9):
+        registry.attach(flapping, object(), HEARTBEAT_MS)
+        assert not lost_after(clock, registry, 1_000)
+    assert lost_after(clock, registry, 1_000) == others
