@@ -295,6 +295,7 @@ async def _delete_schedule(broker: Broker) -> Trial:
 
 simple(m.KvPut, lambda b: Trial(m.KvPut("key-0", b.new_name(), b"value")))
 fixed(m.KvGet(("key-0",), limit=2))
+fixed(m.KvList("key-", limit=1))
 fixed(m.KvWatch(("key-1",)))
 fixed(m.KvUnwatch(("key-1",)))
 fixed(m.Subscribe(("other",)))

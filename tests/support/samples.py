@@ -194,6 +194,7 @@ _ROWS = (
     ),
     Sample(m.KvPut("k", "", b""), None, None),
     Sample(m.KvGet(("k",)), None, None),
+    Sample(m.KvList(), None, None),
     Sample(m.KvDelete("k"), None, None),
     Sample(m.KvWatch(("k",)), None, None),
     Sample(m.KvUnwatch(("k",)), None, None),

@@ -20,6 +20,7 @@ from tq.admin.commands import (
     init,
     investigate,
     keys,
+    kv,
     limits,
     rustq,
     schedules,
@@ -53,6 +54,7 @@ COMMANDS = (
 GROUPS = {
     "limits": ("List concurrency and rate limits, or override them.", limits.COMMANDS),
     "schedules": ("List and change cron and interval schedules.", schedules.COMMANDS),
+    "kv": ("List and delete the keys of the key-value store.", kv.COMMANDS),
     "rustq": ("Migrate from rustq.", rustq.COMMANDS),
     "stackduck": ("Migrate from StackDuck, or check its stores.", stackduck.COMMANDS),
 }

@@ -6,7 +6,7 @@ Generated from `tq/client/aio_kv.py` by `scripts/unasync.py`. Do not edit.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import cast
 
 from tq.client.changes import Change, next_read
@@ -15,7 +15,7 @@ from tq.client.transport.sync_transport import ClientTransport
 from tq.client.transport.sync_waits import Future
 from tq.errors import BadRequest
 from tq.limits import KV_ITEMS_MAX
-from tq.messages import Done, KvDelete, KvGet, KvItem, KvPage, KvPut, KvWritten
+from tq.messages import Done, KvDelete, KvGet, KvItem, KvKey, KvKeys, KvList, KvPage, KvPut, KvWritten
 from tq.parsing import Duration, duration_ms
 from tq.protocol.validate import check_request
 
@@ -106,6 +106,23 @@ class KeyValue:
     def count(self, key: str, *, call_timeout: Duration | None = None) -> int:
         """Return the key's number of fields, without reading them."""
         return (self._read(KvGet((key,), limit=0), call_timeout)).field_counts[0]
+
+    def keys(
+        self, prefix: str = "", *, page_size: int = KV_ITEMS_MAX, call_timeout: Duration | None = None
+    ) -> Iterator[KvKey]:
+        """Iterate in order over the keys that start with `prefix`, with their field counts and sizes.
+
+        They are read in pages, each with its own `call_timeout`, so the result is not a snapshot.
+        """
+        request = check_request(KvList(prefix, "", page_size))
+        self.flush(call_timeout=call_timeout)
+        while True:
+            page = cast(KvKeys, self._transport().call(request, self._timeout_for(call_timeout)))
+            for key in page.keys:
+                yield key
+            if not page.next_start:
+                return
+            request = request._replace(start=page.next_start)
 
     def watch(
         self,

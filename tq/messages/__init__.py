@@ -47,6 +47,9 @@ from tq.messages.kv import (
     KvDelete as KvDelete,
     KvGet as KvGet,
     KvItem as KvItem,
+    KvKey as KvKey,
+    KvKeys as KvKeys,
+    KvList as KvList,
     KvPage as KvPage,
     KvPut as KvPut,
     KvUnwatch as KvUnwatch,
@@ -214,6 +217,7 @@ Request: TypeAlias = (
     | KvDelete
     | KvWatch
     | KvUnwatch
+    | KvList
     | Publish
     | Subscribe
     | Unsubscribe
@@ -255,6 +259,7 @@ Reply: TypeAlias = (
     | ScheduleDeleted
     | Declared
     | KvWritten
+    | KvKeys
     | KvPage
     | Published
     | WorkflowTree

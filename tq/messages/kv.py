@@ -72,6 +72,29 @@ class KvPage(NamedTuple):
     next_field: str = ""
 
 
+class KvList(NamedTuple):
+    """Read one page of the keys that begin with `prefix`, in code point order, from the key `start`."""
+
+    prefix: str = ""
+    start: str = ""
+    limit: Annotated[int, Bounds(1, limits.KV_ITEMS_MAX)] = limits.KV_ITEMS_MAX
+
+
+class KvKey(NamedTuple):
+    """A key, its number of fields and the total size of their values."""
+
+    key: str
+    field_count: int
+    value_bytes: int
+
+
+class KvKeys(NamedTuple):
+    """`next_start` is the `start` of the next page, or empty after the last."""
+
+    keys: tuple[KvKey, ...]
+    next_start: str = ""
+
+
 class KvDelete(NamedTuple):
     """Delete a field, sealed or not. With None, atomically delete all fields of the key."""
 

@@ -74,6 +74,7 @@ GOLDEN = {
     61: "SUBSCRIBE",
     62: "UNSUBSCRIBE",
     63: "TOPIC_MESSAGE",
+    64: "KV_LIST",
     65: "PREFETCH",
     66: "LIST_LIMITS",
     67: "SET_LIMIT",

@@ -84,6 +84,15 @@ def key_row(key: str) -> bytes:
     return _KEY + key.encode()
 
 
+def key_range(prefix: str, start_key: str) -> tuple[bytes, bytes]:
+    """(start, stop) of a scan over the keys with a prefix. UTF-8 has no byte 0xff."""
+    return key_row(max(prefix, start_key)), key_row(prefix) + b"\xff"
+
+
+def key_of(row_key: bytes) -> str:
+    return row_key[len(_KEY) :].decode()
+
+
 def field_row(generation: int, field: str) -> bytes:
     return _GENERATION_PREFIX.pack(_FIELD, generation) + field.encode()
 

@@ -40,6 +40,7 @@ from tq.messages import (
     Import,
     KvDelete,
     KvGet,
+    KvList,
     KvPut,
     KvUnwatch,
     KvWatch,
@@ -112,7 +113,7 @@ RULES: dict[str, frozenset[RequestType]] = {
         {Register, Heartbeat, SetCapacity, Prefetch, Claim, Settle, Extend, Deregister}
         | {SaveStep, AwaitStep, LoadSteps}
     ),
-    "read_kv": frozenset({KvGet, KvWatch, KvUnwatch}),
+    "read_kv": frozenset({KvGet, KvList, KvWatch, KvUnwatch}),
     "write_kv": frozenset({KvPut, KvDelete}),
     "publish_topics": frozenset({Publish}),
     "subscribe_topics": frozenset({Subscribe, Unsubscribe}),

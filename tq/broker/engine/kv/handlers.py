@@ -9,7 +9,7 @@ from functools import partial
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
 from tq.broker.engine.kv.collector import Collector
-from tq.broker.engine.kv.reader import read_page
+from tq.broker.engine.kv.reader import list_keys, read_page
 from tq.broker.engine.kv.watches import KeyWatches
 from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error
@@ -20,7 +20,7 @@ from tq.broker.machine.machine import Machine
 from tq.broker.metrics.samples import PrimitiveSamples
 from tq.broker.sessions.registry import stepped_down_error
 from tq.broker.storage.store import Store
-from tq.messages import Done, KvDelete, KvGet, KvPage, KvPut, KvUnwatch, KvWatch
+from tq.messages import Done, KvDelete, KvGet, KvKeys, KvList, KvPage, KvPut, KvUnwatch, KvWatch
 
 
 class KvHandlers(Component):
@@ -46,6 +46,7 @@ class KvHandlers(Component):
         return {
             KvPut: self._put,
             KvGet: self._get,
+            KvList: self._list,
             KvDelete: self._delete,
             KvWatch: self._watch,
             KvUnwatch: self._unwatch,
@@ -94,6 +95,12 @@ class KvHandlers(Component):
             on_reply(as_error(page) if isinstance(page, Exception) else page)
 
         self._reads.call(partial(self._read, request), done, peer)
+
+    def _list(self, peer: Peer, request: KvList, on_reply: ReplyCallback) -> None:
+        def done(page: KvKeys | Exception) -> None:
+            on_reply(as_error(page) if isinstance(page, Exception) else page)
+
+        self._reads.call(partial(list_keys, self._store, request), done, peer)
 
     def _read(self, request: KvGet) -> KvPage:
         page = read_page(self._store, request)

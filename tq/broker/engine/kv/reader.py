@@ -9,10 +9,12 @@ from tq.broker.machine.kv_rows import FieldRecord, KeyRecord
 from tq.broker.storage.store import Store
 from tq.broker.tables import KV_TABLE
 from tq.errors import StoreDamaged
-from tq.messages import KvGet, KvItem, KvPage
+from tq.messages import KvGet, KvItem, KvKey, KvKeys, KvList, KvPage
 
 PAGE_BYTES_MAX = 1024 * 1024
 """Value bytes per page. A larger value gets a page to itself."""
+KEY_BYTES_MAX = 128 * 1024
+"""Key bytes per page of keys, which keeps that reply small."""
 
 
 def read_page(store: Store, request: KvGet) -> KvPage:
@@ -37,6 +39,20 @@ def read_page(store: Store, request: KvGet) -> KvPage:
                 )
         counts.append(owner.fields)
     return KvPage(tuple(items), tuple(counts))
+
+
+def list_keys(store: Store, request: KvList) -> KvKeys:
+    """Scans only the rows that it returns, and one more."""
+    keys: list[KvKey] = []
+    size = 0
+    start, stop = kv_rows.key_range(request.prefix, request.start)
+    for row_key, row in store.scan(KV_TABLE, start, stop) if start < stop else ():
+        size += len(row_key)
+        if len(keys) == request.limit or size > KEY_BYTES_MAX:
+            return KvKeys(tuple(keys), kv_rows.key_of(row_key))
+        record = KeyRecord.unpack(row)
+        keys.append(KvKey(kv_rows.key_of(row_key), record.fields, record.value_bytes))
+    return KvKeys(tuple(keys))
 
 
 def _fields(
