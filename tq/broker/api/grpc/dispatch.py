@@ -274,7 +274,7 @@ def parse(cls: type[M], data: bytes, calls: GrpcDispatcher | None = None) -> M:
     if calls is not None:
         calls.check_capacity()
     if len(data) >= CHECKED_BYTES_MIN:
-        check_item_counts(cls.DESCRIPTOR, data)
+        check_item_counts(cls, data)
     return parse_checked(cls, data)
 
 

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Iterator
+from typing import Any
 
-from google.protobuf.descriptor import Descriptor
+from google.protobuf.message import Message
 
 from tq import limits
 from tq.errors import BadRequest
@@ -28,12 +29,13 @@ _FIXED_BYTES = {1: 8, 5: 4}
 _ROLE_OF_FIELD = {WorkflowSpec.CHAIN_FIELD_NUMBER: CHAIN, WorkflowSpec.GROUP_FIELD_NUMBER: GROUP}
 
 
-def check_item_counts(descriptor: Descriptor, data: bytes) -> None:
+def check_item_counts(cls: type[Message], data: bytes) -> None:
     """Raise BadRequest if a field repeats more often than any list of a request may."""
-    messages, scanned = deque([(descriptor, memoryview(data))]), 0
+    messages, scanned = deque([(cls.DESCRIPTOR, memoryview(data))]), 0
     while messages and scanned < FIELDS_MAX:
         descriptor, message = messages.popleft()
-        counts, fields = Counter[str](), dict(descriptor.fields_by_number)
+        counts = Counter[str]()
+        fields: dict[int, Any] = dict(descriptor.fields_by_number)
         for number, value in _fields(message):
             field = fields.get(number)
             name = "unknown fields" if field is None else field.name
