@@ -39,6 +39,7 @@ USAGE = 2
 """The same as argparse's exit code. The others are in `lifecycle`."""
 SWITCH_INTERVAL_S = 0.0005
 """The disk thread needs the GIL after every sync, so the default of 5 ms would delay each commit."""
+HEAP_BUFFER_BYTES_MAX = 4 * 1024 * 1024
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -108,8 +109,24 @@ def _run(config: BrokerConfig, tls: TlsContext | None, load: Callable[[], Broker
     # Otherwise grpcio prints a non-JSON line for each failed handshake.
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     sys.setswitchinterval(SWITCH_INTERVAL_S)
+    _tune_allocator()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(_serve(config, tls, load))
+
+
+def _tune_allocator() -> None:
+    """Make glibc return large buffers to the system as soon as they are freed.
+
+    By default it soon takes buffers of up to 32 MiB from its heaps, where they fragment: a burst of large
+    payloads then leaves the process at twice its memory budget.
+    """
+    import ctypes
+
+    trim_threshold, mmap_threshold = -1, -3  # from malloc.h
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    if mallopt is not None and "MALLOC_MMAP_THRESHOLD_" not in os.environ:
+        mallopt(mmap_threshold, HEAP_BUFFER_BYTES_MAX)
+        mallopt(trim_threshold, 2 * HEAP_BUFFER_BYTES_MAX)
 
 
 async def _serve(config: BrokerConfig, tls: TlsContext | None, load: Callable[[], BrokerConfig]) -> int:

@@ -80,7 +80,7 @@ def test_large_requests_and_replies_complete_under_a_memory_cap(tmp_path: Path) 
         ThreadPoolExecutor(60) as pool,
     ):
         addresses = broker.wait_for_event("ready")["addresses"]
-        # The budget, plus memtables and decoded copies. The peak is about 510 MiB, and 780 without a budget.
+        # The budget, plus memtables and decoded copies. The peak is about 440 MiB.
         cap = psutil.Process(broker.pid).memory_info().data + (256 + 384) * MIB
         resource.prlimit(broker.pid, resource.RLIMIT_DATA, (cap, cap))
 
