@@ -249,7 +249,7 @@ _TABLE = (
     # `put_id` identifies it.
     _Op(m.KvPut, m.KvWritten, F.KV_PUT, WRITE_KV, SAFE, LEADER, NEW | RESERVE, since=2),
     _Op(m.KvGet, m.KvPage, F.KV_GET, READ_KV, READ, CHOSEN, LARGE, since=2),
-    _Op(m.KvList, m.KvKeys, F.KV_LIST, READ_KV, READ, LEADER, NONE, since=3),
+    _Op(m.KvList, m.KvKeys, F.KV_LIST, READ_KV, READ, LEADER, LARGE, since=3),
     _Op(m.KvDelete, m.Done, F.KV_DELETE, WRITE_KV, SAFE, LEADER, UPKEEP, since=2),
     _Op(m.KvWatch, m.Done, F.KV_WATCH, READ_KV, READ, LEADER, NONE, since=2),
     _Op(m.KvUnwatch, m.Done, F.KV_UNWATCH, READ_KV, READ, LEADER, NONE, since=2),
