@@ -50,8 +50,9 @@ def delete(
     if bool(keys) == (prefix is not None):
         raise typer.BadParameter("give either keys or --prefix")
     with values.usage_errors():
-        for request in (KvList(prefix or ""), *map(KvDelete, keys or ())):
-            check_request(request)
+        check_request(KvList(prefix or ""))
+        for key in keys or ():
+            check_request(KvDelete(key))
     options = options_of(context)
     with connected_for_write(options) as client:
         find = partial(_existing, client, keys) if keys else partial(client.kv.keys, prefix or "")
