@@ -3,7 +3,8 @@
 Each worker is tq's own worker connection without an executor: it registers, holds one lease, sends pings and
 heartbeats, and reconnects. All share this process, so they return more slowly than a real fleet would. The
 brokers have default settings, except for `max_connections`. The pings of 5,000 workers take about half a
-core in this process, so use `--one-address` on a busy machine.
+core in this process, so it needs an idle machine. With `--one-address`, workers find the leader only through
+redirects, as behind a Kubernetes Service.
 
 The leader is killed once every worker holds a lease. After all have returned and any grace period has ended,
 each task must still be on its first lease. The command exits with 1 otherwise.

@@ -35,9 +35,12 @@ def test_grace_period_lasts_while_a_large_fleet_keeps_returning(fleet):
     assert lost_after(clock, registry, GRACE_MS) == [dead]
 
 
-def test_grace_period_is_the_usual_one_if_no_worker_returns(fleet):
+@pytest.mark.parametrize(
+    ("fleet", "ms"), [("disconnected", GRACE_MS), ("inherited", GRACE_MS + 5_000)], indirect=["fleet"]
+)
+def test_only_a_new_leader_waits_longer_if_no_worker_returns(fleet, ms):
     clock, registry, sessions = fleet
-    assert not lost_after(clock, registry, GRACE_MS - 1)
+    assert not lost_after(clock, registry, ms - 1)
     assert lost_after(clock, registry, 1) == sessions
 
 

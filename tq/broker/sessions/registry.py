@@ -3,8 +3,8 @@
 Heartbeats are not logged. A worker is lost when it misses two, or stays disconnected beyond the grace period.
 The backend then closes its session and requeues its tasks.
 
-Thousands of workers cannot all reconnect within one grace period. It is therefore extended while they keep
-returning, in proportion to how many were away at once.
+Thousands of workers cannot all reconnect within one grace period. It is therefore extended after an election
+and while they keep returning, in proportion to how many are away.
 """
 
 from __future__ import annotations
@@ -105,6 +105,7 @@ class WorkerRegistry:
         if before is not None:
             presence.progress = before.progress
             self._returned_ms = now_ms
+            self._check_at_ms = min(self._check_at_ms, now_ms + self._grace_ms)  # fewer are away now
         self._session_of[peer] = session_id
         self._check_at_ms = min(self._check_at_ms, self._deadline_ms(presence))
 
@@ -117,8 +118,11 @@ class WorkerRegistry:
             presence.disconnected_ms = self._clock.monotonic_ms()
             self._note_away()
 
+    def _count_away(self) -> int:
+        return len(self._present) - len(self._session_of)
+
     def _note_away(self) -> None:
-        away = len(self._present) - len(self._session_of)
+        away = self._count_away()
         self._most_away = max(self._most_away, away) if away > 1 else away
         self._check_at_ms = min(self._check_at_ms, self._clock.monotonic_ms() + self._grace_ms)
 
@@ -202,6 +206,9 @@ class WorkerRegistry:
             return presence.last_seen_ms + MISSED_HEARTBEATS_MAX * presence.heartbeat_ms + HEARTBEAT_SLACK_MS
         extension_ms_max = self._most_away // FLEET_SIZE * FLEET_GRACE_MS
         extension_ms = min(max(self._returned_ms - presence.disconnected_ms, 0), extension_ms_max)
+        if not presence.has_connected:
+            # After an election, a large fleet may need longer than the grace period to find the leader.
+            extension_ms = max(extension_ms, self._count_away() // FLEET_SIZE * FLEET_GRACE_MS)
         return presence.disconnected_ms + self._grace_ms + extension_ms
 
     def _is_lost(self, presence: WorkerPresence, now_ms: int) -> bool:
