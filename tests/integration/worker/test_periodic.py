@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from datetime import datetime
+from functools import partial
 from itertools import pairwise
 from socket import socket
 
@@ -60,7 +61,7 @@ def due(task: TaskInfo) -> datetime:
 
 async def test_worker_submits_the_next_run_itself_at_cluster_version_1(monkeypatch) -> None:
     monkeypatch.setattr(
-        "tq.testing.memory_broker.EngineSettings", lambda: EngineSettings(max_cluster_version=1)
+        "tq.testing.memory_broker.EngineSettings", partial(EngineSettings, max_cluster_version=1)
     )
 
     shop = Shop()
