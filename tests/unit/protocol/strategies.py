@@ -194,7 +194,8 @@ views = st.builds(
     result_bytes=st.integers(-1, 2**63 - 1),
     result_ttl_ms=numbers,
     arguments=lines,
-    flow=st.none() | st.builds(FlowSpec, st.integers(0, 1000), names),
+    flow=st.none()
+    | st.builds(lambda size, key: FlowSpec(size, concurrency_key=key), st.integers(0, 1000), names),
 )
 deliveries = st.builds(
     Delivery,
