@@ -3,7 +3,7 @@
 import pytest
 
 from tests.unit.broker.machine.scenario import Scenario, leased, spec, task_id
-from tq.broker.machine.commands import CancelTask, DeleteTasks, FreeKinds, RaiseVersion, SubmitTasks
+from tq.broker.machine.commands import CancelTask, DeleteTasks, FreeKinds, RaiseVersion, SetPause, SubmitTasks
 from tq.broker.machine.handlers import submit
 from tq.errors import BadRequest
 from tq.messages import Submitted
@@ -74,3 +74,12 @@ def test_freeing_makes_space_until_the_numbers_run_out(scenario, monkeypatch):
     refusal = scenario.submit(spec(3))
 
     assert isinstance(refusal, BadRequest) and "can create no more" in str(refusal)
+
+
+def test_queue_without_kinds_is_listed_only_while_it_is_paused():
+    it = Scenario()
+
+    it.apply(SetPause("empty", True, ""))
+    assert list(it.machine.state.queue_names) == ["empty"]
+    it.apply(SetPause("empty", False, ""))
+    assert not list(it.machine.state.queue_names)
