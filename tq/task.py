@@ -268,7 +268,7 @@ class TaskView(NamedTuple):
     metadata: empty in lists.
     result_ttl_ms: 0 if the broker's retention applies.
     arguments: a one-line summary of the payload, in search results and in lists that ask for it.
-    flow: None once the task has completed. Its debounce ends when the task first starts.
+    flow: None if it completed before cluster version 3. Its debounce ends when the task first starts.
     """
 
     task_id: Uuid

@@ -72,7 +72,7 @@ def _result_bytes(task: TaskView) -> int:
     return task.result_bytes if task.result is None else len(task.result)
 
 
-_FLOW = "Absent if unset, and once the task has completed."
+_FLOW = "Absent if unset, or if the task completed before cluster version 3."
 TASK = View[TaskView](
     "TaskShown",
     Field("task_id", ID),

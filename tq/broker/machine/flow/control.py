@@ -167,8 +167,8 @@ class FlowControl:
                 continue
             self._update(key)
         extras.keys = ()
-        if task.state == COMPLETED:
-            extras.flow = None  # it cannot be retried, so the archive does not need this
+        if task.state == COMPLETED and self._state.version < 3:
+            extras.flow = None  # from version 3 it is kept, so that the task can be cloned
 
     def _end_debounce(self, task: LiveTask) -> None:
         """Later sends create a new task, even if this one is requeued or retried."""

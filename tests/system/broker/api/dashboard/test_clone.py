@@ -77,12 +77,14 @@ def test_a_clone_has_its_own_times_and_is_not_merged_into_the_original(tab, site
         assert (cloned.get(name), cloned["status"]) == (None, "pending")
 
 
-def test_the_form_says_that_a_completed_task_has_no_flow_control(tab, site):
-    task_id = site.client.submit_task("echo", concurrency=1)
+def test_a_clone_of_a_completed_task_keeps_its_flow_control(tab, site):
+    task_id = site.client.submit_task("echo", concurrency=3)
     site.wait_for_status("completed", task_id)
-    assert "concurrency" not in site.call("GET", f"/tasks/{task_id}")
     tab.open(f"/tasks/{task_id}", "task")
 
     tab.find("clone").click()
+    tab.confirm()
 
-    assert "A completed task keeps no concurrency limit" in tab.find("submit-form").inner_text()
+    eventually(lambda: site.client.list_tasks(limit=1).tasks[0].task_id != task_id, "there is no clone")
+    cloned = site.call("GET", f"/tasks/{site.client.list_tasks(limit=1).tasks[0].task_id}")
+    assert cloned["concurrency"]["limit"] == 3

@@ -471,10 +471,11 @@
  * @property {string|null} unique_key
  * @property {Record<string, string>} metadata
  * @property {number|null} [result_ttl]
- * @property {ConcurrencyShown} [concurrency] Absent if unset, and once the task has completed.
- * @property {RateShown} [rate] Absent if unset, and once the task has completed.
- * @property {string} [fair_key] Absent if unset, and once the task has completed.
- * @property {DebounceShown} [debounce] Absent if unset, and once the task has completed.
+ * @property {ConcurrencyShown} [concurrency] Absent if unset, or if the task completed before cluster version
+ * 3.
+ * @property {RateShown} [rate] Absent if unset, or if the task completed before cluster version 3.
+ * @property {string} [fair_key] Absent if unset, or if the task completed before cluster version 3.
+ * @property {DebounceShown} [debounce] Absent if unset, or if the task completed before cluster version 3.
  * @property {DecodedValue|null} [payload_decoded]
  * @property {DecodedValue|null} [result_decoded]
  * @property {string} [arguments] A summary, in searches and with `with_arguments`. Default: `""`.

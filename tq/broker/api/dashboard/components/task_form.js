@@ -53,14 +53,9 @@ export async function submitTask({ suggestions, like }) {
 
 /** @param {Task|undefined} like @param {Editable} editable */
 function notes(like, editable) {
-  return [
-    ...(editable === null
-      ? [`The binary payload (${bytes(like?.payload_bytes ?? 0)}) is copied unchanged.`]
-      : []),
-    ...(like?.status === 'completed'
-      ? ['A completed task keeps no concurrency limit, rate limit or fairness key, so the clone has none.']
-      : []),
-  ];
+  return editable === null
+    ? [`The binary payload (${bytes(like?.payload_bytes ?? 0)}) is copied unchanged.`]
+    : [];
 }
 
 /** The payload as text, if it can be edited without loss. @param {Task|undefined} like @returns {Editable} */
