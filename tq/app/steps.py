@@ -24,7 +24,7 @@ from tq.app.serialization import pack_step_value, unpack_result
 from tq.app.step_order import LoopOrder, ThreadOrder
 from tq.app.value_types import ValueTypes
 from tq.app.workflows import Workflow, check_workflow
-from tq.errors import BadRequest, LeaseLost, Outcome, QueueFull, TaskFailed, TqError
+from tq.errors import BadRequest, BrokerUnavailable, LeaseLost, Outcome, QueueFull, TaskFailed, TqError
 from tq.limits import STEPS_MAX
 from tq.messages import Request
 from tq.messages.workflows import (
@@ -371,8 +371,11 @@ class Steps:
         if error.outcome is Outcome.REJECTED:
             raise _refusal(key, error) from None
         self._context.check_cancelled()
-        # A full queue may need this slot in order to shrink.
-        if tries == REQUEST_TRIES_MAX or isinstance(error, QueueFull):
+        # A full queue may need this slot in order to shrink, and waiting for disk space must not time out.
+        has_no_space = isinstance(error, QueueFull) or (
+            key.kind == CALL and isinstance(error, BrokerUnavailable)
+        )
+        if tries == REQUEST_TRIES_MAX or has_no_space:
             self._context.logger.warning("step_postponed", f"{_describe(key)}: {error.text}")
             raise _Waiting(POSTPONE_MS)
 

@@ -12,7 +12,7 @@ from tq.app.app import App
 from tq.app.control import Fatal, RetryLater, Snooze
 from tq.app.serialization import pack_arguments
 from tq.errors import BadRequest, BrokerUnavailable, LeaseLost
-from tq.messages import Settle
+from tq.messages import Extend, Settle
 from tq.task import PAYLOAD_BYTES_MAX, Cause
 from tq.worker.runtime import WorkerOptions
 
@@ -185,6 +185,23 @@ async def test_settle_is_resent_after_a_temporary_error() -> None:
         outcome = await it.broker.settlement(it.broker.submit("async", NO_ARGUMENTS))
         assert msgpack.unpackb(outcome.result) == 1
         assert len(it.broker.settle_frames) == 3
+
+
+async def test_lease_is_extended_while_the_broker_has_no_space_for_the_result() -> None:
+    seen = []
+
+    def refuse(request: object) -> BrokerUnavailable | None:
+        seen.append(request)
+        is_first = isinstance(request, Settle) and not any(isinstance(each, Extend) for each in seen)
+        return BrokerUnavailable("disk space is low", retry_after_ms=10) if is_first else None
+
+    async with running_worker(returning(1)) as it:
+        it.broker.refuse = refuse
+        outcome = await it.broker.settlement(it.broker.submit("async", NO_ARGUMENTS))
+
+    ((task_id, token, lease_ms),) = next(each for each in seen if isinstance(each, Extend)).items
+    assert (task_id, token) == outcome[:2]
+    assert lease_ms > 60_000
 
 
 async def test_rejected_result_becomes_an_error_without_affecting_its_batch() -> None:
