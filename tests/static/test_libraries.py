@@ -35,6 +35,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
         "tq/workflow_values.py",
         "tq/broker/machine/workflows/rows.py",
         "tq/broker/api/workflows.py",
+        "tq/broker/admission/disk_reserve.py",
         "tq/app/value_types.py",
         "tq/broker/engine/versioning.py",
         "tq/broker/engine/codec.py",

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from tq.broker.admission.disk_reserve import DiskReserve
@@ -35,6 +36,7 @@ from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.output.budget import OutputBudget
 from tq.broker.replication.cluster.member import ClusterMember
 from tq.broker.service import STOPPING_RETRY_MS, NullPeer, Service
+from tq.broker.storage import ballast
 from tq.clock import Clock
 from tq.config import BrokerConfig, ConfigProblems, Problem
 from tq.errors import BrokerUnavailable
@@ -171,6 +173,8 @@ class Node:
             await self._open_raft(addresses)
             if disk is not None:
                 self._run_in_background(stack, disk.monitor())
+                data_dir = Path(self._config.persistence.data_dir)
+                self._run_in_background(stack, ballast.maintain(data_dir, disk.reserve_bytes))
             if backups is not None:
                 self._run_in_background(stack, backups.run())
             self._tcp, self._services_open = server, services

@@ -38,7 +38,7 @@ async def test_below_the_disk_reserve_puts_are_rejected_and_deletes_work(tmp_pat
         monkeypatch.setattr(shutil, "disk_usage", lambda _: full)
         await asyncio.sleep(2 * MEASURE_INTERVAL_MS / 1000)
 
-        with pytest.raises(BrokerUnavailable, match="puts are rejected.*disk space is low"):
+        with pytest.raises(BrokerUnavailable, match="new work is rejected.*disk space is low"):
             await client.kv.put("k", b"more", call_timeout=4)
         await client.kv.delete("k")
         assert await client.kv.get("k") is None

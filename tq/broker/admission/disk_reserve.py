@@ -12,14 +12,12 @@ import asyncio
 import shutil
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from pathlib import Path
 
 import msgpack
 
 from tq.broker.backend import ReplyCallback
 from tq.broker.routing.cluster_view import ClusterView
 from tq.broker.routing.peer_client import PeerClients
-from tq.broker.storage import ballast
 from tq.errors import BrokerUnavailable, TqError
 from tq.messages import GetHealth, Health, Reply, Request, SubmitWorkflow
 from tq.telemetry.logs import get_logger
@@ -147,12 +145,11 @@ class DiskReserve:
         self._unmeasured_bytes -= size
 
     async def monitor(self) -> None:
-        """Keep the ballast, log changes and, on the leader, poll the other voters. Runs until cancelled."""
+        """Log changes and, on the leader, poll the other voters. Runs until cancelled."""
         cluster, was_full = self._cluster, False
         peers = None if cluster is None else PeerClients(cluster)
         try:
             while True:
-                await asyncio.to_thread(ballast.adjust, Path(self._path), self.reserve_bytes)
                 if self.is_full != was_full:
                     was_full = not was_full
                     if was_full:

@@ -6,6 +6,7 @@ the freed space too.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 from contextlib import suppress
@@ -18,6 +19,7 @@ FILE_BYTES_MAX = 256 * 1024**2
 """Covers replaying the logs and one compaction."""
 RESERVE_SHARE = 4
 """Each file is a quarter of the disk reserve."""
+POLL_S = 1.0
 AMPLE_RESERVES = 8
 """With this many times the reserve free, no file is created."""
 
@@ -29,8 +31,14 @@ def release_for_start(directory: Path) -> None:
     _release(directory, NAMES)
 
 
-def adjust(directory: Path, reserve_bytes: int) -> None:
-    """Delete one file if the disk is nearly full, or create the missing ones if there is space. It blocks."""
+async def maintain(directory: Path, reserve_bytes: int) -> None:
+    """Delete one file when the disk is nearly full, and create missing ones. Runs until cancelled."""
+    while True:
+        await asyncio.to_thread(_adjust, directory, reserve_bytes)
+        await asyncio.sleep(POLL_S)
+
+
+def _adjust(directory: Path, reserve_bytes: int) -> None:
     size = min(reserve_bytes // RESERVE_SHARE, FILE_BYTES_MAX)
     _release(directory, NAMES[1:], share=0.5)
     for path in (directory / name for name in NAMES):

@@ -250,13 +250,13 @@ async def test_probes_pass_until_shutdown(path: str) -> None:
     assert stopping.status_code == (200 if path == "/livez" else 503)
 
 
-@pytest.mark.parametrize("takes_tasks", [True, False])
-async def test_broker_that_is_degraded_is_ready_while_it_takes_tasks(takes_tasks: bool) -> None:
+@pytest.mark.parametrize("is_ready", [True, False])
+async def test_broker_that_is_degraded_can_still_be_ready(is_ready: bool) -> None:
     async with scripted() as server:
-        found = Health("degraded", True, "n1", 0, 0, "strict", ("Redis is away",), takes_tasks)
+        found = Health("degraded", True, "n1", 0, 0, "strict", ("Redis is away",), is_ready=is_ready)
         server.backend.replies[GetHealth] = found
         assert (await server.http.get("/health")).status_code == 503
-        assert (await server.http.get("/readyz")).status_code == (200 if takes_tasks else 503)
+        assert (await server.http.get("/readyz")).status_code == (200 if is_ready else 503)
 
 
 async def test_metrics_are_what_the_exporter_renders() -> None:
