@@ -89,7 +89,7 @@ class BootContext(NamedTuple):
     config: BrokerConfig
     clock: Clock
     fatal: Fatal
-    feed: EventBus
+    event_bus: EventBus
     client_address: Callable[[], str]
     disk_space: Callable[[], DiskSpace | None] = lambda: None
     pause_s: float = 0.0
@@ -176,7 +176,7 @@ def _open_stackduck(context: BootContext) -> BackendStack:
         grace_ms=int(config.broker.session_grace_seconds * 1000),
     )
     with opening("StackDuck's stores"):
-        backend = StackDuckBackend(settings, context.clock, context.feed, context.fatal, new_id=new_id)
+        backend = StackDuckBackend(settings, context.clock, context.event_bus, context.fatal, new_id=new_id)
     return BackendStack(backend, backend, backend, backend.log, None, backend.store_measures)
 
 
@@ -217,7 +217,7 @@ def _open_cluster_node(
     leader_check = LeaderCheck(native, member, ClusterAdmin(member, peers))
     timeout_s = FORWARD_ELECTION_TIMEOUTS * raft.election_timeout_ms / 1000
     forwarding = ForwardingBackend(leader_check, member, peers, loop, timeout_s=timeout_s)
-    relay = StatsRelay(context.feed, member, peers, loop, now_ms=context.clock.now_ms)
+    relay = StatsRelay(context.event_bus, member, peers, loop, now_ms=context.clock.now_ms)
     stack.callback(relay.stop)
     catch_up = loop.create_task(wait_until_caught_up(member, peers))
     catch_up.add_done_callback(lambda _: member.mark_caught_up())
@@ -241,7 +241,7 @@ def _native_backend(
         asyncio.get_running_loop(),
         settings_of(context.config)._replace(recovery_pause_s=context.pause_s),
         context.fatal,
-        context.feed,
+        context.event_bus,
         cluster=member,
         on_version=directory.raise_format,
         disk_space=context.disk_space,

@@ -52,7 +52,7 @@ class Subscription:
 
     def __init__(
         self,
-        feed: EventBus,
+        event_bus: EventBus,
         wanted: EventFilter | None,
         task_id: str | None,
         on_ready: Callable[[], None],
@@ -60,7 +60,7 @@ class Subscription:
         *,
         leaves_tasks_out: bool = False,
     ) -> None:
-        self._feed = feed
+        self._event_bus = event_bus
         self.leaves_tasks_out = leaves_tasks_out
         self._wanted = wanted
         self._on_ready = on_ready
@@ -87,7 +87,7 @@ class Subscription:
         """Unsubscribe. Idempotent."""
         self._is_closed = True
         self._waiting.clear()
-        self._feed._unsubscribe(self)
+        self._event_bus._unsubscribe(self)
 
     def _offer(self, event: BrokerEvent) -> None:
         if self.is_lagged or self._is_closed or (self._wanted is not None and not self._wanted(event)):

@@ -107,7 +107,7 @@ class Node:
         self._disk: DiskReserve | None = None
         self._certificate_expiry_s = check_expiry(config, clock.now_ms())
         self._output = OutputBudget(limits_of(config).reply_bytes_total_max)
-        self._feed = EventBus(EVENTS_MAX, first_seq=clock.now_ms() * 1000)
+        self._event_bus = EventBus(EVENTS_MAX, first_seq=clock.now_ms() * 1000)
 
     async def start(self) -> dict[str, str]:
         """Recover the stored state, start listening, and return each listener's host:port by name.
@@ -126,7 +126,7 @@ class Node:
                 self._config,
                 self._clock,
                 self._fatal,
-                self._feed,
+                self._event_bus,
                 lambda: self._client_address,
                 lambda: self._disk,
             )
@@ -136,14 +136,14 @@ class Node:
             admission = Admission(
                 replace(limits_of(self._config), idle_connections_max=self._raise_file_limit())
             )
-            observer = RequestCounters()
+            counters = RequestCounters()
             disk = self._disk = self._open_disk_reserve()
             backups = self._create_backup_schedule(backends.backend)
             node_id = self._config.raft.node_id
             exporter = Exporter(
                 native.measures,
                 log.measures,
-                observer,
+                counters,
                 node_id=node_id,
                 stores=backends.stores,
                 disk=None if disk is None else lambda: (disk.free_bytes, disk.reserve_bytes),
@@ -152,10 +152,10 @@ class Node:
             )
             security = self._security
             stack.callback(security.close)
-            service, forwarding_service = self._services(backends, admission, observer)
-            server = TcpServer(service, admission, observer, self._clock, node_id=self._config.raft.node_id)
+            service, forwarding_service = self._services(backends, admission, counters)
+            server = TcpServer(service, admission, counters, self._clock, node_id=self._config.raft.node_id)
             stack.push_async_callback(self._close_tcp, server)
-            self._listeners = self._create_listeners(forwarding_service, admission, observer, exporter)
+            self._listeners = self._create_listeners(forwarding_service, admission, counters, exporter)
             services = [service, forwarding_service, *self._create_peer_service(stack, backends)]
             for listener in self._listeners:
                 stack.push_async_callback(self._close_server, listener.server)
@@ -168,7 +168,7 @@ class Node:
             addresses = {"tcp": await self._open_tcp(server)}
             for listener in self._listeners:
                 addresses[listener.name] = await self._open_listener(listener)
-            metrics = MetricsServer(exporter.registry, ScrapeGate(service, observer))
+            metrics = MetricsServer(exporter.registry, ScrapeGate(service, counters))
             await self._open_metrics(stack, metrics, addresses)
             await self._open_raft(addresses)
             if disk is not None:
@@ -285,7 +285,7 @@ class Node:
         await asyncio.gather(*waits, return_exceptions=True)
 
     def _services(
-        self, backends: BackendStack, admission: Admission, observer: RequestCounters
+        self, backends: BackendStack, admission: Admission, counters: RequestCounters
     ) -> tuple[Service, Service]:
         """Return the service that redirects to the leader (TCP) and the one that forwards (REST, gRPC)."""
         security = self._security
@@ -295,7 +295,7 @@ class Node:
                 backend,
                 security.access,
                 admission,
-                observer,
+                counters,
                 self._fatal,
                 security.rates,
                 disk=self._disk,
@@ -314,17 +314,17 @@ class Node:
         limits = limits_of(self._config)
         # All of a peer's clients share this connection, so a lowered per-client limit must not apply.
         limits = replace(limits, out_max_bytes=max(limits.out_max_bytes, Limits().out_max_bytes))
-        admission, observer = Admission(limits), RequestCounters()
+        admission, counters = Admission(limits), RequestCounters()
         service = Service(
             backends.backend,
             OpenAccess(),
             admission,
-            observer,
+            counters,
             self._fatal,
             disk=self._disk,
             output=self._output,
         )
-        server = TcpServer(service, admission, observer, self._clock, node_id=member.node_id)
+        server = TcpServer(service, admission, counters, self._clock, node_id=member.node_id)
         stack.push_async_callback(self._close_tcp, server)
         member.transport.on_tunnel = lambda peer: server.create_protocol()
         return [service]
@@ -350,7 +350,7 @@ class Node:
             return _address(*await server.open(host, port, None if tls is None else tls.context))
 
     def _create_listeners(
-        self, service: Service, admission: Admission, observer: RequestCounters, exporter: Exporter
+        self, service: Service, admission: Admission, counters: RequestCounters, exporter: Exporter
     ) -> list[Listener]:
         """Create the configured REST and gRPC servers.
 
@@ -365,8 +365,8 @@ class Node:
             node_id = self._config.raft.node_id
             rest_context = RestContext(
                 service,
-                observer,
-                self._feed,
+                counters,
+                self._event_bus,
                 self._clock,
                 new_id,
                 exporter.render_for,
@@ -381,7 +381,7 @@ class Node:
 
             # One server on two ports, so that StackDuck clients can keep theirs.
             grpc_server = GrpcServer(
-                service, admission, observer, self._feed, additions=(StackDuck,), clock=self._clock
+                service, admission, counters, self._event_bus, additions=(StackDuck,), clock=self._clock
             )
             if api.grpc_port is not None:
                 listeners.append(Listener("grpc", grpc_server, api.grpc_port, grpc_server.open))

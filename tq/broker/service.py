@@ -97,7 +97,7 @@ class Service:
         backend: Backend,
         access: Access,
         admission: Admission,
-        observer: RequestCounters,
+        counters: RequestCounters,
         on_fatal: Callable[[BaseException], None],
         rates: RateLimiter | None = None,
         *,
@@ -111,7 +111,7 @@ class Service:
         self._backend = backend
         self._access = access
         self._admission = admission
-        self._observer = observer
+        self._counters = counters
         self._on_fatal = on_fatal
         self._rates = rates
         self._disk = disk
@@ -156,7 +156,7 @@ class Service:
     def handle(self, caller: Caller, request: Request, on_reply: ReplyCallback) -> None:
         """Start a request. `on_reply` is called exactly once with a reply or an error, possibly inline."""
         request_type = type(request)
-        self._observer.requests[request_type] += 1
+        self._counters.requests[request_type] += 1
         rejection: TqError | None = None
         if request_type not in caller.principal.request_types and request_type not in caller.extra_requests:
             rejection = denial(caller.principal, request_type)
@@ -237,7 +237,7 @@ class Service:
     def sweep(self) -> None:
         """Periodic checks, run about once per second."""
         if self._stage is _Stage.OPEN:
-            self._observer.watch_depth(self._backend.depth)
+            self._counters.watch_depth(self._backend.depth)
 
     def drain(self) -> None:
         """Accept only requests that finish work; others get BrokerUnavailable."""

@@ -75,9 +75,9 @@ async def run_some(engine: Engine) -> list[bytes]:
 
 async def test_required_metrics_have_their_types_and_labels(engine: Engine) -> None:
     await run_some(engine)
-    observer = RequestCounters()
-    observer.rejections["BAD_REQUEST"] += 2
-    found = families(exporter_of(engine, observer))
+    counters = RequestCounters()
+    counters.rejections["BAD_REQUEST"] += 2
+    found = families(exporter_of(engine, counters))
 
     for name, (kind, labels) in CONTRACT.items():
         family = found[name]
@@ -327,12 +327,12 @@ async def test_odd_names_are_escaped(engine: Engine) -> None:
 
 
 async def test_request_counters_are_exported(engine: Engine) -> None:
-    observer = RequestCounters()
-    observer.connections_open, observer.connections_total = 2, 5
-    observer.connections_closed["idle"] = 3
-    observer.requests[GetTask] += 4
-    observer.rejections["TASK_NOT_FOUND"] += 1
-    found = values(families(exporter_of(engine, observer)).values())
+    counters = RequestCounters()
+    counters.connections_open, counters.connections_total = 2, 5
+    counters.connections_closed["idle"] = 3
+    counters.requests[GetTask] += 4
+    counters.rejections["TASK_NOT_FOUND"] += 1
+    found = values(families(exporter_of(engine, counters)).values())
 
     assert value(found, "tq_connections") == 2
     assert value(found, "tq_connections_opened_total") == 5

@@ -57,11 +57,11 @@ def described(registry: CollectorRegistry) -> dict[str, Described]:
 
 async def exported_by_the_broker(engine: Engine) -> dict[str, Described]:
     await run_some(engine)
-    observer = RequestCounters()
-    observer.requests[GetTask] += 1
-    observer.rejections["BAD_REQUEST"] += 1
-    observer.connections_closed["idle"] += 1
-    return described(exporter_of(engine, observer).registry)
+    counters = RequestCounters()
+    counters.requests[GetTask] += 1
+    counters.rejections["BAD_REQUEST"] += 1
+    counters.connections_closed["idle"] += 1
+    return described(exporter_of(engine, counters).registry)
 
 
 async def exported_on_foreign_stores(engine: Engine) -> dict[str, Described]:

@@ -116,13 +116,13 @@ async def test_reply_to_a_cancelled_call_is_dropped() -> None:
 
 
 def test_requests_are_counted_by_type() -> None:
-    observer = RequestCounters()
-    target = Service(MemoryBackend(), OpenAccess(), Admission(Limits()), observer, _never)
+    counters = RequestCounters()
+    target = Service(MemoryBackend(), OpenAccess(), Admission(Limits()), counters, _never)
 
     for _ in range(3):
         send(target, Ping())
 
-    assert observer.requests == {Ping: 3}
+    assert counters.requests == {Ping: 3}
 
 
 def test_a_backend_that_raises_stops_the_broker() -> None:

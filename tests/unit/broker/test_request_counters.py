@@ -12,14 +12,14 @@ from tq.telemetry import logs
 def test_depth_warning_repeats_only_after_the_depth_has_dropped() -> None:
     out = StringIO()
     logs.configure("warning", "json", out)
-    observer = RequestCounters()
+    counters = RequestCounters()
 
     for depth in (DEPTH_WARNING, DEPTH_WARNING + 1, DEPTH_WARNING + 2, DEPTH_CALM, DEPTH_WARNING + 3):
-        observer.watch_depth(depth)
+        counters.watch_depth(depth)
     assert _depths(out) == [DEPTH_WARNING + 1]
 
     for depth in (DEPTH_CALM - 1, DEPTH_WARNING + 4):
-        observer.watch_depth(depth)
+        counters.watch_depth(depth)
     assert _depths(out) == [DEPTH_WARNING + 1, DEPTH_WARNING + 4]
 
 

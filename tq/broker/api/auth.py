@@ -72,9 +72,9 @@ _log = get_logger("metrics")
 class ScrapeGate:
     """Requires the read_tasks permission on the metrics port, as on the REST port."""
 
-    def __init__(self, service: Service, observer: RequestCounters) -> None:
+    def __init__(self, service: Service, counters: RequestCounters) -> None:
         self._service = service
-        self._observer = observer
+        self._counters = counters
 
     async def __call__(self, authorization: str, address: str) -> ScrapeRejection | None:
         try:
@@ -85,7 +85,7 @@ class ScrapeGate:
             if GetStats not in who.request_types:
                 raise denial(who, GetStats)
         except TqError as error:
-            self._observer.rejections[error.code] += 1
+            self._counters.rejections[error.code] += 1
             _log.debug("request_refused", error.text, code=error.code)
             return ScrapeRejection(HTTPStatus(status_of(error).http), error.text)
         return None

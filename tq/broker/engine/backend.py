@@ -106,14 +106,14 @@ class NativeBackend:
         loop: AbstractEventLoop,
         settings: EngineSettings,
         on_fatal: Callable[[BaseException], None],
-        feed: EventBus,
+        event_bus: EventBus,
         *,
         cluster: ClusterStatus | None = None,
         on_version: Callable[[int], None] | None = None,
         disk_space: Callable[[], DiskSpace | None] = lambda: None,
     ) -> None:
         """on_fatal: receives errors that must stop the process: failed writes, broken invariants, corruption.
-        feed: receives task and worker events.
+        event_bus: receives task and worker events.
         cluster: None for a standalone broker.
         on_version: see `Applier`.
         disk_space: returns None if the store has no disk, or it is not watched yet.
@@ -170,19 +170,19 @@ class NativeBackend:
         )
         self._lease_limiter = LeaseLimiter(self._state, self._proposer, disk_space)
         self.checkpoint = self._applier.checkpoint
-        self._build_worker_components(feed)
+        self._build_worker_components(event_bus)
         self._build_query_components()
         self._components = self._list_components()
         self._handlers = self._components.handlers
 
-    def _build_worker_components(self, feed: EventBus) -> None:
+    def _build_worker_components(self, event_bus: EventBus) -> None:
         loop, clock, settings = self._loop, self._clock, self._settings
         self._registry = WorkerRegistry(clock, grace_ms=settings.grace_ms)
         propose = partial(self._proposer.add, on_reply=ignore_reply)
         self._dispatcher = TaskDispatcher(loop, self._applier.buffer, self._registry, clock, propose=propose)
         self._task_log = TaskLogger(clock)
         self._publisher = EventPublisher(
-            feed, self._state, self._registry, log_worker=self._task_log.log_worker
+            event_bus, self._state, self._registry, log_worker=self._task_log.log_worker
         )
         self._waiters = Waiters()
         self._workers = WorkerHandlers(

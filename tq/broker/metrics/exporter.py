@@ -25,7 +25,7 @@ class Exporter(Collector):
         self,
         backend: Callable[[], BackendSamples],
         log: Callable[[], LogSamples],
-        observer: RequestCounters,
+        counters: RequestCounters,
         *,
         node_id: str,
         stores: Callable[[], StoreSamples] | None = None,
@@ -39,7 +39,7 @@ class Exporter(Collector):
         """
         self._backend = backend
         self._log = log
-        self._observer = observer
+        self._counters = counters
         self._node_id = node_id
         self._stores = stores
         self._disk = disk
@@ -64,7 +64,7 @@ class Exporter(Collector):
     def collect(self) -> Iterator[Metric]:
         yield from families.of_backend(self._backend())
         yield from families.of_log(self._log())
-        yield from families.of_observer(self._observer)
+        yield from families.of_requests(self._counters)
         if self._stores is not None:
             yield from families.of_stores(self._stores())
         if self._disk is not None:

@@ -169,17 +169,17 @@ def of_certificates(expiry_s: Mapping[str, int]) -> Iterator[Metric]:
     )
 
 
-def of_observer(observer: RequestCounters) -> Iterator[Metric]:
-    connections = observer.connections_open + observer.http_connections_open
+def of_requests(counters: RequestCounters) -> Iterator[Metric]:
+    connections = counters.connections_open + counters.http_connections_open
     yield _gauge("tq_connections", "Connections that are open at the TCP and REST ports.", connections)
-    yield _counter("tq_connections_opened", "Connections accepted.", observer.connections_total)
+    yield _counter("tq_connections_opened", "Connections accepted.", counters.connections_total)
     yield _counters(
-        "tq_connections_closed", "Connections that ended.", ("reason",), _single(observer.connections_closed)
+        "tq_connections_closed", "Connections that ended.", ("reason",), _single(counters.connections_closed)
     )
-    verbs = {(verb.__name__,): count for verb, count in observer.requests.items()}
+    verbs = {(verb.__name__,): count for verb, count in counters.requests.items()}
     yield _counters("tq_requests", "Requests received over all APIs.", ("verb",), verbs)
     yield _counters(
-        "tq_rejections", "Requests answered with an error.", ("code",), _single(observer.rejections)
+        "tq_rejections", "Requests answered with an error.", ("code",), _single(counters.rejections)
     )
 
 

@@ -23,7 +23,7 @@ RELAY_SECONDS = 1.0
 class StatsRelay:
     def __init__(
         self,
-        feed: EventBus,
+        event_bus: EventBus,
         cluster: ClusterView,
         clients: PeerClients,
         loop: AbstractEventLoop,
@@ -31,7 +31,7 @@ class StatsRelay:
         now_ms: Callable[[], int],
     ) -> None:
         """Start polling, until `stop`."""
-        self._feed = feed
+        self._event_bus = event_bus
         self._cluster = cluster
         self._clients = clients
         self._loop = loop
@@ -46,7 +46,7 @@ class StatsRelay:
     def _on_timer(self) -> None:
         self._timer = self._loop.call_later(RELAY_SECONDS, self._on_timer)
         leader = self._cluster.leader
-        if not self._feed.is_followed or not leader or leader == self._cluster.node_id:
+        if not self._event_bus.is_followed or not leader or leader == self._cluster.node_id:
             self._workers = None
             return
         self._clients.request(leader, GetSeries(), self._on_reply)
@@ -57,11 +57,11 @@ class StatsRelay:
         if isinstance(reply, Series):
             self._latest = latest_minute(reply)
         elif isinstance(reply, Stats):
-            self._feed.publish(self._now_ms(), "stats", ({**STATS.encode(reply), **self._latest},))
+            self._event_bus.publish(self._now_ms(), "stats", ({**STATS.encode(reply), **self._latest},))
         elif isinstance(reply, Workers):
             before, self._workers = self._workers, {each.session_id: each for each in reply.workers}
             if before is not None:
-                self._feed.publish(self._now_ms(), "worker_update", _changes(before, self._workers))
+                self._event_bus.publish(self._now_ms(), "worker_update", _changes(before, self._workers))
 
 
 def _changes(before: dict[bytes, WorkerView], now: dict[bytes, WorkerView]) -> Iterator[Fields]:

@@ -35,7 +35,7 @@ class Serving:
     server: TcpServer
     backend: MemoryBackend
     service: Service
-    observer: RequestCounters
+    counters: RequestCounters
     host: str
     port: int
     writers: list[asyncio.StreamWriter]
@@ -72,14 +72,14 @@ async def serving(
     limits: Limits | None = None, access: Access | None = None, tls: ssl.SSLContext | None = None
 ) -> AsyncIterator[Serving]:
     """Run a server on a MemoryBackend. Fails on exit if any exception went unhandled."""
-    backend, observer = MemoryBackend(), RequestCounters()
+    backend, counters = MemoryBackend(), RequestCounters()
     admission = Admission(limits or Limits())
     unhandled: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
-    service = Service(backend, access or OpenAccess(), admission, observer, unhandled.append)
-    server = TcpServer(service, admission, observer, SystemClock(), node_id="node1")
+    service = Service(backend, access or OpenAccess(), admission, counters, unhandled.append)
+    server = TcpServer(service, admission, counters, SystemClock(), node_id="node1")
     host, port = await server.open("127.0.0.1", 0, tls)
-    api = Serving(server, backend, service, observer, host, port, [])
+    api = Serving(server, backend, service, counters, host, port, [])
     try:
         yield api
     finally:

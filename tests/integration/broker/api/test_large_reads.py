@@ -20,9 +20,9 @@ READS = 20
 
 async def test_pipelined_reads_beyond_the_send_buffer_limit_all_succeed(engine: Engine) -> None:
     [task_id] = await engine.submit(spec(payload=bytes(2 * MIB)))
-    admission, observer = Admission(Limits(out_max_bytes=12 * MIB)), RequestCounters()
-    service = Service(engine.backend, OpenAccess(), admission, observer, engine.fatal.append)
-    server = TcpServer(service, admission, observer, engine.clock, node_id="node1")
+    admission, counters = Admission(Limits(out_max_bytes=12 * MIB)), RequestCounters()
+    service = Service(engine.backend, OpenAccess(), admission, counters, engine.fatal.append)
+    server = TcpServer(service, admission, counters, engine.clock, node_id="node1")
     peer = ProtocolClient(*await asyncio.open_connection(*await server.open("127.0.0.1", 0)))
     try:
         peer.core.start_hello("client")

@@ -72,8 +72,8 @@ class ServerParts(NamedTuple):
 
     service: Service
     admission: Admission
-    observer: RequestCounters
-    feed: EventBus
+    counters: RequestCounters
+    event_bus: EventBus
     tls: TlsContext | None = None
 
 
@@ -83,9 +83,9 @@ def server_parts(
     def never(error: BaseException) -> None:
         raise AssertionError("the broker would stop") from error
 
-    admission, observer = Admission(Limits()), RequestCounters()
-    service = Service(recorder, access, admission, observer, never, rates)
-    return ServerParts(service, admission, observer, EventBus(100), tls)
+    admission, counters = Admission(Limits()), RequestCounters()
+    service = Service(recorder, access, admission, counters, never, rates)
+    return ServerParts(service, admission, counters, EventBus(100), tls)
 
 
 class ApiClient(Protocol):
@@ -129,7 +129,7 @@ class TcpClient:
 
 @asynccontextmanager
 async def open_tcp(parts: ServerParts) -> AsyncIterator[ApiClient]:
-    server = TcpServer(parts.service, parts.admission, parts.observer, SystemClock(), node_id="n")
+    server = TcpServer(parts.service, parts.admission, parts.counters, SystemClock(), node_id="n")
     try:
         yield TcpClient(await server.open("127.0.0.1", 0, parts.tls.context if parts.tls else None))
     finally:
@@ -165,7 +165,7 @@ class RestClient:
 
 @asynccontextmanager
 async def open_rest(parts: ServerParts) -> AsyncIterator[ApiClient]:
-    context = RestContext(parts.service, parts.observer, parts.feed, SystemClock(), ids.new_id)
+    context = RestContext(parts.service, parts.counters, parts.event_bus, SystemClock(), ids.new_id)
     server = RestServer(context, parts.admission)
     try:
         yield RestClient(await server.open("127.0.0.1", 0, parts.tls))
@@ -207,7 +207,7 @@ class GrpcClient:
 
 @asynccontextmanager
 async def open_grpc(parts: ServerParts) -> AsyncIterator[ApiClient]:
-    server = GrpcServer(parts.service, parts.admission, parts.observer, parts.feed)
+    server = GrpcServer(parts.service, parts.admission, parts.counters, parts.event_bus)
     host, port = await server.open("127.0.0.1", 0, parts.tls)
     try:
         async with grpc.aio.insecure_channel(f"{host}:{port}") as channel:

@@ -266,7 +266,7 @@ async def test_failed_handshakes_are_log_limited_and_not_counted_as_connections(
         writer.write(b"\0\0\0\x10 this is no handshake")
         await reader.read(100)
         writer.close()
-        assert api.observer.connections_total == 0
+        assert api.counters.connections_total == 0
     assert events(out)[FAILURE_LOGS_MAX] == "5 more TLS handshakes failed"
     assert len(events(out)) == FAILURE_LOGS_MAX + 2
 

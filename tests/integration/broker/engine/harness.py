@@ -65,10 +65,10 @@ class Engine:
         loop = asyncio.get_running_loop()
         self.disk = DiskThread(loop, self.fatal.append)
         self.disk.start()
-        self.feed = EventBus(FEED_EVENTS)
+        self.event_bus = EventBus(FEED_EVENTS)
         settings = settings._replace(settle_by_id_queue=STACKDUCK_QUEUE)
         self.backend = NativeBackend(
-            store, log, self.disk, clock, loop, settings, self.fatal.append, self.feed, **options
+            store, log, self.disk, clock, loop, settings, self.fatal.append, self.event_bus, **options
         )
         self.peer = FakePeer()
 

@@ -18,12 +18,12 @@ from tq.messages import Cancel, Deregister, Extend, SetCapacity, Settle, SettleI
 from tq.task import Cause
 
 
-def publish(feed: EventBus, *numbers: int) -> None:
-    if feed.is_wanted(0):
-        feed.publish(0, "task_update", [{"task_id": name(number)} for number in numbers])
-    elif feed.watched:
-        watched = [number for number in numbers if number.to_bytes(16) in feed.watched]
-        feed.publish(0, "task_update", [{"task_id": name(number)} for number in watched])
+def publish(event_bus: EventBus, *numbers: int) -> None:
+    if event_bus.is_wanted(0):
+        event_bus.publish(0, "task_update", [{"task_id": name(number)} for number in numbers])
+    elif event_bus.watched:
+        watched = [number for number in numbers if number.to_bytes(16) in event_bus.watched]
+        event_bus.publish(0, "task_update", [{"task_id": name(number)} for number in watched])
 
 
 def name(number: int) -> str:
@@ -47,53 +47,53 @@ class CallCounter:
 
 
 def test_events_are_numbered_one_after_the_other_and_come_in_order() -> None:
-    feed = EventBus(10)
-    listener = feed.subscribe(on_ready=CallCounter())
+    event_bus = EventBus(10)
+    listener = event_bus.subscribe(on_ready=CallCounter())
 
-    publish(feed, 1, 2)
-    publish(feed, 3)
+    publish(event_bus, 1, 2)
+    publish(event_bus, 3)
 
     assert [(event.seq, number_of(event)) for event in listener.take(10)] == [(1, 1), (2, 2), (3, 3)]
-    assert feed.last_seq == 3
+    assert event_bus.last_seq == 3
 
 
 def test_a_subscriber_is_called_once_for_what_it_has_not_taken_yet() -> None:
-    feed, bell = EventBus(10), CallCounter()
-    listener = feed.subscribe(on_ready=bell)
+    event_bus, bell = EventBus(10), CallCounter()
+    listener = event_bus.subscribe(on_ready=bell)
 
-    publish(feed, 1, 2)
-    publish(feed, 3)
+    publish(event_bus, 1, 2)
+    publish(event_bus, 3)
     assert bell.rings == 1
     assert received(listener, 2) == [1, 2]
-    publish(feed, 4)
+    publish(event_bus, 4)
     assert bell.rings == 1
     assert received(listener) == [3, 4]
-    publish(feed, 5)
+    publish(event_bus, 5)
     assert bell.rings == 2
 
 
 def test_a_subscriber_receives_only_what_it_wants() -> None:
-    feed = EventBus(10)
-    even = feed.subscribe(lambda event: number_of(event) % 2 == 0, on_ready=CallCounter())
-    one = feed.subscribe(task_id=name(3), on_ready=CallCounter())
+    event_bus = EventBus(10)
+    even = event_bus.subscribe(lambda event: number_of(event) % 2 == 0, on_ready=CallCounter())
+    one = event_bus.subscribe(task_id=name(3), on_ready=CallCounter())
 
-    publish(feed, 1, 2, 3, 4)
+    publish(event_bus, 1, 2, 3, 4)
 
     assert received(even) == [2, 4]
     assert received(one) == [3]
 
 
 def test_a_subscriber_that_reconnects_receives_what_it_missed() -> None:
-    feed = EventBus(10)
-    listener = feed.subscribe(on_ready=CallCounter())
-    publish(feed, 1, 2, 3)
+    event_bus = EventBus(10)
+    listener = event_bus.subscribe(on_ready=CallCounter())
+    publish(event_bus, 1, 2, 3)
     listener.close()
-    publish(feed, 4)
+    publish(event_bus, 4)
 
-    again = feed.subscribe(on_ready=CallCounter(), since=2)
-    even = feed.subscribe(lambda event: number_of(event) % 2 == 0, on_ready=CallCounter(), since=0)
-    one = feed.subscribe(task_id=name(4), on_ready=CallCounter(), since=1)
-    publish(feed, 5)
+    again = event_bus.subscribe(on_ready=CallCounter(), since=2)
+    even = event_bus.subscribe(lambda event: number_of(event) % 2 == 0, on_ready=CallCounter(), since=0)
+    one = event_bus.subscribe(task_id=name(4), on_ready=CallCounter(), since=1)
+    publish(event_bus, 5)
 
     assert (received(again), again.missed) == ([3, 4, 5], False)
     assert (received(even), even.missed) == ([2, 4], False)
@@ -102,11 +102,11 @@ def test_a_subscriber_that_reconnects_receives_what_it_missed() -> None:
 
 @pytest.mark.parametrize(("since", "missed"), [(0, True), (6, True), (7, False), (10, False), (11, True)])
 def test_resuming_from_an_evicted_event_reports_a_gap(since: int, missed: bool) -> None:
-    feed = EventBus(3)
-    feed.subscribe(on_ready=CallCounter())
-    publish(feed, *range(1, 11))
+    event_bus = EventBus(3)
+    event_bus.subscribe(on_ready=CallCounter())
+    publish(event_bus, *range(1, 11))
 
-    late = feed.subscribe(on_ready=CallCounter(), since=since)
+    late = event_bus.subscribe(on_ready=CallCounter(), since=since)
 
     assert late.missed is missed
     expected = [] if since >= 10 else list(range(max(since + 1, 8), 11))
@@ -114,15 +114,15 @@ def test_resuming_from_an_evicted_event_reports_a_gap(since: int, missed: bool) 
 
 
 def test_a_subscriber_that_falls_behind_is_dropped_and_the_others_are_not() -> None:
-    feed, bell = EventBus(3), CallCounter()
-    slow = feed.subscribe(on_ready=bell)
-    quick = feed.subscribe(on_ready=CallCounter())
+    event_bus, bell = EventBus(3), CallCounter()
+    slow = event_bus.subscribe(on_ready=bell)
+    quick = event_bus.subscribe(on_ready=CallCounter())
 
-    publish(feed, 1, 2, 3)
+    publish(event_bus, 1, 2, 3)
     assert not slow.is_lagged
     assert received(quick) == [1, 2, 3]
-    publish(feed, 4)
-    publish(feed, 5)
+    publish(event_bus, 4)
+    publish(event_bus, 5)
 
     assert slow.is_lagged
     assert slow.take(10) == []
@@ -131,80 +131,80 @@ def test_a_subscriber_that_falls_behind_is_dropped_and_the_others_are_not() -> N
 
 
 def test_no_events_are_built_without_subscribers() -> None:
-    feed = EventBus(10)
+    event_bus = EventBus(10)
 
-    assert not feed.is_wanted(0)
-    feed.publish(0, "stats", [{}])
+    assert not event_bus.is_wanted(0)
+    event_bus.publish(0, "stats", [{}])
 
-    assert feed.last_seq == 0
+    assert event_bus.last_seq == 0
 
 
 def test_the_feed_continues_for_a_while_after_its_last_subscriber_and_then_shows_the_gap() -> None:
-    feed = EventBus(10)
-    first = feed.subscribe(on_ready=CallCounter())
-    publish(feed, 1)
+    event_bus = EventBus(10)
+    first = event_bus.subscribe(on_ready=CallCounter())
+    publish(event_bus, 1)
     first.close()
     first.close()
 
-    assert not feed.has_listeners
-    assert feed.is_wanted(1_000)
-    assert feed.is_wanted(1_000 + LINGER_MS - 1)
-    assert not feed.is_wanted(1_000 + LINGER_MS)
-    late = feed.subscribe(on_ready=CallCounter(), since=1)
+    assert not event_bus.has_listeners
+    assert event_bus.is_wanted(1_000)
+    assert event_bus.is_wanted(1_000 + LINGER_MS - 1)
+    assert not event_bus.is_wanted(1_000 + LINGER_MS)
+    late = event_bus.subscribe(on_ready=CallCounter(), since=1)
 
     assert late.missed
-    publish(feed, 2)
+    publish(event_bus, 2)
     assert [event.seq for event in late.take(10)] == [3]
 
 
 def test_a_subscriber_may_close_when_it_is_called() -> None:
-    feed = EventBus(10)
+    event_bus = EventBus(10)
     listeners: list[Subscription] = []
     for _ in range(2):
-        listeners.append(feed.subscribe(on_ready=lambda: [each.close() for each in listeners]))
+        listeners.append(event_bus.subscribe(on_ready=lambda: [each.close() for each in listeners]))
 
-    publish(feed, 1, 2)
+    publish(event_bus, 1, 2)
 
     assert [each.take(10) for each in listeners] == [[], []]
 
 
 def test_single_task_subscriber_causes_no_other_events() -> None:
-    feed = EventBus(10)
-    listener = feed.subscribe(task_id=name(3), on_ready=CallCounter())
+    event_bus = EventBus(10)
+    listener = event_bus.subscribe(task_id=name(3), on_ready=CallCounter())
 
-    assert not feed.is_wanted(0)
-    assert list(feed.watched) == [(3).to_bytes(16)]
-    publish(feed, 1, 2, 3)
+    assert not event_bus.is_wanted(0)
+    assert list(event_bus.watched) == [(3).to_bytes(16)]
+    publish(event_bus, 1, 2, 3)
     assert received(listener) == [3]
     listener.close()
-    assert list(feed.watched) == []
+    assert list(event_bus.watched) == []
 
 
 def test_single_task_events_are_a_gap_for_other_subscribers() -> None:
-    feed = EventBus(10)
-    listener = feed.subscribe(task_id=name(3), on_ready=CallCounter())
-    publish(feed, 3)
+    event_bus = EventBus(10)
+    listener = event_bus.subscribe(task_id=name(3), on_ready=CallCounter())
+    publish(event_bus, 3)
     [event] = listener.take(10)
 
-    late = feed.subscribe(since=event.seq, on_ready=CallCounter())
+    late = event_bus.subscribe(since=event.seq, on_ready=CallCounter())
     assert late.missed
-    publish(feed, 3, 4)
+    publish(event_bus, 3, 4)
     assert received(late) == [3, 4]
     assert received(listener) == [3]
 
 
 def test_resuming_an_unwatched_task_reports_a_gap() -> None:
-    feed = EventBus(10)
-    listener = feed.subscribe(task_id=name(3), on_ready=CallCounter())
-    publish(feed, 3)
+    event_bus = EventBus(10)
+    listener = event_bus.subscribe(task_id=name(3), on_ready=CallCounter())
+    publish(event_bus, 3)
     [event] = listener.take(10)
     listener.close()
-    publish(feed, 3)
+    publish(event_bus, 3)
 
-    again = feed.subscribe(task_id=name(3), since=event.seq, on_ready=CallCounter())
+    again = event_bus.subscribe(task_id=name(3), since=event.seq, on_ready=CallCounter())
 
     assert again.missed
-    publish(feed, 3)
+    publish(event_bus, 3)
     assert received(again) == [3]
 
 
@@ -234,7 +234,7 @@ async def settle(engine: Engine, worker: FakePeer, cause: Cause, error: str = ""
 
 
 async def test_every_status_change_is_published(engine: Engine) -> None:
-    listener = engine.feed.subscribe(on_ready=CallCounter())
+    listener = engine.event_bus.subscribe(on_ready=CallCounter())
     [task_id] = await engine.submit(spec(max_retries=1))
     name = to_text(task_id)
     worker = await engine.worker()
@@ -252,7 +252,7 @@ async def test_every_status_change_is_published(engine: Engine) -> None:
 
 
 async def test_a_task_that_is_dead_lettered_or_cancelled_says_why(engine: Engine) -> None:
-    listener = engine.feed.subscribe(on_ready=CallCounter())
+    listener = engine.event_bus.subscribe(on_ready=CallCounter())
     [buried] = await engine.submit(spec(max_retries=0))
     worker = await engine.worker()
     await settle(engine, worker, Cause.ERROR, "ValueError: no")
@@ -270,14 +270,14 @@ async def test_a_lease_that_is_extended_is_not_an_event(engine: Engine) -> None:
     await engine.submit(spec())
     worker = await engine.worker()
     [delivery] = await worker.delivered(1)
-    listener = engine.feed.subscribe(on_ready=CallCounter())
+    listener = engine.event_bus.subscribe(on_ready=CallCounter())
     await engine.call(Extend(((delivery.task_id, delivery.token, 60_000),)), worker)
 
     assert updates(listener) == []
 
 
 async def test_worker_lifecycle_is_published(engine: Engine) -> None:
-    listener = engine.feed.subscribe(on_ready=CallCounter())
+    listener = engine.event_bus.subscribe(on_ready=CallCounter())
     worker = await engine.worker(capacity=2)
     await engine.call(SetCapacity(3), worker)
     await engine.call(SetCapacity(0), worker)
@@ -302,7 +302,7 @@ async def test_worker_lifecycle_is_published(engine: Engine) -> None:
 async def test_subscribers_receive_statistics(engine: Engine) -> None:
     heard: list[BrokerEvent] = []
     engine.backend._publish_stats()
-    listener = engine.feed.subscribe(lambda event: event.type == "stats", on_ready=CallCounter())
+    listener = engine.event_bus.subscribe(lambda event: event.type == "stats", on_ready=CallCounter())
     await engine.submit(spec(), spec())
     engine.clock.advance(100_000)
     engine.backend._publish_stats()
@@ -314,7 +314,7 @@ async def test_subscribers_receive_statistics(engine: Engine) -> None:
 
 
 async def test_large_batch_overflows_a_subscriber_and_is_still_accepted(engine: Engine) -> None:
-    listener = engine.feed.subscribe(on_ready=CallCounter())
+    listener = engine.event_bus.subscribe(on_ready=CallCounter())
     await engine.call(Submit(tuple(spec() for _ in range(FEED_EVENTS + 1))))
 
     assert listener.is_lagged
@@ -325,35 +325,35 @@ def test_a_subscriber_that_resumes_gets_each_event_once_or_learns_of_a_gap(seed:
     """A reader that goes and comes back at random, against the list of all that was published."""
     print(f"seed {seed}")
     rng = random.Random(seed)
-    feed, capacity = EventBus(8), 8
+    event_bus, capacity = EventBus(8), 8
     published: list[BrokerEvent] = []
-    witness = feed.subscribe(on_ready=CallCounter())
-    reader, last = feed.subscribe(on_ready=CallCounter()), 0
+    witness = event_bus.subscribe(on_ready=CallCounter())
+    reader, last = event_bus.subscribe(on_ready=CallCounter()), 0
     for _ in range(400):
         step = rng.randrange(4)
         if step == 0 and reader is not None:
             reader.close()
             reader = None
         elif step == 1 and reader is None:
-            reader = feed.subscribe(on_ready=CallCounter(), since=last)
+            reader = event_bus.subscribe(on_ready=CallCounter(), since=last)
             oldest = published[-capacity].seq if len(published) > capacity else 1
             assert reader.missed == (last < oldest - 1)
             last = max(last, oldest - 1)
         elif step == 2 and reader is not None:
             if reader.is_lagged:
-                reader, last = feed.subscribe(on_ready=CallCounter()), feed.last_seq
+                reader, last = event_bus.subscribe(on_ready=CallCounter()), event_bus.last_seq
             for event in reader.take(rng.randrange(6)):
                 assert event.seq == last + 1
                 assert event is published[event.seq - 1]
                 last = event.seq
         else:
-            publish(feed, *range(rng.randrange(4)))
+            publish(event_bus, *range(rng.randrange(4)))
             published += witness.take(100)
 
 
 async def test_single_task_subscriber_receives_only_that_task(engine: Engine) -> None:
     first, second = await engine.submit(spec(), spec())
-    listener = engine.feed.subscribe(task_id=to_text(second), on_ready=CallCounter())
+    listener = engine.event_bus.subscribe(task_id=to_text(second), on_ready=CallCounter())
     worker = await engine.worker(capacity=2)
     await worker.delivered(2)
     await engine.call(Cancel(first, force=True))

@@ -77,10 +77,10 @@ class ClientNotReading(Exception):
 class GrpcDispatcher:
     """The state shared by the server's services. Use it only on the event loop."""
 
-    def __init__(self, service: Service, admission: Admission, observer: RequestCounters) -> None:
+    def __init__(self, service: Service, admission: Admission, counters: RequestCounters) -> None:
         self.service = service
         self.limits = admission.limits
-        self.observer = observer
+        self.counters = counters
         self.null_peer = NullPeer()
         self._bytes_in_flight = 0
         self._open_calls: dict[LongLivedCall, Caller | None] = {}
@@ -185,12 +185,12 @@ class GrpcDispatcher:
 
     def note_unread(self, context: Context, text: str) -> None:
         """Count and log a call that is reset because its client does not read."""
-        self.observer.rejections[BrokerUnavailable.code] += 1
+        self.counters.rejections[BrokerUnavailable.code] += 1
         _log.warning("stream_cut", text, peer=context.peer())
 
     def refuse(self, context: Context, error: TqError) -> None:
         """End the call with the status, text and trailing metadata of an error."""
-        self.observer.rejections[error.code] += 1
+        self.counters.rejections[error.code] += 1
         _log.debug("request_refused", error.text, code=error.code)
         status = grpc.StatusCode[status_of(error).grpc]
         context.end(status, error.text[:DETAILS_CHARS_MAX], trailing_metadata_of(error))

@@ -97,8 +97,8 @@ class GrpcServer:
         self,
         service: Service,
         admission: Admission,
-        observer: RequestCounters,
-        feed: EventBus,
+        counters: RequestCounters,
+        event_bus: EventBus,
         *,
         additions: Sequence[Callable[[GrpcDispatcher], ExtraService]] = (),
         new_id: Callable[[], bytes] = new_id,
@@ -106,10 +106,10 @@ class GrpcServer:
     ) -> None:
         """`additions` create further services, and `new_id` the ids of tasks submitted without one."""
         self._clock = clock or SystemClock()
-        self._calls = calls = GrpcDispatcher(service, admission, observer)
+        self._calls = calls = GrpcDispatcher(service, admission, counters)
         self._additions = tuple(make(calls) for make in additions)
         self._workflows = Workflows(calls, new_id=new_id)
-        task_queue = (TaskQueue(calls, new_id=new_id), Updates(calls, feed), Work(calls))
+        task_queue = (TaskQueue(calls, new_id=new_id), Updates(calls, event_bus), Work(calls))
         services = {
             SERVICE: {name: each for part in task_queue for name, each in part.handlers().items()},
             Schedules.name: Schedules(calls, new_id=new_id).handlers(),

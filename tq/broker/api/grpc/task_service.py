@@ -218,9 +218,9 @@ def _seconds_to_wait(context: Context, wait_ms: int) -> float:
 class Updates:
     """StreamTaskUpdates: one message for each observed change of a task."""
 
-    def __init__(self, calls: GrpcDispatcher, feed: EventBus) -> None:
+    def __init__(self, calls: GrpcDispatcher, event_bus: EventBus) -> None:
         self._calls = calls
-        self._feed = feed
+        self._event_bus = event_bus
 
     def handlers(self) -> dict[str, Handler]:
         """method name -> handler"""
@@ -263,7 +263,7 @@ class Updates:
             subscription.close()
 
     def _subscribe(self, task_id: bytes, watched: _Watched) -> Subscription:
-        return self._feed.subscribe(task_id=ids.to_text(task_id), on_ready=watched.changed.set)
+        return self._event_bus.subscribe(task_id=ids.to_text(task_id), on_ready=watched.changed.set)
 
 
 class _Watched:

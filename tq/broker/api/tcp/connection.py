@@ -50,7 +50,7 @@ class ConnectionOwner(Protocol):
 
     service: Service
     limits: Limits
-    observer: RequestCounters
+    counters: RequestCounters
     encoder: Encoder
     node_id: str
     now_ms: Callable[[], int]
@@ -201,19 +201,19 @@ class TcpConnection(asyncio.Protocol):
         if isinstance(event, HelloReceived):
             self._on_hello(event)
         elif isinstance(event, RequestRefused):
-            self._server.observer.rejections[event.error.code] += 1
+            self._server.counters.rejections[event.error.code] += 1
             _log.debug("request_refused", event.error.text, code=event.error.code, **self.description)
         elif isinstance(event, CloseReceived):
             self._shutdown("peer_closed")
         elif isinstance(event, Failed):
-            self._server.observer.rejections[event.error.code] += 1
+            self._server.counters.rejections[event.error.code] += 1
             self._warn("connection_failed", event.error)
             self._shutdown("protocol_error")
 
     def _reply(self, read: _Read, request_id: int, reply: Reply | TqError) -> None:
         self._release(read)
         if isinstance(reply, TqError):
-            self._server.observer.rejections[reply.code] += 1
+            self._server.counters.rejections[reply.code] += 1
         if self._stage == _OPEN:
             self._core.send_reply(request_id, reply)
             self._schedule_flush()
@@ -270,7 +270,7 @@ class TcpConnection(asyncio.Protocol):
         if self._stage != _AUTHENTICATING or self._core.is_closed:
             return  # disconnected, or violated the protocol after HELLO
         if isinstance(verdict, TqError):
-            self._server.observer.rejections[verdict.code] += 1
+            self._server.counters.rejections[verdict.code] += 1
             self._warn("hello_refused", verdict)
             self._core.refuse_hello(verdict)
             self._shutdown("hello_refused")

@@ -41,11 +41,11 @@ class TcpServer:
     """
 
     def __init__(
-        self, service: Service, admission: Admission, observer: RequestCounters, clock: Clock, *, node_id: str
+        self, service: Service, admission: Admission, counters: RequestCounters, clock: Clock, *, node_id: str
     ) -> None:
         self.service = service
         self.limits = admission.limits
-        self.observer = observer
+        self.counters = counters
         self.node_id = node_id
         self.now_ms = clock.monotonic_ms
         self.encoder = Encoder()
@@ -112,16 +112,16 @@ class TcpServer:
 
     def on_connected(self, connection: TcpConnection) -> None:
         """Admit or reject a connection. Rejected ones that are still closing have a separate limit."""
-        refusal = self._admission.refuse_connection(self.observer.connections_open)
+        refusal = self._admission.refuse_connection(self.counters.connections_open)
         if refusal is not None and self._evict_one():
             refusal = None
         self._connections.add(connection)
         self._awaiting_hello[connection] = self.now_ms()
-        self.observer.connections_open += 1
-        self.observer.connections_total += 1
+        self.counters.connections_open += 1
+        self.counters.connections_total += 1
         if refusal is None:
             return
-        self.observer.rejections[refusal.code] += 1
+        self.counters.rejections[refusal.code] += 1
         if len(self._connections) > self.limits.connections_max + self.limits.refusals_max:
             connection.abort()
         else:
@@ -141,8 +141,8 @@ class TcpServer:
     def on_closing(self, connection: TcpConnection, reason: str) -> None:
         """Stop counting a connection. Its socket may linger."""
         self._awaiting_hello.pop(connection, None)
-        self.observer.connections_open -= 1
-        self.observer.connections_closed[reason] += 1
+        self.counters.connections_open -= 1
+        self.counters.connections_closed[reason] += 1
 
     def on_closed(self, connection: TcpConnection) -> None:
         self._connections.discard(connection)

@@ -32,7 +32,7 @@ class EventPublisher(Component):
 
     def __init__(
         self,
-        feed: EventBus,
+        event_bus: EventBus,
         state: MachineState,
         registry: WorkerRegistry,
         *,
@@ -40,18 +40,18 @@ class EventPublisher(Component):
     ) -> None:
         """log_worker: logs a session's change."""
         self._log_worker = log_worker
-        self._feed = feed
+        self._event_bus = event_bus
         self._state = state
         self._registry = registry
 
     def on_applied(self, outcome: ApplyResult) -> None:
         """Publish the final status of each changed task."""
-        now_ms, feed = self._state.clock_ms, self._feed
-        if feed.is_wanted(now_ms):
-            feed.publish(now_ms, "task_update", self._task_updates(outcome, outcome.changed))
-        elif watched := feed.watched:
+        now_ms, event_bus = self._state.clock_ms, self._event_bus
+        if event_bus.is_wanted(now_ms):
+            event_bus.publish(now_ms, "task_update", self._task_updates(outcome, outcome.changed))
+        elif watched := event_bus.watched:
             tasks = [task for task in outcome.changed if task.task_id in watched]
-            feed.publish(now_ms, "task_update", self._task_updates(outcome, tasks))
+            event_bus.publish(now_ms, "task_update", self._task_updates(outcome, tasks))
 
     def publish_worker_update(self, session_id: bytes, change: str) -> None:
         """Log and publish a worker's change. For GONE and LOST, call before the session is closed."""
@@ -60,7 +60,7 @@ class EventPublisher(Component):
         if session is None:
             return
         self._log_worker(session, change)
-        if not (self._feed.is_wanted(now_ms) or self._feed.is_followed):
+        if not (self._event_bus.is_wanted(now_ms) or self._event_bus.is_followed):
             return
         if change in (GONE, LOST) or not self._registry.is_connected(session_id):
             status = "disconnected"
@@ -75,16 +75,16 @@ class EventPublisher(Component):
             "host": session.host,
             "pid": session.pid,
         }
-        self._feed.publish(now_ms, "worker_update", (fields,))
+        self._event_bus.publish(now_ms, "worker_update", (fields,))
 
     @property
     def wants_stats(self) -> bool:
-        return self._feed.is_followed
+        return self._event_bus.is_followed
 
     def publish_stats(self, now_ms: int, stats: Stats, latest: Series) -> None:
         """Publish broker statistics. `latest` holds only the current minute."""
         fields = {**STATS.encode(stats), **latest_minute(latest)}
-        self._feed.publish(now_ms, "stats", (fields,))
+        self._event_bus.publish(now_ms, "stats", (fields,))
 
     def _task_updates(self, outcome: ApplyResult, tasks: list[LiveTask]) -> Iterator[Fields]:
         index, archived = self._state.index, outcome.archived

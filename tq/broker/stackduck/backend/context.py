@@ -70,7 +70,7 @@ class BackendContext:
     registry: WorkerRegistry
     sessions: Sessions
     waiters: Waiters
-    feed: EventBus
+    event_bus: EventBus
     fallback: FallbackQueue
     on_fatal: Callable[[BaseException], None]
     intervals: Intervals
@@ -108,11 +108,11 @@ class BackendContext:
     def publish(self, jobs: Iterable[StoredJob], *, worker_id: str = "") -> None:
         """Publish a task_update event for each job that has subscribers."""
         now_ms = self.clock.now_ms()
-        everything = self.feed.is_wanted(now_ms)
-        watched = self.feed.watched
+        everything = self.event_bus.is_wanted(now_ms)
+        watched = self.event_bus.watched
         wanted = [job for job in jobs if everything or job.job_id in watched]
         if wanted:
-            self.feed.publish(now_ms, "task_update", [self._fields(job, worker_id) for job in wanted])
+            self.event_bus.publish(now_ms, "task_update", [self._fields(job, worker_id) for job in wanted])
 
     def _fields(self, job: StoredJob, worker_id: str) -> dict[str, object]:
         return {
@@ -148,7 +148,7 @@ class BackendContext:
             change=change,
         )
         now_ms = self.clock.now_ms()
-        if not self.feed.is_wanted(now_ms):
+        if not self.event_bus.is_wanted(now_ms):
             return
         fields = {
             "worker_id": registration.worker_id,
@@ -159,7 +159,7 @@ class BackendContext:
             "host": registration.host,
             "pid": registration.pid,
         }
-        self.feed.publish(now_ms, "worker_update", (fields,))
+        self.event_bus.publish(now_ms, "worker_update", (fields,))
 
 
 def format_time(ms: int) -> str:

@@ -198,7 +198,7 @@ class Serving:
     server: GrpcServer
     engine: Engine
     service: Service
-    observer: RequestCounters
+    counters: RequestCounters
     address: str
     client: Client
     channels: list[grpc.aio.Channel] = field(default_factory=list)
@@ -271,18 +271,18 @@ async def serving(
         MemoryStore(), MemoryLog(), ManualClock(), EngineSettings(grace_ms=GRACE_MS, settle_by_id_queue=QUEUE)
     )
     await engine.backend.start()
-    admission, observer = Admission(limits or Limits()), RequestCounters()
+    admission, counters = Admission(limits or Limits()), RequestCounters()
     unhandled: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
     service = Service(
-        backend or engine.backend, access or OpenAccess(), admission, observer, unhandled.append, rates
+        backend or engine.backend, access or OpenAccess(), admission, counters, unhandled.append, rates
     )
     additions = (partial(StackDuck, idle_s=idle_s),)
     server = GrpcServer(
-        service, admission, observer, engine.feed, additions=additions, clock=_AheadClock(ahead_ms)
+        service, admission, counters, engine.event_bus, additions=additions, clock=_AheadClock(ahead_ms)
     )
     host, port = await server.open("127.0.0.1", 0, tls)
-    api = Serving(server, engine, service, observer, f"{host}:{port}", Client(cast(Any, None)))
+    api = Serving(server, engine, service, counters, f"{host}:{port}", Client(cast(Any, None)))
     api.client = api.connect()
     try:
         yield api

@@ -45,7 +45,7 @@ async def test_concurrent_submits_share_log_entries() -> None:
         before = api.engine.log.last_index
         api.engine.log.holds = True
         calls = [asyncio.ensure_future(api.client.ask(TASK)) for _ in range(100)]
-        await api.until(lambda: api.observer.requests[Submit] == 101)
+        await api.until(lambda: api.counters.requests[Submit] == 101)
         api.engine.log.holds = False
         api.engine.log.commit_held()
         await asyncio.gather(*calls)
@@ -58,7 +58,7 @@ async def test_submit_abandoned_in_flight_leaks_no_call() -> None:
         await api.client.submit()
         api.engine.log.holds = True
         # On a busy machine the deadline may pass before the call arrives.
-        while api.observer.requests[Submit] < 2:
+        while api.counters.requests[Submit] < 2:
             left = await refused(api.client.ask(TASK, timeout=0.2))
             assert left.code() == grpc.StatusCode.DEADLINE_EXCEEDED
 
@@ -73,7 +73,7 @@ async def test_slow_calls_do_not_block_new_ones() -> None:
         api.engine.log.holds = True
         count = 3 * ACCEPT_SLOTS
         calls = [asyncio.ensure_future(api.client.ask(TASK)) for _ in range(count)]
-        await api.until(lambda: api.observer.requests[Submit] == count)
+        await api.until(lambda: api.counters.requests[Submit] == count)
         api.engine.log.holds = False
         api.engine.log.commit_held()
 

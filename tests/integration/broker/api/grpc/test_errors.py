@@ -86,7 +86,7 @@ async def test_error_maps_to_a_status_with_code_outcome_and_retry_hints(code: st
             "grpc-retry-pushback-ms": "1234",
             "tq-leader": "10.0.0.7:6379",
         }
-        assert api.observer.rejections[code] == 1
+        assert api.counters.rejections[code] == 1
 
 
 async def test_absent_retry_hints_are_omitted() -> None:
@@ -163,7 +163,7 @@ async def test_requests_are_counted_by_type() -> None:
     async with serving() as api:
         await api.client.ask(pb.GetStatsRequest())
 
-        assert api.observer.requests[GetStats] == 1
+        assert api.counters.requests[GetStats] == 1
 
 
 @pytest.mark.parametrize(

@@ -78,7 +78,7 @@ async def test_any_bytes_are_answered_and_break_nothing(service: str, method: st
             {grpc.StatusCode.INTERNAL} if method in ("ConsumeJobs", "Work", "StreamTaskUpdates") else set()
         )
         assert set(codes) <= ALLOWED | extra
-        assert api.observer.rejections["INTERNAL"] == 0
+        assert api.counters.rejections["INTERNAL"] == 0
         assert await api.client.submit()
 
 
@@ -99,7 +99,7 @@ async def test_any_requests_of_a_worker_break_nothing(requests: list[bytes]) -> 
 
         # The client reports a write to a closed stream as INTERNAL. The server's count is checked below.
         assert await call.code() in ALLOWED | {grpc.StatusCode.INTERNAL}
-        assert api.observer.rejections["INTERNAL"] == 0
+        assert api.counters.rejections["INTERNAL"] == 0
         assert (await api.client.ask(enqueue_request("1"), "stackduck.StackDuckService")).success
 
 

@@ -207,7 +207,7 @@ async def test_unread_response_times_out(log: StringIO) -> None:
         request = pb.GetTaskStatusRequest(task_id=task_id, with_payload=True).SerializeToString()
         raw = api.raw(window=0)
         raw.call(STATUS, request)
-        await api.until(lambda: api.observer.rejections[BrokerUnavailable.code])
+        await api.until(lambda: api.counters.rejections[BrokerUnavailable.code])
 
         await api.until(lambda: api.server.calls_count == 0)
         assert api.server.unread_bytes == 0
@@ -254,7 +254,7 @@ async def test_call_during_shutdown_is_unavailable(monkeypatch: pytest.MonkeyPat
         late = [end for end in ends if BrokerUnavailable.code.encode() in end]
         assert all(b"grpc-status\x010" in end for end in ends if end not in late)
         assert late
-        assert api.observer.requests[Submit] == CONCURRENT_CALLS - len(late)
+        assert api.counters.requests[Submit] == CONCURRENT_CALLS - len(late)
 
 
 @pytest.mark.parametrize("path", [WATCH, REFLECTION])

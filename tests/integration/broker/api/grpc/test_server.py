@@ -89,7 +89,7 @@ async def test_calls_in_flight_complete_during_shutdown() -> None:
         await api.client.ask(pb.GetStatsRequest())
         api.engine.log.holds = True
         submitting = asyncio.ensure_future(api.client.submit())
-        await api.until(lambda: api.observer.requests[Submit])
+        await api.until(lambda: api.counters.requests[Submit])
         closing = asyncio.ensure_future(api.server.close(5_000))
         api.engine.log.commit_held()
         await closing

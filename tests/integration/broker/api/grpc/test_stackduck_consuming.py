@@ -255,8 +255,8 @@ async def test_buffered_jobs_keep_their_leases(monkeypatch: pytest.MonkeyPatch) 
         api.raw(window=0).call(f"/{STACKDUCK}/ConsumeJobs", request.SerializeToString())
         for _ in range(3):
             # Only the second renewal is certain to start after the clock advanced.
-            kept = api.observer.requests[Extend]
-            await api.until(lambda kept=kept: api.observer.requests[Extend] >= kept + 2)
+            kept = api.counters.requests[Extend]
+            await api.until(lambda kept=kept: api.counters.requests[Extend] >= kept + 2)
             await api.pass_time(1_000_000)
 
         assert {await status_of(api, job_id) for job_id in ids} == {"in_progress"}
@@ -266,7 +266,7 @@ async def test_disconnect_during_registration_leaks_no_session() -> None:
     async with serving() as api:
         api.engine.log.holds = True
         consumer = api.client.consume("mail")
-        await api.until(lambda: api.observer.requests[Register] == 1)
+        await api.until(lambda: api.counters.requests[Register] == 1)
         consumer.cancel()
         await api.until(lambda: api.server.calls_count == 0)
         api.engine.log.commit_held()

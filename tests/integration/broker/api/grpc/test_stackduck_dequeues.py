@@ -36,7 +36,7 @@ async def test_idle_session_without_leases_is_closed() -> None:
         job_id = await enqueue(api, job_type="held")
         assert await dequeue(api, "held")
         assert await dequeue(api, "empty") is None
-        assert api.observer.requests[Register] == 2
+        assert api.counters.requests[Register] == 2
         await until_workers(api, 1)
 
         assert await status_of(api, job_id) == "in_progress"
@@ -92,7 +92,7 @@ async def test_job_is_released_when_its_dequeue_is_cancelled() -> None:
         job_id = await enqueue(api)
         api.engine.log.holds = True
         leaving = asyncio.ensure_future(dequeue(api))
-        await api.until(lambda: api.observer.requests[Claim] == 2)
+        await api.until(lambda: api.counters.requests[Claim] == 2)
         leaving.cancel()
         await api.until(lambda: api.server.calls_count == 0)
         api.engine.log.commit_held()
@@ -116,7 +116,7 @@ async def test_waiting_dequeues_share_one_claim(is_last_cancelled: bool) -> None
         await workers(api)  # a round trip, so that the last call has reached the session
         api.engine.log.commit_held()
         api.engine.log.holds = True
-        await api.until(lambda: api.observer.requests[Claim] == 3)
+        await api.until(lambda: api.counters.requests[Claim] == 3)
         if is_last_cancelled:
             await calls[0]
             calls.pop().cancel()
@@ -124,7 +124,7 @@ async def test_waiting_dequeues_share_one_claim(is_last_cancelled: bool) -> None
         api.engine.log.commit_held()
 
         assert [job.id for job in await asyncio.gather(*calls)] == job_ids[: len(calls)]
-        assert api.observer.requests[Claim] == 3
+        assert api.counters.requests[Claim] == 3
         await api.until_settled(job_ids[len(calls)])
         assert (await dequeue(api)).id == job_ids[len(calls)]
 
@@ -133,7 +133,7 @@ async def test_cancellation_during_registration_leaks_no_session() -> None:
     async with serving(idle_s=0.02) as api:
         api.engine.log.holds = True
         leaving = asyncio.ensure_future(dequeue(api))
-        await api.until(lambda: api.observer.requests[Register] == 1)
+        await api.until(lambda: api.counters.requests[Register] == 1)
         leaving.cancel()
         await api.until(lambda: api.server.calls_count == 0)
         api.engine.log.commit_held()

@@ -63,10 +63,10 @@ async def test_cancelled_stream_unsubscribes() -> None:
     async with serving() as api:
         call = api.client.updates(await api.client.submit())
         await call.read()
-        assert api.engine.feed.has_listeners
+        assert api.engine.event_bus.has_listeners
         call.cancel()
 
-        await api.until(lambda: not api.engine.feed.has_listeners)
+        await api.until(lambda: not api.engine.event_bus.has_listeners)
         assert api.server.open_stream_count == 0
 
 
@@ -77,7 +77,7 @@ async def test_stream_recovers_after_missing_events() -> None:
         first = await call.read()
         # Overflow the event buffer before the stream can read from it.
         too_many = ({"task_id": task_id} for _ in range(FEED_EVENTS + 1))
-        api.engine.feed.publish(0, "task_update", too_many)
+        api.engine.event_bus.publish(0, "task_update", too_many)
         await api.client.ask(pb.CancelTaskRequest(task_id=task_id))
         last = await call.read()
 

@@ -272,7 +272,7 @@ async def test_worker_that_does_not_read_is_disconnected_and_its_tasks_are_reque
         await api.pass_time(GRACE_MS + 1)
         other = await api.client.worker("echo", capacity=100)
         await other.until(lambda: len(other.deliveries) == 100)
-        assert api.observer.rejections["BROKER_UNAVAILABLE"] == 1
+        assert api.counters.rejections["BROKER_UNAVAILABLE"] == 1
 
 
 async def test_results_are_accepted_while_unread_responses_fill_the_memory_budget() -> None:

@@ -153,9 +153,9 @@ class ScriptedServer:
 
     server: RestServer
     backend: ScriptedBackend
-    feed: EventBus
+    event_bus: EventBus
     parts: RestContext
-    observer: RequestCounters
+    counters: RequestCounters
     host: str
     port: int
     http: httpx.AsyncClient
@@ -176,22 +176,22 @@ async def scripted(
     limits: Limits | None = None,
     access: Access | None = None,
     rates: RateLimiter | None = None,
-    feed: EventBus | None = None,
+    event_bus: EventBus | None = None,
     bodies: BodyReader | None = None,
     call_s_max: float = WAIT_S,
     check_s: float = WAIT_S,
 ) -> AsyncIterator[ScriptedServer]:
     """Fails the test if any exception reaches the event loop."""
-    backend, observer = ScriptedBackend(), RequestCounters()
+    backend, counters = ScriptedBackend(), RequestCounters()
     admission = Admission(limits or Limits())
     defects: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: defects.append(context))
-    service = Service(backend, access or OpenAccess(), admission, observer, defects.append, rates)
-    feed = feed or EventBus()
+    service = Service(backend, access or OpenAccess(), admission, counters, defects.append, rates)
+    event_bus = event_bus or EventBus()
     parts = RestContext(
         service,
-        observer,
-        feed,
+        counters,
+        event_bus,
         SystemClock(),
         new_id,
         lambda accept: ("text/plain", b"up 1\n"),
@@ -203,7 +203,7 @@ async def scripted(
     host, port = await server.open("127.0.0.1", 0)
     try:
         async with httpx.AsyncClient(base_url=f"http://{host}:{port}", timeout=WAIT_S, verify=False) as http:
-            api = ScriptedServer(server, backend, feed, parts, observer, host, port, http)
+            api = ScriptedServer(server, backend, event_bus, parts, counters, host, port, http)
             yield api
     finally:
         for writer in api.dialled:

@@ -64,7 +64,7 @@ async def test_longest_waiting_connection_is_evicted_first(sent: bytes, phase: P
         for reader, _ in waiting[:3]:
             assert await read_to_end(reader) == b""
         await server.until(lambda: server.server.connections_held == 4)
-        assert server.observer.http_connections_open == 4
+        assert server.counters.http_connections_open == 4
 
 
 async def test_unused_connection_is_evicted_before_an_idle_one() -> None:
@@ -146,11 +146,11 @@ async def test_connection_flood_holds_a_bounded_number_of_sockets() -> None:
 
 async def test_event_stream_is_not_evicted() -> None:
     async with scripted(limits=Limits(connections_max=2)) as server, connect(address(server)) as socket:
-        await server.until(lambda: server.feed.has_listeners)
+        await server.until(lambda: server.event_bus.has_listeners)
         silent = await crowd(server, 1)
         for _ in range(3):
             assert await asked(await server.dial()) == 200
-        tell(server.feed, "a")
+        tell(server.event_bus, "a")
 
         assert (await next_of(socket))["queue"] == "a"
         assert await read_to_end(silent[0][0]) == b""

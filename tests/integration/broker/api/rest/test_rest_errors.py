@@ -36,7 +36,7 @@ async def test_every_broker_error_maps_to_its_status(kind: type[TqError]) -> Non
     async with scripted() as server:
         server.backend.replies[Cancel] = kind("because", retry_after_ms=1_500)
         answer = await server.http.delete(ONE)
-        assert server.observer.rejections == {kind.code: 1}
+        assert server.counters.rejections == {kind.code: 1}
 
     row = status_of(kind())
     document = check_shape(answer)

@@ -37,12 +37,12 @@ def id_of(queue: str) -> str:
     return str(uuid5(NAMESPACE_OID, queue))
 
 
-def tell(feed: EventBus, *queues: str, size: int = 0) -> None:
+def tell(event_bus: EventBus, *queues: str, size: int = 0) -> None:
     """One task update for each queue."""
     fields = (
         {"task_id": id_of(queue), "task_type": "t", "queue": queue, "status": "pending"} for queue in queues
     )
-    feed.publish(1_700_000_000_000, "task_update", [each | {"error": "x" * size} for each in fields])
+    event_bus.publish(1_700_000_000_000, "task_update", [each | {"error": "x" * size} for each in fields])
 
 
 async def test_what_happens_to_a_task_is_pushed_in_order(tmp_path: Path) -> None:
@@ -63,9 +63,9 @@ async def test_what_happens_to_a_task_is_pushed_in_order(tmp_path: Path) -> None
 
 async def test_a_filter_in_the_address_holds_from_the_first_event() -> None:
     async with scripted() as server, connect(address(server, "?queues=b,c&types=task_update")) as socket:
-        await server.until(lambda: server.feed.has_listeners)
-        server.feed.publish(1, "stats", [{"pending_count": 1}])
-        tell(server.feed, "a", "b", "c")
+        await server.until(lambda: server.event_bus.has_listeners)
+        server.event_bus.publish(1, "stats", [{"pending_count": 1}])
+        tell(server.event_bus, "a", "b", "c")
 
         assert [(await next_of(socket))["queue"] for _ in range(2)] == ["b", "c"]
 
@@ -88,9 +88,9 @@ async def test_a_filter_that_is_sent_replaces_the_one_before_and_is_confirmed(
     async with scripted() as server, connect(address(server, "?queues=nothing")) as socket:
         await socket.send(json.dumps(wish))
         confirmed = await next_of(socket)
-        tell(server.feed, "a", "b")
-        server.feed.publish(1, "worker_update", [{"worker_id": "w"}])
-        server.feed.publish(1, "worker_update", [{"worker_id": "last"}])
+        tell(server.event_bus, "a", "b")
+        server.event_bus.publish(1, "worker_update", [{"worker_id": "w"}])
+        server.event_bus.publish(1, "worker_update", [{"worker_id": "last"}])
         found = []
         while (event := await next_of(socket)).get("worker_id") != "last":
             found.append(event.get("queue", event["type"]))
@@ -103,23 +103,23 @@ async def test_a_filter_that_is_sent_replaces_the_one_before_and_is_confirmed(
 async def test_stream_resumes_from_a_sequence_number() -> None:
     async with scripted() as server:
         async with connect(address(server)) as socket:
-            await server.until(lambda: server.feed.has_listeners)
-            tell(server.feed, "a", "b")
+            await server.until(lambda: server.event_bus.has_listeners)
+            tell(server.event_bus, "a", "b")
             first = await next_of(socket)
         async with connect(address(server, f"?since={first['seq']}")) as socket:
-            tell(server.feed, "c")
+            tell(server.event_bus, "c")
 
             assert [(await next_of(socket))["queue"] for _ in range(2)] == ["b", "c"]
 
 
 async def test_gap_is_reported() -> None:
-    async with scripted(feed=EventBus(2)) as server:
+    async with scripted(event_bus=EventBus(2)) as server:
         async with connect(address(server)) as socket:
-            await server.until(lambda: server.feed.has_listeners)
-            tell(server.feed, "a")
+            await server.until(lambda: server.event_bus.has_listeners)
+            tell(server.event_bus, "a")
             first = await next_of(socket)
             for queue in "bcd":
-                tell(server.feed, queue)
+                tell(server.event_bus, queue)
                 await next_of(socket)
         async with connect(address(server, f"?since={first['seq']}")) as socket:
             found = [await next_of(socket) for _ in range(3)]
@@ -130,9 +130,9 @@ async def test_gap_is_reported() -> None:
 
 async def test_a_reader_that_falls_behind_is_dropped_with_a_reason_and_the_others_are_not() -> None:
     def slow_is_served(server: ScriptedServer) -> bool:
-        return len(server.feed._full_subscribers) == 2
+        return len(server.event_bus._full_subscribers) == 2
 
-    async with scripted(feed=EventBus(50)) as server:
+    async with scripted(event_bus=EventBus(50)) as server:
         async with (
             connect(address(server), max_queue=1, ping_interval=None) as slow,
             connect(address(server, "?queues=last"), ping_interval=None) as quick,
@@ -141,11 +141,11 @@ async def test_a_reader_that_falls_behind_is_dropped_with_a_reason_and_the_other
             slow.transport.pause_reading()
             published = 0
             while slow_is_served(server):
-                tell(server.feed, *["a"] * 10, size=20_000)
+                tell(server.event_bus, *["a"] * 10, size=20_000)
                 published += 10
                 await asyncio.sleep(0)
                 assert published < 20_000
-            tell(server.feed, "last")
+            tell(server.event_bus, "last")
             assert (await next_of(quick))["queue"] == "last"
 
             slow.transport.resume_reading()
@@ -162,13 +162,13 @@ async def test_a_reader_that_falls_behind_is_dropped_with_a_reason_and_the_other
 async def test_a_dropped_reader_that_goes_on_not_reading_is_cut() -> None:
     limits = Limits(unread_ms=80, linger_ms=80)
     async with (
-        scripted(feed=EventBus(10), limits=limits) as server,
+        scripted(event_bus=EventBus(10), limits=limits) as server,
         connect(address(server), max_queue=1, ping_interval=None, close_timeout=0.1) as slow,
     ):
-        await server.until(lambda: server.feed.has_listeners)
+        await server.until(lambda: server.event_bus.has_listeners)
         slow.transport.pause_reading()
-        while server.feed.has_listeners:
-            tell(server.feed, *["a"] * 5, size=50_000)
+        while server.event_bus.has_listeners:
+            tell(server.event_bus, *["a"] * 5, size=50_000)
             await asyncio.sleep(0)
 
         await server.until(lambda: server.server.connections_held == 0)
@@ -197,7 +197,7 @@ async def test_a_message_too_long_ends_the_stream() -> None:
 
 async def test_shutdown_closes_the_stream_with_a_reason() -> None:
     async with scripted() as server, connect(address(server)) as socket:
-        await server.until(lambda: server.feed.has_listeners)
+        await server.until(lambda: server.event_bus.has_listeners)
         server.server.stop_accepting()
         with pytest.raises(ConnectionClosed) as closed:
             await next_of(socket)
@@ -208,9 +208,9 @@ async def test_shutdown_closes_the_stream_with_a_reason() -> None:
 async def test_a_listener_that_hangs_up_leaves_nothing_behind() -> None:
     async with scripted() as server:
         async with connect(address(server)) as socket:
-            await server.until(lambda: server.feed.has_listeners)
+            await server.until(lambda: server.event_bus.has_listeners)
             socket.transport.abort()
-        await server.until(lambda: not server.feed.has_listeners and not server.server.state.tasks)
+        await server.until(lambda: not server.event_bus.has_listeners and not server.server.state.tasks)
 
 
 @pytest.mark.parametrize(
@@ -256,7 +256,7 @@ async def test_a_stream_takes_a_key_that_may_read(named: dict[str, Any], status:
         if status == 101:
             async with connect(address(server), **named) as socket:
                 assert socket.subprotocol == (SUBPROTOCOL if "subprotocols" in named else None)
-                await server.until(lambda: server.feed.has_listeners)
+                await server.until(lambda: server.event_bus.has_listeners)
             return
         with pytest.raises(InvalidStatus) as refused:
             await connect(address(server), **named)
@@ -268,7 +268,7 @@ async def test_a_stream_ends_when_its_key_is_withdrawn() -> None:
     async with scripted(access=keys, check_s=0.02) as server:
         headers = {"Authorization": "Bearer read_tasks"}
         async with connect(address(server), additional_headers=headers) as socket:
-            await server.until(lambda: server.feed.has_listeners)
+            await server.until(lambda: server.event_bus.has_listeners)
             del keys.known[str(Permission.READ_TASKS)]
             with pytest.raises(ConnectionClosed) as closed:
                 await next_of(socket)

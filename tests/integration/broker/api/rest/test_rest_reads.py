@@ -177,7 +177,7 @@ async def test_a_client_that_hangs_up_while_it_waits_leaves_nothing_behind() -> 
 
         await server.until(lambda: server.backend.gone == server.backend.peers)
         await server.until(lambda: not server.server.state.tasks)
-        assert not server.observer.rejections, "nobody was refused"
+        assert not server.counters.rejections, "nobody was refused"
 
 
 async def test_shutdown_ends_long_polls() -> None:

@@ -41,5 +41,5 @@ async def test_a_peer_that_does_not_read_is_closed_early_when_the_budget_is_full
         for _ in range(16):
             connection.push(TopicMessage("topic", bytes(MIB)))
 
-        await api.until(lambda: api.observer.connections_closed["unread"])
+        await api.until(lambda: api.counters.connections_closed["unread"])
         await api.until(lambda: not api.service.output.is_full)

@@ -33,7 +33,7 @@ async def test_excess_connection_gets_the_limit_and_the_others_stay_open() -> No
         writer.close()
         assert await first.ask(Ping()) == await second.ask(Ping()) == Done()
         await first.hang_up()
-        await api.until(lambda: api.observer.connections_open == 1)
+        await api.until(lambda: api.counters.connections_open == 1)
         assert await (await api.dial()).ask(Ping()) == Done()
 
 
@@ -44,7 +44,7 @@ async def test_only_connections_without_a_hello_are_evicted(monkeypatch: pytest.
         first = await api.dial()
         silent = [await api.connect_raw() for _ in range(2)]
         silent[1][1].write(b"\0\0")
-        await api.until(lambda: api.observer.connections_open == 3)
+        await api.until(lambda: api.counters.connections_open == 3)
         others = [await api.dial() for _ in range(2)]
 
         for reader, _ in silent:
@@ -52,7 +52,7 @@ async def test_only_connections_without_a_hello_are_evicted(monkeypatch: pytest.
                 assert await reader.read(-1) == b""
         for peer in (first, *others):
             assert await peer.ask(Ping()) == Done()
-        assert api.observer.connections_closed["made_room"] == 2
+        assert api.counters.connections_closed["made_room"] == 2
         told, _ = await api.connect_raw()
         assert await told.read(-1), "nobody is silent any more"
 
@@ -68,7 +68,7 @@ async def test_rejections_over_their_limit_are_aborted() -> None:
             if not await dropped.read(-1):
                 raise ConnectionResetError
         assert await kept.ask(Ping()) == Done()
-        assert api.observer.connections_open == 1
+        assert api.counters.connections_open == 1
 
 
 async def _stuff(api: Serving, client: ProtocolClient, payload_bytes: int) -> int:
@@ -165,7 +165,7 @@ async def test_largest_partial_frame_is_dropped_at_the_limit() -> None:
         assert isinstance(await modest.reply_to(1), Submitted)
         assert await honest.ask(Ping()) == Done()
         assert api.server.unfinished_bytes == 0
-        assert api.observer.connections_closed == {"unfinished": 1}
+        assert api.counters.connections_closed == {"unfinished": 1}
 
 
 async def test_frame_closest_to_completion_survives_a_stream_of_competitors() -> None:
@@ -177,7 +177,7 @@ async def test_frame_closest_to_completion_survives_a_stream_of_competitors() ->
         for _ in range(5):
             competitor = await api.dial()
             competitor.writer.write(_submit_bytes(competitor, 400_000)[:350_000])
-        await api.until(lambda: api.observer.connections_closed["unfinished"] >= 4)
+        await api.until(lambda: api.counters.connections_closed["unfinished"] >= 4)
 
         first.writer.write(frame[-1:])
         assert isinstance(await first.reply_to(1), Submitted)
@@ -221,7 +221,7 @@ async def test_a_peer_that_does_not_read_its_replies_is_closed_and_others_are_un
         for _ in range(30):
             deaf.send(GetTask(task.task_id))
 
-        while api.observer.connections_closed["unread"] == 0:
+        while api.counters.connections_closed["unread"] == 0:
             assert isinstance(await honest.ask(GetTask(task.task_id)), TaskView)
         await api.until(lambda: api.server.connections_held == 1)
         assert await honest.ask(Ping()) == Done()
@@ -239,7 +239,7 @@ async def test_a_slow_reader_that_makes_progress_gets_all_its_replies() -> None:
             view = await client.reply_to(request_id)
             assert isinstance(view, TaskView)
             await asyncio.sleep(0.02)
-        assert api.observer.connections_closed["unread"] == 0
+        assert api.counters.connections_closed["unread"] == 0
 
 
 async def test_a_peer_whose_unread_replies_pass_all_bounds_is_cut_immediately() -> None:
@@ -254,6 +254,6 @@ async def test_a_peer_whose_unread_replies_pass_all_bounds_is_cut_immediately() 
             client.send(GetTask(task.task_id))
         await api.until_held(20)
 
-        while api.observer.connections_closed["unread"] == 0:
+        while api.counters.connections_closed["unread"] == 0:
             api.backend.release_one()
             await asyncio.sleep(0)

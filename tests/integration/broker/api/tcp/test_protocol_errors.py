@@ -64,7 +64,7 @@ async def test_protocol_violation_gets_an_error_and_closes_only_that_connection(
         assert isinstance(last.error, ProtocolError)
         writer.close()
         assert await honest.ask(Ping()) == Done()
-        assert api.observer.connections_closed["protocol_error"] == 1
+        assert api.counters.connections_closed["protocol_error"] == 1
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,7 @@ async def test_a_tls_client_on_a_plain_port_is_disconnected() -> None:
         writer.write(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + os.urandom(64))
 
         await reader.read(-1)
-        assert api.observer.connections_closed["protocol_error"] == 1
+        assert api.counters.connections_closed["protocol_error"] == 1
         writer.close()
 
 
@@ -117,7 +117,7 @@ async def test_disconnect_inside_a_frame_affects_no_other_connection() -> None:
         await client.writer.drain()
         client.writer.close()
 
-        await api.until(lambda: api.observer.connections_open == 1)
+        await api.until(lambda: api.counters.connections_open == 1)
         assert api.backend.tasks == {}
         assert await honest.ask(Ping()) == Done()
 
@@ -133,7 +133,7 @@ async def test_handshake_timeout_sends_an_error_and_closes() -> None:
         assert isinstance(closed, CloseReceived)
         assert closed.error is not None
         assert "hello" in closed.error.text
-        assert api.observer.connections_closed["hello_time_out"] == 1
+        assert api.counters.connections_closed["hello_time_out"] == 1
         writer.close()
 
 
@@ -141,19 +141,19 @@ async def test_a_hello_that_drips_in_does_not_extend_its_time() -> None:
     async with serving(QUICK) as api:
         reader, writer = await api.connect_raw()
         writer.write(struct.pack(">IB", 60_000, FrameType.HELLO))
-        while not reader.at_eof() and not api.observer.connections_closed:
+        while not reader.at_eof() and not api.counters.connections_closed:
             writer.write(b"\0")
             await asyncio.sleep(0.005)
 
         await reader.read(-1)
-        assert api.observer.connections_closed["hello_time_out"] == 1
+        assert api.counters.connections_closed["hello_time_out"] == 1
         writer.close()
 
 
 async def test_a_silent_peer_is_closed_and_one_that_pings_is_not() -> None:
     async with serving(Limits(idle_ms=200)) as api:
         silent, pinging = await api.dial(), await api.dial()
-        while api.observer.connections_closed["idle"] == 0:
+        while api.counters.connections_closed["idle"] == 0:
             assert await pinging.ask(Ping()) == Done()
             await asyncio.sleep(0.01)
 
@@ -205,7 +205,7 @@ async def test_a_crowd_of_bad_peers_does_not_flood_the_log() -> None:
         writers = [(await api.connect_raw())[1] for _ in range(bad)]
         for writer in writers:
             writer.write(b"\0\0\0\0")
-        await api.until(lambda: api.observer.connections_closed["protocol_error"] == bad)
+        await api.until(lambda: api.counters.connections_closed["protocol_error"] == bad)
         await api.until(lambda: "complaints_dropped" in out.getvalue())
     events = [json.loads(line)["event"] for line in out.getvalue().splitlines()]
     assert events.count("connection_failed") < bad

@@ -117,7 +117,7 @@ async def test_an_invalid_request_is_refused_and_the_connection_stays_open() -> 
 
         assert isinstance(await client.ask(GetTask(b"an id has 16 bytes")), BadRequest)
         assert await client.ask(Ping()) == Done()
-        assert api.observer.rejections["BAD_REQUEST"] == 1
+        assert api.counters.rejections["BAD_REQUEST"] == 1
 
 
 async def test_a_submit_over_the_queue_depth_is_refused_with_a_time_to_try_again() -> None:
@@ -129,7 +129,7 @@ async def test_a_submit_over_the_queue_depth_is_refused_with_a_time_to_try_again
 
         assert isinstance(refusal, QueueFull)
         assert refusal.retry_after_ms > 0
-        assert api.observer.rejections["QUEUE_DEPTH_EXCEEDED"] == 1
+        assert api.counters.rejections["QUEUE_DEPTH_EXCEEDED"] == 1
 
 
 class OneKey(Access):
@@ -195,7 +195,7 @@ async def test_a_verdict_for_a_peer_that_has_left_changes_nothing() -> None:
         writer.transport.abort()
         # Reading is paused during authentication, so the server sees the disconnect only afterwards.
         access.decide()
-        await api.until(lambda: api.observer.connections_open == 0)
+        await api.until(lambda: api.counters.connections_open == 0)
 
 
 @pytest.mark.parametrize("leave", ["close", "abort"])
@@ -207,7 +207,7 @@ async def test_backend_is_notified_of_a_disconnect_once(leave: str) -> None:
             client.writer.close()
         else:
             client.writer.transport.abort()
-        await api.until(lambda: api.observer.connections_open == 0)
+        await api.until(lambda: api.counters.connections_open == 0)
         await api.until(lambda: not api.server.connections_held)
 
         assert len(api.backend.gone) == 1
@@ -217,7 +217,7 @@ async def test_backend_is_notified_of_a_disconnect_once(leave: str) -> None:
 async def test_backend_is_not_notified_without_a_handshake() -> None:
     async with serving() as api:
         _, writer = await api.connect_raw()
-        await api.until(lambda: api.observer.connections_open == 1)
+        await api.until(lambda: api.counters.connections_open == 1)
         writer.close()
         await api.until(lambda: not api.server.connections_held)
 
@@ -232,7 +232,7 @@ async def test_close_frame_ends_the_connection() -> None:
 
         await client.read_to_end()
 
-        assert api.observer.connections_closed["peer_closed"] == 1
+        assert api.counters.connections_closed["peer_closed"] == 1
         assert len(api.backend.gone) == 1
 
 

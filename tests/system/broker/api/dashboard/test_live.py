@@ -113,11 +113,11 @@ def test_reconnect_backoff_grows_up_to_a_limit(browser: Browser, site: Site) -> 
 
 def test_task_list_refreshes_only_when_the_statistics_change(browser: Browser, site: Site) -> None:
     tab = Tab(browser, site.origin)
-    feed: list[WebSocketRoute] = []
-    tab.page.route_web_socket("**/api/v1/events*", lambda route: feed.append(route))
+    event_bus: list[WebSocketRoute] = []
+    tab.page.route_web_socket("**/api/v1/events*", lambda route: event_bus.append(route))
     tab.page.clock.install()
     tab.open("/tasks", "tasks")
-    eventually(lambda: feed, "the page does not listen")
+    eventually(lambda: event_bus, "the page does not listen")
     stats = site.call("GET", "/stats")
     # Polling must return the same statistics as the stream.
     tab.page.route("**/api/v1/stats*", lambda route: route.fulfill(json=stats))
@@ -129,7 +129,7 @@ def test_task_list_refreshes_only_when_the_statistics_change(browser: Browser, s
         """Push this pending count and return how many times the list has been fetched."""
         tab.page.clock.run_for(QUIET_MS)
         stats["pending_count"] = pending
-        feed[-1].send(json.dumps({**stats, "type": "stats", "at": "2026-01-01T00:00:00Z"}))
+        event_bus[-1].send(json.dumps({**stats, "type": "stats", "at": "2026-01-01T00:00:00Z"}))
         tab.page.locator("#nav b", has_text=re.compile(f"^{pending}$")).first.wait_for()
         tab.shown("tasks")
         return readings()

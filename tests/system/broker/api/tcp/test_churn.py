@@ -94,5 +94,5 @@ async def test_random_peers_harm_neither_an_honest_one_nor_the_server(seed: int)
         assert not [end for end in ends if end and not isinstance(end, OSError | TqError)]
 
         await api.until(lambda: api.server.connections_held == 1)
-        assert api.observer.connections_open == 1
+        assert api.counters.connections_open == 1
         assert await honest.ask(Ping()) == Done()

@@ -72,7 +72,7 @@ async def test_a_plain_client_on_a_tls_port_is_disconnected_and_others_are_unhar
         await asyncio.gather(reader.read(-1), return_exceptions=True)
 
         assert await honest.ask(Ping()) == Done()
-        assert api.observer.connections_open == 1
+        assert api.counters.connections_open == 1
 
 
 async def test_a_tls_handshake_that_never_comes_is_dropped(certificate: Path) -> None:
@@ -81,4 +81,4 @@ async def test_a_tls_handshake_that_never_comes_is_dropped(certificate: Path) ->
 
         await asyncio.gather(reader.read(-1), return_exceptions=True)
 
-        assert api.observer.connections_total == 0
+        assert api.counters.connections_total == 0

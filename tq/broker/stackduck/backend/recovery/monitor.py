@@ -165,7 +165,7 @@ class Monitor:
 
     async def _check_awaited(self) -> None:
         awaited = self._context.waiters.awaited(AWAITED_MAX)
-        ids = list(dict.fromkeys([*awaited, *self._context.feed.watched]))[:AWAITED_MAX]
+        ids = list(dict.fromkeys([*awaited, *self._context.event_bus.watched]))[:AWAITED_MAX]
         if ids:
             await self._poll_finished(ids)
 
@@ -180,7 +180,9 @@ class Monitor:
                 ids = [id_of(text.encode()) for text in rest.split()]
                 waiters = self._context.waiters
                 wanted = [
-                    each for each in ids if waiters.is_awaited(each) or each in self._context.feed.watched
+                    each
+                    for each in ids
+                    if waiters.is_awaited(each) or each in self._context.event_bus.watched
                 ]
                 if wanted:
                     await self._poll_finished(wanted)
