@@ -15,6 +15,7 @@ from tq.broker.engine.component import Components
 from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.entry_clock import EntryClock
+from tq.broker.engine.handlers.staging import BatchStager
 from tq.broker.engine.handlers.tasks import TaskHandlers
 from tq.broker.engine.handlers.workers import WorkerHandlers
 from tq.broker.engine.kv.handlers import KvHandlers
@@ -122,7 +123,7 @@ class Broker:
             ),
             self._dispatcher,
             self._workers,
-            TaskHandlers(self._loop, proposer, limits, state),
+            TaskHandlers(self._loop, proposer, limits, state, BatchStager(state, proposer)),
             admission,
             WorkflowHandlers(state, proposer, admission),
             WorkflowReader(self.machine),

@@ -17,6 +17,7 @@ from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.entry_clock import EntryClock
 from tq.broker.engine.handlers.flow import FlowHandlers, measure_flow
+from tq.broker.engine.handlers.staging import BatchStager
 from tq.broker.engine.handlers.tasks import TaskHandlers
 from tq.broker.engine.handlers.workers import WorkerHandlers
 from tq.broker.engine.kv.handlers import KvHandlers
@@ -247,11 +248,13 @@ class NativeBackend:
             state, proposer, self._workers, self._registry, self._dispatcher, self._waiters, self._now_ms
         )
         workflow_admission = WorkflowAdmission(state, proposer, self._limits, self._clock.monotonic_ms)
+        stager = BatchStager(state, proposer)
         components = [
             leadership,
             self._dispatcher,
             self._workers,
-            TaskHandlers(self._loop, proposer, self._limits, state),
+            stager,
+            TaskHandlers(self._loop, proposer, self._limits, state, stager),
             FlowHandlers(state, proposer),
             self._limits,
             self._lease_limiter,

@@ -262,6 +262,23 @@ class SetQueueWeights(NamedTuple):
     weights: tuple[tuple[str, int], ...]
 
 
+class StagedPart(NamedTuple):
+    name: str
+    tasks: tuple[TaskSpec, ...]
+
+
+class StageTasks(NamedTuple):
+    """Accept a batch without dependencies atomically, as named parts. Reply: Done or BadRequest."""
+
+    parts: tuple[StagedPart, ...]
+
+
+class AddStagedTasks(NamedTuple):
+    """Create the tasks of a stored part. Reply: as for SubmitTasks, or Done if there is no such part."""
+
+    name: str
+
+
 class LimitLeases(NamedTuple):
     """Grant no lease while `limit` tasks are running; NO_LEASE_LIMIT lifts it. Reply: Done."""
 
@@ -339,6 +356,8 @@ Command: TypeAlias = (
     | WaitForStep
     | AddSignal
     | LimitLeases
+    | StageTasks
+    | AddStagedTasks
 )
 
 
@@ -386,6 +405,8 @@ COMMANDS: dict[type[Command], CommandRow] = {
     WaitForStep: CommandRow(45, 2, "a durable step"),
     AddSignal: CommandRow(46, 2, "a signal"),
     LimitLeases: CommandRow(47, 3, "a limit on leases"),
+    StageTasks: CommandRow(48, 3, "a batch in parts"),
+    AddStagedTasks: CommandRow(49, 3, "a batch in parts"),
     ReleaseLeases: CommandRow(50, 3, "closing a session in steps"),
 }
 """Codes are never reused. The log decoder of each command derives from its annotations."""

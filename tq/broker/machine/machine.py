@@ -14,7 +14,7 @@ from tq.broker.machine.commands import (
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.finalize import update_meter
 from tq.broker.machine.groups import unlink_groups
-from tq.broker.machine.handlers import control, flow, prefetch, sessions, settle, submit, tick
+from tq.broker.machine.handlers import control, flow, prefetch, sessions, settle, staging, submit, tick
 from tq.broker.machine.invariants import check_invariants
 from tq.broker.machine.kv import KeyValueStore
 from tq.broker.machine.records import EndedRecord, LiveTask
@@ -35,6 +35,7 @@ _HANDLERS = (
     | prefetch.HANDLERS
     | sessions.HANDLERS
     | settle.HANDLERS
+    | staging.HANDLERS
     | steps.HANDLERS
     | submit.HANDLERS
     | tick.HANDLERS

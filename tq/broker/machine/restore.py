@@ -9,6 +9,7 @@ from typing import Any
 from tq.broker.machine.commands import NO_LEASE_LIMIT
 from tq.broker.machine.flow.restore import FLOW_PREFIXES, rebuild_keys, restore_flow_row
 from tq.broker.machine.groups import get_or_create_group
+from tq.broker.machine.handlers.staging import STAGED_PREFIX
 from tq.broker.machine.handlers.submit import link_dependencies
 from tq.broker.machine.records import ISOLATED, Lease, LiveTask, decode_retry_policy, extras_from_record
 from tq.broker.machine.sessions import Session
@@ -49,6 +50,8 @@ def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> Non
         restore_flow_row(state, key, record)
     elif table is Table.META and key.startswith(AGENDA_PREFIX):
         state.workflows.restore(*record)
+    elif table is Table.META and key.startswith(STAGED_PREFIX):
+        state.staged[record[0]] = record[1]
     elif table is Table.META:
         state.version = record[3] if len(record) > 3 else BASE_VERSION
         require_supported(state.version)
@@ -195,6 +198,7 @@ def _parts(state: MachineState) -> Iterator[object]:
     for deferred in state.deferred:
         yield deferred.record(), list(deferred.tasks)
     yield from state.workflows.agenda.items()
+    yield from sorted(state.staged.items())
     yield sorted(state.unique.items())
     yield sorted(state.pauses.items())
     yield sorted(state.meter.items())

@@ -163,6 +163,8 @@ class MachineState:
         self.dependents: dict[bytes, dict[bytes, LiveTask]] = {}
         # Groups that may have become able to lease since the scheduler last ran.
         self.woken: list[ConsumerGroup] = []
+        # The parts of accepted batches whose tasks do not exist yet, encoded, by name.
+        self.staged: dict[str, bytes] = {}
         self.deferred: deque[DeferredDependents] = deque()
         self.deferred_by_dependency: dict[bytes, list[DeferredDependents]] = {}
         self.flow = FlowControl(self)

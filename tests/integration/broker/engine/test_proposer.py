@@ -204,6 +204,8 @@ def test_command_codes_are_never_reused() -> None:
         "WaitForStep": 45,
         "AddSignal": 46,
         "LimitLeases": 47,
+        "StageTasks": 48,
+        "AddStagedTasks": 49,
         "ReleaseLeases": 50,
     }
 

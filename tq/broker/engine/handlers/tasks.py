@@ -7,6 +7,7 @@ from asyncio import AbstractEventLoop
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
 from tq.broker.engine.depth_limits import DepthLimits
+from tq.broker.engine.handlers.staging import KEYED_TASKS_MAX, KEYED_WEIGHT, BatchStager
 from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.revivals import revivals
 from tq.broker.machine.commands import CancelTask, ChangeTask, RetryTask, SubmitTasks
@@ -22,11 +23,17 @@ PREFETCH_POLL_SECONDS, PREFETCH_POLLS_MAX = 0.025, 10
 
 class TaskHandlers(Component):
     def __init__(
-        self, loop: AbstractEventLoop, proposer: Proposer, limits: DepthLimits, state: MachineState
+        self,
+        loop: AbstractEventLoop,
+        proposer: Proposer,
+        limits: DepthLimits,
+        state: MachineState,
+        stager: BatchStager,
     ) -> None:
         self._loop = loop
         self._state = state
         self._limits = limits
+        self._stager = stager
         self._proposer = proposer
 
     def handlers(self) -> HandlerTable:
@@ -40,11 +47,18 @@ class TaskHandlers(Component):
                 on_reply(admitted)
                 return
             on_reply = admitted
-        size, touched = 0, count
+        size = dependencies = keyed = 0
         for spec in tasks:
             size += len(spec.payload)
-            # Each dependency costs a look-up when the entry is applied.
-            touched += len(spec.dependencies)
+            if spec.dependencies:
+                dependencies += len(spec.dependencies)
+            if spec.flow:
+                keyed += 1
+        if keyed > KEYED_TASKS_MAX and not dependencies and self._stager.is_available:
+            self._stager.submit(tasks, size, on_reply)
+            return
+        # Each dependency costs a look-up when the entry is applied.
+        touched = count + dependencies + (KEYED_WEIGHT - 1) * keyed
         self._proposer.add(SubmitTasks(tasks), on_reply, tasks=touched, size=size, new=count)
 
     def _cancel(self, peer: Peer, request: Cancel, on_reply: ReplyCallback) -> None:
