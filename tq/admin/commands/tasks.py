@@ -13,7 +13,7 @@ from tq.admin import values
 from tq.admin.commands import Command
 from tq.admin.commands.workflows import with_workflow
 from tq.admin.output import humanize, tables
-from tq.admin.output.model import KeyValues
+from tq.admin.output.model import Cell, KeyValues
 from tq.admin.output.printer import Result, run_query, show
 from tq.admin.output.progress import progress
 from tq.admin.session import (
@@ -332,22 +332,22 @@ def purge(
     options = options_of(context)
     request = messages.Purge(status, older_than, queue, task_type)
     with connected_for_write(options) as client:
-        count = call(client, messages.ListTasks(status, task_type, queue, limit=1), messages.TaskPage).total
+        listing = messages.ListTasks(status, task_type, queue, limit=1)
+        count = call(client, listing, messages.TaskPage).total
         if count and not yes:
             confirm(_question(request, count), "nothing was purged")
         purged = _purge(client, request, count) if count else 0
+        kept = call(client, listing, messages.TaskPage).total if purged < count else 0
     document = {"status": STATUS_OF_STATE[status], "purged": purged}
-    show(
-        Result(
-            document,
-            [
-                KeyValues(
-                    [("status", tables.status(STATUS_OF_STATE[status])), ("purged", humanize.number(purged))]
-                )
-            ],
-        ),
-        options,
-    )
+    pairs: list[tuple[str, Cell]] = [
+        ("status", tables.status(STATUS_OF_STATE[status])),
+        ("purged", humanize.number(purged)),
+    ]
+    if kept:
+        reasons = "they are newer or " if older_than else "they "
+        advice = "belong to a workflow, and are deleted with it; cancel it if necessary, and purge its status"
+        pairs.append(("kept", f"{humanize.number(kept)}: {reasons}{advice}"))
+    show(Result(document, [KeyValues(pairs)]), options)
 
 
 def _question(request: messages.Purge, count: int) -> str:
