@@ -24,11 +24,13 @@ class Handlers:
         self.release = threading.Event()
         self.running = []
         self.peak = 0
+        self.on_run = lambda: None
         self.app.handler("thread")(self.quick)
         self.app.handler("async")(self.quick_async)
         self.app.handler("slow")(self.slow)
 
     def quick(self, payload):
+        self.on_run()
         self.running.append(None)
         self.peak = max(self.peak, len(self.running))
         result = b"leaked" if LEAKED.get() else b"%d" % current().attempt
@@ -64,7 +66,7 @@ async def serving(handlers, **options):
 async def test_a_backlog_of_quick_tasks_is_prefetched_within_the_concurrency(types):
     handlers, limits = Handlers(), []
     async with serving(handlers) as (client, worker):
-        handlers.app.middleware(lambda call, context: limits.append(worker.counts.prefetch_limit) or call())
+        handlers.on_run = lambda: limits.append(worker.counts.prefetch_limit)
         task_ids = await client.submit_tasks([Task(each) for each in types * 600] + [Task("thread")])
 
         assert set(await client.wait_for_results(task_ids, 60)) == {b"1"}
