@@ -1,5 +1,8 @@
 """Changing a waiting task's priority, and running it early."""
 
+from copy import copy
+from heapq import heappush
+
 import pytest
 
 from tests.unit.broker.machine.scenario import Scenario, leased, spec, task_id
@@ -106,3 +109,14 @@ def test_rejected_change_has_no_effect(number: int, error: type, text: str) -> N
 
     assert isinstance(result.replies[0], error) and text in str(result.replies[0])
     assert not result.changed
+
+
+def test_a_stale_copy_of_a_task_ties_with_it_in_a_heap() -> None:
+    scenario = Scenario()
+    scenario.submit(spec(1))
+    task = scenario.task(1)
+    heap = [(task.order, task)]
+
+    heappush(heap, (task.order, copy(task)))
+
+    assert heap[0][1] is task
