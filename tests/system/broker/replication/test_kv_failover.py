@@ -5,6 +5,7 @@ from contextlib import ExitStack, suppress
 from tests.support.waiting import wait_until
 from tests.system.broker.replication.brokers import NAMES, Brokers
 from tq import Client
+from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.offline.digests import digest_directory
 from tq.broker.offline.verify import verify_directory
 from tq.errors import OutcomeUnknown
@@ -19,7 +20,9 @@ def test_writes_watches_and_subscriptions_survive_the_leaders_death(tmp_path):
         brokers = Brokers(tmp_path, stack)
         client = stack.enter_context(Client(brokers.addresses, timeout=SECONDS))
         wait_until(
-            lambda: {each.cluster_version for each in client.cluster().members} == {2}, SECONDS, every=0.1
+            lambda: {each.cluster_version for each in client.cluster().members} == {SUPPORTED_VERSION},
+            SECONDS,
+            every=0.1,
         )
         seen, heard = {}, []
         client.kv.put("gone", b"soon")

@@ -6,6 +6,7 @@ from datetime import timedelta
 from tests.support.waiting import wait_until
 from tests.system.broker.replication.brokers import Brokers
 from tq import Client, Task
+from tq.broker.machine.versions import SUPPORTED_VERSION
 
 SECONDS = 90
 SCHEDULES, DUE_TIMES, KILLS = 50, 20, 3
@@ -16,7 +17,9 @@ def test_1000_due_times_give_1000_tasks_across_leader_kills(tmp_path):
         brokers = Brokers(tmp_path, stack)
         client = stack.enter_context(Client(brokers.addresses, timeout=SECONDS))
         wait_until(
-            lambda: {each.cluster_version for each in client.cluster().members} == {2}, SECONDS, every=0.1
+            lambda: {each.cluster_version for each in client.cluster().members} == {SUPPORTED_VERSION},
+            SECONDS,
+            every=0.1,
         )
         names = [f"s{number}" for number in range(SCHEDULES)]
         for name in names:
