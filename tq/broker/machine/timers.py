@@ -26,7 +26,7 @@ SECONDS_SPARE = 1_000
 
 
 class Timers:
-    """Whoever changes a task must cancel the timers that no longer apply to it."""
+    """Code that changes a task must cancel the timers that no longer apply to it."""
 
     def __init__(self, timers: Iterable[Timer] = ()) -> None:
         self.armed: SortedSet[Timer] = SortedSet(timers)

@@ -35,7 +35,7 @@ async def test_jobs_that_come_while_redis_is_down_are_kept_worked_on_and_requeue
     async with deployed(servers) as deployment:
         broker = await deployment.broker()
         before = await broker.enqueue(payload='"before"')
-        assert len(await deployment.queue()) == 1, "whoever asks Redis after the answer finds the job"
+        assert len(await deployment.queue()) == 1, "the job is in Redis once the reply has arrived"
         servers.redis.kill()
         try:
             await until(lambda: degraded(broker))

@@ -37,7 +37,7 @@ async def test_queued_script_fails_fast_during_an_outage(servers: Servers) -> No
     store = StoreStatus("Redis", SystemClock())
     redis = RedisQueue(servers.redis.url, store, broker="one", alive_ms=60_000)
     await redis.probe()
-    # Whoever asks now is answered.
+    # A new request gets a reply.
     store.on_down.append(servers.redis.resume)
     servers.redis.pause()
     try:
