@@ -76,6 +76,8 @@ SIGNALS_MAX = 10_000
 """Signals per task."""
 STEP_BYTES_MAX = 1024 * 1024
 """Size of a step's result or a signal's value."""
+STEP_ERROR_CHARS_MAX = 1_000
+"""The description of a step's saved failure or of a rejected signal. A longer one loses its middle."""
 STEPS_BYTES_MAX = 64 * 1024 * 1024
 """Total size of a task's step results and signal values, which a worker loads to resume it."""
 PAGE_NODES_MAX = 500

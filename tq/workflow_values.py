@@ -5,6 +5,9 @@ from __future__ import annotations
 import msgpack
 
 from tq.messages.workflows import AS_ARGUMENT
+from tq.payloads import Tag
+
+FAILURE_CLASS = b"tq.errors:TaskFailed"
 
 _PAIR = 0x92
 _FIXARRAY, _ARRAY_16, _ARRAY_32 = 0x90, 0xDC, 0xDD
@@ -16,6 +19,13 @@ _NIL = b"\xc0"
 def as_value(result: bytes, *, is_raw: bool) -> bytes:
     """Return a task's result as one msgpack value."""
     value: bytes = msgpack.packb(result) if is_raw else result or _NIL
+    return value
+
+
+def failure_value(task_id: str, status: str, error: str) -> bytes:
+    """Return what stands for a failed member in a group's result: a `TaskFailed` record (see `tq.payloads`)."""
+    fields = {"task_id": task_id, "status": status, "error": error}
+    value: bytes = msgpack.packb([msgpack.ExtType(Tag.OBJECT, FAILURE_CLASS), fields])
     return value
 
 

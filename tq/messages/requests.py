@@ -75,10 +75,15 @@ class Cancel(NamedTuple):
 
 
 class Retry(NamedTuple):
-    """Requeue a dead-lettered or cancelled task and reset its counters. `max_retries` -1 keeps its value."""
+    """Requeue a dead-lettered or cancelled task and reset its counters.
+
+    max_retries: -1 keeps its value.
+    restart: first discard its steps, signals and children. For a chain or group, those of its failed members.
+    """
 
     task_id: Uuid
     max_retries: RetriesOrKeep = -1
+    restart: Annotated[bool, Since(3, cluster_version=3)] = False
 
 
 class UpdateTask(NamedTuple):

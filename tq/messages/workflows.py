@@ -8,7 +8,7 @@ from tq import limits
 from tq.bounds import Bounds, Columns, IntOrUnset, LongText, Since, Uuid
 from tq.messages.requests import LEADER, LINEARIZABLE, LOCAL
 from tq.retry import DELAY_MS_MAX
-from tq.task import Name, TaskSpec
+from tq.task import Name, NameOrEmpty, TaskSpec
 
 TASK, CHAIN, GROUP = 0, 1, 2
 """Roles. Chains and groups are tasks that the broker runs itself, by running their members."""
@@ -17,14 +17,18 @@ NO_INPUT, AS_ARGUMENT, AS_PAYLOAD = 0, 1, 2
 """Input modes: how a task receives the previous result. AS_ARGUMENT needs a msgpack `[args, kwargs]` payload,
 and AS_PAYLOAD an empty one."""
 
-STEP, SLEEP, CALL, SIGNAL = 0, 1, 2, 3
+STEP, SLEEP, CALL, SIGNAL, COMPENSATION = 0, 1, 2, 3, 4
 """Step kinds."""
 
 WAITING, DONE, FAILED, TIMED_OUT = 0, 1, 2, 3
-"""Step states. Only a call fails, and only the wait for a signal times out."""
+"""Step states; see `Step`."""
+
+_SINCE_3 = Since(3, cluster_version=3)
 
 _InputMode: TypeAlias = Annotated[int, Bounds(NO_INPUT, AS_PAYLOAD)]
 _QueueCount: TypeAlias = Annotated[tuple[Name, int], Columns("queue", "count")]
+_Reason: TypeAlias = Annotated[str, Bounds(0, limits.STEP_ERROR_CHARS_MAX, multiline=True, truncate=True)]
+_Timeout: TypeAlias = Annotated[int, Bounds(-1, DELAY_MS_MAX)]
 _Value: TypeAlias = Annotated[bytes, Bounds(0, limits.STEP_BYTES_MAX)]
 
 
@@ -45,6 +49,7 @@ class WorkflowNode(NamedTuple):
     parent_id: its chain or group, which was sent earlier; None for the root. Members keep their order.
     is_raw: its result is not msgpack, so it is passed on as a msgpack `bin`.
     is_result_used: false if nothing reads the result, which lifts its size limit and skips collecting it.
+    tolerates_failures: a group completes even if members do not, with `failure_value`s as their results.
     """
 
     task: TaskSpec
@@ -54,6 +59,7 @@ class WorkflowNode(NamedTuple):
     is_raw: bool = False
     is_result_used: bool = True
     on_error: ErrorHandler | None = None
+    tolerates_failures: Annotated[bool, _SINCE_3] = False
 
 
 class StepRef(NamedTuple):
@@ -74,6 +80,9 @@ class SubmitWorkflow(NamedTuple):
     step already has a child, the reply names it and the new workflow is discarded.
     queue_counts, total_bytes: in the first of several parts, the nodes per queue and the bytes in all parts.
     With them, a workflow that does not fit is rejected before any of it is stored.
+    timeout_ms: with `caller`, how long the call may take before the broker cancels the child; -1 for no limit.
+    is_compensation: with `caller`, only save the workflow, as a step of the kind COMPENSATION. The broker sends
+    it if the caller ends without completing. It must be one part of at most STEP_BYTES_MAX.
     """
 
     workflow_id: Uuid
@@ -83,13 +92,25 @@ class SubmitWorkflow(NamedTuple):
     caller: StepRef | None = None
     queue_counts: Annotated[tuple[_QueueCount, ...], Bounds(0, limits.NAMES_MAX), Since(3, is_hint=True)] = ()
     total_bytes: Annotated[int, Since(3, is_hint=True)] = 0
+    timeout_ms: Annotated[_Timeout, _SINCE_3] = -1
+    is_compensation: Annotated[bool, _SINCE_3] = False
 
 
 class SaveStep(NamedTuple):
-    """Save a step's result. If the step is already saved, the reply has the earlier value."""
+    """Save a step's outcome. If the step already has a result, nothing changes and the reply has that result.
+
+    function: identifies the step's function, so that a later run can notice that it is another one.
+    state: DONE saves a result. FAILED saves an exception that the task has handled, as `value` and as the text
+    `error`. WAITING withdraws a saved failure, so that the step runs again.
+    closes_signals: from now on the task refuses signals, so that it can hand on all that it has not read.
+    """
 
     step: StepRef
     value: _Value = b""
+    function: Annotated[NameOrEmpty, Since(3, cluster_version=3, is_hint=True)] = ""
+    state: Annotated[int, Bounds(WAITING, FAILED), _SINCE_3] = DONE
+    error: Annotated[_Reason, _SINCE_3] = ""
+    closes_signals: Annotated[bool, _SINCE_3] = False
 
 
 class AwaitStep(NamedTuple):
@@ -100,22 +121,29 @@ class AwaitStep(NamedTuple):
 
     timeout_ms: the length of a sleep, or how long to wait for a signal, with -1 for no limit. It counts from
     the first request for the step.
+    rejection: why the task cannot use the signal that this step received. The step is FAILED from then on.
     """
 
     step: StepRef
     kind: Annotated[int, Bounds(SLEEP, SIGNAL)]
-    timeout_ms: Annotated[int, Bounds(-1, DELAY_MS_MAX)] = -1
+    timeout_ms: _Timeout = -1
+    rejection: Annotated[_Reason, _SINCE_3] = ""
 
 
 class Step(NamedTuple):
     """A saved step. (kind, name, occurrence) identifies it within its task.
 
-    value: the result of the step or child, or the signal's value; None if there is none or it was not read.
+    state: a step, call or compensation can be FAILED, and so is a rejected signal. A call or the wait for a
+    signal can be TIMED_OUT. A compensation is WAITING until it has been sent and has ended.
+    value: the result of the step or child, a failed step's exception, or the signal's value; None if there is
+    none or it was not read.
     due_ms: when a sleep ends or a wait times out; 0 for never.
-    child_id: the task, chain or group of a call.
-    error: why the child failed.
+    child_id: the task, chain or group of a call, or of a compensation that has been sent.
+    error: why it failed.
     is_awaited: false for a signal that the task has not asked for yet.
     must_yield: in reply to a save, disk space is short, so the task should snooze before its next step.
+    function: see `SaveStep`.
+    unread_signals: in reply to `SaveStep` and `AwaitStep`, the signals that the task has not asked for yet.
     """
 
     kind: int
@@ -131,17 +159,23 @@ class Step(NamedTuple):
     error: LongText = ""
     is_awaited: bool = True
     must_yield: Annotated[bool, Since(3)] = False
+    function: Annotated[str, Since(3)] = ""
+    unread_signals: Annotated[int, Since(3)] = 0
 
 
 class LoadSteps(NamedTuple):
     """Get a page of a running task's steps with their values, to resume it.
 
-    Only a step that is DONE or TIMED_OUT is final. Use `AwaitStep` for the others.
+    A wait is final only if it is DONE or TIMED_OUT. Use `AwaitStep` for the others.
+
+    replays_failures: the worker understands saved failures. For others they have the occurrence 0, which
+    matches no step, so that the step runs again.
     """
 
     task_id: Uuid
     token: int
     offset: Annotated[int, Bounds(0, limits.STEPS_MAX + limits.SIGNALS_MAX)] = 0
+    replays_failures: Annotated[bool, Since(3, is_hint=True)] = False
 
 
 class ListSteps(NamedTuple):

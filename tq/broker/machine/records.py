@@ -69,7 +69,7 @@ class Member(NamedTuple):
     is_input_raw: bool = False
 
 
-_MEMBER, _IS_OWNER = 8, 9
+_MEMBER, _IS_OWNER, _CAUSE_ID = 8, 9, 11
 """Positions in an ExtrasRecord."""
 
 
@@ -82,9 +82,11 @@ class TaskExtras:
     keys: those that `flow` names, while the task is live; recomputed on restore.
     is_owner: it has workflow rows; see `workflows.rows`.
     is_held: it is blocked until its workflow releases it.
+    cause_id: see `EndedRecord.cause_id`.
     """
 
     __slots__ = (
+        "cause_id",
         "dependencies",
         "expires_at_ms",
         "flow",
@@ -113,6 +115,7 @@ class TaskExtras:
         member: Sequence[Any] | None = None,
         is_owner: bool = False,
         is_held: bool = False,
+        cause_id: bytes = b"",
     ) -> None:
         self.dependencies = dependencies
         self.expires_at_ms = expires_at_ms
@@ -125,6 +128,7 @@ class TaskExtras:
         self.member = member if member is None or isinstance(member, Member) else Member(*member)
         self.is_owner = is_owner
         self.is_held = is_held
+        self.cause_id = cause_id
         self.keys: tuple[Key, ...] = ()
         self.missing = 0
 
@@ -132,7 +136,8 @@ class TaskExtras:
         row = (self.dependencies, self.expires_at_ms, self.unique_key, self.schedule_at_ms, self.has_metadata)
         if self.member is not None or self.is_owner:
             workflow = (self.member, self.is_owner, self.is_held)
-            return (*row, self.result_ttl_ms, self.is_suspect, self.flow, *workflow)
+            cause = (self.cause_id,) if self.cause_id else ()
+            return (*row, self.result_ttl_ms, self.is_suspect, self.flow, *workflow, *cause)
         if self.flow is not None:
             return row + (self.result_ttl_ms, self.is_suspect, self.flow)  # noqa: RUF005  unpacking is slower
         return (*row, self.result_ttl_ms, self.is_suspect) if self.result_ttl_ms or self.is_suspect else row
@@ -264,6 +269,11 @@ class EndedRecord(NamedTuple):
     @property
     def is_owner(self) -> bool:
         return self.extras is not None and len(self.extras) > _IS_OWNER and self.extras[_IS_OWNER]
+
+    @property
+    def cause_id(self) -> bytes:
+        """For a chain, group or caller that only passed on a failure, the dead letter below that caused it."""
+        return self.extras[_CAUSE_ID] if self.extras is not None and len(self.extras) > _CAUSE_ID else b""
 
     @property
     def has_parent(self) -> bool:

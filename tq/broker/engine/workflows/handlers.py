@@ -47,10 +47,10 @@ class WorkflowHandlers(Component):
                 reply = reply._replace(must_yield=True)
             on_reply(reply)
 
-        self._proposer.add(RecordStep(*request), on_saved, size=len(request.value))
+        self._proposer.add(RecordStep(*request[:2]), on_saved, size=len(request.value))
 
     def _await(self, peer: Peer, request: AwaitStep, on_reply: ReplyCallback) -> None:
-        self._proposer.add(WaitForStep(*request), on_reply)
+        self._proposer.add(WaitForStep(*request[:3]), on_reply)
 
     def _signal(self, peer: Peer, request: Signal, on_reply: ReplyCallback) -> None:
         self._proposer.add(AddSignal(*request), on_reply, size=len(request.value))
