@@ -95,16 +95,17 @@ class Handle(Generic[R]):
         """`cancel` for async code."""
         await self._app.async_client.cancel_task(self._id, force=force)
 
-    def retry(self) -> None:
+    def retry(self, *, restart: bool = False) -> None:
         """Resume a dead-lettered or cancelled task or workflow. Completed members and steps are not repeated.
 
-        Raises InvalidStatus in any other state.
+        restart: discard the saved steps and start over. A compensated task can be retried only this way.
+        Raises InvalidStatus in any other state, and while its compensations are running.
         """
-        self._app.client.retry_task(self._id)
+        self._app.client.retry_task(self._id, restart=restart)
 
-    async def aretry(self) -> None:
+    async def aretry(self, *, restart: bool = False) -> None:
         """`retry` for async code."""
-        await self._app.async_client.retry_task(self._id)
+        await self._app.async_client.retry_task(self._id, restart=restart)
 
     def progress(self) -> Progress:
         """Count the completed tasks of a chain or group. For a task's own reports, see `info().progress`."""

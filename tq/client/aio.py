@@ -411,14 +411,20 @@ class AsyncClient:
         return STATUS_OF_STATE[ref.state]
 
     async def retry_task(
-        self, task_id: str | UUID, *, max_retries: int | None = None, call_timeout: Duration | None = None
+        self,
+        task_id: str | UUID,
+        *,
+        max_retries: int | None = None,
+        restart: bool = False,
+        call_timeout: Duration | None = None,
     ) -> str:
         """Requeue a dead-lettered or cancelled task, reset its counters and return its status.
 
         max_retries: None keeps the current value.
+        restart: discard its saved steps, signals and children first. A compensated task needs this.
         Raises TaskNotFound, InvalidStatus or OutcomeUnknown; after the last, check with `get_task`.
         """
-        request = messages.Retry(ids.from_text(task_id), -1 if max_retries is None else max_retries)
+        request = messages.Retry(ids.from_text(task_id), -1 if max_retries is None else max_retries, restart)
         return STATUS_OF_STATE[(await self._call(request, messages.TaskRef, call_timeout)).state]
 
     async def set_priority(

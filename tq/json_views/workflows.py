@@ -22,7 +22,7 @@ from tq.messages import NodeView, Step, StepPage, WorkflowTree
 from tq.payloads import DISPLAY_BYTES_MAX, Readable, readable_result
 from tq.workflow import NAME_OF_ROLE
 
-STEP_KINDS = ("step", "sleep", "call", "signal")
+STEP_KINDS = ("step", "sleep", "call", "signal", "compensation")
 STEP_STATUSES = ("waiting", "done", "failed", "timed_out")
 
 

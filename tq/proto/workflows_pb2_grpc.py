@@ -66,7 +66,7 @@ class WorkflowsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListSteps(self, request, context):
-        """A page of a task's steps, sleeps, calls and signals, oldest first.
+        """A page of a task's steps, sleeps, calls, signals and compensations, oldest first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

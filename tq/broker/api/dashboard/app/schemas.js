@@ -395,7 +395,7 @@
 /**
  * `awaited` is false for a signal that the task has not asked for yet.
  * @typedef {object} StepShown
- * @property {'step'|'sleep'|'call'|'signal'} kind
+ * @property {'step'|'sleep'|'call'|'signal'|'compensation'} kind
  * @property {string} name
  * @property {number} occurrence
  * @property {'waiting'|'done'|'failed'|'timed_out'} status
