@@ -20,6 +20,7 @@ nav:
       - Write tasks: tasks.md
       - Run workers: worker.md
       - Build workflows: workflows.md
+      - Write durable tasks: durable-tasks.md
       - Flow control: flow-control.md
       - Schedules: schedules.md
       - Python clients: client.md

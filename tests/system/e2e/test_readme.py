@@ -194,7 +194,8 @@ def test_the_pages_about_python_begin_with_examples_that_work_after_those_steps(
 
 
 def test_the_workflow_examples_print_what_their_comments_say(newcomer: Newcomer) -> None:
-    tasks, chains, durable_task, signals, *_ = (block.text for block in blocks_of("docs/workflows.md"))
+    tasks, chains, *_ = (block.text for block in blocks_of("docs/workflows.md"))
+    durable_task, signals, *_ = (block.text for block in blocks_of("docs/durable-tasks.md"))
     (newcomer.directory / "flows.py").write_text(tasks + durable_task)
 
     newcomer.reserve_broker_port()
