@@ -11,7 +11,7 @@ from tq.errors import InvalidStatus, TqError
 from tq.ids import to_text
 from tq.messages import TaskRef
 from tq.messages.workflows import TASK
-from tq.task import ATTEMPTS_SHOWN_MAX, BLOCKED, PENDING, STATUS_OF_STATE
+from tq.task import ATTEMPTS_SHOWN_MAX, BLOCKED, DEAD_LETTER, PENDING, STATUS_OF_STATE
 
 
 def revive(state: MachineState, task_id: bytes, record: EndedRecord, max_retries: int) -> TaskRef | TqError:
@@ -90,6 +90,7 @@ def _unarchive(state: MachineState, task_id: bytes, record: EndedRecord) -> None
     """Remove a finished task from the archive and its counts."""
     kind = state.kinds_by_number[record.kind]
     kind.counts[record.state] -= 1
+    kind.propagated -= record.state == DEAD_LETTER and bool(record.cause_id)
     state.totals[record.state] -= 1
     state.changed_counts[record.kind] = kind
     # A task that finished in this entry has no rows yet; deleting them is harmless.

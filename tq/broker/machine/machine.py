@@ -160,5 +160,6 @@ def _emit(state: MachineState, changed: list[LiveTask]) -> None:
         write((ended, task_id, record))
         write((index, (INDEX_CLASS[record.state], record.kind, record.seq), task_id))
     for number, counted in state.changed_counts.items():
-        write((Table.COUNT, number, tuple(counted.counts[COMPLETED:])))
+        row = tuple(counted.counts[COMPLETED:])
+        write((Table.COUNT, number, (*row, counted.propagated) if counted.propagated else row))
     write((Table.META, MACHINE_KEY, state.record()))

@@ -49,6 +49,7 @@ class ReadyQueue:
     """The ready tasks and task counts of one kind.
 
     counts: tasks per state, finished ones included.
+    propagated: the dead letters among them that have an `EndedRecord.cause_id`.
     groups: the consumer groups that serve this kind.
     buckets: priority -> deque, one per set bit of `mask`.
     requeued: priority -> heap of (order, task).
@@ -62,6 +63,7 @@ class ReadyQueue:
         "keyed",
         "mask",
         "number",
+        "propagated",
         "queue",
         "requeued",
         "stale",
@@ -75,6 +77,7 @@ class ReadyQueue:
         self.queue = queue
         self.task_type = task_type
         self.counts = [0] * 10
+        self.propagated = 0
         self.buckets: dict[int, deque[LiveTask]] = {}
         self.requeued: dict[int, list[tuple[int, LiveTask]]] = {}
         self.keyed: dict[int, Leaf] = {}

@@ -102,7 +102,8 @@ def _restore_task(state: MachineState, seq: int, record: Any) -> None:
 
 def _restore_counts(state: MachineState, number: int, record: Any) -> None:
     counts = state.kinds_by_number[number].counts
-    for offset, count in enumerate(record):
+    state.kinds_by_number[number].propagated = record[4] if len(record) > 4 else 0
+    for offset, count in enumerate(record[:4]):
         counts[COMPLETED + offset] = count
         state.totals[COMPLETED + offset] += count
 

@@ -167,7 +167,7 @@ def check_rows(node: Node) -> None:
     for number, one in state.kinds_by_number.items():
         assert one.counts[COMPLETED:] == counts[number]
         row = tables[Table.COUNT].get(keys.kind_key(number))
-        stored = [0] * 4 if row is None else unpack_row(Table.COUNT, keys.kind_key(number), row)[1]
+        stored = [0] * 4 if row is None else unpack_row(Table.COUNT, keys.kind_key(number), row)[1][:4]
         assert stored == counts[number]
     assert {keys.seq_of(key) for key in tables[Table.PAYLOAD]} == seqs
     for table in (Table.EXTRA, Table.RESULT, Table.ATTEMPT):
