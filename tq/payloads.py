@@ -27,6 +27,8 @@ from tq.errors import BadRequest
 DISPLAY_BYTES_MAX = 64 * 1024
 """Larger data is not decoded for display by default, because that runs on the broker's event loop."""
 DISPLAY_DEPTH_MAX = 64
+FAILURE_CLASS = b"tq.errors:TaskFailed"
+"""Names the record that stands for a failed member in a group's result."""
 _MICROSECOND = timedelta(microseconds=1)
 
 
@@ -188,6 +190,8 @@ def _display_key(key: Any, depth: int) -> str:
 def _display_tagged(name: bytes, contents: Any) -> Any:
     if name.startswith(b"pydantic.types:Secret"):
         return "**********"
+    if name == FAILURE_CLASS and type(contents) is dict:
+        return {"task_failed": True, **contents}
     if type(contents) is dict:
         return {key: item for key, item in contents.items() if not key.startswith("__")}
     return contents

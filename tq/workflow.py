@@ -48,13 +48,17 @@ class Call(NamedTuple):
 
 
 class Composite(NamedTuple):
-    """A chain or group. An empty `task_id` is generated; `result_ttl_ms` applies only to the root."""
+    """A chain or group. An empty `task_id` is generated; `result_ttl_ms` applies only to the root.
+
+    tolerates_failures: a group completes even if members fail; see `WorkflowNode`.
+    """
 
     role: int
     members: tuple[Node, ...]
     on_error: Call | None = None
     task_id: bytes = b""
     result_ttl_ms: int = 0
+    tolerates_failures: bool = False
 
 
 Node: TypeAlias = Call | Composite
@@ -106,6 +110,8 @@ def check_node(node: WorkflowNode) -> BadRequest | PayloadTooLarge | None:
             f"{task.task_type}: a task in a workflow cannot be unique or debounced, because it could be"
             " merged with a task outside it; turn the option off for this call"
         )
+    if node.tolerates_failures and node.role != GROUP:
+        return BadRequest(f"return_exceptions applies only to a group, not to a {NAME_OF_ROLE[node.role]}")
     if node.role == TASK:
         if node.on_error is not None:
             return BadRequest(f"{task.task_type}: only a chain or group can have an error handler")
@@ -184,7 +190,16 @@ def _flatten(
     task_id = node.task_id or new_id()
     task = TaskSpec(task_id, TYPE_OF_ROLE[role], queue=WORKFLOW_QUEUE, result_ttl_ms=node.result_ttl_ms)
     handler = None if on_error is None else ErrorHandler(_with_id(on_error.task, new_id), on_error.input_mode)
-    yield WorkflowNode(task, role, parent_id, NO_INPUT, has_raw_result(node), is_result_used, handler)
+    yield WorkflowNode(
+        task,
+        role,
+        parent_id,
+        NO_INPUT,
+        has_raw_result(node),
+        is_result_used,
+        handler,
+        node.tolerates_failures,
+    )
     for position, member in enumerate(members):
         has_successor = role == CHAIN and position + 1 < len(members)
         yield from _flatten(

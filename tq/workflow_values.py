@@ -5,9 +5,8 @@ from __future__ import annotations
 import msgpack
 
 from tq.messages.workflows import AS_ARGUMENT
+from tq.payloads import FAILURE_CLASS as FAILURE_CLASS
 from tq.payloads import Tag
-
-FAILURE_CLASS = b"tq.errors:TaskFailed"
 
 _PAIR = 0x92
 _FIXARRAY, _ARRAY_16, _ARRAY_32 = 0x90, 0xDC, 0xDD
@@ -23,7 +22,7 @@ def as_value(result: bytes, *, is_raw: bool) -> bytes:
 
 
 def failure_value(task_id: str, status: str, error: str) -> bytes:
-    """Return what stands for a failed member in a group's result: a `TaskFailed` record (see `tq.payloads`)."""
+    """Return the `TaskFailed` record that stands for a failed member in a group's result."""
     fields = {"task_id": task_id, "status": status, "error": error}
     value: bytes = msgpack.packb([msgpack.ExtType(Tag.OBJECT, FAILURE_CLASS), fields])
     return value

@@ -9,7 +9,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, Self, TypeVar, overload
 from uuid import UUID
 
 from tq import ids, limits
@@ -18,7 +18,7 @@ from tq.app.handle import ClientProvider, Handle
 from tq.app.submitter import Prepared, Submitter
 from tq.app.value_types import ValueTypes
 from tq.client.task import Task
-from tq.errors import BadRequest
+from tq.errors import BadRequest, TaskFailed
 from tq.messages.workflows import AS_ARGUMENT, AS_PAYLOAD, CHAIN, GROUP, NO_INPUT
 from tq.task import FlowSpec, TaskSpec
 from tq.workflow import NAME_OF_ROLE, Call, Composite, Node, too_deep_error, too_wide_error
@@ -107,7 +107,7 @@ class Workflow(ABC, Generic[R_co]):
             if isinstance(node, Call):
                 node = Composite(CHAIN, (node,), result_ttl_ms=node.task.result_ttl_ms)
             elif node.on_error is not None:
-                node = node._replace(role=CHAIN, members=(node._replace(task_id=b""),))
+                node = Composite(CHAIN, (node._replace(task_id=b""),), None, node.task_id, node.result_ttl_ms)
             node = node._replace(on_error=handler._node(fields, has_input=True))
         return node
 
@@ -235,7 +235,7 @@ class Signature(Workflow[R_co]):
 class Composition(Workflow[R_co]):
     """A chain or group. `chain`, `group` and `|` create one."""
 
-    __slots__ = ("_depth", "_members", "_result_ttl_ms", "_role", "_task_id")
+    __slots__ = ("_depth", "_members", "_result_ttl_ms", "_role", "_task_id", "_tolerates_failures")
 
     def __init__(
         self,
@@ -244,6 +244,8 @@ class Composition(Workflow[R_co]):
         handlers: tuple[Signature[Any], ...] = (),
         task_id: bytes = b"",
         result_ttl_ms: int = 0,
+        *,
+        tolerates_failures: bool = False,
     ) -> None:
         """Raises BadRequest if it is too wide or too deep."""
         if len(members) > limits.GROUP_MEMBERS_MAX:
@@ -256,6 +258,7 @@ class Composition(Workflow[R_co]):
         self._handlers = handlers
         self._task_id = task_id
         self._result_ttl_ms = result_ttl_ms
+        self._tolerates_failures = tolerates_failures
 
     def options(
         self, *, task_id: str | UUID | None = None, result_ttl: Duration | None = None
@@ -267,7 +270,14 @@ class Composition(Workflow[R_co]):
         """
         ttl_ms = Task("workflow", result_ttl=result_ttl).spec_with(b"").result_ttl_ms
         own_id = self._task_id if task_id is None else ids.from_text(task_id)
-        return Composition(self._role, self._members, self._handlers, own_id, ttl_ms or self._result_ttl_ms)
+        return Composition(
+            self._role,
+            self._members,
+            self._handlers,
+            own_id,
+            ttl_ms or self._result_ttl_ms,
+            tolerates_failures=self._tolerates_failures,
+        )
 
     @property
     def has_raw_result(self) -> bool:
@@ -284,7 +294,9 @@ class Composition(Workflow[R_co]):
             member._guarded_node(fields, has_input=has_input or (is_chain and position > 0))
             for position, member in enumerate(self._members)
         )
-        return Composite(self._role, members, None, self._task_id, self._result_ttl_ms)
+        return Composite(
+            self._role, members, None, self._task_id, self._result_ttl_ms, self._tolerates_failures
+        )
 
     def _targets(self) -> Iterator[Target]:
         for member in self._members or self._handlers:
@@ -320,15 +332,26 @@ def chain(*members: Any) -> Composition[Any]:  # type: ignore[misc]  # mypy cann
 
 
 @overload
-def group(members: Iterable[Workflow[R]], /) -> Composition[list[R]]: ...
+def group(
+    members: Iterable[Workflow[R]], /, *, return_exceptions: Literal[False] = False
+) -> Composition[list[R]]: ...
 @overload
-def group(*members: Workflow[R]) -> Composition[list[R]]: ...
-def group(*members: Any) -> Composition[list[Any]]:
+def group(*members: Workflow[R], return_exceptions: Literal[False] = False) -> Composition[list[R]]: ...
+@overload
+def group(
+    members: Iterable[Workflow[R]], /, *, return_exceptions: bool
+) -> Composition[list[R | TaskFailed]]: ...
+@overload
+def group(*members: Workflow[R], return_exceptions: bool) -> Composition[list[R | TaskFailed]]: ...
+def group(*members: Any, return_exceptions: bool = False) -> Composition[list[Any]]:
     """Run the members in parallel, each with the previous result. The result is a list in member order.
 
-    Takes several members or one iterable.
+    Takes several members or one iterable. With `return_exceptions`, a member that is dead-lettered, cancelled
+    or expired gives a `TaskFailed` in its place, and the group completes.
     """
-    return Composition(GROUP, _checked_members(GROUP, members))
+    if not isinstance(return_exceptions, bool):
+        raise BadRequest(f"return_exceptions is {return_exceptions!r:.80}; it must be True or False")
+    return Composition(GROUP, _checked_members(GROUP, members), tolerates_failures=return_exceptions)
 
 
 def check_workflow(value: object, what: str) -> None:

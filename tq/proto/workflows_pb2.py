@@ -17,39 +17,39 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from tq.proto import taskqueue_pb2 as tq_dot_proto_dot_taskqueue__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18tq/proto/workflows.proto\x12\x0ctaskqueue.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18tq/proto/taskqueue.proto\"\xda\x01\n\x0cWorkflowSpec\x12&\n\x04task\x18\x01 \x01(\x0b\x32\x16.taskqueue.v1.TaskSpecH\x00\x12.\n\x05\x63hain\x18\x02 \x01(\x0b\x32\x1d.taskqueue.v1.WorkflowMembersH\x00\x12.\n\x05group\x18\x03 \x01(\x0b\x32\x1d.taskqueue.v1.WorkflowMembersH\x00\x12&\n\x05input\x18\x04 \x01(\x0e\x32\x17.taskqueue.v1.InputMode\x12\x12\n\nraw_result\x18\x05 \x01(\x08\x42\x06\n\x04kind\"\x99\x01\n\x0fWorkflowMembers\x12+\n\x07members\x18\x01 \x03(\x0b\x32\x1a.taskqueue.v1.WorkflowSpec\x12\x0f\n\x07task_id\x18\x02 \x01(\t\x12,\n\x08on_error\x18\x03 \x01(\x0b\x32\x1a.taskqueue.v1.WorkflowSpec\x12\x1a\n\x12result_ttl_seconds\x18\x04 \x01(\x01\"E\n\x15SubmitWorkflowRequest\x12,\n\x08workflow\x18\x01 \x01(\x0b\x32\x1a.taskqueue.v1.WorkflowSpec\"S\n\x16SubmitWorkflowResponse\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12(\n\x06status\x18\x02 \x01(\x0e\x32\x18.taskqueue.v1.TaskStatus\"\x96\x01\n\x12GetWorkflowRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\r\x12\x14\n\x07members\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\r\n\x05limit\x18\x04 \x01(\r\x12.\n\x0b\x63onsistency\x18\x05 \x01(\x0e\x32\x19.taskqueue.v1.ConsistencyB\n\n\x08_members\"@\n\x13GetWorkflowResponse\x12)\n\x05nodes\x18\x01 \x03(\x0b\x32\x1a.taskqueue.v1.WorkflowNode\"\xe8\x02\n\x0cWorkflowNode\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x11\n\tparent_id\x18\x02 \x01(\t\x12\r\n\x05\x64\x65pth\x18\x03 \x01(\r\x12\x0c\n\x04role\x18\x04 \x01(\t\x12\x11\n\ttask_type\x18\x05 \x01(\t\x12(\n\x06status\x18\x06 \x01(\x0e\x32\x18.taskqueue.v1.TaskStatus\x12\x14\n\x0cstate_reason\x18\x07 \x01(\t\x12\x0f\n\x07members\x18\x08 \x01(\r\x12\x0c\n\x04\x64one\x18\t \x01(\r\x12\r\n\x05total\x18\n \x01(\r\x12\x16\n\x0e\x66\x61iled_task_id\x18\x0b \x01(\t\x12\r\n\x05steps\x18\x0c \x01(\r\x12\x11\n\tstep_name\x18\r \x01(\t\x12.\n\nstarted_at\x18\x0e \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08\x65nded_at\x18\x0f \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x95\x01\n\x10ListStepsRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\r\x12\x1c\n\x0fvalue_bytes_max\x18\x03 \x01(\rH\x00\x88\x01\x01\x12.\n\x0b\x63onsistency\x18\x04 \x01(\x0e\x32\x19.taskqueue.v1.ConsistencyB\x12\n\x10_value_bytes_max\"Z\n\x11ListStepsResponse\x12!\n\x05steps\x18\x01 \x03(\x0b\x32\x12.taskqueue.v1.Step\x12\r\n\x05total\x18\x02 \x01(\r\x12\x13\n\x0bnext_offset\x18\x03 \x01(\r\"\xde\x02\n\x04Step\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\noccurrence\x18\x03 \x01(\r\x12\x0e\n\x06status\x18\x04 \x01(\t\x12\x0f\n\x07\x61waited\x18\x05 \x01(\x08\x12.\n\ncreated_at\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08\x65nded_at\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12*\n\x06\x64ue_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x10\n\x08\x63hild_id\x18\t \x01(\t\x12\r\n\x05\x65rror\x18\n \x01(\t\x12\x18\n\x0bvalue_bytes\x18\x0b \x01(\rH\x00\x88\x01\x01\x12\x12\n\x05value\x18\x0c \x01(\x0cH\x01\x88\x01\x01\x12\x12\n\nvalue_json\x18\r \x01(\tB\x0e\n\x0c_value_bytesB\x08\n\x06_value\"w\n\x11SendSignalRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x14\n\nvalue_json\x18\x03 \x01(\tH\x00\x12\x0f\n\x05value\x18\x04 \x01(\x0cH\x00\x12\x11\n\tsignal_id\x18\x05 \x01(\tB\t\n\x07\x63ontent\"O\n\x12SendSignalResponse\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12(\n\x06status\x18\x02 \x01(\x0e\x32\x18.taskqueue.v1.TaskStatus*Q\n\tInputMode\x12\x17\n\x13INPUT_MODE_ARGUMENT\x10\x00\x12\x16\n\x12INPUT_MODE_PAYLOAD\x10\x01\x12\x13\n\x0fINPUT_MODE_NONE\x10\x02\x32\xdb\x02\n\tWorkflows\x12[\n\x0eSubmitWorkflow\x12#.taskqueue.v1.SubmitWorkflowRequest\x1a$.taskqueue.v1.SubmitWorkflowResponse\x12R\n\x0bGetWorkflow\x12 .taskqueue.v1.GetWorkflowRequest\x1a!.taskqueue.v1.GetWorkflowResponse\x12L\n\tListSteps\x12\x1e.taskqueue.v1.ListStepsRequest\x1a\x1f.taskqueue.v1.ListStepsResponse\x12O\n\nSendSignal\x12\x1f.taskqueue.v1.SendSignalRequest\x1a .taskqueue.v1.SendSignalResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18tq/proto/workflows.proto\x12\x0ctaskqueue.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18tq/proto/taskqueue.proto\"\xda\x01\n\x0cWorkflowSpec\x12&\n\x04task\x18\x01 \x01(\x0b\x32\x16.taskqueue.v1.TaskSpecH\x00\x12.\n\x05\x63hain\x18\x02 \x01(\x0b\x32\x1d.taskqueue.v1.WorkflowMembersH\x00\x12.\n\x05group\x18\x03 \x01(\x0b\x32\x1d.taskqueue.v1.WorkflowMembersH\x00\x12&\n\x05input\x18\x04 \x01(\x0e\x32\x17.taskqueue.v1.InputMode\x12\x12\n\nraw_result\x18\x05 \x01(\x08\x42\x06\n\x04kind\"\xb4\x01\n\x0fWorkflowMembers\x12+\n\x07members\x18\x01 \x03(\x0b\x32\x1a.taskqueue.v1.WorkflowSpec\x12\x0f\n\x07task_id\x18\x02 \x01(\t\x12,\n\x08on_error\x18\x03 \x01(\x0b\x32\x1a.taskqueue.v1.WorkflowSpec\x12\x1a\n\x12result_ttl_seconds\x18\x04 \x01(\x01\x12\x19\n\x11return_exceptions\x18\x05 \x01(\x08\"E\n\x15SubmitWorkflowRequest\x12,\n\x08workflow\x18\x01 \x01(\x0b\x32\x1a.taskqueue.v1.WorkflowSpec\"S\n\x16SubmitWorkflowResponse\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12(\n\x06status\x18\x02 \x01(\x0e\x32\x18.taskqueue.v1.TaskStatus\"\x96\x01\n\x12GetWorkflowRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\r\x12\x14\n\x07members\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\r\n\x05limit\x18\x04 \x01(\r\x12.\n\x0b\x63onsistency\x18\x05 \x01(\x0e\x32\x19.taskqueue.v1.ConsistencyB\n\n\x08_members\"@\n\x13GetWorkflowResponse\x12)\n\x05nodes\x18\x01 \x03(\x0b\x32\x1a.taskqueue.v1.WorkflowNode\"\xe8\x02\n\x0cWorkflowNode\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x11\n\tparent_id\x18\x02 \x01(\t\x12\r\n\x05\x64\x65pth\x18\x03 \x01(\r\x12\x0c\n\x04role\x18\x04 \x01(\t\x12\x11\n\ttask_type\x18\x05 \x01(\t\x12(\n\x06status\x18\x06 \x01(\x0e\x32\x18.taskqueue.v1.TaskStatus\x12\x14\n\x0cstate_reason\x18\x07 \x01(\t\x12\x0f\n\x07members\x18\x08 \x01(\r\x12\x0c\n\x04\x64one\x18\t \x01(\r\x12\r\n\x05total\x18\n \x01(\r\x12\x16\n\x0e\x66\x61iled_task_id\x18\x0b \x01(\t\x12\r\n\x05steps\x18\x0c \x01(\r\x12\x11\n\tstep_name\x18\r \x01(\t\x12.\n\nstarted_at\x18\x0e \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08\x65nded_at\x18\x0f \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"\x95\x01\n\x10ListStepsRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0e\n\x06offset\x18\x02 \x01(\r\x12\x1c\n\x0fvalue_bytes_max\x18\x03 \x01(\rH\x00\x88\x01\x01\x12.\n\x0b\x63onsistency\x18\x04 \x01(\x0e\x32\x19.taskqueue.v1.ConsistencyB\x12\n\x10_value_bytes_max\"Z\n\x11ListStepsResponse\x12!\n\x05steps\x18\x01 \x03(\x0b\x32\x12.taskqueue.v1.Step\x12\r\n\x05total\x18\x02 \x01(\r\x12\x13\n\x0bnext_offset\x18\x03 \x01(\r\"\xde\x02\n\x04Step\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\noccurrence\x18\x03 \x01(\r\x12\x0e\n\x06status\x18\x04 \x01(\t\x12\x0f\n\x07\x61waited\x18\x05 \x01(\x08\x12.\n\ncreated_at\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08\x65nded_at\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12*\n\x06\x64ue_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x10\n\x08\x63hild_id\x18\t \x01(\t\x12\r\n\x05\x65rror\x18\n \x01(\t\x12\x18\n\x0bvalue_bytes\x18\x0b \x01(\rH\x00\x88\x01\x01\x12\x12\n\x05value\x18\x0c \x01(\x0cH\x01\x88\x01\x01\x12\x12\n\nvalue_json\x18\r \x01(\tB\x0e\n\x0c_value_bytesB\x08\n\x06_value\"w\n\x11SendSignalRequest\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x14\n\nvalue_json\x18\x03 \x01(\tH\x00\x12\x0f\n\x05value\x18\x04 \x01(\x0cH\x00\x12\x11\n\tsignal_id\x18\x05 \x01(\tB\t\n\x07\x63ontent\"O\n\x12SendSignalResponse\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12(\n\x06status\x18\x02 \x01(\x0e\x32\x18.taskqueue.v1.TaskStatus*Q\n\tInputMode\x12\x17\n\x13INPUT_MODE_ARGUMENT\x10\x00\x12\x16\n\x12INPUT_MODE_PAYLOAD\x10\x01\x12\x13\n\x0fINPUT_MODE_NONE\x10\x02\x32\xdb\x02\n\tWorkflows\x12[\n\x0eSubmitWorkflow\x12#.taskqueue.v1.SubmitWorkflowRequest\x1a$.taskqueue.v1.SubmitWorkflowResponse\x12R\n\x0bGetWorkflow\x12 .taskqueue.v1.GetWorkflowRequest\x1a!.taskqueue.v1.GetWorkflowResponse\x12L\n\tListSteps\x12\x1e.taskqueue.v1.ListStepsRequest\x1a\x1f.taskqueue.v1.ListStepsResponse\x12O\n\nSendSignal\x12\x1f.taskqueue.v1.SendSignalRequest\x1a .taskqueue.v1.SendSignalResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tq.proto.workflows_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_INPUTMODE']._serialized_start=2015
-  _globals['_INPUTMODE']._serialized_end=2096
+  _globals['_INPUTMODE']._serialized_start=2042
+  _globals['_INPUTMODE']._serialized_end=2123
   _globals['_WORKFLOWSPEC']._serialized_start=102
   _globals['_WORKFLOWSPEC']._serialized_end=320
   _globals['_WORKFLOWMEMBERS']._serialized_start=323
-  _globals['_WORKFLOWMEMBERS']._serialized_end=476
-  _globals['_SUBMITWORKFLOWREQUEST']._serialized_start=478
-  _globals['_SUBMITWORKFLOWREQUEST']._serialized_end=547
-  _globals['_SUBMITWORKFLOWRESPONSE']._serialized_start=549
-  _globals['_SUBMITWORKFLOWRESPONSE']._serialized_end=632
-  _globals['_GETWORKFLOWREQUEST']._serialized_start=635
-  _globals['_GETWORKFLOWREQUEST']._serialized_end=785
-  _globals['_GETWORKFLOWRESPONSE']._serialized_start=787
-  _globals['_GETWORKFLOWRESPONSE']._serialized_end=851
-  _globals['_WORKFLOWNODE']._serialized_start=854
-  _globals['_WORKFLOWNODE']._serialized_end=1214
-  _globals['_LISTSTEPSREQUEST']._serialized_start=1217
-  _globals['_LISTSTEPSREQUEST']._serialized_end=1366
-  _globals['_LISTSTEPSRESPONSE']._serialized_start=1368
-  _globals['_LISTSTEPSRESPONSE']._serialized_end=1458
-  _globals['_STEP']._serialized_start=1461
-  _globals['_STEP']._serialized_end=1811
-  _globals['_SENDSIGNALREQUEST']._serialized_start=1813
-  _globals['_SENDSIGNALREQUEST']._serialized_end=1932
-  _globals['_SENDSIGNALRESPONSE']._serialized_start=1934
-  _globals['_SENDSIGNALRESPONSE']._serialized_end=2013
-  _globals['_WORKFLOWS']._serialized_start=2099
-  _globals['_WORKFLOWS']._serialized_end=2446
+  _globals['_WORKFLOWMEMBERS']._serialized_end=503
+  _globals['_SUBMITWORKFLOWREQUEST']._serialized_start=505
+  _globals['_SUBMITWORKFLOWREQUEST']._serialized_end=574
+  _globals['_SUBMITWORKFLOWRESPONSE']._serialized_start=576
+  _globals['_SUBMITWORKFLOWRESPONSE']._serialized_end=659
+  _globals['_GETWORKFLOWREQUEST']._serialized_start=662
+  _globals['_GETWORKFLOWREQUEST']._serialized_end=812
+  _globals['_GETWORKFLOWRESPONSE']._serialized_start=814
+  _globals['_GETWORKFLOWRESPONSE']._serialized_end=878
+  _globals['_WORKFLOWNODE']._serialized_start=881
+  _globals['_WORKFLOWNODE']._serialized_end=1241
+  _globals['_LISTSTEPSREQUEST']._serialized_start=1244
+  _globals['_LISTSTEPSREQUEST']._serialized_end=1393
+  _globals['_LISTSTEPSRESPONSE']._serialized_start=1395
+  _globals['_LISTSTEPSRESPONSE']._serialized_end=1485
+  _globals['_STEP']._serialized_start=1488
+  _globals['_STEP']._serialized_end=1838
+  _globals['_SENDSIGNALREQUEST']._serialized_start=1840
+  _globals['_SENDSIGNALREQUEST']._serialized_end=1959
+  _globals['_SENDSIGNALRESPONSE']._serialized_start=1961
+  _globals['_SENDSIGNALRESPONSE']._serialized_end=2040
+  _globals['_WORKFLOWS']._serialized_start=2126
+  _globals['_WORKFLOWS']._serialized_end=2473
 # @@protoc_insertion_point(module_scope)

@@ -35,16 +35,18 @@ class WorkflowSpec(_message.Message):
     def __init__(self, task: _Optional[_Union[_taskqueue_pb2.TaskSpec, _Mapping]] = ..., chain: _Optional[_Union[WorkflowMembers, _Mapping]] = ..., group: _Optional[_Union[WorkflowMembers, _Mapping]] = ..., input: _Optional[_Union[InputMode, str]] = ..., raw_result: _Optional[bool] = ...) -> None: ...
 
 class WorkflowMembers(_message.Message):
-    __slots__ = ("members", "task_id", "on_error", "result_ttl_seconds")
+    __slots__ = ("members", "task_id", "on_error", "result_ttl_seconds", "return_exceptions")
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     TASK_ID_FIELD_NUMBER: _ClassVar[int]
     ON_ERROR_FIELD_NUMBER: _ClassVar[int]
     RESULT_TTL_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    RETURN_EXCEPTIONS_FIELD_NUMBER: _ClassVar[int]
     members: _containers.RepeatedCompositeFieldContainer[WorkflowSpec]
     task_id: str
     on_error: WorkflowSpec
     result_ttl_seconds: float
-    def __init__(self, members: _Optional[_Iterable[_Union[WorkflowSpec, _Mapping]]] = ..., task_id: _Optional[str] = ..., on_error: _Optional[_Union[WorkflowSpec, _Mapping]] = ..., result_ttl_seconds: _Optional[float] = ...) -> None: ...
+    return_exceptions: bool
+    def __init__(self, members: _Optional[_Iterable[_Union[WorkflowSpec, _Mapping]]] = ..., task_id: _Optional[str] = ..., on_error: _Optional[_Union[WorkflowSpec, _Mapping]] = ..., result_ttl_seconds: _Optional[float] = ..., return_exceptions: _Optional[bool] = ...) -> None: ...
 
 class SubmitWorkflowRequest(_message.Message):
     __slots__ = ("workflow",)

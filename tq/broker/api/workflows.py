@@ -21,7 +21,7 @@ from tq.payloads import pack_call, parse_json
 from tq.protocol.validate import check_request
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 from tq.telemetry.tracing import with_trace_headers
-from tq.workflow import Call, Composite, Node, plan
+from tq.workflow import Call, Node, plan
 from tq.workflow_values import is_call_payload
 
 INLINE_BYTES_MAX = 8 * 1024
@@ -75,7 +75,7 @@ def _prepared(node: Node, headers: Mapping[str, str], *, has_input: bool) -> Nod
         for position, member in enumerate(node.members)
     )
     on_error = node.on_error and _prepared_call(node.on_error, headers, has_input=True)
-    return Composite(node.role, members, on_error, node.task_id, node.result_ttl_ms)
+    return node._replace(members=members, on_error=on_error)
 
 
 def _prepared_call(call: Call, headers: Mapping[str, str], *, has_input: bool) -> Call:

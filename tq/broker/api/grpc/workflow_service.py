@@ -127,7 +127,7 @@ def _node(sent: pb.WorkflowSpec, place: str, new_id: Callable[[], bytes]) -> Nod
         _node(member, f"{place}.members[{position}]", new_id) for position, member in enumerate(given.members)
     )
     on_error = _call(given.on_error, f"{place}.on_error", new_id) if given.HasField("on_error") else None
-    return Composite(role, members, on_error, task_id, result_ttl_ms)
+    return Composite(role, members, on_error, task_id, result_ttl_ms, given.return_exceptions)
 
 
 def _call(sent: pb.WorkflowSpec, place: str, new_id: Callable[[], bytes]) -> Call:

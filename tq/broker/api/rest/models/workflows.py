@@ -69,6 +69,11 @@ class NewWorkflow(StrictBody):
     result_ttl: Annotated[
         Delay, OR_NULL, Field(description="Seconds to keep a root chain or group after it completes.")
     ] = 0
+    return_exceptions: Annotated[
+        bool,
+        OR_NULL,
+        Field(description="The `group` completes even if members fail, and lists their failures."),
+    ] = False
 
 
 Members = Annotated[list[NewWorkflow] | None, Field(max_length=GROUP_MEMBERS_MAX, fail_fast=True)]
@@ -140,6 +145,8 @@ class _TreeReader:
         """`place` is `location` as a prefix for error messages. `members` is emptied to free its memory."""
         if (sent.task, sent.chain, sent.group).count(None) != 2:
             raise BadRequest(f"{place.removesuffix('.') or 'body'}: set exactly one of task, chain and group")
+        if sent.return_exceptions and sent.group is None:
+            raise BadRequest(f"{place}return_exceptions: applies only to a group")
         if sent.task is not None:
             return _call(sent, place, self._new_id)
         if sent.raw_result or sent.input != "argument":
@@ -151,13 +158,15 @@ class _TreeReader:
             members[position], inner = None, (*location, field, position)
             nodes.append(self.node(*_validated(found, inner), inner, f"{place}{field}[{position}]."))
         on_error = None if sent.on_error is None else _call(sent.on_error, f"{place}on_error.", self._new_id)
-        return Composite(_ROLES[field], tuple(nodes), on_error, sent.task_id, sent.result_ttl)
+        return Composite(
+            _ROLES[field], tuple(nodes), on_error, sent.task_id, sent.result_ttl, sent.return_exceptions
+        )
 
 
 def _call(sent: NewWorkflow, place: str, new_id: Callable[[], bytes]) -> Call:
     if sent.task is None or sent.chain is not None or sent.group is not None:
         raise BadRequest(f"{place}task: an error handler must be a single task")
-    for field in ("task_id", "on_error", "result_ttl"):
+    for field in ("task_id", "on_error", "result_ttl", "return_exceptions"):
         if getattr(sent, field):
             raise BadRequest(f"{place}{field}: applies only to a chain or group")
     try:
