@@ -10,6 +10,7 @@ import inspect
 import threading
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, cast, overload
 
 from tq import ids
@@ -21,6 +22,7 @@ from tq.messages import Delivery
 from tq.messages.workflows import CALL, SIGNAL, SLEEP
 from tq.parsing import Duration, duration_ms
 from tq.task import DEFAULT_PRIORITY, TIMEOUT_MS_MAX, lease_ms
+from tq.task_metadata import application_entries, due_time_of
 from tq.telemetry.task_logger import TaskLogger
 from tq.telemetry.trace_context import trace_of
 
@@ -105,7 +107,15 @@ class TaskContext:
     @property
     def metadata(self) -> dict[str, str]:
         """A copy of the metadata that the task was submitted with."""
-        return dict(self._delivery.metadata)
+        return application_entries(self._delivery.metadata)
+
+    @property
+    def scheduled_at(self) -> datetime | None:
+        """The due time, in UTC, of the scheduled run that this task is part of; otherwise None.
+
+        It is the same in every attempt. For a run that was triggered by hand, it is the time of the trigger.
+        """
+        return due_time_of(self._delivery.metadata)
 
     @property
     def trace(self) -> dict[str, str]:

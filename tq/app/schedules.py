@@ -96,7 +96,8 @@ class AppSchedules:
 def periodic_task(definition: Definition, options: SubmitOptions, task_id: str) -> Task:
     """Build a run of a periodic task."""
     timing = definition.cron
-    options = options.merged({"metadata": {"every" if isinstance(timing, Interval) else "cron": str(timing)}})
+    label = {"every" if isinstance(timing, Interval) else "cron": str(timing)}
+    options = options.merged({"metadata": {**(options.metadata or {}), **label}})
     payload = pack_arguments((), {}, of="a periodic task")
     task = options.task(definition.name, payload, new_id=task_id, clock=SystemClock())
     keys = key_templates(definition.name, definition.function, options)

@@ -17,9 +17,9 @@ from functools import cache
 from typing import TypeAlias
 
 from tq import ids
-from tq.limits import METADATA_ITEMS_MAX
 from tq.messages import Delivery
-from tq.task import METADATA_BYTES_MAX, Cause, TaskSpec
+from tq.task import Cause, TaskSpec
+from tq.task_metadata import with_entries
 from tq.telemetry.trace_context import TRACEPARENT, trace_metadata, trace_of
 from tq.version import VERSION
 
@@ -125,14 +125,7 @@ def _with_its_trace(task: TaskSpec, carrier: dict[str, str]) -> TaskSpec:
         return task._replace(metadata=carrier)  # shared by the batch and never mutated
     if TRACEPARENT in task.metadata:
         return task
-    merged = {**task.metadata, **carrier}
-    # Drop the trace context if it would push the metadata over its limits.
-    return task._replace(metadata=merged) if _fits(merged) else task
-
-
-def _fits(metadata: dict[str, str]) -> bool:
-    size = sum(len(name.encode()) + len(text.encode()) for name, text in metadata.items())
-    return size <= METADATA_BYTES_MAX and len(metadata) <= METADATA_ITEMS_MAX
+    return with_entries(task, carrier)
 
 
 @contextmanager

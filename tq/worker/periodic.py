@@ -21,6 +21,7 @@ from tq.clock import Clock
 from tq.errors import BadRequest, PayloadTooLarge, TqError, Unsupported
 from tq.messages import Declared, DeclareSchedules, ScheduleSpec
 from tq.schedules.rules import declared_run_id
+from tq.task_metadata import due_time_entry
 from tq.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -154,4 +155,5 @@ class PeriodicSubmitter:
     def _task(self, entry: PeriodicTask, due_ms: int) -> Task:
         definition = entry.definition
         run_id = declared_run_id(definition.name, definition.options.queue, due_ms)
-        return periodic_task(definition, definition.options.at(due_ms), ids.to_text(run_id))
+        options = definition.options.at(due_ms).merged({"metadata": due_time_entry(due_ms)})
+        return periodic_task(definition, options, ids.to_text(run_id))

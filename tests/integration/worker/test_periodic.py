@@ -16,6 +16,7 @@ from tq.client.aio import AsyncClient
 from tq.client.info import TaskInfo
 from tq.client.routing import parse_addresses
 from tq.clock import ManualClock
+from tq.task_metadata import due_time_of
 from tq.testing.memory_broker import MemoryBroker
 from tq.worker.connection import ConnectOptions
 from tq.worker.periodic import PeriodicSubmitter
@@ -74,7 +75,8 @@ async def test_worker_submits_the_next_run_itself_at_cluster_version_1(monkeypat
             while not found:
                 found = await sweeps(client)
             task = await client.get_task(found[0].task_id)
-            assert (task.status, task.metadata) == ("scheduled", {"cron": "* * * * * (UTC)"})
+            assert (task.status, task.metadata["cron"]) == ("scheduled", "* * * * * (UTC)")
+            assert due_time_of(task.metadata) == due(task)
             assert due(task).second == 0
             assert shop.runs == 0
             await asyncio.to_thread(broker.advance, "1m")

@@ -30,6 +30,7 @@ from tq.limits import SCHEDULE_BACKLOG_MAX, SCHEDULES_MAX
 from tq.messages import Changed, Done, ScheduleDeleted, ScheduleSpec, TaskRef
 from tq.protocol.schemas import schema_of
 from tq.task import PENDING, TaskSpec
+from tq.task_metadata import due_time_entry, with_entries
 
 SCHEDULE_PREFIX = "schedule/"
 """Prefix of the META keys of schedules. They sort after the row that holds the version."""
@@ -137,7 +138,7 @@ class ScheduleTable:
             return Changed(0, 0, 0)
         submitted = 0
         for due_ms, task_id, expires_at_ms in command.runs:
-            task = schedule.spec.task._replace(
+            task = _dated(state, schedule.spec.task, due_ms)._replace(
                 task_id=task_id, schedule_at_ms=due_ms, expires_at_ms=expires_at_ms
             )
             if _admits_run(state, schedule) and isinstance(run := _submit(state, task), TaskRef):
@@ -160,7 +161,12 @@ class ScheduleTable:
             return not_found(command.name)
         spec, is_resend = schedule.spec, exists(state, command.task_id)
         expires_at_ms = spec.expires_ms and state.clock_ms + spec.expires_ms
-        run = _submit(state, spec.task._replace(task_id=command.task_id, expires_at_ms=expires_at_ms))
+        run = _submit(
+            state,
+            _dated(state, spec.task, state.clock_ms)._replace(
+                task_id=command.task_id, expires_at_ms=expires_at_ms
+            ),
+        )
         if isinstance(run, TaskRef) and not is_resend:
             self._save(state, _with_run(state, schedule, state.clock_ms, run.task_id))
         return run
@@ -217,6 +223,10 @@ def _admits_run(state: MachineState, schedule: Schedule) -> bool:
 def _with_run(state: MachineState, schedule: Schedule, due_ms: int, task_id: bytes) -> Schedule:
     runs = ((due_ms, task_id), *schedule.runs[: RECENT_RUNS - 1])
     return schedule._replace(runs=runs, backlog=_backlog(state, schedule) + 1)
+
+
+def _dated(state: MachineState, task: TaskSpec, due_ms: int) -> TaskSpec:
+    return with_entries(task, due_time_entry(due_ms)) if state.version >= 3 else task
 
 
 def _submit(state: MachineState, task: TaskSpec) -> TaskRef | BadRequest:

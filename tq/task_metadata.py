@@ -1,0 +1,45 @@
+"""The metadata entries that tq adds to a task. A worker that does not know one ignores it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+
+from tq.limits import METADATA_ITEMS_MAX
+from tq.parsing import from_epoch_ms
+from tq.task import METADATA_BYTES_MAX, TaskSpec
+
+SCHEDULED_AT = "tq.scheduled_at"
+"""The due time of the scheduled run that the task belongs to, in ISO 8601."""
+JSON_ARGUMENTS = "tq.json_arguments"
+"""The arguments were sent as JSON and repacked as msgpack. The value is the `tq.payloads.call_form`."""
+LIMITS_OFF = "tq.limits_off"
+"""The declared limits that the sender turned off, separated by commas."""
+
+_OWN_KEYS = (SCHEDULED_AT, JSON_ARGUMENTS, LIMITS_OFF)
+
+
+def with_entries(task: TaskSpec, entries: Mapping[str, str]) -> TaskSpec:
+    """Add metadata, unless that would exceed the limits, which a worker enforces on its deliveries."""
+    merged = {**task.metadata, **entries}
+    size = sum(len(name.encode()) + len(text.encode()) for name, text in merged.items())
+    fits = size <= METADATA_BYTES_MAX and len(merged) <= METADATA_ITEMS_MAX
+    return task._replace(metadata=merged) if fits else task
+
+
+def application_entries(metadata: Mapping[str, str]) -> dict[str, str]:
+    """Return a copy without tq's entries, which describe one task and must not be passed on."""
+    return {name: text for name, text in metadata.items() if name not in _OWN_KEYS}
+
+
+def due_time_entry(due_ms: int) -> dict[str, str]:
+    return {SCHEDULED_AT: f"{from_epoch_ms(due_ms):%Y-%m-%dT%H:%M:%S}.{due_ms % 1000:03}Z"}
+
+
+def due_time_of(metadata: Mapping[str, str]) -> datetime | None:
+    """Return None unless the entry holds an aware time. Any sender can set it."""
+    try:
+        found = datetime.fromisoformat(metadata[SCHEDULED_AT])
+    except (KeyError, ValueError):
+        return None
+    return found if found.tzinfo else None
