@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hint
 
 from msgpack import ExtType
 
+from tq.errors import TaskFailed
 from tq.payloads import Tag
 
 EXTENSIONS_MAX = 1_024
@@ -127,7 +128,7 @@ class ValueTypes:
             if id(hint) not in seen:
                 seen[id(hint)] = hint
                 pending += _referenced(hint)
-        return dict.fromkeys(filter(_is_class, seen.values()))
+        return dict.fromkeys([TaskFailed, *filter(_is_class, seen.values())])
 
 
 def _is_class(value: object) -> bool:
@@ -230,7 +231,9 @@ def _resolve(annotations: Mapping[str, Any], names: dict[str, Any]) -> dict[str,
 
 
 def builtin_converter(cls: Any) -> Converter | None:
-    """Return the converter of an enum, NamedTuple, dataclass, attrs class or pydantic type."""
+    """Return the converter of an enum, NamedTuple, dataclass, attrs class, pydantic type or TaskFailed."""
+    if cls is TaskFailed:  # stands for a failed member in the result of a group
+        return Converter(_failure_state, _restore_failure)
     if issubclass(cls, Enum):
         return Converter(attrgetter("value"), cls)
     if issubclass(cls, tuple) and hasattr(cls, "_fields"):
@@ -247,6 +250,16 @@ def builtin_converter(cls: Any) -> Converter | None:
         if hasattr(cls, "unicode_string"):  # URLs
             return Converter(str, cls)
     return None
+
+
+def _failure_state(failure: TaskFailed) -> dict[str, str]:
+    return {name: getattr(failure, name) for name in ("task_id", "status", "error", "cause", "text")}
+
+
+def _restore_failure(state: dict[str, str]) -> TaskFailed:
+    task_id, status, error = state["task_id"], state["status"], state["error"]
+    text = state.get("text") or f"task {task_id} is {status}: {error}".removesuffix(": ")
+    return TaskFailed(text, task_id=task_id, status=status, cause=state.get("cause", ""), error=error)
 
 
 def _is_model(cls: type) -> bool:

@@ -164,3 +164,12 @@ def test_json_is_converted_to_the_annotation(hint: object, document: object, exp
 def test_invalid_json_names_the_problem(hint: object, payload: bytes, reason: str) -> None:
     with pytest.raises(BadRequest, match=reason):
         task_taking(hint).definition.decode_arguments(payload)
+
+
+def test_a_failed_member_is_a_value_whatever_classes_the_task_names():
+    failure = unpack_result(failure_value("id", "dead_letter", "KeyError: 7"))
+    (copy,) = unpack_result(pack_result([failure]))
+
+    for each in (failure, copy):
+        assert (type(each), str(each)) == (TaskFailed, "task id is dead_letter: KeyError: 7")
+        assert (each.task_id, each.status, each.error) == ("id", "dead_letter", "KeyError: 7")
