@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -39,8 +39,12 @@ class Brokers:
         command: Callable[[str], Sequence[str]] = lambda _: [program("tq-broker")],
         election_ms: int = 1000,
         persistence: dict[str, object] | None = None,
+        sections: Callable[[str], Mapping[str, Mapping[str, object]]] = lambda _: {},
     ) -> None:
-        """`data_dir`, `env` and `command` map a node's name to its setting. No node is started."""
+        """`data_dir`, `env`, `command` and `sections` map a node's name to its setting. No node is started.
+
+        `sections` are merged into those of the configuration.
+        """
         self.names = tuple(names)
         self._directory = directory
         self._network = network
@@ -49,6 +53,7 @@ class Brokers:
         self._command = command
         self._election_ms = election_ms
         self._persistence = persistence or {}
+        self._sections = sections
         self._running: dict[str, Process] = {}
         self._paused: set[str] = set()
         self.roles = Roles({name: self.home(name) / "log" for name in names})
@@ -142,7 +147,7 @@ class Brokers:
         """Nodes advertise their planned addresses, so that all traffic crosses the test network."""
         addresses = {node: self._network.address_of(node) for node in self.names}
         own = addresses[name]
-        config = {
+        config: dict[str, dict[str, object]] = {
             "broker": {"host": own.host, "port": own.tcp_port, "queue_depth_threshold": DEPTH_MAX},
             "persistence": {"data_dir": str(self._data_dir(name)), **self._persistence},
             "raft": {
@@ -160,6 +165,8 @@ class Brokers:
             },
             "api": {"rest_port": own.rest_port, "grpc_port": own.grpc_port},
         }
+        for section, settings in self._sections(name).items():
+            config.setdefault(section, {}).update(settings)
         return json.dumps(config)  # JSON is valid YAML
 
 

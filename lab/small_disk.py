@@ -35,10 +35,10 @@ class SmallDisk(NamedTuple):
 
 
 @contextmanager
-def small_disk(path: Path, size_bytes: int) -> Iterator[SmallDisk]:
+def small_disk(path: Path, size_bytes: int, lifetime_s: int = LIFETIME_S) -> Iterator[SmallDisk]:
     """Mount a tmpfs on `path`. Needs root or unprivileged user namespaces."""
     path.mkdir(parents=True, exist_ok=True)
-    arguments = (str(path), str(size_bytes), str(LIFETIME_S))
+    arguments = (str(path), str(size_bytes), str(lifetime_s))
     command = ["unshare", "--map-root-user", "--mount", "sh", "-c", _MOUNT, "sh", *arguments]
     with Process(command, log_path=path.with_suffix(".mount.log")) as holder:
         outside = Path(f"/proc/{holder.pid}/root{path}")
