@@ -16,7 +16,7 @@ from tq.broker.api.grpc.decode import submit_of
 from tq.broker.api.rest.models.convert import BODY_NAMES, read_task
 from tq.broker.api.rest.models.requests import NewTask
 from tq.broker.machine.commands import SubmitTasks
-from tq.broker.machine.task_fields import find_gated_field
+from tq.broker.machine.gated_fields import find_gated_field
 from tq.broker.stackduck.model.tasks import SUPPORTED_OPTIONS, job_of_task
 from tq.clock import SystemClock
 from tq.errors import BadRequest, Unsupported

@@ -52,6 +52,8 @@ _CHECKS = {
     for request, operation in OPERATIONS.items()
     if any(resource in operation.uses for resource in _CHECKED)
 }
+_SAVES_COMPENSATION = _Checks(is_new_data=False, uses_reserve=True, adds_tasks=False, has_large_reply=False)
+"""It is admitted like a step, since the step that it undoes has already run."""
 
 
 class Caller(NamedTuple):
@@ -180,6 +182,8 @@ class Service:
     ) -> None:
         """Start a request once each resource that its operation declares admits it."""
         peer = caller.peer
+        if type(request) is SubmitWorkflow and request.is_compensation:
+            checks = _SAVES_COMPENSATION
         if checks.adds_tasks and (rejection := self._check_depth(request)) is not None:
             on_reply(rejection)
             return

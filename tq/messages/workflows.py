@@ -80,9 +80,9 @@ class SubmitWorkflow(NamedTuple):
     step already has a child, the reply names it and the new workflow is discarded.
     queue_counts, total_bytes: in the first of several parts, the nodes per queue and the bytes in all parts.
     With them, a workflow that does not fit is rejected before any of it is stored.
-    timeout_ms: with `caller`, how long the call may take before the broker cancels the child; -1 for no limit.
-    is_compensation: with `caller`, only save the workflow, as a step of the kind COMPENSATION. The broker sends
-    it if the caller ends without completing. It must be one part of at most STEP_BYTES_MAX.
+    timeout_ms: with `caller`, the time after which the broker cancels the child; -1 for no limit.
+    is_compensation: with `caller`, only save the workflow, as a step of the kind COMPENSATION. The broker
+    sends it if the caller ends without completing. It must be one part of at most STEP_BYTES_MAX.
     """
 
     workflow_id: Uuid
@@ -100,8 +100,8 @@ class SaveStep(NamedTuple):
     """Save a step's outcome. If the step already has a result, nothing changes and the reply has that result.
 
     function: identifies the step's function, so that a later run can notice that it is another one.
-    state: DONE saves a result. FAILED saves an exception that the task has handled, as `value` and as the text
-    `error`. WAITING withdraws a saved failure, so that the step runs again.
+    state: DONE saves a result. FAILED saves an exception that the task has handled, as `value` and as the
+    text `error`. WAITING withdraws a saved failure, so that the step runs again.
     closes_signals: from now on the task refuses signals, so that it can hand on all that it has not read.
     """
 

@@ -30,6 +30,10 @@ SHORTENED = (
     "Health",
     "ListQueues",
     "Queues-to-ListQueues",
+    "Retry",
+    "SaveStep",
+    "AwaitStep",
+    "LoadSteps",
 )
 """Cases that omit trailing fields, so an appended value would be read as a known field."""
 EACH_CASE = pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)

@@ -15,8 +15,8 @@ import msgpack
 from tq.broker.machine.commands import COMMAND_CODES, Command, RaiseVersion
 from tq.broker.machine.decoding import row_decoder
 from tq.broker.machine.effects import RowValue
+from tq.broker.machine.gated_fields import as_of_version
 from tq.broker.machine.records import EndedRecord, decode_retry_policy
-from tq.broker.machine.task_fields import as_of_version
 from tq.broker.machine.versions import BASE_VERSION, require_supported
 from tq.broker.storage import keys
 from tq.broker.tables import Table

@@ -15,7 +15,7 @@ from tq.broker.backend import ReplyCallback
 from tq.broker.engine.codec import pack_entry, unpack_entry
 from tq.broker.machine.commands import COMMANDS, Command
 from tq.broker.machine.effects import ApplyResult
-from tq.broker.machine.task_fields import find_gated_field
+from tq.broker.machine.gated_fields import find_gated_field
 from tq.broker.machine.versions import BASE_VERSION, SUPPORTED_VERSION
 from tq.broker.metrics.samples import DISK_BOUNDS_NS, Histogram, no_time
 from tq.broker.replication.log import ReplicatedLog

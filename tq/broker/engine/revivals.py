@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from tq.broker.engine.depth_limits import BROKER, DepthLimits
 from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.workflows.rows import DELETING, Composite
+from tq.broker.machine.workflows.rows import Composite, is_being_deleted
 from tq.limits import WORKFLOW_DEPTH_MAX
 from tq.task import CANCELLED, DEAD_LETTER
 
@@ -40,7 +40,7 @@ def _outermost_ended(state: MachineState, record: EndedRecord) -> Composite | No
         parent = stored.owner(parent_seq)
         if (
             not isinstance(parent, Composite)
-            or parent.phase == DELETING
+            or is_being_deleted(parent)
             or parent.task_id in state.live_tasks
         ):
             break
@@ -52,7 +52,7 @@ def _queue_of(state: MachineState, record: EndedRecord) -> str:
     """For a chain or group, return the queue of the task that failed, or else of its last one."""
     for _ in range(WORKFLOW_DEPTH_MAX):
         composite = _composite(state, record)
-        if composite is None or composite.phase == DELETING or not composite.members:
+        if composite is None or is_being_deleted(composite) or not composite.members:
             break
         last = state.workflows.stored.child(composite.seq, composite.members - 1)
         record = state.archive.get(composite.failed_id or last.task_id) or record

@@ -5,31 +5,45 @@ from __future__ import annotations
 from tq.broker.machine.handlers.submit import find_failed_dependency, link_dependencies
 from tq.broker.machine.records import EndedRecord, LiveTask, TaskExtras, extras_from_record
 from tq.broker.machine.state import INDEX_CLASS, MachineState, UniqueKeyOwner
-from tq.broker.machine.workflows.rows import DELETING
+from tq.broker.machine.versions import DURABLE_TASKS_VERSION
+from tq.broker.machine.workflows.rows import DELETING, WINDING_DOWN, Composite, Owner
 from tq.broker.tables import Table
-from tq.errors import InvalidStatus, TqError
+from tq.errors import InvalidStatus
 from tq.ids import to_text
 from tq.messages import TaskRef
 from tq.messages.workflows import TASK
 from tq.task import ATTEMPTS_SHOWN_MAX, BLOCKED, DEAD_LETTER, PENDING, STATUS_OF_STATE
 
 
-def revive(state: MachineState, task_id: bytes, record: EndedRecord, max_retries: int) -> TaskRef | TqError:
-    """Make a finished task live again. `workflows.resume` calls this and updates its workflow."""
+def check_revival(state: MachineState, task_id: bytes, record: EndedRecord) -> InvalidStatus | None:
+    """Return the error that keeps a finished task from becoming live again."""
+    extras = extras_from_record(record.extras)
+    if extras is None:
+        return None
+    if failed_dependency := find_failed_dependency(state, record.seq, extras):
+        return InvalidStatus(f"task {to_text(task_id)} cannot run: {failed_dependency}; retry that one first")
+    held = state.unique.get(extras.unique_key)
+    if held is None or held.task_id == task_id:
+        return None
+    is_taken = held.task_id in state.live_tasks or held.until_ms > state.clock_ms
+    return _key_is_taken(state, task_id, extras.unique_key) if is_taken else None
+
+
+def revive(
+    state: MachineState, task_id: bytes, record: EndedRecord, max_retries: int, *, is_held: bool
+) -> TaskRef:
+    """Make a task that passed `check_revival` live. The caller updates its workflow."""
     kind = state.kinds_by_number[record.kind]
     max_retries = record.max_retries if max_retries < 0 else max_retries
     policy = state.intern_policy(kind, record.priority, record.timeout_ms, max_retries, record.retry)
     extras = extras_from_record(record.extras)
     task = LiveTask(task_id, record.seq, policy, PENDING, record.created_ms, extras)
     if extras is not None:
-        failed_dependency = find_failed_dependency(state, task, extras)
-        if failed_dependency:
-            return InvalidStatus(
-                f"task {to_text(task_id)} cannot run: {failed_dependency}; retry that one first"
-            )
-        if extras.unique_key and not _acquire_key(state, task_id, extras.unique_key):
-            return _key_is_taken(state, task_id, extras.unique_key)
+        if extras.unique_key:
+            _acquire_key(state, task_id, extras.unique_key)
         _hold_again(state, extras)
+        extras.is_held |= is_held
+        extras.cause_id = b""
         link_dependencies(state, task, extras)
         # A manual retry ignores the original schedule and expiry.
         extras.expires_at_ms, extras.schedule_at_ms = 0, 0
@@ -61,16 +75,10 @@ def _hold_again(state: MachineState, extras: TaskExtras) -> None:
     extras.is_held = has_to_wait or member.role != TASK
 
 
-def _acquire_key(state: MachineState, task_id: bytes, key: str) -> bool:
-    """Keep or acquire the unique key for a retried task. Return False if another task owns it."""
-    held = state.unique.get(key)
-    if held is not None and held.task_id == task_id:
-        return True
-    if held is not None and (held.task_id in state.live_tasks or held.until_ms > state.clock_ms):
-        return False
-    state.unique[key] = UniqueKeyOwner(task_id, 0)
-    state.write(Table.UNIQUE, key, state.unique[key])
-    return True
+def _acquire_key(state: MachineState, task_id: bytes, key: str) -> None:
+    if key not in state.unique or state.unique[key].task_id != task_id:
+        state.unique[key] = UniqueKeyOwner(task_id, 0)
+        state.write(Table.UNIQUE, key, state.unique[key])
 
 
 def _key_is_taken(state: MachineState, task_id: bytes, key: str) -> InvalidStatus:
@@ -115,4 +123,13 @@ def delete_ended(state: MachineState, task_id: bytes, record: EndedRecord) -> No
     for number in range(max(1, record.attempts - ATTEMPTS_SHOWN_MAX), record.attempts + 1):
         state.write(Table.ATTEMPT, (record.seq, number), None)
     if record.is_owner:
-        state.begin_phase(state.workflows.owner(record.seq), DELETING)
+        _delete_owner(state, state.workflows.owner(record.seq))
+
+
+def _delete_owner(state: MachineState, owner: Owner) -> None:
+    """Deleting a task must not drop its compensations, or those below it."""
+    is_whole = not (isinstance(owner, Composite) and owner.missing)
+    if owner.phase in WINDING_DOWN and is_whole and state.version >= DURABLE_TASKS_VERSION:
+        owner.is_deleted = True
+    else:
+        state.begin_phase(owner, DELETING)

@@ -6,11 +6,15 @@ fields...]. See `DESIGN.md` before adding a command or a field.
 
 from __future__ import annotations
 
-from typing import NamedTuple, TypeAlias
+from typing import Annotated, NamedTuple, TypeAlias
 
+from tq.bounds import Since
 from tq.broker.machine.versions import BASE_VERSION
 from tq.messages import ScheduleSpec, SettleItem, StepRef, WorkflowNode
+from tq.messages.workflows import DONE
 from tq.task import EndedTask, TaskSpec
+
+_SINCE_3 = Since(3, cluster_version=3)
 
 
 class SubmitTasks(NamedTuple):
@@ -103,6 +107,7 @@ class RetryTask(NamedTuple):
 
     task_id: bytes
     max_retries: int
+    restart: Annotated[bool, _SINCE_3] = False
 
 
 class DeleteTasks(NamedTuple):
@@ -293,6 +298,14 @@ class AddWorkflowPart(NamedTuple):
     offset: int
     total: int
     caller: StepRef | None = None
+    timeout_ms: Annotated[int, _SINCE_3] = -1
+
+
+class SaveCompensation(NamedTuple):
+    """See `SubmitWorkflow.is_compensation`. Reply: TaskRef, BadRequest, PayloadTooLarge or LeaseLost."""
+
+    step: StepRef
+    nodes: tuple[WorkflowNode, ...]
 
 
 class RecordStep(NamedTuple):
@@ -300,6 +313,10 @@ class RecordStep(NamedTuple):
 
     step: StepRef
     value: bytes
+    function: Annotated[str, Since(3, cluster_version=3, is_hint=True)] = ""
+    state: Annotated[int, _SINCE_3] = DONE
+    error: Annotated[str, _SINCE_3] = ""
+    closes_signals: Annotated[bool, _SINCE_3] = False
 
 
 class WaitForStep(NamedTuple):
@@ -308,6 +325,7 @@ class WaitForStep(NamedTuple):
     step: StepRef
     kind: int
     timeout_ms: int = -1
+    rejection: Annotated[str, _SINCE_3] = ""
 
 
 class AddSignal(NamedTuple):
@@ -352,6 +370,7 @@ Command: TypeAlias = (
     | ExpireFields
     | ReclaimFields
     | AddWorkflowPart
+    | SaveCompensation
     | RecordStep
     | WaitForStep
     | AddSignal
@@ -408,6 +427,7 @@ COMMANDS: dict[type[Command], CommandRow] = {
     StageTasks: CommandRow(48, 3, "a batch in parts"),
     AddStagedTasks: CommandRow(49, 3, "a batch in parts"),
     ReleaseLeases: CommandRow(50, 3, "closing a session in steps"),
+    SaveCompensation: CommandRow(55, 3, "a compensation"),
 }
 """Codes are never reused. The log decoder of each command derives from its annotations."""
 COMMAND_CODES = {command: row.code for command, row in COMMANDS.items()}

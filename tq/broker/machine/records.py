@@ -272,7 +272,7 @@ class EndedRecord(NamedTuple):
 
     @property
     def cause_id(self) -> bytes:
-        """For a chain, group or caller that only passed on a failure, the dead letter below that caused it."""
+        """For a chain, group or caller that only passed on a failure, the dead letter that caused it."""
         return self.extras[_CAUSE_ID] if self.extras is not None and len(self.extras) > _CAUSE_ID else b""
 
     @property

@@ -20,10 +20,10 @@ from tq.broker.machine.commands import (
     SetSchedulePause,
     SubmitTasks,
 )
+from tq.broker.machine.gated_fields import as_of_version
 from tq.broker.machine.handlers.submit import exists, submit_tasks
 from tq.broker.machine.sorted_set import SortedSet
 from tq.broker.machine.state import CommandHandlers, MachineState
-from tq.broker.machine.task_fields import as_of_version
 from tq.broker.tables import Table
 from tq.errors import BadRequest, ScheduleNotFound
 from tq.limits import SCHEDULE_BACKLOG_MAX, SCHEDULES_MAX

@@ -421,6 +421,9 @@ class MachineState:
         if held is not None:
             self.flow.free(held)
             self.changed_sessions[session.session_id] = session
+            if (owner := self.workflows.find_stopping(*lease)) is not None:
+                self.workflows.end_stopping(owner)
+                self.continue_pass(owner)
 
     def find_ended(self, task_id: bytes) -> EndedRecord | None:
         """Look up a task that finished in this entry or an earlier one."""
@@ -444,9 +447,12 @@ class MachineState:
     def begin_phase(self, owner: Owner, phase: int) -> None:
         self.workflows.begin_phase(owner, phase, self.next_sequence())
 
+    def continue_pass(self, owner: Owner) -> None:
+        self.workflows.schedule(owner.seq, self.next_sequence())
+
     def begin_run(self, composite: Composite) -> None:
         """Start a chain or group, or make it look at all its members again."""
-        composite.failed_id, composite.failure = b"", ""
+        composite.failed_id, composite.cause_id, composite.failure = b"", b"", ""
         self.begin_phase(composite, RUNNING)
 
     @property

@@ -8,6 +8,8 @@ BASE_VERSION = 1
 """The version of tq 0.1.0, and of any log that has not raised it."""
 SUPPORTED_VERSION = 3
 """The highest version that this release can apply."""
+DURABLE_TASKS_VERSION = 3
+"""Adds compensations and the rules for durable tasks that `DESIGN.md` lists."""
 
 
 def require_supported(version: int) -> None:

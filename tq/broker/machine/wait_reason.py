@@ -46,6 +46,8 @@ def _why_in_workflow(state: MachineState, task: LiveTask, extras: TaskExtras) ->
     owner = stored.owner(task.seq) if extras.is_owner else None
     if isinstance(owner, Composite) and owner.missing:
         return f"being submitted: {owner.staged:,} of {owner.staged + owner.missing:,} tasks have arrived"
+    if isinstance(owner, Durable) and owner.is_restarting:
+        return "starting over: its steps are being discarded, after any compensations below it have ended"
     if member is not None and not member.is_started:
         return f"waiting for its turn in {to_text(member.parent_id)}"
     if isinstance(owner, Composite):
@@ -60,9 +62,9 @@ def _why_in_workflow(state: MachineState, task: LiveTask, extras: TaskExtras) ->
 
 
 def _describe_wait(step: StepRecord) -> str:
-    if step.kind == CALL:
-        return f"waiting for the call {step.name!r}, task {to_text(step.child_id)}"
     until = f" until {_format_time(step.due_ms)}" if step.due_ms else ""
+    if step.kind == CALL:
+        return f"waiting for the call {step.name!r}, task {to_text(step.child_id)}{until and ','}{until}"
     return f"{'sleeping in' if step.kind == SLEEP else 'waiting for the signal'} {step.name!r}{until}"
 
 

@@ -49,7 +49,7 @@ SLICE_SIZES = (
     "tq.broker.machine.scheduler.ENTRY_LEASES_MAX",
     "tq.broker.machine.state.DEPENDENTS_MAX",
     "tq.broker.machine.workflows.passes.ENTRY_WORK_MAX",
-    "tq.broker.machine.workflows.passes.SLICE_MEMBERS_MAX",
+    "tq.broker.machine.workflows.members.SLICE_MEMBERS_MAX",
 )
 """These bounds are scaled down with the state."""
 STALL_FLOOR_LINES, TOTAL_FLOOR_LINES = 3_000, 400

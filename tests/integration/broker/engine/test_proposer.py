@@ -207,6 +207,7 @@ def test_command_codes_are_never_reused() -> None:
         "StageTasks": 48,
         "AddStagedTasks": 49,
         "ReleaseLeases": 50,
+        "SaveCompensation": 55,
     }
 
 

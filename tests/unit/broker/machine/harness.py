@@ -110,7 +110,7 @@ class Broker:
 
     def apply(self, *commands: Command) -> ApplyResult:
         """Apply the commands as one entry, as it comes back out of the log."""
-        self.log.append(pack_entry(self.now_ms, commands))
+        self.log.append(pack_entry(self.now_ms, commands, self.machine.state.version))
         outcome = self.node.apply(len(self.log), *unpack_entry(self.log[-1]))
         if self.node.check_each:
             check_rows(self.node)

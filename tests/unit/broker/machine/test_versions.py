@@ -16,8 +16,8 @@ from tq.broker.machine.commands import (
     SettleTasks,
     SubmitTasks,
 )
+from tq.broker.machine.gated_fields import as_of_version, find_gated_field
 from tq.broker.machine.records import EndedRecord
-from tq.broker.machine.task_fields import as_of_version, find_gated_field
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.tables import Table
 from tq.errors import Unsupported
@@ -98,5 +98,5 @@ def test_nested_task_is_gated_and_cut_to_the_fields_of_its_version() -> None:
     row = as_of_version(node, 1)
 
     assert find_gated_field(node, 1) == (2, "result_ttl")
-    assert row == node._replace(task=plain[: TaskSpec._fields.index("result_ttl_ms")])
+    assert row == node._replace(task=plain[: TaskSpec._fields.index("result_ttl_ms")])[:-1]
     assert as_of_version(node, SUPPORTED_VERSION) is node

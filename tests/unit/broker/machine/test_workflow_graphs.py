@@ -12,7 +12,7 @@ from tq.broker.machine import state as machine_state
 from tq.broker.machine.commands import CancelTask, DeleteTasks, RetryTask
 from tq.broker.machine.handlers import settle
 from tq.broker.machine.handlers import submit as task_submit
-from tq.broker.machine.workflows import passes, submit
+from tq.broker.machine.workflows import members, passes, submit
 from tq.errors import BadRequest, InvalidStatus
 from tq.ids import to_text
 from tq.messages import Purged, TaskRef
@@ -30,7 +30,7 @@ def broker(monkeypatch):
 
 @pytest.fixture
 def small_slices(monkeypatch):
-    monkeypatch.setattr(passes, "SLICE_MEMBERS_MAX", 2)
+    monkeypatch.setattr(members, "SLICE_MEMBERS_MAX", 2)
     monkeypatch.setattr(passes, "ENTRY_WORK_MAX", 3)
 
 
@@ -115,11 +115,11 @@ def test_a_failed_member_fails_the_workflow_once_its_group_has_ended(broker):
     broker.send(chain(9, group(8, call(1), call(2), call(4)), call(3)))
     broker.fail(1)
     broker.fail(4)
-    assert "it will fail, because its member send" in broker.wait_reason(8)
+    assert "it will fail, because ValueError: broken; its member send" in broker.wait_reason(8)
     broker.finish(2)
     assert [broker.state(number) for number in (8, 9, 3)] == [DEAD_LETTER, DEAD_LETTER, CANCELLED]
     assert broker.owner(9).failed_id == task_id(1)
-    assert broker.record(9).reason.endswith("ended as dead_letter: fatal: ValueError: broken")
+    assert broker.record(9).reason.startswith("ValueError: broken; its member send")
 
 
 @pytest.mark.parametrize("retried", [9, 8, 1, 3])
@@ -239,6 +239,8 @@ def test_a_workflow_that_is_being_deleted_cannot_be_retried(broker, small_slices
         CancelTask(task_id(9), False), DeleteTasks((task_id(9),)), RetryTask(task_id(1), -1)
     ).replies
     assert isinstance(replies[2], InvalidStatus)
+    broker.drain_agenda()
+    broker.free_revoked_slots()
     broker.drain_agenda()
     assert broker.is_empty()
 

@@ -14,7 +14,7 @@ from tests.unit.broker.machine.scenario import task_id
 from tests.unit.broker.machine.workflows import Workflows, call, chain, group, parts
 from tq import limits
 from tq.broker.machine.commands import AddSignal, CancelTask, DeleteTasks, RetryTask, SettleTasks, Tick
-from tq.broker.machine.workflows import passes
+from tq.broker.machine.workflows import members, passes
 from tq.messages import SettleItem
 from tq.messages.workflows import CALL, CHAIN, DONE, SIGNAL, SLEEP, WAITING
 from tq.task import COMPLETED, Cause
@@ -113,13 +113,9 @@ class Run:
         broker.now_ms += 10
         outcome = broker.apply(Tick(), *commands)
         self.completions.update(task.task_id for task in outcome.ended if task.state == COMPLETED)
-        self.free_revoked_slots()
+        broker.free_revoked_slots()
         if random.random() < 0.1:
             broker.node = broker.node.restart()
-
-    def free_revoked_slots(self):
-        if revoked := self.broker.machine.state.sessions[b"w1"].revoked:
-            self.broker.apply(SettleTasks(b"w1", tuple(SettleItem(*lease) for lease in revoked)))
 
     def run_to_rest(self):
         state = self.broker.machine.state
@@ -134,7 +130,7 @@ class Run:
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch):
     monkeypatch.setattr(limits, "WORKFLOW_PART_NODES_MAX", 4)
-    monkeypatch.setattr(passes, "SLICE_MEMBERS_MAX", 2)
+    monkeypatch.setattr(members, "SLICE_MEMBERS_MAX", 2)
     monkeypatch.setattr(passes, "ENTRY_WORK_MAX", 4)
 
 

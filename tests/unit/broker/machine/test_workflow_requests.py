@@ -1,5 +1,6 @@
 """Arbitrary workflow requests, as a client that does not use `plan` may send, never break the machine."""
 
+from hashlib import sha256
 from random import Random
 
 import pytest
@@ -14,20 +15,26 @@ from tq.broker.machine.commands import (
     DeleteTasks,
     RecordStep,
     RetryTask,
+    SaveCompensation,
     SettleTasks,
     SubmitTasks,
     Tick,
     WaitForStep,
 )
-from tq.broker.machine.workflows import passes, submit
+from tq.broker.machine.versions import SUPPORTED_VERSION
+from tq.broker.machine.workflows import members, passes, submit
 from tq.broker.tables import KV_TABLE, Table
 from tq.messages import ErrorHandler, SettleItem, StepRef, SubmitWorkflow, WorkflowNode
-from tq.messages.workflows import AS_ARGUMENT, CALL, CHAIN, GROUP, SIGNAL, SLEEP, TASK
+from tq.messages.workflows import AS_ARGUMENT, CALL, CHAIN, DONE, FAILED, GROUP, SIGNAL, SLEEP, TASK, WAITING
 from tq.retry import RetryPolicy
 from tq.task import Cause, FlowSpec
 
 IDS = 16
 ENTRIES = 150
+ROUNDS = 10
+"""Cancelling everything starts error handlers, and compensations one after another."""
+WRITTEN_BY_0_2_0 = "dce5b418b86827c50e0088bc03a4acd4c7868d8fa9a439aa5b9e473a341c3952"
+"""The hash of the same runs' logs and rows in tq 0.2.0. Never regenerate it from newer code."""
 TASK_OPTIONS = [
     {},
     {},
@@ -102,15 +109,46 @@ class Requests:
             lambda: DeleteTasks(tuple(task_id(self.number()) for _ in range(8))),
             lambda: SubmitTasks((self.task(self.number()),)),
         ]
+        if self.broker.machine.state.version >= 3:
+            makers += [
+                self.compensation,
+                self.compensation,
+                self.timed_call,
+                self.settle_revoked,
+                lambda: RecordStep(self.ref(), b"v", "f", random.choice((WAITING, DONE, FAILED)), "e"),
+                lambda: WaitForStep(self.ref(), SIGNAL, -1, "unreadable"),
+                lambda: RetryTask(target, -1, True),
+            ]
         return random.choice(makers)()
 
+    def compensation(self):
+        """It is often saved by an attempt that has been cancelled."""
+        root, ref = self.node(None), self.ref()
+        nodes = (root, *[self.node(root.task.task_id) for _ in range(2 * (root.role != TASK))])
+        lease = self.random.choice([ref[:2], *self.broker.machine.state.sessions[b"w1"].revoked])
+        return SaveCompensation(StepRef(*lease, *ref[2:]), nodes)
 
-@pytest.mark.parametrize("seed", range(15))
-def test_the_invariants_hold_and_everything_can_be_deleted(seed, monkeypatch):
-    monkeypatch.setattr(passes, "SLICE_MEMBERS_MAX", 1)
+    def timed_call(self):
+        part = self.part()
+        if isinstance(part, Tick):
+            return part
+        nodes = tuple(node._replace(tolerates_failures=self.random.random() < 0.5) for node in part.nodes)
+        return part._replace(nodes=nodes, timeout_ms=self.random.choice((0, 25)) if part.caller else -1)
+
+    def settle_revoked(self):
+        revoked = list(self.broker.machine.state.sessions[b"w1"].revoked)
+        return SettleTasks(b"w1", tuple(SettleItem(*lease) for lease in revoked[:2]))
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch):
+    monkeypatch.setattr(members, "SLICE_MEMBERS_MAX", 1)
     monkeypatch.setattr(passes, "ENTRY_WORK_MAX", 3)
     monkeypatch.setattr(submit, "STAGING_MS", 100)
-    broker = Workflows(capacity=1_000)
+
+
+def run(seed, version):
+    broker = Workflows(capacity=1_000, version=version)
     requests = Requests(seed, broker)
     for entry in range(ENTRIES):
         broker.now_ms += 10
@@ -121,11 +159,28 @@ def test_the_invariants_hold_and_everything_can_be_deleted(seed, monkeypatch):
             assert broker.machine.wait_reason(task)
         if entry % 20 == 0:
             broker.node = broker.node.restart()
+    return broker
+
+
+def test_version_2_writes_the_same_bytes_as_its_release():
+    digest = sha256()
+    for broker in (run(seed, 2) for seed in range(4)):
+        stored = broker.node.rows.tables.items()
+        tables = sorted((table.value, sorted(rows.items())) for table, rows in stored if rows)
+        digest.update(repr((broker.log, tables)).encode())
+
+    assert digest.hexdigest() == WRITTEN_BY_0_2_0
+
+
+@pytest.mark.parametrize("seed", range(15))
+def test_the_invariants_hold_and_everything_can_be_deleted(seed):
+    broker = run(seed, SUPPORTED_VERSION)
     assert broker.replay().machine.digest() == broker.machine.digest()
 
-    for _ in range(2):  # an error handler may start in the first round
+    for _ in range(ROUNDS):
         stored = (*broker.machine.state.live_tasks, *broker.node.rows.tables[Table.ENDED])
         broker.apply(*[CancelTask(one, True) for one in stored], DeleteTasks(stored))
+        broker.free_revoked_slots()
         broker.drain_agenda()
     assert not broker.machine.state.live_tasks
     assert not broker.node.rows.tables[KV_TABLE]

@@ -9,7 +9,7 @@ from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows, call, chain, group, parts
 from tq import limits
 from tq.broker.machine.commands import DeleteTasks, RecordStep, RetryTask, WaitForStep
-from tq.broker.machine.workflows import passes, resume, steps, waits
+from tq.broker.machine.workflows import members, outcomes, resume, steps, waits
 from tq.errors import BadRequest, InvalidStatus, LeaseLost, PayloadTooLarge, TaskNotFound
 from tq.ids import to_text
 from tq.messages import Purged, TaskRef
@@ -62,7 +62,7 @@ def test_progress_resets_the_crash_count(broker):
 
 def test_steps_and_signals_have_limits(broker, monkeypatch):
     monkeypatch.setattr(steps, "STEPS_MAX", 2)
-    monkeypatch.setattr(steps, "SIGNALS_MAX", 1)
+    monkeypatch.setattr(outcomes, "SIGNALS_MAX", 1)
     monkeypatch.setattr(steps, "STEPS_BYTES_MAX", 10)
     broker.save(1, "a", b"x" * 6)
     assert isinstance(broker.save(1, "b", b"x" * 5), PayloadTooLarge)
@@ -79,7 +79,7 @@ def test_steps_and_signals_have_limits(broker, monkeypatch):
 
 
 def test_steps_signals_and_children_are_deleted_with_their_task(broker, monkeypatch):
-    monkeypatch.setattr(passes, "SLICE_MEMBERS_MAX", 2)
+    monkeypatch.setattr(members, "SLICE_MEMBERS_MAX", 2)
     broker.save(1, "a", b"value")
     broker.signal(1, "go", b"value")
     broker.send(group(9, call(2)), broker.ref(1, "children"))

@@ -8,11 +8,19 @@ import msgpack
 
 from tests.unit.broker.machine.scenario import Scenario, spec, task_id
 from tq.broker.engine.workflows.inputs import delivered_payload
-from tq.broker.machine.commands import AddSignal, AddWorkflowPart, RaiseVersion, RecordStep, WaitForStep
+from tq.broker.machine.commands import (
+    AddSignal,
+    AddWorkflowPart,
+    RaiseVersion,
+    RecordStep,
+    SettleTasks,
+    WaitForStep,
+)
+from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.machine.workflows.rows import RUNNING, Composite
 from tq.broker.storage import keys
 from tq.broker.tables import KV_TABLE, Table
-from tq.messages import StepRef
+from tq.messages import SettleItem, StepRef
 from tq.messages.workflows import AS_ARGUMENT, CHAIN, GROUP, TASK
 from tq.task import COMPLETED, IN_PROGRESS, Cause
 from tq.workflow import Call, plan
@@ -44,10 +52,10 @@ def parts(root, caller=None):
 class Workflows(Scenario):
     """A scenario with one worker."""
 
-    def __init__(self, capacity=100):
+    def __init__(self, capacity=100, version=SUPPORTED_VERSION):
         super().__init__()
         self._signal_ids = count(1)
-        self.apply(RaiseVersion(2))
+        self.apply(RaiseVersion(version))
         self.open(capacity=capacity)
 
     def apply(self, *commands):
@@ -78,6 +86,10 @@ class Workflows(Scenario):
             self.wait(1)
             entries += 1
         return entries
+
+    def free_revoked_slots(self):
+        if revoked := self.machine.state.sessions[b"w1"].revoked:
+            self.apply(SettleTasks(b"w1", tuple(SettleItem(*lease) for lease in revoked)))
 
     def ref(self, number, name, occurrence=1):
         return StepRef(task_id(number), self.token(number), name, occurrence)

@@ -6,10 +6,10 @@ from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
 from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.workflows.admission import WorkflowAdmission
-from tq.broker.machine.commands import AddSignal, AddWorkflowPart, RecordStep, WaitForStep
+from tq.broker.machine.commands import AddSignal, AddWorkflowPart, RecordStep, SaveCompensation, WaitForStep
 from tq.broker.machine.state import MachineState
 from tq.errors import BadRequest, TqError
-from tq.limits import BATCH_DEPENDENCIES_MAX
+from tq.limits import BATCH_DEPENDENCIES_MAX, STEP_BYTES_MAX, WORKFLOW_PART_NODES_MAX
 from tq.messages import AwaitStep, Reply, SaveStep, Signal, Step, SubmitWorkflow
 from tq.messages.workflows import TASK
 from tq.task import IN_PROGRESS
@@ -31,14 +31,20 @@ class WorkflowHandlers(Component):
         }
 
     def _submit(self, peer: Peer, request: SubmitWorkflow, on_reply: ReplyCallback) -> None:
-        nodes = request.nodes
-        admitted = check_part(request) or self._admission.admit(request, on_reply)
+        nodes, caller = request.nodes, request.caller
+        size = sum(map(node_bytes, nodes))
+        refusal = check_part(request)
+        if refusal is None and request.is_compensation and caller is not None:
+            self._proposer.add(SaveCompensation(caller, nodes), on_reply, size=size)
+            return
+        admitted = refusal or self._admission.admit(request, on_reply)
         if isinstance(admitted, TqError):
             on_reply(admitted)
             return
-        size = sum(map(node_bytes, nodes))
         dependencies = sum([len(node.task.dependencies) for node in nodes])
-        command = AddWorkflowPart(request.workflow_id, nodes, request.offset, request.total, request.caller)
+        command = AddWorkflowPart(
+            request.workflow_id, nodes, request.offset, request.total, caller, request.timeout_ms
+        )
         self._proposer.add(command, admitted, tasks=2 * len(nodes) + dependencies, size=size, new=len(nodes))
 
     def _save(self, peer: Peer, request: SaveStep, on_reply: ReplyCallback) -> None:
@@ -47,10 +53,10 @@ class WorkflowHandlers(Component):
                 reply = reply._replace(must_yield=True)
             on_reply(reply)
 
-        self._proposer.add(RecordStep(*request[:2]), on_saved, size=len(request.value))
+        self._proposer.add(RecordStep(*request), on_saved, size=len(request.value))
 
     def _await(self, peer: Peer, request: AwaitStep, on_reply: ReplyCallback) -> None:
-        self._proposer.add(WaitForStep(*request[:3]), on_reply)
+        self._proposer.add(WaitForStep(*request), on_reply)
 
     def _signal(self, peer: Peer, request: Signal, on_reply: ReplyCallback) -> None:
         self._proposer.add(AddSignal(*request), on_reply, size=len(request.value))
@@ -66,6 +72,13 @@ def check_part(request: SubmitWorkflow) -> TqError | None:
         return BadRequest(f"offset and nodes add up to more than the total of {request.total}")
     if dependencies > BATCH_DEPENDENCIES_MAX:
         return BadRequest(f"nodes: {dependencies} dependencies in total; 0 to {BATCH_DEPENDENCIES_MAX}")
+    if request.caller is None and (request.is_compensation or request.timeout_ms >= 0):
+        return BadRequest("is_compensation and timeout_ms need a caller")
+    if request.is_compensation and len(request.nodes) < request.total:
+        return BadRequest(
+            f"a compensation can have {WORKFLOW_PART_NODES_MAX:,} tasks and {STEP_BYTES_MAX:,} bytes;"
+            " compensate with one task that calls the others"
+        )
     if request.offset:
         return None
     if first.task.task_id != request.workflow_id or first.parent_id is not None:

@@ -10,13 +10,14 @@ from tq.broker.engine.component import Component
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.records import EndedRecord, LiveTask, Member
 from tq.broker.machine.workflows import rows
+from tq.broker.machine.workflows.owners import find_leased
 from tq.broker.machine.workflows.rows import Composite, Durable, Owner, StepRecord
-from tq.broker.machine.workflows.steps import find_leased, step_view
+from tq.broker.machine.workflows.steps import step_view
 from tq.errors import TaskNotFound, TqError
 from tq.ids import to_text
 from tq.limits import PAGE_STEPS_MAX, PAYLOAD_BYTES_MAX
 from tq.messages import GetWorkflow, ListSteps, LoadSteps, NodeView, Step, StepPage, WorkflowTree
-from tq.messages.workflows import CALL, DONE, FAILED, TASK, WAITING
+from tq.messages.workflows import CALL, COMPENSATION, DONE, FAILED, STEP, TASK, TIMED_OUT, WAITING
 from tq.task import COMPLETED
 
 PAGE_BYTES_MAX = 2 * 1024 * 1024
@@ -119,9 +120,7 @@ class WorkflowReader(Component):
             on_reply(task)
             return
         page = self._page(task, request.offset, PAYLOAD_BYTES_MAX)
-        # The task must ask for a signal that came early, so that the broker knows it has been received.
-        steps = [step if step.is_awaited else step._replace(state=WAITING, value=None) for step in page.steps]
-        on_reply(page._replace(steps=tuple(steps)))
+        on_reply(page._replace(steps=tuple([_for_replay(step, request) for step in page.steps])))
 
     def _page(self, task: LiveTask | EndedRecord, offset: int, value_bytes_max: int) -> StepPage:
         owner = self._owner(task)
@@ -141,8 +140,10 @@ class WorkflowReader(Component):
         step = self._rows.step(seq, number)
         if step.value_bytes > value_bytes_max:
             return step_view(step)
-        if step.kind == CALL and step.state != FAILED:
+        if step.kind == CALL and step.state not in (FAILED, TIMED_OUT):
             return self._call(step)
+        if step.kind == COMPENSATION:
+            return self._call(step)._replace(value=None, value_bytes=-1) if step.child_id else step_view(step)
         return step_view(step, self._rows.read(rows.value_key(seq, number)))
 
     def _call(self, step: StepRecord) -> Step:
@@ -154,6 +155,14 @@ class WorkflowReader(Component):
             return view._replace(state=FAILED, ended_ms=child.ended_ms, error=child.reason)
         result = self._archive.member_result(child.seq)
         return view._replace(state=DONE, value=result, value_bytes=len(result), ended_ms=child.ended_ms)
+
+
+def _for_replay(step: Step, request: LoadSteps) -> Step:
+    if not step.is_awaited:  # the task must ask for an early signal, so that the broker knows it was read
+        return step._replace(state=WAITING, value=None)
+    if step.kind == STEP and step.state != DONE and not request.replays_failures:
+        return step._replace(occurrence=0, value=None)
+    return step
 
 
 def _member(task: LiveTask | EndedRecord) -> Member | None:

@@ -15,7 +15,8 @@ from tq.broker.machine.commands import (
 )
 from tq.broker.machine.finalize import finish_task, record_attempt
 from tq.broker.machine.state import CommandHandlers, MachineState, Pause
-from tq.broker.machine.versions import BASE_VERSION
+from tq.broker.machine.versions import BASE_VERSION, DURABLE_TASKS_VERSION
+from tq.broker.machine.workflows.owners import begin_stopping
 from tq.broker.machine.workflows.resume import resume
 from tq.broker.machine.workflows.waits import end_sleeps, has_open_wait
 from tq.broker.tables import Table
@@ -45,6 +46,8 @@ def cancel_task(state: MachineState, command: CancelTask) -> TaskRef | TqError:
     if not command.force and not has_open_wait(state, task, task.lease):
         return InvalidStatus(f"task {to_text(command.task_id)} is running; cancel it with force to stop it")
     lease = state.revoke(task, "cancelled")
+    if state.version >= DURABLE_TASKS_VERSION:
+        begin_stopping(state, task, lease)
     text = "cancelled while it ran"
     record_attempt(state, task, lease, cause=Cause.CANCELLED, error=text)
     finish_task(state, task, CANCELLED, reason=text, lease=lease)
@@ -99,7 +102,7 @@ def retry_task(state: MachineState, command: RetryTask) -> TaskRef | TqError:
         return TaskNotFound(f"no task {to_text(task_id)}")
     if record.state not in (DEAD_LETTER, CANCELLED):
         return _not_live(state, task_id, "retried")
-    return resume(state, task_id, record, command.max_retries)
+    return resume(state, task_id, record, command.max_retries, restart=command.restart)
 
 
 def delete_tasks(state: MachineState, command: DeleteTasks) -> Purged:

@@ -6,6 +6,8 @@ from tq.broker.machine.commands import ExtendLeases, SettleTasks
 from tq.broker.machine.finalize import finish_task, record_attempt
 from tq.broker.machine.records import Lease, LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
+from tq.broker.machine.versions import DURABLE_TASKS_VERSION
+from tq.broker.machine.workflows.endings import describe_unread_signals, note_failed_call
 from tq.broker.machine.workflows.waits import suspend
 from tq.broker.tables import Table
 from tq.limits import PASSED_RESULT_BYTES_MAX
@@ -60,7 +62,10 @@ def _settle(state: MachineState, task: LiveTask, item: SettleItem) -> None:
         state.store_member_result(task, item.result)
     elif item.result:
         state.writes.append((Table.RESULT, task.seq, item.result))
-    finish_task(state, task, COMPLETED, lease=lease)
+    has_steps = task.extras is not None and task.extras.is_owner and state.version >= DURABLE_TASKS_VERSION
+    finish_task(
+        state, task, COMPLETED, reason=describe_unread_signals(state, task) if has_steps else "", lease=lease
+    )
 
 
 def resolve_attempt(
@@ -102,6 +107,8 @@ def resolve_attempt(
         else:
             state.requeue(task)
     else:
+        if task.extras is not None and task.extras.is_owner:
+            note_failed_call(state, task, task.extras)
         finish_task(state, task, DEAD_LETTER, reason=f"fatal: {error_summary(error)}", lease=lease)
 
 

@@ -193,7 +193,7 @@ def _place_with_extras(state: MachineState, task: LiveTask, extras: TaskExtras, 
         until_ms = state.clock_ms + spec.unique_ttl_ms if spec.unique_ttl_ms else 0
         state.unique[extras.unique_key] = UniqueKeyOwner(task.task_id, until_ms)
         state.write(Table.UNIQUE, extras.unique_key, (task.task_id, until_ms))
-    failed_dependency = find_failed_dependency(state, task, extras)
+    failed_dependency = find_failed_dependency(state, task.seq, extras)
     link_dependencies(state, task, extras)
     if extras.missing or failed_dependency:
         task.state = BLOCKED
@@ -214,7 +214,7 @@ def _place_with_extras(state: MachineState, task: LiveTask, extras: TaskExtras, 
             state.timers.add(extras.expires_at_ms, task.seq, EXPIRY, task)
 
 
-def find_failed_dependency(state: MachineState, task: LiveTask, extras: TaskExtras) -> str:
+def find_failed_dependency(state: MachineState, seq: int, extras: TaskExtras) -> str:
     """Describe a dependency that finished without completing, or return an empty string."""
     for dependency in extras.dependencies:
         if dependency in state.live_tasks:
@@ -222,7 +222,7 @@ def find_failed_dependency(state: MachineState, task: LiveTask, extras: TaskExtr
         record = state.find_ended(dependency)
         # A purged dependency was resolved when it finished. A higher seq means that its id was reused by an
         # unrelated task.
-        if record is not None and record.state != COMPLETED and record.seq < task.seq:
+        if record is not None and record.state != COMPLETED and record.seq < seq:
             return failed_dependency_reason(dependency, record.state)
     return ""
 

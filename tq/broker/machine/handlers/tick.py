@@ -9,6 +9,8 @@ from tq.broker.machine.handlers.settle import resolve_attempt
 from tq.broker.machine.records import PREFETCHED, LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.timers import DUE
+from tq.broker.machine.versions import DURABLE_TASKS_VERSION
+from tq.broker.machine.workflows.calls import time_out_calls
 from tq.broker.tables import Table
 from tq.messages import Done
 from tq.task import EXPIRED, Cause
@@ -28,11 +30,17 @@ def tick(state: MachineState, command: Tick) -> Done:
             continue
         left -= 1
         if timer[2] == DUE:
-            state.make_ready(subject)
+            _on_due(state, subject)
         else:
             finish_task(state, subject, EXPIRED, reason=expired_reason())
     resolve_deferred(state)
     return Done()
+
+
+def _on_due(state: MachineState, task: LiveTask) -> None:
+    state.make_ready(task)
+    if task.extras is not None and task.extras.is_owner and state.version >= DURABLE_TASKS_VERSION:
+        time_out_calls(state, state.workflows.durable(task.seq))
 
 
 def _free_unique(state: MachineState, key: str, until_ms: int) -> bool:

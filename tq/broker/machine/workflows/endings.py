@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import DURABLE_TASKS_VERSION
 from tq.broker.machine.workflows.rows import CANCELLING, IDLE, RUNNING, Composite, Durable
 from tq.broker.machine.workflows.waits import wake
 from tq.ids import to_text
-from tq.messages.workflows import TASK
+from tq.messages.workflows import COMPENSATION, FAILED, TASK
 from tq.task import COMPLETED, DEAD_LETTER, STATUS_OF_STATE
 
 
@@ -17,7 +18,10 @@ def on_task_ended(state: MachineState, task: LiveTask, extras: TaskExtras) -> No
         owner = state.workflows.owner(task.seq)
         if isinstance(owner, Durable):
             owner.waits = ()
-        may_have_work = owner.members if isinstance(owner, Durable) else task.state != COMPLETED
+            owner.has_compensations &= task.state != COMPLETED
+            may_have_work = bool(owner.members or owner.has_compensations or owner.stopping_token)
+        else:
+            may_have_work = task.state != COMPLETED
         state.begin_phase(owner, CANCELLING if may_have_work else IDLE)
     if extras.member is not None and extras.member.parent_seq:
         _notify_parent(state, task, extras.member)
@@ -28,8 +32,10 @@ def _notify_parent(state: MachineState, task: LiveTask, member: Member) -> None:
     parent = table.owner(member.parent_seq)
     if isinstance(parent, Durable):
         wake(state, parent, member.position)
+        if parent.compensating and table.step(parent.seq, member.position).kind == COMPENSATION:
+            parent.compensating -= 1
+            state.continue_pass(parent)
         return
-    assert isinstance(parent, Composite)
     if task.state == COMPLETED and member.role == TASK:
         for ancestor in table.ancestry(parent):
             ancestor.done += 1
@@ -43,8 +49,10 @@ def _notify_parent(state: MachineState, task: LiveTask, member: Member) -> None:
 
 def note_failure(state: MachineState, parent: Composite, task_id: bytes, record: EndedRecord) -> None:
     """Remember the first member that did not complete or, if it is a chain or group, the task that failed."""
-    if parent.failed_id:
+    if parent.failed_id or parent.tolerates_failures:
         return
+    if state.version >= DURABLE_TASKS_VERSION:
+        parent.cause_id = _root_cause(task_id, record)
     member = record.member
     assert member is not None, "a member knows its workflow"
     if member.role != TASK and record.state == DEAD_LETTER:
@@ -54,4 +62,33 @@ def note_failure(state: MachineState, parent: Composite, task_id: bytes, record:
     task_type = state.kinds_by_number[record.kind].task_type
     status = STATUS_OF_STATE[record.state]
     parent.failed_id = task_id
-    parent.failure = f"its member {task_type} ({to_text(task_id)}) ended as {status}: {record.reason}"
+    ending = f"its member {task_type} ({to_text(task_id)}) ended as {status}"
+    if parent.cause_id:
+        cause = state.find_ended(parent.cause_id) or record
+        parent.failure = f"{_error_in(cause.reason)}; {ending}"
+    else:
+        parent.failure = f"{ending}: {record.reason}"
+
+
+def note_failed_call(state: MachineState, task: LiveTask, extras: TaskExtras) -> None:
+    """Call before a fatal error dead-letters a task with steps. A failed call may have caused it."""
+    owner = state.workflows.durable(task.seq)
+    step = None if owner.failed_call < 0 else state.workflows.step(task.seq, owner.failed_call)
+    if step is not None and step.state == FAILED and not step.is_final_failure(owner):
+        child = state.find_ended(step.child_id)
+        extras.cause_id = b"" if child is None else _root_cause(step.child_id, child)
+
+
+def _root_cause(task_id: bytes, record: EndedRecord) -> bytes:
+    return record.cause_id or (task_id if record.state == DEAD_LETTER else b"")
+
+
+def _error_in(reason: str) -> str:
+    """Strip what `handlers.settle` puts before an attempt's error."""
+    return reason.removeprefix("fatal: ").split("; the last time: ", 1)[-1]
+
+
+def describe_unread_signals(state: MachineState, task: LiveTask) -> str:
+    """Return the reason of a completed task with steps, which is usually empty."""
+    unread = state.workflows.durable(task.seq).unread_signals
+    return f"completed with {unread:,} unread signal{'s' * (unread > 1)}" if unread else ""

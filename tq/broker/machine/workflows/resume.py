@@ -1,90 +1,218 @@
-"""Manual retries of tasks that are part of a workflow."""
+"""Manual retries of tasks that have steps or are part of a workflow."""
 
 from __future__ import annotations
 
-from tq.broker.machine.archive import revive
-from tq.broker.machine.records import EndedRecord
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from tq.broker.machine.archive import check_revival, revive
+from tq.broker.machine.records import EndedRecord, extras_from_record
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import DURABLE_TASKS_VERSION
 from tq.broker.machine.workflows import rows
-from tq.broker.machine.workflows.rows import DELETING, IDLE, REVIVING, RUNNING, Composite, Durable
+from tq.broker.machine.workflows.owners import notify_draining_parent
+from tq.broker.machine.workflows.rows import (
+    ANCESTORS_MAX,
+    COLLECTING,
+    COMPENSATING,
+    IDLE,
+    RESETTING,
+    REVIVING,
+    RUNNING,
+    WINDING_DOWN,
+    Composite,
+    Durable,
+    Owner,
+    StepRecord,
+    is_being_deleted,
+)
 from tq.errors import InvalidStatus, TqError
 from tq.ids import to_text
 from tq.messages import TaskRef
-from tq.messages.workflows import TIMED_OUT, WAITING
-from tq.task import COMPLETED
-
-ANCESTORS_MAX = 100
-"""Bounds the search for a caller that has moved on, since calls nest without limit."""
+from tq.messages.workflows import CALL, COMPENSATION, FAILED, TIMED_OUT
+from tq.task import COMPLETED, DEAD_LETTER
 
 
-def resume(state: MachineState, task_id: bytes, record: EndedRecord, max_retries: int) -> TaskRef | TqError:
-    """Revive a task and the finished chains and groups above it, which revive their other members."""
-    table = state.workflows
-    ended: list[Composite] = []
-    owner = table.owner(record.seq) if record.is_owner else None
-    parent_seq = 0 if record.member is None else record.member.parent_seq
-    parent = table.owner(parent_seq) if parent_seq else None
-    while isinstance(parent, Composite) and parent.phase != DELETING:
-        if parent.task_id in state.live_tasks:
-            break
-        ended.append(parent)
-        parent = table.owner(parent.parent_seq) if parent.parent_seq else None
-    if any(
-        isinstance(one, Composite) and (one.phase == DELETING or one.missing)
-        for one in (owner, *ended, parent)
-    ):
-        return InvalidStatus(
-            f"the workflow of task {to_text(task_id)} is incomplete or deleted; send it again"
-        )
-    if caller_id := _find_caller_that_moved_on(state, record):
-        return InvalidStatus(
-            f"task {to_text(task_id)} cannot be retried: its caller {to_text(caller_id)} has continued"
-            " without it and may have compensated for it; submit the work again instead"
-        )
-    reply = revive_member(state, task_id, record, max_retries)
+class _Ancestor(NamedTuple):
+    """record: None if it is live or deleted. step: for a Durable, the one that sent the task below it."""
+
+    owner: Owner
+    record: EndedRecord | None
+    step: StepRecord | None
+
+
+def resume(
+    state: MachineState, task_id: bytes, record: EndedRecord, max_retries: int, *, restart: bool
+) -> TaskRef | TqError:
+    """Revive a task and the tasks above it that failed with it, which revive their other members.
+
+    If the task can run again only through a task above it, that one is retried instead, and is in the reply.
+    """
+    above = list(_ancestors(state, record))
+    if refusal := _check_workflow(state, task_id, record, above):
+        return refusal
+    failed_with = list(_failed_with(state, above))
+    if state.version >= DURABLE_TASKS_VERSION:
+        if delegate := _find_delegate(above, len(failed_with)):
+            return _resume_through(state, task_id, *delegate, restart=restart)
+        refusals = (check_revival(state, one_id, one) for one_id, one in failed_with)
+        if refusal := _check_failure_path(state, record, restart) or next(filter(None, refusals), None):
+            return refusal
+    reply = revive_member(state, task_id, record, max_retries, restart=restart)
     if isinstance(reply, TqError):
         return reply
-    for ancestor in ended:
-        ancestor_record = state.find_ended(ancestor.task_id)
-        assert ancestor_record is not None, "an owner is kept until it is being deleted"
-        revive_member(state, ancestor.task_id, ancestor_record)
-    if isinstance(parent, Composite) and parent.phase == RUNNING:
+    for ancestor_id, ancestor in failed_with:
+        revive_member(state, ancestor_id, ancestor)
+    parent = above[len(failed_with)].owner if len(above) > len(failed_with) else None
+    if isinstance(parent, Composite) and parent.phase in (RUNNING, COLLECTING):
         state.begin_run(parent)
     return reply
 
 
-def _find_caller_that_moved_on(state: MachineState, record: EndedRecord) -> bytes:
-    """Return the id of a task above this one that will never use its result, or an empty one."""
+def _ancestors(state: MachineState, record: EndedRecord) -> Iterator[_Ancestor]:
+    """Yield the tasks above one, up to the first that has not failed or that sent it as a compensation."""
     table = state.workflows
     for _ in range(ANCESTORS_MAX):
         if (member := record.member) is None or not member.parent_seq:
-            break
+            return
         parent = table.owner(member.parent_seq)
-        if parent.phase == DELETING:
-            return parent.task_id
-        if isinstance(parent, Durable) and table.step(parent.seq, member.position).is_final_failure(parent):
-            return parent.task_id
+        if is_being_deleted(parent) or (isinstance(parent, Durable) and parent.is_restarting):
+            yield _Ancestor(parent, None, None)
+            return
+        step = table.step(parent.seq, member.position) if isinstance(parent, Durable) else None
+        if step is not None and step.kind == COMPENSATION:
+            return
         ended = state.find_ended(parent.task_id)
-        if ended is None:
-            break
-        if ended.state == COMPLETED:
-            return parent.task_id
+        yield _Ancestor(parent, ended, step)
+        if ended is None or ended.state == COMPLETED:
+            return
         record = ended
-    return b""
+
+
+def _check_workflow(
+    state: MachineState, task_id: bytes, record: EndedRecord, above: list[_Ancestor]
+) -> InvalidStatus | None:
+    own = state.workflows.owner(record.seq) if record.is_owner else None
+    tree = [own] if isinstance(own, Composite) else []
+    for owner, _, _ in above:
+        if not isinstance(owner, Composite):
+            break
+        tree.append(owner)
+    if any(is_being_deleted(one) or one.missing for one in tree):
+        return InvalidStatus(
+            f"the workflow of task {to_text(task_id)} is incomplete or deleted; send it again"
+        )
+    if caller := next(filter(_has_moved_on, above), None):
+        return InvalidStatus(
+            f"task {to_text(task_id)} cannot be retried: its caller {to_text(caller.owner.task_id)} has"
+            " continued without it and may have compensated for it; submit the work again instead"
+        )
+    return None
+
+
+def _has_moved_on(ancestor: _Ancestor) -> bool:
+    """Whether it will never use the result of the task below it."""
+    owner, record, step = ancestor
+    if isinstance(owner, Durable) and (step is None or step.is_final_failure(owner)):
+        return True
+    return is_being_deleted(owner) or (record is not None and record.state == COMPLETED)
+
+
+def _failed_with(state: MachineState, above: list[_Ancestor]) -> Iterator[tuple[bytes, EndedRecord]]:
+    """Yield the finished chains and groups, and from version 3 the callers that the failure dead-lettered."""
+    for owner, record, step in above:
+        if record is None:
+            return
+        is_told = step is not None and step.state in (FAILED, TIMED_OUT) and record.state == DEAD_LETTER
+        if step is not None and not (is_told and state.version >= DURABLE_TASKS_VERSION):
+            return
+        yield owner.task_id, record
+
+
+def _find_delegate(above: list[_Ancestor], failed_with: int) -> tuple[Durable, EndedRecord] | None:
+    """Return a caller that must start over, or must take its ordered key again before its children run."""
+    for level, (owner, record, _) in reversed(list(enumerate(above))):
+        if isinstance(owner, Durable) and record is not None:
+            extras = extras_from_record(record.extras)
+            is_ordered = extras is not None and extras.flow is not None and extras.flow.is_ordered
+            if owner.has_compensations or (is_ordered and level < failed_with):
+                return owner, record
+    return None
+
+
+def _resume_through(
+    state: MachineState, task_id: bytes, caller: Durable, record: EndedRecord, *, restart: bool
+) -> TaskRef | TqError:
+    if restart and not caller.has_compensations:
+        return InvalidStatus(
+            f"task {to_text(task_id)} runs under the ordered key of its caller {to_text(caller.task_id)};"
+            " restart that one instead"
+        )
+    return resume(state, caller.task_id, record, -1, restart=restart)
+
+
+def _check_failure_path(state: MachineState, record: EndedRecord, restart: bool) -> InvalidStatus | None:
+    """Refuse a retry that a compensated task between this one and its root cause would fail again."""
+    cause = state.find_ended(record.cause_id) if record.cause_id else None
+    if cause is None or (restart and isinstance(state.workflows.owner(record.seq), Durable)):
+        return None
+    path = [state.workflows.owner(cause.seq)] if cause.is_owner else []
+    path += [one.owner for one in _ancestors(state, cause) if one.owner.seq > record.seq]
+    return next(filter(None, (_check_compensated(owner, restart) for owner in path)), None)
+
+
+def _check_compensated(owner: Owner, restart: bool) -> InvalidStatus | None:
+    if not isinstance(owner, Durable) or not owner.has_compensations:
+        return None
+    task = f"task {to_text(owner.task_id)}"
+    if not restart:
+        return InvalidStatus(
+            f"{task} has compensations, which undo its steps, so it can only start over; retry with restart"
+        )
+    if owner.phase in WINDING_DOWN:
+        return InvalidStatus(f"the compensations of {task} have not ended; restart it when they have")
+    return None
 
 
 def revive_member(
-    state: MachineState, task_id: bytes, record: EndedRecord, max_retries: int = -1
+    state: MachineState, task_id: bytes, record: EndedRecord, max_retries: int = -1, *, restart: bool = False
 ) -> TaskRef | TqError:
     """Revive one task. A member of a chain or group is held until its parent starts it."""
-    reply = revive(state, task_id, record, max_retries)
-    if isinstance(reply, TaskRef) and record.is_owner:
-        owner = state.workflows.owner(record.seq)
-        if isinstance(owner, Durable):
-            owner.retries += 1
-            _reopen_timed_out_wait(state, owner)
-        state.begin_phase(owner, IDLE if isinstance(owner, Durable) else REVIVING)
+    owner = state.workflows.owner(record.seq) if record.is_owner else None
+    if refusal := (owner and _check_compensated(owner, restart)) or check_revival(state, task_id, record):
+        return refusal
+    is_reset = isinstance(owner, Durable) and (restart or owner.is_restarting)
+    reply = revive(state, task_id, record, max_retries, is_held=is_reset)
+    if state.version >= DURABLE_TASKS_VERSION:
+        _resume_compensation(state, record)
+    if owner is None:
+        return reply
+    if state.version >= DURABLE_TASKS_VERSION:
+        notify_draining_parent(state, owner)
+    if isinstance(owner, Composite):
+        owner.is_restarting = restart
+        state.begin_phase(owner, REVIVING)
+        return reply
+    state.workflows.end_stopping(owner)
+    if is_reset:
+        owner.is_restarting, owner.has_compensations = True, False
+    else:
+        owner.retries += 1
+        _reopen_timed_out_wait(state, owner)
+    state.begin_phase(owner, RESETTING if is_reset else IDLE)
     return reply
+
+
+def _resume_compensation(state: MachineState, record: EndedRecord) -> None:
+    """If the revived task is a compensation, its parent winds down again until it has ended."""
+    table, member = state.workflows, record.member
+    parent = table.owner(member.parent_seq) if member is not None and member.parent_seq else None
+    if member is None or not isinstance(parent, Durable) or not parent.has_compensations:
+        return
+    if table.step(parent.seq, member.position).kind == COMPENSATION:
+        parent.compensating += 1
+        if parent.phase == IDLE:
+            state.begin_phase(parent, COMPENSATING)
 
 
 def _reopen_timed_out_wait(state: MachineState, owner: Durable) -> None:
@@ -94,7 +222,5 @@ def _reopen_timed_out_wait(state: MachineState, owner: Durable) -> None:
     if step is None or step.state != TIMED_OUT:
         return
     # Signals arrive in order, so a wait cannot be reopened once a later one has its signal.
-    if (table.number(rows.last_signal_key(seq, step.name)) or 0) < step.occurrence:
-        due_ms = state.clock_ms + step.due_ms - step.created_ms
-        step = step._replace(state=WAITING, created_ms=state.clock_ms, ended_ms=0, due_ms=due_ms)
-        table.rows[rows.step_key(seq, owner.last_reached)] = rows.pack(step)
+    if step.kind == CALL or (table.number(rows.last_signal_key(seq, step.name)) or 0) < step.occurrence:
+        table.write_step(owner, owner.last_reached, step.with_new_deadline(state.clock_ms))

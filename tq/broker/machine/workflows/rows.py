@@ -7,10 +7,14 @@ Each begins with `w` and the seq of its owner: a chain, a group, or a task that 
     e                              -> the ErrorHandler of a chain or group
     g | number                     -> a chunk of a group's result, while it is being collected
     s | number                     -> StepRecord
-    v | number                     -> the step's value
+    v | number                     -> the step's value, or a compensation's nodes
     n | kind | occurrence | name   -> the step's number
     q | name                       -> the last occurrence that received a signal
     i | signal id                  -> the step's number
+
+One row begins with a lease token instead. It exists while a cancelled attempt may still be running.
+
+    r | task id                    -> the seq of the task
 
 Members and steps are numbered from 0, so the machine can visit them in order without a scan.
 """
@@ -21,23 +25,27 @@ from collections.abc import Callable
 from dataclasses import dataclass, fields
 from operator import attrgetter
 from struct import Struct
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import msgpack
 
-from tq.messages.workflows import FAILED, TASK, WAITING
+from tq.messages.workflows import FAILED, TASK, TIMED_OUT, WAITING
 
 _KEY = Struct(">2sQc")
 _NUMBERED_KEY = Struct(">2sQcI")
 _NAME_KEY = Struct(">2sQcBI")
 _PREFIX = b"\xffw"
 
-IDLE, REVIVING, RUNNING, COLLECTING, CANCELLING, DELETING = range(6)
+IDLE, REVIVING, RUNNING, COLLECTING, CANCELLING, DELETING, DRAINING, COMPENSATING, RESETTING = range(9)
 """Phases. Each but IDLE is one pass over the owner's members, and `cursor` is how far it has come."""
+WINDING_DOWN = CANCELLING, DRAINING, COMPENSATING
+"""The phases of an owner that has ended, in order."""
+ANCESTORS_MAX = 100
+"""Bounds a search among the tasks above a task, since calls nest without limit."""
 
 
 @dataclass(slots=True)
-class Owner:
+class _Owner:
     """parent_seq: the owner that this task is a member of, or 0.
     origin_seq: the outermost workflow or calling task, which is older than everything below it.
     """
@@ -53,7 +61,7 @@ class Owner:
 
 
 @dataclass(slots=True)
-class Composite(Owner):
+class Composite(_Owner):
     """A chain or group.
 
     root_seq, depth: the root of the submitted tree, and the distance from it.
@@ -63,6 +71,9 @@ class Composite(Owner):
     failed_id, failure: the first task that failed in this run, and a description.
     failures: how often it has been dead-lettered.
     chunks, collected_bytes: the part of its result that has been collected.
+    is_deleted: its task is deleted, and its rows follow when it has wound down.
+    is_restarting: it restarts the members that it is reviving.
+    cause_id: the dead letter that is the root cause of `failure`, if there is one.
     """
 
     root_seq: int = 0
@@ -77,11 +88,15 @@ class Composite(Owner):
     failures: int = 0
     chunks: int = 0
     collected_bytes: int = 0
+    is_deleted: bool = False
+    is_restarting: bool = False
+    tolerates_failures: bool = False
+    cause_id: bytes = b""
 
 
 @dataclass(slots=True)
-class Durable(Owner):
-    """A task with steps or signals. Its members are the children of its calls.
+class Durable(_Owner):
+    """A task with steps or signals. Its members are the children of its calls and its sent compensations.
 
     steps: all its step rows. reached, signals: those that it has asked for, and the signals sent to it.
     retries: how often it has been retried manually.
@@ -89,6 +104,12 @@ class Durable(Owner):
     is_woken: one of them got its outcome before the task was suspended.
     due_ms: when the current suspension ends; 0 for no deadline.
     last_reached: the number of the step that last increased `reached`.
+    is_deleted: as for a Composite.
+    is_restarting: it is held until its steps and members are discarded.
+    is_deleting_member: a member that it has discarded still has rows.
+    failed_call: the number of the call whose failure it was last told of, or -1.
+    stopping_token: the lease of a cancelled attempt that has not been settled, or 0.
+    compensating: its compensations that have been sent and have not ended.
     """
 
     steps: int = 0
@@ -101,10 +122,29 @@ class Durable(Owner):
     is_woken: bool = False
     due_ms: int = 0
     last_reached: int = 0
+    is_deleted: bool = False
+    is_restarting: bool = False
+    is_deleting_member: bool = False
+    failed_call: int = -1
+    stopping_token: int = 0
+    has_compensations: bool = False
+    compensating: int = 0
+    refuses_signals: bool = False
+
+    @property
+    def unread_signals(self) -> int:
+        return self.steps - self.reached
+
+
+Owner: TypeAlias = Composite | Durable
+
+
+def is_being_deleted(owner: Owner) -> bool:
+    return owner.phase == DELETING or owner.is_deleted
 
 
 class Child(NamedTuple):
-    """step: the number of the call that sent it, if its parent is a Durable."""
+    """step: the number of the call or compensation that sent it, if its parent is a Durable."""
 
     task_id: bytes
     seq: int
@@ -134,15 +174,26 @@ class StepRecord(NamedTuple):
     retries: int = 0
     failed_at: int = 0
     error: str = ""
+    function: str = ""
+
+    def with_new_deadline(self, now_ms: int) -> StepRecord:
+        """Begin the wait again, with the same timeout."""
+        due_ms = now_ms + self.due_ms - self.created_ms
+        return self._replace(state=WAITING, created_ms=now_ms, ended_ms=0, due_ms=due_ms)
 
     def is_final_failure(self, owner: Durable) -> bool:
         """Whether the owner reached another step after this call failed. That step may have compensated."""
-        return self.state == FAILED and self.failed_at < owner.reached
+        return self.state in (FAILED, TIMED_OUT) and self.failed_at < owner.reached
 
 
-_VALUES_OF: dict[type[Owner], Callable[[Owner], object]] = {
-    kind: attrgetter(*[each.name for each in fields(kind)]) for kind in (Composite, Durable)
-}
+def _layout(cls: type[Owner]) -> tuple[Callable[[Owner], tuple[object, ...]], int, tuple[object, ...]]:
+    """Return the getter of a row, its width in version 2, and the defaults of the later fields."""
+    names = [each.name for each in fields(cls)]
+    width = names.index("is_deleted")
+    return attrgetter(*names), width, tuple(each.default for each in fields(cls)[width:])
+
+
+_LAYOUTS = {cls: _layout(cls) for cls in (Composite, Durable)}
 
 
 def pack(value: object) -> bytes:
@@ -151,7 +202,14 @@ def pack(value: object) -> bytes:
 
 
 def pack_owner(owner: Owner) -> bytes:
-    return pack(_VALUES_OF[type(owner)](owner))
+    """The fields of version 3 are left out while they are unset, as they are in version 2."""
+    values_of, width, unset = _LAYOUTS[type(owner)]
+    values = values_of(owner)
+    return pack(values[:width] if values[width:] == unset else values)
+
+
+def pack_step(step: StepRecord) -> bytes:
+    return pack(step if step.function else step[:-1])
 
 
 def unpack(row: bytes) -> Any:
@@ -192,6 +250,10 @@ def last_signal_key(seq: int, name: str) -> bytes:
 
 def signal_id_key(seq: int, signal_id: bytes) -> bytes:
     return _KEY.pack(_PREFIX, seq, b"i") + signal_id
+
+
+def stopping_key(task_id: bytes, token: int) -> bytes:
+    return _KEY.pack(_PREFIX, token, b"r") + task_id
 
 
 class WorkflowRows:

@@ -2,32 +2,31 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 from tq.broker.machine.commands import AddWorkflowPart
 from tq.broker.machine.finalize import finish_task
+from tq.broker.machine.gated_fields import as_of_version
 from tq.broker.machine.handlers.submit import add_task, check_kind_limit
-from tq.broker.machine.records import LiveTask, Member
+from tq.broker.machine.records import Member
 from tq.broker.machine.state import CommandHandlers, MachineState
-from tq.broker.machine.task_fields import as_of_version
 from tq.broker.machine.timers import EXPIRY
+from tq.broker.machine.versions import DURABLE_TASKS_VERSION
 from tq.broker.machine.workflows import rows
-from tq.broker.machine.workflows.passes import membership, start
+from tq.broker.machine.workflows.calls import call_outcome
+from tq.broker.machine.workflows.members import membership, start
+from tq.broker.machine.workflows.ordered_keys import under_held_keys
+from tq.broker.machine.workflows.owners import durable_of, find_leased
 from tq.broker.machine.workflows.rows import Child, Composite, Durable, StepRecord
-from tq.broker.machine.workflows.steps import (
-    add_step,
-    call_outcome,
-    check_step_limit,
-    durable_of,
-    find_leased,
-    find_step,
-)
+from tq.broker.machine.workflows.steps import add_step, check_step_limit, find_step
 from tq.broker.machine.workflows.waits import open_wait
 from tq.errors import BadRequest, TqError
 from tq.ids import to_text
 from tq.limits import GROUP_MEMBERS_MAX, WORKFLOW_DEPTH_MAX
 from tq.messages import StepRef, TaskRef, WorkflowNode
-from tq.messages.workflows import CALL, TASK, WAITING
+from tq.messages.workflows import CALL, GROUP, TASK, WAITING
 from tq.task import CANCELLED
 from tq.workflow import cycle_error, too_deep_error, too_wide_error
 
@@ -35,26 +34,37 @@ STAGING_MS = 600_000
 """A workflow is deleted if its next part does not arrive within this time."""
 
 
-class _Caller(NamedTuple):
-    ref: StepRef
-    task: LiveTask
+class Parent(NamedTuple):
+    """The task that sends a workflow with the step `number`. `link` is called once the workflow is whole."""
+
     owner: Durable
+    number: int
+    link: Callable[[Child], None]
 
 
 def add_nodes(state: MachineState, command: AddWorkflowPart) -> TaskRef | TqError:
-    reply = _add_part(state, command)
-    if isinstance(reply, TqError) or reply.task_id != command.workflow_id:
-        task = state.live_tasks.get(command.workflow_id)
+    caller = None if command.caller is None else _find_caller(state, command.caller, command.timeout_ms)
+    if isinstance(caller, TaskRef | TqError):
+        return _discard_if_refused(state, command.workflow_id, caller)
+    return add_part(state, command, caller)
+
+
+def add_part(state: MachineState, command: AddWorkflowPart, caller: Parent | None) -> TaskRef | TqError:
+    return _discard_if_refused(state, command.workflow_id, _add_part(state, command, caller))
+
+
+def _discard_if_refused(state: MachineState, root_id: bytes, reply: TaskRef | TqError) -> TaskRef | TqError:
+    if isinstance(reply, TqError) or reply.task_id != root_id:
+        task = state.live_tasks.get(root_id)
         if task is not None and _find_incomplete(state, task.seq) is not None:
             finish_task(state, task, CANCELLED, reason="a part of the workflow was refused")
     return reply
 
 
-def _add_part(state: MachineState, command: AddWorkflowPart) -> TaskRef | TqError:
-    workflow_id, nodes, offset, total, ref = command
-    caller = None if ref is None else _find_caller(state, ref)
-    if isinstance(caller, TaskRef | TqError):
-        return caller
+def _add_part(state: MachineState, command: AddWorkflowPart, caller: Parent | None) -> TaskRef | TqError:
+    workflow_id, nodes, offset, total = command[:4]
+    if caller is not None and state.version >= DURABLE_TASKS_VERSION:
+        nodes = under_held_keys(state, caller.owner.task_id, nodes)
     found = state.live_tasks.get(workflow_id) or state.find_ended(workflow_id)
     root = None if found is None else _find_incomplete(state, found.seq)
     if found is not None and root is None:
@@ -73,7 +83,7 @@ def _add_part(state: MachineState, command: AddWorkflowPart) -> TaskRef | TqErro
     return _add_members(state, root, nodes) or _finish_part(state, root, caller)
 
 
-def _find_caller(state: MachineState, ref: StepRef) -> _Caller | TaskRef | TqError:
+def _find_caller(state: MachineState, ref: StepRef, timeout_ms: int) -> Parent | TaskRef | TqError:
     """Return the caller or, if the step already has a child, that child."""
     task = find_leased(state, ref.task_id, ref.token)
     if isinstance(task, TqError):
@@ -81,7 +91,8 @@ def _find_caller(state: MachineState, ref: StepRef) -> _Caller | TaskRef | TqErr
     owner = durable_of(state, task)
     number = find_step(state, owner, CALL, ref)
     if number is None:
-        return check_step_limit(owner) or _Caller(ref, task, owner)
+        link = partial(_add_call, state, owner, ref, timeout_ms)
+        return check_step_limit(owner) or Parent(owner, owner.steps, link)
     _open_call(state, owner, ref, number)
     return _reference(state, state.workflows.step(owner.seq, number).child_id)
 
@@ -109,7 +120,7 @@ def _id_in_use(task_id: bytes) -> BadRequest:
 
 
 def _add_root(
-    state: MachineState, node: WorkflowNode, total: int, caller: _Caller | None
+    state: MachineState, node: WorkflowNode, total: int, caller: Parent | None
 ) -> BadRequest | None:
     task_id, seq = node.task.task_id, state.sequence + 1
     origin_seq = seq if caller is None else caller.owner.origin_seq
@@ -119,13 +130,14 @@ def _add_root(
     if node.role != TASK:
         _add_node(state, node, member)
         root = Composite(node.role, task_id, seq, 0, origin_seq, root_seq=seq, staged=1, missing=total - 1)
+        root.tolerates_failures = node.tolerates_failures and node.role == GROUP
         state.workflows.add_owner(root)
     elif caller is None:
         _add_node(state, node, member)
     else:
         # A task can finish as it is added, so it must have its parent from the start.
-        _add_node(state, node, _member(node, caller.task.task_id, caller.owner.seq, caller.owner.steps))
-        _add_call(state, caller, Child(task_id, seq, node.is_raw))
+        _add_node(state, node, _member(node, caller.owner.task_id, caller.owner.seq, caller.number))
+        caller.link(Child(task_id, seq, node.is_raw))
     if node.role == TASK and (task := state.live_tasks.get(task_id)) is not None:
         start(state, task)
     return None
@@ -157,12 +169,10 @@ def _add_members(state: MachineState, root: Composite, nodes: tuple[WorkflowNode
             for ancestor in table.ancestry(parent):
                 ancestor.total += 1
         else:
-            depth = parent.depth + 1
-            table.add_owner(
-                Composite(
-                    node.role, task_id, seq, parent.seq, root.origin_seq, root_seq=root.seq, depth=depth
-                )
-            )
+            nested = Composite(node.role, task_id, seq, parent.seq, root.origin_seq, root_seq=root.seq)
+            nested.depth = parent.depth + 1
+            nested.tolerates_failures = node.tolerates_failures and node.role == GROUP
+            table.add_owner(nested)
     return None
 
 
@@ -209,7 +219,7 @@ def _add_node(state: MachineState, node: WorkflowNode, member: Member) -> int:
     return seq
 
 
-def _finish_part(state: MachineState, root: Composite, caller: _Caller | None) -> TaskRef:
+def _finish_part(state: MachineState, root: Composite, caller: Parent | None) -> TaskRef:
     task = state.live_tasks[root.task_id]
     extras, member = membership(task)
     state.touched[task.seq] = task
@@ -222,28 +232,33 @@ def _finish_part(state: MachineState, root: Composite, caller: _Caller | None) -
     if caller is not None:
         root.parent_seq, extras.result_ttl_ms = caller.owner.seq, 0
         extras.member = member._replace(
-            parent_id=caller.task.task_id, parent_seq=root.parent_seq, position=caller.owner.steps
+            parent_id=caller.owner.task_id, parent_seq=root.parent_seq, position=caller.number
         )
-        _add_call(state, caller, Child(task.task_id, task.seq, False))
-    start(state, task)
+        caller.link(Child(task.task_id, task.seq, False))
+    if task.task_id in state.live_tasks:  # a call with no time left cancels it at once
+        start(state, task)
     return TaskRef(task.task_id, task.state)
 
 
-def _add_call(state: MachineState, caller: _Caller, child: Child) -> None:
-    ref, task, owner = caller
+def _add_call(state: MachineState, owner: Durable, ref: StepRef, timeout_ms: int, child: Child) -> None:
     step = StepRecord(
         CALL,
         ref.name,
         ref.occurrence,
         state.clock_ms,
+        due_ms=state.clock_ms + timeout_ms if timeout_ms >= 0 else 0,
         child_id=child.task_id,
         child_seq=child.seq,
         retries=owner.retries,
     )
-    number = add_step(state, task, owner, step)
+    number = add_step(state, owner, step)
+    add_child(state, owner, number, child)
+    _open_call(state, owner, ref, number)
+
+
+def add_child(state: MachineState, owner: Durable, number: int, child: Child) -> None:
     state.workflows.rows[rows.child_key(owner.seq, owner.members)] = rows.pack(child._replace(step=number))
     owner.members += 1
-    _open_call(state, owner, ref, number)
 
 
 HANDLERS: CommandHandlers = {AddWorkflowPart: add_nodes}

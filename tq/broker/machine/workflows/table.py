@@ -8,11 +8,16 @@ from tq.broker.machine.effects import RowValue
 from tq.broker.machine.workflows.rows import (
     IDLE,
     Composite,
+    Durable,
     Owner,
+    StepRecord,
     WorkflowRows,
     chunk_key,
     owner_key,
     pack_owner,
+    pack_step,
+    step_key,
+    stopping_key,
 )
 from tq.broker.tables import KV_TABLE, Table
 
@@ -70,6 +75,20 @@ class WorkflowTable(WorkflowRows):
     def remove_owner(self, owner: Owner) -> None:
         del self._owners[owner.seq]
         self.rows[owner_key(owner.seq)] = None
+
+    def write_step(self, owner: Durable, number: int, step: StepRecord) -> StepRecord:
+        self.rows[step_key(owner.seq, number)] = pack_step(step)
+        return step
+
+    def find_stopping(self, task_id: bytes, token: int) -> Durable | None:
+        """Return the task that was cancelled under this lease, unless the lease has been settled since."""
+        seq = self.number(stopping_key(task_id, token))
+        return None if seq is None else self.durable(seq)
+
+    def end_stopping(self, owner: Durable) -> None:
+        if owner.stopping_token:
+            self.rows[stopping_key(owner.task_id, owner.stopping_token)] = None
+            owner.stopping_token = 0
 
     def begin_phase(self, owner: Owner, phase: int, turn: int) -> None:
         """Abandon the owner's current pass and start another."""

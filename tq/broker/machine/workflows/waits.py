@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from tq.broker.machine.records import Lease, LiveTask
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.rows import Durable
 from tq.messages.workflows import SLEEP
 from tq.task import BLOCKED, SCHEDULED
@@ -74,8 +73,9 @@ def wake(state: MachineState, owner: Durable, number: int) -> None:
 def end_sleeps(state: MachineState, task: LiveTask) -> None:
     """Make the sleeps that a scheduled owner waits for due now."""
     table = state.workflows
-    for number in table.durable(task.seq).waits:
+    owner = table.durable(task.seq)
+    for number in owner.waits:
         step = table.step(task.seq, number)
         if step.kind == SLEEP:
             due_ms = min(step.due_ms, state.clock_ms)
-            table.rows[rows.step_key(task.seq, number)] = rows.pack(step._replace(due_ms=due_ms))
+            table.write_step(owner, number, step._replace(due_ms=due_ms))

@@ -1,0 +1,58 @@
+"""Resolves a task's calls from the state of their children, and enforces their timeouts."""
+
+from __future__ import annotations
+
+from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import DURABLE_TASKS_VERSION
+from tq.broker.machine.workflows.members import cancel_member
+from tq.broker.machine.workflows.resume import revive_member
+from tq.broker.machine.workflows.rows import Durable, StepRecord
+from tq.broker.machine.workflows.steps import step_view
+from tq.errors import TqError
+from tq.ids import to_text
+from tq.messages import Step
+from tq.messages.workflows import CALL, DONE, FAILED, TIMED_OUT, WAITING
+from tq.task import COMPLETED
+
+
+def call_outcome(state: MachineState, owner: Durable, number: int) -> Step:
+    """Report the child's state, reviving a failed child if its caller has been retried manually since."""
+    table = state.workflows
+    step = table.step(owner.seq, number)
+    if step.state == TIMED_OUT or step.is_final_failure(owner):
+        return step_view(step)
+    record = state.find_ended(step.child_id)
+    if record is not None and record.state == COMPLETED:
+        result = state.find_result(step.child_seq)
+        step = step._replace(state=DONE, ended_ms=record.ended_ms, value_bytes=len(result), error="")
+        return step_view(table.write_step(owner, number, step), result)
+    is_retried = step.retries < owner.retries
+    revival = revive_member(state, step.child_id, record) if record is not None and is_retried else None
+    if is_retried and step.due_ms:
+        step = step.with_new_deadline(state.clock_ms)
+    step = step._replace(retries=owner.retries)
+    if record is None or step.child_id in state.live_tasks:
+        step = table.write_step(owner, number, step._replace(state=WAITING, ended_ms=0, error=""))
+        return step_view(_apply_timeout(state, owner, number, step))
+    error = record.reason
+    if state.version >= DURABLE_TASKS_VERSION:
+        owner.failed_call = number
+        error += f"; {revival.text}" if isinstance(revival, TqError) else ""
+    step = step._replace(state=FAILED, ended_ms=record.ended_ms, error=error, failed_at=owner.reached)
+    return step_view(table.write_step(owner, number, step))
+
+
+def time_out_calls(state: MachineState, owner: Durable) -> None:
+    """Call when a suspended task is due. Its children may hold every slot, so it cannot ask itself."""
+    for number in owner.waits:
+        step = state.workflows.step(owner.seq, number)
+        if step.kind == CALL and step.child_id in state.live_tasks:
+            _apply_timeout(state, owner, number, step)
+
+
+def _apply_timeout(state: MachineState, owner: Durable, number: int, step: StepRecord) -> StepRecord:
+    if step.state != WAITING or not 0 < step.due_ms <= state.clock_ms:
+        return step
+    cancel_member(state, step.child_id, f"the call {step.name!r} of task {to_text(owner.task_id)} timed out")
+    step = step._replace(state=TIMED_OUT, ended_ms=state.clock_ms, failed_at=owner.reached)
+    return state.workflows.write_step(owner, number, step)

@@ -1,0 +1,139 @@
+"""The passes of an owner that has ended, is deleted or starts over."""
+
+from __future__ import annotations
+
+from tq.broker.machine.archive import delete_ended
+from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import DURABLE_TASKS_VERSION
+from tq.broker.machine.workflows import members, rows
+from tq.broker.machine.workflows.members import (
+    cancel_member,
+    continue_later,
+    ended_member,
+    next_child,
+    next_slice,
+    release_hold,
+)
+from tq.broker.machine.workflows.owners import notify_draining_parent
+from tq.broker.machine.workflows.rows import (
+    COMPENSATING,
+    DELETING,
+    DRAINING,
+    IDLE,
+    WINDING_DOWN,
+    Child,
+    Composite,
+    Durable,
+    Owner,
+)
+from tq.ids import to_text
+
+
+def cancel(state: MachineState, owner: Owner) -> int:
+    """Cancel what is unfinished below a finished task. A workflow that never arrived whole is deleted."""
+    if isinstance(owner, Composite) and owner.missing:
+        delete_ended(state, owner.task_id, ended_member(state, owner.task_id))
+        return 0
+    visits = next_slice(owner)
+    for _ in visits:
+        _cancel_child(state, owner, next_child(state, owner))
+    if not continue_later(state, owner):
+        state.begin_phase(owner, DRAINING if state.version >= DURABLE_TASKS_VERSION else IDLE)
+    return len(visits)
+
+
+def _cancel_child(state: MachineState, owner: Owner, child: Child) -> None:
+    cancel_member(state, child.task_id, f"its parent {to_text(owner.task_id)} ended without it")
+
+
+def drain(state: MachineState, owner: Owner) -> int:
+    """Wait until the owner's attempt has stopped and its members have wound down. They continue the pass."""
+    table = state.workflows
+    if isinstance(owner, Durable) and owner.stopping_token:
+        return 0
+    visits = next_slice(owner)
+    for visit in visits:
+        seq = table.child(owner.seq, owner.cursor).seq
+        if table.has_owner(seq) and table.owner(seq).phase in WINDING_DOWN:
+            return visit
+        owner.cursor += 1
+    if continue_later(state, owner):
+        return len(visits)
+    if isinstance(owner, Durable) and owner.has_compensations:
+        state.begin_phase(owner, COMPENSATING)
+    else:
+        end_wind_down(state, owner)
+    return len(visits)
+
+
+def end_wind_down(state: MachineState, owner: Owner) -> None:
+    state.begin_phase(owner, DELETING if owner.is_deleted else IDLE)
+    notify_draining_parent(state, owner)
+
+
+def reset(state: MachineState, owner: Durable) -> int:
+    """Discard everything that a held task has saved, and then let it run."""
+    visits, is_empty = _discard(state, owner)
+    if is_empty:
+        state.workflows.add_owner(
+            Durable(owner.role, owner.task_id, owner.seq, owner.parent_seq, owner.origin_seq)
+        )
+        task = state.live_tasks[owner.task_id]
+        member = None if task.extras is None else task.extras.member
+        if member is None or member.is_started:
+            release_hold(state, task)
+    return visits
+
+
+def delete(state: MachineState, owner: Owner) -> int:
+    table = state.workflows
+    visits, is_empty = _discard(state, owner)
+    if is_empty:
+        table.rows[rows.handler_key(owner.seq)] = None
+        table.remove_owner(owner)
+        if owner.parent_seq:
+            table.schedule(owner.parent_seq, state.next_sequence())
+        if owner.parent_seq and state.version >= DURABLE_TASKS_VERSION:
+            parent = table.owner(owner.parent_seq)
+            if isinstance(parent, Durable):
+                parent.is_deleting_member = False
+    return visits
+
+
+def _discard(state: MachineState, owner: Owner) -> tuple[int, bool]:
+    """Delete a slice of the members and steps. Return the work done, and whether none is left.
+
+    Members go last to first and depth first, so that no task outlives its input.
+    """
+    table = state.workflows
+    if isinstance(owner, Durable) and owner.is_deleting_member:
+        return 0, False
+    for visits in range(members.SLICE_MEMBERS_MAX):
+        if owner.members:
+            owner.members -= 1
+            child = table.child(owner.seq, owner.members)
+            table.rows[rows.child_key(owner.seq, owner.members)] = None
+            _cancel_child(state, owner, child)
+            record = ended_member(state, child.task_id)
+            delete_ended(state, child.task_id, record)
+            if record.is_owner:
+                if isinstance(owner, Durable):
+                    owner.is_deleting_member = owner.is_restarting  # only a reset can be interrupted
+                return visits, False  # the child's pass puts this one back on the agenda
+        elif isinstance(owner, Durable) and owner.steps:
+            _delete_last_step(state, owner)
+        else:
+            return visits, True
+    state.continue_pass(owner)
+    return members.SLICE_MEMBERS_MAX, False
+
+
+def _delete_last_step(state: MachineState, owner: Durable) -> None:
+    table, seq = state.workflows, owner.seq
+    owner.steps -= 1
+    step = table.step(seq, owner.steps)
+    table.rows[rows.step_key(seq, owner.steps)] = table.rows[rows.value_key(seq, owner.steps)] = None
+    table.rows[rows.name_key(seq, step.kind, step.name, step.occurrence)] = None
+    if step.signal_id:
+        table.rows[rows.signal_id_key(seq, step.signal_id)] = None
+        table.rows[rows.last_signal_key(seq, step.name)] = None

@@ -1,0 +1,98 @@
+"""Saves a task's compensations, and sends them when it has ended without completing."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from tq.broker.machine.commands import AddWorkflowPart, SaveCompensation
+from tq.broker.machine.decoding import row_decoder
+from tq.broker.machine.state import CommandHandlers, MachineState
+from tq.broker.machine.workflows import rows
+from tq.broker.machine.workflows.cleanup import end_wind_down
+from tq.broker.machine.workflows.members import slice_of
+from tq.broker.machine.workflows.owners import find_saver
+from tq.broker.machine.workflows.rows import Child, Durable, StepRecord
+from tq.broker.machine.workflows.steps import add_step, check_step_limit, check_value, find_step, store_value
+from tq.broker.machine.workflows.submit import Parent, add_child, add_part
+from tq.errors import PayloadTooLarge, TqError
+from tq.limits import STEP_BYTES_MAX
+from tq.messages import TaskRef, WorkflowNode
+from tq.messages.workflows import COMPENSATION, FAILED
+from tq.task import CANCELLED, IN_PROGRESS
+
+_decode_node = row_decoder(WorkflowNode)
+
+
+def save_compensation(state: MachineState, command: SaveCompensation) -> TaskRef | TqError:
+    """Only the nodes are stored, so a compensation that is never needed creates no task."""
+    ref, nodes = command
+    owner = find_saver(state, ref)
+    if isinstance(owner, TqError):
+        return owner
+    if find_step(state, owner, COMPENSATION, ref) is None:
+        packed = rows.pack(nodes)
+        if refusal := _check_size(packed) or check_step_limit(owner) or check_value(owner, packed):
+            return refusal
+        number = add_step(state, owner, StepRecord(COMPENSATION, ref.name, ref.occurrence, state.clock_ms))
+        store_value(state, owner, number, packed)
+        owner.has_compensations = True
+    return TaskRef(ref.task_id, CANCELLED if owner.stopping_token else IN_PROGRESS)
+
+
+def _check_size(packed: bytes) -> PayloadTooLarge | None:
+    if len(packed) <= STEP_BYTES_MAX:
+        return None
+    return PayloadTooLarge(
+        f"the compensation takes {len(packed):,} bytes, and the limit is {STEP_BYTES_MAX:,}; pass references"
+    )
+
+
+def compensate(state: MachineState, owner: Durable) -> int:
+    """The pass that visits the steps from last to first. It pauses while a compensation runs."""
+    work = 0
+    for _ in slice_of(owner.steps - owner.cursor):
+        if owner.compensating:
+            break
+        owner.cursor += 1
+        number = owner.steps - owner.cursor
+        step = state.workflows.step(owner.seq, number)
+        if step.kind == COMPENSATION and not (step.child_id or step.ended_ms):
+            work += _send(state, owner, number, step)
+            break
+        work += 1
+    if owner.compensating:
+        return work
+    if owner.cursor < owner.steps:
+        state.continue_pass(owner)
+    else:
+        end_wind_down(state, owner)
+    return work
+
+
+def _send(state: MachineState, owner: Durable, number: int, step: StepRecord) -> int:
+    """Return the number of tasks. Their expiry counts from now, not from the save."""
+    table, waited_ms = state.workflows, state.clock_ms - step.created_ms
+    stored = map(_decode_node, rows.unpack(table.require(rows.value_key(owner.seq, number))))
+    nodes = tuple([_with_later_expiry(node, waited_ms) for node in stored])
+    part = AddWorkflowPart(nodes[0].task.task_id, nodes, 0, len(nodes))
+    reply = add_part(state, part, Parent(owner, number, partial(_link, state, owner, number)))
+    if isinstance(reply, TqError):
+        failed = step._replace(state=FAILED, ended_ms=state.clock_ms, error=f"it was refused: {reply.text}")
+        table.write_step(owner, number, failed)
+    return len(nodes)
+
+
+def _with_later_expiry(node: WorkflowNode, by_ms: int) -> WorkflowNode:
+    expires_at_ms = node.task.expires_at_ms
+    return node._replace(task=node.task._replace(expires_at_ms=expires_at_ms and expires_at_ms + by_ms))
+
+
+def _link(state: MachineState, owner: Durable, number: int, child: Child) -> None:
+    table = state.workflows
+    step = table.step(owner.seq, number)
+    table.write_step(owner, number, step._replace(child_id=child.task_id, child_seq=child.seq))
+    add_child(state, owner, number, child)
+    owner.compensating += child.task_id in state.live_tasks
+
+
+HANDLERS: CommandHandlers = {SaveCompensation: save_compensation}

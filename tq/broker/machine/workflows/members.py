@@ -1,0 +1,79 @@
+"""Starts and cancels the members of an owner, and walks over them a slice at a time."""
+
+from __future__ import annotations
+
+from tq.broker.machine.commands import CancelTask
+from tq.broker.machine.finalize import finish_task, on_dependency_completed
+from tq.broker.machine.handlers.control import cancel_task
+from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras
+from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import DURABLE_TASKS_VERSION
+from tq.broker.machine.workflows.rows import IDLE, Child, Owner
+from tq.messages.workflows import TASK
+from tq.task import CANCELLED
+
+SLICE_MEMBERS_MAX = 250
+"""Members that one owner visits before the next has its turn."""
+
+
+def start(state: MachineState, task: LiveTask, input_seq: int = 0, *, is_input_raw: bool = False) -> None:
+    """Give a held member its turn, and the seq of the task whose result is its input."""
+    extras, member = membership(task)
+    extras.member = member._replace(is_started=True, input_seq=input_seq, is_input_raw=is_input_raw)
+    state.touched[task.seq] = task
+    if member.role != TASK:
+        composite = state.workflows.composite(task.seq)
+        if composite.phase == IDLE:
+            state.begin_run(composite)
+        return
+    if member.delay_ms:
+        extras.schedule_at_ms = state.clock_ms + member.delay_ms
+    may_be_restarting = extras.is_owner and state.version >= DURABLE_TASKS_VERSION
+    if not (may_be_restarting and state.workflows.durable(task.seq).is_restarting):
+        release_hold(state, task)
+
+
+def release_hold(state: MachineState, task: LiveTask) -> None:
+    assert task.extras is not None, "a held task has extras"
+    task.extras.is_held = False
+    state.touched[task.seq] = task
+    on_dependency_completed(state, task)
+
+
+def cancel_member(state: MachineState, task_id: bytes, reason: str) -> None:
+    task = state.live_tasks.get(task_id)
+    if task is not None and task.lease is not None:
+        cancel_task(state, CancelTask(task_id, True))
+    elif task is not None:
+        finish_task(state, task, CANCELLED, reason=reason)
+
+
+def membership(task: LiveTask) -> tuple[TaskExtras, Member]:
+    assert task.extras is not None and task.extras.member is not None, "the task is part of a workflow"
+    return task.extras, task.extras.member
+
+
+def ended_member(state: MachineState, task_id: bytes) -> EndedRecord:
+    record = state.find_ended(task_id)
+    assert record is not None, "a member is kept as long as its parent"
+    return record
+
+
+def next_child(state: MachineState, owner: Owner) -> Child:
+    owner.cursor += 1
+    return state.workflows.child(owner.seq, owner.cursor - 1)
+
+
+def slice_of(remaining: int) -> range:
+    return range(min(SLICE_MEMBERS_MAX, remaining))
+
+
+def next_slice(owner: Owner) -> range:
+    return slice_of(owner.members - owner.cursor)
+
+
+def continue_later(state: MachineState, owner: Owner) -> bool:
+    """Put the owner back on the agenda if its pass has members left."""
+    if owner.cursor < owner.members:
+        state.continue_pass(owner)
+    return owner.cursor < owner.members

@@ -1,0 +1,63 @@
+"""Finds the owner row of a task that sends a request, and the tasks above a task."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from tq.broker.machine.records import Lease, LiveTask, TaskExtras
+from tq.broker.machine.state import MachineState
+from tq.broker.machine.workflows import rows
+from tq.broker.machine.workflows.rows import ANCESTORS_MAX, DRAINING, Durable, Owner
+from tq.errors import LeaseLost
+from tq.ids import to_text
+from tq.messages import StepRef
+from tq.messages.workflows import TASK
+
+
+def find_leased(state: MachineState, task_id: bytes, token: int) -> LiveTask | LeaseLost:
+    task = state.live_tasks.get(task_id)
+    if task is None or task.lease is None or task.lease.token != token:
+        return LeaseLost(f"this attempt no longer holds the lease of task {to_text(task_id)}")
+    return task
+
+
+def find_saver(state: MachineState, ref: StepRef) -> Durable | LeaseLost:
+    """A cancelled attempt may save until it is settled, so that what it has done can be compensated."""
+    task = find_leased(state, ref.task_id, ref.token)
+    if isinstance(task, LeaseLost):
+        return state.workflows.find_stopping(ref.task_id, ref.token) or task
+    return durable_of(state, task)
+
+
+def durable_of(state: MachineState, task: LiveTask) -> Durable:
+    """Return the task's owner row, which is created on first use."""
+    table = state.workflows
+    extras = task.extras = task.extras or TaskExtras()
+    if not extras.is_owner:
+        extras.is_owner = True
+        state.touched[task.seq] = task
+        parent_seq = 0 if extras.member is None else extras.member.parent_seq
+        origin_seq = table.owner(parent_seq).origin_seq if parent_seq else task.seq
+        table.add_owner(Durable(TASK, task.task_id, task.seq, parent_seq, origin_seq))
+    return table.durable(task.seq)
+
+
+def begin_stopping(state: MachineState, task: LiveTask, lease: Lease) -> None:
+    """Hold back compensations, the task's own and those above it, until its revoked lease is settled."""
+    durable_of(state, task).stopping_token = lease.token
+    state.workflows.rows[rows.stopping_key(task.task_id, lease.token)] = rows.pack(task.seq)
+
+
+def notify_draining_parent(state: MachineState, owner: Owner) -> None:
+    """Call when the owner stops winding down."""
+    if owner.parent_seq and (parent := state.workflows.owner(owner.parent_seq)).phase == DRAINING:
+        state.continue_pass(parent)
+
+
+def live_lineage(state: MachineState, task_id: bytes) -> Iterator[LiveTask]:
+    """Yield a task and those above it, up to the first that has ended."""
+    for _ in range(ANCESTORS_MAX):
+        if (task := state.live_tasks.get(task_id)) is None:
+            return
+        yield task
+        task_id = b"" if task.extras is None or task.extras.member is None else task.extras.member.parent_id
