@@ -70,7 +70,8 @@ INTERNAL = {
     "TaskFunction": "definition",
     "Handle": "__init__",
     "SubmitOptions": "at merged task",
-    "TaskContext": "begin delivery enable_steps limit mark_stopped",
+    "TaskContext": """begin clock delivery enable_steps has_progressed is_draining is_in_step limit
+        mark_in_step mark_progress mark_stopped steps""",
     "Task": "from_spec spec_with",
     "Stream": "deliver fail open request",
     "Watch": "deliver request",

@@ -7,6 +7,7 @@ and in asyncio tasks that a handler creates.
 from __future__ import annotations
 
 import inspect
+import math
 import threading
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
@@ -19,7 +20,7 @@ from tq.app.running import RUNNING
 from tq.clock import Clock, SystemClock
 from tq.limits import PROGRESS_CHARS_MAX
 from tq.messages import Delivery
-from tq.messages.workflows import CALL, SIGNAL, SLEEP
+from tq.messages.workflows import CALL, COMPENSATION, SIGNAL, SLEEP, STEP
 from tq.parsing import Duration, duration_ms
 from tq.task import DEFAULT_PRIORITY, TIMEOUT_MS_MAX, lease_ms
 from tq.task_metadata import application_entries, due_time_of
@@ -27,6 +28,7 @@ from tq.telemetry.task_logger import TaskLogger
 from tq.telemetry.trace_context import trace_of
 
 if TYPE_CHECKING:
+    from tq.app.handle import Handle
     from tq.app.steps import StepApp, Steps
     from tq.app.value_types import ValueTypes
     from tq.app.workflows import Workflow
@@ -37,6 +39,9 @@ R = TypeVar("R")
 WAITED_MS_MAX = 1_000
 """Longest wait for a child process that the lease's slack covers. After a longer one the lease is extended.
 """
+AFTER_STEP_MS = 200
+"""A step counts as in progress for this long after its save, so that its compensation can be registered."""
+_FORWARD_STEP = "forward signals"
 
 
 class Reporter(Protocol):
@@ -67,8 +72,11 @@ class TaskContext:
         "_is_extended",
         "_origin",
         "_reporter",
-        "_steps",
+        "_step_ends_ms",
         "_stop_reason",
+        "has_progressed",
+        "is_draining",
+        "steps",
     )
 
     def __init__(self, delivery: Delivery, reporter: Reporter, clock: Clock, now_ms: int) -> None:
@@ -80,7 +88,9 @@ class TaskContext:
         self._is_extended = False
         self._stop_reason = ""
         self._origin: tuple[StepApp, ValueTypes] | None = None
-        self._steps: Steps | None = None
+        self._step_ends_ms = 0.0
+        self.steps: Steps | None = None
+        self.is_draining = self.has_progressed = False
 
     @property
     def task_id(self) -> str:
@@ -97,7 +107,7 @@ class TaskContext:
 
     @property
     def attempt(self) -> int:
-        """The attempt number, starting at 1."""
+        """The attempt number, starting at 1. Steps and crashes can take it past `max_retries + 1`."""
         return self._delivery.attempt
 
     @property
@@ -187,8 +197,8 @@ class TaskContext:
     def step(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a function and save its result, or return the result that an earlier run saved.
 
-        The result must be serializable and at most 1 MiB. An exception is not saved. In a direct call outside
-        a worker, the function is only called.
+        The result must be serializable and at most 1 MiB. An exception is saved once the task has caught it
+        and begun another step or wait. In a direct call outside a worker, the function is only called.
         """
         if self._origin is None:
             return function(*args, **kwargs)
@@ -207,44 +217,94 @@ class TaskContext:
             return await value if inspect.isawaitable(value) else value
         return await self._durable().astep(name, function, args, kwargs)
 
-    def sleep(self, name: str, duration: Duration) -> None:
-        """Suspend the task until `duration`, at most a year, has passed since it first reached this point."""
-        self._durable().wait(SLEEP, name, duration)
+    def sleep(self, name: str, duration: Duration | datetime) -> None:
+        """Suspend the task for a duration, counted from when it first got here, or until an aware time.
 
-    async def asleep(self, name: str, duration: Duration) -> None:
+        The limit is a year. A time in the past or a negative duration means no wait.
+        """
+        steps = self._durable()
+        steps.perform(SLEEP, name, steps.waits.sleep, duration)
+
+    async def asleep(self, name: str, duration: Duration | datetime) -> None:
         """`sleep` for async code."""
-        await self._durable().await_(SLEEP, name, duration)
+        steps = self._durable()
+        await steps.aperform(SLEEP, name, steps.waits.sleep, duration)
 
-    def call(self, name: str, workflow: Workflow[R]) -> R:
+    def call(self, name: str, workflow: Workflow[R], timeout: Duration | datetime | None = None) -> R:
         """Send a signature, chain or group once, suspend the task until it ends, and return its result.
 
-        Raises TaskFailed if it fails. Uncaught, that dead-letters this task without using its retries.
+        Raises TaskFailed if it fails. At `timeout` it is cancelled and this raises TimeoutError. Uncaught,
+        either dead-letters this task without using its retries.
         """
-        return cast("R", self._durable().wait(CALL, name, workflow))
+        steps = self._durable()
+        return cast("R", steps.perform(CALL, name, steps.children.call, workflow, timeout))
 
-    async def acall(self, name: str, workflow: Workflow[R]) -> R:
+    async def acall(self, name: str, workflow: Workflow[R], timeout: Duration | datetime | None = None) -> R:
         """`call` for async code."""
-        return cast("R", await self._durable().await_(CALL, name, workflow))
+        steps = self._durable()
+        return cast("R", await steps.aperform(CALL, name, steps.children.call, workflow, timeout))
 
-    def wait_for_signal(self, name: str, timeout: Duration | None = None) -> Any:
+    def wait_for_signal(self, name: str, timeout: Duration | datetime | None = None) -> Any:
         """Suspend the task until it has received the next signal of this name, and return its value.
 
-        Raises TimeoutError after `timeout`, which is at most a year. By default there is no timeout.
+        Raises TimeoutError at `timeout`, which is at most a year away. By default there is no timeout.
         """
-        return self._durable().wait(SIGNAL, name, timeout)
+        steps = self._durable()
+        return steps.perform(SIGNAL, name, steps.waits.signal, timeout)
 
-    async def await_signal(self, name: str, timeout: Duration | None = None) -> Any:
+    async def await_signal(self, name: str, timeout: Duration | datetime | None = None) -> Any:
         """`wait_for_signal` for async code."""
-        return await self._durable().await_(SIGNAL, name, timeout)
+        steps = self._durable()
+        return await steps.aperform(SIGNAL, name, steps.waits.signal, timeout)
+
+    def compensate(self, name: str, flow: Workflow[Any]) -> None:
+        """Register a workflow to send if this task is cancelled, expires or is dead-lettered.
+
+        The broker sends each once, newest first and one after another. In a direct call this does nothing.
+        """
+        if self._origin is not None:
+            steps = self._durable()
+            steps.perform(COMPENSATION, name, steps.children.compensate, flow)
+
+    async def acompensate(self, name: str, flow: Workflow[Any]) -> None:
+        """`compensate` for async code."""
+        if self._origin is not None:
+            steps = self._durable()
+            await steps.aperform(COMPENSATION, name, steps.children.compensate, flow)
+
+    def forward_signals(self, successor: Handle[Any] | str) -> None:
+        """Send the signals that this task has not read to another, given as a handle or an id.
+
+        From then on this task refuses signals, so that none is lost. In a direct call this does nothing.
+        """
+        if self._origin is not None:
+            steps = self._durable()
+            steps.perform(STEP, _FORWARD_STEP, steps.waits.forward, getattr(successor, "id", successor))
+
+    async def aforward_signals(self, successor: Handle[Any] | str) -> None:
+        """`forward_signals` for async code."""
+        if self._origin is not None:
+            steps = self._durable()
+            await steps.aperform(
+                STEP, _FORWARD_STEP, steps.waits.forward, getattr(successor, "id", successor)
+            )
+
+    def renamed(self, old: str, *, to: str) -> None:
+        """Let the step, sleep, call or compensation `to` find what earlier code saved under the name `old`.
+
+        Call it before that step.
+        """
+        if self._origin is not None:
+            self._durable().history.rename(old, to)
 
     @property
     def suspension(self) -> Suspended | None:
         """The exception with which a wait has ended this run, if any. Lets `finally` blocks tell."""
-        return None if self._steps is None else self._steps.suspension
+        return None if self.steps is None else self.steps.suspension
 
     def _durable(self) -> Steps:
-        if self._steps is not None:
-            return self._steps
+        if self.steps is not None:
+            return self.steps
         if self._origin is None:
             raise RuntimeError(
                 f"{self.task_type} was called directly, so it cannot sleep, call a child or wait for a"
@@ -253,8 +313,8 @@ class TaskContext:
         from tq.app.steps import Steps  # deferred: it loads asyncio, and most tasks have no steps
 
         with _CREATING_STEPS:
-            self._steps = self._steps or Steps(self, *self._origin)
-        return self._steps
+            self.steps = self.steps or Steps(self, *self._origin)
+        return self.steps
 
     # The remaining members are for the worker.
 
@@ -265,6 +325,22 @@ class TaskContext:
     @property
     def delivery(self) -> Delivery:
         return self._delivery
+
+    @property
+    def clock(self) -> Clock:
+        return self._clock
+
+    @property
+    def is_in_step(self) -> bool:
+        """Whether stopping the handler now would lose the result of a step, or its compensation."""
+        return self._clock.monotonic_ms() < self._step_ends_ms
+
+    def mark_in_step(self, is_in_step: bool) -> None:
+        self._step_ends_ms = math.inf if is_in_step else self._clock.monotonic_ms() + AFTER_STEP_MS
+
+    def mark_progress(self) -> None:
+        """Note that this run has saved a new step, which resets the broker's count of failures."""
+        self.has_progressed = True
 
     @property
     def limit(self) -> str:

@@ -56,6 +56,17 @@ class Suspended(BaseException):
         self.delay_ms = delay_ms
 
 
+class Drained(Suspended):
+    """Ends the run before a step, because the worker is draining. The task is requeued at once."""
+
+
+class ReplayFailed(Suspended):
+    """Fails the attempt, because this worker's code cannot read a saved step.
+
+    The handler must not take it for a failure of the step, and go on to a fallback.
+    """
+
+
 def mark_final(error: E) -> E:
     """Mark an error that a replay would raise again. If the handler does not catch it, it is not retried."""
     error.__dict__["_tq_is_final"] = True

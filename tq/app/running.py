@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextvars import ContextVar
 from typing import Protocol
 
+from tq.clock import Clock
 from tq.messages import Delivery
 from tq.telemetry.task_logger import TaskLogger
 
@@ -17,6 +18,19 @@ class RunningTask(Protocol):
 
     @property
     def logger(self) -> TaskLogger: ...
+
+    @property
+    def clock(self) -> Clock: ...
+
+    @property
+    def cancelled(self) -> bool: ...
+
+    @property
+    def is_draining(self) -> bool: ...
+
+    def mark_in_step(self, is_in_step: bool) -> None: ...
+
+    def mark_progress(self) -> None: ...
 
     def check_cancelled(self) -> None: ...
 

@@ -15,7 +15,7 @@ import msgpack
 from msgpack import ExtType
 
 from tq.app.hints import warn_once
-from tq.app.value_types import ValueTypes, builtin_converter
+from tq.app.value_types import UnknownClass, ValueTypes, builtin_converter
 from tq.errors import BadRequest, PayloadTooLarge
 from tq.limits import STEP_BYTES_MAX
 from tq.payloads import SCALAR_OF_CODE, SCALARS, TAGS, Tag
@@ -26,6 +26,7 @@ DEPTH_MAX = 64
 STANDARD_TYPES = ValueTypes((), {})
 """No application classes."""
 
+_UNFIT = "cannot deserialize a value: "
 _PLAIN = (type(None), bool, float, str, bytes, bytearray, memoryview, ExtType, msgpack.Timestamp)
 _CONTAINERS = frozenset({tuple, list, dict})
 _TO_PLAIN: dict[type, Callable[[Any], object]] = {
@@ -129,6 +130,16 @@ def unpack_result(result: bytes, types: ValueTypes = STANDARD_TYPES) -> object:
         return _unpack(result, types)
     except (ValueError, TypeError) as error:
         raise BadRequest("the result is not msgpack; pass is_raw=True for a raw handler's result") from error
+
+
+def is_malformed(error: BadRequest) -> bool:
+    """Whether decoding failed for a reason that does not depend on the application's classes."""
+    return not error.text.startswith(_UNFIT)
+
+
+def is_unknown_class(error: BadRequest) -> bool:
+    """Whether decoding failed at a class that newer code may have."""
+    return isinstance(error.__cause__, UnknownClass)
 
 
 # Encoding
@@ -257,7 +268,7 @@ def _decode_list(types: ValueTypes, items: list[Any]) -> object:
             return tuple(contents)
         return (set if tag == _SET else frozenset)(map(_as_key, contents))
     except Exception as error:  # a registered decoder may raise anything
-        raise BadRequest(f"cannot deserialize a value: {type(error).__name__}: {error}") from error
+        raise BadRequest(f"{_UNFIT}{type(error).__name__}: {error}") from error
 
 
 def _as_key(key: object) -> object:

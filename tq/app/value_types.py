@@ -12,19 +12,30 @@ import sys
 from collections import ChainMap
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
+from contextvars import ContextVar
 from enum import Enum
 from functools import cached_property, partial
+from itertools import islice
 from operator import attrgetter, methodcaller
 from types import FunctionType, SimpleNamespace
 from typing import Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hints, is_typeddict
 
 from msgpack import ExtType
 
+from tq.app.hints import warn_once
 from tq.errors import TaskFailed
 from tq.payloads import Tag
 
 EXTENSIONS_MAX = 1_024
 """Step functions whose classes are remembered per task."""
+UNKNOWN_FIELDS_MAX = 5
+"""Unknown fields that are reported per value."""
+UNKNOWN_FIELDS: ContextVar[list[str]] = ContextVar("tq_unknown_fields")
+"""If set, collects the warnings about fields that a decoded value has and its class does not."""
+
+
+class UnknownClass(ValueError):
+    """A value names a class that is not available."""
 
 
 class Converter(NamedTuple):
@@ -98,7 +109,7 @@ class ValueTypes:
             found = [cls for cls in found if _name(cls) == name][:1] or found
             converter = self._converter(found[0]) if len(found) == 1 else None
             if converter is None:
-                raise ValueError(
+                raise UnknownClass(
                     f"unknown class {name!r:.200}; name it in an annotation or app.register_type"
                 )
             decoders[tag] = converter.decode
@@ -237,7 +248,7 @@ def builtin_converter(cls: Any) -> Converter | None:
     if issubclass(cls, Enum):
         return Converter(attrgetter("value"), cls)
     if issubclass(cls, tuple) and hasattr(cls, "_fields"):
-        return Converter(methodcaller("_asdict"), lambda fields: cls(**fields))
+        return Converter(methodcaller("_asdict"), partial(_restore_tuple, cls))
     if _is_model(cls):
         fields = cls.model_fields
         return Converter(partial(_model_state, fields), partial(_restore_model, cls, fields))
@@ -262,6 +273,20 @@ def _restore_failure(state: dict[str, str]) -> TaskFailed:
     return TaskFailed(text, task_id=task_id, status=status, cause=state.get("cause", ""), error=error)
 
 
+def _report_unknown(cls: type, names: Iterable[str]) -> None:
+    for name in islice(names, UNKNOWN_FIELDS_MAX):
+        problem = f"the value has the field {name!r:.80}, which {cls.__qualname__} does not; was it renamed?"
+        if (problems := UNKNOWN_FIELDS.get(None)) is None:
+            warn_once(problem)
+        else:
+            problems.append(problem)
+
+
+def _restore_tuple(cls: Any, state: dict[str, Any]) -> Any:
+    _report_unknown(cls, [name for name in state if name not in cls._fields])
+    return cls(**{name: value for name, value in state.items() if name in cls._fields})
+
+
 def _is_model(cls: type) -> bool:
     module = sys.modules.get("pydantic.main")  # applications that do not use pydantic do not load it
     return module is not None and issubclass(cls, module.BaseModel)
@@ -283,6 +308,8 @@ def _restore_model(cls: Any, fields: Mapping[str, Any], state: dict[str, Any]) -
     fields_set, extra = state.keys() - unset, {}
     if state.keys() != fields.keys():
         extra = {name: state.pop(name) for name in list(state) if name not in fields}
+        if len(state) < len(fields) or cls.model_config.get("extra") != "allow":
+            _report_unknown(cls, extra)
         for name in fields.keys() - state.keys():
             if fields[name].is_required():
                 raise ValueError(f"{cls.__qualname__}.{name} is missing")
@@ -339,6 +366,11 @@ def _is_plain_attribute(cls: type, name: str) -> bool:
 
 def _restore_record(cls: Any, fields: Mapping[str, _Default], state: dict[str, Any]) -> Any:
     record = object.__new__(cls)
+    if state.keys() != fields.keys():
+        # The attributes that a hook sets are saved too, and look like fields that have been removed.
+        has_hook = hasattr(cls, "__post_init__") or hasattr(cls, "__attrs_post_init__")
+        if not has_hook or any(name not in state and each.is_init for name, each in fields.items()):
+            _report_unknown(cls, [name for name in state if name not in fields])
     for name, default in fields.items():
         if name in state:
             object.__setattr__(record, name, state.pop(name))

@@ -235,18 +235,26 @@ class AsyncClient:
     # ------------------------------------------------------------ workflows
 
     async def submit_workflow(
-        self, root: Node, *, caller: messages.StepRef | None = None, call_timeout: Duration | None = None
+        self,
+        root: Node,
+        *,
+        caller: messages.StepRef | None = None,
+        timeout_ms: int = -1,
+        is_compensation: bool = False,
+        call_timeout: Duration | None = None,
     ) -> str:
         """Submit a tree of `tq.workflow.Call` and `Composite`, and return the id of its root.
 
         It is accepted whole or not at all. Each request of up to 1,000 tasks has its own `call_timeout`.
         caller: the step of a running task that waits for it.
+        timeout_ms, is_compensation: for a caller; see `tq.messages.SubmitWorkflow`.
         Raises the same errors as `submit_task`.
         """
         with traced(plan(root, ids.new_id, caller)) as parts:
             for part in parts:
+                request = part._replace(timeout_ms=timeout_ms, is_compensation=is_compensation)
                 try:
-                    accepted = await self._call(part, messages.TaskRef, call_timeout)
+                    accepted = await self._call(request, messages.TaskRef, call_timeout)
                 except TqError as error:
                     raise part_error(error, part) from error
                 if accepted.task_id != part.workflow_id:

@@ -11,7 +11,7 @@ from tq.app.context import TaskContext
 from tq.app.control import Fatal, RetryLater, Snooze, Stopped, is_final
 from tq.app.definition import Definition
 from tq.app.serialization import checked_result, pack_result
-from tq.errors import TqError
+from tq.errors import TaskFailed, TqError
 from tq.messages import Delivery
 from tq.task import ERROR_CHARS_MAX, Cause
 from tq.worker import sentry
@@ -78,9 +78,14 @@ def error_text(error: BaseException) -> str:
 
 
 def _headline(error: BaseException) -> str:
-    """Return the type and message of the exception, or of a group's first member, without notes."""
+    """Return the type and message of the exception, or of a group's first member, without notes.
+
+    For a failed child, it is the child's own error, which is what an operator needs to see first.
+    """
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
+    if isinstance(error, TaskFailed) and error.status != "cancelled" and error.error.strip():
+        return error.error.strip().partition("\n")[0]
     summary = traceback.TracebackException(type(error), error, None, compact=True)
     summary.__notes__ = None  # type: ignore[attr-defined, unused-ignore]
     return list(summary.format_exception_only())[-1].strip()
@@ -126,6 +131,7 @@ class RunningAttempt:
     is_confirmed: the broker counts it as started.
     successor: the attempt that took over its slot.
     stop_cause, stop_ms: why it was asked to stop (a Cause, or -1) and when (monotonic).
+    is_stop_deferred: it was cancelled during a step, and is not interrupted until that is saved.
     ended: the slot is free, even if the handler is still running.
     runner: the event loop, thread or child process that runs it, or None while it waits for one.
     stop_seen: its event loop has processed the stop request, so the loop is not blocked.
@@ -137,6 +143,7 @@ class RunningAttempt:
         "delivery",
         "ended",
         "is_confirmed",
+        "is_stop_deferred",
         "is_waiting",
         "key",
         "started_ms",
@@ -157,7 +164,7 @@ class RunningAttempt:
         self.stop_cause = -1
         self.stop_ms = 0
         self.stop_reason = ""
-        self.stop_seen = False
+        self.stop_seen = self.is_stop_deferred = False
         self.ended = False
         self.runner: object = None
         self.is_waiting = False

@@ -45,6 +45,8 @@ SLOW_MS = 10_000
 """Attempts that take longer log a warning."""
 ABANDONED_MAX = 100
 """The worker exits for a restart when this many abandoned handlers still hold threads."""
+STEP_GRACE_MS = 5_000
+"""How long a cancelled attempt may take to finish its step. An interrupted step cannot be compensated."""
 RELEASE_UNKNOWN_MS = 5_000
 """Requeue delay for a task whose type this worker does not serve. The broker should never send one."""
 
@@ -84,6 +86,7 @@ class Consumer:
         self._runs: dict[LeaseKey, RunningAttempt] = {}
         self._sweeper: asyncio.TimerHandle | None = None
         self._swept_ms = 0
+        self._is_draining = False
         self.ended: Counter[tuple[str, int]] = Counter()
         """Finished attempts by (task type, cause)."""
         self.run_ms: Counter[str] = Counter()
@@ -179,6 +182,13 @@ class Consumer:
                     self._log.warning("lease_lost", text, task_id=run.context.task_id)
                 self._stop(run, LEASE_LOST, "its lease was lost")
 
+    def drain(self) -> None:
+        """Return the tasks that have not started, and let durable ones start no further step."""
+        self._is_draining = True
+        self.return_prefetched()
+        for run in self._runs.values():
+            self._mark_draining(run)
+
     def release_all(self, reason: str) -> None:
         """Stop all attempts and requeue their tasks without using a retry."""
         self.return_prefetched()
@@ -196,7 +206,13 @@ class Consumer:
 
     def _start(self, run: RunningAttempt) -> None:
         self._free_slots -= 1
+        if self._is_draining:
+            self._mark_draining(run)
         self._executors[run.definition.lane].start(run)
+
+    def _mark_draining(self, run: RunningAttempt) -> None:
+        run.context.is_draining = True
+        self._executors[run.definition.lane].notify(run)
 
     def _fill_slots(self) -> None:
         while self._free_slots > 0 and (run := self.buffer.take()) is not None:
@@ -249,8 +265,15 @@ class Consumer:
             return
         was_stopped = run.stop_cause >= 0
         run.mark_stopped(cause, reason, self._clock.monotonic_ms())
-        if not was_stopped:
-            self._executors[run.definition.lane].stop(run)
+        if not was_stopped and cause == CANCELLED and run.context.is_in_step:
+            run.is_stop_deferred = True
+            self._executors[run.definition.lane].notify(run)
+        elif not was_stopped or (run.is_stop_deferred and cause != CANCELLED):
+            self._interrupt(run)
+
+    def _interrupt(self, run: RunningAttempt) -> None:
+        run.is_stop_deferred, run.stop_ms = False, self._clock.monotonic_ms()
+        self._executors[run.definition.lane].stop(run)
 
     def _sweep(self) -> None:
         self._sweeper = self._loop.call_later(SWEEP_S, self._sweep)
@@ -261,7 +284,11 @@ class Consumer:
         runs = [run for run in self._runs.values() if not run.is_waiting]
         self._confirm([run for run in runs if not run.is_confirmed])
         for run in runs:
-            if run.stop_cause >= 0:
+            if run.is_stop_deferred:
+                ends_ms = min(run.stop_ms + STEP_GRACE_MS, run.context.deadline_ms)
+                if now_ms >= ends_ms or not run.context.is_in_step:
+                    self._interrupt(run)
+            elif run.stop_cause >= 0:
                 if late_ms > LATE_MS:
                     run.stop_ms += late_ms
                 if now_ms - run.stop_ms >= ABANDON_AFTER_MS:

@@ -10,12 +10,21 @@ from types import CoroutineType
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from tq.app.context import CURRENT, TaskContext
-from tq.app.control import Fatal, Snooze
+from tq.app.control import Drained, Fatal, ReplayFailed, RetryLater, Snooze
 from tq.app.middleware import AsyncCall, SyncCall, wrap_async, wrap_sync
+from tq.app.serialization import is_unknown_class
 from tq.errors import BadRequest
 from tq.telemetry.tracing import run_span
 from tq.worker import sentry
-from tq.worker.attempt import SNOOZED, AttemptResult, result_from_exception, result_from_value
+from tq.worker.attempt import (
+    ERROR,
+    RELEASED,
+    SNOOZED,
+    AttemptResult,
+    result_from_exception,
+    result_from_value,
+    truncate_error,
+)
 from tq.worker.deferred import DeferredResult
 from tq.worker.output import flush_task_output
 
@@ -53,11 +62,16 @@ async def _run_async(app: App, definition: Definition, context: TaskContext, pay
             call = wrap_async(app.async_middleware, partial(_asnooze_if_suspended, call, context), context)
         value = await call()
         result = _suspended(context) or result_from_value(definition, value)
+        if context.steps is not None:
+            await context.steps.afinish(value if isinstance(value, Snooze) else None)
         if isinstance(result, DeferredResult):
             return await asyncio.shield(asyncio.wrap_future(result.final))
         return result
     except BaseException as error:  # noqa: BLE001  any exception fails only the task
-        return _suspended(context) or result_from_exception(error, definition)
+        result = _suspended(context) or result_from_exception(error, definition)
+        if context.steps is not None and not isinstance(error, GeneratorExit):
+            await context.steps.afinish(error)
+        return result
 
 
 def invoke_sync(
@@ -94,15 +108,25 @@ def _run_sync(
             call = wrap_sync(app.sync_middleware, partial(_snooze_if_suspended, call, context), context)
         value = call()
         result = _suspended(context) or result_from_value(definition, value)
+        if context.steps is not None:
+            context.steps.finish(value if isinstance(value, Snooze) else None)
         return result.final.result() if isinstance(result, DeferredResult) and not may_defer else result
     except BaseException as error:  # noqa: BLE001  as above
-        return _suspended(context) or result_from_exception(error, definition)
+        result = _suspended(context) or result_from_exception(error, definition)
+        if context.steps is not None:
+            context.steps.finish(error)
+        return result
 
 
 def _suspended(context: TaskContext) -> AttemptResult | None:
     """A suspension decides the result, whatever wrapped or swallowed its exception."""
-    suspension = context.suspension
-    return None if suspension is None else AttemptResult(SNOOZED, delay_ms=suspension.delay_ms)
+    if context.steps is None or (suspension := context.steps.suspension) is None:
+        return None
+    if isinstance(suspension, ReplayFailed):  # retried whatever `retry_on` says
+        return AttemptResult(ERROR, error=truncate_error(f"ReplayFailed: {suspension}"))
+    if isinstance(suspension, Drained):
+        return AttemptResult(RELEASED, error=str(suspension), delay_ms=0)
+    return AttemptResult(SNOOZED, delay_ms=suspension.delay_ms)
 
 
 def _snooze_if_suspended(call: SyncCall, context: TaskContext) -> object:
@@ -136,6 +160,8 @@ def _bound(definition: Definition, payload: bytes) -> Callable[[], object]:
     try:
         args, kwargs = definition.decode_arguments(payload)
     except BadRequest as error:
+        if is_unknown_class(error):  # during a deploy, another worker may have it
+            raise RetryLater(f"{definition.name}: {error.text}") from None
         raise Fatal(f"{definition.name}: {error.text}") from None
     return partial(definition.function, *args, **kwargs)
 

@@ -381,7 +381,7 @@ class Worker:
             grace_s=self._options.grace_s,
         )
         self._connection.set_capacity(0)
-        self._consumer.return_prefetched()
+        self._consumer.drain()
         grace_ends = self._loop.time() + self._options.grace_s
         await self._finish_runs(grace_ends)
         seen = SendBufferProbe()

@@ -39,6 +39,10 @@ class Executor(Protocol):
         """Start an attempt. The consumer never runs more attempts than the worker has slots."""
         ...
 
+    def notify(self, run: RunningAttempt) -> None:
+        """Let the handler see that its context is now cancelled or draining, without interrupting it."""
+        ...
+
     def stop(self, run: RunningAttempt) -> None:
         """Ask the handler to stop. If it does, its result arrives through the FinishedCallback."""
         ...

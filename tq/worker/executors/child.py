@@ -26,8 +26,10 @@ from tq.worker.executors.pipe import (
     ENDED,
     EXTEND,
     LENGTH_BYTES,
+    NOTICE,
     PROGRESS,
     READY,
+    STEP,
     MessageBuffer,
     length_of,
     pack,
@@ -41,6 +43,21 @@ from tq.worker.startup import StartupSettings
 
 SHUT_DOWN_WAIT_S = 5.0
 READ_BYTES = 64 * 1024
+
+
+class _ChildContext(TaskContext):
+    """Reports the state of its steps to the worker's copy of the context."""
+
+    __slots__ = ("_is_in_step",)
+
+    def mark_in_step(self, is_in_step: bool) -> None:
+        self._is_in_step = is_in_step
+        cast("Child", self._reporter).report_steps(self.delivery, is_in_step, self.has_progressed)
+
+    def mark_progress(self) -> None:
+        if not self.has_progressed:
+            super().mark_progress()
+            self.mark_in_step(getattr(self, "_is_in_step", False))
 
 
 class Child:
@@ -58,6 +75,8 @@ class Child:
         """Holds the context variables set by hooks. Each async handler gets a copy."""
         self._delivery: Delivery | None = None
         """The running task."""
+        self._task_context: TaskContext | None = None
+        self._is_draining = False
         self._has_ended = threading.Event()
         self._sending = threading.Lock()
 
@@ -74,7 +93,7 @@ class Child:
                     continue
                 delivery = self._delivery = Delivery(*fields)
                 result = self._attempt(delivery, runner.get_loop())
-                self._delivery = None
+                self._delivery = self._task_context = None
                 self._send(ENDED, *result)
             runner.run(lifespan.__aexit__(None, None, None), context=self._context)
 
@@ -84,13 +103,18 @@ class Child:
     def request_extension(self, delivery: Delivery, ms: int) -> None:
         self._notify(delivery, EXTEND, ms)
 
+    def report_steps(self, delivery: Delivery, is_in_step: bool, has_progressed: bool) -> None:
+        self._notify(delivery, STEP, is_in_step, has_progressed)
+
     def _attempt(self, delivery: Delivery, loop: asyncio.AbstractEventLoop) -> AttemptResult:
         definition = self._registry.find(delivery.task_type)
         if definition is None:
             return result_from_exception(
                 LookupError(f"the child process knows no task {delivery.task_type!r}")
             )
-        context = TaskContext(delivery, self, self._clock, self._clock.monotonic_ms())
+        context = self._task_context = _ChildContext(delivery, self, self._clock, self._clock.monotonic_ms())
+        if self._is_draining:  # read after the line above, so that a notice meanwhile is not lost
+            context.is_draining = True
         if definition.is_coroutine:
             attempt = invoke_async(self._app, definition, context, delivery.payload)
             return run_until_done(loop, loop.create_task(attempt, context=self._context.copy()))
@@ -110,12 +134,22 @@ class Child:
             if delivery is self._delivery:
                 self._pipe.sendall(pack(message))
 
+    def _on_notice(self, task_id: bytes, stop_reason: str, is_draining: bool) -> None:
+        self._is_draining = is_draining
+        if (context := self._task_context) is not None:
+            context.is_draining = is_draining
+            if stop_reason and context.delivery.task_id == task_id:
+                context.mark_stopped(stop_reason)
+
     def _read(self) -> None:
         buffer = MessageBuffer()
         with suppress(OSError, ValueError):
             while data := self._pipe.recv(READ_BYTES):
                 for message in buffer.feed(data):
-                    self._messages.put(message)
+                    if message[0] == NOTICE:
+                        self._on_notice(*cast("list[Any]", message[1:]))
+                    else:
+                        self._messages.put(message)
         self._is_closed = True
         # The worker closed the pipe or died. An idle child runs its shutdown hooks. A busy one has lost its
         # lease and exits immediately.

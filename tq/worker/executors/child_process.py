@@ -18,7 +18,7 @@ from typing import NamedTuple, Protocol, cast
 
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import AttemptResult, RunningAttempt
-from tq.worker.executors.pipe import ENDED, EXTEND, PROGRESS, READY, MessageBuffer, pack
+from tq.worker.executors.pipe import ENDED, EXTEND, NOTICE, PROGRESS, READY, STEP, MessageBuffer, pack
 from tq.worker.executors.recycling import RecyclePolicy
 from tq.worker.executors.tickets import TicketIssuer
 from tq.worker.startup import StartupSettings
@@ -88,6 +88,11 @@ class ChildProcess:
         if self._pipe is not None and not self._pipe.is_closing():
             messages = [pack((ticket, *run.delivery)) for ticket, run in zip(tickets, runs, strict=True)]
             self._pipe.write(b"".join(messages))
+
+    def notify(self, run: RunningAttempt) -> None:
+        """Copy the state of an attempt's context to the child."""
+        if self._pipe is not None and not self._pipe.is_closing():
+            self._pipe.write(pack((NOTICE, run.delivery.task_id, run.stop_reason, run.context.is_draining)))
 
     def recall(self) -> list[RunningAttempt]:
         """Remove and return the attempts that the child has not started. It will skip them."""
@@ -183,6 +188,9 @@ class ChildProcess:
             run.context.progress(cast("int", permille) / 1000, cast("str", text))
         elif message_type == EXTEND:
             run.context.extend(cast("int", fields[0]) / 1000)
+        elif message_type == STEP:
+            run.context.mark_in_step(bool(fields[0]))
+            run.context.has_progressed = bool(fields[1])
 
     def on_pipe_closed(self) -> None:
         self._pipe = None

@@ -75,6 +75,9 @@ class AsyncExecutor:
     def start(self, run: RunningAttempt) -> None:
         self._active.put(run)
 
+    def notify(self, run: RunningAttempt) -> None:
+        """The handler shares the context."""
+
     def stop(self, run: RunningAttempt) -> None:
         handler_loop = self._loop_of(run)
         handler_loop.mark_cpu_time()

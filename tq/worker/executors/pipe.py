@@ -1,6 +1,7 @@
 """Framing between the worker and a child process: a 4-byte big-endian length, then a msgpack array.
 
-The worker sends its StartupSettings, then `[ticket, *Delivery]` for each task. The child sends
+The worker sends its StartupSettings, then `[ticket, *Delivery]` for each task, and
+`[NOTICE, task id, stop reason, is_draining]` when a task's context changes. The child sends
 `[type, *fields]`. Nothing is pickled.
 """
 
@@ -13,8 +14,11 @@ import msgpack
 
 from tq.limits import FRAME_BYTES_MAX
 
-READY, ENDED, PROGRESS, EXTEND = 0, 1, 2, 3
-"""Message types: [READY], [ENDED, *AttemptResult], [PROGRESS, permille, text], [EXTEND, ms]."""
+READY, ENDED, PROGRESS, EXTEND, STEP = 0, 1, 2, 3, 4
+"""The child's messages: [READY], [ENDED, *AttemptResult], [PROGRESS, permille, text], [EXTEND, ms] and
+[STEP, is_in_step, has_progressed]."""
+NOTICE = 0
+"""No ticket has this number."""
 
 _LENGTH = struct.Struct(">I")
 LENGTH_BYTES = _LENGTH.size

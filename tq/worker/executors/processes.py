@@ -87,6 +87,10 @@ class ProcessExecutor:
             self._waiting.append(run)
         self._add_children()
 
+    def notify(self, run: RunningAttempt) -> None:
+        if isinstance(child := run.runner, ChildProcess):
+            child.notify(run)
+
     def stop(self, run: RunningAttempt) -> None:
         if isinstance(child := run.runner, ChildProcess):
             self._recall(child)
@@ -232,6 +236,8 @@ class ProcessExecutor:
     def _dispatch(self, child: ChildProcess, run: RunningAttempt) -> None:
         run.runner = child
         run.context.begin()  # waiting for a child does not count toward the timeout
+        if run.context.is_draining:
+            child.notify(run)
         child.send([run])
 
     def _worn_children(self) -> list[ChildProcess]:

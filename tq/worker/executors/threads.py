@@ -58,6 +58,9 @@ class ThreadExecutor:
         if self._in_flight > len(self._threads):
             self._add_thread()
 
+    def notify(self, run: RunningAttempt) -> None:
+        """The handler shares the context."""
+
     def stop(self, run: RunningAttempt) -> None:
         if isinstance(run.runner, HandlerThread):
             run.runner.mark_cpu_time()

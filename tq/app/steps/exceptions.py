@@ -1,0 +1,251 @@
+"""Serializes a step's exception, and restores it without importing its module or calling its constructor.
+
+The saved form is a msgpack map with `type`, `args` and `attributes`, and `cause`, `members` or `details`
+where they apply. Each argument and attribute is a pair of a form and its contents, so one that cannot be
+serialized does not affect the others.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from types import BuiltinFunctionType, FrameType, GetSetDescriptorType, MemberDescriptorType, SimpleNamespace
+from typing import Any
+
+import msgpack
+
+from tq.app.serialization import pack_step_value, unpack_result
+from tq.app.value_types import ValueTypes
+from tq.errors import BadRequest, PayloadTooLarge, TqError
+from tq.limits import STEP_BYTES_MAX
+
+DEPTH_MAX = 8
+"""Causes and exceptions inside other exceptions are followed this far."""
+VALUES_BYTES_MAX = STEP_BYTES_MAX * 3 // 4
+"""Arguments and attributes beyond this total are treated as unserializable."""
+TEXT_CHARS_MAX = 1_000
+"""An argument that cannot be serialized is saved as text of at most this length."""
+
+_VALUE, _EXCEPTION, _RESPONSE = "value", "exception", "response"
+_STATUS_FIELDS = ("status_code", "status")
+_ARGS = vars(BaseException)["args"]
+
+
+def pack_exception(error: Exception, types: ValueTypes) -> tuple[bytes, list[str]]:
+    """Return the saved form, and the public attributes that it lacks. Raises if it could not be restored."""
+    packer = _Packer(types)
+    packed: bytes = msgpack.packb(packer.record(error, DEPTH_MAX), unicode_errors="replace")
+    if len(packed) > STEP_BYTES_MAX:
+        raise PayloadTooLarge(f"it takes {len(packed):,} bytes, and the limit is {STEP_BYTES_MAX:,}")
+    return packed, packer.lost
+
+
+def unpack_exception(packed: bytes, types: ValueTypes) -> Exception:
+    """Decode the output of `pack_exception`. Raises BadRequest, as when the class is not loaded."""
+    try:
+        return _restore(msgpack.unpackb(packed), types)
+    except BadRequest:
+        raise
+    except Exception as error:
+        raise BadRequest(f"cannot restore the exception: {error!r:.200}") from error
+
+
+def safe_text(value: object) -> str:
+    """Return a bounded `str` of anything."""
+    try:
+        return str(value)[:TEXT_CHARS_MAX].encode(errors="replace").decode()
+    except Exception:  # noqa: BLE001  `__str__` may raise anything
+        return type(value).__name__
+
+
+class _Packer:
+    def __init__(self, types: ValueTypes) -> None:
+        self.lost: list[str] = []
+        self._types = types
+        self._bytes_left = VALUES_BYTES_MAX
+
+    def record(self, error: Exception, depth: int) -> dict[str, Any]:
+        cls = type(error)
+        record: dict[str, Any] = {"type": f"{cls.__module__}:{cls.__qualname__}"}
+        args = _ARGS.__get__(error)
+        if isinstance(error, BaseExceptionGroup):
+            members = [self.record(member, max(0, depth - 1)) for member in error.exceptions]
+            record["members"], args = members, (error.message,)
+        elif _is_validation_error(cls):
+            record["details"] = self._details(error)
+        else:
+            _allocate(cls, args)  # fail now rather than in a later run
+        record["args"] = [self._item(arg, depth) or self._value(safe_text(arg)) or None for arg in args]
+        record["attributes"] = attributes = {}
+        for name, value in _attributes(error):
+            if item := self._item(value, depth) or _response(value):
+                attributes[name] = item
+            elif depth == DEPTH_MAX and not name.startswith("_"):
+                self.lost.append(name)
+        if error.__cause__ is not None:
+            record["cause"] = self._item(error.__cause__, depth)
+        return record
+
+    def _item(self, value: object, depth: int) -> tuple[str, Any] | None:
+        if not isinstance(value, Exception):
+            return self._value(value)
+        if depth and self._bytes_left > 0:
+            self._bytes_left -= TEXT_CHARS_MAX  # bounds exceptions that refer to each other
+            with suppress(TypeError):
+                return _EXCEPTION, (self.record(value, depth - 1), safe_text(value))
+        return None
+
+    def _value(self, value: object) -> tuple[str, bytes] | None:
+        with suppress(TqError):
+            packed = pack_step_value(value, self._types, "the value")
+            if len(packed) <= max(self._bytes_left, 2 * TEXT_CHARS_MAX):
+                self._bytes_left -= len(packed)
+                return _VALUE, packed
+        return None
+
+    def _details(self, error: Any) -> tuple[str, list[Any]]:
+        lines = [
+            (line["type"], line["msg"], line["loc"], self._value(line["input"])) for line in error.errors()
+        ]
+        return error.title, lines
+
+
+def _response(value: object) -> tuple[str, dict[str, int]] | None:
+    """Keep the status of an HTTP response, since handlers branch on it."""
+    with suppress(Exception):  # a property may raise anything
+        found = {name: getattr(value, name, None) for name in _STATUS_FIELDS}
+        if statuses := {name: int(each) for name, each in found.items() if isinstance(each, int)}:
+            return _RESPONSE, statuses
+    return None
+
+
+def _fields(cls: type) -> dict[str, Any]:
+    """Return the descriptors of what is stored outside `__dict__`: slots, and C fields such as `errno`."""
+    return {
+        name: field
+        for base in reversed(cls.__mro__)
+        if base not in (object, BaseException, BaseExceptionGroup)
+        for name, field in vars(base).items()
+        if isinstance(field, MemberDescriptorType | GetSetDescriptorType) and not name.startswith("__")
+    }
+
+
+def _attributes(error: Exception) -> Iterator[tuple[str, object]]:
+    for name, field in _fields(type(error)).items():
+        with suppress(AttributeError):
+            value = field.__get__(error)
+            # An unset C field reads as None, but setting it to None would change the message.
+            if value is not None or "__slots__" in vars(field.__objclass__):
+                yield name, value
+    yield from list(vars(error).items())
+
+
+def _restore(record: dict[str, Any], types: ValueTypes) -> Exception:
+    cls = _find_class(record["type"])
+    args = tuple(_restore_item(item, types) for item in record["args"])
+    error: Exception
+    if "members" in record:
+        args = (*args, [_restore(member, types) for member in record["members"]])
+        error = BaseExceptionGroup.__new__(cls, *args)  # type: ignore[arg-type, assignment]
+    elif "details" in record:
+        error = _validation_error(cls, *record["details"], types=types)
+    else:
+        error = _allocate(cls, args)
+    _ARGS.__set__(error, args)
+    fields = _fields(cls)
+    for name, item in record["attributes"].items():
+        value = _restore_item(item, types)
+        if name in fields:
+            with suppress(AttributeError, TypeError):  # read-only
+                fields[name].__set__(error, value)
+        else:
+            vars(error)[name] = value
+    if isinstance(cause := _restore_item(record.get("cause"), types), Exception):
+        vars(BaseException)["__cause__"].__set__(error, cause)
+    return error
+
+
+def _restore_item(item: tuple[str, Any] | None, types: ValueTypes) -> object:
+    if item is None:
+        return None
+    form, contents = item
+    if form == _RESPONSE:
+        return SimpleNamespace(**contents)
+    if form == _VALUE:
+        return unpack_result(contents, types)
+    record, text = contents
+    try:
+        return _restore(record, types)
+    except BadRequest:  # no `except` clause depends on its class
+        return Exception(text)
+
+
+def _allocate(cls: type[Exception], args: tuple[object, ...]) -> Exception:
+    """Create an instance with no Python code of the class. Raises TypeError."""
+    base: Any = cls
+    while not isinstance(vars(base).get("__new__"), BuiltinFunctionType):
+        base = base.__base__
+    # An extension type may require its arguments. OSError would choose a subclass by them.
+    error: Exception = base.__new__(cls, *(() if base.__module__ == "builtins" else args))
+    return error
+
+
+# pydantic's ValidationError keeps its state in Rust, and has a factory instead of attributes.
+
+
+def _is_validation_error(cls: type) -> bool:
+    return cls is getattr(sys.modules.get("pydantic_core"), "ValidationError", None)
+
+
+def _validation_error(cls: Any, title: str, lines: list[Any], *, types: ValueTypes) -> Exception:
+    custom = sys.modules["pydantic_core"].PydanticCustomError
+    details = [
+        {"type": custom(kind, message), "loc": tuple(location), "input": _restore_item(given, types)}
+        for kind, message, location, given in lines
+    ]
+    error: Exception = cls.from_exception_data(title, details)
+    return error
+
+
+# Finding classes
+
+
+def _find_class(name: str) -> type[Exception]:
+    module, _, qualname = name.partition(":")
+    found: Any = sys.modules.get(module)
+    for part in qualname.split("."):
+        found = getattr(found, "__dict__", {}).get(part)  # a module's `__getattr__` could import
+    if issubclass(type(found), type) and issubclass(found, Exception):
+        return found  # type: ignore[no-any-return]
+    # A class that was created in a function is no attribute of its module.
+    classes = [
+        cls for cls in _exception_classes() if (cls.__module__, cls.__qualname__) == (module, qualname)
+    ]
+    if not classes:
+        raise BadRequest(f"the exception class {name!r:.200} is not loaded; import it in the task's module")
+    return classes[0] if len(classes) == 1 else _in_scope(classes)
+
+
+def _exception_classes() -> Iterator[type[Exception]]:
+    """Yield every subclass of Exception once, with older siblings first."""
+    pending: list[type[Exception]] = [Exception]
+    seen = set()
+    for cls in pending:
+        if id(cls) not in seen:
+            seen.add(id(cls))
+            pending += type.__subclasses__(cls)
+            yield cls
+
+
+def _in_scope(classes: list[type[Exception]]) -> type[Exception]:
+    """Each run of a function defines its classes anew. Prefer the one that a caller has in a variable."""
+    by_id = {id(cls): cls for cls in classes}
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if frame.f_globals is not globals():
+            for value in list(frame.f_locals.values()):
+                if id(value) in by_id:
+                    return by_id[id(value)]
+        frame = frame.f_back
+    return classes[-1]

@@ -1,0 +1,135 @@
+"""Runs the conversations that steps have with the broker.
+
+An exchange is a generator that yields calls on a client, so the blocking and async forms share their logic.
+The requests use the App's clients, are fenced by the lease token and are idempotent.
+"""
+
+from __future__ import annotations
+
+from asyncio import CancelledError
+from collections.abc import Callable, Generator
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+
+from tq.app.control import Stopped, Suspended
+from tq.app.handle import ClientProvider
+from tq.app.running import RunningTask
+from tq.app.steps.keys import Key, refusal
+from tq.app.value_types import ValueTypes
+from tq.errors import BrokerUnavailable, LeaseLost, Outcome, QueueFull, TqError
+from tq.messages import Request
+from tq.messages.workflows import CALL
+
+T = TypeVar("T")
+
+REQUEST_SECONDS = 5.0
+"""Deadline of one try of a request. Between tries the attempt checks whether it must stop."""
+REQUEST_TRIES_MAX = 24
+"""Outlasts a restart of the broker, since giving up discards the result of a step."""
+POSTPONE_MS = 5_000
+"""A task whose request the broker cannot take frees its slot and resumes after this delay."""
+
+ClientCall: TypeAlias = Callable[[Any], Any]
+Exchange: TypeAlias = Generator[ClientCall, Any, T]
+"""Yields calls on a blocking or async client, and receives their results. A rejection is raised in it."""
+
+
+class StepApp(ClientProvider, Protocol):
+    """The part of an App that steps use."""
+
+    @property
+    def value_types(self) -> ValueTypes: ...
+
+
+class EndRun(BaseException):
+    """Asks the runner to end the run with `suspension`, once the other steps in progress have finished."""
+
+    def __init__(self, suspension: Suspended) -> None:
+        self.suspension = suspension
+
+
+class BestEffort(NamedTuple):
+    """A call that is tried once, and gives None if it fails."""
+
+    call: ClientCall
+
+    def __call__(self, client: Any) -> Any:
+        return self.call(client)
+
+
+def request(message: Request) -> ClientCall:
+    return lambda client: client.call(message, call_timeout=REQUEST_SECONDS)
+
+
+def waiting_for(key: Key, delay_ms: int = 0) -> EndRun:
+    return EndRun(Suspended(f"waiting for {key}", delay_ms))
+
+
+class Exchanges:
+    """Sends the calls of exchanges, and repeats them through an outage.
+
+    With `is_save`, an exchange records something that has already happened, so a cancel does not end it.
+    """
+
+    def __init__(self, context: RunningTask, app: StepApp) -> None:
+        self._context = context
+        self._app = app
+
+    def run(self, key: Key, exchange: Exchange[T], *, is_save: bool = False) -> T:
+        try:
+            call, tries = next(exchange), 0
+            while True:
+                try:
+                    reply = call(self._app.client)
+                except TqError as error:
+                    call, tries = self._after_error(key, exchange, call, error, tries + 1, is_save)
+                else:
+                    call, tries = exchange.send(reply), 0
+        except StopIteration as finished:
+            return finished.value  # type: ignore[no-any-return]
+
+    async def arun(self, key: Key, exchange: Exchange[T], cancels: list[CancelledError] | None = None) -> T:
+        """With `cancels` it is a save, and cancellations are collected there instead of being raised."""
+        try:
+            call, tries = next(exchange), 0
+            while True:
+                try:
+                    reply = await call(self._app.async_client)
+                except TqError as error:
+                    is_save = cancels is not None
+                    call, tries = self._after_error(key, exchange, call, error, tries + 1, is_save)
+                except CancelledError as cancel:
+                    # Sending the request again is cheaper than a shielded task for every step.
+                    if cancels is None or len(cancels) == REQUEST_TRIES_MAX:
+                        raise
+                    cancels.append(cancel)
+                else:
+                    call, tries = exchange.send(reply), 0
+        except StopIteration as finished:
+            return finished.value  # type: ignore[no-any-return]
+
+    def _after_error(
+        self, key: Key, exchange: Exchange[Any], call: ClientCall, error: TqError, tries: int, is_save: bool
+    ) -> tuple[ClientCall, int]:
+        """Return the next call and how often it has been tried.
+
+        An outage must not reach the handler as an Exception, which it would take for the step's own failure.
+        """
+        if isinstance(call, BestEffort):
+            return exchange.send(None), 0
+        if isinstance(error, LeaseLost):
+            self._context.mark_stopped("its lease was lost")
+            raise Stopped("its lease was lost") from None
+        if error.outcome is Outcome.REJECTED:
+            rejection = refusal(key, error)
+            rejection.__suppress_context__ = True
+            return exchange.throw(rejection), 0
+        if not is_save:
+            self._context.check_cancelled()
+        # A full queue may need this slot in order to shrink, and waiting for disk space must not time out.
+        has_no_space = isinstance(error, QueueFull) or (
+            key.kind == CALL and isinstance(error, BrokerUnavailable)
+        )
+        if tries == REQUEST_TRIES_MAX or has_no_space:
+            self._context.logger.warning("step_postponed", f"{key}: {error.text}")
+            raise waiting_for(key, POSTPONE_MS)
+        return call, tries

@@ -1,0 +1,177 @@
+"""Saves the step failures that a task has handled, so that later runs take the same branch.
+
+A failure counts as handled once the task begins another step or wait. If its exception leaves the task after
+all, the saved failure is withdrawn and the retry calls the step again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from tq.app.steps.exceptions import pack_exception, safe_text, unpack_exception
+from tq.app.steps.exchanges import Exchange, request
+from tq.app.steps.history import History, listed
+from tq.app.steps.keys import Key
+from tq.app.value_types import ValueTypes
+from tq.errors import Unsupported
+from tq.limits import STEP_ERROR_CHARS_MAX
+from tq.messages.workflows import FAILED, WAITING, SaveStep, Step
+
+
+@dataclass(eq=False)
+class _Failure:
+    """error: what the task saw. `position` is the number of steps that the run had reached by then.
+
+    inner: saved failures inside this step that it passed on. They share its fate.
+    """
+
+    key: Key
+    error: BaseException
+    position: int
+    value: bytes = b""
+    function: str = ""
+    text: str = ""
+    problem: str = ""
+    lost_attributes: list[str] = field(default_factory=list)
+    inner: list[_Failure] = field(default_factory=list)
+
+
+class Failures:
+    """The step failures of one run. The caller runs one of its exchanges at a time."""
+
+    def __init__(self, history: History) -> None:
+        self.unsaved: dict[Key, _Failure] = {}
+        self._saved: dict[Key, _Failure] = {}
+        self._last_raised: dict[int, Key] = {}
+        self._history = history
+
+    def record(
+        self, key: Key, error: BaseException, function: str, types: ValueTypes, replay_as: Exception
+    ) -> None:
+        """Remember that a step has raised, until it is known whether the task handles the exception."""
+        failure = _Failure(key, error, len(self._history.reached), function=function)
+        failure.text = f"{type(replay_as).__name__}: {safe_text(replay_as)}".removesuffix(": ")
+        try:
+            # Serialized now, because the handler may change the exception.
+            failure.value, failure.lost_attributes = pack_exception(replay_as, types)
+        except Exception as problem:  # noqa: BLE001  it must not replace the step's exception
+            failure.problem = f"its {type(replay_as).__name__} cannot be saved ({safe_text(problem)})"
+        self.forget_inside(key)
+        failure.inner = [each for each in self._saved_in(error) if each.key.name.startswith(key.scope)]
+        self._last_raised[id(error)] = key
+        self.unsaved[key] = failure
+
+    def forget_inside(self, key: Key) -> None:
+        """Drop the unsaved failures inside a step that has ended. Its own outcome covers them."""
+        for each in list(self.unsaved):
+            if each.name.startswith(key.scope):
+                self.unsaved.pop(each, None)
+
+    def replay(self, key: Key, step: Step, types: ValueTypes) -> Exception:
+        """Return the exception that an earlier run saved."""
+        error: Exception = self._history.replay(key, step, types, unpack_exception)
+        self._saved[key] = _Failure(key, error, len(self._history.reached))
+        return error
+
+    def save(self) -> Exchange[None]:
+        """Save the failures that the task has gone on from."""
+        for failure in list(self.unsaved.values()):
+            if not failure.problem:
+                try:
+                    yield from self._save(failure)
+                except Unsupported:
+                    failure.problem = "saving a failure needs cluster version 3"
+            self.unsaved.pop(failure.key, None)
+            if failure.problem:
+                self._history.warn(
+                    "step_failure_not_saved",
+                    f"{failure.key} failed and the task went on to later steps, but {failure.problem}; the"
+                    " step will run again in the next run, which may take another branch",
+                )
+
+    def _save(self, failure: _Failure) -> Exchange[None]:
+        key = failure.key
+        text = "".join(each if each.isprintable() else " " for each in failure.text[:STEP_ERROR_CHARS_MAX])
+        yield request(SaveStep(self._history.ref(key), failure.value, failure.function, FAILED, text))
+        self._saved[key] = failure
+        for each in failure.inner:
+            yield from self._withdraw(each)
+        if failure.lost_attributes:
+            self._history.warn(
+                "step_failure_incomplete",
+                f"{key}: later runs get its {type(failure.error).__name__} without the attributes that cannot"
+                f" be serialized ({', '.join(failure.lost_attributes):.200}); read them inside the step",
+            )
+
+    def withdraw(self, error: BaseException) -> Exchange[None]:
+        """Let the retry call the steps whose exceptions have left the task as `error`."""
+        self.unsaved.clear()
+        raised = self._saved_in(error)
+        if not raised:
+            self._warn_if_kept(error)
+        for failure in raised:
+            yield from self._withdraw(failure)
+        failed = {self._history.stored(failure.key) for failure in raised}
+        failed.update(self._last_raised.values() - self._saved.keys())
+        for failure in raised:
+            later = list(self._history.reached)[failure.position :]
+            if between := [key for key in later if key not in failed]:
+                self._history.warn(
+                    "step_failure_raised_again",
+                    f"{failure.key} will run again in a retry, because its exception left the task; saved"
+                    f" since it failed, and neither undone nor repeated: {listed(between)}; to undo work when"
+                    " a task fails, use ctx.compensate",
+                )
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self._saved or self.unsaved)
+
+    def _withdraw(self, failure: _Failure) -> Exchange[None]:
+        yield request(SaveStep(self._history.ref(failure.key), state=WAITING))
+        self._saved.pop(failure.key, None)
+
+    def _saved_in(self, error: BaseException) -> list[_Failure]:
+        """Return the saved failures that `error` is, contains or was raised from."""
+        found = {id(each) for each in _origins(error)} if self._saved else set()
+        return [
+            failure
+            for failure in list(self._saved.values())
+            if not found.isdisjoint(map(id, _members(failure.error))) and not self._is_reused(failure)
+        ]
+
+    def _is_reused(self, failure: _Failure) -> bool:
+        """Whether an unrelated step has raised the same exception object since."""
+        last = self._last_raised.get(id(failure.error), failure.key)
+        return last != failure.key and not failure.key.name.startswith(last.scope)
+
+    def _warn_if_kept(self, error: BaseException) -> None:
+        """Explain a retry that will get nowhere: a new exception in the `except` block of a saved one."""
+        if error.__context__ is not None and id(error) not in self._last_raised:
+            for failure in self._saved_in(error.__context__):
+                self._history.warn(
+                    "step_failure_kept",
+                    f"{type(error).__name__} was raised while handling the saved failure of {failure.key}, so"
+                    " the next run gets it too; to call the step again, use `raise ... from error`",
+                )
+
+
+def _members(error: BaseException) -> Iterator[BaseException]:
+    """Yield the exception and all that are inside it. `except*` keeps the leaves but copies the groups."""
+    yield error
+    if isinstance(error, BaseExceptionGroup):
+        for member in error.exceptions:
+            yield from _members(member)
+
+
+def _origins(error: BaseException) -> list[BaseException]:
+    """Return the exception, its members, and whatever any of them was raised from."""
+    found: dict[int, BaseException] = {}
+    pending = [error]
+    while pending:
+        for each in _members(pending.pop()):
+            if id(each) not in found:
+                found[id(each)] = each
+                pending += [] if each.__cause__ is None else [each.__cause__]
+    return list(found.values())

@@ -1,0 +1,195 @@
+"""What earlier runs of a task saved, how far this run has followed it, and where the two disagree."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import count, islice
+from typing import Any
+
+from tq.app.control import ReplayFailed, mark_final
+from tq.app.running import RunningTask
+from tq.app.serialization import unpack_result
+from tq.app.steps.exchanges import EndRun, Exchange, request
+from tq.app.steps.keys import Key, refusal
+from tq.app.value_types import UNKNOWN_FIELDS, ValueTypes
+from tq.errors import BadRequest
+from tq.limits import STEPS_MAX
+from tq.messages.workflows import SIGNAL, STEP, WAITING, LoadSteps, SaveStep, Step, StepRef
+from tq.protocol.validate import check_request
+from tq.task import NAME_CHARS_MAX
+
+WARNINGS_MAX = 20
+"""Warnings of one kind per run."""
+LISTED_MAX = 5
+"""Steps that a warning names."""
+
+
+class History:
+    """The steps of one run. Its threads and asyncio tasks may share it.
+
+    saved: the steps of earlier runs, oldest first, once `is_loaded`.
+    reached: the steps that this run has come to, in order and under their saved names.
+    unread_signals: how many signals the task has not asked for, as of the broker's last reply.
+    """
+
+    def __init__(self, context: RunningTask) -> None:
+        self.saved: dict[Key, Step] = {}
+        self.is_loaded = not context.delivery.saved_steps
+        self.reached: dict[Key, None] = {}
+        self.unread_signals = 0
+        self._context = context
+        self._task_id, self._token = context.delivery.task_id, context.delivery.token
+        self._uses: dict[tuple[int, str], Iterator[int]] = {}
+        self._earlier_names: dict[str, dict[str, None]] = {}
+        self._earlier_keys: dict[Key, list[Key]] = {}
+        self._skipped: list[Key] = []
+        self._warned: dict[str, set[str]] = {}
+
+    # Naming
+
+    def number(self, kind: int, name: str, outer: Key | None = None) -> Key:
+        """Count a use of a name. Raises BadRequest if it is invalid, before the step has any effect."""
+        if not isinstance(name, str):
+            raise mark_final(BadRequest(f"the first argument is the step's name, not {name!r:.80}"))
+        if outer is not None and kind == SIGNAL:
+            raise mark_final(BadRequest(f"wait for the signal {name!r} outside the step {outer.name!r}"))
+        full_name = name if outer is None else outer.scope + name
+        # setdefault and next are atomic, so threads need no lock.
+        key = Key(kind, full_name, next(self._uses.setdefault((kind, full_name), count(1))))
+        # The full check is slow, so plainly valid keys skip it.
+        if not (0 < len(full_name) <= NAME_CHARS_MAX and name.isprintable() and key.occurrence <= STEPS_MAX):
+            try:
+                check_request(SaveStep(self.ref(key)))
+            except BadRequest as error:
+                raise refusal(key, error) from None
+        if self._earlier_names and kind != SIGNAL:
+            scopes = [""] if outer is None else [each.scope for each in self._spellings(outer)]
+            names = (name, *self._earlier_names.get(name, ()))
+            self._earlier_keys[key] = [key._replace(name=scope + each) for scope in scopes for each in names]
+        return key
+
+    def rename(self, old: str, new: str) -> None:
+        if not all(isinstance(name, str) and 0 < len(name) <= NAME_CHARS_MAX for name in (old, new)):
+            problem = f"renamed({old!r:.80}, to={new!r:.80}): a name has 1 to {NAME_CHARS_MAX} characters"
+            raise mark_final(BadRequest(problem))
+        self._earlier_names.setdefault(new, {})[old] = None
+
+    def stored(self, key: Key) -> Key:
+        """Return the key under which a step is saved, which may have an earlier name."""
+        if not self._earlier_keys:
+            return key
+        return next((each for each in self._spellings(key) if each in self.saved), key)
+
+    def ref(self, key: Key) -> StepRef:
+        return StepRef(self._task_id, self._token, self.stored(key).name, key.occurrence)
+
+    def _spellings(self, key: Key) -> list[Key]:
+        return self._earlier_keys.get(key) or [key]
+
+    # Replaying
+
+    def load(self) -> Exchange[None]:
+        if not self.is_loaded:
+            self.saved = yield from self.read()
+            self.unread_signals = sum(not step.is_awaited for step in self.saved.values())
+            self.is_loaded = True
+
+    def read(self) -> Exchange[dict[Key, Step]]:
+        """Return the steps as the broker has them now."""
+        steps: list[Step] = []
+        while True:
+            page = yield request(LoadSteps(self._task_id, self._token, len(steps), replays_failures=True))
+            steps += page.steps
+            if len(steps) >= page.total or not page.steps:
+                return {Key(step.kind, step.name, step.occurrence): step for step in steps}
+
+    def reach(self, key: Key) -> Step | None:
+        """Note that the run has come to a step, and return it if it is saved."""
+        key = self.stored(key)
+        self.reached[key] = None
+        return self.saved.get(key)
+
+    def skip_inside(self, key: Key) -> None:
+        """Note that this run has no reason to reach the steps inside a step."""
+        self._skipped.append(key)
+
+    def unreached(self) -> list[Key]:
+        """Return the saved steps that this run has not come to, oldest first."""
+        left = [
+            key
+            for key, step in self.saved.items()
+            if key not in self.reached and step.is_awaited and (key.kind, step.state) != (STEP, WAITING)
+        ]
+        scopes = {each.scope for key in self._skipped for each in self._spellings(key)} if left else set()
+        return [key for key in left if scopes.isdisjoint(_scopes_of(key.name))]
+
+    def decode(
+        self, key: Key, value: bytes, types: ValueTypes, unpack: Callable[[bytes, ValueTypes], Any]
+    ) -> Any:
+        """Decode a saved value, and warn of fields that its classes no longer have. Raises BadRequest."""
+        problems: list[str] = []
+        collecting = UNKNOWN_FIELDS.set(problems)
+        try:
+            return unpack(value, types) if value else None
+        finally:
+            UNKNOWN_FIELDS.reset(collecting)
+            for problem in problems:
+                self.warn("step_value_changed", f"{key}: {problem}")
+
+    def replay(
+        self,
+        key: Key,
+        step: Step,
+        types: ValueTypes,
+        unpack: Callable[[bytes, ValueTypes], Any] = unpack_result,
+    ) -> Any:
+        """Like `decode`, but fails the attempt, because another worker's code may fit the value."""
+        try:
+            return self.decode(key, step.value or b"", types, unpack)
+        except BadRequest as error:
+            raise unreadable(key, error) from None
+
+    # Warnings
+
+    def warn(self, event: str, text: str) -> None:
+        warned = self._warned.setdefault(event, set())
+        if text not in warned and len(warned) < WARNINGS_MAX:
+            warned.add(text)
+            self._context.logger.warning(event, f"{self._context.delivery.task_type}: {text}")
+
+    def check_function(self, key: Key, saved: str, function: str) -> None:
+        if saved and function and saved != function:
+            self.warn(
+                "step_function_changed",
+                f"{key} was saved by {saved}, so {function} is not called; if this is a new step, give it a"
+                " name of its own",
+            )
+
+    def check_unreached(self, *, is_cut_short: bool) -> None:
+        """Warn if the run began a new step and left out a saved one, which is how a rename looks."""
+        new = [key for key in list(self.reached) if key not in self.saved] if self.saved else []
+        if not new or not (left := self.unreached()):
+            return
+        if is_cut_short:  # it might have come to the steps after the last one that it reached
+            position = {key: number for number, key in enumerate(self.saved)}
+            last = max(position.get(key, -1) for key in list(self.reached))
+            left = [key for key in left if position[key] < last]
+        if left:
+            self.warn(
+                "step_not_reached",
+                f"this run started {listed(new)} and never reached the saved {listed(left)}, so work may have"
+                " been repeated; if a step was renamed, declare it with ctx.renamed(old, to=new)",
+            )
+
+
+def unreadable(key: Key, error: BadRequest) -> EndRun:
+    return EndRun(ReplayFailed(f"this worker cannot read the saved {key}: {error.text}"))
+
+
+def listed(keys: Sequence[Key]) -> str:
+    more = f" and {len(keys) - LISTED_MAX:,} more" if len(keys) > LISTED_MAX else ""
+    return ", ".join(map(str, islice(keys, LISTED_MAX))) + more
+
+
+def _scopes_of(name: str) -> Iterable[str]:
+    return (name[: at + 1] for at, letter in enumerate(name) if letter == "/")

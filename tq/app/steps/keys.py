@@ -1,0 +1,52 @@
+"""How steps and their functions are identified from one run to the next."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import NamedTuple
+
+from tq.app.control import mark_final
+from tq.errors import TqError
+from tq.messages.workflows import CALL, COMPENSATION, SIGNAL, SLEEP, STEP
+from tq.task import NAME_CHARS_MAX
+
+KIND_NAMES = {STEP: "step", SLEEP: "sleep", CALL: "call", SIGNAL: "signal", COMPENSATION: "compensation"}
+
+
+class Key(NamedTuple):
+    """Identifies a step within its task. `occurrence` counts the uses of the name from 1."""
+
+    kind: int
+    name: str
+    occurrence: int
+
+    @property
+    def scope(self) -> str:
+        """The prefix of the steps inside this one. A replay skips them, so they have their own numbering."""
+        return f"{self.name}/" if self.occurrence == 1 else f"{self.name}#{self.occurrence}/"
+
+    def __str__(self) -> str:
+        return (
+            f"{KIND_NAMES.get(self.kind, 'step')} {self.name!r:.80}" if self.occurrence else "the saved steps"
+        )
+
+
+HISTORY = Key(STEP, "", 0)
+"""Stands for the requests that concern no single step."""
+
+
+def refusal(key: Key, error: TqError) -> TqError:
+    """Copy an error that every retry would repeat, adding the step's name."""
+    return mark_final(type(error)(f"{key}: {error.text}"))
+
+
+def function_name(function: object) -> str:
+    """Return a name that survives ordinary deploys, or an empty string for a lambda.
+
+    It leaves out the module and the enclosing functions, which change when code is moved.
+    """
+    while isinstance(function, partial):
+        function = function.func
+    name = getattr(function, "__qualname__", None)
+    name = (name if isinstance(name, str) else type(function).__qualname__).rpartition("<locals>.")[2]
+    return name[:NAME_CHARS_MAX] if name.isprintable() and not name.endswith("<lambda>") else ""

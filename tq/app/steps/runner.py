@@ -1,0 +1,309 @@
+"""Runs and replays the steps of one attempt, in blocking and async code."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import Any, TypeVar
+
+from tq.app.control import Drained, ReplayFailed, Stopped, Suspended, mark_final
+from tq.app.running import RunningTask
+from tq.app.serialization import pack_step_value
+from tq.app.steps import timers
+from tq.app.steps.branches import Branches
+from tq.app.steps.children import Children
+from tq.app.steps.exchanges import POSTPONE_MS, EndRun, Exchange, Exchanges, StepApp, request, waiting_for
+from tq.app.steps.failures import Failures
+from tq.app.steps.history import History, listed
+from tq.app.steps.keys import HISTORY, Key, function_name, refusal
+from tq.app.steps.order import ThreadOrder
+from tq.app.steps.waits import Waits
+from tq.app.value_types import ValueTypes
+from tq.errors import BadRequest, TqError
+from tq.messages.workflows import COMPENSATION, FAILED, STEP, WAITING, SaveStep
+
+T = TypeVar("T")
+
+_ENCLOSING: ContextVar[tuple[Key, ...]] = ContextVar("tq_enclosing_steps", default=())
+"""The steps whose functions are running here, outermost first."""
+_NOT_SAVED: Any = object()
+
+
+class Steps:
+    """The steps of one attempt. Its threads and asyncio tasks may share it.
+
+    suspension: set once the run is over, even if the handler swallowed the exception.
+    """
+
+    def __init__(self, context: RunningTask, app: StepApp, types: ValueTypes) -> None:
+        self.suspension: Suspended | None = None
+        self.history = history = History(context)
+        self.waits = Waits(context, app, history)
+        self.children = Children(context, history)
+        self._context = context
+        self._types = types
+        self._failures = Failures(history)
+        self._exchanges = Exchanges(context, app)
+        self._must_yield = False
+        self._catching_up = threading.Lock()
+        self._counting = threading.Lock()
+        self._steps_in_progress = 0
+        self._thread_order = ThreadOrder()
+        self._branches: dict[asyncio.AbstractEventLoop, Branches] = {}
+
+    # Blocking code
+
+    def step(
+        self, name: str, function: Callable[..., Any], args: Sequence[object], kwargs: Mapping[str, object]
+    ) -> Any:
+        key = self._begin(STEP, name)
+        types, identity = self._step_types(name, function), function_name(function)
+        try:
+            self._catch_up()
+            if (value := self._replay(key, identity, types)) is not _NOT_SAVED:
+                return value
+            self._thread_order.enter(key)
+            self._count_step(1)
+            try:
+                enclosing = _ENCLOSING.set((*_ENCLOSING.get(), key))
+                try:
+                    value = function(*args, **kwargs)
+                    if inspect.iscoroutine(value):
+                        value.close()
+                        raise mark_final(BadRequest(f"step {name!r} is async; use `await ctx.astep(...)`"))
+                    packed = _packed(key, value, types)
+                except Exception as error:
+                    self._failures.record(key, error, identity, types, error)
+                    raise
+                finally:
+                    _ENCLOSING.reset(enclosing)
+                    self._thread_order.leave(key)
+                return self._exchanges.run(key, self._save(key, packed, identity, types), is_save=True)
+            finally:
+                self._count_step(-1)
+        except EndRun as end:
+            raise self._suspend(end) from None
+
+    def perform(self, kind: int, name: str, exchange: Callable[..., Exchange[T]], *args: object) -> T:
+        """Run the exchange of a wait, call or compensation, which takes its key and `args`."""
+        key, is_save = self._begin(kind, name), kind == COMPENSATION
+        self._count_step(is_save)
+        try:
+            self._catch_up()
+            self._thread_order.enter(key)
+            return self._exchanges.run(key, exchange(key, *args), is_save=is_save)
+        except EndRun as end:
+            raise self._suspend(end) from None
+        finally:
+            self._thread_order.leave(key)
+            self._count_step(-is_save)
+
+    def finish(self, error: BaseException | None) -> None:
+        """Call when the handler has returned, or has raised `error`."""
+        if error is not None and self._must_withdraw():
+            # If this fails, the retry replays the failure and withdraws it then.
+            with suppress(EndRun, Stopped, TqError), self._catching_up:
+                self._exchanges.run(HISTORY, self._failures.withdraw(error))
+        self._report(error)
+
+    def _catch_up(self) -> None:
+        if not self.history.is_loaded or self._failures.unsaved:
+            with self._catching_up:
+                self._exchanges.run(HISTORY, self._loading_and_saving())
+
+    # Async code
+
+    async def astep(
+        self, name: str, function: Callable[..., Any], args: Sequence[object], kwargs: Mapping[str, object]
+    ) -> Any:
+        key = self._begin(STEP, name)
+        types, identity = self._step_types(name, function), function_name(function)
+        branches = self._enter_branch(key)
+        try:
+            if not self.history.is_loaded or self._failures.unsaved:
+                await self._acatch_up(branches)
+            if (value := self._replay(key, identity, types)) is not _NOT_SAVED:
+                return value
+            self._count_step(1)
+            try:
+                enclosing = _ENCLOSING.set((*_ENCLOSING.get(), key))
+                try:
+                    value = function(*args, **kwargs)
+                    packed = _packed(key, await value if inspect.isawaitable(value) else value, types)
+                except Exception as error:
+                    self._failures.record(key, error, identity, types, error)
+                    raise
+                except asyncio.CancelledError as error:
+                    # The task is about to see a TimeoutError, and may handle it like any other failure.
+                    if not self._context.cancelled and await timers.has_expired():
+                        self._failures.record(key, error, identity, types, TimeoutError())
+                    raise
+                finally:
+                    with suppress(ValueError):  # closed by the garbage collector, in another context
+                        _ENCLOSING.reset(enclosing)
+                return await self._asave(key, self._save(key, packed, identity, types))
+            finally:
+                self._count_step(-1)
+        except EndRun as end:
+            raise await self._asuspend(end, key, branches) from None
+        finally:
+            branches.order.leave(key)
+            branches.leave(key)
+
+    async def aperform(self, kind: int, name: str, exchange: Callable[..., Exchange[T]], *args: object) -> T:
+        key, is_save = self._begin(kind, name), kind == COMPENSATION
+        branches = self._enter_branch(key)
+        self._count_step(is_save)
+        try:
+            if not self.history.is_loaded or self._failures.unsaved:
+                await self._acatch_up(branches)
+            return await (self._asave if is_save else self._exchanges.arun)(key, exchange(key, *args))
+        except EndRun as end:
+            raise await self._asuspend(end, key, branches) from None
+        finally:
+            self._count_step(-is_save)
+            branches.order.leave(key)
+            branches.leave(key)
+
+    async def afinish(self, error: BaseException | None) -> None:
+        if error is not None and self._must_withdraw():
+            with suppress(EndRun, Stopped, TqError):
+                async with self._loop_branches().catching_up:
+                    await self._exchanges.arun(HISTORY, self._failures.withdraw(error))
+        self._report(error)
+
+    async def _acatch_up(self, branches: Branches) -> None:
+        async with branches.catching_up:
+            await self._exchanges.arun(HISTORY, self._loading_and_saving())
+
+    async def _asave(self, key: Key, exchange: Exchange[T]) -> T:
+        """Complete a save even if the asyncio task is cancelled meanwhile."""
+        cancels: list[asyncio.CancelledError] = []
+        value = await self._exchanges.arun(key, exchange, cancels)
+        if not cancels:
+            return value
+        if self._context.cancelled and (task := asyncio.current_task()) is not None:
+            # Deliver it at the next await, so that a compensation for this step can still be registered.
+            task.uncancel()
+            task.cancel()
+        elif not await timers.has_expired():  # a timeout is too late: later runs will see the result
+            raise cancels[0]
+        return value
+
+    async def _asuspend(self, end: EndRun, key: Key, branches: Branches) -> Suspended:
+        for each in (*_ENCLOSING.get(), key):
+            branches.leave(each)
+        if _urgency(end.suspension) == 0:
+            text = (
+                f"an asyncio timeout around {key} cannot fire, because a wait ends the run; pass timeout= to"
+                " the call or the wait for a signal instead"
+            )
+            timers.check_soon(lambda _: self.history.warn("wait_inside_timeout", text))
+        await branches.until_quiet()
+        if self._failures.unsaved:  # of branches that have ended since this wait began
+            with suppress(EndRun):
+                await self._acatch_up(branches)
+        return self._suspend(end)
+
+    def _loop_branches(self) -> Branches:
+        loop = asyncio.get_running_loop()
+        return self._branches.get(loop) or self._branches.setdefault(loop, Branches())
+
+    def _enter_branch(self, key: Key) -> Branches:
+        branches = self._loop_branches()
+        branches.order.enter(key)
+        branches.active.add(key)
+        return branches
+
+    # Shared by both
+
+    def _begin(self, kind: int, name: str) -> Key:
+        """Number a use of a name, unless the attempt is over. A cancelled one still needs compensations."""
+        if (suspension := self.suspension) is not None:
+            raise type(suspension)(str(suspension), suspension.delay_ms)
+        if kind != COMPENSATION:
+            self._context.check_cancelled()
+        enclosing = _ENCLOSING.get()
+        return self.history.number(kind, name, enclosing[-1] if enclosing else None)
+
+    def _step_types(self, name: str, function: object) -> ValueTypes:
+        if not callable(function):
+            problem = f"step {name!r} needs a function and its arguments, not a {type(function).__name__}"
+            raise mark_final(BadRequest(f"{problem}; write ctx.step(name, f, x) instead of f(x)"))
+        return self._types.extended(function)
+
+    def _loading_and_saving(self) -> Exchange[None]:
+        yield from self.history.load()
+        yield from self._failures.save()
+
+    def _replay(self, key: Key, function: str, types: ValueTypes) -> Any:
+        """Return or raise a step's saved outcome. Returns _NOT_SAVED if its function is to be called now."""
+        history = self.history
+        step = history.saved.get(history.stored(key))
+        if step is not None and step.state != WAITING:
+            history.reach(key)
+            history.skip_inside(key)
+            history.check_function(key, step.function, function)
+            if step.state == FAILED:
+                raise self._failures.replay(key, step, types)
+            return history.replay(key, step, types)
+        self._context.check_cancelled()  # catching up may have taken a while
+        # Between two outermost steps, the slot can be freed without losing any work.
+        if self._context.is_draining and not _ENCLOSING.get():
+            raise EndRun(Drained(f"the worker is draining, so {key} runs on another"))
+        if self._must_yield and not _ENCLOSING.get():  # the broker is short of disk space
+            raise waiting_for(key, POSTPONE_MS)
+        history.reach(key)
+        return _NOT_SAVED
+
+    def _save(self, key: Key, packed: bytes, function: str, types: ValueTypes) -> Exchange[Any]:
+        if self._failures.unsaved:
+            self._failures.forget_inside(key)
+        step = yield request(SaveStep(self.history.ref(key), packed, function))
+        self._must_yield, self.history.unread_signals = step.must_yield, step.unread_signals
+        self._context.mark_progress()
+        return self.history.replay(key, step, types)  # the first run sees what a replay will
+
+    def _count_step(self, change: int) -> None:
+        if change:
+            with self._counting:
+                self._steps_in_progress += change
+                self._context.mark_in_step(self._steps_in_progress > 0)
+
+    def _suspend(self, end: EndRun) -> Suspended:
+        if self.suspension is None or _urgency(end.suspension) > _urgency(self.suspension):
+            self.suspension = end.suspension
+        return end.suspension
+
+    def _must_withdraw(self) -> bool:
+        return self.suspension is None and not self._context.cancelled and not self._failures.is_empty
+
+    def _report(self, error: BaseException | None) -> None:
+        history, suspension = self.history, self.suspension
+        history.check_unreached(
+            is_cut_short=error is not None if suspension is None else _urgency(suspension) > 0
+        )
+        if suspension is None and error is None and history.unread_signals:
+            known = [key for key, step in history.saved.items() if not step.is_awaited]
+            unread = [key for key in known if key not in history.reached]
+            history.warn(
+                "signals_unread",
+                f"the task returned with unread signals ({listed(unread) or history.unread_signals}); pass"
+                " them to a successor with ctx.forward_signals",
+            )
+
+
+def _urgency(suspension: Suspended) -> int:
+    """Rank the reasons for which concurrent branches end a run. A plain wait is 0."""
+    return {ReplayFailed: 3, Drained: 2}.get(type(suspension), int(suspension.delay_ms > 0))
+
+
+def _packed(key: Key, value: object, types: ValueTypes) -> bytes:
+    try:
+        return pack_step_value(value, types, "the result")
+    except TqError as error:
+        raise refusal(key, error) from error
