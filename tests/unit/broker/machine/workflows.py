@@ -13,6 +13,8 @@ from tq.broker.machine.commands import (
     AddWorkflowPart,
     RaiseVersion,
     RecordStep,
+    RetryTask,
+    SaveCompensation,
     SettleTasks,
     WaitForStep,
 )
@@ -96,6 +98,18 @@ class Workflows(Scenario):
 
     def save(self, number, name, value=b"", occurrence=1):
         return self.reply(RecordStep(self.ref(number, name, occurrence), value))
+
+    def compensate(self, number, name, root):
+        (part,) = parts(root)
+        return self.reply(SaveCompensation(self.ref(number, name), part.nodes))
+
+    def call_and_wait(self, number, root, timeout_ms=-1):
+        for part in parts(root, self.ref(number, "child")):
+            self.reply(part._replace(timeout_ms=timeout_ms))
+        self.suspend(number)
+
+    def restart(self, number):
+        return self.reply(RetryTask(task_id(number), -1, True))
 
     def wait_for(self, number, kind, name, timeout_ms=-1, occurrence=1):
         return self.reply(WaitForStep(self.ref(number, name, occurrence), kind, timeout_ms))
