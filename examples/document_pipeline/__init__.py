@@ -1,1 +1,1 @@
-"""A workflow that indexes a document's pages in parallel and waits for approval. See docs/workflows.md."""
+"""A multi-tenant service that indexes documents and bills for them. See docs/reference-application.md."""

@@ -1,91 +1,150 @@
-"""The pipeline's tasks: `tq-worker examples.document_pipeline.tasks:app --dev`.
+"""The service's tasks: `tq-worker examples.document_pipeline.tasks:app`."""
 
-A document is a text file whose pages are separated by form feeds, as `pdftotext` writes them.
-"""
-
-import re
-from collections import Counter, defaultdict
+import os
+from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
+from datetime import UTC, datetime, time, timedelta
+from uuid import UUID
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel, Field, ValidationError
+from sqlalchemy import func, select
 
 import tq
+from examples.document_pipeline import database, vendor
+from examples.document_pipeline.database import Digest, Document, Session, Status
 
-app = tq.App()
+app = tq.App(send_timeout="5s")
 
-KEYWORDS_PER_PAGE = 3
+CENTS_PER_PAGE = 25
+REVIEW_PERIOD = timedelta(seconds=float(os.environ.get("REVIEW_SECONDS", 3 * 86_400)))
+BACKOFF = tq.Retry(base="500ms", cap="1m")
 
 
 @dataclass
 class Page:
     number: int
+    receipt: int
     keywords: list[str]
 
 
 class Review(BaseModel):
     is_approved: bool
-    reviewer: str
+    reviewer: str = Field(max_length=100, pattern=r"^[^\x00]*$")  # PostgreSQL cannot store NUL
 
 
-@app.task(name="documents.process")
-def process(document: Path) -> str:
-    """Runs again from the top after each wait. Every effect is in a step, so none is repeated."""
+@app.task(name="documents.process", fair_by="{tenant}", max_retries=15, retry=BACKOFF)
+def process(tenant: str, document_id: UUID) -> Status:
+    """Runs again from the top after each wait. Every effect is in a step, and every step is idempotent."""
     ctx = tq.current()
-    pages = ctx.step("count pages", lambda: len(read_pages(document)))
-    analyses = tq.group(analyze.s(document, number) for number in range(1, pages + 1))
-    index = ctx.call("index", analyses | build_index.s())
-    draft = ctx.step("write draft", write_draft, document, index)
+    # Register it before charging: a worker can die after the charge and before saving it.
+    ctx.compensate("refund on abort", refund.si(document_id))
+    page_count = ctx.step("count pages", count_pages, document_id)
     try:
-        review = wait_for_review()
+        processor = pay(document_id, page_count * CENTS_PER_PAGE)
+    except vendor.Declined:
+        return finish(document_id, Status.DECLINED)
+
+    analyses = (analyze.s(tenant, document_id, number) for number in range(1, page_count + 1))
+    results = ctx.call("analyze", tq.group(analyses, return_exceptions=True), timeout="1d")
+    pages = [page for page in results if isinstance(page, Page)]
+    if not pages:
+        raise tq.Fatal("no page could be analyzed")
+    review_by = ctx.step("save draft", save_draft, document_id, processor, pages)
+
+    try:
+        review = wait_for_review(review_by)
     except TimeoutError:
-        ctx.step("discard", draft.unlink, missing_ok=True)
-        return "not reviewed in time"
-    if not review.is_approved:
-        ctx.step("discard", draft.unlink, missing_ok=True)
-        return f"rejected by {review.reviewer}"
-    published = ctx.step("publish", publish, draft)
-    return f"published as {published.name}"
+        return finish(document_id, Status.EXPIRED)
+    return finish(document_id, Status.PUBLISHED if review.is_approved else Status.REJECTED, review.reviewer)
 
 
-@app.task(name="documents.analyze", rate="5/s")
-def analyze(document: Path, number: int) -> Page:
-    """Counts words where a real pipeline would call a metered service. The rate holds across all workers."""
-    words = Counter(re.findall(r"[a-z]{5,}", read_pages(document)[number - 1].lower()))
-    return Page(number, [word for word, _ in words.most_common(KEYWORDS_PER_PAGE)])
+def pay(document_id: UUID, cents: int) -> str:
+    """Fall back only on a decline: after any other error, the primary processor may have charged."""
+    ctx, key = tq.current(), str(document_id)
+    try:
+        return ctx.step("charge primary", vendor.charge, vendor.PRIMARY, key, cents, ctx.token)
+    except vendor.Declined:
+        # Later runs replay the decline, so they do not ask the primary processor again.
+        return ctx.step("charge backup", vendor.charge, vendor.BACKUP, key, cents, ctx.token)
 
 
-@app.task(name="documents.build_index")
-def build_index(pages: list[Page]) -> dict[str, list[int]]:
+def wait_for_review(review_by: datetime) -> Review:
+    """A signal from the dashboard, REST or tq-admin is plain JSON, so skip the invalid ones."""
+    while True:
+        with suppress(ValidationError):
+            return Review.model_validate(tq.current().wait_for_signal("review", timeout=review_by))
+
+
+def finish(document_id: UUID, outcome: Status, reviewer: str | None = None) -> Status:
+    ctx = tq.current()
+    status = ctx.step("close", database.close, document_id, outcome, reviewer)
+    if status is not Status.PUBLISHED:
+        ctx.call("refund", refund.si(document_id))
+    return status
+
+
+def count_pages(document_id: UUID) -> int:
+    return len(database.load(document_id).pages)
+
+
+def save_draft(document_id: UUID, processor: str, pages: list[Page]) -> datetime:
+    """Return the deadline of the review."""
     index = defaultdict(list)
     for page in pages:
         for keyword in page.keywords:
             index[keyword].append(page.number)
-    return dict(sorted(index.items()))
+    review_by = datetime.now(UTC) + REVIEW_PERIOD
+    database.update_if_open(
+        document_id,
+        status=Status.IN_REVIEW,
+        processor=processor,
+        receipts=[page.receipt for page in pages],
+        index=dict(sorted(index.items())),
+        review_by=review_by,
+    )
+    return review_by
 
 
-def wait_for_review() -> Review:
-    """A signal from the dashboard, REST or tq-admin is plain JSON, and a wrong one stays saved."""
-    ctx = tq.current()
-    while True:
-        with suppress(ValidationError):
-            return Review.model_validate(ctx.wait_for_signal("review", timeout="3d"))
+@app.task(
+    name="documents.analyze",
+    rate=tq.Rate(f"{vendor.ANALYSES_PER_SECOND}/s", name="vendor"),
+    concurrency=tq.Concurrency(vendor.ANALYSES_PER_TENANT, key="{tenant}"),
+    fair_by="{tenant}",
+    max_retries=10,
+    retry=BACKOFF,
+    no_retry_on=vendor.Unreadable,
+)
+def analyze(tenant: str, document_id: UUID, number: int) -> Page:
+    """The limits are here, because on `process` every wake would count as a start."""
+    try:
+        return Page(number, *vendor.analyze(tenant, database.load(document_id).pages[number - 1]))
+    except vendor.Throttled:
+        raise tq.Snooze("1s") from None
 
 
-def read_pages(document: Path) -> list[str]:
-    return document.read_text().removesuffix("\f").split("\f")
+@app.task(name="documents.refund", max_retries=1_000, retry=BACKOFF)
+def refund(document_id: UUID) -> None:
+    """Close the document first, so that it cannot be published afterwards.
+
+    A cancel can arrive just after the document was published. The charge then stands.
+    """
+    if database.close(document_id, Status.ABORTED) is not Status.PUBLISHED:
+        for processor in vendor.PROCESSORS:
+            vendor.refund(processor, str(document_id))
 
 
-def write_draft(document: Path, index: dict[str, list[int]]) -> Path:
-    draft = document.with_suffix(".draft")
-    draft.write_text("".join(f"{word}: {', '.join(map(str, pages))}\n" for word, pages in index.items()))
-    return draft
-
-
-def publish(draft: Path) -> Path:
-    """Idempotent, because a worker can die between a step's effect and the saving of its result."""
-    published = draft.with_suffix(".index")
-    if draft.exists():
-        draft.replace(published)
-    return published
+@app.cron("0 2 * * *", name="documents.digest", missed="all", retry=BACKOFF)
+def digest() -> None:
+    """Count what was published on the day before the due time, however late this runs."""
+    due_at = tq.current().scheduled_at or datetime.now(UTC)
+    end = datetime.combine(due_at.astimezone(UTC), time.min, UTC)
+    start = end - timedelta(days=1)
+    counts = (
+        select(Document.tenant, func.count().label("total"))
+        .where(Document.status == Status.PUBLISHED, Document.closed_at >= start, Document.closed_at < end)
+        .group_by(Document.tenant)
+    )
+    with Session.begin() as session:
+        published = {row.tenant: row.total for row in session.execute(counts)}
+        session.merge(Digest(due_at=due_at, day=start.date(), published=published))

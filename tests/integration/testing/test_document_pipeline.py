@@ -1,59 +1,250 @@
-"""examples/document_pipeline, on the virtual clock."""
+"""examples/document_pipeline on the virtual clock, with SQLite and the fake vendor."""
 
+import random
+from datetime import UTC, datetime, timedelta
+from uuid import uuid4
+
+import httpx
 import pytest
+from sqlalchemy import create_engine
 
-from examples.document_pipeline.__main__ import main
+from examples.document_pipeline import database, vendor
+from examples.document_pipeline.database import Base, Document, Session, Status
+from examples.document_pipeline.fake_vendor import BURST, FakeVendor
 from examples.document_pipeline.tasks import Review, analyze, app, process
+from examples.document_pipeline.web import api
+from tq import TaskFailed
 
-DAY_MS = 86_400_000
+APPROVAL = Review(is_approved=True, reviewer="ops")
+PAGES = ["broker queue", "worker queue"]
+CHARGE, REFUND = ("charged", "primary", 50), ("refunded", "primary", 50)
 
 
 @pytest.fixture
-def document(tmp_path):
-    path = tmp_path / "report.txt"
-    path.write_text("broker queue\f" * 5 + "worker queue\f")
-    return path
+def loop_kind():
+    return "asyncio"
 
 
-def test_pages_are_rate_limited_and_an_approved_index_is_published(tq_app, document, capsys):
-    main(["start", str(document)])
-    handle = app.handle(capsys.readouterr().out.strip())
-    for analyzed in range(1, 7):
+@pytest.fixture(autouse=True)
+def sqlite(tmp_path):
+    engine = create_engine(f"sqlite:///{tmp_path}/documents.db")
+    Base.metadata.create_all(engine)
+    Session.configure(bind=engine)
+    yield
+    Session.configure(bind=database.engine)
+    engine.dispose()
+
+
+@pytest.fixture(autouse=True)
+def fake(tq_app, monkeypatch):
+    fake = FakeVendor(
+        random.Random(1), flakiness=0, latency_seconds=0, clock=lambda: tq_app.clock.now_ms() / 1000
+    )
+    with fake.serve() as url, httpx.Client(base_url=url, timeout=60) as http:
+        monkeypatch.setattr(vendor, "http", http)
+        yield fake
+
+
+@pytest.fixture
+async def web(tq_app):
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(api), base_url="http://test/tenants") as web:
+        yield web
+
+
+def store(pages=PAGES, tenant="acme", **values):
+    document = Document(id=uuid4(), tenant=tenant, pages=pages, **values)
+    with Session.begin() as session:
+        session.add(document)
+    return document.id
+
+
+def start(pages=PAGES, review=None):
+    document_id = store(pages)
+    handle = process.send("acme", document_id)
+    if review is not None:
+        handle.signal("review", review)
+    return document_id, handle
+
+
+def payments(fake):
+    moved = [entry for entry in fake.ledger if entry.outcome in ("charged", "refunded")]
+    return [(entry.outcome, entry.processor, entry.cents) for entry in moved]
+
+
+def test_an_approved_document_is_charged_and_published(tq_app, fake):
+    document_id, handle = start(review=APPROVAL)
+
+    assert tq_app.finish(handle) == Status.PUBLISHED
+    assert database.load(document_id).index == {"broker": [1], "queue": [1, 2], "worker": [2]}
+    assert payments(fake) == [CHARGE]
+
+
+def test_pages_are_analyzed_at_the_vendors_rate(tq_app):
+    start(["broker"] * 4)
+    for analyzed in range(1, 5):
         tq_app.drain()
         assert len(tq_app.tasks(analyze, status="completed")) == analyzed
-        tq_app.advance("200ms")
-    assert "review" in handle.info().state_reason
-    assert document.with_suffix(".draft").exists()
-
-    main(["approve", handle.id])
-
-    assert tq_app.finish(handle) == "published as report.index"
-    assert document.with_suffix(".index").read_text().splitlines() == [
-        "broker: 1, 2, 3, 4, 5",
-        "queue: 1, 2, 3, 4, 5, 6",
-        "worker: 6",
-    ]
+        tq_app.advance(1 / vendor.ANALYSES_PER_SECOND)
 
 
-def test_a_rejected_draft_is_discarded(tq_app, document):
-    handle = process.send(document)
-    handle.signal("review", Review(is_approved=False, reviewer="ops"))
+def test_a_throttled_page_is_analyzed_later(tq_app, fake):
+    for _ in range(BURST):
+        vendor.analyze("another customer", "broker")
+    document_id, handle = start(["broker"], APPROVAL)
 
-    assert tq_app.finish(handle) == "rejected by ops"
-    assert list(document.parent.iterdir()) == [document]
+    tq_app.finish(handle)
+
+    assert [entry.outcome for entry in fake.ledger[-2:]] == ["throttled", "analyzed"]
+    assert database.load(document_id).index == {"broker": [1]}
 
 
-def test_a_review_may_be_plain_json_and_an_invalid_one_is_skipped(tq_app, document):
-    handle = process.send(document)
+def test_an_unreadable_page_is_left_out(tq_app):
+    document_id, handle = start(["", "broker"], APPROVAL)
+
+    assert tq_app.finish(handle) == Status.PUBLISHED
+    assert database.load(document_id).index == {"broker": [2]}
+
+
+def test_a_document_without_a_readable_page_fails_and_is_refunded(tq_app, fake):
+    document_id, handle = start(["", ""])
+
+    with pytest.raises(TaskFailed, match="no page could be analyzed"):
+        tq_app.finish(handle)
+    tq_app.drain()
+
+    assert database.load(document_id).status == Status.ABORTED
+    assert payments(fake) == [CHARGE, REFUND]
+
+
+@pytest.mark.parametrize(
+    ("script", "processor"),
+    [
+        (["unavailable"], "primary"),
+        (["reply lost", "declined"], "primary"),
+        (["declined"], "backup"),
+        (["declined", "reply lost"], "backup"),
+        (["declined", "unavailable"], "backup"),
+    ],
+)
+def test_one_processor_charges_once(tq_app, fake, script, processor):
+    fake.script += script
+
+    assert tq_app.finish(start(review=APPROVAL)[1]) == Status.PUBLISHED
+    assert payments(fake) == [("charged", processor, 50)]
+
+
+def test_a_document_that_both_processors_decline_is_not_analyzed(tq_app, fake):
+    fake.script += ["declined", "declined"]
+
+    assert tq_app.finish(start()[1]) == Status.DECLINED
+    assert (payments(fake), tq_app.tasks(analyze)) == ([], [])
+
+
+def test_a_late_charge_from_a_lost_worker_is_refused(fake):
+    fake.script.append("declined")
+    with pytest.raises(vendor.Declined):
+        vendor.charge("primary", "retried", 50, token=2)
+    vendor.refund("primary", "refunded")
+
+    with pytest.raises(httpx.HTTPStatusError, match="409"):
+        vendor.charge("primary", "retried", 50, token=1)
+    with pytest.raises(vendor.Declined):
+        vendor.charge("primary", "refunded", 50, token=1)
+    assert payments(fake) == []
+
+
+def test_a_rejected_document_is_refunded(tq_app, fake):
+    _, handle = start(review=Review(is_approved=False, reviewer="ops"))
+
+    assert tq_app.finish(handle) == Status.REJECTED
+    assert payments(fake) == [CHARGE, REFUND]
+
+
+def test_a_review_may_be_plain_json_and_an_invalid_one_is_skipped(tq_app):
+    _, handle = start()
     for value in (None, "yes", {"is_approved": True, "reviewer": "ops"}):
         handle.signal("review", value)
 
-    assert tq_app.finish(handle) == "published as report.index"
+    assert tq_app.finish(handle) == Status.PUBLISHED
 
 
-def test_a_draft_is_discarded_after_three_days(tq_app, document):
+def test_a_document_is_refunded_after_three_days_without_a_review(tq_app, fake):
     started_ms = tq_app.clock.now_ms()
 
-    assert tq_app.finish(process.send(document)) == "not reviewed in time"
-    assert (tq_app.clock.now_ms() - started_ms) // DAY_MS == 3
-    assert list(document.parent.iterdir()) == [document]
+    assert tq_app.finish(start()[1]) == Status.EXPIRED
+    assert round((tq_app.clock.now_ms() - started_ms) / 3_600_000) == 72
+    assert payments(fake) == [CHARGE, REFUND]
+
+
+def test_a_cancel_refunds_a_charge_that_was_never_saved(tq_app, fake):
+    fake.script.append("reply lost")
+    document_id, handle = start()
+    tq_app.drain()
+
+    handle.cancel()
+    tq_app.drain()
+
+    assert database.load(document_id).status == Status.ABORTED
+    assert payments(fake) == [CHARGE, REFUND]
+
+
+@pytest.mark.parametrize(
+    ("first", "paid"), [(Status.PUBLISHED, [CHARGE]), (Status.ABORTED, [CHARGE, REFUND])]
+)
+@pytest.mark.parametrize("then", [lambda run: run.cancel(), lambda run: run.signal("review", APPROVAL)])
+def test_the_first_to_close_a_document_decides_about_the_refund(tq_app, fake, first, paid, then):
+    document_id, handle = start(["broker queue", ""])
+    tq_app.drain()
+    database.close(document_id, first)
+
+    then(handle)
+    tq_app.advance("1s")
+    tq_app.drain()
+
+    assert database.load(document_id).status == first
+    assert payments(fake) == paid
+
+
+async def test_a_repeated_upload_is_processed_once(tq_app, fake, web):
+    document_id = uuid4()
+    path = f"/acme/documents/{document_id}"
+    for _ in range(2):
+        assert (await web.put(path, json={"pages": PAGES})).status_code == 202
+    assert (await web.put(path, json={"pages": ["other"]})).status_code == 409
+    await web.post(f"{path}/review", json=APPROVAL.model_dump())
+
+    await tq_app.afinish(app.handle(str(document_id)))
+
+    assert (await web.get(path)).json()["status"] == "published"
+    assert (await web.post(f"{path}/cancel")).json() == "published"
+    assert (await web.post(f"{path}/review", json=APPROVAL.model_dump())).status_code == 409
+    assert payments(fake) == [CHARGE]
+    await tq_app.aclose()
+
+
+async def test_only_its_tenant_can_cancel_a_document(tq_app, fake, web):
+    path = f"documents/{uuid4()}"
+    await web.put(f"/acme/{path}", json={"pages": PAGES})
+
+    assert (await web.post(f"/globex/{path}/cancel")).status_code == 404
+    assert (await web.post(f"/acme/{path}/cancel")).json() == "aborted"
+    assert (await tq_app.adrain(), fake.ledger) == ([], [])
+    await tq_app.aclose()
+
+
+async def test_late_digests_cover_the_days_that_they_were_due_for(tq_app, web):
+    now = datetime.fromtimestamp(tq_app.clock.now_ms() / 1000, UTC)
+    noon = now.replace(hour=12) + timedelta(days=1)
+    tq_app.advance(noon - now)
+    for days in (0, 1, 1):
+        store(status=Status.PUBLISHED, closed_at=noon + timedelta(days))
+    store(status=Status.REJECTED, closed_at=noon)
+    store(tenant="globex", status=Status.PUBLISHED, closed_at=noon)
+
+    tq_app.serve(app)
+    tq_app.advance("3d")
+    await tq_app.adrain()
+
+    days = [(noon + timedelta(days)).date().isoformat() for days in range(3)]
+    assert (await web.get("/acme/digests")).json() == dict(zip(days, (1, 2, 0), strict=True))
+    await tq_app.aclose()

@@ -1,0 +1,92 @@
+"""The service's tables. DATABASE_URL selects the database; the default is a SQLite file."""
+
+import os
+from datetime import UTC, date, datetime
+from enum import StrEnum
+from typing import Any
+from uuid import UUID
+
+from sqlalchemy import JSON, DateTime, Dialect, TypeDecorator, create_engine, update
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
+
+engine = create_engine(os.environ.get("DATABASE_URL", "sqlite:///documents.db"), pool_pre_ping=True)
+Session = sessionmaker(engine, expire_on_commit=False)
+
+
+class Status(StrEnum):
+    RECEIVED = "received"
+    IN_REVIEW = "in_review"
+    PUBLISHED = "published"
+    REJECTED = "rejected"
+    EXPIRED = "expired"
+    DECLINED = "declined"
+    ABORTED = "aborted"  # cancelled, or failed
+
+
+OPEN = (Status.RECEIVED, Status.IN_REVIEW)
+
+
+class UtcDateTime(TypeDecorator[datetime]):
+    """An aware datetime on every database: SQLite stores no time zone."""
+
+    impl = DateTime
+    cache_ok = True
+
+    def process_bind_param(self, value: datetime | None, dialect: Dialect) -> datetime | None:
+        return value and value.astimezone(UTC).replace(tzinfo=None)
+
+    def process_result_value(self, value: datetime | None, dialect: Dialect) -> datetime | None:
+        return value and value.replace(tzinfo=UTC)
+
+
+class Base(DeclarativeBase):
+    type_annotation_map = {datetime: UtcDateTime}
+
+
+class Document(Base):
+    """`receipts` are the vendor's, one for each page that it could read. `index` maps keywords to pages."""
+
+    __tablename__ = "documents"
+
+    id: Mapped[UUID] = mapped_column(primary_key=True)
+    tenant: Mapped[str]
+    pages: Mapped[list[str]] = mapped_column(JSON)
+    status: Mapped[Status] = mapped_column(default=Status.RECEIVED)
+    processor: Mapped[str | None]
+    receipts: Mapped[list[int] | None] = mapped_column(JSON)
+    index: Mapped[dict[str, list[int]] | None] = mapped_column(JSON)
+    review_by: Mapped[datetime | None]
+    reviewer: Mapped[str | None]
+    closed_at: Mapped[datetime | None] = mapped_column(index=True)
+
+
+class Digest(Base):
+    """`published` counts each tenant's documents of `day`."""
+
+    __tablename__ = "digests"
+
+    due_at: Mapped[datetime] = mapped_column(primary_key=True)
+    day: Mapped[date]
+    published: Mapped[dict[str, int]] = mapped_column(JSON)
+
+
+def load(document_id: UUID) -> Document:
+    with Session() as session:
+        return session.get_one(Document, document_id)
+
+
+def update_if_open(document_id: UUID, **values: Any) -> Document:
+    """Return the document, changed unless it is closed: a stale worker cannot reopen it."""
+    with Session.begin() as session:
+        session.execute(
+            update(Document).where(Document.id == document_id, Document.status.in_(OPEN)).values(values)
+        )
+        return session.get_one(Document, document_id)
+
+
+def close(document_id: UUID, status: Status, reviewer: str | None = None) -> Status:
+    """Return the document's final status, which is that of the first caller.
+
+    This decides the race between publishing and refunding.
+    """
+    return update_if_open(document_id, status=status, reviewer=reviewer, closed_at=datetime.now(UTC)).status

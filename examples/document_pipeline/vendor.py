@@ -1,0 +1,59 @@
+"""The client of the vendor, which analyzes pages and runs two payment processors. VENDOR_URL selects it.
+
+Any other error than those defined here leaves the outcome unknown, so the caller must repeat the request.
+"""
+
+import os
+from typing import Any
+
+import httpx
+
+PRIMARY, BACKUP = PROCESSORS = "primary", "backup"
+ANALYSES_PER_SECOND = 10
+ANALYSES_PER_TENANT = 2
+"""The vendor's terms: how many analyses may start each second, and how many one tenant may run at once."""
+
+http = httpx.Client(base_url=os.environ.get("VENDOR_URL", "http://127.0.0.1:8100"), timeout=30)
+
+
+class Declined(Exception):
+    """The processor has not charged this key. It may accept a later attempt."""
+
+
+class Unreadable(Exception):
+    """The page has no text."""
+
+
+class Throttled(Exception):
+    """The vendor's rate limit was exceeded."""
+
+
+_ERRORS = {402: Declined, 422: Unreadable, 429: Throttled}
+
+
+def analyze(tenant: str, text: str) -> tuple[int, list[str]]:
+    """Return a receipt number and the page's keywords."""
+    reply = _post("/analyses", tenant=tenant, text=text)
+    return reply["receipt"], reply["keywords"]
+
+
+def charge(processor: str, key: str, cents: int, token: int) -> str:
+    """Charge once per idempotency key, and return the processor's name.
+
+    The processor refuses a lower fencing `token` than it has seen for the key. Otherwise a delayed request
+    from a lost worker could succeed after its successor was declined and has paid elsewhere.
+    """
+    _post("/charges", processor=processor, key=key, cents=cents, token=token)
+    return processor
+
+
+def refund(processor: str, key: str) -> None:
+    """Refund the key's charge, if there is one, and decline any that arrives later. Idempotent."""
+    _post("/refunds", processor=processor, key=key)
+
+
+def _post(path: str, **body: object) -> Any:
+    response = http.post(path, json=body)
+    if error := _ERRORS.get(response.status_code):
+        raise error(response.json()["outcome"])
+    return response.raise_for_status().json()

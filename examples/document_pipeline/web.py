@@ -1,0 +1,110 @@
+"""The service's API: `uvicorn examples.document_pipeline.web:api`.
+
+Every request is safe to repeat. The tenant in the path is trusted, so put authentication in front of it.
+"""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from datetime import date, datetime
+from typing import Annotated
+from uuid import UUID
+
+from fastapi import Depends, FastAPI, HTTPException, Path, Request
+from fastapi.responses import JSONResponse
+from pydantic import BaseModel, Field
+from sqlalchemy import select
+from sqlalchemy.exc import IntegrityError
+
+import tq
+from examples.document_pipeline import database
+from examples.document_pipeline.database import Base, Digest, Document, Session, Status
+from examples.document_pipeline.tasks import Review, app, process
+
+PAGES_MAX = 1_000
+PAGE_CHARS_MAX = 20_000
+DIGESTS_MAX = 30
+
+
+class Upload(BaseModel):
+    pages: list[Annotated[str, Field(max_length=PAGE_CHARS_MAX)]] = Field(min_length=1, max_length=PAGES_MAX)
+
+
+class DocumentView(BaseModel):
+    status: Status
+    review_by: datetime | None
+    reviewer: str | None
+    index: dict[str, list[int]] | None
+
+
+@asynccontextmanager
+async def lifespan(_: FastAPI) -> AsyncIterator[None]:
+    Base.metadata.create_all(database.engine)
+    yield
+    app.close()
+
+
+api = FastAPI(title="Document pipeline", lifespan=lifespan)
+
+
+@api.exception_handler(tq.BrokerUnavailable)
+@api.exception_handler(tq.OutcomeUnknown)
+@api.exception_handler(tq.QueueFull)
+def ask_to_repeat(_: Request, error: Exception) -> JSONResponse:
+    return JSONResponse({"detail": f"repeat the request: {error}"}, 503)
+
+
+Tenant = Annotated[str, Path(pattern=r"^[a-z0-9-]{1,63}$")]
+
+
+def find_document(tenant: Tenant, document_id: UUID) -> Document:
+    with Session() as session:
+        document = session.get(Document, document_id)
+    if document is None or document.tenant != tenant:
+        raise HTTPException(404, "no such document")
+    return document
+
+
+OwnDocument = Annotated[Document, Depends(find_document)]
+
+
+@api.put("/tenants/{tenant}/documents/{document_id}", status_code=202)
+def upload(tenant: Tenant, document_id: UUID, body: Upload) -> None:
+    """The document's id is also its task's id and the idempotency key of its payment."""
+    with suppress(IntegrityError), Session.begin() as session:
+        session.add(Document(id=document_id, tenant=tenant, pages=body.pages))
+    document = database.load(document_id)
+    if (document.tenant, document.pages) != (tenant, body.pages):
+        raise HTTPException(409, "another document has this id")
+    if document.status is Status.RECEIVED:
+        process.options(task_id=document_id).send(tenant, document_id)
+
+
+@api.get("/tenants/{tenant}/documents/{document_id}")
+def show(document: OwnDocument) -> DocumentView:
+    return DocumentView.model_validate(document, from_attributes=True)
+
+
+@api.post("/tenants/{tenant}/documents/{document_id}/review", status_code=202)
+def review(document: OwnDocument, body: Review) -> None:
+    """The first review decides. It may arrive before the draft is ready."""
+    try:
+        app.handle(str(document.id)).signal("review", body)
+    except (tq.InvalidStatus, tq.TaskNotFound):
+        raise HTTPException(409, "the document is not being processed") from None
+
+
+@api.post("/tenants/{tenant}/documents/{document_id}/cancel")
+def cancel(document: OwnDocument) -> Status:
+    """Return the final status, which is not `aborted` if the cancel came too late."""
+    with suppress(tq.InvalidStatus, tq.TaskNotFound):
+        app.handle(str(document.id)).cancel(force=True)
+    # A task that had not started has no compensation to close its document.
+    return database.close(document.id, Status.ABORTED)
+
+
+@api.get("/tenants/{tenant}/digests")
+def list_digests(tenant: Tenant) -> dict[date, int]:
+    """The number of documents published on each of the last days."""
+    with Session() as session:
+        digests = session.scalars(select(Digest).order_by(Digest.due_at.desc()).limit(DIGESTS_MAX))
+        return {digest.day: digest.published.get(tenant, 0) for digest in digests}
