@@ -33,7 +33,7 @@ PYTEST := $(PYTEST_SERIAL) -n $(TESTERS) --dist loadfile --no-loadscope-reorder
 DURATIONS := --durations=15
 FAST_TIERS := tests/integration tests/unit tests/static
 # Coverage slows tests two to four times, and the gates do not need these. Longest first.
-WITHOUT_COVERAGE := tests/system/e2e tests/faults/cluster $(BROWSER_TESTS) tests/system/broker/replication \
+WITHOUT_COVERAGE := tests/system/e2e tests/faults/cluster tests/faults/app $(BROWSER_TESTS) tests/system/broker/replication \
   tests/system/broker/api/rest tests/system/test_demo.py tests/system/proxies tests/system/deploy \
   $(addprefix tests/faults/,rustq crash workflows storage sim) \
   tests/unit/sim tests/integration/scenarios $(addprefix $(API_TESTS)/rest/test_rest_,errors.py limits.py access.py) \
@@ -47,7 +47,7 @@ COVERAGE_DATA := COVERAGE_FILE=$(CURDIR)/build/coverage/data
 EXHAUSTIVE := tq/broker/machine/*,tq/protocol/*,tq/retry.py
 
 .DEFAULT_GOAL := help
-.PHONY: help setup node tools tracers h2load chromium servers demo test test-fast test-ranges test-celery interop bench-stackduck protoc bytecode collect check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim chaos soak fuzz clean
+.PHONY: help setup node tools tracers h2load chromium servers demo test test-fast test-ranges test-celery interop bench-stackduck protoc bytecode collect check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim chaos chaos-app soak fuzz clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -202,6 +202,9 @@ sim: setup  ## simulate SEEDS (100) fault schedules, starting at seed FIRST (1);
 
 chaos: setup tracers  ## inject faults into NODES (3) real brokers for MINUTES (5) and verify what they acknowledged
 	@$(BIN)/python -m tests.faults.cluster.chaos --minutes $(MINUTES) --nodes $(NODES)
+
+chaos-app: setup servers  ## run the reference application under faults for MINUTES (5); takes SEED and WITHOUT_REPLAY=1
+	@$(BIN)/python -m tests.faults.app --minutes $(MINUTES) $(if $(SEED),--seed $(SEED)) $(if $(WITHOUT_REPLAY),--without-replay)
 
 soak: setup  ## run three nodes under mixed load and kills for 30 minutes; check results, memory, disk and latency
 	@$(BIN)/python -m benchmarks.soak

@@ -26,6 +26,7 @@ nav:
       - Python clients: client.md
       - Key-value store and topics: kv.md
       - Test tasks: testing.md
+      - Reference application: reference-application.md
   - Integrate:
       - Run Celery applications: celery.md
       - Django: django.md

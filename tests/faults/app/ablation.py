@@ -1,0 +1,11 @@
+"""Turn off the replay of handled failures, to show that the judge notices."""
+
+from collections.abc import Callable
+
+from tq.app.steps.failures import Failures
+
+
+def forget_failures(patch: Callable[[object, str, object], None]) -> None:
+    """`patch` is `setattr`, or `monkeypatch.setattr` in a test."""
+    assert callable(Failures.record)
+    patch(Failures, "record", lambda *_: None)

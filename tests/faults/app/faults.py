@@ -1,0 +1,97 @@
+"""The faults. Each one returns when it has been repaired."""
+
+from __future__ import annotations
+
+import random
+import signal
+import threading
+from collections.abc import Callable
+
+from lab.processes import wait_until
+from tests.faults.app.deployment import RESERVE_BYTES, WORKERS, Deployment
+from tq import Client
+from tq.errors import TqError
+
+EFFECT_SECONDS_MAX = 120.0
+"""How long a fault waits for the moment to strike, or for its effect."""
+DRAIN_SECONDS_MAX = 120.0
+PROBE_SECONDS = 2.0
+RESERVE_SHARES = (0.9, 0.65)
+"""Free space at which new work waits, and at which no task starts either."""
+
+
+def pause(rng: random.Random, least: float, most: float) -> None:
+    threading.Event().wait(rng.uniform(least, most))
+
+
+def kill_leader(deployment: Deployment, rng: random.Random) -> None:
+    brokers = deployment.brokers
+    leader = brokers.wait_for_leader()
+    brokers.kill(leader)
+    brokers.wait_for_leader()
+    pause(rng, 0, 2)
+    brokers.start(leader)
+    brokers.ready(leader)
+
+
+def kill_worker(deployment: Deployment, rng: random.Random) -> None:
+    deployment.workers.pop(rng.randrange(WORKERS)).kill()
+    deployment.add_workers(1)
+
+
+def kill_workers_during_a_charge(deployment: Deployment, rng: random.Random) -> None:
+    """Strike between an effect and its save: the vendor has charged, and has not replied yet."""
+    ledger = deployment.vendor.ledger
+    start = len(ledger)
+    wait_until(
+        lambda: any(entry.outcome == "charged" and entry.replied is None for entry in ledger[start:]),
+        EFFECT_SECONDS_MAX,
+        what=lambda: "nothing is charged any more",
+    )
+    for worker in deployment.workers:
+        worker.send(signal.SIGKILL)
+    while deployment.workers:
+        deployment.workers.pop().kill()
+    deployment.add_workers(WORKERS)
+
+
+def deploy(deployment: Deployment, rng: random.Random) -> None:
+    """Replace the workers one at a time, so that both releases run the same tasks for a while."""
+    deployment.release()
+    for _ in range(WORKERS):
+        deployment.add_workers(1)
+        pause(rng, 0, 1)
+        deployment.workers[0].stop(DRAIN_SECONDS_MAX)
+        del deployment.workers[0]
+
+
+def fill_disks(deployment: Deployment, rng: random.Random) -> None:
+    left_bytes = int(RESERVE_BYTES * rng.choice(RESERVE_SHARES))
+    fillers = [disk.fill(left_bytes) for disk in deployment.disks.values()]
+    wait_until(
+        lambda: _lacks_disk_space(deployment.operator),
+        EFFECT_SECONDS_MAX,
+        what=lambda: "the cluster accepts new work although its disks are low",
+        every=0.2,
+    )
+    pause(rng, 2, 7)
+    for filler in fillers:
+        filler.unlink()
+
+
+def _lacks_disk_space(operator: Client) -> bool:
+    """Probe with a write, which reaches the leader. Health describes only the node that answers."""
+    try:
+        operator.kv.put("probe", b"", call_timeout=PROBE_SECONDS)
+    except TqError as error:
+        return "disk" in error.text
+    return False
+
+
+FAULTS: dict[str, Callable[[Deployment, random.Random], None]] = {
+    "leader killed": kill_leader,
+    "worker killed": kill_worker,
+    "all workers killed during a charge": kill_workers_during_a_charge,
+    "release deployed": deploy,
+    "disks low": fill_disks,
+}

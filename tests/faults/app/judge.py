@@ -1,0 +1,219 @@
+"""Judge a run by the vendor's ledger, the application's database and what its customers did.
+
+No rule assumes that a request is fast, so a slow machine cannot make a correct run fail.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime, time, timedelta
+from uuid import UUID
+
+from examples.document_pipeline.database import OPEN, Document, Status
+from examples.document_pipeline.fake_vendor import Entry
+from examples.document_pipeline.tasks import CENTS_PER_PAGE
+from examples.document_pipeline.vendor import ANALYSES_PER_SECOND, ANALYSES_PER_TENANT, BACKUP, PROCESSORS
+
+TENANTS = ("acme", "globex", "initech")
+DIGEST_INTERVAL = timedelta(seconds=2)
+NIGHTLY_DIGEST = time(2)
+CLOCK_TOLERANCE = timedelta(milliseconds=100)
+"""All processes share one clock, but tq rounds it and reads it once per batch."""
+BUNCHED_MAX = len(TENANTS) * ANALYSES_PER_TENANT + 2
+"""How far the arrivals in a window may exceed the rate.
+
+An analysis that arrives in a window started in it, or was running when it began, which the tenants' limits
+bound. Add the start that opens the window, and one for a rate that makes up for a late timer.
+"""
+BUSY_SECONDS = 3.0
+
+
+@dataclass
+class Order:
+    """What a customer did with a document. A request counts from when it is sent, as it may take effect."""
+
+    id: UUID
+    tenant: str
+    pages: list[str]
+    is_accepted: bool = False
+    is_approved: bool | None = None
+    reviewed_at: datetime | None = None
+    """When the review was acknowledged."""
+    is_cancelled: bool = False
+    told: Status | None = None
+    """The final status that the service reported to the customer."""
+
+    @property
+    def index(self) -> dict[str, list[int]]:
+        """Each page is blank or one word that no other page has."""
+        return {word: [number] for number, word in enumerate(self.pages, 1) if word}
+
+
+@dataclass
+class History:
+    """`audited` has each document's status when the step that a deploy added ran for it."""
+
+    orders: list[Order] = field(default_factory=list)
+    ledger: list[Entry] = field(default_factory=list)
+    documents: dict[UUID, Document] = field(default_factory=dict)
+    first_digest_at: datetime | None = None
+    digests: set[datetime] = field(default_factory=set)
+    audited: list[Status] = field(default_factory=list)
+
+
+def find_violations(history: History) -> list[str]:
+    payments = _payments(history)
+    found = []
+    for order in history.orders:
+        entries = payments.pop(str(order.id), [])
+        if (document := history.documents.get(order.id)) is not None:
+            problems = [*_check_money(order, document, entries), *_check_outcome(order, document, entries)]
+            found += [f"document {order.id} ({document.status}) {problem}" for problem in problems]
+        elif order.is_accepted or entries:
+            found.append(f"document {order.id} is not in the database")
+    found += [f"the ledger has payments for {key}, which nobody uploaded" for key in payments]
+    return [*found, *_check_limits(history), *_check_digests(history)]
+
+
+def count_evidence(history: History) -> dict[str, int]:
+    """Count the situations that the rules are about. A run in which one is missing proves too little."""
+    payments = _payments(history)
+    seen = Counter[str]()
+    for order in history.orders:
+        if (document := history.documents.get(order.id)) is None:
+            continue
+        seen[document.status] += 1
+        if document.status == Status.PUBLISHED:
+            seen["fallback"] += document.processor == BACKUP
+            seen["partial"] += not all(order.pages)
+        elif document.status == Status.ABORTED and _having("refunded", payments[str(order.id)]):
+            seen["cancelled" if order.is_cancelled else "failed"] += 1
+    analyses = _accepted_analyses(history)
+    busy = _busiest_window(analyses, BUSY_SECONDS)
+    return {
+        "documents published": seen[Status.PUBLISHED],
+        "published after a fallback to the backup processor": seen["fallback"],
+        "published without an unreadable page": seen["partial"],
+        "rejected": seen[Status.REJECTED],
+        "not reviewed in time": seen[Status.EXPIRED],
+        "declined by both processors": seen[Status.DECLINED],
+        "refunded after a cancel": seen["cancelled"],
+        "refunded after a failure": seen["failed"],
+        "charges that were repeated with their key": len(_having("already charged", history.ledger)),
+        "drafts that a newer release resumed": history.audited.count(Status.IN_REVIEW),
+        "tenants that reached their concurrency limit": sum(
+            peak >= ANALYSES_PER_TENANT for peak in _peak_concurrency(analyses).values()
+        ),
+        f"most analyses in {BUSY_SECONDS:g} s, if half the rate or more": (
+            busy if busy >= BUSY_SECONDS * ANALYSES_PER_SECOND / 2 else 0
+        ),
+        "digests": len(history.digests),
+    }
+
+
+def _check_money(order: Order, document: Document, entries: Sequence[Entry]) -> Iterator[str]:
+    charges, refunds = _having("charged", entries), _having("refunded", entries)
+    charged = [(entry.processor, entry.cents) for entry in charges]
+    if len(charges) > 1:
+        yield f"was charged {len(charges)} times: {charged}"
+    if any(entry.cents != len(order.pages) * CENTS_PER_PAGE for entry in charges):
+        yield f"has {len(order.pages)} pages and was charged {charged}"
+    if document.status == Status.PUBLISHED:
+        if refunds:
+            yield "is published and was refunded"
+        if document.processor not in [entry.processor for entry in charges]:
+            yield f"is published without a charge by its processor, {document.processor}"
+    elif document.status not in OPEN and sorted(charged) != sorted((e.processor, e.cents) for e in refunds):
+        yield f"was charged {charged} and not refunded"
+
+
+def _check_outcome(order: Order, document: Document, entries: Sequence[Entry]) -> Iterator[str]:
+    """Every outcome needs a cause, or refunding everything would pass."""
+    status = document.status
+    if status in OPEN:
+        yield "has not ended"
+    if order.told not in (None, status):
+        yield f"was {order.told} before"
+    if document.index not in (None, order.index) or (status == Status.PUBLISHED and not document.index):
+        yield f"has the index {document.index} instead of {order.index}"
+    if status in (Status.PUBLISHED, Status.REJECTED) and order.is_approved != (status == Status.PUBLISHED):
+        yield "had no such review"
+    if status == Status.ABORTED and not order.is_cancelled and any(order.pages):
+        yield "was neither cancelled nor unreadable"
+    if status == Status.DECLINED and {e.processor for e in _having("declined", entries)} != set(PROCESSORS):
+        yield "was not declined by both processors"
+    if status == Status.EXPIRED:
+        if document.review_by is None or document.closed_at < document.review_by - CLOCK_TOLERANCE:
+            yield "expired before its deadline"
+        elif order.reviewed_at is not None and order.reviewed_at < document.review_by - CLOCK_TOLERANCE:
+            yield "was reviewed in time"
+
+
+def _check_limits(history: History) -> Iterator[str]:
+    if throttled := _having("throttled", history.ledger):
+        yield f"the vendor throttled {len(throttled)} requests"
+    analyses = _accepted_analyses(history)
+    for tenant, peak in _peak_concurrency(analyses).items():
+        if peak > ANALYSES_PER_TENANT:
+            yield f"{tenant} ran {peak} analyses at once; its limit is {ANALYSES_PER_TENANT}"
+    # A leaky bucket's level is the greatest excess over the rate of any window that ends now.
+    level, previous = 0.0, 0.0
+    for entry in analyses:
+        level = max(0.0, level - (entry.arrived - previous) * ANALYSES_PER_SECOND) + 1
+        previous = entry.arrived
+        if level > BUNCHED_MAX:
+            yield f"analyses exceeded the rate of {ANALYSES_PER_SECOND}/s at receipt {entry.receipt}"
+            return
+
+
+def _check_digests(history: History) -> Iterator[str]:
+    if (first := history.first_digest_at) is None:
+        return
+    due = {each for each in history.digests if each >= first and not (each - first) % DIGEST_INTERVAL}
+    if strays := [each for each in history.digests - due if each.time() != NIGHTLY_DIGEST]:
+        yield f"{len(strays)} digests have a time at which none was due, such as {min(strays)}"
+    if due and (missing := (max(due) - first) // DIGEST_INTERVAL + 1 - len(due)):
+        yield f"{missing} due times have no digest"
+
+
+def _accepted_analyses(history: History) -> list[Entry]:
+    """The analyses whose results reached the database, in order of arrival.
+
+    Their attempts held a lease throughout. The request of a killed or cancelled attempt can still be running
+    at the vendor when tq rightly gives its place to another.
+    """
+    receipts = {receipt for document in history.documents.values() for receipt in document.receipts or ()}
+    return [entry for entry in history.ledger if entry.receipt in receipts]
+
+
+def _peak_concurrency(analyses: Sequence[Entry]) -> Counter[str]:
+    changes = [(entry.arrived, 1, entry.tenant) for entry in analyses]
+    changes += [(entry.replied, -1, entry.tenant) for entry in analyses]
+    running, peaks = Counter[str](), Counter[str]()
+    for _, change, tenant in sorted(changes):
+        running[tenant] += change
+        peaks[tenant] = max(peaks[tenant], running[tenant])
+    return peaks
+
+
+def _busiest_window(analyses: Sequence[Entry], seconds: float) -> int:
+    most = first = 0
+    for last, entry in enumerate(analyses):
+        while analyses[first].arrived < entry.arrived - seconds:
+            first += 1
+        most = max(most, last - first + 1)
+    return most
+
+
+def _payments(history: History) -> defaultdict[str, list[Entry]]:
+    payments = defaultdict(list)
+    for entry in history.ledger:
+        if entry.key:
+            payments[entry.key].append(entry)
+    return payments
+
+
+def _having(outcome: str, entries: Sequence[Entry]) -> list[Entry]:
+    return [entry for entry in entries if entry.outcome == outcome]

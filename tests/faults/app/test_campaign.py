@@ -1,0 +1,18 @@
+"""The one-minute form of `make chaos-app`."""
+
+import pytest
+
+from tests.faults.app.campaign import run
+
+SEED = 1
+SECONDS = 60
+SECONDS_MAX = 1_200
+"""Allows for the campaign's own bounds, which say more than a timeout does."""
+
+
+@pytest.mark.timeout(SECONDS_MAX)
+def test_the_application_bills_correctly_under_faults(tmp_path):
+    verdict = run(tmp_path, SEED, SECONDS, print)
+
+    assert verdict.violations == []
+    assert verdict.missing == []

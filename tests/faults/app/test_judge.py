@@ -1,0 +1,122 @@
+"""The judge accepts a correct history, and names each way in which one can be wrong."""
+
+from datetime import UTC, datetime, timedelta
+from uuid import UUID
+
+import pytest
+
+from examples.document_pipeline.database import Document, Status
+from examples.document_pipeline.fake_vendor import Entry
+from tests.faults.app.judge import DIGEST_INTERVAL, TENANTS, History, Order, count_evidence, find_violations
+
+ID = UUID(int=1)
+DEADLINE = datetime(2030, 1, 1, 12, tzinfo=UTC)
+SECOND = timedelta(seconds=1)
+CHARGE, REFUND = ("charged", "primary"), ("refunded", "primary")
+DECLINE, FALLBACK = ("declined", "primary"), ("charged", "backup")
+
+
+def history_of(status, *payments, document=(), **order):
+    """One document of two pages. A payment is an outcome, a processor and optionally an amount."""
+    columns = {"processor": "primary", "index": {"alpha": [1]}, "review_by": DEADLINE, "closed_at": DEADLINE}
+    return History(
+        orders=[Order(ID, "acme", **{"pages": ["alpha", ""], "is_accepted": True, **order})],
+        documents={ID: Document(id=ID, status=Status(status), **{**columns, **dict(document)})},
+        ledger=[
+            Entry(receipt, "/charges", 0, outcome, 0, "", processor, str(ID), *(cents or [50]))
+            for receipt, (outcome, processor, *cents) in enumerate(payments)
+        ],
+    )
+
+
+def with_analyses(intervals, tenants=TENANTS, accepted=None):
+    """A correct history, plus an analysis for each (arrived, replied). The tenants take turns."""
+    history = history_of("published", CHARGE, is_approved=True)
+    analyses = [
+        Entry(100 + number, "/analyses", arrived, "analyzed", replied, tenants[number % len(tenants)])
+        for number, (arrived, replied) in enumerate(intervals)
+    ]
+    history.ledger += analyses
+    history.documents[ID].receipts = [entry.receipt for entry in analyses[:accepted]]
+    return history
+
+
+def with_digests(*times):
+    return History(first_digest_at=DEADLINE, digests=set(times))
+
+
+def evenly(per_second, count, start=0.0):
+    return [(start + number / per_second, start + number / per_second + 0.01) for number in range(count)]
+
+
+CORRECT = {
+    "published": history_of("published", CHARGE, ("already charged", "primary"), is_approved=True),
+    "fallback": history_of(
+        "published", DECLINE, FALLBACK, is_approved=True, document={"processor": "backup"}
+    ),
+    "cancelled too late": history_of("published", CHARGE, is_approved=True, is_cancelled=True),
+    "cancelled before the charge": history_of("aborted", is_cancelled=True, document={"index": None}),
+    "unreadable": history_of("aborted", CHARGE, REFUND, pages=["", ""], document={"index": None}),
+    "rejected": history_of("rejected", CHARGE, REFUND, is_approved=False),
+    "reviewed too late": history_of("expired", CHARGE, REFUND, is_approved=True, reviewed_at=DEADLINE),
+    "declined": history_of("declined", DECLINE, ("declined", "backup")),
+    "at the rate": with_analyses(evenly(10, 1_000)),
+    "six delayed requests arrive together": with_analyses([(5, 5.001)] * 6 + evenly(10, 100, start=5.002)),
+    "the request of a killed worker overlaps": with_analyses([(0, 1)] * 3, ["acme"], accepted=2),
+    "the nightly digest is among the others": with_digests(DEADLINE, DEADLINE.replace(hour=2)),
+}
+WRONG = {
+    "charged 2 times": history_of("published", DECLINE, FALLBACK, CHARGE, is_approved=True),
+    "was charged 2 times": history_of(
+        "rejected", CHARGE, FALLBACK, REFUND, ("refunded", "backup"), is_approved=False
+    ),
+    "has 2 pages and was charged": history_of("published", (*CHARGE, 75), is_approved=True),
+    "is published and was refunded": history_of("published", CHARGE, REFUND, is_approved=True),
+    "published without a charge": history_of("published", DECLINE, is_approved=True),
+    "without a charge by its processor": history_of("published", FALLBACK, is_approved=True),
+    "not refunded": history_of("aborted", CHARGE, is_cancelled=True),
+    "and not refunded": history_of("rejected", CHARGE, (*REFUND, 25), is_approved=False),
+    "has not ended": history_of("in_review", CHARGE),
+    "was aborted before": history_of("published", CHARGE, is_approved=True, told=Status.ABORTED),
+    "has the index": history_of("published", CHARGE, is_approved=True, pages=["alpha", "omega"]),
+    "had no such review": history_of("published", CHARGE),
+    "(rejected) had no such review": history_of("rejected", CHARGE, REFUND, is_approved=True),
+    "neither cancelled nor unreadable": history_of("aborted", CHARGE, REFUND),
+    "not declined by both": history_of("declined", DECLINE),
+    "before its deadline": history_of("expired", CHARGE, REFUND, document={"closed_at": DEADLINE - SECOND}),
+    "was reviewed in time": history_of("expired", CHARGE, REFUND, reviewed_at=DEADLINE - SECOND),
+    "not in the database": History(orders=[Order(ID, "acme", ["alpha"], is_accepted=True)]),
+    "nobody uploaded": History(ledger=history_of("published", CHARGE).ledger),
+    "throttled 1 requests": History(ledger=[Entry(0, "/analyses", 0, "throttled")]),
+    "acme ran 3 analyses at once": with_analyses([(0, 1), (0.2, 1), (0.9, 2)], ["acme"]),
+    "exceeded the rate": with_analyses(evenly(11, 100)),
+    "analyses exceeded the rate": with_analyses(evenly(1, 60) + evenly(50, 12, start=60)),
+    "1 due times have no digest": with_digests(DEADLINE, DEADLINE + 2 * DIGEST_INTERVAL),
+    "at which none was due": with_digests(DEADLINE, DEADLINE + DIGEST_INTERVAL / 2),
+}
+
+
+@pytest.mark.parametrize("case", CORRECT)
+def test_a_correct_history_has_no_violation(case):
+    assert find_violations(CORRECT[case]) == []
+
+
+@pytest.mark.parametrize("text", WRONG)
+def test_a_wrong_history_has_its_violation(text):
+    (violation,) = find_violations(WRONG[text])
+
+    assert text in violation
+
+
+def test_an_idle_run_has_no_evidence():
+    assert set(count_evidence(History()).values()) == {0}
+
+
+def test_evidence_counts_only_what_happened():
+    found = {name for name, times in count_evidence(CORRECT["fallback"]).items() if times}
+
+    assert found == {
+        "documents published",
+        "published after a fallback to the backup processor",
+        "published without an unreadable page",
+    }
