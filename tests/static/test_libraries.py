@@ -37,6 +37,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
         "tq/broker/api/workflows.py",
         "tq/broker/admission/disk_reserve.py",
         "tq/app/value_types.py",
+        "tq/app/steps/exceptions.py",
         "tq/broker/engine/versioning.py",
         "tq/broker/engine/codec.py",
         "tq/broker/replication/transport/handshake.py",

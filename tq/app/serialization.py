@@ -26,7 +26,6 @@ DEPTH_MAX = 64
 STANDARD_TYPES = ValueTypes((), {})
 """No application classes."""
 
-_UNFIT = "cannot deserialize a value: "
 _PLAIN = (type(None), bool, float, str, bytes, bytearray, memoryview, ExtType, msgpack.Timestamp)
 _CONTAINERS = frozenset({tuple, list, dict})
 _TO_PLAIN: dict[type, Callable[[Any], object]] = {
@@ -132,9 +131,13 @@ def unpack_result(result: bytes, types: ValueTypes = STANDARD_TYPES) -> object:
         raise BadRequest("the result is not msgpack; pass is_raw=True for a raw handler's result") from error
 
 
-def is_malformed(error: BadRequest) -> bool:
-    """Whether decoding failed for a reason that does not depend on the application's classes."""
-    return not error.text.startswith(_UNFIT)
+def is_msgpack(data: bytes) -> bool:
+    """Whether the bytes are one well-formed value, whatever classes it names."""
+    try:
+        msgpack.unpackb(data, strict_map_key=False, object_pairs_hook=list)
+    except ValueError:
+        return False
+    return True
 
 
 def is_unknown_class(error: BadRequest) -> bool:
@@ -268,7 +271,7 @@ def _decode_list(types: ValueTypes, items: list[Any]) -> object:
             return tuple(contents)
         return (set if tag == _SET else frozenset)(map(_as_key, contents))
     except Exception as error:  # a registered decoder may raise anything
-        raise BadRequest(f"{_UNFIT}{type(error).__name__}: {error}") from error
+        raise BadRequest(f"cannot deserialize a value: {type(error).__name__}: {error}") from error
 
 
 def _as_key(key: object) -> object:

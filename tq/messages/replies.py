@@ -239,6 +239,7 @@ class Delivery(NamedTuple):
 
     is_prefetched: leased beyond the capacity. The worker starts it promptly or returns it; see `Prefetch`.
     saved_steps: how many steps and signals `LoadSteps` would return.
+    failures: the errors and timeouts that count toward `max_retries` so far; -1 stands for `attempt` - 1.
     """
 
     task_id: Uuid
@@ -254,6 +255,7 @@ class Delivery(NamedTuple):
     metadata: dict[str, str] = {}  # noqa: RUF012  never mutated
     is_prefetched: bool = False
     saved_steps: int = 0
+    failures: Annotated[IntOrUnset, Since(3)] = -1
 
 
 class Claimed(NamedTuple):

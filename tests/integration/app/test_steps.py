@@ -12,7 +12,7 @@ from functools import cache, partial
 import pytest
 
 from tests.integration.app import parcels
-from tq import App, Snooze, current, group, limits
+from tq import Snooze, current, group, limits
 from tq.app.steps import POSTPONE_MS, REQUEST_TRIES_MAX
 from tq.errors import BadRequest, InvalidStatus, OutcomeUnknown, PayloadTooLarge, QueueFull, TaskFailed
 
@@ -25,24 +25,8 @@ class Approval:
 
 
 @pytest.fixture
-def app():
-    return App("nowhere.invalid:1")
-
-
-@pytest.fixture
 def double(app):
     return app.task(name="double")(lambda value: value * 2)
-
-
-class Effects(list):
-    def __call__(self, value):
-        self.append(value)
-        return value
-
-
-@pytest.fixture
-def effects():
-    return Effects()
 
 
 def test_a_three_day_workflow_runs_each_step_once_and_uses_no_retry(tq_app, app, double, effects):
@@ -126,6 +110,14 @@ def test_a_retry_resumes_after_more_than_a_page_of_steps(tq_app, app, effects):
 
     assert tq_app.finish(handle) == effects == list(range(count))
     assert len(tq_app.client.list_steps(handle.id)) == count
+
+
+def test_steps_that_each_fail_once_do_not_use_up_the_retries(tq_app, app, effects):
+    task = app.task(name="five", max_retries=1)(
+        lambda: [current().step(n, effects.failing, n) for n in "abcde"]
+    )
+
+    assert tq_app.finish(task.send()) == list("abcde")
 
 
 def test_signals_of_one_name_arrive_in_order_and_a_timeout_is_final(tq_app, app):

@@ -69,3 +69,69 @@ def test_workflows_share_one_slot_and_resume_on_another_worker(project):
     assert "task_failed" not in logs
     assert "Traceback" not in logs
     assert not (project.directory / "sentry_event").exists()
+
+
+GATED = """
+    def effect(name):
+        with open(f"{current().task_id}.effects", "a") as file:
+            file.write(name + " ")
+
+    def is_told_to_stop():
+        return current().cancelled or current().is_draining
+
+    def reserve():
+        effect("reserve")
+        while not is_told_to_stop():
+            time.sleep(0.01)
+        time.sleep(0.8)  # longer than a stopped handler has without a step
+        return current().task_id
+
+    async def areserve():
+        return await asyncio.to_thread(reserve)
+
+    @app.task(queue=QUEUE)
+    def release(task_id):
+        open(f"{task_id}.released", "x").close()
+
+    def plain():
+        ctx = current()
+        ctx.compensate("release", release.si(ctx.step("reserve", reserve)))
+        ctx.step("ship", effect, "ship")
+
+    async def concurrent():
+        ctx = current()
+        await ctx.acompensate("release", release.si(await ctx.astep("reserve", areserve)))
+        await asyncio.gather(ctx.asleep("nap", "10ms"), ctx.astep("ship", effect, "ship"))
+
+    app.task(name="jobs.thread")(plain)
+    app.task(name="jobs.process", kind="process")(plain)
+    app.task(name="jobs.async")(concurrent)
+"""
+
+
+def test_a_cancel_and_a_drain_let_the_current_step_finish_and_start_no_other(project):
+    def effects(task_id):
+        path = project.directory / f"{task_id}.effects"
+        return path.read_text() if path.exists() else ""
+
+    def start_steps():
+        task_ids = [project.send(kind) for kind in ("thread", "process", "async")]
+        wait_until(lambda: all(map(effects, task_ids)), 90)
+        return task_ids
+
+    project.write(GATED)
+    worker = project.start()
+    cancelled = start_steps()
+    for task_id in cancelled:
+        project.client.cancel_task(task_id, force=True)
+    wait_until(lambda: all((project.directory / f"{each}.released").exists() for each in cancelled), 90)
+
+    drained = start_steps()
+    assert worker.stop() == 0
+    assert [effects(task_id) for task_id in cancelled + drained] == ["reserve "] * 6
+    assert [project.client.get_task(task_id).status for task_id in drained] == ["pending"] * 3
+
+    project.start()
+    for task_id in drained:
+        assert project.result(task_id) is None
+        assert effects(task_id) == "reserve ship "

@@ -18,7 +18,7 @@ import msgpack
 from tq.app.serialization import pack_step_value, unpack_result
 from tq.app.value_types import ValueTypes
 from tq.errors import BadRequest, PayloadTooLarge, TqError
-from tq.limits import STEP_BYTES_MAX
+from tq.limits import STEP_BYTES_MAX, STEP_ERROR_CHARS_MAX
 
 DEPTH_MAX = 8
 """Causes and exceptions inside other exceptions are followed this far."""
@@ -51,6 +51,11 @@ def unpack_exception(packed: bytes, types: ValueTypes) -> Exception:
         raise BadRequest(f"cannot restore the exception: {error!r:.200}") from error
 
 
+def summary(text: str) -> str:
+    """Shorten an error to the one printable line that is shown with a step."""
+    return "".join(each if each.isprintable() else " " for each in text[:STEP_ERROR_CHARS_MAX])
+
+
 def safe_text(value: object) -> str:
     """Return a bounded `str` of anything."""
     try:
@@ -69,7 +74,7 @@ class _Packer:
         cls = type(error)
         record: dict[str, Any] = {"type": f"{cls.__module__}:{cls.__qualname__}"}
         args = _ARGS.__get__(error)
-        if isinstance(error, BaseExceptionGroup):
+        if isinstance(error, ExceptionGroup):
             members = [self.record(member, max(0, depth - 1)) for member in error.exceptions]
             record["members"], args = members, (error.message,)
         elif _is_validation_error(cls):
@@ -147,7 +152,7 @@ def _restore(record: dict[str, Any], types: ValueTypes) -> Exception:
     error: Exception
     if "members" in record:
         args = (*args, [_restore(member, types) for member in record["members"]])
-        error = BaseExceptionGroup.__new__(cls, *args)  # type: ignore[arg-type, assignment]
+        error = BaseExceptionGroup.__new__(cls, *args)  # type: ignore[arg-type, type-var]
     elif "details" in record:
         error = _validation_error(cls, *record["details"], types=types)
     else:

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from asyncio import CancelledError
 from collections.abc import Callable, Generator
-from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+from dataclasses import dataclass
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 from tq.app.control import Stopped, Suspended
 from tq.app.handle import ClientProvider
@@ -47,7 +48,8 @@ class EndRun(BaseException):
         self.suspension = suspension
 
 
-class BestEffort(NamedTuple):
+@dataclass(frozen=True)
+class BestEffort:
     """A call that is tried once, and gives None if it fails."""
 
     call: ClientCall

@@ -9,20 +9,22 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from tq.app.steps.exceptions import pack_exception, safe_text, unpack_exception
+from tq.app.running import RunningTask
+from tq.app.steps.exceptions import pack_exception, safe_text, summary, unpack_exception
 from tq.app.steps.exchanges import Exchange, request
 from tq.app.steps.history import History, listed
 from tq.app.steps.keys import Key
 from tq.app.value_types import ValueTypes
 from tq.errors import Unsupported
-from tq.limits import STEP_ERROR_CHARS_MAX
 from tq.messages.workflows import FAILED, WAITING, SaveStep, Step
 
 
 @dataclass(eq=False)
 class _Failure:
-    """error: what the task saw. `position` is the number of steps that the run had reached by then.
+    """An exception that a step has raised in this run, or that was replayed.
 
+    position: the number of steps that the run had reached by then.
+    problem: why it cannot be saved, if so.
     inner: saved failures inside this step that it passed on. They share its fate.
     """
 
@@ -40,18 +42,23 @@ class _Failure:
 class Failures:
     """The step failures of one run. The caller runs one of its exchanges at a time."""
 
-    def __init__(self, history: History) -> None:
+    def __init__(self, context: RunningTask, history: History) -> None:
         self.unsaved: dict[Key, _Failure] = {}
         self._saved: dict[Key, _Failure] = {}
-        self._last_raised: dict[int, Key] = {}
+        self._last_raised: dict[int, _Failure] = {}
+        """The latest failure of each exception object, by its id."""
+        self._context = context
         self._history = history
 
     def record(
         self, key: Key, error: BaseException, function: str, types: ValueTypes, replay_as: Exception
     ) -> None:
-        """Remember that a step has raised, until it is known whether the task handles the exception."""
+        """Remember that a step has raised, until it is known whether the task handles the exception.
+
+        replay_as: what later runs raise in its place, which is `error` itself unless that is a cancellation.
+        """
         failure = _Failure(key, error, len(self._history.reached), function=function)
-        failure.text = f"{type(replay_as).__name__}: {safe_text(replay_as)}".removesuffix(": ")
+        failure.text = summary(f"{type(replay_as).__name__}: {safe_text(replay_as)}".removesuffix(": "))
         try:
             # Serialized now, because the handler may change the exception.
             failure.value, failure.lost_attributes = pack_exception(replay_as, types)
@@ -59,8 +66,7 @@ class Failures:
             failure.problem = f"its {type(replay_as).__name__} cannot be saved ({safe_text(problem)})"
         self.forget_inside(key)
         failure.inner = [each for each in self._saved_in(error) if each.key.name.startswith(key.scope)]
-        self._last_raised[id(error)] = key
-        self.unsaved[key] = failure
+        self._last_raised[id(error)] = self.unsaved[key] = failure
 
     def forget_inside(self, key: Key) -> None:
         """Drop the unsaved failures inside a step that has ended. Its own outcome covers them."""
@@ -92,8 +98,9 @@ class Failures:
 
     def _save(self, failure: _Failure) -> Exchange[None]:
         key = failure.key
-        text = "".join(each if each.isprintable() else " " for each in failure.text[:STEP_ERROR_CHARS_MAX])
-        yield request(SaveStep(self._history.ref(key), failure.value, failure.function, FAILED, text))
+        yield request(SaveStep(self._history.ref(key), failure.value, failure.function, FAILED, failure.text))
+        if self._history.stored(key) not in self._history.saved:
+            self._context.mark_progress()
         self._saved[key] = failure
         for each in failure.inner:
             yield from self._withdraw(each)
@@ -113,7 +120,7 @@ class Failures:
         for failure in raised:
             yield from self._withdraw(failure)
         failed = {self._history.stored(failure.key) for failure in raised}
-        failed.update(self._last_raised.values() - self._saved.keys())
+        failed.update({each.key for each in self._last_raised.values()} - self._saved.keys())
         for failure in raised:
             later = list(self._history.reached)[failure.position :]
             if between := [key for key in later if key not in failed]:
@@ -143,7 +150,7 @@ class Failures:
 
     def _is_reused(self, failure: _Failure) -> bool:
         """Whether an unrelated step has raised the same exception object since."""
-        last = self._last_raised.get(id(failure.error), failure.key)
+        last = self._last_raised.get(id(failure.error), failure).key
         return last != failure.key and not failure.key.name.startswith(last.scope)
 
     def _warn_if_kept(self, error: BaseException) -> None:

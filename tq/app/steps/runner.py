@@ -46,7 +46,7 @@ class Steps:
         self.children = Children(context, history)
         self._context = context
         self._types = types
-        self._failures = Failures(history)
+        self._failures = Failures(context, history)
         self._exchanges = Exchanges(context, app)
         self._must_yield = False
         self._catching_up = threading.Lock()
@@ -189,7 +189,7 @@ class Steps:
         if self._context.cancelled and (task := asyncio.current_task()) is not None:
             # Deliver it at the next await, so that a compensation for this step can still be registered.
             task.uncancel()
-            task.cancel()
+            task.get_loop().call_soon(task.cancel)
         elif not await timers.has_expired():  # a timeout is too late: later runs will see the result
             raise cancels[0]
         return value

@@ -8,14 +8,14 @@ from typing import Any
 from tq import ids
 from tq.app.control import mark_final
 from tq.app.running import RunningTask
-from tq.app.serialization import is_malformed, unpack_result
+from tq.app.serialization import is_msgpack, unpack_result
 from tq.app.steps import deadlines
 from tq.app.steps.deadlines import NO_TIMEOUT, Deadline
+from tq.app.steps.exceptions import summary
 from tq.app.steps.exchanges import Exchange, StepApp, request, waiting_for
 from tq.app.steps.history import History, unreadable
 from tq.app.steps.keys import Key
 from tq.errors import BadRequest, Unsupported
-from tq.limits import STEP_ERROR_CHARS_MAX
 from tq.messages.workflows import (
     DONE,
     SIGNAL,
@@ -33,7 +33,6 @@ DECODE_DELAYS_MS = (1_000, 2_000, 4_000, 8_000, *(15_000,) * 19)
 """A signal that does not fit this worker's classes is tried again after each, in case of a deploy."""
 DECODE_RETRIES_MIN = 4
 """The retries that are made even if other signals are waiting or the deadline has passed."""
-_RETRY_NAME = "decode again"
 
 
 class Waits:
@@ -105,13 +104,12 @@ class Waits:
         return step
 
     def _reject(self, key: Key, step: Step, error: BadRequest) -> Exchange[None]:
-        is_junk = is_malformed(error)
+        is_junk = not is_msgpack(step.value or b"")
         if not is_junk:
-            if self._was_used(step):
+            if self._was_used(key, step):
                 raise unreadable(key, error)
             yield from self._wait_for_newer_worker(key, step, error)
-        reason = "".join(each if each.isprintable() else " " for each in error.text[:STEP_ERROR_CHARS_MAX])
-        reason = "its value is not msgpack" if is_junk else reason
+        reason = "its value is not msgpack" if is_junk else summary(error.text)
         try:
             yield request(AwaitStep(self._history.ref(key), SIGNAL, rejection=reason))
         except Unsupported:
@@ -119,16 +117,15 @@ class Waits:
                 raise unreadable(key, error) from None
         self._history.warn("signal_rejected", f"{key} is ignored, and the task waits for the next: {reason}")
 
-    def _was_used(self, signal: Step) -> bool:
+    def _was_used(self, key: Key, signal: Step) -> bool:
         """Whether an earlier run, with other code, went on from this signal."""
-        saved = self._history.saved
-        return any(saved[key].created_ms >= signal.ended_ms for key in self._history.unreached())
+        later = (each for each in self._history.unreached() if each.name != _pause_name(key))
+        return any(self._history.saved[each].created_ms >= signal.ended_ms for each in later)
 
     def _wait_for_newer_worker(self, key: Key, step: Step, error: BadRequest) -> Exchange[None]:
         """Sleep between tries. Unlike failed attempts, sleeps cannot use up the task's retries."""
-        name = (key.scope + _RETRY_NAME)[:NAME_CHARS_MAX]
         for tries, delay_ms in enumerate(DECODE_DELAYS_MS):
-            pause = Key(SLEEP, name, tries + 1)
+            pause = Key(SLEEP, _pause_name(key), tries + 1)
             if pause not in self._history.saved:
                 is_overdue = 0 < step.due_ms <= self._context.clock.now_ms()
                 if tries >= DECODE_RETRIES_MIN and (is_overdue or self._history.unread_signals):
@@ -136,3 +133,7 @@ class Waits:
                 if not tries:
                     self._history.warn("signal_not_decoded", f"{key} will be tried again: {error.text}")
             yield from self._outcome(pause, delay_ms / 1000)
+
+
+def _pause_name(signal: Key) -> str:
+    return f"{signal.scope}decode again"[:NAME_CHARS_MAX]

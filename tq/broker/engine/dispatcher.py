@@ -276,6 +276,7 @@ class TaskDispatcher(Component):
             self._buffer.metadata(task.seq) if extras is not None and extras.has_metadata else {},
             lease.mode == PREFETCHED,
             self._workflows.durable(task.seq).steps if extras is not None and extras.is_owner else 0,
+            task.counters.errors + task.counters.timeouts if task.attempts > 1 else -1,
         )
 
 

@@ -19,7 +19,7 @@ from typing import Any, cast
 from tq.app.app import App
 from tq.app.context import TaskContext
 from tq.app.definition import ExecutorKind
-from tq.clock import SystemClock
+from tq.clock import Clock, SystemClock
 from tq.messages import Delivery
 from tq.worker.attempt import AttemptResult, result_from_exception
 from tq.worker.executors.pipe import (
@@ -46,18 +46,38 @@ READ_BYTES = 64 * 1024
 
 
 class _ChildContext(TaskContext):
-    """Reports the state of its steps to the worker's copy of the context."""
+    """Reports its steps to the worker's copy of the context.
 
-    __slots__ = ("_is_in_step",)
+    A message for every step would slow them down. So after the first, the worker assumes that a step is in
+    progress, and the true state is reported only once the attempt has been cancelled.
+    """
+
+    __slots__ = ("_child", "_has_steps", "_is_step_open", "_reporting")
+
+    def __init__(self, delivery: Delivery, child: Child, clock: Clock) -> None:
+        super().__init__(delivery, child, clock, clock.monotonic_ms())
+        self._child = child
+        self._has_steps = self._is_step_open = False
+        self._reporting = threading.Lock()
 
     def mark_in_step(self, is_in_step: bool) -> None:
-        self._is_in_step = is_in_step
-        cast("Child", self._reporter).report_steps(self.delivery, is_in_step, self.has_progressed)
+        is_first, self._has_steps, self._is_step_open = not self._has_steps, True, is_in_step
+        if is_first or self.cancelled:
+            self._report()
 
     def mark_progress(self) -> None:
         if not self.has_progressed:
             super().mark_progress()
-            self.mark_in_step(getattr(self, "_is_in_step", False))
+            self._report()
+
+    def mark_stopped(self, reason: str) -> None:
+        super().mark_stopped(reason)
+        self._report()
+
+    def _report(self) -> None:
+        with self._reporting:
+            is_in_step = self._is_step_open if self.cancelled else self._has_steps
+            self._child.report_steps(self.delivery, is_in_step, self.has_progressed)
 
 
 class Child:
@@ -112,7 +132,7 @@ class Child:
             return result_from_exception(
                 LookupError(f"the child process knows no task {delivery.task_type!r}")
             )
-        context = self._task_context = _ChildContext(delivery, self, self._clock, self._clock.monotonic_ms())
+        context = self._task_context = _ChildContext(delivery, self, self._clock)
         if self._is_draining:  # read after the line above, so that a notice meanwhile is not lost
             context.is_draining = True
         if definition.is_coroutine:

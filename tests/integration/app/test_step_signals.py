@@ -1,0 +1,121 @@
+"""Signals that cannot be decoded, and signals that a task does not read."""
+
+from dataclasses import make_dataclass
+
+import pytest
+
+from tq import TaskFailed, current
+from tq.app.serialization import pack_result
+from tq.app.value_types import ValueTypes
+from tq.errors import InvalidStatus
+from tq.messages.workflows import DONE, FAILED, SIGNAL
+
+JUNK = b"\xc1"
+
+
+@pytest.fixture
+def approve(app):
+    @app.task(max_retries=0)
+    def approve():
+        answer = current().wait_for_signal("answer", timeout="1h")
+        current().sleep("replay", "1h")
+        return repr(answer)
+
+    return approve
+
+
+@pytest.fixture
+def newer():
+    """A class that the App does not know, and a signal's value of it."""
+    cls = make_dataclass("Answer", ["by"])
+    return cls, pack_result(cls("ops"), ValueTypes((), {cls: None}))
+
+
+@pytest.mark.parametrize("is_early", [False, True])
+@pytest.mark.parametrize("is_junk", [False, True])
+def test_a_signal_that_cannot_be_decoded_is_skipped(tq_app, approve, warnings, newer, is_early, is_junk):
+    handle = approve.send()
+    if not is_early:
+        tq_app.drain()
+    tq_app.client.signal(handle.id, "answer", JUNK if is_junk else newer[1])
+    handle.signal("answer", "yes")
+
+    assert tq_app.finish(handle) == "'yes'"
+    assert [each.state for each in tq_app.client.list_steps(handle.id) if each.kind == SIGNAL] == [
+        FAILED,
+        DONE,
+    ]
+    assert ["signal 'answer'" in each for each in warnings("signal_rejected")] == [True]
+    assert warnings("step_not_reached") == []
+
+
+def test_a_skipped_signal_does_not_move_the_deadline(tq_app, approve):
+    started_ms, handle = tq_app.clock.now_ms(), approve.send()
+    for _ in range(2):
+        tq_app.drain()
+        tq_app.advance("20m")
+        tq_app.client.signal(handle.id, "answer", JUNK)
+
+    with pytest.raises(TaskFailed, match="did not arrive within 1h"):
+        tq_app.finish(handle)
+    assert tq_app.clock.now_ms() - started_ms == 3_600_000
+
+
+def test_a_signal_of_a_newer_class_waits_for_a_deploy(tq_app, app, approve, newer):
+    handle = approve.send()
+    tq_app.client.signal(handle.id, "answer", newer[1])
+    for _ in range(6):
+        tq_app.drain()
+        tq_app.advance(15)
+    app.register_type(newer[0])
+
+    assert tq_app.finish(handle) == "Answer(by='ops')"
+
+
+def test_a_signal_that_an_earlier_run_used_is_never_skipped(tq_app, app, approve, newer):
+    app.register_type(newer[0])
+    handle = approve.send()
+    tq_app.client.signal(handle.id, "answer", newer[1])
+    tq_app.drain()
+    newer[0].__qualname__ = "Renamed"
+    app.register_type(newer[0])
+
+    with pytest.raises(TaskFailed, match=r"cannot read the saved signal 'answer'.*unknown class"):
+        tq_app.finish(handle)
+
+
+def test_unread_signals_are_reported(tq_app, app, warnings):
+    handle = app.task(name="once")(lambda: current().wait_for_signal("item")).send()
+    for item in range(2):
+        handle.signal("item", item)
+
+    assert tq_app.finish(handle) == 0
+    assert "unread signals (signal 'item')" in warnings("signals_unread")[0]
+
+
+def test_a_successor_gets_each_unread_signal_once_and_in_order(tq_app, app, effects, warnings):
+    @app.task
+    async def successor():
+        return [await current().await_signal(name) for name in ("item", "item", "other", "item")]
+
+    @app.task
+    def loop():
+        ctx = current()
+        effects(ctx.wait_for_signal("item"))
+        successor_id = ctx.step("continue", lambda: successor.send().id)
+        ctx.step("meanwhile", app.handle(ctx.task_id).signal, "item", 2)
+        ctx.forward_signals(successor_id)
+        ctx.sleep("replay", 1)
+        return successor_id
+
+    handle = loop.send()
+    for name, value in (("item", 0), ("item", 1), ("other", "x")):
+        handle.signal(name, value)
+    tq_app.drain()
+    with pytest.raises(InvalidStatus):
+        handle.signal("item", "refused")
+    following = app.handle(tq_app.finish(handle))
+    following.signal("item", 3)
+
+    assert tq_app.finish(following) == [1, 2, "x", 3]
+    assert (set(effects), warnings()) == ({0}, [])
