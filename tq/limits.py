@@ -45,8 +45,11 @@ TOKEN_CHARS_MAX = 4_096
 """Length of an API key; large enough for a signed token."""
 
 SCHEDULES_MAX = 50_000
+"""The schedule of a workflow counts once for each of its nodes."""
+SCHEDULE_NODES_MAX = 100
+"""Tasks, chains and groups in a scheduled workflow. One log entry adds a whole run."""
 SCHEDULE_BYTES_MAX = 8 * 1024
-"""Payload and metadata of a schedule's task, which every broker keeps in memory."""
+"""Payload and metadata of each task of a schedule, which every broker keeps in memory."""
 SCHEDULE_INTERVAL_MS_MIN = 1_000
 SCHEDULE_BACKLOG_MAX = 1_000
 """Runs of one schedule that may wait with `missed="all"`."""

@@ -51,6 +51,7 @@ from tq.task import TaskSpec
 if TYPE_CHECKING:
     from tq.app.schedules import AppSchedules
     from tq.client.schedule_info import Missed, Overlap
+    from tq.messages import ScheduleSpec
     from tq.schedules.timing import Cron, Interval
 
 P = ParamSpec("P")
@@ -101,6 +102,7 @@ class App(AppConnection):
         self._types = ValueTypes(self._functions, self._converters)
         self._key_checked_ms: dict[str, int] = {}
         self._definitions: dict[str, Definition] = {}
+        self._schedules: dict[str, ScheduleSpec] = {}
         self._lifespans: list[Lifespan] = []
         self._start_hooks: list[Callable[[], object]] = []
         self._stop_hooks: list[Callable[[], object]] = []
@@ -197,10 +199,22 @@ class App(AppConnection):
 
     @property
     def schedules(self) -> AppSchedules:
-        """Creates, lists, pauses, triggers and deletes the broker's schedules."""
+        """Declares, creates, lists, pauses, triggers and deletes the broker's schedules."""
         from tq.app.schedules import AppSchedules  # deferred, as in `cron`
 
         return AppSchedules(self)
+
+    @property
+    def declared_workflows(self) -> list[ScheduleSpec]:
+        """The schedules from `schedules.declare`."""
+        return list(self._schedules.values())
+
+    def add_schedule(self, spec: ScheduleSpec) -> None:
+        """Register a validated schedule for workers to declare. Applications call `schedules.declare`."""
+        task = self._definitions.get(spec.name)
+        if spec.name in self._schedules or (task is not None and task.cron is not None):
+            raise _schedule_exists(spec.name)
+        self._schedules[spec.name] = spec
 
     def _decorator(
         self,
@@ -296,6 +310,8 @@ class App(AppConnection):
         return kind
 
     def _add(self, definition: Definition) -> None:
+        if definition.cron is not None and definition.name in self._schedules:
+            raise _schedule_exists(definition.name)
         for name in (definition.name, *definition.aliases):
             if name in self._definitions:
                 raise BadRequest(f"task {name!r} is already registered; pass a different name=")
@@ -474,6 +490,10 @@ class Decorator(Protocol):
     ) -> TaskFunction[P, Coroutine[Any, Any, R], R]: ...
     @overload
     def __call__(self, function: Callable[P, R], /) -> TaskFunction[P, R, R]: ...
+
+
+def _schedule_exists(name: str) -> BadRequest:
+    return BadRequest(f"a schedule named {name!r} is already declared; choose a different name")
 
 
 def _warn_if_other_type(sent: str, matched: str) -> None:

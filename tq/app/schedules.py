@@ -13,12 +13,13 @@ from tq.app.handle import ClientProvider, Handle
 from tq.app.key_templates import key_templates
 from tq.app.options import SubmitOptions
 from tq.app.serialization import pack_arguments
-from tq.app.workflows import Signature
+from tq.app.workflows import Composition, Signature, Workflow
 from tq.client.schedule_info import ScheduleInfo, ScheduleOptions, schedule_spec
 from tq.client.task import Task
 from tq.clock import SystemClock
 from tq.errors import BadRequest
-from tq.messages import ScheduleSpec
+from tq.messages import ScheduleSpec, SetSchedule
+from tq.protocol.validate import check_request
 from tq.schedules.timing import Interval
 
 
@@ -27,19 +28,33 @@ class ScheduleApp(ClientProvider, Protocol):
 
     def handle(self, task_id: str) -> Handle[Any]: ...
 
+    def add_schedule(self, spec: ScheduleSpec) -> None: ...
+
 
 class AppSchedules:
-    """Manages the broker's schedules. Each method has an async form that starts with `a`."""
+    """Manages the broker's schedules. Each request has an async form that starts with `a`."""
 
     def __init__(self, app: ScheduleApp) -> None:
         self._app = app
 
-    def set(self, name: str, call: Signature[Any], **options: Unpack[ScheduleOptions]) -> ScheduleInfo:
-        """Create or replace a schedule that sends `call`, built with `f.s(...)`. See `ScheduleOptions`."""
+    def declare(self, name: str, workflow: Composition[Any], **options: Unpack[ScheduleOptions]) -> None:
+        """Schedule a chain or group for as long as this App's workers run, as `@app.cron` does for a task.
+
+        It sends no request, so it can be called at import. Raises BadRequest or PayloadTooLarge.
+        """
+        if not isinstance(workflow, Composition):
+            raise BadRequest(
+                f"declare needs a chain or group, not {workflow!r:.80}; use @app.cron for a task"
+            )
+        spec = schedule_spec(name, workflow.to_template(), **_with_defaults(workflow, options))
+        self._app.add_schedule(check_request(SetSchedule(spec)).schedule)
+
+    def set(self, name: str, call: Workflow[Any], **options: Unpack[ScheduleOptions]) -> ScheduleInfo:
+        """Create or replace a schedule that sends `f.s(...)`, a chain or a group. See `ScheduleOptions`."""
         options = _with_defaults(call, options)
         return self._app.client.schedules.set(name, call.to_template(), **options)
 
-    async def aset(self, name: str, call: Signature[Any], **options: Unpack[ScheduleOptions]) -> ScheduleInfo:
+    async def aset(self, name: str, call: Workflow[Any], **options: Unpack[ScheduleOptions]) -> ScheduleInfo:
         """`set` for async code."""
         options = _with_defaults(call, options)
         return await self._app.async_client.schedules.set(name, call.to_template(), **options)
@@ -120,12 +135,14 @@ def declared_spec(definition: Definition) -> ScheduleSpec:
     return schedule_spec(definition.name, task, **_with_expiry(definition.options.expires, options))
 
 
-def _with_defaults(call: Signature[Any], options: ScheduleOptions) -> ScheduleOptions:
-    if not isinstance(call, Signature):
-        raise BadRequest(f"a schedule needs a call such as send_report.s(42), not {call!r:.80}")
+def _with_defaults(call: Workflow[Any], options: ScheduleOptions) -> ScheduleOptions:
+    if not isinstance(call, Workflow):
+        raise BadRequest(
+            f"a schedule needs a call such as send_report.s(42), a chain or a group, not {call!r:.80}"
+        )
     if isinstance(expression := options.get("cron"), str):
         Cron(expression, options.get("tz", "UTC"))  # warns about likely mistakes
-    return _with_expiry(call.expires, options)
+    return _with_expiry(call.expires if isinstance(call, Signature) else None, options)
 
 
 def _with_expiry(expires: Any, options: ScheduleOptions) -> ScheduleOptions:

@@ -100,6 +100,10 @@ class Workflow(ABC, Generic[R_co]):
         """Return the tree for `Client.submit_workflow`. Raises BadRequest if a signature does not fit."""
         return self._guarded_node({}, has_input=False)
 
+    def to_template(self) -> Task | Node:
+        """Return what a schedule submits at each due time."""
+        return self.to_node()
+
     def _guarded_node(self, fields: _Fields, *, has_input: bool) -> Node:
         """Add the error handlers. Only a chain or group can have one, and only one."""
         node = self._node(fields, has_input=has_input)
@@ -197,8 +201,10 @@ class Signature(Workflow[R_co]):
     def has_raw_result(self) -> bool:
         return self._target.definition.is_raw
 
-    def to_template(self) -> Task:
+    def to_template(self) -> Task | Node:
         """Return the task for a schedule, without the expiry, which counts from each due time."""
+        if self._handlers:
+            return self.to_node()
         return Task.from_spec(self._new_spec()._replace(expires_at_ms=0))
 
     def _new_spec(self) -> TaskSpec:

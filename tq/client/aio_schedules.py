@@ -23,6 +23,7 @@ from tq.messages import (
     TriggerSchedule,
 )
 from tq.protocol.validate import check_request
+from tq.workflow import Node
 
 
 class AsyncSchedules:
@@ -31,8 +32,8 @@ class AsyncSchedules:
     def __init__(self, call: Callable[[Request], Awaitable[Reply]]) -> None:
         self._send = call
 
-    async def set(self, name: str, task: Task, **options: Unpack[ScheduleOptions]) -> ScheduleInfo:
-        """Create or replace a schedule that submits copies of `task`. See `ScheduleOptions`."""
+    async def set(self, name: str, task: Task | Node, **options: Unpack[ScheduleOptions]) -> ScheduleInfo:
+        """Create or replace a schedule that submits copies of a task or workflow. See `ScheduleOptions`."""
         return await self._change(SetSchedule(schedule_spec(name, task, **options)))
 
     async def get(self, name: str) -> ScheduleInfo:

@@ -11,6 +11,7 @@ from tq.errors import BadRequest
 from tq.messages.schedules import TEMPLATE_ID, ScheduleSpec, ScheduleView
 from tq.parsing import Duration, duration_ms, from_epoch_ms
 from tq.task import STATUS_OF_STATE
+from tq.workflow import Call, Composite, Node
 
 Overlap = Literal["allow", "skip"]
 Missed = Literal["once", "skip", "all"]
@@ -43,7 +44,10 @@ class RunInfo(NamedTuple):
 
 
 class ScheduleInfo(NamedTuple):
-    """A schedule. `next_run_at` is None while it is paused, and `runs` are the latest five, newest first."""
+    """A schedule. `next_run_at` is None while it is paused, and `runs` are the latest five, newest first.
+
+    workflow: an outline of its chain or group, such as `group(fetch * 3) | merge`; None for a single task.
+    """
 
     name: str
     task_type: str
@@ -58,6 +62,7 @@ class ScheduleInfo(NamedTuple):
     next_run_at: datetime | None
     last_run_at: datetime | None
     runs: tuple[RunInfo, ...]
+    workflow: str | None = None
 
 
 def schedule_info(view: ScheduleView) -> ScheduleInfo:
@@ -79,29 +84,36 @@ def schedule_info(view: ScheduleView) -> ScheduleInfo:
         next_run_at=from_epoch_ms(view.next_run_ms),
         last_run_at=runs[0].due_at if runs else None,
         runs=runs,
+        workflow=view.workflow or None,
     )
 
 
-def schedule_spec(name: str, task: Task, **options: Unpack[ScheduleOptions]) -> ScheduleSpec:
+def schedule_spec(name: str, task: Task | Node, **options: Unpack[ScheduleOptions]) -> ScheduleSpec:
     """Validate a schedule. Raises BadRequest or PayloadTooLarge."""
     from tq.schedules.rules import check_schedule  # deferred: loads time zone support
+    from tq.schedules.templates import template_of
     from tq.schedules.timing import Interval
 
     if unknown := sorted(options.keys() - ScheduleOptions.__annotations__.keys()):
         valid = ", ".join(ScheduleOptions.__annotations__)
         raise BadRequest(f"{', '.join(unknown)}: no such option; valid options: {valid}")
-    if not isinstance(task, Task):
-        raise BadRequest(f"a schedule needs a Task, such as Task('clean_up'), not a {type(task).__name__}")
+    if not isinstance(task, Task | Call | Composite):
+        raise BadRequest(
+            f"a schedule needs a Task, such as Task('clean_up'), or a workflow's to_node(),"
+            f" not a {type(task).__name__}"
+        )
+    template, nodes = template_of(Call(task.spec_with(TEMPLATE_ID)) if isinstance(task, Task) else task)
     every, expires = options.get("every"), options.get("expires")
     return check_schedule(
         ScheduleSpec(
             name,
-            task.spec_with(TEMPLATE_ID),
+            template,
             cron=str(options.get("cron") or ""),
             tz=str(options.get("tz", "UTC")),
             every_ms=0 if every is None else Interval.parse(every).every_ms,
             overlap=options.get("overlap", "allow"),
             missed=options.get("missed", "once"),
             expires_ms=0 if expires is None else duration_ms(expires, "expires"),
+            workflow=nodes,
         )
     )

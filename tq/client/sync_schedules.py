@@ -26,6 +26,7 @@ from tq.messages import (
     TriggerSchedule,
 )
 from tq.protocol.validate import check_request
+from tq.workflow import Node
 
 
 class Schedules:
@@ -34,8 +35,8 @@ class Schedules:
     def __init__(self, call: Callable[[Request], Reply]) -> None:
         self._send = call
 
-    def set(self, name: str, task: Task, **options: Unpack[ScheduleOptions]) -> ScheduleInfo:
-        """Create or replace a schedule that submits copies of `task`. See `ScheduleOptions`."""
+    def set(self, name: str, task: Task | Node, **options: Unpack[ScheduleOptions]) -> ScheduleInfo:
+        """Create or replace a schedule that submits copies of a task or workflow. See `ScheduleOptions`."""
         return self._change(SetSchedule(schedule_spec(name, task, **options)))
 
     def get(self, name: str) -> ScheduleInfo:

@@ -18,6 +18,7 @@ SCHEDULE = View[ScheduleView](
     Field("name", TEXT),
     Field("task_type", TEXT),
     Field("queue", TEXT),
+    Field("workflow", or_null(TEXT)),
     Field("cron", or_null(TEXT)),
     Field("tz", TEXT),
     Field("every_seconds", or_null(SECONDS), "every_ms"),
@@ -28,7 +29,8 @@ SCHEDULE = View[ScheduleView](
     Field("next_run_at", or_null(TIME), "next_run_ms"),
     Field("last_run_at", or_null(TIME), lambda schedule: schedule.runs[0].due_ms if schedule.runs else 0),
     Field("runs", array(RUN)),
-    description="`runs` are the latest five, newest first. A `declared` schedule comes from a decorator.",
+    description="`runs` are the latest five, newest first. A `declared` schedule comes from a worker's code."
+    " `workflow` outlines a scheduled chain or group.",
 )
 SCHEDULE_PAGE = View[SchedulePage](
     "ScheduleList",

@@ -6,6 +6,7 @@ from typing import Annotated, NamedTuple, TypeAlias
 
 from tq import limits
 from tq.bounds import Bounds, Columns, EpochMs, LongText, Since, Uuid
+from tq.messages.workflows import WorkflowNode
 from tq.retry import DelayMs
 from tq.task import Name, NameOrEmpty, TaskSpec
 
@@ -15,6 +16,7 @@ TEMPLATE_ID = bytes(16)
 """The id of a schedule's task. Each run gets its own."""
 
 _Rejection: TypeAlias = Annotated[tuple[Name, LongText], Columns("name", "reason")]
+_Nodes: TypeAlias = Annotated[tuple[WorkflowNode, ...], Bounds(0, limits.SCHEDULE_NODES_MAX)]
 
 
 class ScheduleSpec(NamedTuple):
@@ -24,6 +26,8 @@ class ScheduleSpec(NamedTuple):
     overlap: `skip` leaves out a due time while an earlier run is unfinished.
     missed: what happens to due times while no worker takes the runs, or the broker is down.
     expires_ms: a run expires if it has not started this long after its due time; 0 for never.
+    workflow: the nodes of a chain or group to run instead, root first, as in `SubmitWorkflow`. `task` is then
+    the root's. Each run gets its own ids. No task expires or has a start time, and no first task a delay.
     """
 
     name: Name
@@ -34,6 +38,7 @@ class ScheduleSpec(NamedTuple):
     overlap: str = "allow"
     missed: str = "once"
     expires_ms: DelayMs = 0
+    workflow: Annotated[_Nodes, Since(3, cluster_version=3)] = ()
 
 
 class SetSchedule(NamedTuple):
@@ -106,6 +111,7 @@ class ScheduleView(NamedTuple):
     declared: it comes from a decorator.
     next_run_ms: 0 while paused.
     runs: the latest ones, newest first.
+    workflow: a one-line outline of its chain or group, such as `group(fetch * 3) | merge`; empty for a task.
     """
 
     name: str
@@ -120,6 +126,7 @@ class ScheduleView(NamedTuple):
     declared: bool
     next_run_ms: int
     runs: tuple[ScheduleRun, ...]
+    workflow: Annotated[str, Since(3)] = ""
 
 
 class SchedulePage(NamedTuple):

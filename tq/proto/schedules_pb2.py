@@ -15,33 +15,34 @@ _sym_db = _symbol_database.Default()
 
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 from tq.proto import taskqueue_pb2 as tq_dot_proto_dot_taskqueue__pb2
+from tq.proto import workflows_pb2 as tq_dot_proto_dot_workflows__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18tq/proto/schedules.proto\x12\x0ctaskqueue.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18tq/proto/taskqueue.proto\"\xb3\x01\n\x12SetScheduleRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12$\n\x04task\x18\x02 \x01(\x0b\x32\x16.taskqueue.v1.TaskSpec\x12\x0c\n\x04\x63ron\x18\x03 \x01(\t\x12\n\n\x02tz\x18\x04 \x01(\t\x12\x15\n\revery_seconds\x18\x05 \x01(\x01\x12\x0f\n\x07overlap\x18\x06 \x01(\t\x12\x0e\n\x06missed\x18\x07 \x01(\t\x12\x17\n\x0f\x65xpires_seconds\x18\x08 \x01(\x01\"\x88\x02\n\x08Schedule\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\ttask_type\x18\x02 \x01(\t\x12\r\n\x05queue\x18\x03 \x01(\t\x12\x0c\n\x04\x63ron\x18\x04 \x01(\t\x12\n\n\x02tz\x18\x05 \x01(\t\x12\x15\n\revery_seconds\x18\x06 \x01(\x01\x12\x0f\n\x07overlap\x18\x07 \x01(\t\x12\x0e\n\x06missed\x18\x08 \x01(\t\x12\x0e\n\x06paused\x18\t \x01(\x08\x12\x10\n\x08\x64\x65\x63lared\x18\n \x01(\x08\x12/\n\x0bnext_run_at\x18\x0b \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\'\n\x04runs\x18\x0c \x03(\x0b\x32\x19.taskqueue.v1.ScheduleRun\"t\n\x0bScheduleRun\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12*\n\x06\x64ue_at\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12(\n\x06status\x18\x03 \x01(\x0e\x32\x18.taskqueue.v1.TaskStatus\"\x1c\n\x0cScheduleName\x12\x0c\n\x04name\x18\x01 \x01(\t\"4\n\x14ListSchedulesRequest\x12\r\n\x05start\x18\x01 \x01(\t\x12\r\n\x05limit\x18\x02 \x01(\r\"e\n\x15ListSchedulesResponse\x12)\n\tschedules\x18\x01 \x03(\x0b\x32\x16.taskqueue.v1.Schedule\x12\r\n\x05total\x18\x02 \x01(\x04\x12\x12\n\nnext_start\x18\x03 \x01(\t\"7\n\x16TriggerScheduleRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07task_id\x18\x02 \x01(\t\"T\n\x17TriggerScheduleResponse\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12(\n\x06status\x18\x02 \x01(\x0e\x32\x18.taskqueue.v1.TaskStatus\")\n\x16\x44\x65leteScheduleResponse\x12\x0f\n\x07\x65xisted\x18\x01 \x01(\x08\x32\xed\x03\n\tSchedules\x12G\n\x0bSetSchedule\x12 .taskqueue.v1.SetScheduleRequest\x1a\x16.taskqueue.v1.Schedule\x12X\n\rListSchedules\x12\".taskqueue.v1.ListSchedulesRequest\x1a#.taskqueue.v1.ListSchedulesResponse\x12\x43\n\rPauseSchedule\x12\x1a.taskqueue.v1.ScheduleName\x1a\x16.taskqueue.v1.Schedule\x12\x44\n\x0eResumeSchedule\x12\x1a.taskqueue.v1.ScheduleName\x1a\x16.taskqueue.v1.Schedule\x12^\n\x0fTriggerSchedule\x12$.taskqueue.v1.TriggerScheduleRequest\x1a%.taskqueue.v1.TriggerScheduleResponse\x12R\n\x0e\x44\x65leteSchedule\x12\x1a.taskqueue.v1.ScheduleName\x1a$.taskqueue.v1.DeleteScheduleResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18tq/proto/schedules.proto\x12\x0ctaskqueue.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18tq/proto/taskqueue.proto\x1a\x18tq/proto/workflows.proto\"\xe1\x01\n\x12SetScheduleRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12$\n\x04task\x18\x02 \x01(\x0b\x32\x16.taskqueue.v1.TaskSpec\x12\x0c\n\x04\x63ron\x18\x03 \x01(\t\x12\n\n\x02tz\x18\x04 \x01(\t\x12\x15\n\revery_seconds\x18\x05 \x01(\x01\x12\x0f\n\x07overlap\x18\x06 \x01(\t\x12\x0e\n\x06missed\x18\x07 \x01(\t\x12\x17\n\x0f\x65xpires_seconds\x18\x08 \x01(\x01\x12,\n\x08workflow\x18\t \x01(\x0b\x32\x1a.taskqueue.v1.WorkflowSpec\"\x9a\x02\n\x08Schedule\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\ttask_type\x18\x02 \x01(\t\x12\r\n\x05queue\x18\x03 \x01(\t\x12\x0c\n\x04\x63ron\x18\x04 \x01(\t\x12\n\n\x02tz\x18\x05 \x01(\t\x12\x15\n\revery_seconds\x18\x06 \x01(\x01\x12\x0f\n\x07overlap\x18\x07 \x01(\t\x12\x0e\n\x06missed\x18\x08 \x01(\t\x12\x0e\n\x06paused\x18\t \x01(\x08\x12\x10\n\x08\x64\x65\x63lared\x18\n \x01(\x08\x12/\n\x0bnext_run_at\x18\x0b \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\'\n\x04runs\x18\x0c \x03(\x0b\x32\x19.taskqueue.v1.ScheduleRun\x12\x10\n\x08workflow\x18\r \x01(\t\"t\n\x0bScheduleRun\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12*\n\x06\x64ue_at\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12(\n\x06status\x18\x03 \x01(\x0e\x32\x18.taskqueue.v1.TaskStatus\"\x1c\n\x0cScheduleName\x12\x0c\n\x04name\x18\x01 \x01(\t\"4\n\x14ListSchedulesRequest\x12\r\n\x05start\x18\x01 \x01(\t\x12\r\n\x05limit\x18\x02 \x01(\r\"e\n\x15ListSchedulesResponse\x12)\n\tschedules\x18\x01 \x03(\x0b\x32\x16.taskqueue.v1.Schedule\x12\r\n\x05total\x18\x02 \x01(\x04\x12\x12\n\nnext_start\x18\x03 \x01(\t\"7\n\x16TriggerScheduleRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07task_id\x18\x02 \x01(\t\"T\n\x17TriggerScheduleResponse\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12(\n\x06status\x18\x02 \x01(\x0e\x32\x18.taskqueue.v1.TaskStatus\")\n\x16\x44\x65leteScheduleResponse\x12\x0f\n\x07\x65xisted\x18\x01 \x01(\x08\x32\xed\x03\n\tSchedules\x12G\n\x0bSetSchedule\x12 .taskqueue.v1.SetScheduleRequest\x1a\x16.taskqueue.v1.Schedule\x12X\n\rListSchedules\x12\".taskqueue.v1.ListSchedulesRequest\x1a#.taskqueue.v1.ListSchedulesResponse\x12\x43\n\rPauseSchedule\x12\x1a.taskqueue.v1.ScheduleName\x1a\x16.taskqueue.v1.Schedule\x12\x44\n\x0eResumeSchedule\x12\x1a.taskqueue.v1.ScheduleName\x1a\x16.taskqueue.v1.Schedule\x12^\n\x0fTriggerSchedule\x12$.taskqueue.v1.TriggerScheduleRequest\x1a%.taskqueue.v1.TriggerScheduleResponse\x12R\n\x0e\x44\x65leteSchedule\x12\x1a.taskqueue.v1.ScheduleName\x1a$.taskqueue.v1.DeleteScheduleResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tq.proto.schedules_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_SETSCHEDULEREQUEST']._serialized_start=102
-  _globals['_SETSCHEDULEREQUEST']._serialized_end=281
-  _globals['_SCHEDULE']._serialized_start=284
-  _globals['_SCHEDULE']._serialized_end=548
-  _globals['_SCHEDULERUN']._serialized_start=550
-  _globals['_SCHEDULERUN']._serialized_end=666
-  _globals['_SCHEDULENAME']._serialized_start=668
-  _globals['_SCHEDULENAME']._serialized_end=696
-  _globals['_LISTSCHEDULESREQUEST']._serialized_start=698
-  _globals['_LISTSCHEDULESREQUEST']._serialized_end=750
-  _globals['_LISTSCHEDULESRESPONSE']._serialized_start=752
-  _globals['_LISTSCHEDULESRESPONSE']._serialized_end=853
-  _globals['_TRIGGERSCHEDULEREQUEST']._serialized_start=855
-  _globals['_TRIGGERSCHEDULEREQUEST']._serialized_end=910
-  _globals['_TRIGGERSCHEDULERESPONSE']._serialized_start=912
-  _globals['_TRIGGERSCHEDULERESPONSE']._serialized_end=996
-  _globals['_DELETESCHEDULERESPONSE']._serialized_start=998
-  _globals['_DELETESCHEDULERESPONSE']._serialized_end=1039
-  _globals['_SCHEDULES']._serialized_start=1042
-  _globals['_SCHEDULES']._serialized_end=1535
+  _globals['_SETSCHEDULEREQUEST']._serialized_start=128
+  _globals['_SETSCHEDULEREQUEST']._serialized_end=353
+  _globals['_SCHEDULE']._serialized_start=356
+  _globals['_SCHEDULE']._serialized_end=638
+  _globals['_SCHEDULERUN']._serialized_start=640
+  _globals['_SCHEDULERUN']._serialized_end=756
+  _globals['_SCHEDULENAME']._serialized_start=758
+  _globals['_SCHEDULENAME']._serialized_end=786
+  _globals['_LISTSCHEDULESREQUEST']._serialized_start=788
+  _globals['_LISTSCHEDULESREQUEST']._serialized_end=840
+  _globals['_LISTSCHEDULESRESPONSE']._serialized_start=842
+  _globals['_LISTSCHEDULESRESPONSE']._serialized_end=943
+  _globals['_TRIGGERSCHEDULEREQUEST']._serialized_start=945
+  _globals['_TRIGGERSCHEDULEREQUEST']._serialized_end=1000
+  _globals['_TRIGGERSCHEDULERESPONSE']._serialized_start=1002
+  _globals['_TRIGGERSCHEDULERESPONSE']._serialized_end=1086
+  _globals['_DELETESCHEDULERESPONSE']._serialized_start=1088
+  _globals['_DELETESCHEDULERESPONSE']._serialized_end=1129
+  _globals['_SCHEDULES']._serialized_start=1132
+  _globals['_SCHEDULES']._serialized_end=1625
 # @@protoc_insertion_point(module_scope)

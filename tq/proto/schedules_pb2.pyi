@@ -2,6 +2,7 @@ import datetime
 
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from tq.proto import taskqueue_pb2 as _taskqueue_pb2
+from tq.proto import workflows_pb2 as _workflows_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
@@ -11,7 +12,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class SetScheduleRequest(_message.Message):
-    __slots__ = ("name", "task", "cron", "tz", "every_seconds", "overlap", "missed", "expires_seconds")
+    __slots__ = ("name", "task", "cron", "tz", "every_seconds", "overlap", "missed", "expires_seconds", "workflow")
     NAME_FIELD_NUMBER: _ClassVar[int]
     TASK_FIELD_NUMBER: _ClassVar[int]
     CRON_FIELD_NUMBER: _ClassVar[int]
@@ -20,6 +21,7 @@ class SetScheduleRequest(_message.Message):
     OVERLAP_FIELD_NUMBER: _ClassVar[int]
     MISSED_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    WORKFLOW_FIELD_NUMBER: _ClassVar[int]
     name: str
     task: _taskqueue_pb2.TaskSpec
     cron: str
@@ -28,10 +30,11 @@ class SetScheduleRequest(_message.Message):
     overlap: str
     missed: str
     expires_seconds: float
-    def __init__(self, name: _Optional[str] = ..., task: _Optional[_Union[_taskqueue_pb2.TaskSpec, _Mapping]] = ..., cron: _Optional[str] = ..., tz: _Optional[str] = ..., every_seconds: _Optional[float] = ..., overlap: _Optional[str] = ..., missed: _Optional[str] = ..., expires_seconds: _Optional[float] = ...) -> None: ...
+    workflow: _workflows_pb2.WorkflowSpec
+    def __init__(self, name: _Optional[str] = ..., task: _Optional[_Union[_taskqueue_pb2.TaskSpec, _Mapping]] = ..., cron: _Optional[str] = ..., tz: _Optional[str] = ..., every_seconds: _Optional[float] = ..., overlap: _Optional[str] = ..., missed: _Optional[str] = ..., expires_seconds: _Optional[float] = ..., workflow: _Optional[_Union[_workflows_pb2.WorkflowSpec, _Mapping]] = ...) -> None: ...
 
 class Schedule(_message.Message):
-    __slots__ = ("name", "task_type", "queue", "cron", "tz", "every_seconds", "overlap", "missed", "paused", "declared", "next_run_at", "runs")
+    __slots__ = ("name", "task_type", "queue", "cron", "tz", "every_seconds", "overlap", "missed", "paused", "declared", "next_run_at", "runs", "workflow")
     NAME_FIELD_NUMBER: _ClassVar[int]
     TASK_TYPE_FIELD_NUMBER: _ClassVar[int]
     QUEUE_FIELD_NUMBER: _ClassVar[int]
@@ -44,6 +47,7 @@ class Schedule(_message.Message):
     DECLARED_FIELD_NUMBER: _ClassVar[int]
     NEXT_RUN_AT_FIELD_NUMBER: _ClassVar[int]
     RUNS_FIELD_NUMBER: _ClassVar[int]
+    WORKFLOW_FIELD_NUMBER: _ClassVar[int]
     name: str
     task_type: str
     queue: str
@@ -56,7 +60,8 @@ class Schedule(_message.Message):
     declared: bool
     next_run_at: _timestamp_pb2.Timestamp
     runs: _containers.RepeatedCompositeFieldContainer[ScheduleRun]
-    def __init__(self, name: _Optional[str] = ..., task_type: _Optional[str] = ..., queue: _Optional[str] = ..., cron: _Optional[str] = ..., tz: _Optional[str] = ..., every_seconds: _Optional[float] = ..., overlap: _Optional[str] = ..., missed: _Optional[str] = ..., paused: _Optional[bool] = ..., declared: _Optional[bool] = ..., next_run_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., runs: _Optional[_Iterable[_Union[ScheduleRun, _Mapping]]] = ...) -> None: ...
+    workflow: str
+    def __init__(self, name: _Optional[str] = ..., task_type: _Optional[str] = ..., queue: _Optional[str] = ..., cron: _Optional[str] = ..., tz: _Optional[str] = ..., every_seconds: _Optional[float] = ..., overlap: _Optional[str] = ..., missed: _Optional[str] = ..., paused: _Optional[bool] = ..., declared: _Optional[bool] = ..., next_run_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., runs: _Optional[_Iterable[_Union[ScheduleRun, _Mapping]]] = ..., workflow: _Optional[str] = ...) -> None: ...
 
 class ScheduleRun(_message.Message):
     __slots__ = ("task_id", "due_at", "status")

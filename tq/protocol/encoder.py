@@ -92,7 +92,7 @@ def _trimmed(value: tuple[Any, ...]) -> tuple[Any, ...]:
     record = _ROWS_OF.get(type(value))
     if record is None:
         if type(value) is messages.SetSchedule:
-            name, task, *timing = value.schedule
+            name, task, *timing = _trimmed(value.schedule)
             return ((name, task[: _width([task], _ROWS_OF[messages.Submit])], *timing),)
         width, unset = _added_fields(value.__class__)
         return value[:width] if unset and value[width:] == unset else value

@@ -8,7 +8,9 @@ from functools import lru_cache
 from tq.errors import BadRequest, PayloadTooLarge
 from tq.limits import SCHEDULE_BYTES_MAX
 from tq.messages.schedules import MISSED_POLICIES, OVERLAP_POLICIES, TEMPLATE_ID, ScheduleSpec
+from tq.schedules.templates import check_template, tasks_of
 from tq.schedules.timing import Cron, Interval
+from tq.task import TaskSpec
 
 PARSED_CRONS_MAX = 4_096
 
@@ -34,23 +36,32 @@ def check_policies(overlap: str, missed: str) -> None:
 
 
 def check_schedule(spec: ScheduleSpec) -> ScheduleSpec:
-    """Return the schedule without its task's id. Raises BadRequest or PayloadTooLarge."""
+    """Return the schedule without its tasks' ids. Raises BadRequest or PayloadTooLarge."""
     if bool(spec.cron) == bool(spec.every_ms):
         raise BadRequest("a schedule needs either cron, such as '0 3 * * *', or an interval, such as '30s'")
     if spec.every_ms and spec.tz != "UTC":
         raise BadRequest("tz: an interval has no time zone; for a local time, use a cron such as '0 3 * * *'")
     timing_of(spec)
     check_policies(spec.overlap, spec.missed)
+    if spec.workflow:
+        nodes = check_template(spec.workflow)
+        for task in tasks_of(nodes):
+            _check_size(task, task.task_type)
+        return spec._replace(task=nodes[0].task, workflow=nodes)
     task = spec.task
     if task.schedule_at_ms or task.delay_ms or task.expires_at_ms or task.dependencies:
         raise BadRequest("a schedule's task cannot have a delay, a start or expiry time, or dependencies")
+    _check_size(task, "the schedule")
+    return spec._replace(task=task._replace(task_id=TEMPLATE_ID))
+
+
+def _check_size(task: TaskSpec, owner: str) -> None:
     size = len(task.payload) + sum(len((key + value).encode()) for key, value in task.metadata.items())
     if size > SCHEDULE_BYTES_MAX:
         raise PayloadTooLarge(
-            f"the schedule's payload and metadata have {size} bytes, and {SCHEDULE_BYTES_MAX} is the limit;"
+            f"{owner}'s payload and metadata have {size} bytes, and {SCHEDULE_BYTES_MAX} is the limit;"
             " pass a reference to the data"
         )
-    return spec._replace(task=task._replace(task_id=TEMPLATE_ID))
 
 
 def declared_run_id(task_type: str, queue: str, due_ms: int) -> bytes:
@@ -59,5 +70,5 @@ def declared_run_id(task_type: str, queue: str, due_ms: int) -> bytes:
 
 
 def named_run_id(name: str, due_ms: int) -> bytes:
-    """The id of a run of a schedule that was created at run time."""
+    """The id of a run of any other schedule."""
     return uuid.uuid5(_NAMED_RUNS, f"{name} {due_ms}").bytes

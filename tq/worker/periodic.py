@@ -2,7 +2,7 @@
 
 If the broker rejects one, every worker submits its next run, with an id derived from its type, queue and
 due time, and the broker deduplicates them. The run stays queued until a worker takes it, later missed runs
-are skipped, and `overlap` and `missed` have no effect.
+are skipped, and `overlap` and `missed` have no effect. Only a broker runs a scheduled chain or group.
 """
 
 from __future__ import annotations
@@ -59,7 +59,11 @@ class PeriodicTask:
 
 class PeriodicSubmitter:
     def __init__(
-        self, definitions: Iterable[Definition], connect: Callable[[], AsyncClient], clock: Clock
+        self,
+        definitions: Iterable[Definition],
+        connect: Callable[[], AsyncClient],
+        clock: Clock,
+        workflows: Iterable[ScheduleSpec] = (),
     ) -> None:
         """Definitions without `cron` are ignored. `connect` creates a client for each submission."""
         self._entries = [PeriodicTask(each, each.cron) for each in definitions if each.cron is not None]
@@ -69,7 +73,7 @@ class PeriodicSubmitter:
         self.errors = 0
         self._last_error_code = ""
         self._started_ms = clock.now_ms()
-        self._specs: dict[str, ScheduleSpec] = {}
+        self._specs = {spec.name: spec for spec in workflows}
         self._fired_by_broker: set[str] = set()
         self._rejected: set[str] = set()
         for entry in self._entries:
@@ -94,29 +98,39 @@ class PeriodicSubmitter:
 
     async def declare(self, session_id: bytes) -> bool:
         """Return whether the broker accepted every schedule. `submit_due` takes over the rejected ones."""
-        request = DeclareSchedules(
-            session_id, self._started_ms, tuple(self._specs.values()), allows_partial=True
-        )
         try:
-            async with self._connect() as client:
-                reply = await client.call(request, call_timeout=RETRY_S)
-        except (Unsupported, BadRequest, PayloadTooLarge) as error:
-            rejected = dict.fromkeys(self._specs, error.text)
+            rejected = await self._send(session_id, list(self._specs.values()))
         except TqError as error:
             self._fired_by_broker = (
                 self._specs.keys() - self._rejected
             )  # presumably, and its policies must hold
             self._report(error)
             return False
-        else:
-            assert isinstance(reply, Declared)
-            rejected, self._last_error_code = dict(reply.rejected), ""
         self._log_fallback({name: reason for name, reason in rejected.items() if name not in self._rejected})
         self._rejected = set(rejected)
         self._fired_by_broker = self._specs.keys() - self._rejected
         return not rejected
 
+    async def _send(self, session_id: bytes, specs: list[ScheduleSpec]) -> dict[str, str]:
+        """Return the reason for each schedule that the broker rejects."""
+        request = DeclareSchedules(session_id, self._started_ms, tuple(specs), allows_partial=True)
+        try:
+            async with self._connect() as client:
+                reply = await client.call(request, call_timeout=RETRY_S)
+        except (Unsupported, BadRequest, PayloadTooLarge) as error:
+            # A 0.2.0 broker cannot be sent a workflow, but it does fire the periodic tasks.
+            tasks = [spec for spec in specs if not spec.workflow]
+            if isinstance(error, Unsupported) and len(tasks) < len(specs):
+                workflows = {spec.name: error.text for spec in specs if spec.workflow}
+                return workflows | await self._send(session_id, tasks)
+            return {spec.name: error.text for spec in specs}
+        assert isinstance(reply, Declared)
+        self._last_error_code = ""
+        return dict(reply.rejected)
+
     def _log_fallback(self, reasons: dict[str, str]) -> None:
+        for name in [name for name in reasons if self._specs[name].workflow]:
+            log.error("schedule_rejected", f"the schedule {name!r} does not run: {reasons.pop(name)}")
         for reason in dict.fromkeys(reasons.values()):
             names = ", ".join(name for name, each in reasons.items() if each == reason)
             text = f"workers submit the runs of {names} themselves, without `overlap` and `missed`"

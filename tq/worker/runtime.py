@@ -309,7 +309,7 @@ class Worker:
                 group.create_task(self._exit_after_recycling())
             if self._options.burst:
                 group.create_task(self._watch_for_empty_queues())
-            elif any(each.cron for each in self._app.definitions):
+            elif self._app.declared_workflows or any(each.cron for each in self._app.definitions):
                 group.create_task(self._submit_periodic_tasks())
 
     async def _submit_periodic_tasks(self) -> None:
@@ -324,7 +324,9 @@ class Worker:
                 list(map(str, addresses)), api_key=api_key, tls=tls or False, name=self._identity.worker_id
             )
 
-        self._periodic = PeriodicSubmitter(self._app.definitions, new_client, self._clock)
+        self._periodic = PeriodicSubmitter(
+            self._app.definitions, new_client, self._clock, self._app.declared_workflows
+        )
         await self._periodic.run(self._rng, self._identity.session_id, self._registered)
 
     def _recycle(self, reason: str) -> None:

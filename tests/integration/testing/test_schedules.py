@@ -244,7 +244,7 @@ async def test_worker_submits_only_the_schedule_that_the_broker_rejects(tq_broke
             await client.schedules.set("sweep", Task("other"), every="9h")
         else:  # the broker shares this process, so its check is given a zone that does not exist
             monkeypatch.setattr(
-                "tq.broker.engine.schedules.declarations.check_schedule",
+                "tq.broker.engine.schedules.service.check_schedule",
                 lambda spec: check_schedule(spec._replace(tz="No/Where") if spec.cron else spec),
             )
         with logged("warning") as log:

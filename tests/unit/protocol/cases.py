@@ -462,9 +462,9 @@ CASES = [
     Case(DeleteSchedule("s"),
          "00000005 4e 9201a173"),
     Case(ScheduleView("s", "t", "q", "", "UTC", 9, "skip", "all", False, True, 7,
-                      (ScheduleRun(bytes(16), 5, 6),)),
-         "00000031 05 9d01a173a174a171a0a355544309a4736b6970a3616c6cc2c3079193c41000000000"
-         "0000000000000000000000000506",
+                      (ScheduleRun(bytes(16), 5, 6),), "w"),
+         "00000033 05 9e01a173a174a171a0a355544309a4736b6970a3616c6cc2c3079193c41000000000"
+         "0000000000000000000000000506a177",
          asked=PauseSchedule("s")),
     Case(SchedulePage((), 3, "s"),
          "00000007 05 94019003a173",

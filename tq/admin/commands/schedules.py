@@ -109,8 +109,9 @@ def _table(views: list[ScheduleView]) -> View:
 def _row(view: ScheduleView) -> list[Cell]:
     when = f"{view.cron} ({view.tz})" if view.cron else f"every {humanize.duration(view.every_ms)}"
     last = view.runs[0] if view.runs else None
+    target = (view.workflow, "") if view.workflow else (view.task_type, view.queue)
     return [
-        *map(humanize.escape_line, (view.name, when, view.task_type, view.queue)),
+        *map(humanize.escape_line, (view.name, when, *target)),
         "paused" if view.paused else iso_timestamp(view.next_run_ms) or "",
         iso_timestamp(last.due_ms if last else 0) or "",
         tables.status(STATUS_OF_STATE[last.state]) if last and last.state else "",

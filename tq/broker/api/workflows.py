@@ -19,6 +19,8 @@ from tq.messages import TaskRef
 from tq.messages.workflows import AS_ARGUMENT, CHAIN, SubmitWorkflow
 from tq.payloads import pack_call, parse_json
 from tq.protocol.validate import check_request
+from tq.schedules.templates import Nodes, template_of
+from tq.task import TaskSpec
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 from tq.telemetry.tracing import with_trace_headers
 from tq.workflow import Call, Node, plan
@@ -50,6 +52,11 @@ def plan_workflow(root: Node, new_id: Callable[[], bytes], headers: Mapping[str,
     """`headers` may hold a trace context for the tasks. Raises BadRequest or PayloadTooLarge."""
     parts = plan(_prepared(root, headers, has_input=False), new_id)
     return PlannedWorkflow(parts[0].workflow_id, [msgpack.packb(check_request(part)) for part in parts])
+
+
+def scheduled_template(root: Node) -> tuple[TaskSpec, Nodes]:
+    """Return the `task` and `workflow` of a schedule. Raises BadRequest or PayloadTooLarge."""
+    return template_of(_prepared(root, {}, has_input=False))
 
 
 async def send_parts(

@@ -8,6 +8,7 @@ handled once, whichever leader proposes it and however often.
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 from hashlib import blake2b
 from typing import Any, NamedTuple, cast
 
@@ -24,12 +25,13 @@ from tq.broker.machine.gated_fields import as_of_version
 from tq.broker.machine.handlers.submit import exists, submit_tasks
 from tq.broker.machine.sorted_set import SortedSet
 from tq.broker.machine.state import CommandHandlers, MachineState
+from tq.broker.machine.workflows.scheduled import add_run, has_started, is_run
 from tq.broker.tables import Table
-from tq.errors import BadRequest, ScheduleNotFound
+from tq.errors import BadRequest, ScheduleNotFound, TqError
 from tq.limits import SCHEDULE_BACKLOG_MAX, SCHEDULES_MAX
 from tq.messages import Changed, Done, ScheduleDeleted, ScheduleSpec, TaskRef
 from tq.protocol.schemas import schema_of
-from tq.task import PENDING, TaskSpec
+from tq.task import PENDING
 from tq.task_metadata import due_time_entry, with_entries
 
 SCHEDULE_PREFIX = "schedule/"
@@ -65,6 +67,11 @@ def decode_schedule_spec(row: object) -> ScheduleSpec:
     return cast(ScheduleSpec, schema_of(ScheduleSpec).read(row))
 
 
+def run_size(spec: ScheduleSpec) -> int:
+    """The tasks, chains and groups that one run adds."""
+    return len(spec.workflow) or 1
+
+
 def not_found(name: str) -> ScheduleNotFound:
     return ScheduleNotFound(f"no schedule is named {name!r}")
 
@@ -91,6 +98,7 @@ class ScheduleTable:
         self.visible: SortedSet[str] = SortedSet()
         self.counts: Counter[str] = Counter()
         self.changed: dict[str, None] = {}
+        self._nodes = 0
 
     def handlers(self) -> CommandHandlers:
         return {
@@ -118,8 +126,12 @@ class ScheduleTable:
 
     def _put(self, state: MachineState, command: PutSchedule) -> Done | BadRequest:
         spec, is_declared = command
-        if spec.name not in self.records and len(self.records) >= SCHEDULES_MAX:
-            return BadRequest(f"there are {SCHEDULES_MAX:,} schedules, which is the limit; delete some")
+        replaced = self.records.get(spec.name)
+        added = run_size(spec) - (0 if replaced is None else run_size(replaced.spec))
+        if added > 0 and self._nodes + added > SCHEDULES_MAX:
+            return BadRequest(
+                f"the limit is {SCHEDULES_MAX:,} schedules, counting each node of a workflow; delete some"
+            )
         old = self.records.get(spec.name) if is_declared else self.find(spec.name)
         if old is None:
             old = Schedule(spec, is_declared, state.clock_ms)
@@ -138,10 +150,9 @@ class ScheduleTable:
             return Changed(0, 0, 0)
         submitted = 0
         for due_ms, task_id, expires_at_ms in command.runs:
-            task = _dated(state, schedule.spec.task, due_ms)._replace(
-                task_id=task_id, schedule_at_ms=due_ms, expires_at_ms=expires_at_ms
-            )
-            if _admits_run(state, schedule) and isinstance(run := _submit(state, task), TaskRef):
+            if _admits_run(state, schedule) and isinstance(
+                run := _submit(state, schedule.spec, task_id, due_ms, expires_at_ms), TaskRef
+            ):
                 schedule = _with_run(state, schedule, due_ms, run.task_id)
                 submitted += 1
         self._save(state, schedule._replace(cursor_ms=command.cursor_ms))
@@ -155,18 +166,13 @@ class ScheduleTable:
             self._save(state, schedule._replace(is_paused=command.paused, cursor_ms=state.clock_ms))
         return Done()
 
-    def _run(self, state: MachineState, command: RunSchedule) -> TaskRef | BadRequest | ScheduleNotFound:
+    def _run(self, state: MachineState, command: RunSchedule) -> TaskRef | TqError:
         schedule = self.find(command.name)
         if schedule is None:
             return not_found(command.name)
         spec, is_resend = schedule.spec, exists(state, command.task_id)
         expires_at_ms = spec.expires_ms and state.clock_ms + spec.expires_ms
-        run = _submit(
-            state,
-            _dated(state, spec.task, state.clock_ms)._replace(
-                task_id=command.task_id, expires_at_ms=expires_at_ms
-            ),
-        )
+        run = _submit(state, spec, command.task_id, 0, expires_at_ms)
         if isinstance(run, TaskRef) and not is_resend:
             self._save(state, _with_run(state, schedule, state.clock_ms, run.task_id))
         return run
@@ -196,11 +202,13 @@ class ScheduleTable:
     def _set(self, name: str, schedule: Schedule | None) -> None:
         if (old := self.records.get(name)) is not None:
             self.counts[old.status] -= 1
+            self._nodes -= run_size(old.spec)
         if schedule is None:
             del self.records[name]
         else:
             self.records[name] = schedule
             self.counts[schedule.status] += 1
+            self._nodes += run_size(schedule.spec)
         if self.find(name) is None:
             self.visible.discard(name)
         else:
@@ -210,6 +218,8 @@ class ScheduleTable:
 def _backlog(state: MachineState, schedule: Schedule) -> int:
     """Return 0 unless the latest run still waits for its first attempt."""
     task = state.live_tasks.get(schedule.runs[0][1]) if schedule.runs else None
+    if schedule.spec.workflow and task is not None and is_run(state, task):
+        return 0 if has_started(state, task) else schedule.backlog
     return schedule.backlog if task is not None and task.state == PENDING and not task.attempts else 0
 
 
@@ -225,13 +235,18 @@ def _with_run(state: MachineState, schedule: Schedule, due_ms: int, task_id: byt
     return schedule._replace(runs=runs, backlog=_backlog(state, schedule) + 1)
 
 
-def _dated(state: MachineState, task: TaskSpec, due_ms: int) -> TaskSpec:
-    return with_entries(task, due_time_entry(due_ms)) if state.version >= 3 else task
+def _submit(
+    state: MachineState, spec: ScheduleSpec, run_id: bytes, due_ms: int, expires_at_ms: int
+) -> TaskRef | TqError:
+    """Add a run. `due_ms` is 0 for one that was triggered by hand.
 
-
-def _submit(state: MachineState, task: TaskSpec) -> TaskRef | BadRequest:
-    """A run that a worker has already submitted, or whose unique key is held, is the existing task."""
-    reply = submit_tasks(state, SubmitTasks((task,)))
+    A run that a worker has already submitted, or whose unique key is held, is the existing task.
+    """
+    dated = partial(with_entries, entries=due_time_entry(due_ms or state.clock_ms))
+    if spec.workflow:
+        return add_run(state, spec.workflow, run_id, expires_at_ms, dated)
+    task = spec.task._replace(task_id=run_id, schedule_at_ms=due_ms, expires_at_ms=expires_at_ms)
+    reply = submit_tasks(state, SubmitTasks((dated(task) if state.version >= 3 else task,)))
     if isinstance(reply, BadRequest):
         return reply
-    return TaskRef(reply.existing[0].task_id if reply.existing else task.task_id, reply.states[0])
+    return TaskRef(reply.existing[0].task_id if reply.existing else run_id, reply.states[0])

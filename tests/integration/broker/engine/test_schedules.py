@@ -4,6 +4,7 @@ import pytest
 
 from tests.integration.broker.engine.harness import running_engine, spec, start_request
 from tests.support.waiting import async_wait_until
+from tests.unit.broker.machine.test_schedules import workflow_spec
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.schedules.firing import RETIRED_MS
 from tq.errors import BadRequest, LeaseLost, QueueFull, Unsupported
@@ -127,3 +128,23 @@ async def test_schedule_over_the_limit_is_rejected_alone(engine, monkeypatch):
     specs = (SPEC, SPEC._replace(name="second"))
     reply = await engine.call(DeclareSchedules(await open_session(engine), 1, specs, allows_partial=True))
     assert [(name, "limit" in reason) for name, reason in reply.rejected] == [("second", True)]
+
+
+async def test_workflow_needs_cluster_version_3_and_other_declarations_do_not():
+    async with running_engine(settings=EngineSettings(max_cluster_version=2)) as engine:
+        with pytest.raises(Unsupported, match="chain or group needs cluster version 3"):
+            await engine.call(SetSchedule(workflow_spec()))
+        specs = (workflow_spec(), SPEC._replace(name="plain"))
+        reply = await engine.call(DeclareSchedules(await open_session(engine), 1, specs, allows_partial=True))
+        assert [name for name, _ in reply.rejected] == ["s"]
+        assert (await listed(engine)).keys() == {"plain"}
+
+
+async def test_workflow_runs_only_when_all_its_tasks_fit():
+    async with running_engine(settings=EngineSettings(queue_depth_threshold=12)) as engine:
+        with pytest.raises(BadRequest, match="13 tasks exceeds the limit of 12"):
+            await engine.call(SetSchedule(workflow_spec(width=10)))
+        await engine.call(SetSchedule(workflow_spec()))
+        assert (await advance(engine, 5_000)).submitted == 2
+        with pytest.raises(QueueFull):
+            await engine.call(TriggerSchedule("s", new_id()))

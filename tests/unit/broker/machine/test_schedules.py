@@ -14,11 +14,16 @@ from tq.broker.machine.commands import (
     RetireSchedule,
     RunSchedule,
     SetSchedulePause,
+    Tick,
 )
 from tq.errors import BadRequest, ScheduleNotFound
 from tq.messages import Changed, ScheduleSpec
-from tq.schedules.rules import declared_run_id
-from tq.task import TaskSpec
+from tq.messages.workflows import CHAIN, GROUP
+from tq.schedules.rules import check_schedule, declared_run_id
+from tq.schedules.templates import template_of
+from tq.task import BLOCKED, EXPIRED, PENDING, TaskSpec
+from tq.task_metadata import SCHEDULED_AT
+from tq.workflow import Call, Composite
 
 SPEC = ScheduleSpec("s", TaskSpec(bytes(16), "t", b"x", metadata={"a": "b"}), every_ms=1_000, missed="all")
 
@@ -140,3 +145,69 @@ def test_declaration_replaces_a_run_time_schedule_only_at_version_2(version):
     broker.apply(RaiseVersion(version))
     assert isinstance(reply(broker, PutSchedule(SPEC, True)), BadRequest) == (version == 3)
     assert broker.machine.schedules.records["s"].is_declared == (version == 2)
+
+
+@pytest.mark.parametrize("version", [2, 3])
+def test_run_has_its_due_time_from_version_3(version):
+    broker = scheduled()
+    broker.apply(RaiseVersion(version))
+    broker.apply(plan(broker))
+    (metadata,) = broker.machine.state.metadata.values()
+    assert metadata.keys() == ({"a", SCHEDULED_AT} if version == 3 else {"a"})
+
+
+def workflow_spec(width=2, **options):
+    call = Call(TaskSpec(b"", "t"))
+    task, nodes = template_of(Composite(CHAIN, (Composite(GROUP, (call,) * width), call), on_error=call))
+    return check_schedule(SPEC._replace(task=task, workflow=nodes, **options))
+
+
+def scheduled_workflow(width=2, **options):
+    broker = Broker()
+    broker.apply(RaiseVersion(3), PutSchedule(workflow_spec(width, **options), False))
+    return broker
+
+
+def test_repeated_commands_give_one_workflow_per_due_time_on_every_replica():
+    broker = scheduled_workflow()
+    for _ in range(3):
+        command = plan(broker)
+        broker.apply(command, command)
+        broker.node = broker.node.restart()
+    trigger = RunSchedule("s", b"1" * 16)
+    assert reply(broker, trigger) == reply(broker, trigger)
+    totals = broker.machine.state.totals
+    assert (totals[PENDING], totals[BLOCKED]) == (4 * 2, 4 * 3)
+    assert broker.node.restart().machine.digest() == broker.replay().machine.digest()
+
+
+def test_workflows_catch_up_with_the_latest_due_times_in_bounded_commands():
+    broker = scheduled_workflow(width=97)
+    broker.now_ms += 5_000_000
+    command = plan(broker)
+    assert [run[0] - START_MS for run in command.runs] == list(range(4_001_000, 4_006_000, 1_000))
+    assert reply(broker, command) == Changed(5, 0, 0)
+    assert plan(broker).runs[0][0] == START_MS + 4_006_000
+
+
+def test_workflow_that_has_not_started_expires_as_a_whole_after_a_restart():
+    broker = scheduled_workflow(expires_ms=500)
+    broker.apply(plan(broker))
+    broker.node = broker.node.restart()
+    broker.now_ms += 500
+    broker.apply(Tick())
+    assert (broker.machine.state.totals[EXPIRED], broker.machine.state.live_tasks) == (1, {})
+    broker.now_ms += 1_100
+    broker.apply(plan(broker))
+    assert (broker.machine.state.totals[EXPIRED], broker.machine.state.live_tasks) == (2, {})
+
+
+def test_each_node_of_a_workflow_counts_towards_the_limit(monkeypatch):
+    monkeypatch.setattr("tq.broker.machine.schedules.SCHEDULES_MAX", 6)
+    monkeypatch.setattr("tq.broker.machine.handlers.submit.KINDS_MAX", 1)
+    broker = scheduled_workflow()
+    broker.apply(PutSchedule(SPEC._replace(name="fits"), False))
+    for spec in (SPEC._replace(name="more"), workflow_spec(width=3)):
+        assert "limit is 6" in reply(broker, PutSchedule(spec, False)).text
+    assert reply(broker, plan(broker)) == Changed(0, 1, 0)
+    assert not broker.machine.state.live_tasks, "no part of a refused run stays"

@@ -8,6 +8,9 @@ from tq import ids
 from tq.broker.api.grpc import decode, encode
 from tq.broker.api.grpc.dispatch import GrpcDispatcher, unary_handler
 from tq.broker.api.grpc.runtime.call import Handler
+from tq.broker.api.grpc.workflow_service import read_scheduled_workflow
+from tq.broker.api.workflows import scheduled_template
+from tq.errors import BadRequest
 from tq.limits import PAGE_SCHEDULES_MAX
 from tq.messages import (
     DeleteSchedule,
@@ -26,6 +29,7 @@ from tq.proto import schedules_pb2 as pb
 from tq.proto.taskqueue_pb2 import TaskStatus
 from tq.protocol.validate import check_request
 from tq.retry import DELAY_MS_MAX
+from tq.workflow import Call, Node
 
 
 class Schedules:
@@ -54,7 +58,7 @@ class Schedules:
         }
 
     def _set_of(self, message: pb.SetScheduleRequest, _headers: Mapping[str, str]) -> SetSchedule:
-        (task,) = decode.submit_of((message.task,), new_id=self._new_id, batch=False).tasks
+        task, nodes = scheduled_template(self._target_of(message))
         problems = decode.FieldErrors()
         spec = ScheduleSpec(
             message.name,
@@ -65,8 +69,16 @@ class Schedules:
             overlap=message.overlap or "allow",
             missed=message.missed or "once",
             expires_ms=problems.ms(message.expires_seconds, "expires_seconds", DELAY_MS_MAX),
+            workflow=nodes,
         )
         return problems.check(SetSchedule(spec), lambda path: path.removeprefix("schedule."))
+
+    def _target_of(self, message: pb.SetScheduleRequest) -> Node:
+        if not message.HasField("workflow"):
+            return Call(decode.submit_of((message.task,), new_id=self._new_id, batch=False).tasks[0])
+        if message.HasField("task"):
+            raise BadRequest("task: set exactly one of task and workflow")
+        return read_scheduled_workflow(message.workflow, self._new_id)
 
     def _trigger_of(self, message: pb.TriggerScheduleRequest, _headers: Mapping[str, str]) -> TriggerSchedule:
         task_id = decode.read_id(message.task_id, "task_id") if message.task_id else self._new_id()
@@ -111,6 +123,7 @@ def _schedule(_request: Request, view: ScheduleView) -> pb.Schedule:
         declared=view.declared,
         next_run_at=encode.stamp(view.next_run_ms) if view.next_run_ms else None,
         runs=runs,
+        workflow=view.workflow,
     )
 
 

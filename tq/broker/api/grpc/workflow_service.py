@@ -18,12 +18,14 @@ from tq.broker.api.parser_process import ParserProcess
 from tq.broker.api.workflows import INLINE_BYTES_MAX, PlannedWorkflow, derived_ids, plan_workflow, send_parts
 from tq.errors import BadRequest, PayloadTooLarge, TqError
 from tq.json_views.workflows import STEP_KINDS, STEP_STATUSES, decodable_steps, with_parents
+from tq.limits import SCHEDULE_NODES_MAX
 from tq.messages import GetWorkflow, ListSteps, Signal, Step, StepPage, SubmitWorkflow, TaskRef, WorkflowTree
 from tq.messages.workflows import AS_ARGUMENT, AS_PAYLOAD, CHAIN, GROUP, NO_INPUT
 from tq.payloads import pack_value, parse_json, readable_result
 from tq.proto import workflows_pb2 as pb
 from tq.proto.taskqueue_pb2 import TaskStatus
 from tq.retry import DELAY_MS_MAX
+from tq.schedules.templates import too_many_nodes_error
 from tq.workflow import NAME_OF_ROLE, Call, Composite, Node
 
 SIGNAL_JSON_CHARS_MAX = 64 * 1024
@@ -102,6 +104,17 @@ def read_workflow(data: bytes, spare_id: bytes, headers: Mapping[str, str]) -> P
     root.task_id = root.task_id or ids.to_text(spare_id)
     new_id = derived_ids(decode.read_id(root.task_id, f"workflow.{kind}.task_id"))
     return plan_workflow(_node(sent, "workflow", new_id), new_id, headers)
+
+
+def read_scheduled_workflow(sent: pb.WorkflowSpec, new_id: Callable[[], bytes]) -> Node:
+    """Raises BadRequest or PayloadTooLarge."""
+    nodes = [sent]
+    for node in nodes:  # it grows, breadth first
+        members = node.chain.members or node.group.members
+        if len(nodes) + len(members) > SCHEDULE_NODES_MAX:
+            raise too_many_nodes_error()
+        nodes += members
+    return _node(sent, "workflow", new_id)
 
 
 def _kind_of(sent: pb.WorkflowSpec, place: str) -> str:

@@ -17,9 +17,8 @@ from tq.broker.engine.proposer import Proposer
 from tq.broker.machine.commands import PutSchedule, RetireSchedule
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.schedules import set_at_run_time
-from tq.errors import BadRequest, LeaseLost, PayloadTooLarge, TqError
+from tq.errors import BadRequest, LeaseLost, TqError
 from tq.messages import Declared, DeclareSchedules, Reply, ScheduleSpec
-from tq.schedules.rules import check_schedule
 from tq.telemetry.logs import get_logger
 
 SETTLE_MS = 2_000
@@ -40,7 +39,15 @@ class _Declaration(NamedTuple):
 
 
 class Declarations:
-    def __init__(self, machine: Machine, proposer: Proposer, now_ms: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        machine: Machine,
+        proposer: Proposer,
+        now_ms: Callable[[], int],
+        check: Callable[[ScheduleSpec], ScheduleSpec],
+    ) -> None:
+        """check: returns the schedule to store, or raises the reason for rejecting it."""
+        self._check_schedule = check
         self._sessions = machine.state.sessions
         self._table = machine.schedules
         self._proposer = proposer
@@ -134,8 +141,8 @@ class Declarations:
                 if self._is_run_time(spec.name):
                     rejected[spec.name] = set_at_run_time()
                 else:
-                    accepted[spec.name] = check_schedule(spec)
-            except (BadRequest, PayloadTooLarge) as error:
+                    accepted[spec.name] = self._check_schedule(spec)
+            except TqError as error:
                 rejected[spec.name] = error
         return accepted, rejected
 

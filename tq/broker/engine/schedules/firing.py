@@ -8,18 +8,18 @@ from functools import partial
 from heapq import heapify, heappop, heappush
 from typing import TypeAlias
 
-from tq.broker.engine.depth_limits import BROKER, Counts, DepthLimits
+from tq.broker.engine.depth_limits import Counts, DepthLimits
 from tq.broker.engine.proposer import Proposer
-from tq.broker.engine.schedules.planning import next_due_ms, plan_runs
+from tq.broker.engine.schedules.planning import next_due_ms, plan_runs, run_bytes, run_counts
 from tq.broker.engine.ticker import Ticker
 from tq.broker.machine.commands import FireSchedule, RemoveSchedule
-from tq.broker.machine.schedules import Schedule, ScheduleTable
+from tq.broker.machine.schedules import Schedule, ScheduleTable, run_size
 from tq.errors import BadRequest, TqError
 from tq.messages import Changed, Reply
 from tq.telemetry.logs import get_logger
 
 STEPS_MAX = 200
-"""Due times computed per turn of the event loop."""
+"""Tasks planned per turn of the event loop."""
 RETRY_MS = 1_000
 UNREADABLE_RETRY_MS = 60_000
 RETIRED_MS = 7 * 86_400_000
@@ -98,15 +98,19 @@ class ScheduleTimers:
         now_ms, steps = self._now_ms(), 0
         commands: dict[str, FireSchedule | RemoveSchedule] = {}
         reserved: dict[str, Counts] = {}
+        sizes: dict[str, tuple[int, int]] = {}
         while self._heap and self._heap[0][0] <= now_ms and steps < STEPS_MAX:
             schedule = self._schedule_of(heappop(self._heap))
             command = None if schedule is None else self._plan(schedule, now_ms)
-            steps += _size(command)
-            if schedule is not None and command is not None and command.name not in commands:
-                count = len(command.runs) if isinstance(command, FireSchedule) else 0
-                commands[command.name] = command
-                reserved[command.name] = {schedule.spec.task.queue: count, BROKER: count}
-                self._limits.reserve(reserved[command.name])
+            if schedule is None or command is None or command.name in commands:
+                steps += 1
+                continue
+            spec, runs = schedule.spec, len(command.runs) if isinstance(command, FireSchedule) else 0
+            commands[spec.name] = command
+            sizes[spec.name] = max(1, runs * run_size(spec)), runs * run_bytes(spec)
+            steps += sizes[spec.name][0]
+            reserved[spec.name] = run_counts(spec, runs)
+            self._limits.reserve(reserved[spec.name])
 
         def on_applied(name: str, reply: Reply | TqError) -> None:
             command = commands.pop(name)
@@ -122,7 +126,8 @@ class ScheduleTimers:
         if not commands:
             done()
         for name, command in list(commands.items()):
-            self._proposer.add(command, partial(on_applied, name), tasks=_size(command))
+            tasks, size = sizes[name]
+            self._proposer.add(command, partial(on_applied, name), tasks=tasks, size=size)
 
     def _plan(self, schedule: Schedule, now_ms: int) -> FireSchedule | RemoveSchedule | None:
         """Return the schedule's command, or set its timer again."""
@@ -135,13 +140,10 @@ class ScheduleTimers:
             _log.error("schedule_failed", f"this node cannot fire a schedule: {error.text}", schedule=name)
             at_ms = now_ms + UNREADABLE_RETRY_MS
         if at_ms <= now_ms:
-            queues = (schedule.spec.task.queue, BROKER)
-            if not self._is_disk_low() and not self._limits.refuse(dict.fromkeys(queues, 1)):
-                return plan_runs(schedule, at_ms, now_ms, min(map(self._limits.room, queues)))
+            counts = run_counts(schedule.spec)
+            if not self._is_disk_low() and not self._limits.refuse(counts):
+                room = min(self._limits.room(queue) // count for queue, count in counts.items())
+                return plan_runs(schedule, at_ms, now_ms, room)
             at_ms = now_ms + RETRY_MS
         heappush(self._heap, (at_ms, name, schedule.revision))
         return None
-
-
-def _size(command: FireSchedule | RemoveSchedule | None) -> int:
-    return len(command.runs) if isinstance(command, FireSchedule) else 1

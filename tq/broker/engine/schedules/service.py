@@ -9,11 +9,11 @@ from functools import partial
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
-from tq.broker.engine.depth_limits import BROKER, DepthLimits
+from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.schedules.declarations import Declarations
 from tq.broker.engine.schedules.firing import ScheduleTimers
-from tq.broker.engine.schedules.planning import next_due_ms
+from tq.broker.engine.schedules.planning import next_due_ms, run_bytes, run_counts
 from tq.broker.machine.commands import (
     PutSchedule,
     RemoveSchedule,
@@ -22,9 +22,9 @@ from tq.broker.machine.commands import (
 )
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.machine import Machine
-from tq.broker.machine.schedules import Schedule, declared_in_code, not_found
+from tq.broker.machine.schedules import Schedule, declared_in_code, not_found, run_size
 from tq.broker.metrics.samples import ScheduleSamples
-from tq.errors import BadRequest, PayloadTooLarge, TqError
+from tq.errors import BadRequest, TqError
 from tq.messages import (
     DeclareSchedules,
     DeleteSchedule,
@@ -33,11 +33,13 @@ from tq.messages import (
     Reply,
     SchedulePage,
     ScheduleRun,
+    ScheduleSpec,
     ScheduleView,
     SetSchedule,
     TriggerSchedule,
 )
 from tq.schedules.rules import check_schedule
+from tq.schedules.templates import outline
 
 
 class ScheduleService(Component):
@@ -57,7 +59,7 @@ class ScheduleService(Component):
         self._proposer = proposer
         self._limits = limits
         self._timers = ScheduleTimers(loop, self._table, proposer, now_ms, limits, is_disk_low)
-        self._declarations = Declarations(machine, proposer, now_ms)
+        self._declarations = Declarations(machine, proposer, now_ms, self._check)
         self.catch_up = self._timers.catch_up
 
     def handlers(self) -> HandlerTable:
@@ -96,14 +98,24 @@ class ScheduleService(Component):
             self._timers.skipped,
         )
 
+    def _check(self, spec: ScheduleSpec) -> ScheduleSpec:
+        """Return the schedule to store. Raises BadRequest, PayloadTooLarge or Unsupported."""
+        spec = check_schedule(spec)
+        if spec.workflow and (refusal := self._proposer.check_version(3, "scheduling a chain or group")):
+            raise refusal
+        for queue, count in run_counts(spec).items():
+            if count > self._limits.limit(queue):
+                raise self._limits.too_large_error(queue, count, "a workflow")
+        return spec
+
     def _set(self, peer: Peer, request: SetSchedule, on_reply: ReplyCallback) -> None:
         try:
-            spec = check_schedule(request.schedule)
-        except (BadRequest, PayloadTooLarge) as error:
+            spec = self._check(request.schedule)
+        except TqError as error:
             on_reply(error)
         else:
             on_stored = self._declarations.reserve_until(spec.name, partial(self._show, spec.name, on_reply))
-            self._proposer.add(PutSchedule(spec, is_declared=False), on_stored, size=len(spec.task.payload))
+            self._proposer.add(PutSchedule(spec, is_declared=False), on_stored, size=run_bytes(spec))
 
     def _declare(self, peer: Peer, request: DeclareSchedules, on_reply: ReplyCallback) -> None:
         self._declarations.declare(request, on_reply)
@@ -113,12 +125,13 @@ class ScheduleService(Component):
 
     def _trigger(self, peer: Peer, request: TriggerSchedule, on_reply: ReplyCallback) -> None:
         schedule = self._table.find(request.name)
-        is_new = schedule is not None and not self._task_state(request.task_id)
-        counts = {schedule.spec.task.queue: 1, BROKER: 1} if schedule and is_new else {}
-        if refusal := self._limits.refuse(counts):
+        if schedule is None or self._task_state(request.task_id):
+            self._proposer.add(RunSchedule(*request), on_reply)
+        elif refusal := self._limits.refuse(counts := run_counts(spec := schedule.spec), "a workflow"):
             on_reply(refusal)
         else:
-            self._proposer.add(RunSchedule(*request), self._limits.reserve_until(counts, on_reply))
+            on_added = self._limits.reserve_until(counts, on_reply)
+            self._proposer.add(RunSchedule(*request), on_added, tasks=run_size(spec), size=run_bytes(spec))
 
     def _delete(self, peer: Peer, request: DeleteSchedule, on_reply: ReplyCallback) -> None:
         if self._declarations.is_declared(request.name):
@@ -158,6 +171,7 @@ class ScheduleService(Component):
             declared=schedule.is_declared,
             next_run_ms=next_run_ms,
             runs=tuple(ScheduleRun(run, due_ms, self._task_state(run)) for due_ms, run in schedule.runs),
+            workflow=outline(spec.workflow),
         )
 
     def _task_state(self, task_id: bytes) -> int:

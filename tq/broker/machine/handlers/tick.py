@@ -11,6 +11,7 @@ from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.timers import DUE
 from tq.broker.machine.versions import DURABLE_TASKS_VERSION
 from tq.broker.machine.workflows.calls import time_out_calls
+from tq.broker.machine.workflows.scheduled import expire_run, is_run
 from tq.broker.tables import Table
 from tq.messages import Done
 from tq.task import EXPIRED, Cause
@@ -31,6 +32,8 @@ def tick(state: MachineState, command: Tick) -> Done:
         left -= 1
         if timer[2] == DUE:
             _on_due(state, subject)
+        elif is_run(state, subject):
+            left = max(0, left - expire_run(state, subject))
         else:
             finish_task(state, subject, EXPIRED, reason=expired_reason())
     resolve_deferred(state)

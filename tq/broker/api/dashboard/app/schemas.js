@@ -325,11 +325,13 @@
  */
 
 /**
- * `runs` are the latest five, newest first. A `declared` schedule comes from a decorator.
+ * `runs` are the latest five, newest first. A `declared` schedule comes from a worker's code. `workflow`
+ * outlines a scheduled chain or group.
  * @typedef {object} ScheduleShown
  * @property {string} name
  * @property {string} task_type
  * @property {string} queue
+ * @property {string|null} workflow
  * @property {string|null} cron
  * @property {string} tz
  * @property {number|null} every_seconds

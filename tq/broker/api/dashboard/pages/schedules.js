@@ -72,7 +72,7 @@ function columns(view) {
     {
       title: 'Type',
       minScreen: 'wider',
-      cell: (each) => h('span', { class: 'name' }, escapeName(each.task_type)),
+      cell: (each) => h('span', { class: 'name' }, escapeName(each.workflow ?? each.task_type)),
     },
     { title: 'Next run', cell: (each) => ago(each.next_run_at) },
     { title: 'Last run', minScreen: 'wide', cell: (each) => ago(each.last_run_at) },

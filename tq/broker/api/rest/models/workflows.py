@@ -6,7 +6,7 @@ Nodes are counted before the body is parsed, and validated one at a time, becaus
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from itertools import count
+from itertools import count, islice
 from typing import Annotated, Any, Literal, TypeAlias
 
 from pydantic import ConfigDict, Field, ValidationError
@@ -22,8 +22,9 @@ from tq.broker.api.rest.models.requests import NewTask, StrictBody
 from tq.broker.api.rest.models.types import NO_ID, OR_NULL, Delay, NewId
 from tq.broker.api.workflows import PlannedWorkflow, derived_ids, plan_workflow
 from tq.errors import BadRequest, TqError
-from tq.limits import GROUP_MEMBERS_MAX, WORKFLOW_DEPTH_MAX, WORKFLOW_NODES_MAX
+from tq.limits import GROUP_MEMBERS_MAX, SCHEDULE_NODES_MAX, WORKFLOW_DEPTH_MAX, WORKFLOW_NODES_MAX
 from tq.messages.workflows import AS_ARGUMENT, AS_PAYLOAD, CHAIN, GROUP, NO_INPUT
+from tq.schedules.templates import too_many_nodes_error
 from tq.workflow import Call, Composite, Node, too_deep_error, too_large_error, too_wide_error
 
 _INPUT_MODES = {"argument": AS_ARGUMENT, "payload": AS_PAYLOAD, "none": NO_INPUT}
@@ -94,6 +95,14 @@ def read_workflow(body: bytes, spare_id: bytes, headers: Mapping[str, str]) -> P
     root.task_id = root.task_id or spare_id
     new_id = derived_ids(root.task_id)
     return plan_workflow(_TreeReader(new_id).node(sent, members, (), ""), new_id, headers)
+
+
+def read_scheduled_workflow(found: Any, new_id: Callable[[], bytes]) -> Node:
+    """Validate the parsed JSON of a schedule's `workflow`. Raises BadRequest or PayloadTooLarge."""
+    if any(islice(scan_members(to_json(found), b"chain", b"group"), SCHEDULE_NODES_MAX, None)):
+        raise too_many_nodes_error()
+    location = ("workflow",)
+    return _TreeReader(new_id).node(*_validated(found, location), location, "workflow.")
 
 
 def _check_size(role: int, members: int, depth: int, nodes: int) -> None:

@@ -6,15 +6,17 @@ from collections.abc import Callable
 from typing import Annotated, Literal, TypeAlias
 
 from fastapi import Path
-from pydantic import Field
+from pydantic import Field, SkipValidation
 
 from tq.broker.api.rest.models.convert import task_specs
 from tq.broker.api.rest.models.parameters import DIGITS, NoQuery
 from tq.broker.api.rest.models.requests import NewTask, StrictBody
 from tq.broker.api.rest.models.responses import SCHEDULE_DELETED
 from tq.broker.api.rest.models.types import NO_ID, OR_NULL, Delay, Name, NameOrEmpty, NewId
+from tq.broker.api.rest.models.workflows import NewWorkflow, read_scheduled_workflow
 from tq.broker.api.rest.router import Router, request_and_reply
-from tq.errors import QueueFull, ScheduleNotFound
+from tq.broker.api.workflows import scheduled_template
+from tq.errors import BadRequest, QueueFull, ScheduleNotFound
 from tq.json_views.schedules import SCHEDULE, SCHEDULE_PAGE
 from tq.json_views.tasks import TASK_REF
 from tq.limits import PAGE_SCHEDULES_MAX
@@ -27,6 +29,7 @@ from tq.messages import (
     TriggerSchedule,
 )
 from tq.protocol.validate import check_request
+from tq.workflow import Call, Node
 
 SchedulePath: TypeAlias = Annotated[Name, Path(description="The schedule's name.")]
 Overlap: TypeAlias = Literal["allow", "skip"]
@@ -34,9 +37,11 @@ Missed: TypeAlias = Literal["once", "skip", "all"]
 
 
 class NewSchedule(StrictBody):
-    """Set either `cron` or `every_seconds`. The task has no start time, expiry or dependencies."""
+    """Set `task` or `workflow`, and `cron` or `every_seconds`. No task has a start time or an expiry."""
 
-    task: NewTask
+    task: NewTask | None = None
+    # Its nodes are counted before they are validated.
+    workflow: Annotated[NewWorkflow | None, SkipValidation] = None
     cron: Annotated[NameOrEmpty, OR_NULL, Field(description="Five fields, such as `0 3 * * *`.")] = ""
     tz: Annotated[Name, OR_NULL, Field(description="The IANA time zone of `cron`.")] = "UTC"
     every_seconds: Annotated[Delay, OR_NULL, Field(description="An interval of at least 1 second.")] = 0
@@ -88,7 +93,7 @@ def add_schedule_routes(api: Router, new_id: Callable[[], bytes]) -> None:
     @api.translate("PUT /schedules/{name:path}", SCHEDULE)
     def set_schedule(name: SchedulePath, body: NewSchedule) -> SetSchedule:
         """Create or replace a schedule."""
-        (task,) = task_specs([body.task], new_id, place="task.")
+        task, nodes = scheduled_template(_target(body, new_id))
         spec = ScheduleSpec(
             name,
             task,
@@ -98,6 +103,7 @@ def add_schedule_routes(api: Router, new_id: Callable[[], bytes]) -> None:
             body.overlap,
             body.missed,
             body.expires_seconds,
+            nodes,
         )
         return check_request(SetSchedule(spec))
 
@@ -105,3 +111,11 @@ def add_schedule_routes(api: Router, new_id: Callable[[], bytes]) -> None:
     def delete_schedule(name: SchedulePath) -> DeleteSchedule:
         """Delete a schedule, unless a connected worker declares it. Its runs stay."""
         return check_request(DeleteSchedule(name))
+
+
+def _target(body: NewSchedule, new_id: Callable[[], bytes]) -> Node:
+    if (body.task is None) == (body.workflow is None):
+        raise BadRequest("task: set exactly one of task and workflow")
+    if body.task is None:
+        return read_scheduled_workflow(body.workflow, new_id)
+    return Call(task_specs([body.task], new_id, place="task.")[0])
