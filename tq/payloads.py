@@ -229,14 +229,24 @@ def pack_call(document: object, field: str) -> bytes:
     An array holds positional arguments, an object keyword arguments or `{"args": [...], "kwargs": {...}}`,
     and null none. Any other value is the only argument.
     """
-    call: list[object] = [[] if document is None else [document], {}]
+    return pack_value(_split_call(document)[1:], field)
+
+
+def call_form(document: object) -> str:
+    """Return `array` or `object` if `pack_call` spreads the document over the parameters, else `call`."""
+    return _split_call(document)[0]
+
+
+def _split_call(document: object) -> tuple[str, object, object]:
+    """Return the form, the positional arguments and the keyword arguments."""
     if isinstance(document, list):
-        call = document if list(map(type, document)) == [list, dict] else [document, {}]
-    elif isinstance(document, dict):
-        call = [document.get("args", []), document.get("kwargs", {})]
-        if not document.keys() <= {"args", "kwargs"} or list(map(type, call)) != [list, dict]:
-            call = [[], document]
-    return pack_value(call, field)
+        is_pair = list(map(type, document)) == [list, dict]
+        return ("call", document[0], document[1]) if is_pair else ("array", document, {})
+    if isinstance(document, dict):
+        args, kwargs = document.get("args", []), document.get("kwargs", {})
+        is_pair = document.keys() <= {"args", "kwargs"} and (type(args), type(kwargs)) == (list, dict)
+        return ("call", args, kwargs) if is_pair else ("object", [], document)
+    return "call", [] if document is None else [document], {}
 
 
 def _big_integer(value: object) -> msgpack.ExtType:

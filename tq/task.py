@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from enum import IntEnum
+from enum import IntEnum, IntFlag
 from typing import Annotated, NamedTuple, TypeAlias
 
 from tq.bounds import Bounds, Columns, EpochMs, IntOrUnset, LongText, Option, OptionKind, Since, Uuid
@@ -141,6 +141,20 @@ class FlowSpec(NamedTuple):
     debounce_ms: DelayMs = 0
     debounce_key: NameOrEmpty = ""
     debounce_max_wait_ms: DelayMs = 0
+
+
+class Limit(IntFlag):
+    """The options that hold a task back or merge it with another, which its sender must set."""
+
+    CONCURRENCY = 1
+    RATE = 2
+    FAIR_BY = 4
+    DEBOUNCE = 8
+    UNIQUE = 16
+
+    @property
+    def labels(self) -> list[str]:
+        return [str(each.name).lower() for each in self]
 
 
 class TaskSpec(NamedTuple):

@@ -17,7 +17,8 @@ from tq.app.serialization import STANDARD_TYPES, unpack_arguments
 from tq.app.value_types import ValueTypes, signature_of, underlying
 from tq.clock import SystemClock
 from tq.errors import BadRequest
-from tq.task import DEFAULT_QUEUE, NAME_CHARS_MAX
+from tq.task import DEFAULT_QUEUE, NAME_CHARS_MAX, Limit
+from tq.task_metadata import JSON_ARGUMENTS
 
 if TYPE_CHECKING:
     from tq.app.json_arguments import JsonArguments
@@ -70,6 +71,11 @@ class Definition:
         """The signature of the outermost decorator, which may supply some of the function's arguments."""
         return signature_of(self.function, follow_wrapped=False)
 
+    @cached_property
+    def limits(self) -> Limit:
+        """The limits that the task declares."""
+        return self.options.limits
+
     def check_call(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
         """Raise BadRequest unless the arguments match the signature."""
         # Binding is slow, and depends only on the number of positional arguments and on the keywords.
@@ -95,14 +101,27 @@ class Definition:
                 self._call_problems[shape] = problem
         return problem
 
-    def decode_arguments(self, payload: bytes) -> tuple[list[object], dict[str, object]]:
-        """Decode a msgpack or JSON call. Raises BadRequest."""
+    def decode_arguments(
+        self, payload: bytes, metadata: Mapping[str, str] | None = None
+    ) -> tuple[list[object], dict[str, object]]:
+        """Decode a msgpack or JSON call, given its task's metadata. Raises BadRequest."""
+        if metadata and JSON_ARGUMENTS in metadata and payload[:1] in _MSGPACK_PREFIXES:
+            return self._decode_member(payload, metadata[JSON_ARGUMENTS])
         if payload[:1] in _MSGPACK_PREFIXES:
             return unpack_arguments(payload, self.types)
         if not payload or payload.isspace():
             self.check_call((), {})
             return [], {}
         return self._json_arguments.decode(payload)
+
+    def _decode_member(self, payload: bytes, form: str) -> tuple[list[object], dict[str, object]]:
+        """Decode a member of a JSON workflow. Its first argument is a result, which has its type already."""
+        args, kwargs = unpack_arguments(payload, self.types)
+        own_args, kwargs = self._json_member_arguments.convert(form, args[1:], kwargs)
+        args = [*args[:1], *own_args]
+        if problem := self.call_problem(len(args), kwargs):
+            raise BadRequest(f"{problem}; the first argument is the previous result, unless `input` is none")
+        return args, kwargs
 
     def is_retryable(self, error: BaseException) -> bool:
         """An exception group is retried if any of its members would be."""
@@ -125,6 +144,12 @@ class Definition:
         from tq.app.json_arguments import JsonArguments  # deferred: loads pydantic
 
         return JsonArguments(self.function, self.types)
+
+    @cached_property
+    def _json_member_arguments(self) -> JsonArguments:
+        from tq.app.json_arguments import JsonArguments  # deferred: loads pydantic
+
+        return JsonArguments(self.function, self.types, has_input=True)
 
 
 class Registry(dict[str, Definition]):

@@ -24,9 +24,12 @@ Call = tuple[list[Any], dict[str, Any]]
 class JsonArguments:
     """Decodes JSON calls of one function."""
 
-    def __init__(self, function: Callable[..., object], types: ValueTypes) -> None:
-        self._signature = signature_of(function)
-        self._outer_signature = signature_of(function, follow_wrapped=False)
+    def __init__(
+        self, function: Callable[..., object], types: ValueTypes, *, has_input: bool = False
+    ) -> None:
+        """has_input: a workflow supplies the first positional argument, so the JSON has only the others."""
+        signatures = signature_of(function), signature_of(function, follow_wrapped=False)
+        self._signature, self._outer_signature = map(_without_first, signatures) if has_input else signatures
         self._hints = function_hints(function)
         self._types = types
         self._adapters: dict[object, TypeAdapter[Any]] = {}
@@ -40,7 +43,18 @@ class JsonArguments:
                 f"the payload is not msgpack of [args, kwargs] or JSON ({error}); "
                 "use a raw handler (app.handler) for other formats"
             ) from None
-        calls = list(self._readings(document))
+        return self._match(list(self._readings(document)))
+
+    def convert(self, form: str, args: list[Any], kwargs: dict[str, Any]) -> Call:
+        """Like `decode`, for a document that `tq.payloads.pack_call` has split. `form` is its `call_form`."""
+        if form == "array" and not kwargs:
+            return self._match(list(self._readings(args)))
+        if form == "object" and not args:
+            return self._match(list(self._readings(kwargs)))
+        return self._match([(args, kwargs)])
+
+    def _match(self, calls: list[Call]) -> Call:
+        """Convert the first of the calls that fits the signature."""
         for args, kwargs in calls:
             try:
                 bound = self._signature.bind(*args, **kwargs)
@@ -179,6 +193,12 @@ class JsonArguments:
             return cls(**values)
         except TypeError as error:
             raise ValueError(str(error)) from None
+
+
+def _without_first(signature: inspect.Signature) -> inspect.Signature:
+    parameters = list(signature.parameters.values())
+    is_positional = bool(parameters) and parameters[0].kind <= inspect.Parameter.POSITIONAL_OR_KEYWORD
+    return signature.replace(parameters=parameters[1:]) if is_positional else signature
 
 
 def _from_base64(value: Any) -> Any:

@@ -15,7 +15,7 @@ from tq.clock import Clock
 from tq.errors import BadRequest
 from tq.parsing import Duration, Timestamp, duration_ms, from_epoch_ms
 from tq.retry import CUSTOM_DELAYS_MAX, STRATEGIES, RetryPolicy
-from tq.task import DEFAULT_MAX_RETRIES, DEFAULT_PRIORITY, DEFAULT_QUEUE
+from tq.task import DEFAULT_MAX_RETRIES, DEFAULT_PRIORITY, DEFAULT_QUEUE, Limit
 from tq.task_options import OPTIONS
 
 
@@ -153,6 +153,18 @@ class SubmitOptions:
         if changes.get("unique_ttl") is not None and not changed.unique_key and changed.unique is None:
             raise BadRequest("unique_ttl requires a unique_key")
         return changed
+
+    @property
+    def limits(self) -> Limit:
+        """The limits that these options turn on."""
+        given = {
+            Limit.CONCURRENCY: self.concurrency is not None,
+            Limit.RATE: self.rate is not None,
+            Limit.FAIR_BY: self.fair_by,
+            Limit.DEBOUNCE: self.debounce is not None,
+            Limit.UNIQUE: self.unique is not None or self.unique_key,
+        }
+        return Limit(sum(limit for limit, is_on in given.items() if is_on))
 
     def at(self, due_ms: int) -> SubmitOptions:
         """Return a copy scheduled at `due_ms`, with `expires` counted from then."""

@@ -34,6 +34,7 @@ from tq.app.workflows import Signature, Target
 from tq.client.task import Task
 from tq.errors import BadRequest
 from tq.task import TaskSpec
+from tq.task_metadata import LIMITS_OFF, with_entries
 
 P = ParamSpec("P")
 Rest = ParamSpec("Rest")
@@ -158,6 +159,10 @@ class Sender(Generic[P, R]):
         task = self._options.task(name, payload, new_id=new_id, clock=self._app.clock)
         if queue != queue.strip():
             warn_once(f"{name} is sent to the queue {queue!r}, whose name starts or ends with a space")
+        declared = self._definition.limits
+        if declared and (off := declared & ~self._options.limits):
+            # Otherwise the worker would warn that the task lacks them.
+            return Task.from_spec(with_entries(task.spec_with(b""), {LIMITS_OFF: ",".join(off.labels)}))
         return task
 
     def _fields(self) -> tuple[Any, ...]:

@@ -240,6 +240,8 @@ class Delivery(NamedTuple):
     is_prefetched: leased beyond the capacity. The worker starts it promptly or returns it; see `Prefetch`.
     saved_steps: how many steps and signals `LoadSteps` would return.
     failures: the errors and timeouts that count toward `max_retries` so far; -1 stands for `attempt` - 1.
+    limits: the `tq.task.Limit` bits of those that it was sent with. A debounce leaves no trace once the task
+    starts, so that bit is set for any flow control.
     """
 
     task_id: Uuid
@@ -256,6 +258,7 @@ class Delivery(NamedTuple):
     is_prefetched: bool = False
     saved_steps: int = 0
     failures: Annotated[IntOrUnset, Since(3)] = -1
+    limits: Annotated[int, Since(3)] = 0
 
 
 class Claimed(NamedTuple):

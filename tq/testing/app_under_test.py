@@ -331,7 +331,9 @@ class AppUnderTest:
         kwargs: dict[str, object] = {}
         if not is_raw:
             with suppress(BadRequest):  # the task's error gives the reason
-                args, kwargs = entry[1].decode_arguments(payload) if entry else unpack_arguments(payload)
+                args, kwargs = (
+                    entry[1].decode_arguments(payload, info.metadata) if entry else unpack_arguments(payload)
+                )
         types = entry[1].types if entry else STANDARD_TYPES
         result = info.result
         return Sent(

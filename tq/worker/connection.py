@@ -113,6 +113,7 @@ class BrokerConnection:
         self._was_progressing = False
         self._redirects = 0
         self.reconnects = 0
+        self.protocol_version = 0
 
     @property
     def is_registered(self) -> bool:
@@ -234,6 +235,7 @@ class BrokerConnection:
         """Send the registration. Closes the connection if it fails."""
         identity = self._identity
         holds = self._listener.held_leases()
+        self.protocol_version = connection.welcomed.version if connection.welcomed else 0
         try:
             async with asyncio.timeout(REGISTER_TIMEOUT_S):
                 reply = await connection.request(

@@ -57,7 +57,7 @@ async def invoke_async(
 
 async def _run_async(app: App, definition: Definition, context: TaskContext, payload: bytes) -> AttemptResult:
     try:
-        call = cast("AsyncCall", _bound(definition, payload))
+        call = cast("AsyncCall", _bound(definition, context, payload))
         if app.async_middleware:
             call = wrap_async(app.async_middleware, partial(_asnooze_if_suspended, call, context), context)
         value = await call()
@@ -103,7 +103,7 @@ def _run_sync(
     app: App, definition: Definition, context: TaskContext, payload: bytes, may_defer: bool
 ) -> AttemptResult:
     try:
-        call: Callable[[], object] = partial(_call_to_completion, _bound(definition, payload))
+        call: Callable[[], object] = partial(_call_to_completion, _bound(definition, context, payload))
         if app.sync_middleware:
             call = wrap_sync(app.sync_middleware, partial(_snooze_if_suspended, call, context), context)
         value = call()
@@ -154,11 +154,11 @@ def _call_to_completion(call: Callable[[], object]) -> object:
     return asyncio.run(value) if type(value) is CoroutineType else value
 
 
-def _bound(definition: Definition, payload: bytes) -> Callable[[], object]:
+def _bound(definition: Definition, context: TaskContext, payload: bytes) -> Callable[[], object]:
     if definition.is_raw:
         return partial(definition.function, payload)
     try:
-        args, kwargs = definition.decode_arguments(payload)
+        args, kwargs = definition.decode_arguments(payload, context.delivery.metadata)
     except BadRequest as error:
         if is_unknown_class(error):  # during a deploy, another worker may have it
             raise RetryLater(f"{definition.name}: {error.text}") from None

@@ -40,6 +40,7 @@ from tq.worker.executors.processes import ProcessExecutor
 from tq.worker.executors.threads import ThreadExecutor
 from tq.worker.heartbeat import HeartbeatSender
 from tq.worker.lease_keeper.launcher import run_lease_keeper
+from tq.worker.missing_limits import REPORTED_SINCE_VERSION, MissingLimits
 from tq.worker.prefetch import PrefetchController
 from tq.worker.result_sender import LeaseKey, Requester, ResultSender
 from tq.worker.startup import StartupSettings
@@ -155,6 +156,7 @@ class Worker:
         self._metrics: MetricsServer | None = None
         self._exit_code = EXIT_OK
         self._delivered = 0
+        self._missing_limits = MissingLimits(self._registry)
         self._periodic: PeriodicSubmitter | None = None
         self._registered = asyncio.Event()
         self._recycling = asyncio.Event()
@@ -269,6 +271,8 @@ class Worker:
         self._idle.clear()
         self._settled.clear()
         self._consumer.deliver(deliveries)
+        if self._connection.protocol_version >= REPORTED_SINCE_VERSION:
+            self._missing_limits.check(deliveries)
         received = self._delivered - self._prefetch.returned
         if self._options.max_tasks and received >= self._options.max_tasks:
             self._recycle(f"it received {received} tasks")

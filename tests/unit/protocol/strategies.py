@@ -212,6 +212,8 @@ deliveries = st.builds(
     maps,
     flags,
     numbers,
+    numbers,
+    numbers,
 )
 pushes = st.one_of(
     st.builds(Deliver, batches(deliveries)),
@@ -276,7 +278,9 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "tuple[LimitOverride, ...]": listed(st.builds(LimitOverride, lines, lines, *[numbers] * 4)),
     "tuple[ScheduleRun, ...]": schedule_runs,
     "tuple[ScheduleView, ...]": listed(
-        st.builds(ScheduleView, *[lines] * 5, numbers, lines, lines, flags, flags, numbers, schedule_runs)
+        st.builds(
+            ScheduleView, *[lines] * 5, numbers, lines, lines, flags, flags, numbers, schedule_runs, lines
+        )
     ),
     "tuple[Step, ...]": listed(steps),
     "tuple[NodeView, ...]": listed(node_views),

@@ -17,10 +17,11 @@ from tq import ids
 from tq.errors import BadRequest, OutcomeUnknown
 from tq.messages import TaskRef
 from tq.messages.workflows import AS_ARGUMENT, CHAIN, SubmitWorkflow
-from tq.payloads import pack_call, parse_json
+from tq.payloads import call_form, pack_call, parse_json
 from tq.protocol.validate import check_request
 from tq.schedules.templates import Nodes, template_of
 from tq.task import TaskSpec
+from tq.task_metadata import JSON_ARGUMENTS, with_entries
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 from tq.telemetry.tracing import with_trace_headers
 from tq.workflow import Call, Node, plan
@@ -86,17 +87,28 @@ def _prepared(node: Node, headers: Mapping[str, str], *, has_input: bool) -> Nod
 
 
 def _prepared_call(call: Call, headers: Mapping[str, str], *, has_input: bool) -> Call:
-    """Add the trace context, and convert JSON arguments to msgpack if the broker must insert another."""
+    """Add the trace context, and repack JSON arguments if the broker must insert another."""
     task = call.task
-    if has_input and call.input_mode == AS_ARGUMENT and not is_call_payload(task.payload):
-        field = f"the payload of {task.task_type}"
-        try:
-            arguments = parse_json(task.payload, field)
-        except BadRequest as error:
-            raise BadRequest(
-                f"{error.text}, so it cannot take the previous result as an argument; set its input to none"
-            ) from None
-        task = task._replace(payload=pack_call(arguments, field))
+    if has_input and call.input_mode == AS_ARGUMENT:
+        task = _repacked(task)
     if TRACEPARENT in headers:
         (task,) = with_trace_headers((task,), headers[TRACEPARENT], headers.get(TRACESTATE))
     return Call(task, call.input_mode, call.is_raw)
+
+
+def _repacked(task: TaskSpec) -> TaskSpec:
+    """Convert JSON arguments to msgpack, and mark them so that a worker still converts and checks them."""
+    if not task.payload:
+        return with_entries(task, {JSON_ARGUMENTS: call_form(None)})
+    if is_call_payload(task.payload):
+        return task
+    field = f"the payload of {task.task_type}"
+    try:
+        arguments = parse_json(task.payload, field)
+    except BadRequest as error:
+        raise BadRequest(
+            f"{error.text}, so it cannot take the previous result as an argument; set its input to none"
+        ) from None
+    return with_entries(
+        task._replace(payload=pack_call(arguments, field)), {JSON_ARGUMENTS: call_form(arguments)}
+    )

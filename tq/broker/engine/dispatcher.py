@@ -18,14 +18,14 @@ from tq.broker.engine.workflows.inputs import delivered_payload
 from tq.broker.machine.commands import ClaimTasks, Command, ExtendLeases, SettleTasks, UpdatePrefetch
 from tq.broker.machine.effects import ApplyResult, DeliverTasks, RevokeLease
 from tq.broker.machine.handlers.prefetch import is_near_crash_limit
-from tq.broker.machine.records import ISOLATED, PREFETCHED, LiveTask
+from tq.broker.machine.records import ISOLATED, PREFETCHED, LiveTask, TaskExtras
 from tq.broker.machine.workflows.rows import WorkflowRows
 from tq.broker.output.budget import output_of
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.clock import Clock
 from tq.limits import PREFETCH_WAIT_MS_MAX
 from tq.messages import Abort, Claimed, Deliver, Delivery, Drain, SettleItem
-from tq.task import LEASE_SLACK_MS, Cause, lease_ms
+from tq.task import LEASE_SLACK_MS, Cause, Limit, lease_ms
 
 CHUNK_BYTES = 2 * 1024 * 1024
 """Payload bytes per push, which the last payload may exceed: a few milliseconds on the loop."""
@@ -41,6 +41,8 @@ LAST_ISOLATION_SECONDS = 1.0
 """The same for a task that one more crash would dead-letter. A dying process can be slow to disconnect."""
 RENEW_MS = LEASE_SLACK_MS // 2
 """An older lease is renewed before its task is sent. While sending is blocked, it is renewed at half-life."""
+_CONCURRENCY, _RATE, _FAIR_BY, _DEBOUNCE, _UNIQUE = map(int, Limit)
+"""Plain integers, because flag arithmetic is slow."""
 
 
 class TaskDispatcher(Component):
@@ -277,7 +279,16 @@ class TaskDispatcher(Component):
             lease.mode == PREFETCHED,
             self._workflows.durable(task.seq).steps if extras is not None and extras.is_owner else 0,
             task.counters.errors + task.counters.timeouts if task.attempts > 1 else -1,
+            0 if extras is None else _limits_of(extras),
         )
+
+
+def _limits_of(extras: TaskExtras) -> int:
+    limits = _UNIQUE if extras.unique_key else 0
+    if (flow := extras.flow) is not None:
+        limits |= _DEBOUNCE | (flow.concurrency and _CONCURRENCY) | (flow.rate_count and _RATE)
+        limits |= _FAIR_BY if flow.fair_key else 0
+    return limits
 
 
 def _has_room(peer: Peer) -> bool:

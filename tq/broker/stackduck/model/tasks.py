@@ -44,6 +44,7 @@ from tq.task import (
     TaskSpec,
     TaskView,
 )
+from tq.task_metadata import LIMITS_OFF
 from tq.task_options import OPTIONS
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 
@@ -58,8 +59,8 @@ _UNSUPPORTED = tuple(
     for option in OPTIONS.values()
     if option.name not in SUPPORTED_OPTIONS
 )
-_METADATA = frozenset({DELAY_KEY, SCHEDULED_KEY, TRACEPARENT, TRACESTATE})
-"""Accepted metadata keys. Trace context is accepted but not stored."""
+_METADATA = frozenset({DELAY_KEY, SCHEDULED_KEY, TRACEPARENT, TRACESTATE, LIMITS_OFF})
+"""Accepted metadata keys. Only the first two are stored."""
 _KEPT_PRIORITIES = frozenset(PRIORITY_OF.values())
 _WRAP = "tq:bytes"
 _WRAP_START = '{"tq:bytes":"'

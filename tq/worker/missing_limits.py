@@ -1,0 +1,49 @@
+"""Warns about tasks that arrive without a limit that their definition declares.
+
+The broker knows no definitions: a limit applies only if the sender sets it, as the App's own senders do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from tq.app.definition import Registry
+from tq.ids import to_text
+from tq.messages import Delivery
+from tq.task import Limit
+from tq.task_metadata import LIMITS_OFF
+from tq.telemetry.logs import get_logger
+
+REPORTED_SINCE_VERSION = 3
+"""The protocol version from which a delivery lists its limits."""
+
+log = get_logger("worker")
+
+
+class MissingLimits:
+    """Warns once per task type."""
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+        self._declared = {name: int(each.limits) for name, each in registry.items() if each.limits}
+
+    def check(self, deliveries: Iterable[Delivery]) -> None:
+        if declared := self._declared:
+            for delivery in deliveries:
+                if missing := declared.get(delivery.task_type, 0) & ~delivery.limits:
+                    self._report(delivery, Limit(missing))
+
+    def _report(self, delivery: Delivery, missing: Limit) -> None:
+        turned_off = delivery.metadata.get(LIMITS_OFF, "").split(",")
+        if not (labels := [label for label in missing.labels if label not in turned_off]):
+            return
+        definition = self._registry[delivery.task_type]
+        for name in (definition.name, *definition.aliases):
+            del self._declared[name]
+        log.warning(
+            "limits_missing",
+            f"{definition.name} declares limits that a task was sent without: {', '.join(labels)};"
+            " they do not apply to it, so senders that bypass the App, such as REST clients, must set them",
+            task_id=to_text(delivery.task_id),
+            task_type=delivery.task_type,
+        )
