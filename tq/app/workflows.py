@@ -104,6 +104,10 @@ class Workflow(ABC, Generic[R_co]):
         """Return what a schedule submits at each due time."""
         return self.to_node()
 
+    def apps(self) -> list[Submitter]:
+        """Return the App of each task and error handler."""
+        return [app for handler in self._handlers for app in handler.apps()]
+
     def _guarded_node(self, fields: _Fields, *, has_input: bool) -> Node:
         """Add the error handlers. Only a chain or group can have one, and only one."""
         node = self._node(fields, has_input=has_input)
@@ -207,6 +211,9 @@ class Signature(Workflow[R_co]):
             return self.to_node()
         return Task.from_spec(self._new_spec()._replace(expires_at_ms=0))
 
+    def apps(self) -> list[Submitter]:
+        return [self._target.app, *super().apps()]
+
     def _new_spec(self) -> TaskSpec:
         if self._handlers:
             raise BadRequest(f"{self!r} has an error handler, so it can be sent only as a workflow")
@@ -288,6 +295,9 @@ class Composition(Workflow[R_co]):
     @property
     def has_raw_result(self) -> bool:
         return self._role == CHAIN and self._members[-1].has_raw_result
+
+    def apps(self) -> list[Submitter]:
+        return [*(app for member in self._members for app in member.apps()), *super().apps()]
 
     def _links(self) -> tuple[Workflow[Any], ...]:
         """Return what it adds to an enclosing chain. A plain chain adds its members, and so no depth."""

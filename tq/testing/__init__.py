@@ -38,12 +38,15 @@ def tq_app(tq_broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> Iterator
     """Connect every App to the in-memory broker for this test, regardless of its configured address."""
     from tq.app.app import App
     from tq.app.connection import AppConnection
+    from tq.app.workflows import Workflow
     from tq.testing.app_under_test import AppUnderTest
 
     under_test = AppUnderTest(tq_broker)
     monkeypatch.setattr(AppConnection, "client", property(under_test.client_of))
     monkeypatch.setattr(AppConnection, "async_client", property(under_test.async_client_of))
     monkeypatch.setattr(App, "schedules", property(under_test.schedules_of))
+    to_node = Workflow.to_node
+    monkeypatch.setattr(Workflow, "to_node", lambda flow: to_node(under_test.register_members(flow)))
     # The setter ignores the clock that App.__init__ assigns.
     monkeypatch.setattr(
         App, "clock", property(lambda _: tq_broker.clock, lambda _, clock: None), raising=False

@@ -5,28 +5,28 @@ from __future__ import annotations
 import asyncio
 import inspect
 import warnings
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, suppress
 from contextvars import copy_context
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar, cast
 
 from tq import ids
 from tq.app.app import App
 from tq.app.connection import AppConnection
-from tq.app.context import NullReporter, TaskContext
 from tq.app.definition import FALLBACK_NAME, Definition, Registry
 from tq.app.handle import Handle
 from tq.app.schedules import AppSchedules, declared_spec
-from tq.app.serialization import STANDARD_TYPES, unpack_arguments, unpack_result
 from tq.app.task_function import TaskFunction
+from tq.app.workflows import Workflow
 from tq.client.aio import AsyncClient
 from tq.client.info import TaskInfo
 from tq.client.sync import Client
 from tq.client.transport.aio_connection import ClientConnection
 from tq.clock import Clock
 from tq.errors import BadRequest
+from tq.limits import NAMES_MAX, PAGE_NODES_MAX
 from tq.messages import (
     Claim,
     Claimed,
@@ -34,17 +34,26 @@ from tq.messages import (
     DeclareSchedules,
     Delivery,
     Deregister,
+    ListQueues,
+    NodeView,
+    Queues,
     Register,
     ScheduleSpec,
     Settle,
     SettleItem,
 )
-from tq.parsing import Duration, duration_ms
+from tq.messages.workflows import COMPENSATION, TASK, WAITING
+from tq.parsing import Duration, duration_ms, from_epoch_ms, to_epoch_ms
+from tq.task import BLOCKED, COMPLETED, PENDING
+from tq.testing.history import PAGE as PAGE
+from tq.testing.history import Sent as Sent
+from tq.testing.history import TaskHistory
+from tq.testing.inline import AsyncDrainingClient, DrainingClient, PollingContext
 from tq.testing.memory_broker import MemoryBroker
 from tq.version import VERSION
 from tq.worker.attempt import AttemptResult
 from tq.worker.invoke import invoke_async, invoke_sync
-from tq.workflow import WORKFLOW_QUEUE
+from tq.worker.missing_limits import MissingLimits
 
 R = TypeVar("R")
 
@@ -52,23 +61,12 @@ RUNS_MAX = 10_000
 """`drain` assumes an infinite loop after this many tasks."""
 TIMERS_MAX = 10_000
 """`finish` assumes an infinite loop after moving the clock this many times."""
-PAGE = 1_000
+SCHEDULE_STOPS_MAX = 100
+"""After moving the clock this many times, `finish` passes the due times of schedules as an outage would."""
 
 AnyTask = TaskFunction[Any, Any, Any]
 CallPlain: TypeAlias = "Callable[[Callable[[], AttemptResult]], Awaitable[AttemptResult]]"
 """Calls a sync function outside any running event loop, in a copy of the context."""
-
-
-class Sent(NamedTuple):
-    """A submitted task with decoded arguments. `result` is None until it completes."""
-
-    task_id: str
-    task_type: str
-    status: str
-    args: tuple[object, ...]
-    kwargs: dict[str, object]
-    result: object
-    error: str
 
 
 class AppUnderTest:
@@ -77,7 +75,11 @@ class AppUnderTest:
     def __init__(self, broker: MemoryBroker) -> None:
         self._broker = broker
         self._apps: dict[int, App] = {}
-        self._declared: set[Definition] = set()
+        self._running: set[int] = set()
+        self._declared: set[tuple[int, str]] = set()
+        self._missing_limits: dict[Definition, MissingLimits] = {}
+        self._history = TaskHistory(lambda: self.client, self._find)
+        broker.before_advance = self._history.catch_up
         self._client: Client | None = None
         self._async_clients: dict[asyncio.AbstractEventLoop, AsyncClient] = {}
 
@@ -92,24 +94,30 @@ class AppUnderTest:
         return self._broker.clock
 
     @property
+    def now(self) -> datetime:
+        """The time on the virtual clock, in UTC. `datetime.now` does not follow it."""
+        return cast("datetime", from_epoch_ms(self.clock.now_ms()))
+
+    @property
     def client(self) -> Client:
         """A blocking client of the broker."""
         if self._client is None:
-            self._client = Client(self.address)
+            self._client = DrainingClient(self.address, self.drain)
         return self._client
 
     def serve(self, app: App) -> None:
-        """Let `drain` run this App's tasks, and start the schedules of its periodic tasks.
+        """Let `drain` run this App's tasks, and start the schedules that it declares.
 
-        Apps that send a task are registered automatically, but their schedules are not started.
+        Apps whose tasks are sent are registered automatically, but their schedules are not started.
         """
         self._apps[id(app)] = app
-        specs = []
+        specs = app.declared_workflows
         for definition in app.definitions:
-            if definition.cron is not None and definition not in self._declared:
-                self._declared.add(definition)
+            if definition.cron is not None:
                 with suppress(BadRequest):  # only a worker can submit its runs
                     specs.append(declared_spec(definition))
+        specs = [spec for spec in specs if (id(app), spec.name) not in self._declared]
+        self._declared.update((id(app), spec.name) for spec in specs)
         if specs:
             self._declare(tuple(specs))
 
@@ -139,10 +147,16 @@ class AppUnderTest:
         self._register(app)
         loop = asyncio.get_running_loop()
         if loop not in self._async_clients:
-            self._async_clients[loop] = AsyncClient(self.address)
+            self._async_clients[loop] = AsyncDrainingClient(self.address, self.adrain)
         return self._async_clients[loop]
 
-    def _register(self, app: AppConnection) -> None:
+    def register_members(self, workflow: Workflow[R]) -> Workflow[R]:
+        """Called before a workflow is sent. Its tasks may belong to Apps that send nothing."""
+        for app in workflow.apps():
+            self._register(app)
+        return workflow
+
+    def _register(self, app: object) -> None:
         if isinstance(app, App):  # an empty group may be sent without one
             self._apps[id(app)] = app
 
@@ -173,7 +187,8 @@ class AppUnderTest:
     def finish(self, handle: Handle[R], *, within: Duration = "365d") -> R:
         """Drain, and move the clock from timer to timer, until a task or workflow ends. Return its result.
 
-        Raises TaskFailed, or AssertionError if it does not end `within` this much virtual time.
+        If it fails, this raises TaskFailed once its compensations have ended. Raises AssertionError if it
+        does not end `within` this much virtual time.
         """
         for _ in self._timers(handle, within):
             self.drain()
@@ -186,26 +201,60 @@ class AppUnderTest:
         return handle.result()
 
     def _timers(self, handle: Handle[Any], within: Duration) -> Iterator[None]:
-        """Yield now, and then at each timer until the task has ended."""
+        """Yield now, and then at each timer until the task and its compensations have ended."""
         limit_ms = self.clock.now_ms() + duration_ms(within, "within")
-        for _ in range(TIMERS_MAX):
+        for count in range(TIMERS_MAX):
             yield
-            if (info := handle.info()).has_ended:
+            info = handle.info()
+            if info.succeeded or (info.has_ended and not self._is_compensating(handle.id)):
                 return
             due_ms = self._broker.next_timer_ms()
+            if count < SCHEDULE_STOPS_MAX and (run_ms := self._next_run_ms()) and run_ms <= limit_ms:
+                due_ms = min(due_ms or run_ms, run_ms)
             if due_ms is None or due_ms > limit_ms:
                 when = "and no timer is set" if due_ms is None else f"within {within}"
-                raise AssertionError(f"{info.task_type} has not ended {when}: {info.state_reason}")
+                raise AssertionError(self._describe_stall(info, when))
             self.advance(timedelta(milliseconds=max(0, due_ms - self.clock.now_ms())))
         raise RuntimeError(f"{TIMERS_MAX} timers have fired and the task has not ended: does it loop?")
 
+    def _tree(self, task_id: str) -> tuple[NodeView, ...]:
+        return self.client.get_workflow(task_id, members_max=PAGE_NODES_MAX, nodes_max=PAGE_NODES_MAX).nodes
+
+    def _is_compensating(self, task_id: str) -> bool:
+        return any(
+            step.kind == COMPENSATION and step.state == WAITING
+            for node in self._tree(task_id)
+            if node.steps and node.state > COMPLETED
+            for step in self.client.list_steps(ids.to_text(node.task_id))
+        )
+
+    def _next_run_ms(self) -> int:
+        """Return the next due time of any schedule, or 0."""
+        due_times = (
+            to_epoch_ms(each.next_run_at, "due") for each in self.client.schedules.list() if each.next_run_at
+        )
+        return min((due_ms for due_ms in due_times if due_ms > self.clock.now_ms()), default=0)
+
+    def _describe_stall(self, info: TaskInfo, when: str) -> str:
+        """Name the tasks that could run but for a signal, a pause or a missing App."""
+        subject = f"a compensation of {info.task_type}" if info.has_ended else info.task_type
+        lines = [f"{subject} has not ended {when}: {info.state_reason}"]
+        for node in self._tree(info.task_id):
+            if node.state == PENDING and self._find(node.task_type) is None:
+                lines.append(f"no App has the task {node.task_type}; pass its App to tq_app.serve")
+            elif (
+                node.depth
+                and node.role == TASK
+                and (node.state == PENDING or (node.state == BLOCKED and node.steps))
+            ):
+                lines.append(f"{node.task_type}: {node.state_reason}")
+        return "\n  ".join(dict.fromkeys(lines))
+
     async def _drain(self, call_sync: CallPlain) -> list[Sent]:
-        async with AsyncExitStack() as stack:
-            for app in self._apps.values():
-                await stack.enter_async_context(app.running())
+        async with AsyncExitStack() as hooks:
             connection = await ClientConnection.open(self.address, role="worker", name="tq.testing")
             try:
-                return await self._run_all(connection, call_sync)
+                return await self._run_all(connection, call_sync, hooks)
             finally:
                 connection.close()
                 await connection.wait_closed()
@@ -215,18 +264,10 @@ class AppUnderTest:
     def tasks(self, task: AnyTask | str = "", *, status: str = "") -> list[Sent]:
         """List submitted tasks, oldest first, optionally filtered by function or task type and status.
 
-        The members of chains and groups are listed, but the chains and groups are not.
+        It includes those that retention has deleted, and the members of chains and groups, but not the chains
+        and groups themselves.
         """
-        name = task if isinstance(task, str) else task.name
-        found: list[TaskInfo] = []
-        cursor = 0
-        while True:
-            page = self.client.list_tasks(status=status, task_type=name, limit=PAGE, cursor=cursor)
-            found += page.tasks
-            cursor = page.next_cursor
-            if not cursor:
-                break
-        return [self._sent(each.task_id) for each in reversed(found) if each.queue != WORKFLOW_QUEUE]
+        return self._history.tasks(task if isinstance(task, str) else task.name, status)
 
     def assert_sent(self, task: AnyTask, /, *args: object, **kwargs: object) -> Sent:
         """Return the first task sent with these arguments, or fail. Omitted arguments match anything."""
@@ -238,6 +279,7 @@ class AppUnderTest:
 
     def close(self) -> None:
         """Close the blocking client. Use `aclose` for the async client of a running loop."""
+        self._broker.before_advance = lambda: None
         if self._client is not None:
             self._client.close()
 
@@ -275,34 +317,58 @@ class AppUnderTest:
         finally:
             await self.aclose()
 
-    async def _run_all(self, connection: ClientConnection, call_sync: CallPlain) -> list[Sent]:
+    async def _run_all(
+        self, connection: ClientConnection, call_sync: CallPlain, hooks: AsyncExitStack
+    ) -> list[Sent]:
         ran: list[Sent] = []
         for _ in range(RUNS_MAX):
+            # Start and register again for each task: the last may have used a new App or queue.
+            await self._start_apps(hooks)
             registry = self._registry()
             if not registry:
                 return ran
-            await connection.request(_registration(registry))
-            claimed = await self._claim(connection)
+            self._finish_ticks()
+            await connection.request(self._registration(registry))
+            claimed = cast("Claimed", await connection.request(Claim(1)))
             if claimed.tasks:
                 delivery = claimed.tasks[0]
                 entry = registry.get(delivery.task_type) or registry[FALLBACK_NAME]
                 result = await self._invoke(*entry, delivery, call_sync)
                 await connection.request(Settle((SettleItem(delivery.task_id, delivery.token, *result),)))
-            # Register again for each task: it may have sent a task of an App not seen before.
             await connection.request(Deregister())
             if not claimed.tasks:
                 return ran
-            ran.append(self._sent(ids.to_text(delivery.task_id)))
+            ran.append(self._history.read(ids.to_text(delivery.task_id)))
         raise RuntimeError(f"{RUNS_MAX} tasks have run and there are more: does one send itself?")
 
-    async def _claim(self, connection: ClientConnection) -> Claimed:
-        # The broker starts and joins a large group over several ticks, which must be over first.
+    async def _start_apps(self, hooks: AsyncExitStack) -> None:
+        """Run the startup hooks of the Apps that are not running yet."""
+        while app := next((app for key, app in self._apps.items() if key not in self._running), None):
+            self._running.add(id(app))
+            hooks.callback(self._running.remove, id(app))
+            await hooks.enter_async_context(app.running())
+
+    def _registration(self, registry: dict[str, tuple[App, Definition]]) -> Register:
+        """Serve the declared queues, and any other in which a task of a known type is due."""
+        served = Registry({name: definition for name, (_, definition) in registry.items()})
+        queues, after = dict.fromkeys(served.queues), ""
+        while True:
+            page = cast("Queues", self.client.call(ListQueues(after)))
+            for stats, task_types in page.queues:
+                if any(each.pending and each.task_type in served for each in task_types):
+                    queues[stats.queue] = None
+            if not page.omitted_queues:
+                break
+            after = page.queues[-1].stats.queue
+        names = tuple(queues)[:NAMES_MAX]
+        request = Register(ids.new_id(), "tq.testing", names, tuple(sorted(served)), 0, version=VERSION)
+        return request._replace(any_type=served.fallback is not None)
+
+    def _finish_ticks(self) -> None:
+        """The broker starts and joins a large group over several ticks, which must be over before a claim."""
         due_ms = self._broker.next_timer_ms()
         if due_ms is not None and due_ms <= self.clock.now_ms():
             self.advance(0)
-        claimed = await connection.request(Claim(1))
-        assert isinstance(claimed, Claimed)
-        return claimed
 
     def _registry(self) -> dict[str, tuple[App, Definition]]:
         """Map each task type to its App and definition."""
@@ -315,36 +381,19 @@ class AppUnderTest:
     async def _invoke(
         self, app: App, definition: Definition, delivery: Delivery, call_sync: CallPlain
     ) -> AttemptResult:
-        context = TaskContext(delivery, NullReporter(), self.clock, self.clock.monotonic_ms())
+        if definition not in self._missing_limits:
+            self._missing_limits[definition] = MissingLimits(app.registry())
+        self._missing_limits[definition].check((delivery,))
+        context = PollingContext(delivery, self.clock, self.client)
         if definition.is_coroutine:
             # A separate asyncio task isolates the handler's context variables.
             return await asyncio.create_task(invoke_async(app, definition, context, delivery.payload))
         return await call_sync(partial(invoke_sync, app, definition, context, delivery.payload))
 
-    def _sent(self, task_id: str) -> Sent:
-        info = self.client.get_task(task_id, with_payload=True)
+    def _find(self, task_type: str) -> Definition | None:
         registry = self._registry()
-        entry = registry.get(info.task_type) or registry.get(FALLBACK_NAME)
-        is_raw = entry is not None and entry[1].is_raw
-        payload = info.payload or b""
-        args: Sequence[object] = (payload,)
-        kwargs: dict[str, object] = {}
-        if not is_raw:
-            with suppress(BadRequest):  # the task's error gives the reason
-                args, kwargs = (
-                    entry[1].decode_arguments(payload, info.metadata) if entry else unpack_arguments(payload)
-                )
-        types = entry[1].types if entry else STANDARD_TYPES
-        result = info.result
-        return Sent(
-            task_id=task_id,
-            task_type=info.task_type,
-            status=info.status,
-            args=tuple(args),
-            kwargs=kwargs,
-            result=result if is_raw or result is None else unpack_result(result, types),
-            error=info.error,
-        )
+        entry = registry.get(task_type) or registry.get(FALLBACK_NAME)
+        return None if entry is None else entry[1]
 
     def _assert_any(
         self, task: AnyTask, args: tuple[object, ...], kwargs: dict[str, object], *, status: str
@@ -353,18 +402,16 @@ class AppUnderTest:
         wanted = signature.bind_partial(*args, **kwargs).arguments
         all_sent = self.tasks(task)
         for sent in all_sent:
-            given = signature.bind_partial(*sent.args, **sent.kwargs)
+            try:
+                given = signature.bind_partial(*sent.args, **sent.kwargs)
+            except TypeError:  # sent without the App, with arguments that do not fit
+                continue
             given.apply_defaults()
             if (not status or sent.status == status) and wanted.items() <= given.arguments.items():
                 return sent
         what = f"no {task.name} {'is ' + status if status else 'was sent'} with {wanted or 'any arguments'}"
-        raise AssertionError("\n  ".join([f"{what}; there are:", *map(_line, all_sent)]))
-
-
-def _registration(registry: dict[str, tuple[App, Definition]]) -> Register:
-    served = Registry({name: definition for name, (_, definition) in registry.items()})
-    request = Register(ids.new_id(), "tq.testing", served.queues, tuple(sorted(served)), 0, version=VERSION)
-    return request._replace(any_type=served.fallback is not None)
+        others = "there are:" if all_sent else "there is no task of this type"
+        raise AssertionError("\n  ".join([f"{what}; {others}", *map(_line, all_sent)]))
 
 
 def _line(sent: Sent) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -41,6 +41,8 @@ class MemoryBroker:
         self.clock = ManualClock(SystemClock().now_ms())
         self.address = ""
         """host:port, once started."""
+        self.before_advance: Callable[[], None] = lambda: None
+        """Called in the caller's thread before the clock moves."""
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._run, name="tq-memory-broker", daemon=True)
         self._is_ready = threading.Event()
@@ -76,6 +78,8 @@ class MemoryBroker:
         Returns after all due schedules, retries, timeouts, expiries and retention have been processed.
         """
         ms = duration_ms(duration, "duration")
+        if ms:
+            self.before_advance()
 
         async def pass_time() -> None:
             self.clock.advance(ms)

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import pickle
 import threading
+from datetime import timedelta
 
 import pytest
 
-from tq import App, Client, Retry, TaskFailed, current
+from tests.support.waiting import wait_until
+from tq import App, Client, Retry, TaskFailed, current, group
 from tq.testing.app_under_test import AppUnderTest, Sent
 from tq.testing.memory_broker import MemoryBroker
 
@@ -157,7 +159,7 @@ def test_drain_detects_an_infinite_chain(tq_app: AppUnderTest, monkeypatch: pyte
 def test_tasks_are_listed_in_order_across_pages(
     tq_app: AppUnderTest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tq.testing.app_under_test.PAGE", 3)
+    monkeypatch.setattr("tq.testing.history.PAGE", 3)
     greet.send_many([(str(number),) for number in range(8)])
     assert [sent.args for sent in tq_app.tasks(greet)] == [(str(number),) for number in range(8)]
 
@@ -173,3 +175,79 @@ def test_broker_in_memory_serves_any_client(tq_broker: MemoryBroker) -> None:
         assert client.get_task(task_id).status == "scheduled"
         tq_broker.advance("1d")
         assert client.get_task(task_id).status == "pending"
+
+
+@app.task
+def onboard() -> None:
+    greet.send("welcome")
+    greet.options(delay="1h", expires="1m").send("too late")
+    for _ in range(4):
+        current().sleep("trial", "14d")
+
+
+def test_assertions_remember_tasks_that_retention_deleted(tq_app: AppUnderTest) -> None:
+    tq_app.finish(onboard.send())
+    first = tq_app.assert_done(greet, "welcome")
+    wait_until(lambda: tq_app.client.list_tasks(task_type=greet.name).tasks[-1].task_id != first.task_id)
+    assert tq_app.assert_done(greet, "welcome") == first
+    assert [sent.status for sent in tq_app.tasks(greet)] == ["completed", "expired"] * 4 + [
+        "completed",
+        "scheduled",
+    ]
+    assert len(tq_app.tasks(greet, status="expired")) == 4
+
+
+def test_every_queue_and_every_members_app_is_served(tq_app: AppUnderTest) -> None:
+    third, hooks = App(), []
+    third.on_startup(lambda: hooks.append("up"))
+
+    @third.task
+    def measure(text: str) -> tuple[int, list[str]]:
+        return len(text), hooks
+
+    @App().task
+    def outer() -> object:
+        return current().call("flow", greet.s("Ada") | measure.options(queue="gpu").s())
+
+    assert tq_app.finish(outer.send()) == [6, ["up"]]
+
+
+def test_finish_names_a_task_that_no_app_has(tq_app: AppUnderTest) -> None:
+    with pytest.raises(AssertionError, match="no App has the task elsewhere"):
+        tq_app.finish(app.handle(tq_app.client.submit_task("elsewhere")))
+
+
+@app.task
+def wait_for_go() -> object:
+    return current().wait_for_signal("go", timeout="3d")
+
+
+@app.task
+def send_go(task_id: str) -> None:
+    app.handle(task_id).signal("go", current().scheduled_at)
+
+
+def test_finish_stops_at_the_due_times_of_schedules(tq_app: AppUnderTest) -> None:
+    handle = wait_for_go.send()
+    app.schedules.set("go", send_go.s(handle.id), every="1d")
+    expected = tq_app.now + timedelta(days=1)
+    assert tq_app.finish(handle) == expected == tq_app.now
+
+
+@app.task(max_retries=0)
+def block_on(delay: int) -> str:
+    return greet.options(delay=delay).send("Ada").result()
+
+
+@app.task
+async def await_both() -> list[object]:
+    handles = [await shout.asend("a"), await group(block_on.s(0)).asend()]
+    return await asyncio.gather(*(handle.aresult() for handle in handles))
+
+
+def test_task_may_wait_for_another_tasks_result(tq_app: AppUnderTest) -> None:
+    hook_calls.clear()
+    assert tq_app.finish(await_both.send()) == ["A", ["Hi Ada"]]
+    assert hook_calls == ["up"]
+    with pytest.raises(TaskFailed, match="virtual clock cannot move"):
+        tq_app.finish(block_on.send(60))
