@@ -1,5 +1,8 @@
 """Tasks for the tests that reach workflows through REST, gRPC, tq-admin and the dashboard."""
 
+from datetime import date
+from decimal import Decimal
+
 import tq
 
 app = tq.App()
@@ -36,3 +39,13 @@ def approve():
 @app.handler("shout", queue="flows")
 def shout(payload):
     return payload.upper() + b"!"
+
+
+@app.task(name="price", queue="flows")
+def price():
+    return Decimal("1.50")
+
+
+@app.task(name="publish", queue="flows")
+def publish(earlier: str, is_draft: bool, on: date | None = None):
+    return f"{earlier!r} {is_draft!r} {on!r} {tq.current().scheduled_at is not None}"

@@ -25,7 +25,9 @@ from tq.broker.api.workflows import send_parts
 from tq.errors import OutcomeUnknown
 from tq.json_views.workflows import STEP_PAGE, WORKFLOW, decodable_steps
 from tq.messages import Step, StepPage
+from tq.proto import schedules_pb2
 from tq.proto import workflows_pb2 as pb
+from tq.proto.schedules_pb2_grpc import SchedulesStub
 from tq.proto.workflows_pb2_grpc import WorkflowsStub
 
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
@@ -121,6 +123,71 @@ def test_rest_workflow_passes_results_and_is_idempotent(http):
 
     assert submit(http, body) == task_id == body["task_id"]
     assert http.get(f"/workflows/{task_id}").json() == tree.json()
+
+
+PUBLISHED = "Decimal('1.50') False datetime.date(2030, 1, 2)"
+DRAFT = {"is_draft": "false", "on": "2030-01-02"}
+
+
+def test_later_members_get_converted_arguments_and_an_unchanged_result(http, stub):
+    members = [spec("price"), spec("publish", json.dumps(list(DRAFT.values())).encode())]
+    over_grpc = stub.SubmitWorkflow(pb.SubmitWorkflowRequest(workflow={"chain": {"members": members}}))
+    over_rest = submit(http, {"chain": [task("price"), task("publish", DRAFT)]})
+    assert result(http, over_rest) == result(http, over_grpc.task_id) == f"{PUBLISHED} False"
+
+
+def test_error_handler_gets_converted_arguments(http):
+    handler = task("publish", DRAFT)
+    handler_id = handler["task"]["task_id"] = str(uuid.uuid4())
+    finished(http, submit(http, {"chain": [task("fail_once", ["handled"])], "on_error": handler}))
+    assert "' False datetime.date(2030, 1, 2)" in result(http, handler_id)
+
+
+@pytest.mark.parametrize("arguments", [{"is_daft": True}, {"is_draft": "perhaps"}, None])
+def test_member_whose_arguments_do_not_fit_is_dead_lettered_at_once(http, arguments):
+    member = task("publish", arguments)
+    member_id = member["task"]["task_id"] = str(uuid.uuid4())
+    submit(http, {"chain": [task("price"), member]})
+    found = finished(http, member_id)
+    assert (found["status"], found["retry_count"]) == ("dead_letter", 0)
+    assert "is_draft" in found["error"]
+
+
+def test_tolerant_group_shows_its_failures_as_json(http, stub):
+    members = [spec("add", b"[1]"), spec("fail_once", b'["grpc"]')]
+    request = pb.SubmitWorkflowRequest(workflow={"group": {"members": members, "return_exceptions": True}})
+    body = {"group": [task("add", [1]), task("fail_once", ["rest"])], "return_exceptions": True}
+    for task_id in (stub.SubmitWorkflow(request).task_id, submit(http, body)):
+        first, second = finished(http, task_id)["result_json"]
+        assert (first, second["task_failed"], second["status"]) == (1, True, "dead_letter")
+        assert "out of paper" in second["error"]
+    refused = http.post("/workflows", json={"chain": [task("add", [1])], "return_exceptions": True})
+    assert "only to a group" in refused.json()["error"]
+    with pytest.raises(grpc.RpcError, match="only to a group"):
+        stub.SubmitWorkflow(pb.SubmitWorkflowRequest(workflow={"chain": request.workflow.group}))
+
+
+def test_schedule_runs_a_json_workflow(http, addresses):
+    body = {"workflow": {"chain": [task("price"), task("publish", DRAFT)]}, "cron": "@yearly"}
+    assert http.put("/schedules/rest", json=body).json()["workflow"] == "price | publish"
+    members = [spec("price"), spec("publish", json.dumps(DRAFT).encode())]
+    with grpc.insecure_channel(addresses["grpc"]) as channel:
+        set_schedule, request = SchedulesStub(channel).SetSchedule, schedules_pb2.SetScheduleRequest
+        shown = set_schedule(request(name="grpc", cron="@yearly", workflow={"chain": {"members": members}}))
+        assert shown.workflow == "price | publish"
+        with pytest.raises(grpc.RpcError, match="at most 100"):
+            set_schedule(request(name="x", cron="@yearly", workflow={"chain": {"members": members * 50}}))
+    for name in ("rest", "grpc"):
+        assert result(http, http.post(f"/schedules/{name}/trigger").json()["task_id"]) == f"{PUBLISHED} True"
+    for changes, text in [
+        (task("add"), "exactly one of task and workflow"),
+        ({"workflow": None}, "exactly one of task and workflow"),
+        ({"workflow": 5}, "workflow"),
+        ({"workflow": {"group": [{}] * 5_000}}, "at most 100"),
+        ({"workflow": {"group": [{"task": {}}]}}, "workflow.group[0].task.task_type"),
+    ]:
+        refused = http.put("/schedules/x", json=body | changes)
+        assert refused.status_code == 400 and text in refused.json()["error"]
 
 
 def test_raw_results_become_payloads(http):
