@@ -212,6 +212,7 @@ class Signature(Workflow[R_co]):
         return Task.from_spec(self._new_spec()._replace(expires_at_ms=0))
 
     def apps(self) -> list[Submitter]:
+        """Return the App of the task, and those of its error handlers."""
         return [self._target.app, *super().apps()]
 
     def _new_spec(self) -> TaskSpec:
@@ -297,6 +298,7 @@ class Composition(Workflow[R_co]):
         return self._role == CHAIN and self._members[-1].has_raw_result
 
     def apps(self) -> list[Submitter]:
+        """Return the App of each task and error handler, at any depth."""
         return [*(app for member in self._members for app in member.apps()), *super().apps()]
 
     def _links(self) -> tuple[Workflow[Any], ...]:

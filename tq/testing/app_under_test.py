@@ -328,7 +328,7 @@ class AppUnderTest:
             if not registry:
                 return ran
             self._finish_ticks()
-            await connection.request(self._registration(registry))
+            await connection.request(await _registration(connection, registry))
             claimed = cast("Claimed", await connection.request(Claim(1)))
             if claimed.tasks:
                 delivery = claimed.tasks[0]
@@ -347,22 +347,6 @@ class AppUnderTest:
             self._running.add(id(app))
             hooks.callback(self._running.remove, id(app))
             await hooks.enter_async_context(app.running())
-
-    def _registration(self, registry: dict[str, tuple[App, Definition]]) -> Register:
-        """Serve the declared queues, and any other in which a task of a known type is due."""
-        served = Registry({name: definition for name, (_, definition) in registry.items()})
-        queues, after = dict.fromkeys(served.queues), ""
-        while True:
-            page = cast("Queues", self.client.call(ListQueues(after)))
-            for stats, task_types in page.queues:
-                if any(each.pending and each.task_type in served for each in task_types):
-                    queues[stats.queue] = None
-            if not page.omitted_queues:
-                break
-            after = page.queues[-1].stats.queue
-        names = tuple(queues)[:NAMES_MAX]
-        request = Register(ids.new_id(), "tq.testing", names, tuple(sorted(served)), 0, version=VERSION)
-        return request._replace(any_type=served.fallback is not None)
 
     def _finish_ticks(self) -> None:
         """The broker starts and joins a large group over several ticks, which must be over before a claim."""
@@ -412,6 +396,25 @@ class AppUnderTest:
         what = f"no {task.name} {'is ' + status if status else 'was sent'} with {wanted or 'any arguments'}"
         others = "there are:" if all_sent else "there is no task of this type"
         raise AssertionError("\n  ".join([f"{what}; {others}", *map(_line, all_sent)]))
+
+
+async def _registration(
+    connection: ClientConnection, registry: dict[str, tuple[App, Definition]]
+) -> Register:
+    """Serve the declared queues, and any other in which a task of a known type is due."""
+    served = Registry({name: definition for name, (_, definition) in registry.items()})
+    queues, after = dict.fromkeys(served.queues), ""
+    while True:
+        page = cast("Queues", await connection.request(ListQueues(after)))
+        for stats, task_types in page.queues:
+            if any(each.pending and each.task_type in served for each in task_types):
+                queues[stats.queue] = None
+        if not page.omitted_queues:
+            break
+        after = page.queues[-1].stats.queue
+    names = tuple(queues)[:NAMES_MAX]
+    request = Register(ids.new_id(), "tq.testing", names, tuple(sorted(served)), 0, version=VERSION)
+    return request._replace(any_type=served.fallback is not None)
 
 
 def _line(sent: Sent) -> str:

@@ -158,7 +158,7 @@ def test_tolerant_group_shows_its_failures_as_json(http, stub):
     request = pb.SubmitWorkflowRequest(workflow={"group": {"members": members, "return_exceptions": True}})
     body = {"group": [task("add", [1]), task("fail_once", ["rest"])], "return_exceptions": True}
     for task_id in (stub.SubmitWorkflow(request).task_id, submit(http, body)):
-        first, second = finished(http, task_id)["result_json"]
+        first, second = finished(http, task_id)["result_decoded"]["value"]
         assert (first, second["task_failed"], second["status"]) == (1, True, "dead_letter")
         assert "out of paper" in second["error"]
     refused = http.post("/workflows", json={"chain": [task("add", [1])], "return_exceptions": True})
@@ -169,7 +169,7 @@ def test_tolerant_group_shows_its_failures_as_json(http, stub):
 
 def test_schedule_runs_a_json_workflow(http, addresses):
     body = {"workflow": {"chain": [task("price"), task("publish", DRAFT)]}, "cron": "@yearly"}
-    assert http.put("/schedules/rest", json=body).json()["workflow"] == "price | publish"
+    assert http.put("/workflow-schedules/rest", json=body).json()["workflow"] == "price | publish"
     members = [spec("price"), spec("publish", json.dumps(DRAFT).encode())]
     with grpc.insecure_channel(addresses["grpc"]) as channel:
         set_schedule, request = SchedulesStub(channel).SetSchedule, schedules_pb2.SetScheduleRequest
@@ -179,14 +179,14 @@ def test_schedule_runs_a_json_workflow(http, addresses):
             set_schedule(request(name="x", cron="@yearly", workflow={"chain": {"members": members * 50}}))
     for name in ("rest", "grpc"):
         assert result(http, http.post(f"/schedules/{name}/trigger").json()["task_id"]) == f"{PUBLISHED} True"
+    assert http.put("/workflow-schedules/x/pause", json=body).status_code == 400
     for changes, text in [
-        (task("add"), "exactly one of task and workflow"),
-        ({"workflow": None}, "exactly one of task and workflow"),
+        ({"workflow": None}, "workflow"),
         ({"workflow": 5}, "workflow"),
         ({"workflow": {"group": [{}] * 5_000}}, "at most 100"),
         ({"workflow": {"group": [{"task": {}}]}}, "workflow.group[0].task.task_type"),
     ]:
-        refused = http.put("/schedules/x", json=body | changes)
+        refused = http.put("/workflow-schedules/x", json=body | changes)
         assert refused.status_code == 400 and text in refused.json()["error"]
 
 

@@ -29,19 +29,16 @@ from tq.messages import (
     TriggerSchedule,
 )
 from tq.protocol.validate import check_request
-from tq.workflow import Call, Node
+from tq.schedules.templates import Nodes
+from tq.task import TaskSpec
 
 SchedulePath: TypeAlias = Annotated[Name, Path(description="The schedule's name.")]
 Overlap: TypeAlias = Literal["allow", "skip"]
 Missed: TypeAlias = Literal["once", "skip", "all"]
+_ACTIONS = ("pause", "resume", "trigger")
 
 
-class NewSchedule(StrictBody):
-    """Set `task` or `workflow`, and `cron` or `every_seconds`. No task has a start time or an expiry."""
-
-    task: NewTask | None = None
-    # Its nodes are counted before they are validated.
-    workflow: Annotated[NewWorkflow | None, SkipValidation] = None
+class _Timing(StrictBody):
     cron: Annotated[NameOrEmpty, OR_NULL, Field(description="Five fields, such as `0 3 * * *`.")] = ""
     tz: Annotated[Name, OR_NULL, Field(description="The IANA time zone of `cron`.")] = "UTC"
     every_seconds: Annotated[Delay, OR_NULL, Field(description="An interval of at least 1 second.")] = 0
@@ -50,6 +47,19 @@ class NewSchedule(StrictBody):
         "once"
     )
     expires_seconds: Annotated[Delay, OR_NULL, Field(description="Expiry, from each due time.")] = 0
+
+
+class NewSchedule(_Timing):
+    """Set either `cron` or `every_seconds`. The task has no start time, expiry or dependencies."""
+
+    task: NewTask
+
+
+class NewWorkflowSchedule(_Timing):
+    """Set either `cron` or `every_seconds`. No task has a start time, an expiry or dependencies."""
+
+    # Its nodes are counted before they are validated.
+    workflow: Annotated[NewWorkflow, SkipValidation]
 
 
 class TriggerBody(StrictBody):
@@ -62,7 +72,7 @@ class SchedulesQuery(NoQuery):
 
 
 def add_schedule_routes(api: Router, new_id: Callable[[], bytes]) -> None:
-    for action in ("pause", "resume", "trigger"):
+    for action in _ACTIONS:
         api.reserve(f"/schedules/{{name:path}}/{action}", "PUT", "DELETE")
 
     @api.translate("GET /schedules", SCHEDULE_PAGE, "The schedules")
@@ -92,20 +102,16 @@ def add_schedule_routes(api: Router, new_id: Callable[[], bytes]) -> None:
 
     @api.translate("PUT /schedules/{name:path}", SCHEDULE)
     def set_schedule(name: SchedulePath, body: NewSchedule) -> SetSchedule:
-        """Create or replace a schedule."""
-        task, nodes = scheduled_template(_target(body, new_id))
-        spec = ScheduleSpec(
-            name,
-            task,
-            body.cron,
-            body.tz,
-            body.every_seconds,
-            body.overlap,
-            body.missed,
-            body.expires_seconds,
-            nodes,
-        )
-        return check_request(SetSchedule(spec))
+        """Create or replace a schedule that runs one task."""
+        (task,) = task_specs([body.task], new_id, place="task.")
+        return _set_request(name, body, task)
+
+    @api.translate("PUT /workflow-schedules/{name:path}", SCHEDULE)
+    def set_workflow_schedule(name: SchedulePath, body: NewWorkflowSchedule) -> SetSchedule:
+        """Create or replace a schedule that runs a chain or group. Manage it under `/schedules`."""
+        if name.endswith(tuple(f"/{action}" for action in _ACTIONS)):
+            raise BadRequest("name: cannot end in /pause, /resume or /trigger, which are routes")
+        return _set_request(name, body, *scheduled_template(read_scheduled_workflow(body.workflow, new_id)))
 
     @api.translate("DELETE /schedules/{name:path}", SCHEDULE_DELETED, source=request_and_reply)
     def delete_schedule(name: SchedulePath) -> DeleteSchedule:
@@ -113,9 +119,7 @@ def add_schedule_routes(api: Router, new_id: Callable[[], bytes]) -> None:
         return check_request(DeleteSchedule(name))
 
 
-def _target(body: NewSchedule, new_id: Callable[[], bytes]) -> Node:
-    if (body.task is None) == (body.workflow is None):
-        raise BadRequest("task: set exactly one of task and workflow")
-    if body.task is None:
-        return read_scheduled_workflow(body.workflow, new_id)
-    return Call(task_specs([body.task], new_id, place="task.")[0])
+def _set_request(name: str, body: _Timing, task: TaskSpec, workflow: Nodes = ()) -> SetSchedule:
+    policies = body.overlap, body.missed, body.expires_seconds
+    spec = ScheduleSpec(name, task, body.cron, body.tz, body.every_seconds, *policies, workflow)
+    return check_request(SetSchedule(spec))
