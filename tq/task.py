@@ -283,6 +283,8 @@ class TaskView(NamedTuple):
     result_ttl_ms: 0 if the broker's retention applies.
     arguments: a one-line summary of the payload, in search results and in lists that ask for it.
     flow: None if it completed before cluster version 3. Its debounce ends when the task first starts.
+    run_id: the top-level task, chain or group that it is part of; None if it has no parent.
+    cause_id: for a dead letter that only passed on a failure from below, the root cause.
     """
 
     task_id: Uuid
@@ -317,6 +319,8 @@ class TaskView(NamedTuple):
     result_ttl_ms: int = 0
     arguments: str = ""
     flow: FlowSpec | None = None
+    run_id: Annotated[Uuid | None, Since(3)] = None
+    cause_id: Annotated[Uuid | None, Since(3)] = None
 
     @property
     def status(self) -> str:

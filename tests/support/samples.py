@@ -63,7 +63,12 @@ _ROWS = (
         Rpc("CancelTask", pb.CancelTaskRequest(task_id=TASK)),
         REF,
     ),
-    Sample(m.Retry(TASK_ID), Http("POST", f"/tasks/{TASK}/retry"), None, REF),
+    Sample(
+        m.Retry(TASK_ID),
+        Http("POST", f"/tasks/{TASK}/retry"),
+        Rpc("RetryTask", pb.RetryTaskRequest(task_id=TASK)),
+        REF,
+    ),
     Sample(
         m.UpdateTask(TASK_ID, run_now=True),
         Http("PATCH", f"/tasks/{TASK}", {"run_now": True}),

@@ -346,19 +346,23 @@ class AsyncClient:
         limit: int = 100,
         offset: int = 0,
         cursor: int = 0,
+        top_level: bool = False,
+        awaited_signal: str = "",
         call_timeout: Duration | None = None,
     ) -> TaskList:
         """Get a page of up to `limit` (1-1000) tasks, newest first.
 
         status: such as `pending` or `dead_letter`; empty matches all.
         cursor: the previous page's `next_cursor`. Unlike `offset`, it is stable while tasks change.
+        top_level: leave out the members of chains and groups, and the children of tasks.
+        awaited_signal: only tasks that wait for this signal. With either filter, repeat with `next_cursor`
+        until it is 0: even an empty page need not be the last.
         """
         state = state_of(status) if status else 0
-        page = await self._call(
-            messages.ListTasks(state, task_type, queue, limit, offset, cursor),
-            messages.TaskPage,
-            call_timeout,
+        request = messages.ListTasks(
+            state, task_type, queue, limit, offset, cursor, top_level=top_level, awaited_signal=awaited_signal
         )
+        page = await self._call(request, messages.TaskPage, call_timeout)
         return TaskList(tuple(TaskInfo(view) for view in page.tasks), page.total, page.next_cursor)
 
     async def search_tasks(

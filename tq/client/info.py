@@ -115,6 +115,16 @@ class TaskInfo(NamedTuple):
         return tuple(ids.to_text(task_id) for task_id in self.view.dependencies)
 
     @property
+    def run_id(self) -> str | None:
+        """The top-level task, chain or group that it is part of, if it has a parent."""
+        return ids.to_text(self.view.run_id) if self.view.run_id else None
+
+    @property
+    def cause_id(self) -> str | None:
+        """The root cause, if it is a dead letter that only passed on a failure from below."""
+        return ids.to_text(self.view.cause_id) if self.view.cause_id else None
+
+    @property
     def metadata(self) -> dict[str, str]:
         return dict(self.view.metadata)
 
@@ -168,7 +178,10 @@ class TaskInfo(NamedTuple):
 
 
 class TaskList(NamedTuple):
-    """One page out of `total` matching tasks. `next_cursor` is 0 on the last page."""
+    """One page out of `total` matching tasks. `next_cursor` is 0 on the last page.
+
+    With `top_level` or `awaited_signal`, `total` counts only the matches that this request saw.
+    """
 
     tasks: tuple[TaskInfo, ...]
     total: int

@@ -86,6 +86,12 @@ STATS = View[Stats](
     Field("retrying_count", INTEGER),
     Field("completed_count", INTEGER),
     Field("dead_letter_count", INTEGER),
+    Field(
+        "propagated_count",
+        INTEGER,
+        description="The dead letters that only passed on a failure from below. The others are root causes.",
+        default=0,
+    ),
     Field("cancelled_count", INTEGER),
     Field("expired_count", INTEGER),
     Field("completed_last_hour", INTEGER),
@@ -178,6 +184,8 @@ DEAD_LETTER_GROUP = View[DeadLetterGroup](
     Field("first_seen", TIME, "first_ms"),
     Field("last_seen", TIME, "last_ms"),
     Field("sample_task_id", ID, "task_id"),
+    Field("run_id", ID, description="The run that the sample is part of.", default=None, only_if="run_id"),
+    Field("run_type", TEXT, default="", only_if="run_type"),
     description="Tasks of one type, queue and location "
     "whose errors differ only in values such as numbers and ids.",
 )
@@ -187,7 +195,9 @@ DEAD_LETTERS = View[DeadLetters](
     Field("total", INTEGER),
     Field("scanned", INTEGER),
     Field("complete", BOOLEAN, lambda found: found.scanned >= found.total),
-    description="The groups cover the newest `scanned` dead letters, which is all of them if `complete`.",
+    Field("propagated", INTEGER, default=0, only_if="propagated"),
+    description="The groups cover the newest `scanned` root causes, which is all of them if `complete`.\n\n"
+    "`propagated` counts the chains, groups and callers that only passed on a failure.",
 )
 
 

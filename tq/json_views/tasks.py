@@ -73,6 +73,8 @@ def _result_bytes(task: TaskView) -> int:
 
 
 _FLOW = "Absent if unset, or if the task completed before cluster version 3."
+_RUN = "The top-level task, chain or group that it is part of. Absent if it has no parent."
+_CAUSE = "The root cause, if it is a dead letter that only passed on a failure from below."
 TASK = View[TaskView](
     "TaskShown",
     Field("task_id", ID),
@@ -108,6 +110,8 @@ TASK = View[TaskView](
     Field("rate", RATE, "flow", _FLOW, default=None, only_if="flow.rate_count"),
     Field("fair_key", TEXT, "flow.fair_key", _FLOW, default=None, only_if="flow.fair_key"),
     Field("debounce", DEBOUNCE, "flow", _FLOW, default=None, only_if="flow.debounce_ms"),
+    Field("run_id", ID, description=_RUN, default=None, only_if="run_id"),
+    Field("cause_id", ID, description=_CAUSE, default=None, only_if="cause_id"),
     Field("payload_decoded", or_null(DECODED_VALUE), None, default=None),
     Field("result_decoded", or_null(DECODED_VALUE), None, default=None),
     Field(
@@ -128,7 +132,9 @@ TASK_PAGE = View[TaskPage](
     Field("limit", INTEGER),
     Field("offset", INTEGER),
     Field("next_cursor", CURSOR),
-    description="A page of tasks. `next_cursor` is null on the last page.",
+    Field("total_is_partial", BOOLEAN, "is_total_partial", default=False, only_if="is_total_partial"),
+    description="A page of tasks. `next_cursor` is null on the last page.\n\n"
+    "`total_is_partial`: more tasks may match, because a filter did not examine them all.",
 )
 SEARCH_PAGE = View[SearchPage](
     "SearchResults",
@@ -152,6 +158,7 @@ CHANGED = View[Changed](
     Field("done", INTEGER),
     Field("skipped", INTEGER),
     Field("next_cursor", CURSOR),
+    Field("reason", TEXT, description="Why one of the tasks was skipped.", default="", only_if="reason"),
     description="`skipped` counts missing or ineligible tasks. `next_cursor` is null after the last step.",
 )
 PURGED = View[Purged](

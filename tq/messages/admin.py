@@ -44,7 +44,10 @@ class ListFailures(NamedTuple):
 
 
 class GroupDeadLetters(NamedTuple):
-    """Group dead letters by queue, task type, error and where it was raised."""
+    """Group dead letters by queue, task type, error and where it was raised.
+
+    Only root causes count: not the chains, groups and callers that passed on their failures.
+    """
 
     task_type: NameOrEmpty = ""
     queue: NameOrEmpty = ""
@@ -74,6 +77,8 @@ class RetryMany(NamedTuple):
 
     fingerprint: only dead letters of this group.
     max_retries: -1 keeps each task's value.
+    restart: see `Retry`.
+    root_causes: the filter matches only root causes. A fingerprint implies it.
     """
 
     task_ids: _BulkIds = ()
@@ -84,10 +89,18 @@ class RetryMany(NamedTuple):
     cursor: int = 0
     fingerprint: Fingerprint = ""
     max_retries: RetriesOrKeep = -1
+    restart: Annotated[bool, Since(3, cluster_version=3)] = False
+    root_causes: Annotated[bool, Since(3, is_hint=True)] = False
 
 
 class ForgetMany(NamedTuple):
-    """Delete finished tasks, selected as in RetryMany. State 0 matches any finished task."""
+    """Delete finished tasks, selected as in RetryMany. State 0 matches any finished task.
+
+    A member or child is deleted only with its top-level task.
+
+    root_causes: the filter matches only root causes, and each is deleted with the failed or cancelled run
+    that it is part of. A fingerprint implies it.
+    """
 
     task_ids: _BulkIds = ()
     state: StateFilter = 0
@@ -96,6 +109,7 @@ class ForgetMany(NamedTuple):
     limit: _BulkLimit = 500
     cursor: int = 0
     fingerprint: Fingerprint = ""
+    root_causes: Annotated[bool, Since(3, is_hint=True)] = False
 
 
 class Import(NamedTuple):
@@ -202,6 +216,7 @@ class DeadLetterGroup(NamedTuple):
 
     `tasks` is the size of the group. `error` is a one-line sample, taken from `task_id`.
     location: where all of them were raised, such as `billing.py:42 in charge`; empty without a traceback.
+    run_id, run_type: the top-level task, chain or group that the sample is part of, if any.
     """
 
     fingerprint: str
@@ -213,14 +228,20 @@ class DeadLetterGroup(NamedTuple):
     last_ms: int
     task_id: Uuid
     location: str = ""
+    run_id: Annotated[Uuid | None, Since(3)] = None
+    run_type: Annotated[str, Since(3)] = ""
 
 
 class DeadLetters(NamedTuple):
-    """Up to 200 groups, largest first, built from the newest `scanned` of `total` dead letters."""
+    """Up to 200 groups, largest first, built from the newest `scanned` of `total` root causes.
+
+    propagated: the other dead letters, which only passed on a failure from below.
+    """
 
     groups: tuple[DeadLetterGroup, ...]
     total: int
     scanned: int
+    propagated: Annotated[int, Since(3)] = 0
 
 
 class Changed(NamedTuple):
@@ -228,8 +249,10 @@ class Changed(NamedTuple):
 
     skipped: tasks that are missing or in the wrong state; for an import, tasks that already exist.
     next_cursor: 0 after the last step.
+    reason: why one of the tasks was skipped, unless it was just missing or in the wrong state.
     """
 
     done: int
     skipped: int
     next_cursor: int
+    reason: Annotated[LongText, Since(3)] = ""

@@ -46,13 +46,17 @@ class Watching(NamedTuple):
 
 
 class TaskPage(NamedTuple):
-    """One page out of `total` matching tasks. `next_cursor` is 0 on the last page."""
+    """One page out of `total` matching tasks. `next_cursor` is 0 on the last page.
+
+    is_total_partial: more tasks may match, because `top_level` or `awaited_signal` did not examine them all.
+    """
 
     tasks: tuple[TaskView, ...]
     total: int
     limit: int
     offset: int
     next_cursor: int
+    is_total_partial: Annotated[bool, Since(3)] = False
 
 
 class Purged(NamedTuple):
@@ -88,6 +92,7 @@ class Stats(NamedTuple):
     """Broker statistics. Field names are part of the REST API. Hourly figures use whole minutes.
 
     omitted_queues: how many queues come after those listed; `ListQueues` returns them in pages.
+    propagated_count: the dead letters that only passed on a failure from below. The others are root causes.
     """
 
     pending_count: int
@@ -110,6 +115,7 @@ class Stats(NamedTuple):
     queues: tuple[QueueStats, ...]
     durability: str = "strict"
     omitted_queues: Annotated[int, Since(2)] = 0
+    propagated_count: Annotated[int, Since(3)] = 0
 
 
 class WorkerView(NamedTuple):

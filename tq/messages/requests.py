@@ -106,6 +106,10 @@ class ListTasks(NamedTuple):
     fingerprint: only dead letters of this group; a short page need not be the last.
     oldest_first: reverse the order. A cursor is valid for one order only.
     with_arguments: set `TaskView.arguments`, at the cost of reading each payload.
+    top_level: leave out the members of chains and groups, and the children of tasks.
+    awaited_signal: only tasks that are suspended until a signal of this name arrives. Like `top_level`, it
+    examines a bounded number of tasks, so even an empty page need not be the last. Neither can be combined
+    with `offset` or `fingerprint`.
     """
 
     state: StateFilter = 0
@@ -120,6 +124,8 @@ class ListTasks(NamedTuple):
     oldest_first: bool = False
     with_result: bool = True
     with_arguments: Annotated[bool, Since(2)] = False
+    top_level: Annotated[bool, Since(3)] = False
+    awaited_signal: Annotated[NameOrEmpty, Since(3)] = ""
 
 
 class Purge(NamedTuple):

@@ -46,6 +46,11 @@ class TaskQueueStub:
                 request_serializer=tq_dot_proto_dot_taskqueue__pb2.CancelTaskRequest.SerializeToString,
                 response_deserializer=tq_dot_proto_dot_taskqueue__pb2.CancelTaskResponse.FromString,
                 _registered_method=True)
+        self.RetryTask = channel.unary_unary(
+                '/taskqueue.v1.TaskQueue/RetryTask',
+                request_serializer=tq_dot_proto_dot_taskqueue__pb2.RetryTaskRequest.SerializeToString,
+                response_deserializer=tq_dot_proto_dot_taskqueue__pb2.RetryTaskResponse.FromString,
+                _registered_method=True)
         self.UpdateTask = channel.unary_unary(
                 '/taskqueue.v1.TaskQueue/UpdateTask',
                 request_serializer=tq_dot_proto_dot_taskqueue__pb2.UpdateTaskRequest.SerializeToString,
@@ -109,6 +114,14 @@ class TaskQueueServicer:
 
     def CancelTask(self, request, context):
         """Cancels a waiting task or, with force, a running one. Otherwise FAILED_PRECONDITION.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RetryTask(self, request, context):
+        """Requeues a dead-lettered or cancelled task, and resumes the run that it is part of. Otherwise
+        FAILED_PRECONDITION.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -185,6 +198,11 @@ def add_TaskQueueServicer_to_server(servicer, server):
                     servicer.CancelTask,
                     request_deserializer=tq_dot_proto_dot_taskqueue__pb2.CancelTaskRequest.FromString,
                     response_serializer=tq_dot_proto_dot_taskqueue__pb2.CancelTaskResponse.SerializeToString,
+            ),
+            'RetryTask': grpc.unary_unary_rpc_method_handler(
+                    servicer.RetryTask,
+                    request_deserializer=tq_dot_proto_dot_taskqueue__pb2.RetryTaskRequest.FromString,
+                    response_serializer=tq_dot_proto_dot_taskqueue__pb2.RetryTaskResponse.SerializeToString,
             ),
             'UpdateTask': grpc.unary_unary_rpc_method_handler(
                     servicer.UpdateTask,
@@ -330,6 +348,33 @@ class TaskQueue:
             '/taskqueue.v1.TaskQueue/CancelTask',
             tq_dot_proto_dot_taskqueue__pb2.CancelTaskRequest.SerializeToString,
             tq_dot_proto_dot_taskqueue__pb2.CancelTaskResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RetryTask(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/taskqueue.v1.TaskQueue/RetryTask',
+            tq_dot_proto_dot_taskqueue__pb2.RetryTaskRequest.SerializeToString,
+            tq_dot_proto_dot_taskqueue__pb2.RetryTaskResponse.FromString,
             options,
             channel_credentials,
             insecure,

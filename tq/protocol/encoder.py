@@ -90,12 +90,14 @@ def _trimmed(value: tuple[Any, ...]) -> tuple[Any, ...]:
     if type(value) is TaskView:
         return value[: _width([value], _VIEW)]
     record = _ROWS_OF.get(type(value))
+    if record is None and type(value) is messages.SetSchedule:
+        name, task, *timing = _trimmed(value.schedule)
+        return ((name, task[: _width([task], _ROWS_OF[messages.Submit])], *timing),)
+    width, unset = _added_fields(value.__class__)
+    if unset and value[width:] == unset:
+        value = value[:width]
     if record is None:
-        if type(value) is messages.SetSchedule:
-            name, task, *timing = _trimmed(value.schedule)
-            return ((name, task[: _width([task], _ROWS_OF[messages.Submit])], *timing),)
-        width, unset = _added_fields(value.__class__)
-        return value[:width] if unset and value[width:] == unset else value
+        return value
     width = _width(value[0], record)
     return ([row[:width] for row in value[0]], *value[1:])
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.integration.broker.engine.failing import fail
 from tests.integration.broker.engine.harness import Engine, FakePeer, running_engine, spec
-from tq.broker.engine.reporting.failures import summary_line
+from tq.broker.engine.queries.error_text import summary_line
 from tq.broker.engine.reporting.time_series import percentile
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore

@@ -342,6 +342,8 @@ def list_of(request: pb.ListTasksRequest) -> ListTasks:
             request.offset,
             cursor,
             consistency=level_of(request.consistency),
+            top_level=request.top_level,
+            awaited_signal=request.awaited_signal,
         ),
         lambda path: "status" if path == "state" else path,
     )

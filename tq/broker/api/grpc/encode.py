@@ -53,6 +53,8 @@ def task(view: TaskView) -> pb.Task:
         attempts=[_attempt(each) for each in view.attempts],
         payload=view.payload,
         payload_bytes=view.payload_bytes if view.payload_bytes >= 0 else None,
+        run_id=to_text(view.run_id) if view.run_id else None,
+        cause_id=to_text(view.cause_id) if view.cause_id else None,
         **_options(view),
     )
     _add_timestamps(message, view)
@@ -119,6 +121,7 @@ def page(reply: TaskPage) -> pb.ListTasksResponse:
         limit=reply.limit,
         offset=reply.offset,
         next_cursor=str(reply.next_cursor) if reply.next_cursor else "",
+        total_is_partial=reply.is_total_partial,
     )
 
 

@@ -29,6 +29,7 @@ from tq.messages import (
     ListTasks,
     Push,
     Reply,
+    Retry,
     Stats,
     Submit,
     Submitted,
@@ -70,6 +71,7 @@ class TaskQueue:
             ),
             "GetTaskStatus": calls.unary(self.get_task_status),
             "CancelTask": unary_handler(calls, pb.CancelTaskRequest, _cancel_of, _cancelled, needs=Cancel),
+            "RetryTask": unary_handler(calls, pb.RetryTaskRequest, _retry_of, _retried, needs=Retry),
             "UpdateTask": unary_handler(calls, pb.UpdateTaskRequest, _update_of, _updated, needs=UpdateTask),
             "ListTasks": unary_handler(calls, pb.ListTasksRequest, _list_of, _page, needs=ListTasks),
             "GetStats": unary_handler(calls, pb.GetStatsRequest, _get_stats_of, _stats, needs=GetStats),
@@ -160,6 +162,15 @@ def _cancel_of(message: pb.CancelTaskRequest, _headers: Mapping[str, str]) -> Ca
 
 def _cancelled(_request: Cancel, reply: TaskRef) -> pb.CancelTaskResponse:
     return encode.cancelled(reply)
+
+
+def _retry_of(message: pb.RetryTaskRequest, _headers: Mapping[str, str]) -> Retry:
+    max_retries = message.max_retries if message.HasField("max_retries") else -1
+    return check_request(Retry(read_id(message.task_id, "task_id"), max_retries, message.restart))
+
+
+def _retried(_request: Retry, reply: TaskRef) -> pb.RetryTaskResponse:
+    return pb.RetryTaskResponse(task_id=ids.to_text(reply.task_id), status=pb.TaskStatus.Name(reply.state))
 
 
 def _update_of(message: pb.UpdateTaskRequest, _headers: Mapping[str, str]) -> UpdateTask:

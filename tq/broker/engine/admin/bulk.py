@@ -10,21 +10,22 @@ ends at the newest task that existed when it began, or it would chase tasks that
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import TypeAlias
 
 from tq.broker.backend import Peer, ReplyCallback
-from tq.broker.engine.codec import unpack_ended
+from tq.broker.engine.admin.selection import Selected, read_selected, why_kept
 from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error
 from tq.broker.engine.queries.dead_letters import DeadLetterReader, GroupPage
-from tq.broker.engine.queries.pagination import PageSearch
+from tq.broker.engine.queries.pagination import IndexPage, PageSearch
 from tq.broker.engine.revivals import revivals
 from tq.broker.machine.commands import CancelTask, Command, DeleteTasks, RetryTask
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import DURABLE_TASKS_VERSION
 from tq.broker.storage.store import Store
-from tq.broker.tables import Table
 from tq.errors import BadRequest, Outcome, TqError
 from tq.messages import CancelMany, Changed, ForgetMany, GroupDeadLetters, ListTasks, Purged, Reply, RetryMany
 from tq.task import (
@@ -39,6 +40,8 @@ from tq.task import (
 )
 
 BulkRequest: TypeAlias = CancelMany | RetryMany | ForgetMany
+Refusals: TypeAlias = dict[bytes, str]
+"""task id -> why its command changed nothing"""
 
 LIVE_STATES = (SCHEDULED, BLOCKED, PENDING, IN_PROGRESS, RETRYING)
 RETRIABLE_STATES = (DEAD_LETTER, CANCELLED)
@@ -67,52 +70,105 @@ class BulkOperations:
 
     def cancel(self, peer: Peer, request: CancelMany, on_reply: ReplyCallback) -> None:
         def change(task_ids: Sequence[bytes], next_cursor: int) -> None:
-            commands = [CancelTask(task_id, request.force) for task_id in task_ids]
-            self._propose(commands, next_cursor, on_reply)
+            def count(refusals: Refusals) -> None:
+                on_reply(Changed(len(task_ids) - len(refusals), len(refusals), next_cursor))
+
+            commands = {task_id: CancelTask(task_id, request.force) for task_id in task_ids}
+            self._propose(commands, count, on_reply)
 
         self._select(peer, request, LIVE_STATES, change, on_reply)
 
     def retry(self, peer: Peer, request: RetryMany, on_reply: ReplyCallback) -> None:
-        def change(task_ids: Sequence[bytes], next_cursor: int) -> None:
-            counts: Counter[str] = Counter()
-            for each in revivals(self._state, self._limits, task_ids):
-                counts.update(each)
-            if refusal := self._limits.refuse(counts):
-                on_reply(refusal)
-                return
-            commands = [RetryTask(task_id, request.max_retries) for task_id in task_ids]
-            finish = self._limits.reserve_until(counts, self._updating_groups(request, on_reply))
-            self._propose(commands, next_cursor, finish)
+        def change(tasks: list[Selected], next_cursor: int) -> None:
+            tasks.sort()
+            if not request.task_ids:
+                if (count := max(1, self._count_fitting(tasks))) < len(tasks):
+                    tasks, next_cursor = tasks[:count], tasks[count - 1].seq
+                tasks, next_cursor = self._up_to_end(request, tasks, next_cursor)
+            self._retry_selected(request, tasks, next_cursor, on_reply)
 
-        def ordered(task_ids: list[bytes] | Exception) -> None:
-            if isinstance(task_ids, Exception):
-                on_reply(as_error(task_ids))
-            else:
-                change(task_ids, 0)
-
-        if request.task_ids:
-            self._reads.call(lambda: self._in_seq_order(request.task_ids), ordered, peer)
+        if request.restart and (error := self._proposer.check_version(DURABLE_TASKS_VERSION, "restart")):
+            on_reply(error)
         else:
-            self._select(peer, request, RETRIABLE_STATES, change, on_reply)
+            self._select_ended(peer, request, RETRIABLE_STATES, change, on_reply)
+
+    def _retry_selected(
+        self, request: RetryMany, tasks: list[Selected], next_cursor: int, on_reply: ReplyCallback
+    ) -> None:
+        task_ids = [task.task_id for task in tasks]
+        counts: Counter[str] = Counter()
+        for each in revivals(self._state, self._limits, task_ids):
+            counts.update(each)
+        if refusal := self._limits.refuse(counts):
+            on_reply(refusal)
+            return
+        commands = {task_id: RetryTask(task_id, request.max_retries, request.restart) for task_id in task_ids}
+        finish = self._limits.reserve_until(counts, self._updating_groups(request, on_reply))
+
+        def count(refusals: Refusals) -> None:
+            retried_runs = {task.run_id for task in tasks if task.task_id not in refusals}
+
+            def is_covered(task: Selected) -> bool:
+                """Whether the retry of another task of its run has revived or discarded it."""
+                is_restarted = request.restart and (task.run_id in retried_runs or task.is_being_deleted)
+                return is_restarted or task.task_id in self._state.live_tasks
+
+            reasons = [
+                refusals[task.task_id] if task.state in RETRIABLE_STATES else ""
+                for task in tasks
+                if task.task_id in refusals and not (task.state in RETRIABLE_STATES and is_covered(task))
+            ]
+            finish(_changed(len(tasks), reasons, next_cursor))
+
+        self._propose(commands, count, finish)
 
     def delete(self, peer: Peer, request: ForgetMany, on_reply: ReplyCallback) -> None:
-        def change(task_ids: Sequence[bytes], next_cursor: int) -> None:
-            def on_deleted(reply: Reply | TqError) -> None:
-                if isinstance(reply, Purged):
-                    reply = Changed(reply.purged, len(task_ids) - reply.purged, next_cursor)
-                finish(reply)
+        finish = self._updating_groups(request, on_reply)
+        # A task selected by its state may have been retried and completed since.
+        wanted = 0 if request.task_ids else DEAD_LETTER if request.fingerprint else request.state
 
-            finish = self._updating_groups(request, on_reply)
-            if not task_ids:
-                on_reply(Changed(0, 0, next_cursor))
-                return
-            # Tasks selected by state may have been retried and completed since.
-            state = 0 if request.task_ids else DEAD_LETTER if request.fingerprint else request.state
-            self._proposer.add(DeleteTasks(tuple(task_ids), state), on_deleted, tasks=len(task_ids))
+        def change(tasks: list[Selected], next_cursor: int) -> None:
+            commands: dict[bytes, Command] = {}
+            for task in tasks:
+                is_deletable = task.run_id == task.task_id or (_is_by_cause(request) and task.has_failed_run)
+                if is_deletable and task.state and wanted in (0, task.state):
+                    commands[task.run_id] = DeleteTasks((task.run_id,), task.run_state)
 
-        self._select(peer, request, ENDED_STATES, change, on_reply)
+            def count(refusals: Refusals) -> None:
+                deleted = commands.keys() - refusals.keys()
+                kept = [task for task in tasks if task.run_id not in deleted and not task.is_being_deleted]
+                finish(_changed(len(tasks), list(map(why_kept, kept)), next_cursor))
+
+            self._propose(commands, count, finish)
+
+        self._select_ended(peer, request, ENDED_STATES, change, on_reply)
 
     # ------------------------------------------------------------ selecting tasks
+
+    def _select_ended(
+        self,
+        peer: Peer,
+        request: RetryMany | ForgetMany,
+        states: tuple[int, ...],
+        change: Callable[[list[Selected], int], None],
+        on_reply: ReplyCallback,
+    ) -> None:
+        """Like `_select`, with each task's state and run."""
+
+        def describe(task_ids: Sequence[bytes], next_cursor: int) -> None:
+            def described(tasks: list[Selected] | Exception) -> None:
+                if isinstance(tasks, Exception):
+                    on_reply(as_error(tasks))
+                elif request.task_ids:
+                    change(tasks, next_cursor)
+                else:
+                    causes_only = _is_by_cause(request)
+                    matching = [one for one in tasks if one.state and not (causes_only and one.is_propagated)]
+                    change(matching, next_cursor)
+
+            self._reads.call(lambda: read_selected(self._store, task_ids), described, peer)
+
+        self._select(peer, request, states, describe, on_reply)
 
     def _select(
         self,
@@ -130,15 +186,11 @@ class BulkOperations:
             on_reply(BadRequest("status: this operation does not apply to tasks with that status"))
             return
 
-        def found(result: GroupPage | Exception) -> None:
+        def found(result: GroupPage | IndexPage | Exception) -> None:
             if isinstance(result, Exception):
                 on_reply(result if isinstance(result, TqError) else TqError(f"reading failed: {result}"))
                 return
-            rows, next_cursor, _ = result
-            if isinstance(request, RetryMany):
-                if (count := max(1, self._count_fitting(rows))) < len(rows):
-                    rows, next_cursor = rows[:count], rows[count - 1][0]
-                rows, next_cursor = self._up_to_end(request, rows, next_cursor)
+            rows, next_cursor = result[:2]
             change([task_id for _, task_id in rows], next_cursor)
 
         if not isinstance(request, CancelMany) and request.fingerprint:
@@ -171,33 +223,28 @@ class BulkOperations:
             oldest_first=isinstance(request, RetryMany),
         )
 
-    def _count_fitting(self, rows: list[tuple[int, bytes]]) -> int:
+    def _count_fitting(self, tasks: list[Selected]) -> int:
         """Count the leading tasks for which the queues have space. The next page has the others."""
         rooms: dict[str, int] = {}
-        for position, counts in enumerate(revivals(self._state, self._limits, (row[1] for row in rows))):
+        task_ids = (task.task_id for task in tasks)
+        for position, counts in enumerate(revivals(self._state, self._limits, task_ids)):
             for queue, count in counts.items():
                 rooms[queue] = (rooms[queue] if queue in rooms else self._limits.room(queue)) - count
                 if rooms[queue] < 0:
                     return position
-        return len(rows)
+        return len(tasks)
 
     def _up_to_end(
-        self, request: RetryMany, rows: list[tuple[int, bytes]], next_cursor: int
-    ) -> tuple[list[tuple[int, bytes]], int]:
+        self, request: RetryMany, tasks: list[Selected], next_cursor: int
+    ) -> tuple[list[Selected], int]:
         """Cut a retry's page at its end, and remember the end for the next request."""
         end = self._retry_ends.pop(request._replace(limit=0), self._state.sequence)
         if not 0 < next_cursor < end:
-            return [row for row in rows if row[0] <= end], 0
+            return [task for task in tasks if task.seq <= end], 0
         if len(self._retry_ends) >= RETRY_ENDS_MAX:
             del self._retry_ends[next(iter(self._retry_ends))]
         self._retry_ends[request._replace(limit=0, cursor=next_cursor)] = end
-        return rows, next_cursor
-
-    def _in_seq_order(self, task_ids: Sequence[bytes]) -> list[bytes]:
-        """Runs on the disk thread. Ids of tasks that have not finished come first."""
-        values = self._store.get_many(Table.ENDED, task_ids)
-        seqs = [0 if value is None else unpack_ended(value).seq for value in values]
-        return [task_id for _, task_id in sorted(zip(seqs, task_ids, strict=True))]
+        return tasks, next_cursor
 
     def _updating_groups(self, request: RetryMany | ForgetMany, on_reply: ReplyCallback) -> ReplyCallback:
         """Wrap the callback so that the cached dead-letter groups are updated before the reply."""
@@ -213,24 +260,40 @@ class BulkOperations:
 
     # ------------------------------------------------------------ proposing
 
-    def _propose(self, commands: Sequence[Command], next_cursor: int, on_reply: ReplyCallback) -> None:
-        """Propose the commands. Rejected ones count as skipped; any other error becomes the reply."""
-        left, done, skipped = len(commands), 0, 0
+    def _propose(
+        self, commands: Mapping[bytes, Command], done: Callable[[Refusals], None], on_error: ReplyCallback
+    ) -> None:
+        """Propose each task's command, and pass `done` the rejections. Any other error goes to `on_error`."""
+        left = len(commands)
+        refusals: Refusals = {}
         failure: TqError | None = None
 
-        def changed(reply: Reply | TqError) -> None:
-            nonlocal left, done, skipped, failure
+        def changed(task_id: bytes, reply: Reply | TqError) -> None:
+            nonlocal left, failure
             left -= 1
-            if not isinstance(reply, TqError):
-                done += 1
-            elif reply.outcome is Outcome.REJECTED:
-                skipped += 1
-            else:
+            if isinstance(reply, TqError) and reply.outcome is not Outcome.REJECTED:
                 failure = reply
-            if not left:
-                on_reply(failure or Changed(done, skipped, next_cursor))
+            elif isinstance(reply, TqError):
+                refusals[task_id] = reply.text
+            elif isinstance(reply, Purged) and not reply.purged:
+                refusals[task_id] = ""
+            if left:
+                return
+            if failure is None:
+                done(refusals)
+            else:
+                on_error(failure)
 
         if not commands:
-            on_reply(Changed(0, 0, next_cursor))
-        for command in commands:
-            self._proposer.add(command, changed)
+            done(refusals)
+        for task_id, command in commands.items():
+            self._proposer.add(command, partial(changed, task_id))
+
+
+def _is_by_cause(request: RetryMany | ForgetMany) -> bool:
+    return request.root_causes or bool(request.fingerprint)
+
+
+def _changed(selected: int, reasons: Sequence[str], next_cursor: int) -> Changed:
+    """reasons: one for each skipped task, which is empty if the task is missing or in the wrong state."""
+    return Changed(selected - len(reasons), len(reasons), next_cursor, next(filter(None, reasons), ""))

@@ -1,5 +1,6 @@
 """Groups dead letters by error and location, and lists the tasks of a group, by scanning on demand.
 
+- Only root causes count. A chain, group or caller that passed on a failure is in no group.
 - The first reply covers the newest QUICK_ROWS. If there are more, a throttled full scan starts in the
   background, one at a time, and its result is served until the next one finishes.
 - A reply is cached for CACHE_TTL_FACTOR times its cost, which bounds the load from any number of clients.
@@ -21,6 +22,7 @@ from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.engine.codec import unpack_attempt, unpack_ended
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.error_location import error_location
+from tq.broker.engine.queries.error_text import complete_reason, shorten, summary_line
 from tq.broker.engine.queries.pagination import (
     SEQ_MAX,
     STEP_BUCKETS,
@@ -30,7 +32,7 @@ from tq.broker.engine.queries.pagination import (
     bucket_rows,
     scan_newest_first,
 )
-from tq.broker.engine.reporting.failures import summary_line
+from tq.broker.engine.queries.runs import find_run, workflow_rows
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import INDEX_CLASS, MachineState
@@ -38,7 +40,7 @@ from tq.broker.storage import keys
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
 from tq.errors import TqError
-from tq.messages import DeadLetterGroup, DeadLetters, GroupDeadLetters, ListTasks
+from tq.messages import DeadLetterGroup, DeadLetters, GroupDeadLetters, ListTasks, Reply
 from tq.task import DEAD_LETTER
 
 STEP_ROWS = 400
@@ -64,6 +66,8 @@ The host of a URL is kept, and so is an exception's name that has a digit.
 
 
 class DeadLetterRow(NamedTuple):
+    """The fingerprint is empty if it is not a root cause. run_id, run_type: its top-level task, if any."""
+
     seq: int
     task_id: bytes
     kind: int
@@ -71,6 +75,12 @@ class DeadLetterRow(NamedTuple):
     fingerprint: str
     error: str
     location: str = ""
+    run_id: bytes | None = None
+    run_type: str = ""
+
+
+def _root_causes(kind: ReadyQueue) -> int:
+    return kind.counts[DEAD_LETTER] - kind.propagated
 
 
 class DeadLetterScanner:
@@ -78,6 +88,7 @@ class DeadLetterScanner:
         self._store = store
         self._reads = reads
         self._state = state
+        self._workflows = workflow_rows(store)
         # Only the disk thread touches it.
         self._fingerprints: dict[tuple[int, str, str], tuple[str, str, str]] = {}
 
@@ -85,9 +96,14 @@ class DeadLetterScanner:
         return list(self._state.find_kinds(scope.queue, scope.task_type))
 
     def total(self, scope: GroupDeadLetters) -> int:
-        if not scope.queue and not scope.task_type:
-            return self._state.totals[DEAD_LETTER]
-        return sum([kind.counts[DEAD_LETTER] for kind in self.kinds(scope)])
+        """Count the root causes."""
+        return sum(map(_root_causes, self._kinds_if_any_dead(scope)))
+
+    def propagated(self, scope: GroupDeadLetters) -> int:
+        return sum([kind.propagated for kind in self._kinds_if_any_dead(scope)])
+
+    def _kinds_if_any_dead(self, scope: GroupDeadLetters) -> list[ReadyQueue]:
+        return self.kinds(scope) if self._state.totals[DEAD_LETTER] else []
 
     def step(
         self,
@@ -132,7 +148,7 @@ class DeadLetterScanner:
             if take(rows) and isinstance(rows, list):
                 self.walk(scope, rows[-1].seq, take, peer, oldest_first=oldest_first)
 
-        kinds = [kind.number for kind in self.kinds(scope) if kind.counts[DEAD_LETTER]]
+        kinds = [kind.number for kind in self.kinds(scope) if _root_causes(kind)]
         self.step(kinds, cursor, stepped, peer, oldest_first=oldest_first)
 
     def _walk_pages(
@@ -188,27 +204,45 @@ class DeadLetterScanner:
         """Runs on the disk thread. Skips tasks that were retried or deleted since the index was read."""
         values = self._store.get_many(Table.ENDED, [task_id for _, task_id in index])
         rows = []
-        for (seq, task_id), value in zip(index, values, strict=True):
+        for (_, task_id), value in zip(index, values, strict=True):
             record = None if value is None else unpack_ended(value)
             if record is not None and record.state == DEAD_LETTER:
-                details = self._fingerprint(record.kind, record.reason, self._location(record))
-                rows.append(DeadLetterRow(seq, task_id, record.kind, record.ended_ms, *details))
+                rows.append(self._row(task_id, record))
         return rows
 
-    def _location(self, record: EndedRecord) -> str:
+    def _row(self, task_id: bytes, record: EndedRecord) -> DeadLetterRow:
+        place = (record.seq, task_id, record.kind, record.ended_ms)
+        if record.cause_id:
+            return DeadLetterRow(*place, "", "")
+        details = self._fingerprint(record.kind, record.reason, self._last_error(record))
+        run = find_run(self._workflows, record.member)
+        if run is None:
+            return DeadLetterRow(*place, *details)
+        return DeadLetterRow(*place, *details, run.task_id, self._type_of(run.task_id))
+
+    def _type_of(self, task_id: bytes) -> str:
+        if (task := self._state.live_tasks.get(task_id)) is not None:
+            return task.policy.kind.task_type
+        value = self._store.get(Table.ENDED, task_id)
+        kind = None if value is None else self._state.kinds_by_number.get(unpack_ended(value).kind)
+        return "" if kind is None else kind.task_type
+
+    def _last_error(self, record: EndedRecord) -> str:
         """A task that failed for its dependency has no token, and its attempts are from an earlier run."""
         key = keys.attempt_key(record.seq, record.attempts)
         value = self._store.get(Table.ATTEMPT, key) if record.token else None
-        return "" if value is None else error_location(unpack_attempt(value).error)
+        return "" if value is None else unpack_attempt(value).error
 
-    def _fingerprint(self, kind: int, reason: str, location: str) -> tuple[str, str, str]:
+    def _fingerprint(self, kind: int, reason: str, last_error: str) -> tuple[str, str, str]:
         """Return (fingerprint, one-line error, location)."""
+        location = error_location(last_error)
         known = self._fingerprints.get((kind, reason, location))
         if known is None:
             if len(self._fingerprints) >= REASONS_MAX:
                 self._fingerprints.clear()
-            error = summary_line(reason.partition(_LAST_TIME)[2] or reason)[:ERROR_CHARS_MAX]
-            known = (fingerprint_of(kind, error, location), error, location)
+            error = summary_line(reason.partition(_LAST_TIME)[2] or reason)
+            shown = shorten(complete_reason(error, last_error), ERROR_CHARS_MAX)
+            known = (fingerprint_of(kind, error[:ERROR_CHARS_MAX], location), shown, location)
             self._fingerprints[kind, reason, location] = known
         return known
 
@@ -308,7 +342,7 @@ class DeadLetterGrouper:
                 return False
             found.count(rows)
             is_exhausted = len(rows) < STEP_ROWS
-            if not is_exhausted and found.scanned < QUICK_ROWS:
+            if not is_exhausted and found.rows < QUICK_ROWS:
                 return True
             reply = found.reply(self._kinds, total)
             self._cache_reply(request, reply, self._elapsed_ms() - began_ms, is_full_scan=False)
@@ -364,7 +398,7 @@ class DeadLetterGrouper:
             return
         scan.work_ms += took_ms
         scan.take(rows)
-        if scan.kinds and scan.found.scanned < FULL_SCAN_ROWS_MAX:
+        if scan.kinds and scan.found.rows < FULL_SCAN_ROWS_MAX:
             pause_s = min(max(PAUSE_FACTOR * took_ms / 1000, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX)
             self._call_later(pause_s, lambda: self._advance(scan))
             return
@@ -393,9 +427,9 @@ class _FullScan:
         self.step_ms = now_ms
 
     def skip_empty_kinds(self) -> None:
-        """Drop some kinds without dead letters, but not the last."""
+        """Drop some kinds without root causes, but not the last."""
         for _ in range(min(STEP_KINDS, len(self.kinds) - 1)):
-            if self.kinds[-1].counts[DEAD_LETTER]:
+            if _root_causes(self.kinds[-1]):
                 return
             self.kinds.pop()
             self.cursor = 0
@@ -414,12 +448,17 @@ class _GroupBuilder:
 
     def __init__(self) -> None:
         self._groups: dict[str, _Group] = {}
+        self.rows = 0
         self.scanned = 0
+        """The root causes among the rows."""
 
     def count(self, rows: list[DeadLetterRow]) -> None:
-        self.scanned += len(rows)
+        self.rows += len(rows)
         groups = self._groups
         for row in rows:
+            if not row.fingerprint:
+                continue
+            self.scanned += 1
             group = groups.get(row.fingerprint)
             if group is None:
                 if len(groups) >= DISTINCT_MAX:
@@ -430,7 +469,7 @@ class _GroupBuilder:
             group.last_ms = max(group.last_ms, row.ended_ms)
 
     def reply(self, kinds: dict[int, ReadyQueue], total: int) -> DeadLetters:
-        """total: the number of dead letters, which may have changed during the scan."""
+        """total: the number of root causes, which may have changed during the scan."""
         groups = sorted(self._groups.values(), key=lambda group: -group.count)[:GROUPS_SHOWN_MAX]
         shown = tuple(
             _group_view(group, kinds[group.row.kind]) for group in groups if group.row.kind in kinds
@@ -450,6 +489,8 @@ def _group_view(group: _Group, kind: ReadyQueue) -> DeadLetterGroup:
         group.last_ms,
         row.task_id,
         row.location,
+        row.run_id,
+        row.run_type,
     )
 
 
@@ -481,9 +522,16 @@ class DeadLetterReader:
         """elapsed_ms: a monotonic clock."""
         self._rows = DeadLetterScanner(store, reads, state)
         self._groups = DeadLetterGrouper(self._rows, state.kinds_by_number, elapsed_ms, call_later)
-        self.groups: Callable[[Peer, GroupDeadLetters, ReplyCallback], None] = self._groups.get_groups
         self.on_removed: Callable[[str, int], None] = self._groups.on_removed
         """Call with a fingerprint and the number of its tasks that were retried or deleted."""
+
+    def groups(self, peer: Peer, request: GroupDeadLetters, on_reply: ReplyCallback) -> None:
+        def grouped(reply: Reply | TqError) -> None:
+            if isinstance(reply, DeadLetters) and (propagated := self._rows.propagated(request)):
+                reply = reply._replace(propagated=propagated)
+            on_reply(reply)
+
+        self._groups.get_groups(peer, request, grouped)
 
     def page(
         self,
@@ -518,7 +566,7 @@ class DeadLetterReader:
                 oldest_first=oldest_first,
             )
 
-        self.groups(peer, scope, counted)
+        self._groups.get_groups(peer, scope, counted)
 
     def _search(
         self,

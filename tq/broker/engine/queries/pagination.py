@@ -45,6 +45,7 @@ class IndexPage(NamedTuple):
     rows: list[tuple[int, bytes]]
     next_cursor: int
     total: int
+    is_total_partial: bool = False
 
 
 class PageSearch:

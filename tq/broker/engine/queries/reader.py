@@ -14,6 +14,7 @@ from tq.broker.engine.component import Component
 from tq.broker.engine.queries.arguments import PageArguments
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error
 from tq.broker.engine.queries.dead_letters import DeadLetterReader, GroupPage
+from tq.broker.engine.queries.filters import FilteredSearch
 from tq.broker.engine.queries.pagination import IndexPage, PageBudget, PageSearch
 from tq.broker.engine.queries.views import PageViews, ViewReader, has_past_attempts, live_view, purged_view
 from tq.broker.engine.queries.watches import FinishedTaskSender, LongPolls
@@ -175,7 +176,8 @@ class TaskReader(Component):
     # ------------------------------------------------------------ lists
 
     def page(self, peer: Peer, request: ListTasks, on_reply: ReplyCallback) -> None:
-        if request.fingerprint:
+        is_filtered = request.top_level or request.awaited_signal
+        if request.fingerprint and not is_filtered:
             self._page_of_group(peer, request, on_reply)
             return
 
@@ -183,32 +185,29 @@ class TaskReader(Component):
             if isinstance(page, Exception):
                 on_reply(as_error(page))
             else:
-                self._reply_with_page(peer, request, page.total, page.rows, page.next_cursor, on_reply)
+                self._reply_with_page(peer, request, page, on_reply)
 
-        PageSearch(self._store, self._reads, self._state, request).run(found, peer)
+        search = FilteredSearch if is_filtered else PageSearch
+        search(self._store, self._reads, self._state, request).run(found, peer)
 
     def _page_of_group(self, peer: Peer, request: ListTasks, on_reply: ReplyCallback) -> None:
         def found(result: GroupPage | TqError) -> None:
             if isinstance(result, TqError):
                 on_reply(result)
             else:
-                rows, next_cursor, total = result
-                self._reply_with_page(peer, request, total, rows, next_cursor, on_reply)
+                self._reply_with_page(peer, request, IndexPage(*result), on_reply)
 
         chosen = GroupDeadLetters(request.task_type, request.queue)
         limit, cursor = request.limit, request.cursor
         self.dead_letters.page(peer, chosen, request.fingerprint, limit=limit, cursor=cursor, done=found)
 
     def _reply_with_page(
-        self,
-        peer: Peer,
-        request: ListTasks,
-        total: int,
-        rows: list[tuple[int, bytes]],
-        next_cursor: int,
-        on_reply: ReplyCallback,
+        self, peer: Peer, request: ListTasks, page: IndexPage, on_reply: ReplyCallback
     ) -> None:
-        with_result = request.with_result
+        rows, with_result = page.rows, request.with_result
+        empty = TaskPage(
+            (), page.total, request.limit, request.offset, page.next_cursor, page.is_total_partial
+        )
         tasks = self._state.live_tasks
         seen = PageViews(self._machine)
         live = {
@@ -219,7 +218,7 @@ class TaskReader(Component):
         arguments = PageArguments() if request.with_arguments else None
         if arguments is None and len(live) == len(rows) and not any(map(has_past_attempts, live.values())):
             # Nothing is needed from the store.
-            on_reply(TaskPage(tuple(live.values()), total, request.limit, request.offset, next_cursor))
+            on_reply(empty._replace(tasks=tuple(live.values())))
             return
 
         def complete() -> list[TaskView]:
@@ -241,7 +240,7 @@ class TaskReader(Component):
             if isinstance(result, Exception):
                 on_reply(as_error(result))
                 return
-            on_reply(TaskPage(tuple(result), total, request.limit, request.offset, next_cursor))
+            on_reply(empty._replace(tasks=tuple(result)))
 
         self._reads.call(complete, read, peer)
 

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 from tq.broker.engine.codec import unpack_attempt, unpack_ended, unpack_metadata
+from tq.broker.engine.queries.error_text import complete_reason
+from tq.broker.engine.queries.runs import find_run_id, workflow_rows
 from tq.broker.engine.workflows.inputs import delivered_payload
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras, extras_from_record
-from tq.broker.machine.workflows.rows import WorkflowRows
 from tq.broker.storage import keys
 from tq.broker.storage.store import Store
-from tq.broker.tables import KV_TABLE, Table
+from tq.broker.tables import Table
 from tq.messages.workflows import TASK
 from tq.retry import DEFAULT_RETRY
 from tq.task import ATTEMPTS_SHOWN_MAX, COMPLETED, DEAD_LETTER, NO_COUNTERS, PENDING, Attempt, Cause, TaskView
@@ -34,7 +34,7 @@ _NO_OPTIONS = _stored_options(_NO_EXTRAS)
 
 def live_view(machine: Machine, task: LiveTask, progress: tuple[int, str] | None = None) -> TaskView:
     """Build the in-memory part of a view, on the loop. `ViewReader.complete` adds the stored part."""
-    return _view(task, machine.wait_reason(task), progress)
+    return _with_run(machine, task, _view(task, machine.wait_reason(task), progress))
 
 
 def purged_view(task: LiveTask) -> TaskView:
@@ -58,7 +58,13 @@ class PageViews:
         reason = self._why_pending.get(kind)
         if reason is None:
             reason = self._why_pending[kind] = self._machine.wait_reason(task)
-        return _view(task, reason, progress)
+        return _with_run(self._machine, task, _view(task, reason, progress))
+
+
+def _with_run(machine: Machine, task: LiveTask, view: TaskView) -> TaskView:
+    if task.extras is None or task.extras.member is None:
+        return view
+    return view._replace(run_id=find_run_id(machine.state.workflows.stored, task.extras.member))
 
 
 def _view(task: LiveTask, reason: str, progress: tuple[int, str] | None) -> TaskView:
@@ -115,6 +121,7 @@ class ViewReader:
         self._count = count
         self._store = store
         self._kinds = kinds
+        self._workflows = workflow_rows(store)
 
     def complete(
         self,
@@ -151,14 +158,27 @@ class ViewReader:
             self._count(len(result))
             view = view._replace(result=result if with_result else None, result_bytes=len(result))
         member = record.member
-        if record.state == DEAD_LETTER and member is not None and member.role != TASK:
-            view = view._replace(error=self._member_error(record.seq) or view.error)
+        if member is not None:
+            view = view._replace(run_id=find_run_id(self._workflows, member))
+        if record.state == DEAD_LETTER:
+            view = self._with_cause(view, record)
         return self._with_body(view, record.seq, member, with_payload=with_payload) if whole else view
 
-    def _member_error(self, seq: int) -> str:
-        """Return the last error of the task that made a chain or group fail, if it was dead-lettered."""
-        failed_id = WorkflowRows(partial(self._store.get, KV_TABLE)).composite(seq).failed_id
-        value = self._store.get(Table.ENDED, failed_id)
+    def _with_cause(self, view: TaskView, record: EndedRecord) -> TaskView:
+        """Add a dead letter's root cause. A chain or group makes no attempts, and shows that one's error."""
+        is_composite = (member := record.member) is not None and member.role != TASK
+        if not is_composite and not record.cause_id:
+            return view
+        error = self._last_error(record.cause_id or self._workflows.composite(record.seq).failed_id)
+        return view._replace(
+            state_reason=complete_reason(view.state_reason, error),
+            error=error if error and is_composite else view.error,
+            cause_id=record.cause_id or None,
+        )
+
+    def _last_error(self, task_id: bytes) -> str:
+        """Return an empty string unless the task is a dead letter."""
+        value = self._store.get(Table.ENDED, task_id)
         record = None if value is None else unpack_ended(value)
         past = self._attempts(record.seq) if record is not None and record.state == DEAD_LETTER else ()
         return past[-1].error if past else ""
@@ -205,7 +225,7 @@ def ended_view(task_id: bytes, record: EndedRecord, kind: ReadyQueue, past: tupl
         task_type=kind.task_type,
         queue=kind.queue,
         state=record.state,
-        state_reason=record.reason or "completed",
+        state_reason=complete_reason(record.reason, error) or "completed",
         priority=record.priority,
         created_ms=record.created_ms,
         updated_ms=record.ended_ms,

@@ -1,4 +1,7 @@
-"""An in-memory list of the most recent failed attempts, seeded at start from the newest dead letters."""
+"""An in-memory list of the most recent failed attempts, seeded at start from the newest dead letters.
+
+A chain or group that only passed on the failure of a member is left out.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +11,7 @@ from heapq import merge
 from itertools import islice
 
 from tq.broker.engine.codec import unpack_attempt, unpack_ended
+from tq.broker.engine.queries.error_text import summary_line
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import LiveTask
@@ -21,7 +25,6 @@ from tq.task import DEAD_LETTER, Cause
 
 NO_ATTEMPT = -1
 """The cause reported for a task whose dependency failed."""
-LINE_CHARS_MAX = 500
 
 INTENTIONAL = frozenset({Cause.RELEASED, Cause.SNOOZED, Cause.CANCELLED})
 """Intentional outcomes, which are not failures."""
@@ -45,6 +48,8 @@ class RecentFailures:
         for task in notable:
             if task.state == DEAD_LETTER and task.seq not in attempted:
                 record = outcome.archived.get(task.task_id)
+                if record is not None and record.cause_id:
+                    continue
                 reason = record.reason if record is not None else ""
                 self._add(
                     task.task_id,
@@ -71,6 +76,8 @@ class RecentFailures:
             if value is None:
                 continue
             record = unpack_ended(value)
+            if record.cause_id and not record.attempts:
+                continue
             row = store.get(Table.ATTEMPT, keys.attempt_key(record.seq, record.attempts))
             cause, error = NO_ATTEMPT, record.reason
             if row is not None:
@@ -99,9 +106,3 @@ class RecentFailures:
                 summary_line(error),
             )
         )
-
-
-def summary_line(text: str) -> str:
-    """Return an error's first line, or a bare traceback's last line, truncated."""
-    lines = text.strip().splitlines() or [""]
-    return lines[-1 if lines[0].startswith("Traceback") else 0][:LINE_CHARS_MAX]

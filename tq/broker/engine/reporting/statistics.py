@@ -51,7 +51,11 @@ def build_stats(
             state.kinds.values(),
             lambda some: ages.append(max([oldest_age_ms(kind, now_ms) for kind in some], default=0)),
         )
-    totals = state.totals
+    totals, propagated = state.totals, [0]
+    if totals[DEAD_LETTER]:
+        yield from visit(
+            state.kinds.values(), lambda some: propagated.append(sum([kind.propagated for kind in some]))
+        )
     since = now_ms // MINUTE_MS - HOUR_MINUTES
     minutes = [counts for minute, counts in state.meter.items() if minute > since]
     completed = sum(counts.completed for counts in minutes)
@@ -77,6 +81,7 @@ def build_stats(
         queues=tuple(queues),
         durability=durability,
         omitted_queues=omitted,
+        propagated_count=min(sum(propagated), totals[DEAD_LETTER]),
     )
 
 

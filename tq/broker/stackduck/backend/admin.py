@@ -42,6 +42,7 @@ from tq.task import (
     Cause,
 )
 
+NO_RESTART = "the StackDuck backend saves no steps, so it cannot restart a task; retry it instead"
 STATS_AGE_MS = 1_000
 TYPES_SHOWN_MAX = 100
 _COUNTS = """
@@ -223,6 +224,8 @@ class AdminHandlers:
         return Changed(done, len(ids) - done, cursor)
 
     async def retry_many(self, request: RetryMany) -> Changed:
+        if request.restart:
+            raise Unsupported(NO_RESTART)
         states = (request.state,) if request.state else (DEAD_LETTER, CANCELLED)
         ids, cursor = await self._select(request, states)
         done = 0

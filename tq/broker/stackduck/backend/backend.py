@@ -18,7 +18,7 @@ from tq.broker.metrics.samples import DISK_BOUNDS_NS, BackendSamples, Histogram,
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.broker.sessions.stall_detector import StallDetector
 from tq.broker.sessions.waiters import Waiters
-from tq.broker.stackduck.backend.admin import AdminHandlers
+from tq.broker.stackduck.backend.admin import NO_RESTART, AdminHandlers
 from tq.broker.stackduck.backend.context import BackendContext, JobCounters
 from tq.broker.stackduck.backend.dispatcher import JobDispatcher
 from tq.broker.stackduck.backend.fallback_queue import FallbackQueue
@@ -192,8 +192,10 @@ class StackDuckBackend:
             Cancel: lambda _, request, on_reply: change_with(
                 control.cancel(request.task_id, request.force), on_reply
             ),
-            Retry: lambda _, request, on_reply: change_with(
-                control.retry(request.task_id, request.max_retries), on_reply
+            Retry: lambda _, request, on_reply: (
+                on_reply(Unsupported(NO_RESTART))
+                if request.restart
+                else change_with(control.retry(request.task_id, request.max_retries), on_reply)
             ),
             ListTasks: queries.page,
             Purge: lambda _, request, on_reply: change_with(admin.purge(request), on_reply),

@@ -14,7 +14,7 @@ from tq.broker.stackduck.model.stored import RUNNING, StoredJob
 from tq.broker.stackduck.model.tasks import QUEUES, view_of
 from tq.broker.stackduck.stores.availability import StoreUnavailable, write_error
 from tq.broker.stackduck.stores.cursor import RowCursor
-from tq.errors import TqError
+from tq.errors import TqError, Unsupported
 from tq.messages import GetTask, ListTasks, Reply, TaskPage, Watch, Watching
 from tq.task import (
     BLOCKED,
@@ -169,6 +169,8 @@ class Queries:
         self.on_reply(self._page(request), on_reply)
 
     async def _page(self, request: ListTasks) -> TaskPage:
+        if request.awaited_signal:
+            raise Unsupported("the StackDuck backend has no signals")
         if request.queue and request.queue not in QUEUES:
             return TaskPage((), 0, request.limit, request.offset, 0)
         values: list[object] = []

@@ -42,6 +42,7 @@ NEEDED: dict[str, Permission] = {
     "SubmitTasks": SUBMIT,
     "GetTaskStatus": READ,
     "CancelTask": CANCEL,
+    "RetryTask": SUBMIT,
     "UpdateTask": SUBMIT,
     "ListTasks": READ,
     "GetStats": READ,

@@ -129,6 +129,13 @@ class TaskListQuery(ReadQuery):
     ] = "newest"
     with_result: Annotated[Flag, Field(description="Show results.")] = True
     with_arguments: Annotated[Flag, Field(description="Add a one-line summary of each payload.")] = False
+    top_level: Annotated[
+        Flag, Field(description="Leave out members and children. An empty page may have a next_cursor.")
+    ] = False
+    awaited_signal: Annotated[
+        NameOrEmpty,
+        Field(description="Only tasks that wait for this signal. An empty page may have a next_cursor."),
+    ] = ""
 
 
 class FailuresQuery(NoQuery):

@@ -203,10 +203,23 @@ class NewTasks(StrictBody):
     tasks: Annotated[list[NewTask], Field(max_length=BATCH_TASKS_MAX)]
 
 
+Restart: TypeAlias = Annotated[
+    bool, Field(description="Discard the saved steps and start over. A compensated task needs this.")
+]
+RootCauses: TypeAlias = Annotated[
+    bool,
+    Field(
+        description="The filter matches only root causes, and a deletion takes the whole failed run of "
+        "each task. A fingerprint implies it."
+    ),
+]
+
+
 class RetryBody(StrictBody):
     """Omit `max_retries` to keep the task's limit."""
 
     max_retries: Retries | None = None
+    restart: Restart = False
 
 
 class PauseBody(StrictBody):
@@ -285,7 +298,11 @@ class RetryManyBody(ManyBody):
     """Tasks to requeue. Omit `max_retries` to keep each task's limit."""
 
     max_retries: Retries | None = None
+    restart: Restart = False
+    root_causes: RootCauses = False
 
 
 class DeleteManyBody(ManyBody):
     """Finished tasks to delete."""
+
+    root_causes: RootCauses = False

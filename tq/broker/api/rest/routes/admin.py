@@ -116,7 +116,7 @@ def add_overview_routes(api: Router, node_id: str) -> None:
 
     @api.translate("GET /dead-letters", DEAD_LETTERS, "Groups of dead letters")
     def group_dead_letters(query: DeadLettersQuery) -> GroupDeadLetters:
-        """Group dead letters by type, queue, error and location. Large sets are scanned gradually."""
+        """Group root-cause dead letters by type, queue, error and location. Many are scanned gradually."""
         return GroupDeadLetters(query.task_type, query.queue)
 
     @api.translate("GET /queues", QUEUES, "The queues")

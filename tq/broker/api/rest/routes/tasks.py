@@ -178,7 +178,7 @@ def add_task_routes(api: Router, submits: SubmitHandlers) -> None:
     )
     def retry_task(task_id: bytes, body: RetryBody) -> Retry:
         """Requeue a dead-lettered or cancelled task and reset its counters."""
-        return Retry(task_id, -1 if body.max_retries is None else body.max_retries)
+        return Retry(task_id, -1 if body.max_retries is None else body.max_retries, body.restart)
 
 
 def _is_result_ambiguous(task: TaskView) -> bool:
@@ -263,6 +263,8 @@ class TaskListHandler:
             oldest_first=query.order == "oldest",
             with_result=query.with_result,
             with_arguments=query.with_arguments,
+            top_level=query.top_level,
+            awaited_signal=query.awaited_signal,
         )
         return json_response(TASK_PAGE.encode(await self._dispatcher.call(request, message, TaskPage)))
 
@@ -344,13 +346,18 @@ def add_bulk_routes(api: Router) -> None:
     @api.translate("POST /tasks/bulk/retry", CHANGED, step)
     def retry_tasks(body: RetryManyBody) -> RetryMany:
         """Requeue tasks. Without a status, matches dead-lettered and cancelled tasks."""
-        max_retries = -1 if body.max_retries is None else body.max_retries
-        return RetryMany(**_selection(body), fingerprint=_fingerprint(body), max_retries=max_retries)
+        return RetryMany(
+            **_selection(body),
+            fingerprint=_fingerprint(body),
+            max_retries=-1 if body.max_retries is None else body.max_retries,
+            restart=body.restart,
+            root_causes=body.root_causes,
+        )
 
     @api.translate("POST /tasks/bulk/delete", CHANGED, step)
     def delete_tasks(body: DeleteManyBody) -> ForgetMany:
         """Permanently delete finished tasks. Without a status, matches all of them."""
-        return ForgetMany(**_selection(body), fingerprint=_fingerprint(body))
+        return ForgetMany(**_selection(body), fingerprint=_fingerprint(body), root_causes=body.root_causes)
 
 
 class _Selection(TypedDict):
