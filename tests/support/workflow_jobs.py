@@ -49,3 +49,20 @@ def price():
 @app.task(name="publish", queue="flows")
 def publish(earlier: str, is_draft: bool, on: date | None = None):
     return f"{earlier!r} {is_draft!r} {on!r} {tq.current().scheduled_at is not None}"
+
+
+@app.task(name="parse", queue="flows", max_retries=0)
+def parse(key):
+    """Fails on the first run for a key that starts with `bad`."""
+    if key.startswith("bad") and key not in _repaired:
+        _repaired.add(key)
+        raise KeyError(key)
+    return 1
+
+
+@app.task(name="ingest", queue="flows", max_retries=0)
+def ingest(keys, *, is_reserved=False):
+    ctx = tq.current()
+    if is_reserved:
+        ctx.compensate("release", add.si(0))
+    return ctx.call("pages", tq.group(parse.s(key) for key in keys) | total.s())

@@ -11,6 +11,7 @@ from tests.support.admin import Admin
 from tests.support.paths import ROOT
 from tests.support.workflow_jobs import APP
 from tests.system.broker.api.dashboard.site import WAIT_S, Tab, eventually, serving
+from tq.messages.workflows import DONE
 
 BACKEND = "backend:\n  redis_url: {}\n  database_url: {}\n"
 
@@ -76,8 +77,67 @@ def test_waiting_task_shows_its_steps_and_takes_a_signal(tab, site):
     tab.page.locator("dialog [name=value]").fill("yes")
     tab.find("confirm").click()
     assert "not valid JSON" in tab.find("problem").inner_text()
+    tab.page.locator("dialog [name=value]").fill("False")
+    tab.find("confirm").click()
+    tab.find("problem").get_by_text("Write false instead of False").wait_for()
     tab.confirm(value='{"n": 9007199254740993}')
     tab.find("result").get_by_text("{'n': 9007199254740993}").wait_for()
+
+
+def failed_run(site, key, **options):
+    """Fail `group | total` inside a call."""
+    body = {"task_type": "ingest", "queue": "flows", "payload_json": {"keys": ["good", key], **options}}
+    run = site.call("POST", "/tasks", {**body, "max_retries": 0})["task_id"]
+    site.wait_for_status("dead_letter", run)
+    return run
+
+
+def test_failed_run_is_one_dead_letter_that_resumes_or_deletes_it(tab, site):
+    run = failed_run(site, "bad-1")
+    tab.open(f"/tasks/{run}", "task")
+    assert tab.find("steps").locator(".badge").inner_text() == "failed"
+    tab.open("/", "overview")
+    expect(tab.find("count-dead_letter").locator("b")).to_have_text("1", timeout=WAIT_S * 1000)
+    tab.find("count-dead_letter").click()
+    assert "KeyError" in tab.find("groups").inner_text() and len(tab.rows("groups")) == 1
+    assert tab.find("groups").get_by_role("link", name="ingest").get_attribute("href").endswith(run)
+    tab.find("groups").locator("[data-test=retry]").click()
+    tab.confirm()
+    site.wait_for_status("completed", run)
+
+    run = failed_run(site, "bad-2")
+    tab.open("/dlq", "dlq")
+    tab.find("delete-all").click()
+    tab.confirm(typed="1")
+    tab.find("progress").get_by_text("1 deleted").wait_for()
+    eventually(lambda: not site.client.list_tasks(status="dead_letter").total, "the run is not deleted")
+
+
+def test_refused_retry_below_a_compensated_task_offers_its_restart(tab, site):
+    run = failed_run(site, "bad-3", is_reserved=True)
+    eventually(lambda: site.client.list_steps(run)[0].state == DONE, "it is not compensated")
+    tab.open(f"/tasks/{run}", "task")
+    assert tab.find("restart").is_visible() and not tab.find("retry").count()
+
+    tab.may_fail = True
+    tab.find("cause").locator("a").click()
+    tab.page.get_by_role("heading", name="parse").wait_for()
+    tab.find("retry").click()
+    tab.find("confirm").click()
+    tab.find("restart-form").wait_for()
+    tab.confirm()
+    site.wait_for_status("completed", run)
+
+
+def test_task_list_shows_top_level_tasks_or_those_that_await_a_signal(tab, site):
+    run = submit(site, task("approve"))
+    eventually(lambda: site.client.list_tasks(awaited_signal="approved").total, "it does not wait")
+    tab.open("/tasks", "tasks")
+    tab.page.locator("[name=top_level]").select_option("true")
+    eventually(lambda: tab.rows("tasks")[:1] == [run], "members are still listed")
+    tab.page.locator("[name=awaited_signal]").fill("approved")
+    tab.page.keyboard.press("Enter")
+    eventually(lambda: tab.rows("tasks") == [run], "other tasks are still listed")
 
 
 def test_task_page_and_status_work_on_the_stackduck_backend(browser, tmp_path):

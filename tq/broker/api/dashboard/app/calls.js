@@ -46,7 +46,7 @@ export const queues = async (signal) => (await call('GET', `${API}/queues`, { si
 
 /**
  * A page of tasks without their results.
- * @param {TaskFilter & {worker_id?: string, order?: string, limit?: number, cursor?: string, with_arguments?: boolean}} query
+ * @param {import('./types.js').ListFilter & {worker_id?: string, order?: string, limit?: number, cursor?: string, with_arguments?: boolean}} query
  * @param {Signal} [signal]
  * @returns {Promise<import('./schemas.js').TaskList>}
  */
@@ -99,6 +99,9 @@ export const retry = (id, maxRetries) =>
   call('POST', `${API}/tasks/${part(id)}/retry`, {
     body: maxRetries === null ? {} : { max_retries: maxRetries },
   });
+
+/** Retry a task without its saved steps. @param {string} id */
+export const restart = (id) => call('POST', `${API}/tasks/${part(id)}/retry`, { body: { restart: true } });
 
 /**
  * The tree below a task, depth first.

@@ -93,6 +93,14 @@ export function firstLine(text, length) {
 /** Labels that differ from the API status; the same as in tq-admin. @type {Record<string, string>} */
 const STATUS_LABELS = { failed: 'retrying', dead_letter: 'dead-lettered' };
 
+/**
+ * The dead letters that an operator has to look at: not those that only passed on a failure.
+ * @param {import('./schemas.js').StatsShown} stats
+ */
+export function rootCauses(stats) {
+  return stats.dead_letter_count - (stats.propagated_count ?? 0);
+}
+
 /** Truncate with an ellipsis. @param {string} text @param {number} length */
 export function truncate(text, length) {
   return text.length > length ? `${text.slice(0, length - 1)}…` : text;

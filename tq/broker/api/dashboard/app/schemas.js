@@ -26,6 +26,7 @@
  * @property {number} done
  * @property {number} skipped
  * @property {string|null} next_cursor
+ * @property {string} [reason] Why one of the tasks was skipped. Default: `""`.
  */
 
 /**
@@ -65,15 +66,19 @@
  * @property {string} first_seen
  * @property {string} last_seen
  * @property {string} sample_task_id
+ * @property {string} [run_id] The run that the sample is part of.
+ * @property {string} [run_type] Default: `""`.
  */
 
 /**
- * The groups cover the newest `scanned` dead letters, which is all of them if `complete`.
+ * The groups cover the newest `scanned` root causes, which is all of them if `complete`. `propagated` counts
+ * the chains, groups and callers that only passed on a failure.
  * @typedef {object} DeadLetterGroups
  * @property {Array<DeadLetterGroupShown>} groups
  * @property {number} total
  * @property {number} scanned
  * @property {boolean} complete
+ * @property {number} [propagated] Default: `0`.
  */
 
 /**
@@ -374,6 +379,8 @@
  * @property {number} retrying_count
  * @property {number} completed_count
  * @property {number} dead_letter_count
+ * @property {number} [propagated_count] The dead letters that only passed on a failure from below. The others
+ * are root causes. Default: `0`.
  * @property {number} cancelled_count
  * @property {number} expired_count
  * @property {number} completed_last_hour
@@ -429,13 +436,15 @@
  */
 
 /**
- * A page of tasks. `next_cursor` is null on the last page.
+ * A page of tasks. `next_cursor` is null on the last page. `total_is_partial`: more tasks may match, because
+ * a filter did not examine them all.
  * @typedef {object} TaskList
  * @property {Array<TaskShown>} tasks
  * @property {number} total
  * @property {number} limit
  * @property {number} offset
  * @property {string|null} next_cursor
+ * @property {boolean} [total_is_partial] Default: `false`.
  */
 
 /**
@@ -478,6 +487,10 @@
  * @property {RateShown} [rate] Absent if unset, or if the task completed before cluster version 3.
  * @property {string} [fair_key] Absent if unset, or if the task completed before cluster version 3.
  * @property {DebounceShown} [debounce] Absent if unset, or if the task completed before cluster version 3.
+ * @property {string} [run_id] The top-level task, chain or group that it is part of. Absent if it has no
+ * parent.
+ * @property {string} [cause_id] The root cause, if it is a dead letter that only passed on a failure from
+ * below.
  * @property {DecodedValue|null} [payload_decoded]
  * @property {DecodedValue|null} [result_decoded]
  * @property {string} [arguments] A summary, in searches and with `with_arguments`. Default: `""`.

@@ -3,7 +3,7 @@
 import { icon } from '../components/icon.js';
 import { showDialog } from '../components/dialog.js';
 import { byId, h, patch } from './dom.js';
-import { compactCount, duration } from './format.js';
+import { compactCount, duration, rootCauses } from './format.js';
 import { forgetKey, key, may, setKey } from './session.js';
 import { SHORTCUTS } from './shortcuts.js';
 import { lacksLeader } from './watch.js';
@@ -86,7 +86,7 @@ function countBeside(name, { stats }) {
   if (name === 'tasks') return compactCount(stats.pending_count + stats.in_progress_count);
   if (name === 'workers') return compactCount(stats.worker_count);
   if (name === 'queues') return compactCount(stats.queues.length);
-  return name === 'dlq' && stats.dead_letter_count > 0 ? compactCount(stats.dead_letter_count) : null;
+  return name === 'dlq' && rootCauses(stats) > 0 ? compactCount(rootCauses(stats)) : null;
 }
 
 /** @param {Shared} shared */

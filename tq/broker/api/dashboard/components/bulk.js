@@ -5,7 +5,7 @@
 
 import { ApiError } from '../app/api.js';
 import { byId, h, patch } from '../app/dom.js';
-import { count } from '../app/format.js';
+import { count, escapeText } from '../app/format.js';
 import { icon } from './icon.js';
 import { errorMessage } from './notice.js';
 
@@ -21,9 +21,9 @@ export const STEP_TASKS = 500;
  * @property {string} done past participle, e.g. `retried`
  * @property {number} total initial count; more tasks may match later
  * @property {number|null} perSecond null = unlimited
- * @property {(limit: number, signal: AbortSignal) => Promise<{done: number, skipped: number, isOver:
- *   boolean}>} step processes at most `limit` tasks. Must be idempotent: it is retried after *unavailable*
- *   and *unknown* errors.
+ * @property {(limit: number, signal: AbortSignal) => Promise<{done: number, skipped: number, reason?: string,
+ *   isOver: boolean}>} step processes at most `limit` tasks. Must be idempotent: it is retried after
+ *   *unavailable* and *unknown* errors.
  * @property {() => void} [after] called once on success, failure or stop
  */
 
@@ -36,6 +36,7 @@ class Run {
     this.number = number;
     this.done = 0;
     this.skipped = 0;
+    this.skipReason = '';
     /** @type {RunState} */
     this.state = 'running';
     this.problem = '';
@@ -66,6 +67,7 @@ async function go(run) {
       const step = await withRetries(() => job.step(limit, stop.signal), run);
       run.done += step.done;
       run.skipped += step.skipped;
+      run.skipReason ||= step.reason ?? '';
       isOver = step.isOver;
       show();
       if (job.perSecond !== null && !isOver)
@@ -174,6 +176,13 @@ function panel(run) {
       summary(run, all),
       run.problem === '' ? null : h('span', { class: 'problem' }, ` ${run.problem}`),
     ),
+    run.skipReason === ''
+      ? null
+      : h(
+          'p',
+          { class: 'faint', 'data-test': 'skip-reason' },
+          `${run.skipped === 1 ? 'Skipped' : 'For example'}: ${escapeText(run.skipReason)}`,
+        ),
   );
 }
 

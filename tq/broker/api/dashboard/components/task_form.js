@@ -47,7 +47,10 @@ export async function submitTask({ suggestions, like }) {
     },
   });
   if (values === null) return null;
-  toast('Submitted', { href: `/tasks/${found}`, link: 'View task' });
+  const text = values['form'] === 'text' ? (values['payload'] ?? '').trim() : '';
+  const isMistyped = /^[[{]/.test(text) && !isJson(text);
+  const warning = ', but the payload is not valid JSON, so a Python task will reject it';
+  toast(`Submitted${isMistyped ? warning : ''}`, { href: `/tasks/${found}`, link: 'View task' });
   return found;
 }
 

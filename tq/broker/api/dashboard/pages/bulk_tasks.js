@@ -29,6 +29,7 @@ export const PERMISSIONS = /** @type {Record<BulkAction, import('../app/schemas.
  * @property {TaskFilter} filter
  * @property {number} total
  * @property {string} noun `task`, `dead letter`
+ * @property {boolean} [isByCause] they are root causes, which stand for their runs
  * @property {string} [where] qualifier for the dialog title
  */
 
@@ -58,7 +59,10 @@ export async function actOnTasks(action, targets, after) {
     done,
     total: targets.total,
     perSecond: perSecond > 0 ? perSecond : null,
-    step: stepper(action, targets, retries === '' ? null : Number(retries)),
+    step: stepper(action, targets, {
+      ...(retries === '' ? {} : { max_retries: Number(retries) }),
+      ...(values['steps'] === 'restart' ? { restart: true } : {}),
+    }),
     after,
   });
   return true;
@@ -86,6 +90,16 @@ function retryFields(total) {
       hint: 'Empty: keep each task’s limit.',
       half: true,
     },
+    {
+      name: 'steps',
+      label: 'Saved steps',
+      type: 'select',
+      options: [
+        ['resume', 'Keep them and resume'],
+        ['restart', 'Discard them and restart'],
+      ],
+      hint: 'A task whose compensations have run can only be restarted.',
+    },
   ];
 }
 
@@ -96,22 +110,26 @@ function explanation(action, targets) {
   if (action === 'cancel')
     return `${all}Waiting tasks will not run, and running tasks are stopped. A cancelled task can be retried.`;
   if (action === 'retry' && targets.noun === 'dead letter')
-    return `${all}The tasks are requeued and their retry counters reset.`;
+    return `${all}The tasks are requeued and their retry counters reset. The runs that they are part of resume.`;
   if (action === 'retry')
     return `${all}Dead-lettered and cancelled tasks are requeued and their retry counters reset. Others are skipped.`;
-  return `${all}Finished tasks are deleted with their payload, result and history. This cannot be undone.`;
+  const members = targets.isByCause
+    ? 'A task that is part of a failed run is deleted with that whole run. One in an unfinished or completed run is skipped.'
+    : 'A member or child is deleted only with its top-level task.';
+  return `${all}Finished tasks are deleted with their payload, result and history. ${members} This cannot be undone.`;
 }
 
 /**
  * @param {BulkAction} action
  * @param {Targets} targets
- * @param {number|null} retries
+ * @param {object} options more fields of the request
  * @returns {import('../components/bulk.js').Job['step']}
  */
-function stepper(action, { ids, filter }, retries) {
+function stepper(action, { ids, filter, isByCause }, options) {
   const more = {
     ...(action === 'cancel' ? { force: true } : {}),
-    ...(retries === null ? {} : { max_retries: retries }),
+    ...(isByCause ? { root_causes: true } : {}),
+    ...options,
   };
   // Omit unset filters; the API rejects an empty status.
   const wanted = Object.fromEntries(Object.entries(filter).filter(([, value]) => value !== ''));
@@ -122,16 +140,12 @@ function stepper(action, { ids, filter }, retries) {
   let cursor = null;
   return async (limit, signal) => {
     if (ordered !== null) {
-      const { done, skipped } = await calls.bulk(
-        action,
-        { task_ids: ordered.slice(at, at + limit), ...more },
-        signal,
-      );
+      const step = await calls.bulk(action, { task_ids: ordered.slice(at, at + limit), ...more }, signal);
       at += limit;
-      return { done, skipped, isOver: at >= ordered.length };
+      return { ...step, isOver: at >= ordered.length };
     }
     const step = await calls.bulk(action, { filter: wanted, limit, cursor, ...more }, signal);
     cursor = step.next_cursor;
-    return { done: step.done, skipped: step.skipped, isOver: cursor === null };
+    return { ...step, isOver: cursor === null };
   };
 }

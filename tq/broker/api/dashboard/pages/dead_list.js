@@ -7,7 +7,7 @@ import { icon } from '../components/icon.js';
 import { dataTable } from '../components/table.js';
 import { ago } from '../components/time.js';
 import { actOnTasks } from './bulk_tasks.js';
-import { taskLink } from './links.js';
+import { runLink, taskLink } from './links.js';
 import { argumentSummary } from './task_table.js';
 
 /** @typedef {import('../app/schemas.js').TaskShown} Task */
@@ -55,17 +55,21 @@ export function deadList(view, fingerprint, group, list, state) {
       caption: 'Dead letters of this group',
       id: (/** @type {Task} */ task) => task.task_id,
       rows: list.tasks,
-      columns: columns(view),
+      columns: columns(
+        view,
+        list.tasks.some((task) => task.run_id),
+      ),
       empty: h('p', { class: 'faint' }, 'No tasks.'),
     }),
     pager(view, list, state),
   );
 }
 
-/** @param {View} view @returns {import('../components/table.js').Column<Task>[]} */
-function columns(view) {
+/** @param {View} view @param {boolean} hasRuns @returns {import('../components/table.js').Column<Task>[]} */
+function columns(view, hasRuns) {
   return [
     { title: 'ID', isHead: true, cell: (task) => taskLink(task.task_id) },
+    { title: 'Run', isHidden: !hasRuns, cell: (task) => runLink(task.run_id) },
     { title: 'Arguments', grows: true, minScreen: 'wide', cell: argumentSummary },
     { title: 'Dead-lettered', cell: (task) => ago(task.ended_at) },
     { title: 'Attempts', number: true, minScreen: 'wide', cell: (task) => task.attempts.length },
@@ -114,7 +118,7 @@ function history(task) {
 
 /** @param {View} view @param {Task} task */
 function actions(view, task) {
-  const targets = { ids: [task.task_id], filter: {}, total: 1, noun: 'dead letter' };
+  const targets = { ids: [task.task_id], filter: {}, total: 1, noun: 'dead letter', isByCause: true };
   const act = (/** @type {'retry'|'delete'} */ action) => () =>
     void actOnTasks(action, targets, () => void view.reload());
   return h(

@@ -13,7 +13,7 @@ import { ago } from '../components/time.js';
 import { actOnTasks } from './bulk_tasks.js';
 import { deadList } from './dead_list.js';
 import { deadLetterFilterBar } from './filters.js';
-import { queueLink, typeLink } from './links.js';
+import { queueLink, runLink, typeLink } from './links.js';
 
 /** @typedef {import('../app/schemas.js').DeadLetterGroupShown} DeadGroup */
 /** @typedef {import('../app/schemas.js').DeadLetterGroups} DeadGroups */
@@ -110,6 +110,7 @@ function draw(view, { found, tasks }, state) {
           'partial',
           `Grouped the newest ${count(found.scanned)} of ${count(found.total)} dead letters; the scan continues.`,
         ),
+    found.propagated ? propagatedNote(view, found.propagated) : h('span', { key: 'no-propagated' }),
     chosen === null || tasks === null
       ? h('span', { key: 'no-group' })
       : deadList(view, chosen, group, tasks, state),
@@ -122,17 +123,37 @@ function draw(view, { found, tasks }, state) {
       onOrder: (by) => view.setQuery({ sort: nextOrder(order, by) }),
       rowClass: (one) => (one.fingerprint === chosen ? 'shown' : null),
       empty: emptyState('No dead letters', 'Tasks that fail permanently or run out of retries appear here.'),
-      columns: columns(view),
+      columns: columns(
+        view,
+        found.groups.some((one) => one.run_id),
+      ),
     }),
   ];
 }
 
-/** @param {View} view @returns {import('../components/table.js').Column<DeadGroup>[]} */
-function columns(view) {
+/** @param {View} view @param {number} total */
+function propagatedNote({ route: { query } }, total) {
+  const filter = { status: 'dead_letter', queue: query.get('queue'), task_type: query.get('task_type') };
+  return h(
+    'p',
+    { class: 'faint', key: 'propagated', 'data-test': 'propagated' },
+    `Root causes only: ${count(total)} more passed on a failure from a member or child. `,
+    h('a', { href: address('/tasks', filter), 'data-link': true }, 'List all'),
+  );
+}
+
+/** @param {View} view @param {boolean} hasRuns @returns {import('../components/table.js').Column<DeadGroup>[]} */
+function columns(view, hasRuns) {
   return [
     { title: 'Tasks', sort: 'count', number: true, cell: (group) => count(group.count) },
-    { title: 'Type', sort: 'type', cell: (group) => typeLink(group.task_type) },
     { title: 'Error', grows: true, isHead: true, cell: (group) => groupLink(view, group) },
+    { title: 'Type', sort: 'type', cell: (group) => typeLink(group.task_type) },
+    {
+      title: 'Part of',
+      isHidden: !hasRuns,
+      minScreen: 'wide',
+      cell: (group) => runLink(group.run_id, group.run_type),
+    },
     { title: 'Raised at', minScreen: 'wide', cell: location },
     { title: 'Queue', sort: 'queue', minScreen: 'wide', cell: (group) => queueLink(group.queue) },
     { title: 'First seen', sort: 'first', minScreen: 'widest', cell: (group) => ago(group.first_seen) },
@@ -181,6 +202,7 @@ function groupActions(view, group) {
     },
     total: group.count,
     noun: 'dead letter',
+    isByCause: true,
     where: ` of ${escapeName(group.task_type)}`,
   };
   return actionButtons(view, targets, 'small', { retry: 'retry', delete: 'delete' });
@@ -194,10 +216,15 @@ function allActions(view, found) {
     queue: query.get('queue') ?? '',
     task_type: query.get('task_type') ?? '',
   };
-  return actionButtons(view, { ids: null, filter, total: found.total, noun: 'dead letter' }, '', {
-    retry: 'retry-all',
-    delete: 'delete-all',
-  });
+  return actionButtons(
+    view,
+    { ids: null, filter, total: found.total, noun: 'dead letter', isByCause: true },
+    '',
+    {
+      retry: 'retry-all',
+      delete: 'delete-all',
+    },
+  );
 }
 
 /**

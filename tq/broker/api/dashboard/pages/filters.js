@@ -26,6 +26,13 @@ const ORDERS = /** @type {[string, string][]} */ ([
 ]);
 const NAMES = /** @type {const} */ (['status', 'task_type', 'queue']);
 export const SEARCH_FILTERS = [...NAMES, 'text', 'argument', 'metadata', 'since', 'until'];
+/** Filters of the task list that bulk actions and searches do not take. */
+export const WORKFLOW_FILTERS = ['top_level', 'awaited_signal'];
+const FILTERS = [...SEARCH_FILTERS, ...WORKFLOW_FILTERS];
+const LEVELS = /** @type {[string, string][]} */ ([
+  ['', 'all tasks'],
+  ['true', 'top-level only'],
+]);
 const OPTIONS_MAX = 200;
 /** Parameters to reset when a filter changes. */
 const RESET_PAGING = { cursor: null, group: null };
@@ -38,6 +45,8 @@ export function filterBar(view) {
     { class: 'filters', role: 'search', 'aria-label': 'Filter tasks', key: 'filters' },
     statusChoice(view),
     ...typeAndQueueFields(view),
+    field(view, 'awaited_signal', 'Awaits signal', null),
+    choice(view, 'top_level', 'Show', LEVELS),
     choice(view, 'sort', 'Order', orders(taskOrder(query))),
     clearButton(view),
   );
@@ -111,9 +120,9 @@ function typeAndQueueFields(view, typeLabel = 'Type') {
 
 /** A button that clears the filters, if any are set. @param {View} view */
 function clearButton(view) {
-  if (!SEARCH_FILTERS.some((name) => view.route.query.get(name))) return null;
+  if (!FILTERS.some((name) => view.route.query.get(name))) return null;
   const clear = () =>
-    view.setQuery({ ...Object.fromEntries(SEARCH_FILTERS.map((name) => [name, null])), ...RESET_PAGING });
+    view.setQuery({ ...Object.fromEntries(FILTERS.map((name) => [name, null])), ...RESET_PAGING });
   return h('button', { type: 'button', class: 'link', 'data-test': 'clear', onclick: clear }, 'Clear');
 }
 

@@ -1,7 +1,7 @@
 /** @file Health summary: one status line, then problems and warnings. */
 
 import { h } from '../app/dom.js';
-import { duration, pluralize, escapeName } from '../app/format.js';
+import { duration, pluralize, escapeName, rootCauses } from '../app/format.js';
 import { icon } from '../components/icon.js';
 import { unserved } from './unserved.js';
 
@@ -117,8 +117,8 @@ function warningsFor(stats, workers) {
     ...(waiting && stats.oldest_pending_age_ms > OLD_MS
       ? [`The oldest pending task has waited for ${duration(stats.oldest_pending_age_ms)}.`]
       : []),
-    ...(stats.dead_letter_count > 0
-      ? [[link('/dlq', pluralize(stats.dead_letter_count, 'dead letter')), ' to review.']]
+    ...(rootCauses(stats) > 0
+      ? [[link('/dlq', pluralize(rootCauses(stats), 'dead letter')), ' to review.']]
       : []),
   ];
 }

@@ -17,6 +17,13 @@ export function taskLink(id) {
   );
 }
 
+/** A link to the run that a task is part of, if any. @param {string|null} [id] @param {string} [type] */
+export function runLink(id, type) {
+  if (!id) return h('span', { class: 'faint' }, '–');
+  if (!type) return taskLink(id);
+  return h('a', { class: 'name', href: `/tasks/${id}`, 'data-link': true, title: id }, escapeName(type));
+}
+
 const IDS = /([0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12})/;
 
 /** Turn the task ids in a string into links. @param {string} text @returns {(string|Node)[]} */

@@ -2,7 +2,16 @@
 
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
-import { approximate, compactCount, count, duration, rate, pluralize, statusLabel } from '../app/format.js';
+import {
+  approximate,
+  compactCount,
+  count,
+  duration,
+  rate,
+  pluralize,
+  rootCauses,
+  statusLabel,
+} from '../app/format.js';
 import { address } from '../app/router.js';
 import { lacksLeader, healthKey } from '../app/watch.js';
 import { chart } from '../components/chart.js';
@@ -159,18 +168,21 @@ function states(stats) {
   return h(
     'ul',
     { class: 'states', 'aria-label': 'Tasks by status', key: 'states' },
-    STATES.map(([status, field]) =>
-      h(
+    STATES.map(([status, field]) => {
+      const total = status === 'dead_letter' ? rootCauses(stats) : stats[field];
+      // The task list would show more dead letters than were counted.
+      const href = total === stats[field] ? address('/tasks', { status }) : '/dlq';
+      return h(
         'li',
-        { 'data-kind': status, class: stats[field] === 0 ? 'zero' : null },
+        { 'data-kind': status, class: total === 0 ? 'zero' : null },
         h(
           'a',
-          { href: address('/tasks', { status }), 'data-link': true, 'data-test': `count-${status}` },
-          h('b', { title: count(stats[field]) }, compactCount(stats[field])),
+          { href, 'data-link': true, 'data-test': `count-${status}` },
+          h('b', { title: count(total) }, compactCount(total)),
           h('span', null, statusLabel(status)),
         ),
-      ),
-    ),
+      );
+    }),
   );
 }
 

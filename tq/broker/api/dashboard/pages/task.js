@@ -21,6 +21,8 @@ import {
   canRunNow,
   canSetPriority,
   clone,
+  restart,
+  restartWorkflow,
   resume,
   retry,
   runNow,
@@ -152,7 +154,7 @@ function draw(view, loaded, state) {
   return [
     head(view, loaded, state),
     reason(loaded),
-    ...(steps === null ? [] : [stepsSection(view, steps, state.stepOffsets)]),
+    ...(steps === null ? [] : [stepsSection(view, found.status, steps, state.stepOffsets)]),
     ...(tree === null || tree.node.members === 0 ? [] : [workflowGraph(view, tree, state.pages)]),
     h(
       'div',
@@ -194,11 +196,13 @@ function actions(view, { found, tree, steps }, state) {
   if (isComposite(tree)) {
     return [
       offersCancel && button('cancel', 'danger-quiet', cancelWorkflow, 'Cancel'),
+      offersRetry && button('restart', null, restartWorkflow, 'Restart'),
       offersRetry && button('resume', 'primary', resume, icon('retry'), 'Resume'),
     ];
   }
   const awaited = (steps?.steps ?? []).filter((step) => step.kind === 'signal' && step.status === 'waiting');
   const names = awaited.map((step) => step.name);
+  const isCompensated = steps?.steps.some((step) => step.kind === 'compensation') ?? false;
   return [
     maySubmit &&
       steps !== null &&
@@ -212,7 +216,8 @@ function actions(view, { found, tree, steps }, state) {
     maySubmit && canRunNow(status) && names.length === 0 && button('run-now', null, runNow, 'Run now'),
     maySubmit && canSetPriority(status) && button('set-priority', null, setPriority, 'Change priority'),
     offersCancel && button('cancel', 'danger-quiet', cancel, 'Cancel'),
-    offersRetry && button('retry', 'primary', retry, icon('retry'), 'Retry'),
+    offersRetry && steps !== null && button('restart', isCompensated ? 'primary' : null, restart, 'Restart'),
+    offersRetry && !isCompensated && button('retry', 'primary', retry, icon('retry'), 'Retry'),
     maySubmit && button('clone', null, () => clone(found), 'Clone'),
   ];
 }

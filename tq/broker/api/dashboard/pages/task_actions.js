@@ -1,5 +1,6 @@
 /** @file Actions on a single task, each with a confirmation dialog. */
 
+import { ApiError } from '../app/api.js';
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
 import { escapeName, statusLabel, unescapeName } from '../app/format.js';
@@ -8,10 +9,21 @@ import { showDialog } from '../components/dialog.js';
 import { isJson, toBase64 } from '../components/payload.js';
 import { newId, submitTask } from '../components/task_form.js';
 import { toast, toastError } from '../components/toast.js';
+import { withLinks } from './links.js';
 
 /** @typedef {import('../app/schemas.js').TaskShown} Task */
 /** @typedef {import('../app/types.js').View} View */
 /** @typedef {import('../components/dialog.js').DialogSpec} DialogSpec */
+
+const RESTART =
+  'The task’s saved steps, signals and children are discarded, and it runs from the beginning. Its side effects happen again.';
+/** Words that are often typed for a JSON literal. Quoting them would send a string, which is always true. */
+const LITERALS = new Map([
+  ['true', 'true'],
+  ['false', 'false'],
+  ['none', 'null'],
+  ['null', 'null'],
+]);
 
 /** Terminal statuses. */
 export const ENDED = new Set(['completed', 'dead_letter', 'cancelled', 'expired']);
@@ -130,14 +142,65 @@ export async function cancelWorkflow(view, task, state) {
 
 /** @param {View} view @param {Task} task @param {DialogState} state */
 export async function resume(view, task, state) {
-  const values = await showDialogWhile(state, canRetry, {
+  await retryOrRestart(view, task, state, 'Resumed', {
     title: 'Resume this workflow?',
     confirm: 'Resume the workflow',
     body: h('p', null, 'Failed and cancelled members run again. Completed ones keep their results.'),
     act: () => calls.retry(task.task_id, null),
   });
-  if (values === null) return;
-  toast('Resumed');
+}
+
+/**
+ * Confirm a retry. If the broker refuses it because compensations have run, offer a restart.
+ * @param {View} view
+ * @param {Task} task
+ * @param {DialogState} state
+ * @param {string} done
+ * @param {DialogSpec} spec
+ */
+async function retryOrRestart(view, task, state, done, spec) {
+  let refusal = '';
+  /** @param {import('../components/dialog.js').Values} input */
+  const act = (input) =>
+    Promise.resolve(spec.act?.(input)).catch((error) => {
+      if (!(error instanceof ApiError && error.status === 409 && /\brestart/.test(error.message)))
+        throw error;
+      refusal = error.message;
+    });
+  if ((await showDialogWhile(state, canRetry, { ...spec, act })) === null) return;
+  if (refusal === '') {
+    toast(done);
+    void view.reload();
+    return;
+  }
+  const body = [h('p', null, 'The retry was refused: ', withLinks(refusal), '.'), h('p', null, RESTART)];
+  await confirmRestart(view, task.task_id, state, 'Restart instead?', body);
+}
+
+/** @param {View} view @param {Task} task @param {DialogState} state */
+export function restart(view, task, state) {
+  return confirmRestart(view, task.task_id, state, 'Restart this task?', h('p', null, RESTART));
+}
+
+/** @param {View} view @param {Task} task @param {DialogState} state */
+export function restartWorkflow(view, task, state) {
+  const text =
+    'Failed and cancelled members lose their saved steps and run again. Completed ones keep their results.';
+  return confirmRestart(view, task.task_id, state, 'Restart this workflow?', h('p', null, text));
+}
+
+/**
+ * @param {View} view
+ * @param {string} id
+ * @param {DialogState} state
+ * @param {string} title
+ * @param {import('../app/dom.js').Children} body
+ */
+async function confirmRestart(view, id, state, title, body) {
+  const act = () => calls.restart(id);
+  const spec = { title, confirm: 'Restart', isDanger: true, test: 'restart-form', body, act };
+  if ((await showDialogWhile(state, canRetry, spec)) === null) return;
+  toast('Restarted');
   void view.reload();
 }
 
@@ -160,7 +223,12 @@ export async function sendSignal(view, task, state, awaited) {
     ],
     act: (input) => {
       const json = input['value']?.trim() || 'null';
-      if (!isJson(json)) throw new Error('The value is not valid JSON. Put text in double quotes.');
+      if (!isJson(json)) {
+        const literal = LITERALS.get(json.toLowerCase());
+        const advice =
+          literal === undefined ? 'Put text in double quotes' : `Write ${literal} instead of ${json}`;
+        throw new Error(`The value is not valid JSON. ${advice}.`);
+      }
       return calls.sendSignal(task.task_id, {
         name: unescapeName(input['name'] ?? ''),
         value_base64: toBase64(packJson(json)),
@@ -175,10 +243,11 @@ export async function sendSignal(view, task, state, awaited) {
 
 /** @param {View} view @param {Task} task @param {DialogState} state */
 export async function retry(view, task, state) {
-  const values = await showDialogWhile(state, canRetry, {
+  const run = task.run_id ? ' The run that it is part of resumes.' : '';
+  await retryOrRestart(view, task, state, 'Requeued', {
     title: 'Retry this task?',
     confirm: 'Retry the task',
-    body: h('p', null, 'The task is requeued and its retry counters reset.'),
+    body: h('p', null, `The task is requeued and its retry counters reset.${run}`),
     fields: [
       {
         name: 'max_retries',
@@ -192,9 +261,6 @@ export async function retry(view, task, state) {
     act: async (input) =>
       void (await calls.retry(task.task_id, input['max_retries'] ? Number(input['max_retries']) : null)),
   });
-  if (values === null) return;
-  toast('Requeued');
-  void view.reload();
 }
 
 /** @param {Task} task */

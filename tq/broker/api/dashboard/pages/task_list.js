@@ -10,7 +10,7 @@ import { orderOf, ordersOf, sorted } from '../components/table.js';
 import { runMs } from './task_table.js';
 
 /** @typedef {import('../app/schemas.js').TaskShown} Task */
-/** @typedef {import('../app/types.js').TaskFilter} TaskFilter */
+/** @typedef {import('../app/types.js').ListFilter} ListFilter */
 /** @typedef {import('../components/table.js').Order} Order */
 
 const PAGE_TASKS = 50;
@@ -18,6 +18,8 @@ const PAGE_TASKS = 50;
 const SORTED_MAX = 1_000;
 /** Prefix of client-side cursors; the broker's are numeric. */
 const FROM = 'from-';
+/** Requests to fill a page when a filter examines only some of the tasks in each. */
+const REQUESTS_MAX = 10;
 const REFRESH_MS = 2_000;
 /** Refresh interval of a fully sorted list, which costs as much as 20 pages. */
 const SORTED_REFRESH_MS = 15_000;
@@ -37,6 +39,7 @@ const ORDERS = /** @type {Record<string, (task: Task) => string|number>} */ ({
  * @typedef {object} Rows One page of the list. sortScope: the rows that the order covers.
  * @property {Task[]} tasks
  * @property {number} total how many match
+ * @property {boolean} isPartial more tasks than `total` may match
  * @property {string|null} next the cursor of the page after it
  * @property {'broker'|'all'|'page'} sortScope
  */
@@ -54,7 +57,7 @@ export function taskOrder(query) {
 
 /**
  * @param {URLSearchParams} query
- * @param {TaskFilter} filter
+ * @param {ListFilter} filter
  * @param {AbortSignal} signal
  * @returns {Promise<Rows>}
  */
@@ -63,19 +66,20 @@ export async function readRows(query, filter, signal) {
   const cursor = query.get('cursor') ?? '';
   const isOwn = cursor.startsWith(FROM);
   const isByCreation = order.by === 'created';
-  const found = await calls.tasksWithArguments(
+  const found = await fillPage(
     {
       ...filter,
       order: isByCreation && !order.isDown ? 'oldest' : '',
-      limit: PAGE_TASKS,
       cursor: isOwn ? '' : cursor,
     },
     signal,
   );
-  if (isByCreation) return { ...found, next: found.next_cursor, sortScope: 'broker' };
-  if (found.total > SORTED_MAX) {
+  const isPartial = found.total_is_partial ?? false;
+  if (isByCreation) return { ...found, isPartial, next: found.next_cursor, sortScope: 'broker' };
+  if (found.total > SORTED_MAX || isPartial) {
     return {
       ...found,
+      isPartial,
       tasks: sorted(found.tasks, order, ORDERS),
       next: found.next_cursor,
       sortScope: 'page',
@@ -84,6 +88,21 @@ export async function readRows(query, filter, signal) {
   const isWhole = found.tasks.length === found.total;
   const all = isWhole ? found : await calls.tasksWithArguments({ ...filter, limit: SORTED_MAX }, signal);
   return pageOf(all, order, isOwn ? Number(cursor.slice(FROM.length)) || 0 : 0);
+}
+
+/** @param {ListFilter & {order: string, cursor: string}} query @param {AbortSignal} signal */
+async function fillPage(query, signal) {
+  const page = await calls.tasksWithArguments({ ...query, limit: PAGE_TASKS }, signal);
+  for (let requests = 1; requests < REQUESTS_MAX; requests += 1) {
+    const limit = PAGE_TASKS - page.tasks.length;
+    if (limit === 0 || page.next_cursor === null || !page.total_is_partial) break;
+    const more = await calls.tasksWithArguments({ ...query, limit, cursor: page.next_cursor }, signal);
+    page.tasks.push(...more.tasks);
+    page.total += more.total;
+    page.next_cursor = more.next_cursor;
+    page.total_is_partial = query.cursor !== '' || more.next_cursor !== null;
+  }
+  return page;
 }
 
 /**
@@ -98,6 +117,7 @@ function pageOf(all, order, from) {
   return {
     tasks: tasks.slice(from, end),
     total: all.total,
+    isPartial: false,
     next: end < tasks.length ? `${FROM}${end}` : null,
     sortScope: 'all',
   };
@@ -113,6 +133,7 @@ export function sortNote(rows, order) {
   if (refreshMs(rows) === SORTED_REFRESH_MS)
     return `All ${count(rows.total)} sorted by ${order.by}; refreshed every ${duration(SORTED_REFRESH_MS)} while they change.`;
   if (rows.sortScope !== 'page') return null;
+  if (rows.isPartial) return `Sorted by ${order.by} within this page.`;
   return `Sorted by ${order.by} within this page: more than ${count(SORTED_MAX)} tasks match. Narrow the filter to sort all of them.`;
 }
 

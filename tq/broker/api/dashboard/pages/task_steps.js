@@ -1,35 +1,46 @@
 /** @file A task's durable steps and signals, and what it is waiting for. */
 
 import { h } from '../app/dom.js';
-import { bytes, count, escapeName, statusLabel, truncate } from '../app/format.js';
+import { bytes, count, duration, escapeName, truncate } from '../app/format.js';
 import { msgpackText } from '../app/msgpack.js';
 import { fromBase64 } from '../components/payload.js';
 import { dataTable } from '../components/table.js';
 import { ago } from '../components/time.js';
 import { taskLink } from './links.js';
+import { ENDED } from './task_actions.js';
 
 /** @typedef {import('../app/schemas.js').StepShown} Step */
 /** @typedef {import('../app/schemas.js').StepList} StepList */
 
 const DETAIL_CHARS_MAX = 200;
-/** The badge style of each step status. */
-const KINDS = { waiting: 'blocked', done: 'completed', failed: 'dead_letter', timed_out: 'expired' };
+/** The badge style of each label. */
+const KINDS = {
+  waiting: 'blocked',
+  done: 'completed',
+  failed: 'dead_letter',
+  'timed out': 'expired',
+  unread: 'pending',
+  registered: 'scheduled',
+  'not needed': 'cancelled',
+  abandoned: 'cancelled',
+};
 
 /**
  * @param {import('../app/types.js').View} view
+ * @param {string} taskStatus
  * @param {StepList} page
  * @param {number[]} offsets the start of each page after the first, up to the one shown
  */
-export function stepsSection(view, page, offsets) {
+export function stepsSection(view, taskStatus, page, offsets) {
   const { next_offset: next } = page;
   const offset = offsets.at(-1) ?? 0;
-  /** @type {(label: string, disabled: boolean, turn: () => unknown) => HTMLElement} */
-  const button = (label, disabled, turn) => {
+  /** @type {(text: string, disabled: boolean, turn: () => unknown) => HTMLElement} */
+  const button = (text, disabled, turn) => {
     const onclick = () => {
       turn();
       void view.reload();
     };
-    return h('button', { type: 'button', class: 'small', disabled, onclick }, label);
+    return h('button', { type: 'button', class: 'small', disabled, onclick }, text);
   };
   const range = `${count(offset + 1)}–${count(offset + page.steps.length)} of ${count(page.total)}`;
   return h(
@@ -44,9 +55,9 @@ export function stepsSection(view, page, offsets) {
       columns: [
         { title: 'Step', isHead: true, cell: name },
         { title: 'Kind', cell: (step) => step.kind },
-        { title: 'Status', cell: status },
+        { title: 'Status', cell: (step) => badge(label(step, taskStatus)) },
         { title: 'When', minScreen: 'wide', cell: (step) => ago(step.ended_at ?? step.created_at) },
-        { title: 'Detail', grows: true, cell: detail },
+        { title: 'Detail', grows: true, cell: (step) => detail(step, label(step, taskStatus)) },
       ],
     }),
     next === null && offset === 0
@@ -66,22 +77,35 @@ function name(step) {
   return h('bdi', null, escapeName(step.name), step.occurrence > 1 ? ` #${step.occurrence}` : null);
 }
 
-/** @param {Step} step */
-function status(step) {
-  const [kind, label] = step.awaited ? [KINDS[step.status], statusLabel(step.status)] : ['pending', 'unread'];
-  return h('span', { class: 'badge', 'data-kind': kind }, label);
+/** The same labels as in tq-admin. @param {Step} step @param {string} taskStatus @returns {keyof typeof KINDS} */
+function label(step, taskStatus) {
+  if (!step.awaited) return 'unread';
+  if (step.status !== 'waiting') return step.status === 'timed_out' ? 'timed out' : step.status;
+  if (step.kind !== 'compensation') return ENDED.has(taskStatus) ? 'abandoned' : 'waiting';
+  if (taskStatus === 'completed') return 'not needed';
+  return ENDED.has(taskStatus) ? 'waiting' : 'registered';
 }
 
-/** @param {Step} step @returns {import('../app/dom.js').Children} */
-function detail(step) {
+/** @param {keyof typeof KINDS} text */
+function badge(text) {
+  return h('span', { class: 'badge', 'data-kind': KINDS[text] }, text);
+}
+
+/** @param {Step} step @param {keyof typeof KINDS} status @returns {import('../app/dom.js').Children} */
+function detail(step, status) {
+  if (status === 'registered') return 'runs if the task does not complete';
+  if (status === 'not needed' || status === 'abandoned') return null;
   const child =
     step.child_id === null ? [] : [taskLink(step.child_id), step.status === 'waiting' ? '' : ' → '];
+  if (step.status === 'timed_out')
+    return [...child, `after ${duration(Date.parse(step.due_at ?? '') - Date.parse(step.created_at ?? ''))}`];
   if (step.error !== null) {
     const lastLine = step.error.trim().split('\n').at(-1) ?? '';
     return [...child, h('span', { class: 'bad-text' }, truncate(lastLine, DETAIL_CHARS_MAX))];
   }
   if (step.status === 'waiting') {
-    if (step.due_at !== null) return [step.kind === 'sleep' ? 'ends ' : 'times out ', ago(step.due_at)];
+    if (step.due_at !== null)
+      return [...child, step.kind === 'sleep' ? 'ends ' : ' times out ', ago(step.due_at)];
     return step.kind === 'signal' ? 'no timeout' : child;
   }
   const text = step.value_base64 === null ? null : msgpackText(fromBase64(step.value_base64));

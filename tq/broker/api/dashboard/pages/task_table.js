@@ -62,7 +62,7 @@ export function argumentSummary(task) {
 
 /** The wait reason or the error. @param {Task} task */
 function reason(task) {
-  const text = LIVE.has(task.status) ? task.state_reason : (task.error ?? '');
+  const text = LIVE.has(task.status) || task.cause_id ? task.state_reason : (task.error ?? '');
   return h(
     'span',
     { class: LIVE.has(task.status) ? 'faint' : 'error', title: text || null },

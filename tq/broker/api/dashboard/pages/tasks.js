@@ -11,7 +11,7 @@ import { nextOrder } from '../components/table.js';
 import { submitTask } from '../components/task_form.js';
 import { icon } from '../components/icon.js';
 import { actOnTasks, PERMISSIONS } from './bulk_tasks.js';
-import { filterBar, STATUSES } from './filters.js';
+import { filterBar, STATUSES, WORKFLOW_FILTERS } from './filters.js';
 import { refreshMs, sortNote, readRows, SORTS, taskOrder } from './task_list.js';
 import { taskTable } from './task_table.js';
 
@@ -25,6 +25,8 @@ const PARAMETERS = {
   status: oneOf(STATUSES),
   task_type: validName,
   queue: validName,
+  top_level: oneOf(['true']),
+  awaited_signal: validName,
   sort: oneOf(SORTS),
   cursor: matching(/^([1-9]\d{0,17}|from-\d{1,4})$/, 'cursor'),
   [FORM]: () => null,
@@ -68,7 +70,8 @@ function filterOf(query) {
 async function load(view, state) {
   const { query } = view.route;
   if (query.get(FORM) !== null) queueMicrotask(() => openForm(view));
-  const filter = filterOf(query);
+  const more = Object.fromEntries(WORKFLOW_FILTERS.map((name) => [name, query.get(name) ?? '']));
+  const filter = { ...filterOf(query), ...more };
   const shown = JSON.stringify(filter);
   if (state.filterShown !== shown) {
     state.filterShown = shown;
@@ -110,7 +113,11 @@ function draw(view, page, state) {
       'header',
       { class: 'page-head', key: 'head' },
       h('h1', null, 'Tasks'),
-      h('p', { class: 'faint', 'data-test': 'match-count' }, pluralize(page.total, 'task')),
+      h(
+        'p',
+        { class: 'faint', 'data-test': 'match-count' },
+        `${page.isPartial ? 'at least ' : ''}${pluralize(page.total, 'task')}`,
+      ),
       view.may('submit_tasks')
         ? h(
             'button',
@@ -132,7 +139,10 @@ function draw(view, page, state) {
       order,
       onOrder: (by) => view.setQuery({ sort: nextOrder(order, by), cursor: null }),
       ...(canAct ? { selection: selectionOf(view, page, state) } : {}),
-      empty: emptyState('No task matches', noMatchHint(view)),
+      empty:
+        page.isPartial && page.next !== null
+          ? emptyState('No match among the tasks examined so far', 'Next continues with the others.')
+          : emptyState('No task matches', noMatchHint(view)),
     }),
     pager(view, page, state),
   ];
@@ -167,7 +177,10 @@ function selectionBar(view, page, state) {
   const chosen = state.isAll ? page.total : state.ids.size;
   if (chosen === 0) return h('span', { key: 'no-selection' });
   const canExtend =
-    !state.isAll && page.total > state.ids.size && page.tasks.every((task) => state.ids.has(task.task_id));
+    !WORKFLOW_FILTERS.some((name) => view.route.query.get(name)) &&
+    !state.isAll &&
+    page.total > state.ids.size &&
+    page.tasks.every((task) => state.ids.has(task.task_id));
   return h(
     'div',
     {
@@ -277,6 +290,10 @@ function pager(view, page, state) {
       'Previous',
     ),
     h('button', { type: 'button', disabled: next === null, 'data-test': 'next', onclick: ahead }, 'Next'),
-    h('span', { class: 'faint' }, `${count(page.tasks.length)} of ${count(page.total)} shown`),
+    h(
+      'span',
+      { class: 'faint' },
+      `${count(page.tasks.length)}${page.isPartial ? '' : ` of ${count(page.total)}`} shown`,
+    ),
   );
 }
