@@ -25,6 +25,8 @@ SWITCHES = frozenset(
         "--strict",
         "--cluster",
         "--renew",
+        "--restart",
+        "--top-level",
     }
 )
 """Command options that take no value. A test checks the list against the commands."""

@@ -10,8 +10,8 @@ import typer
 from tq import messages, parsing
 from tq.admin import values
 from tq.admin.commands import Command
-from tq.admin.commands.tasks import confirm
-from tq.admin.output import tables
+from tq.admin.commands.tasks import Restart, confirm
+from tq.admin.output import humanize, tables
 from tq.admin.output.humanize import number
 from tq.admin.output.model import KeyValues
 from tq.admin.output.printer import Result, run_query, show
@@ -120,7 +120,10 @@ def timings(
 
 
 def dead_letters(context: typer.Context, task_type: TaskType = "", queue: Queue = "") -> None:
-    """Group dead letters by error and source line."""
+    """Group dead letters by error and source line.
+
+    A failed workflow counts once, as the task that caused its failure.
+    """
 
     def query(client: Client) -> Result:
         found = call(client, messages.GroupDeadLetters(task_type, queue), messages.DeadLetters)
@@ -138,32 +141,51 @@ def retry_all(
         int | None,
         typer.Option(metavar="N", min=0, max=RETRIES_MAX, help="New retry limit. Default: unchanged."),
     ] = None,
+    restart: Restart = False,
     yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation.")] = False,
 ) -> None:
     """Requeue all matching dead letters.
 
-    Dependencies are retried before their dependents, so one pass revives both.
+    The runs that they are part of resume. Dependencies are retried before their dependents, so one pass
+    revives both.
     """
     options = options_of(context)
     retries = -1 if max_retries is None else max_retries
     request = messages.RetryMany((), DEAD_LETTER, task_type, queue, fingerprint=group, max_retries=retries)
+    # A type or queue may select callers and not their root causes, so only "all" is narrowed to those.
+    request = request._replace(restart=restart, root_causes=not (task_type or queue or group))
     with connected_for_write(options) as client:
         counted = messages.ListTasks(DEAD_LETTER, task_type, queue, 1, fingerprint=group, with_result=False)
         count = call(client, counted, messages.TaskPage).total
+        if request.root_causes:
+            count = max(count - client.stats().propagated_count, 0)
         if not yes:
-            confirm(f"Retry {number(count)} dead letter{'s' if count != 1 else ''}?", "nothing was retried")
-        done, skipped = _retry(client, request, count)
+            what = f"{number(count)} dead letter{'s' if count != 1 else ''}"
+            question = f"Restart {what}, discarding saved steps?" if restart else f"Retry {what}?"
+            confirm(question, "nothing was retried")
+        done, skipped, _, reason = _retry(client, request, count)
+        has_dependents = done and not request.root_causes and _has_dead_dependents(client)
     facts = KeyValues([("retried", number(done)), ("skipped", number(skipped))])
     show(Result({"done": done, "skipped": skipped}, [facts]), options)
     if skipped:
-        print_message("tq-admin: `tq-admin retry ID` says why a task was skipped")
-    if done and (task_type or queue or group):
-        print_message("tq-admin: dependents outside this selection stay dead-lettered; see `dead-letters`")
+        example = f", for example: {humanize.escape_line(reason)}" if reason else ""
+        print_message(f"tq-admin: `tq-admin retry ID` says why a task was skipped{example}")
+    if has_dependents:
+        print_message("tq-admin: tasks whose dependencies had failed stay dead-lettered; see `dead-letters`")
 
 
-def _retry(client: Client, request: messages.RetryMany, count: int) -> tuple[int, int]:
-    """Return (retried, skipped). On failure, report how many tasks were already retried."""
-    done = skipped = 0
+def _has_dead_dependents(client: Client) -> bool:
+    """Unlike the rest of a workflow, tasks submitted with `dependencies` need their own retry."""
+    try:
+        groups = call(client, messages.GroupDeadLetters(), messages.DeadLetters).groups
+    except TqError:  # the retry has succeeded, and this is only advice
+        return False
+    return any(group.error.startswith("its dependency ") for group in groups)
+
+
+def _retry(client: Client, request: messages.RetryMany, count: int) -> messages.Changed:
+    """Return the sum of all steps. On failure, report how many tasks were already retried."""
+    done, skipped, reason = 0, 0, ""
     with progress("retrying", count) as advance:
         while True:
             try:
@@ -171,10 +193,10 @@ def _retry(client: Client, request: messages.RetryMany, count: int) -> tuple[int
             except (TqError, KeyboardInterrupt):
                 print_message(f"tq-admin: {number(done)} tasks were retried before the failure")
                 raise
-            done, skipped = done + step.done, skipped + step.skipped
+            done, skipped, reason = done + step.done, skipped + step.skipped, reason or step.reason
             advance(step.done + step.skipped)
             if not step.next_cursor:
-                return done, skipped
+                return messages.Changed(done, skipped, 0, reason)
             request = request._replace(cursor=step.next_cursor)
 
 
@@ -182,5 +204,5 @@ COMMANDS = (
     Command("search", search, ["4017", "--type receipt --since 2h", "--metadata tenant=acme"]),
     Command("timings", timings, ["--minutes 5"]),
     Command("dead-letters", dead_letters, ["--queue mail"]),
-    Command("retry-all", retry_all, ["--queue mail --yes"]),
+    Command("retry-all", retry_all, ["--queue mail --yes", "--group GROUP --restart"]),
 )

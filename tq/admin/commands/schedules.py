@@ -9,6 +9,7 @@ import typer
 from tq import ids
 from tq.admin import values
 from tq.admin.commands import Command
+from tq.admin.json_lookalikes import check_payload
 from tq.admin.output import humanize, tables
 from tq.admin.output.model import Cell, Grid, KeyValues, Styled, View
 from tq.admin.output.printer import Result, run_query, show
@@ -50,6 +51,7 @@ def set_schedule(
     from tq.schedules.rules import check_schedule  # deferred: loads time zone support
 
     task = TaskSpec(ids.new_id(), task_type, values.payload(text=payload, file=None, source=None), queue)
+    check_payload(task.payload)
     spec = ScheduleSpec(name, task, cron, tz, values.duration_ms(every) if every else 0, overlap, missed)
     with values.usage_errors():
         request = check_request(SetSchedule(check_schedule(spec)))

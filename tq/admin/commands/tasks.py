@@ -12,6 +12,7 @@ from tq import ids, messages
 from tq.admin import values
 from tq.admin.commands import Command
 from tq.admin.commands.workflows import with_workflow
+from tq.admin.json_lookalikes import check_payload
 from tq.admin.output import humanize, tables
 from tq.admin.output.model import Cell, KeyValues
 from tq.admin.output.printer import Result, run_query, show
@@ -45,8 +46,14 @@ if TYPE_CHECKING:
 
 PURGE_REQUESTS_MAX = 1_000_000
 """Maximum requests per purge. Each deletes up to 1,000 tasks."""
+LIST_REQUESTS_MAX = 20
+"""Maximum requests to fill one page of `list`."""
 PRIORITY_HELP = "0-255 (higher runs first), or high, normal or low."
 
+Restart = Annotated[
+    bool,
+    typer.Option("--restart", help="Discard the saved steps and start over, as a compensated task must."),
+]
 TaskId = Annotated[bytes, typer.Argument(metavar="ID", parser=values.task_id, help="A task's id, a UUID.")]
 
 
@@ -86,17 +93,41 @@ def list_tasks(
         ),
     ] = 0,
     group: Annotated[str, typer.Option(metavar="GROUP", help="Only this group of `dead-letters`.")] = "",
+    top_level: Annotated[
+        bool, typer.Option("--top-level", help="Leave out the members and children of other tasks.")
+    ] = False,
+    awaited_signal: Annotated[
+        str, typer.Option(metavar="NAME", help="Only tasks that wait for this signal.")
+    ] = "",
 ) -> None:
     """List tasks, newest first."""
     request = messages.ListTasks(status or 0, task_type, queue, limit, offset, cursor, fingerprint=group)
+    request = request._replace(top_level=top_level, awaited_signal=awaited_signal)
 
     def query(client: Client) -> Result:
         try:
-            return _page(call(client, request._replace(with_arguments=True), messages.TaskPage))
+            return _page(_fill_page(client, request._replace(with_arguments=True)))
         except Unsupported:  # a broker of release 0.1.0
-            return _page(call(client, request, messages.TaskPage))
+            return _page(_fill_page(client, request))
 
     run_query(options_of(context), query)
+
+
+def _fill_page(client: Client, request: messages.ListTasks) -> messages.TaskPage:
+    """Join the short pages that a filter returns when it reaches its limit of work."""
+    page = call(client, request, messages.TaskPage)
+    for _ in range(LIST_REQUESTS_MAX - 1):
+        missing = request.limit - len(page.tasks)
+        if not (missing and page.next_cursor and page.is_total_partial):
+            break
+        more = call(client, request._replace(limit=missing, cursor=page.next_cursor), messages.TaskPage)
+        page = page._replace(
+            tasks=page.tasks + more.tasks,
+            total=page.total + more.total,
+            next_cursor=more.next_cursor,
+            is_total_partial=bool(request.cursor or more.next_cursor),
+        )
+    return page
 
 
 def cancel(
@@ -123,14 +154,15 @@ def retry(
         int | None,
         typer.Option(metavar="N", min=0, max=RETRIES_MAX, help="New retry limit. Default: unchanged."),
     ] = None,
+    restart: Restart = False,
 ) -> None:
     """Requeue a dead-lettered or cancelled task.
 
-    Its retry counters are reset.
+    Its retry counters are reset, and the run that it is part of resumes.
     """
     options = options_of(context)
     with connected_for_write(options) as client:
-        new_status = client.retry_task(ids.to_text(task_id), max_retries=max_retries)
+        new_status = client.retry_task(ids.to_text(task_id), max_retries=max_retries, restart=restart)
     show(_changed(task_id, new_status), options)
 
 
@@ -235,6 +267,7 @@ def submit(
     options = options_of(context)
     start_at, delay = values.start(schedule_at) if schedule_at else (None, None)
     content = values.payload(text=payload, file=payload_file, source=source)
+    check_payload(content)
     with values.usage_errors():
         task = Task(
             task_type,
@@ -398,9 +431,11 @@ COMMANDS = (
         ],
     ),
     Command("status", status, ["ID --format json"]),
-    Command("list", list_tasks, ["--status dead_letter --limit 20"]),
+    Command(
+        "list", list_tasks, ["--status dead_letter --limit 20", "--top-level", "--awaited-signal approved"]
+    ),
     Command("cancel", cancel, ["ID --force"]),
-    Command("retry", retry, ["ID --max-retries 5"]),
+    Command("retry", retry, ["ID --max-retries 5", "ID --restart"]),
     Command("set-priority", set_priority, ["ID high", "ID 220"]),
     Command("run-now", run_now, ["ID"]),
     Command("purge", purge, ["--status completed --older-than 7d"]),

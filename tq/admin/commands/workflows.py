@@ -11,6 +11,7 @@ import typer
 from tq import ids
 from tq.admin import values
 from tq.admin.commands import Command
+from tq.admin.json_lookalikes import check_signal_text
 from tq.admin.output import humanize, tables
 from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TextBlock
 from tq.admin.output.printer import Result, show
@@ -20,7 +21,7 @@ from tq.json_views.tasks import TASK_REF
 from tq.json_views.workflows import STEP, STEP_KINDS, STEP_STATUSES, WORKFLOW
 from tq.limits import PAGE_NODES_MAX
 from tq.messages import GetWorkflow, NodeView, Signal, Step, TaskRef, WorkflowTree
-from tq.messages.workflows import FAILED, GROUP, SIGNAL, SLEEP, TASK, WAITING
+from tq.messages.workflows import COMPENSATION, FAILED, GROUP, SIGNAL, SLEEP, TASK, TIMED_OUT, WAITING
 from tq.payloads import pack_value, parse_json, readable_result
 from tq.protocol.validate import check_request
 from tq.task import COMPLETED, STATUS_OF_STATE
@@ -39,6 +40,7 @@ DETAIL_CHARS_MAX = 60
 _WORKER_FACTS = ("queue", "priority", "timeout", "retries")
 """Left out for a chain or group, which no worker runs."""
 _STEP_STYLES = {"waiting": "blue", "done": "green", "failed": "red", "timed out": "magenta"}
+_STATUS_DETAILS = {"registered": "runs if the task does not complete", "not needed": "", "abandoned": ""}
 
 
 def signal(
@@ -71,6 +73,7 @@ def _signal_value(text: str) -> bytes:
     except BadRequest:
         if text.lstrip().startswith(("{", "[", '"')):  # mistyped JSON
             raise
+        check_signal_text(text)
         return pack_value(text, "VALUE")
 
 
@@ -93,7 +96,7 @@ def with_workflow(task: Result, client: Client, task_id: bytes, now_ms: int) -> 
     if rows:
         parts.append(Grid(["WORKFLOW", "STATUS", "TASK", "DETAIL"], rows, unwrapped=3))
     if steps:
-        parts += _steps(steps, now_ms)
+        parts += _steps(steps, root.state, now_ms)
     summary, *rest = task.view
     assert isinstance(summary, KeyValues)
     own = summary.pairs
@@ -156,32 +159,49 @@ def _node_detail(node: NodeView) -> str:
     return _shortened(node.state_reason)
 
 
-def _steps(steps: Sequence[Step], now_ms: int) -> list[Part]:
+def _steps(steps: Sequence[Step], task_state: int, now_ms: int) -> list[Part]:
     first = len(steps) - STEPS_SHOWN_MAX
-    rows = [_step_row(step, now_ms) for at, step in enumerate(steps) if at >= first or step.state == WAITING]
+    shown = (step for at, step in enumerate(steps) if at >= first or step.state == WAITING)
+    rows = [_step_row(step, task_state, now_ms) for step in shown]
     parts: list[Part] = [Grid(["STEP", "KIND", "STATUS", ">AGE", "DETAIL"], rows)]
     if hidden := len(steps) - len(rows):
         parts.append(Styled(f"and {humanize.number(hidden)} earlier steps; --format json lists all", "dim"))
     return parts
 
 
-def _step_row(step: Step, now_ms: int) -> list[Cell]:
-    status = STEP_STATUSES[step.state].replace("_", " ") if step.is_awaited else "unread"
+def _step_row(step: Step, task_state: int, now_ms: int) -> list[Cell]:
+    status = _step_status(step, task_state)
     return [
         step.name if step.occurrence == 1 else f"{step.name} #{step.occurrence}",
         STEP_KINDS[step.kind],
         Styled(status, _STEP_STYLES.get(status, "")),
         humanize.age(step.created_ms, now_ms),
-        _step_detail(step, now_ms),
+        _STATUS_DETAILS[status] if status in _STATUS_DETAILS else _step_detail(step, now_ms),
     ]
+
+
+def _step_status(step: Step, task_state: int) -> str:
+    """The dashboard uses the same labels."""
+    if not step.is_awaited:
+        return "unread"
+    if step.state != WAITING:
+        return STEP_STATUSES[step.state].replace("_", " ")
+    if step.kind != COMPENSATION:
+        return "abandoned" if task_state >= COMPLETED else "waiting"
+    if task_state == COMPLETED:
+        return "not needed"
+    return "waiting" if task_state > COMPLETED else "registered"
 
 
 def _step_detail(step: Step, now_ms: int) -> str:
     if step.state == FAILED:
         return _shortened(step.error.strip().rpartition("\n")[2])
+    if step.state == TIMED_OUT:
+        return f"after {humanize.duration(step.due_ms - step.created_ms)}"
     if step.state == WAITING:
         if step.child_id:
-            return f"for task {ids.to_text(step.child_id)}"
+            limit = f"; times out in {humanize.duration(step.due_ms - now_ms)}" if step.due_ms else ""
+            return f"for task {ids.to_text(step.child_id)}{limit}"
         if not step.due_ms:
             return "no timeout" if step.kind == SIGNAL else ""
         left = humanize.duration(step.due_ms - now_ms)

@@ -84,7 +84,8 @@ def of_task(task: TaskView, now_ms: int) -> View:
 
 def of_page(page: TaskPage, now_ms: int) -> View:
     more = f"; next page: --cursor {page.next_cursor}" if page.next_cursor else ""
-    return _task_list(page.tasks, now_ms, f"{len(page.tasks)} of {number(page.total)} tasks{more}")
+    total = "" if page.is_total_partial else f" of {number(page.total)}"
+    return _task_list(page.tasks, now_ms, f"{len(page.tasks)}{total} tasks{more}")
 
 
 def of_search(page: SearchPage, now_ms: int) -> View:
@@ -134,7 +135,8 @@ def _worker_or_reason(task: TaskView) -> str:
     """For a dead letter, the first line of its last error: the column has no room for more."""
     if task.status != "dead_letter":
         return task.worker_id or task.state_reason
-    reason = task.state_reason.partition("; the last time: ")[2] or task.state_reason
+    last_error = "" if task.cause_id else task.state_reason.partition("; the last time: ")[2]
+    reason = last_error or task.state_reason
     return reason.partition("\n")[0] or task.worker_id
 
 
@@ -159,27 +161,34 @@ def of_timings(timings: Timings) -> View:
 
 
 def of_dead_letters(found: DeadLetters, now_ms: int) -> View:
-    rows = [
+    has_runs = any(group.run_type for group in found.groups)
+    run = ("PART OF",) if has_runs else ()
+    rows: list[Sequence[Cell]] = [
         (
             group.fingerprint,
             number(group.tasks),
+            Styled(group.error, "red"),
             group.task_type,
+            *([group.run_type or "-"] if has_runs else []),
+            group.location or "-",
             group.queue,
             age(group.last_ms, now_ms),
-            group.location or "-",
-            Styled(group.error, "red"),
         )
         for group in found.groups
     ]
     grid = Grid(
-        ("GROUP", ">TASKS", "TYPE", "QUEUE", ">LAST", "RAISED AT", "ERROR"),
+        ("GROUP", ">TASKS", "ERROR", "TYPE", *run, "RAISED AT", "QUEUE", ">LAST"),
         rows,
-        shortened=("TYPE", "QUEUE", "RAISED AT", "ERROR"),
-        optional=("QUEUE", ">LAST", "TYPE"),
+        shortened=("ERROR", "TYPE", *run, "RAISED AT", "QUEUE"),
+        optional=("QUEUE", ">LAST", "RAISED AT" if has_runs else "TYPE"),
     )
     more = f"; grouped the newest {number(found.scanned)} so far" if found.scanned < found.total else ""
-    summary = Styled(f"dead letters: {number(found.total)}{more}", "dim")
+    summary = Styled(f"dead letters: {number(found.total)}{more}{_propagated(found.propagated)}", "dim")
     return [grid, summary] if rows else [summary]
+
+
+def _propagated(count: int) -> str:
+    return f"; not counting {number(count)} that only passed on a failure" if count else ""
 
 
 def of_workers(workers: Workers, now_ms: int) -> View:
@@ -214,6 +223,7 @@ def of_workers(workers: Workers, now_ms: int) -> View:
 
 
 def of_stats(stats: Stats) -> View:
+    root_causes = stats.dead_letter_count - stats.propagated_count
     facts = KeyValues(
         [
             ("pending", number(stats.pending_count)),
@@ -223,6 +233,7 @@ def of_stats(stats: Stats) -> View:
             ("retrying", number(stats.retrying_count)),
             ("completed", _retained(stats.completed_count, stats.completed_last_hour)),
             ("dead-lettered", _retained(stats.dead_letter_count, stats.failed_last_hour)),
+            ("root causes", number(root_causes) if stats.propagated_count else ""),
             ("cancelled", number(stats.cancelled_count)),
             ("expired", number(stats.expired_count)),
             ("oldest pending", duration(stats.oldest_pending_age_ms) if stats.pending_count else "-"),
@@ -330,6 +341,8 @@ def _identity(task: TaskView) -> list[tuple[str, Cell]]:
         ("queue", task.queue),
         ("status", status(task.status)),
         ("reason", task.state_reason),
+        ("root cause", ids.to_text(task.cause_id) if task.cause_id else ""),
+        ("run", ids.to_text(task.run_id) if task.run_id else ""),
         ("priority", str(task.priority)),
     ]
 
