@@ -9,6 +9,7 @@ corruption. After a crash, `truncate_torn_write` therefore removes it before the
 from __future__ import annotations
 
 import os
+import shutil
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -20,17 +21,20 @@ from tq.errors import StoreDamaged
 
 PREALLOCATED_BYTES = 16 * 1024**2
 """Roughly the size at which the journal's WAL is rotated."""
+FREE_BYTES_MIN = 512 * 1024**2
+"""With less free space, preallocating would take a noticeable part of the disk reserve."""
 
 
 def preallocate_wal(directory: str) -> None:
-    """Extend the active WAL to PREALLOCATED_BYTES, unless it is empty or already larger.
+    """Extend the active WAL to PREALLOCATED_BYTES, unless it is empty or larger, or disk space is short.
 
     Call it on the writing thread, with everything synced. Each write must be synced before the next, so that
     only the last one can be torn. Does nothing without `posix_fallocate` (macOS).
     """
     _, log = wal_files(directory)[-1]
     size = log.stat().st_size
-    if 0 < size < PREALLOCATED_BYTES and hasattr(os, "posix_fallocate"):
+    can_grow = 0 < size < PREALLOCATED_BYTES and hasattr(os, "posix_fallocate")
+    if can_grow and shutil.disk_usage(directory).free >= FREE_BYTES_MIN:
         try:
             with open(log, "r+b") as file:
                 os.posix_fallocate(file.fileno(), 0, PREALLOCATED_BYTES)

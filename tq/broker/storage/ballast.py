@@ -19,6 +19,9 @@ FILE_BYTES_MAX = 256 * 1024**2
 """Covers replaying the logs and one compaction."""
 RESERVE_SHARE = 4
 """Each file is a quarter of the disk reserve."""
+MARGIN_FILES = 2
+"""A file is created only if this many more would fit above the reserve. Logs take back some of the space that
+a purge frees, and the node would stay below the reserve with nothing left to purge."""
 POLL_S = 1.0
 AMPLE_RESERVES = 8
 """With this many times the reserve free, no file is created."""
@@ -40,11 +43,12 @@ async def maintain(directory: Path, reserve_bytes: int) -> None:
 
 def _adjust(directory: Path, reserve_bytes: int) -> None:
     size = min(reserve_bytes // RESERVE_SHARE, FILE_BYTES_MAX)
+    needed_bytes = reserve_bytes + (1 + MARGIN_FILES) * size
     _release(directory, NAMES[1:], share=0.5)
     for path in (directory / name for name in NAMES):
         with suppress(OSError):  # the next write reports a failed disk
             free_bytes = shutil.disk_usage(directory).free
-            if reserve_bytes + size < free_bytes < AMPLE_RESERVES * reserve_bytes and not path.exists():
+            if needed_bytes < free_bytes < AMPLE_RESERVES * reserve_bytes and not path.exists():
                 _allocate(path, size)
 
 

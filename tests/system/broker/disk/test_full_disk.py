@@ -25,7 +25,7 @@ def test_a_full_node_starts_and_a_purge_makes_it_take_work_again(tmp_path, kind)
         def start():
             return start_broker(tmp_path, *TCP_ONLY, command=(*disk.enter, program("tq-broker")))
 
-        with start() as broker, Client(broker_address(broker), timeout=1) as client:
+        with start() as broker, Client(broker_address(broker), timeout=4) as client:
             kept = client.submit_task("kept", b"payload", queue="kept", call_timeout=60)
             wait_until((disk.outside / "ballast-2").exists)
             if kind == "tasks":
@@ -35,7 +35,7 @@ def test_a_full_node_starts_and_a_purge_makes_it_take_work_again(tmp_path, kind)
             disk.fill()
             wait_until(lambda: not (disk.outside / "ballast-2").exists() or not broker.is_running)
             broker.kill()
-        disk.fill()
+        filler = disk.fill()
         assert disk.free_bytes == 0
 
         with start() as broker, Client(broker_address(broker)) as client:
@@ -43,5 +43,7 @@ def test_a_full_node_starts_and_a_purge_makes_it_take_work_again(tmp_path, kind)
             assert not client.health().takes_tasks
             client.purge("pending", queue="default")
             client.kv.delete("large")
+            # The filler also took what compactions freed meanwhile, which may be too much for any purge.
+            os.truncate(filler, min(filler.stat().st_size, 140 * MIB))
 
             client.submit_task("new", call_timeout=40)

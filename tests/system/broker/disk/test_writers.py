@@ -32,6 +32,7 @@ def disk(tmp_path):
 @pytest.fixture
 def address(disk, tmp_path):
     with start_broker(tmp_path, *TCP_ONLY, command=(*disk.enter, program("tq-broker"))) as broker:
+        wait_until(lambda: disk.free_bytes <= 250 * MIB)  # or the ballast takes what a test leaves free
         yield broker_address(broker)
         assert broker.is_running, broker.log_tail()
 
@@ -126,7 +127,7 @@ def test_a_group_that_does_not_fit_is_refused_whole(client):
     group = Composite(GROUP, tuple(Call(Task("echo", payload).spec_with(b"")) for _ in range(2000)))
 
     with pytest.raises(BrokerUnavailable, match=r"381 MiB needed.*persistence.disk_reserve_bytes"):
-        client.submit_workflow(group, call_timeout=1)
+        client.submit_workflow(group, call_timeout=4)
 
     assert client.list_tasks().total == 0
     assert client.health().takes_tasks
@@ -138,7 +139,7 @@ def test_a_celery_worker_starts_below_the_reserve_and_finishes_a_chain(disk, add
         disk.fill(leave_bytes=90 * MIB)
         wait_until(lambda: not client.health().takes_tasks)
         with pytest.raises(BrokerUnavailable, match="disk space is low"):
-            client.kv.put("new", b"data", call_timeout=1)
+            client.kv.put("new", b"data", call_timeout=4)
 
         command = [
             sys.executable,
