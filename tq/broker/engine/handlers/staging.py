@@ -32,7 +32,7 @@ class BatchStager(Component):
         return self._state.version >= COMMANDS[StageTasks].version
 
     def submit(self, tasks: tuple[TaskSpec, ...], size: int, on_reply: ReplyCallback) -> None:
-        """The tasks must have no dependencies. `size` is their payload bytes."""
+        """`size` is the payload bytes of the tasks."""
         batch = new_id().hex()
         starts = range(0, len(tasks), KEYED_TASKS_MAX)
         parts = tuple(StagedPart(f"{batch}/{at:05}", tasks[at : at + KEYED_TASKS_MAX]) for at in starts)

@@ -37,12 +37,17 @@ _PAYLOAD = Table.PAYLOAD
 
 def submit_tasks(state: MachineState, command: SubmitTasks) -> Submitted | BadRequest:
     tasks = command.tasks
-    refusal = _check_dependencies(state, tasks) or check_kind_limit(state, tasks)
-    if refusal is not None:
-        return refusal
+    return check_batch(state, tasks) or add_batch(state, tasks, {})
+
+
+def check_batch(state: MachineState, tasks: tuple[TaskSpec, ...]) -> BadRequest | None:
+    return _check_dependencies(state, tasks) or check_kind_limit(state, tasks)
+
+
+def add_batch(state: MachineState, tasks: tuple[TaskSpec, ...], aliases: dict[bytes, bytes]) -> Submitted:
+    """aliases: the id of each deduplicated task -> the existing one. It is updated."""
     states = bytearray()
     existing: list[Existing] = []
-    aliases: dict[bytes, bytes] = {}
     live, ended_now = state.live_tasks, state.ended_records
     known = state.archive.known([spec.task_id for spec in tasks if spec.task_id not in live])
     for position, spec in enumerate(tasks):
