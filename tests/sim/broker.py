@@ -27,6 +27,7 @@ from tq.broker.engine.topics import Topics
 from tq.broker.engine.workflows.admission import WorkflowAdmission
 from tq.broker.engine.workflows.handlers import WorkflowHandlers
 from tq.broker.engine.workflows.reader import WorkflowReader
+from tq.broker.engine.workflows.stopping import StoppingDeadlines
 from tq.broker.machine.commands import ChangeTask, Command, RaiseVersion, SubmitTasks, Tick
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.machine import Machine
@@ -127,6 +128,7 @@ class Broker:
             admission,
             WorkflowHandlers(state, proposer, admission),
             WorkflowReader(self.machine),
+            StoppingDeadlines(state, proposer, self._stamp),
             KvHandlers(self._loop, store, reads, self.machine, proposer, self._stamp),
             Topics(self._loop),
         ]

@@ -4,20 +4,33 @@
 - I22: each task receives the right input, so a join starts only after its whole group, with results in order.
 - I23: a task completes under one lease only, and a workflow has the right result.
 - I24: a step whose save was acknowledged is not run under a later lease, and keeps its value.
+- I25: the acknowledged compensations of a task run, newest first, unless it completes.
 """
 
 from __future__ import annotations
 
 from functools import partial
-from itertools import count
+from itertools import count, pairwise
 
 import msgpack
 
 from tests.sim.history import History
 from tests.sim.workers import Worker
 from tq.broker.machine.records import EndedRecord
-from tq.errors import LeaseLost, TqError
-from tq.messages import AwaitStep, Deliver, LoadSteps, Retry, SaveStep, SettleItem, Signal, StepRef
+from tq.broker.machine.workflows.rows import IDLE
+from tq.errors import InvalidStatus, LeaseLost, TqError
+from tq.messages import (
+    Abort,
+    AwaitStep,
+    Cancel,
+    Deliver,
+    LoadSteps,
+    Retry,
+    SaveStep,
+    SettleItem,
+    Signal,
+    StepRef,
+)
 from tq.messages.workflows import AS_ARGUMENT, CALL, CHAIN, DONE, GROUP, SIGNAL, SLEEP, STEP, WAITING
 from tq.task import COMPLETED, Cause, TaskSpec
 from tq.workflow import Call, Composite, plan
@@ -30,6 +43,7 @@ PART_NODES = 3
 SLEEP_MS = 150
 RESEND_SECONDS = 0.4
 HOP_SECONDS = 0.005
+CANCEL_SECONDS_MAX = 0.5
 
 
 class WorkflowClients:
@@ -48,6 +62,8 @@ class WorkflowClients:
         """Id of a durable task -> (the workflow it calls, its result)."""
         self.saved = {}
         """(task id, step name) -> (the token it was saved under, its value)."""
+        self.compensations = {}
+        """Id of a task that is cancelled at some point -> the ids of its acknowledged compensations."""
         self.unfinished = {}
         self.is_stopped = False
 
@@ -75,7 +91,7 @@ class WorkflowClients:
         return self._rng.choice(leading) if leading else None
 
     def send(self, request, on_reply, is_wanted=lambda: True):
-        """Call `on_reply` once, with the reply or LeaseLost."""
+        """Call `on_reply` once, with the reply, LeaseLost or InvalidStatus."""
         is_answered = False
 
         def receive(reply):
@@ -83,7 +99,7 @@ class WorkflowClients:
             if (
                 not is_answered
                 and is_wanted()
-                and (isinstance(reply, LeaseLost) or not isinstance(reply, TqError))
+                and (isinstance(reply, LeaseLost | InvalidStatus) or not isinstance(reply, TqError))
             ):
                 is_answered = True
                 on_reply(reply)
@@ -136,6 +152,32 @@ class WorkflowClients:
         (whole,) = plan(root, self.new_id)
         self.unfinished[whole.workflow_id] = result
         self._send_part(whole, 0)
+        if any(node.broker and node.broker.machine.state.version > 2 for node in self.nodes):
+            self._submit_compensated()
+
+    def _submit_compensated(self):
+        task_id = self.new_id()
+        self.inputs[task_id], self.compensations[task_id], self.unfinished[task_id] = [], {}, None
+        (part,) = plan(Call(TaskSpec(task_id, TASK_TYPE, max_retries=100), AS_ARGUMENT), self.new_id)
+        cancel = partial(self.send, Cancel(task_id, True), lambda _: self._watch_compensations(task_id))
+        self.send(part, lambda _: self.world.after(self._rng.uniform(0, CANCEL_SECONDS_MAX), cancel))
+
+    def _watch_compensations(self, task_id):
+        node = self._leader()
+        found = None if node is None else node.broker.find(task_id)
+        stored = None if node is None else node.broker.machine.state.workflows.stored
+        if not isinstance(found, EndedRecord) or (found.is_owner and stored.owner(found.seq).phase != IDLE):
+            self.world.after(RESEND_SECONDS, partial(self._watch_compensations, task_id))
+            return
+        sent = [node.broker.find(each) for each in reversed(self.compensations[task_id])]
+        if found.state == COMPLETED:
+            is_right = not any(sent)
+        else:
+            self.counts["compensations"] += len(sent)
+            is_right = all(sent) and all(one.ended_ms <= other.created_ms for one, other in pairwise(sent))
+        if not is_right:
+            self.violated("I25 wrong compensations", "", task_id.hex())
+        del self.unfinished[task_id]
 
     def _send_part(self, whole, offset, _=None):
         if offset >= whole.total:
@@ -176,6 +218,9 @@ class WorkflowWorker(Worker):
     def arrived(self, connection, push):
         if isinstance(push, Deliver):
             self._deliveries.update({(task.task_id, task.token): task for task in push.tasks})
+        if isinstance(push, Abort) and connection is self._connection:
+            for task_id, token, _ in push.items:
+                self._finished.setdefault((task_id, token), SettleItem(task_id, token, int(Cause.CANCELLED)))
         super().arrived(connection, push)
 
     def _start(self, lease):
@@ -206,6 +251,8 @@ class WorkflowWorker(Worker):
         if inputs != clients.inputs[task.task_id]:
             clients.violated("I22 wrong input", "", task.task_id.hex())
         state = (yield from self._durable_part(task)) if task.task_id in clients.children else DONE
+        if task.task_id in clients.compensations:
+            state = yield from self._compensated_part(task)
         if state == WAITING:
             clients.counts["suspensions"] += 1
             return {"cause": int(Cause.SNOOZED), "delay_ms": 0}
@@ -232,6 +279,19 @@ class WorkflowWorker(Worker):
                 self._clients.violated("I22 wrong outcome", "", task.task_id.hex())
         yield from self._step(task, steps, "last")
         return DONE
+
+    def _compensated_part(self, task):
+        """Save two compensations, and sleep."""
+        for number in (1, 2):
+            undo_id, ref = (
+                bytes([number]) + task.task_id[1:],
+                StepRef(task.task_id, task.token, "undo", number),
+            )
+            self._clients.inputs[undo_id] = []
+            undo = Call(TaskSpec(undo_id, TASK_TYPE, max_retries=100), AS_ARGUMENT)
+            yield plan(undo, self._clients.new_id, ref)[0]._replace(is_compensation=True)
+            self._clients.compensations[task.task_id][undo_id] = None
+        return (yield AwaitStep(ref, SLEEP, SLEEP_MS)).state
 
     def _step(self, task, steps, name):
         clients, key = self._clients, (task.task_id, name)

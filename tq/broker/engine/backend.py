@@ -38,6 +38,7 @@ from tq.broker.engine.versioning import DIGEST_INTERVAL_MS, VersionManager
 from tq.broker.engine.workflows.admission import WorkflowAdmission
 from tq.broker.engine.workflows.handlers import WorkflowHandlers
 from tq.broker.engine.workflows.reader import WorkflowReader
+from tq.broker.engine.workflows.stopping import StoppingDeadlines
 from tq.broker.events import EventBus
 from tq.broker.machine.commands import Tick
 from tq.broker.machine.effects import ApplyResult
@@ -261,6 +262,7 @@ class NativeBackend:
             workflow_admission,
             WorkflowHandlers(state, proposer, workflow_admission),
             WorkflowReader(self._applier.machine),
+            StoppingDeadlines(state, proposer, self._clock.monotonic_ms),
             self._reader,
             self._kv,
             self._topics,

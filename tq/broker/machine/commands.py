@@ -273,7 +273,7 @@ class StagedPart(NamedTuple):
 
 
 class StageTasks(NamedTuple):
-    """Accept a batch without dependencies atomically, as named parts. Reply: Done or BadRequest."""
+    """Accept a batch atomically, as named parts. Reply: Done or BadRequest."""
 
     parts: tuple[StagedPart, ...]
 
@@ -306,6 +306,13 @@ class SaveCompensation(NamedTuple):
 
     step: StepRef
     nodes: tuple[WorkflowNode, ...]
+
+
+class AbandonAttempt(NamedTuple):
+    """Let compensations start without waiting for a cancelled attempt to be settled. Reply: Done."""
+
+    task_id: bytes
+    token: int
 
 
 class RecordStep(NamedTuple):
@@ -371,6 +378,7 @@ Command: TypeAlias = (
     | ReclaimFields
     | AddWorkflowPart
     | SaveCompensation
+    | AbandonAttempt
     | RecordStep
     | WaitForStep
     | AddSignal
@@ -428,6 +436,7 @@ COMMANDS: dict[type[Command], CommandRow] = {
     AddStagedTasks: CommandRow(49, 3, "a batch in parts"),
     ReleaseLeases: CommandRow(50, 3, "closing a session in steps"),
     SaveCompensation: CommandRow(55, 3, "a compensation"),
+    AbandonAttempt: CommandRow(56, 3, "a compensation"),
 }
 """Codes are never reused. The log decoder of each command derives from its annotations."""
 COMMAND_CODES = {command: row.code for command, row in COMMANDS.items()}

@@ -421,9 +421,7 @@ class MachineState:
         if held is not None:
             self.flow.free(held)
             self.changed_sessions[session.session_id] = session
-            if (owner := self.workflows.find_stopping(*lease)) is not None:
-                self.workflows.end_stopping(owner)
-                self.continue_pass(owner)
+            self.stop_awaiting(*lease)
 
     def find_ended(self, task_id: bytes) -> EndedRecord | None:
         """Look up a task that finished in this entry or an earlier one."""
@@ -449,6 +447,12 @@ class MachineState:
 
     def continue_pass(self, owner: Owner) -> None:
         self.workflows.schedule(owner.seq, self.next_sequence())
+
+    def stop_awaiting(self, task_id: bytes, token: int) -> None:
+        """Let a task that was cancelled under this lease wind down."""
+        if (owner := self.workflows.find_stopping(task_id, token)) is not None:
+            self.workflows.end_stopping(owner)
+            self.continue_pass(owner)
 
     def begin_run(self, composite: Composite) -> None:
         """Start a chain or group, or make it look at all its members again."""

@@ -208,6 +208,7 @@ def test_command_codes_are_never_reused() -> None:
         "AddStagedTasks": 49,
         "ReleaseLeases": 50,
         "SaveCompensation": 55,
+        "AbandonAttempt": 56,
     }
 
 

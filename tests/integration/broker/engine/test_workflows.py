@@ -8,13 +8,14 @@ from tests.integration.broker.engine.test_result_ttl import pass_time
 from tests.integration.broker.engine.test_retention import DAY_MS, WEEK, kept
 from tq.broker.engine.admin import retention
 from tq.broker.engine.backend import EngineSettings
-from tq.broker.engine.workflows import reader
+from tq.broker.engine.workflows import reader, stopping
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.errors import BadRequest, LeaseLost, QueueFull, TaskNotFound, Unsupported
 from tq.ids import new_id
 from tq.messages import (
     AwaitStep,
+    Cancel,
     GetTask,
     GetWorkflow,
     ListSteps,
@@ -26,7 +27,19 @@ from tq.messages import (
     Signal,
     StepRef,
 )
-from tq.messages.workflows import AS_ARGUMENT, CALL, CHAIN, DONE, FAILED, GROUP, SIGNAL, STEP, TASK, WAITING
+from tq.messages.workflows import (
+    AS_ARGUMENT,
+    CALL,
+    CHAIN,
+    COMPENSATION,
+    DONE,
+    FAILED,
+    GROUP,
+    SIGNAL,
+    STEP,
+    TASK,
+    WAITING,
+)
 from tq.task import COMPLETED, DEAD_LETTER, Cause
 from tq.workflow import Call, Composite, plan
 
@@ -189,3 +202,43 @@ async def test_workflows_wait_for_cluster_version_2():
     with pytest.raises(Unsupported, match="a workflow needs cluster version 2"):
         async with running_engine(settings=EngineSettings(max_cluster_version=1)) as engine:
             await send(engine, call())
+
+
+async def test_a_compensation_starts_although_the_cancelled_attempt_is_never_settled(monkeypatch):
+    monkeypatch.setattr(stopping, "STOPPING_MS_MAX", 0)
+    async with running_engine() as engine:
+        await engine.submit(spec())
+        worker, undoer = await engine.worker(), await engine.worker(types=("undo",))
+        (delivery,) = await worker.delivered(1)
+        (part,) = plan(call(task_type="undo"), new_id, ref(delivery, "release"))
+        await engine.call(part._replace(is_compensation=True))
+        await engine.call(Cancel(delivery.task_id, True))
+
+        await settle(engine, undoer, *await undoer.delivered(1))
+
+        (step,) = (await engine.call(ListSteps(delivery.task_id))).steps
+        assert (step.kind, step.state, step.child_id, step.value) == (
+            COMPENSATION,
+            DONE,
+            part.workflow_id,
+            None,
+        )
+
+
+@pytest.mark.parametrize("fields", [{"is_compensation": True}, {"timeout_ms": 5}])
+async def test_a_compensation_or_a_timeout_needs_a_caller(engine, fields):
+    (part,) = plan(call(), new_id)
+    with pytest.raises(BadRequest, match="need a caller"):
+        await engine.call(part._replace(**fields))
+
+
+async def test_an_older_worker_is_not_given_a_saved_failure_as_a_result(engine):
+    await engine.submit(spec())
+    (delivery,) = await (await engine.worker()).delivered(1)
+    await engine.call(SaveStep(ref(delivery, "charge"), b"exception", state=FAILED, error="Declined"))
+
+    (older,) = (await engine.call(LoadSteps(*delivery[:2]))).steps
+    (newer,) = (await engine.call(LoadSteps(*delivery[:2], replays_failures=True))).steps
+
+    assert (older.occurrence, older.value) == (0, None)
+    assert (newer.occurrence, newer.state, newer.value) == (1, FAILED, b"exception")

@@ -4,7 +4,14 @@ import pytest
 
 from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows, call, chain, group, parts
-from tq.broker.machine.commands import CancelTask, DeleteTasks, RecordStep, RetryTask, SaveCompensation
+from tq.broker.machine.commands import (
+    AbandonAttempt,
+    CancelTask,
+    DeleteTasks,
+    RecordStep,
+    RetryTask,
+    SaveCompensation,
+)
 from tq.broker.machine.workflows import compensations, members, passes
 from tq.errors import BrokerUnavailable, InvalidStatus, LeaseLost, PayloadTooLarge
 from tq.ids import to_text
@@ -116,6 +123,14 @@ def test_a_cancelled_attempt_can_save_until_it_is_settled_and_compensations_wait
     broker.free_revoked_slots()
     assert broker.running() == [2]
     assert isinstance(broker.reply(SaveCompensation(step, parts(call(3))[0].nodes)), LeaseLost)
+
+
+def test_an_abandoned_attempt_keeps_its_slot_but_does_not_hold_back_compensations(broker):
+    broker.compensate(1, "release", call(2))
+    lease = task_id(1), broker.token(1)
+    broker.cancel(1, force=True)
+    broker.apply(AbandonAttempt(*lease))
+    assert (broker.running(), list(broker.machine.state.sessions[b"w1"].revoked)) == ([2], [lease])
 
 
 def test_a_lost_worker_does_not_hold_back_compensations(broker):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from tq.broker.machine.commands import AddWorkflowPart, SaveCompensation
+from tq.broker.machine.commands import AbandonAttempt, AddWorkflowPart, SaveCompensation
 from tq.broker.machine.decoding import row_decoder
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.workflows import rows
@@ -16,7 +16,7 @@ from tq.broker.machine.workflows.steps import add_step, check_step_limit, check_
 from tq.broker.machine.workflows.submit import Parent, add_child, add_part
 from tq.errors import PayloadTooLarge, TqError
 from tq.limits import STEP_BYTES_MAX
-from tq.messages import TaskRef, WorkflowNode
+from tq.messages import Done, TaskRef, WorkflowNode
 from tq.messages.workflows import COMPENSATION, FAILED
 from tq.task import CANCELLED, IN_PROGRESS
 
@@ -45,6 +45,11 @@ def _check_size(packed: bytes) -> PayloadTooLarge | None:
     return PayloadTooLarge(
         f"the compensation takes {len(packed):,} bytes, and the limit is {STEP_BYTES_MAX:,}; pass references"
     )
+
+
+def abandon_attempt(state: MachineState, command: AbandonAttempt) -> Done:
+    state.stop_awaiting(*command)
+    return Done()
 
 
 def compensate(state: MachineState, owner: Durable) -> int:
@@ -95,4 +100,4 @@ def _link(state: MachineState, owner: Durable, number: int, child: Child) -> Non
     owner.compensating += child.task_id in state.live_tasks
 
 
-HANDLERS: CommandHandlers = {SaveCompensation: save_compensation}
+HANDLERS: CommandHandlers = {SaveCompensation: save_compensation, AbandonAttempt: abandon_attempt}
