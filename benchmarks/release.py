@@ -1,4 +1,4 @@
-"""Compare TCP submit and drain throughput with another commit: `python -m benchmarks.release [COMMIT]`.
+"""Compare submit, drain and step rates with another commit: `python -m benchmarks.release [COMMIT]`.
 
 Each side runs its own broker, client, worker and benchmark code on the same installed libraries. The sides
 alternate, so that drift in the machine's speed affects both.
@@ -19,19 +19,34 @@ from benchmarks.harness import ROOT, SCRATCH
 
 LAST_RELEASE = "20dd497"
 MEASURES = {
-    "single": (("submit one at a time",), "submit_single.measure(quick=True)"),
-    "many": (("submit in batches", "submit, 256 in flight"), "submit_many.measure(quick=True)"),
-    "drain": (("drain, one worker",), "drain.measure_one(quick=False)"),
+    "single": (("submit one at a time",), "rates_of(submit_single.measure(quick=True))"),
+    "many": (("submit in batches", "submit, 256 in flight"), "rates_of(submit_many.measure(quick=True))"),
+    "drain": (("drain, one worker",), "rates_of(drain.measure_one(quick=False))"),
+    "steps": (("steps of 100 concurrent tasks",), "[step_rate()]"),
 }
-"""Name -> the titles of its first rows, and the call that measures them in either tree."""
+"""Name -> the titles of its first rates, and the call that measures them in either tree."""
 ROUND_SECONDS_MAX = 600
 ROUND = """
-import json, uvloop
+import json, time, uvloop
 from benchmarks import drain, submit_many, submit_single
 
-rows = []
+def rates_of(measure):
+    return [row.measured for row in uvloop.run(measure)]
+
+def step_rate(tasks=100, steps=200):
+    from benchmarks.harness import lab
+    from benchmarks.workflows.tasks import WAIT_S, count_to, serving
+
+    with lab() as running, serving(running.directory, running.address):
+        count_to.send(steps).result(WAIT_S)
+        started_s = time.perf_counter()
+        for handle in count_to.send_many([(steps,)] * tasks):
+            assert handle.result(WAIT_S) == steps
+        return tasks * steps / (time.perf_counter() - started_s)
+
+rates = []
 {calls}
-print(json.dumps([row.measured for row in rows]))
+print(json.dumps(rates))
 """
 
 
@@ -42,7 +57,7 @@ def main() -> None:
     parser.add_argument("--only", choices=MEASURES, help="take one measure instead of all")
     arguments = parser.parse_args()
     chosen = [MEASURES[name] for name in ([arguments.only] if arguments.only else MEASURES)]
-    calls = "\n".join(f"rows += uvloop.run({call})[:{len(titles)}]" for titles, call in chosen)
+    calls = "\n".join(f"rates += {call}[:{len(titles)}]" for titles, call in chosen)
     SCRATCH.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=SCRATCH) as directory:
         baseline = Path(directory)
@@ -52,7 +67,7 @@ def main() -> None:
         for number in range(arguments.rounds):
             for tree in (ROOT, baseline) if number % 2 else (baseline, ROOT):
                 rates[tree].append(_run_round(tree, ROUND.format(calls=calls)))
-    print(f"| tasks/s | {arguments.commit} | this tree | median ratio | range |\n|---|---|---|---|---|")
+    print(f"| per second | {arguments.commit} | this tree | median ratio | range |\n|---|---|---|---|---|")
     for column, name in enumerate(title for titles, _ in chosen for title in titles):
         old, new = ([row[column] for row in rates[tree]] for tree in (baseline, ROOT))
         ratios = [after / before for before, after in zip(old, new, strict=True)]
