@@ -50,7 +50,8 @@ def process(tenant: str, document_id: UUID) -> Status:
     pages = [page for page in results if isinstance(page, Page)]
     if not pages:
         raise tq.Fatal("no page could be analyzed")
-    review_by = ctx.step("save draft", save_draft, document_id, processor, pages)
+    review_by = ctx.step("set deadline", lambda: datetime.now(UTC) + REVIEW_PERIOD)
+    ctx.step("save draft", save_draft, document_id, processor, pages, review_by)
 
     try:
         review = wait_for_review(review_by)
@@ -88,13 +89,11 @@ def count_pages(document_id: UUID) -> int:
     return len(database.load(document_id).pages)
 
 
-def save_draft(document_id: UUID, processor: str, pages: list[Page]) -> datetime:
-    """Return the deadline of the review."""
+def save_draft(document_id: UUID, processor: str, pages: list[Page], review_by: datetime) -> None:
     index = defaultdict(list)
     for page in pages:
         for keyword in page.keywords:
             index[keyword].append(page.number)
-    review_by = datetime.now(UTC) + REVIEW_PERIOD
     database.update_if_open(
         document_id,
         status=Status.IN_REVIEW,
@@ -103,7 +102,6 @@ def save_draft(document_id: UUID, processor: str, pages: list[Page]) -> datetime
         index=dict(sorted(index.items())),
         review_by=review_by,
     )
-    return review_by
 
 
 @app.task(

@@ -21,7 +21,7 @@ from examples.document_pipeline.database import Base, Digest, Document, Session,
 from examples.document_pipeline.tasks import Review, app, process
 
 PAGES_MAX = 1_000
-PAGE_CHARS_MAX = 20_000
+PAGE_CHARS_MAX = 100_000
 DIGESTS_MAX = 30
 
 
