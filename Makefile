@@ -36,7 +36,7 @@ FAST_TIERS := tests/integration tests/unit tests/static
 WITHOUT_COVERAGE := tests/system/e2e tests/faults/cluster tests/faults/app $(BROWSER_TESTS) tests/system/broker/replication \
   tests/system/broker/api/rest tests/system/test_demo.py tests/system/proxies tests/system/deploy \
   $(addprefix tests/faults/,rustq crash workflows storage sim) \
-  tests/unit/sim tests/integration/scenarios $(addprefix $(API_TESTS)/rest/test_rest_,errors.py limits.py access.py) \
+  tests/unit/sim tests/integration/agreement tests/integration/scenarios $(addprefix $(API_TESTS)/rest/test_rest_,errors.py limits.py access.py) \
   tests/integration/broker/auth/test_matrix.py tests/integration/worker/test_periodic.py \
   tests/unit/broker/replication/test_catch_up.py \
   $(addprefix tests/unit/broker/machine/test_workflow_,model.py requests.py) tests/static

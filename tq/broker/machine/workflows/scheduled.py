@@ -11,7 +11,7 @@ from tq.broker.machine.handlers.submit import exists
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.timers import EXPIRY
-from tq.broker.machine.workflows.passes import membership
+from tq.broker.machine.workflows.members import membership
 from tq.broker.machine.workflows.submit import add_nodes
 from tq.errors import TqError
 from tq.ids import ID_BYTES
