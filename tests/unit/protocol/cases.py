@@ -554,5 +554,35 @@ CASES = [
          "00000009 30 91a66465706c6f79"),
     Case(Draining(1_000, "restart"),
          "0000000d 1b 92cd03e8a772657374617274"),
+    Case(ListTasks(top_level=True, awaited_signal="ok"),
+         "00000013 09 9f0100a0a064000001a0a0c2c3c2c3a26f6b"),
+    Case(RetryMany(restart=True, root_causes=True),
+         "0000000f 2e 9b019000a0a0cd01f400a0ffc3c3"),
+    Case(ForgetMany(root_causes=True),
+         "0000000d 2f 99019000a0a0cd01f400a0c3"),
+    Case(Changed(3, 1, 12, "kept"),
+         "0000000b 05 950103010ca46b657074",
+         asked=ForgetMany()),
+    Case(TaskPage((), 2, 100, 0, 77, True),
+         "00000009 05 9701900264004dc3",
+         asked=ListTasks()),
+    Case(DeadLetters((DeadLetterGroup("00ff", "echo", "mail", "boom", 4, 5, 9, A, "a.py", B, "run"),),
+                     7, 4, 3),
+         "0000004c 05 9501919ba430306666a46563686fa46d61696ca4626f6f6d040509c4100001020304"
+         "05060708090a0b0c0d0e0fa4612e7079c410101112131415161718191a1b1c1d1e1fa372756e0704"
+         "03",
+         asked=GroupDeadLetters()),
+    Case(STATS._replace(propagated_count=3),
+         "0000003f 05 dc0016010102030405060708090a0b0c0d0e0f1011919da46d61696c010203040506"
+         "07c3a66465706c6f7991a6726573697a653c3ba67374726963740003",
+         asked=GetStats()),
+    Case(FULL_VIEW._replace(run_id=A, cause_id=B),
+         "000000cb 05 dc002301c410000102030405060708090a0b0c0d0e0fa46563686fa764656661756c"
+         "7406a9636f6d706c65746564ccc8050900ce000493e00301a27731c4026f6ba0929701a277300706"
+         "0701af626f6f6d0a206174206c696e6520339702a2773109080900a096010000000000c402696e02"
+         "0609090a960164cd07d064009091c410101112131415161718191a1b1c1d1e1fa16b81a161a16292"
+         "cd01f4a468616c660200a0c0c410000102030405060708090a0b0c0d0e0fc4101011121314151617"
+         "18191a1b1c1d1e1f",
+         asked=GetTask(A)),
 ]
 # fmt: on

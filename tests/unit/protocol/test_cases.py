@@ -34,6 +34,11 @@ SHORTENED = (
     "SaveStep",
     "AwaitStep",
     "LoadSteps",
+    "RetryMany",
+    "ForgetMany",
+    "TaskPage-to-ListTasks",
+    "DeadLetters-to-GroupDeadLetters",
+    "Changed-to-CancelMany",
 )
 """Cases that omit trailing fields, so an appended value would be read as a known field."""
 EACH_CASE = pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)

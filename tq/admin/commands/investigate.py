@@ -168,8 +168,9 @@ def retry_all(
     facts = KeyValues([("retried", number(done)), ("skipped", number(skipped))])
     show(Result({"done": done, "skipped": skipped}, [facts]), options)
     if skipped:
-        example = f", for example: {humanize.escape_line(reason)}" if reason else ""
-        print_message(f"tq-admin: `tq-admin retry ID` says why a task was skipped{example}")
+        print_message("tq-admin: `tq-admin retry ID` says why a task was skipped")
+    if reason:
+        print_message(f"tq-admin: for example, {humanize.escape_line(reason)}")
     if has_dependents:
         print_message("tq-admin: tasks whose dependencies had failed stay dead-lettered; see `dead-letters`")
 

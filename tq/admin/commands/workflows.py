@@ -156,7 +156,7 @@ def _node_detail(node: NodeView) -> str:
         return f"{humanize.number(node.done)} of {humanize.number(node.total)} done"
     if node.state == COMPLETED:
         return humanize.duration(node.ended_ms - node.started_ms) if node.started_ms else ""
-    return _shortened(node.state_reason)
+    return _shortened(tables.error_of(node.state_reason))
 
 
 def _steps(steps: Sequence[Step], task_state: int, now_ms: int) -> list[Part]:
@@ -195,7 +195,7 @@ def _step_status(step: Step, task_state: int) -> str:
 
 def _step_detail(step: Step, now_ms: int) -> str:
     if step.state == FAILED:
-        return _shortened(step.error.strip().rpartition("\n")[2])
+        return _shortened(tables.error_of(step.error).strip().rpartition("\n")[2])
     if step.state == TIMED_OUT:
         return f"after {humanize.duration(step.due_ms - step.created_ms)}"
     if step.state == WAITING:

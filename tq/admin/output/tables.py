@@ -135,9 +135,12 @@ def _worker_or_reason(task: TaskView) -> str:
     """For a dead letter, the first line of its last error: the column has no room for more."""
     if task.status != "dead_letter":
         return task.worker_id or task.state_reason
-    last_error = "" if task.cause_id else task.state_reason.partition("; the last time: ")[2]
-    reason = last_error or task.state_reason
-    return reason.partition("\n")[0] or task.worker_id
+    return error_of(task.state_reason).partition("\n")[0] or task.worker_id
+
+
+def error_of(reason: str) -> str:
+    """Drop the count of attempts that comes before the error in a dead letter's reason."""
+    return reason.partition("; the last time: ")[2] or reason
 
 
 def of_timings(timings: Timings) -> View:

@@ -134,10 +134,12 @@ def test_task_list_shows_top_level_tasks_or_those_that_await_a_signal(tab, site)
     eventually(lambda: site.client.list_tasks(awaited_signal="approved").total, "it does not wait")
     tab.open("/tasks", "tasks")
     tab.page.locator("[name=top_level]").select_option("true")
-    eventually(lambda: tab.rows("tasks")[:1] == [run], "members are still listed")
+    rows = tab.find("tasks").locator("[data-id]")
+    expect(rows.first).to_have_attribute("data-id", run, timeout=WAIT_S * 1000)
     tab.page.locator("[name=awaited_signal]").fill("approved")
     tab.page.keyboard.press("Enter")
-    eventually(lambda: tab.rows("tasks") == [run], "other tasks are still listed")
+    expect(rows).to_have_count(1, timeout=WAIT_S * 1000)
+    assert tab.rows("tasks") == [run]
 
 
 def test_task_page_and_status_work_on_the_stackduck_backend(browser, tmp_path):
@@ -148,6 +150,9 @@ def test_task_page_and_status_work_on_the_stackduck_backend(browser, tmp_path):
     ):
         task_id = site.call("POST", "/tasks", task("t", queue="stackduck")["task"])["task_id"]
         assert Admin(site.address).document("status", task_id)["status"] == "pending"
+        for command in (("retry", task_id), ("retry-all", "--yes")):
+            assert "cannot restart" in Admin(site.address).run(*command, "--restart").errors
+        assert "has no signals" in Admin(site.address).run("list", "--awaited-signal", "a").errors
         with closing(Tab(browser, site.origin)) as tab:
             tab.may_fail = True
             tab.open(f"/tasks/{task_id}", "task")

@@ -292,7 +292,10 @@ function vitals(numbers, stats, latency) {
       'Last hour',
       'last-hour',
       figure(compactCount(stats.completed_last_hour), 'completed'),
-      figure(compactCount(stats.failed_last_hour), 'dead-lettered'),
+      figure(
+        compactCount(stats.failed_last_hour),
+        stats.propagated_count ? 'failed, with parents' : 'dead-lettered',
+      ),
     ),
     vital(
       'Throughput',

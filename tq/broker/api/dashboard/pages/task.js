@@ -11,7 +11,7 @@ import { emptyState } from '../components/notice.js';
 import { fromBase64, payloadView, SMALL_BYTES } from '../components/payload.js';
 import { timeline } from '../components/timeline.js';
 import { toastError } from '../components/toast.js';
-import { withLinks } from './links.js';
+import { taskLink, withLinks } from './links.js';
 import {
   ENDED,
   canCancel,
@@ -223,8 +223,10 @@ function actions(view, { found, tree, steps }, state) {
 }
 
 /** @param {Loaded} loaded */
-function reason({ found, tree }) {
-  if (found.status === 'completed') return h('span', { key: 'no-why' });
+function reason({ found, tree, steps }) {
+  // A completed task has a reason only if it left signals unread.
+  const isPlain = steps === null || found.state_reason === 'completed';
+  if (found.status === 'completed' && isPlain) return h('span', { key: 'no-why' });
   const title = ENDED.has(found.status)
     ? 'Outcome'
     : found.status === 'in_progress' || isComposite(tree)
@@ -235,6 +237,9 @@ function reason({ found, tree }) {
     { class: 'why', 'data-kind': found.status, 'aria-label': title, key: 'why' },
     h('strong', null, title),
     h('p', { 'data-test': 'why' }, withLinks(found.state_reason)),
+    found.cause_id
+      ? h('p', { class: 'faint', 'data-test': 'cause' }, 'Root cause: ', taskLink(found.cause_id))
+      : null,
     found.progress === null
       ? null
       : [

@@ -19,14 +19,13 @@ const CAUSES = /** @type {Record<string, string>} */ ({
 });
 
 /** Facts that apply to a chain or group, which no worker runs. */
-const COMPOSITE_FACTS = new Set(['Root cause', 'Run', 'Part of', 'Type', 'Created', 'Updated', 'Ended']);
+const COMPOSITE_FACTS = new Set(['Run', 'Part of', 'Type', 'Created', 'Updated', 'Ended']);
 
 /** @param {Task} task @param {import('../app/schemas.js').WorkflowNodeShown|undefined} node */
 export function facts(task, node) {
   const { dependencies, metadata } = task;
   const isComposite = node !== undefined && node.role !== 'task';
   const rows = /** @type {[string, import('../app/dom.js').Children][]} */ ([
-    ['Root cause', task.cause_id ? h('span', { 'data-test': 'cause' }, taskLink(task.cause_id)) : null],
     ['Run', task.run_id && task.run_id !== node?.parent_id ? taskLink(task.run_id) : null],
     ['Part of', node?.parent_id ? h('span', { 'data-test': 'parent' }, taskLink(node.parent_id)) : null],
     ['Type', typeLink(task.task_type)],

@@ -95,13 +95,14 @@ function badge(text) {
 function detail(step, status) {
   if (status === 'registered') return 'runs if the task does not complete';
   if (status === 'not needed' || status === 'abandoned') return null;
+  const isBare = step.kind === 'compensation' && step.error === null;
   const child =
-    step.child_id === null ? [] : [taskLink(step.child_id), step.status === 'waiting' ? '' : ' → '];
+    step.child_id === null ? [] : [taskLink(step.child_id), step.status === 'waiting' || isBare ? '' : ' → '];
   if (step.status === 'timed_out')
     return [...child, `after ${duration(Date.parse(step.due_at ?? '') - Date.parse(step.created_at ?? ''))}`];
   if (step.error !== null) {
     const lastLine = step.error.trim().split('\n').at(-1) ?? '';
-    return [...child, h('span', { class: 'bad-text' }, truncate(lastLine, DETAIL_CHARS_MAX))];
+    return h('span', null, child, h('span', { class: 'bad-text' }, truncate(lastLine, DETAIL_CHARS_MAX)));
   }
   if (step.status === 'waiting') {
     if (step.due_at !== null)

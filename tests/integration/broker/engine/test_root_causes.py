@@ -1,0 +1,47 @@
+"""Dead letters of workflows across a restart, and below the cluster version that finds root causes."""
+
+import pytest
+
+from tests.integration.broker.engine.harness import running_engine
+from tests.integration.broker.engine.test_workflows import call, send, settle
+from tq.broker.engine.backend import EngineSettings
+from tq.broker.replication.memory import MemoryLog
+from tq.broker.storage.memory import MemoryStore
+from tq.errors import Unsupported
+from tq.messages import GetStats, GetTask, GroupDeadLetters, ListFailures, RetryMany
+from tq.messages.workflows import CHAIN, GROUP
+from tq.task import DEAD_LETTER, Cause
+from tq.workflow import Composite
+
+
+async def fail_nested_member(engine):
+    root = await send(engine, Composite(CHAIN, (Composite(GROUP, (call(),)),)))
+    worker = await engine.worker()
+    (delivery,) = await worker.delivered(1)
+    await settle(engine, worker, delivery, cause=int(Cause.FATAL), error="KeyError: 'page'")
+    assert (await engine.call(GetTask(root))).state == DEAD_LETTER
+    return root
+
+
+async def test_root_causes_are_still_counted_after_a_restart():
+    store, log = MemoryStore(), MemoryLog()
+    async with running_engine(store=store, log=log) as engine:
+        root = await fail_nested_member(engine)
+
+    async with running_engine(store=store, log=log) as engine:
+        found = await engine.call(GroupDeadLetters())
+        assert (found.total, found.scanned, found.propagated) == (1, 1, 2)
+        assert [(group.run_id, group.run_type) for group in found.groups] == [(root, "tq.chain")]
+        assert [each.task_type for each in (await engine.call(ListFailures())).failures] == ["echo"]
+        await engine.call(RetryMany(fingerprint=found.groups[0].fingerprint))
+        stats = await engine.call(GetStats())
+        assert (stats.dead_letter_count, stats.propagated_count) == (0, 0)
+
+
+async def test_at_cluster_version_2_every_level_counts_and_a_bulk_restart_is_unsupported():
+    async with running_engine(settings=EngineSettings(max_cluster_version=2)) as engine:
+        await fail_nested_member(engine)
+        assert (await engine.call(GroupDeadLetters())).total == 3
+        with pytest.raises(Unsupported, match="restart needs cluster version 3"):
+            await engine.call(RetryMany(restart=True))
+        assert (await engine.call(RetryMany(root_causes=True))).done == 3
