@@ -23,7 +23,8 @@ BANNED: dict[str, tuple[tuple[str, ...], str]] = {
             "benchmarks/peers/probe.py",  # these three sleep for a measured time
             "benchmarks/peers/trial.py",
             "benchmarks/peers/workloads.py",
-            "tests/system/worker/test_lease_keeper.py",  # in these two, sleeping is the task under test
+            "tests/system/worker/test_durable_steps.py",  # in these three, sleeping is the task under test
+            "tests/system/worker/test_lease_keeper.py",
             "tests/system/worker/test_supervisor.py",
             "tests/integration/worker/victim.py",
             "tq/broker/engine/applier.py",

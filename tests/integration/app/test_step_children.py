@@ -8,7 +8,7 @@ from tq import Fatal, TaskFailed, current, group
 from tq.errors import InvalidStatus
 from tq.task import METADATA_BYTES_MAX
 
-TRACE = "00-" + "1" * 32 + "-" + "2" * 16 + "-01"
+TRACE = "not valid"  # a valid one would reach the children anyway, once OpenTelemetry is loaded
 
 
 @pytest.fixture
