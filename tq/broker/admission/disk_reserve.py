@@ -62,6 +62,7 @@ class DiskReserve:
         self._measured_ms = now_ms()
         self._cluster = cluster
         self._quorum_problem = ""
+        self._is_leader_refusing = False
         self._lease_floor_bytes = int(min(self.reserve_bytes, default) * LEASE_FLOOR)
         self._result_floor_bytes = int(min(self.reserve_bytes, default) * RESULT_FLOOR)
         self._unmeasured_bytes = 0
@@ -122,6 +123,8 @@ class DiskReserve:
             health = health.degraded(rejection.text)._replace(takes_tasks=False)
         elif self.free_bytes < WARNING_FACTOR * self.reserve_bytes:
             health = health._replace(problems=(*health.problems, self._local_problem()))
+            if self._is_leader_refusing and not self._is_deciding:
+                health = health.degraded("the leader rejects new work")._replace(takes_tasks=False)
         spare_bytes = self._spare_bytes() if self.reserve_bytes else -1
         return health._replace(is_disk_full=self.is_full, disk_spare_bytes=spare_bytes)
 
@@ -145,7 +148,7 @@ class DiskReserve:
         self._unmeasured_bytes -= size
 
     async def monitor(self) -> None:
-        """Log changes and, on the leader, poll the other voters. Runs until cancelled."""
+        """Log changes and poll the other nodes. Runs until cancelled."""
         cluster, was_full = self._cluster, False
         peers = None if cluster is None else PeerClients(cluster)
         try:
@@ -158,6 +161,7 @@ class DiskReserve:
                         _log.info("disk_reserve_restored", "free disk space is above the reserve again")
                 if cluster is not None and peers is not None:
                     await self._check_quorum(cluster, peers)
+                    await self._check_leader(cluster, peers)
                 await asyncio.sleep(POLL_S)
         finally:
             if peers is not None:
@@ -185,6 +189,13 @@ class DiskReserve:
             except TqError:
                 await asyncio.sleep(TRANSFER_RETRY_S)
 
+    async def _check_leader(self, cluster: ClusterView, peers: PeerClients) -> None:
+        """A follower that is short of space asks whether the leader is too, for its own health report."""
+        is_low = self.free_bytes < WARNING_FACTOR * self.reserve_bytes
+        is_asking = is_low and cluster.leader and not cluster.is_leader
+        health = await _health_of(peers, cluster.leader) if is_asking else None
+        self._is_leader_refusing = health is not None and not health.takes_tasks
+
     def _local_problem(self, size: int = 0) -> str:
         free_bytes = self._free_bytes - self._quorum_shortfall_bytes
         needed = f"{size // MIB:,} MiB needed, " if size >= MIB else ""
@@ -205,16 +216,18 @@ def _shortfall(own_bytes: int, others: Iterable[Health], voters: int) -> int:
     return own_bytes - min((own_bytes, *needed))
 
 
+async def _health_of(peers: PeerClients, node_id: str) -> Health | None:
+    """Return None if the node is unreachable."""
+    try:
+        health = await peers.call(node_id, GetHealth(), POLL_S)
+    except TqError:
+        return None
+    return health if isinstance(health, Health) else None
+
+
 async def _poll_voters(cluster: ClusterView, peers: PeerClients) -> dict[str, Health | None]:
-    """Return the health of each other voter, or None if it is unreachable."""
-
-    async def health_of(node_id: str) -> Health | None:
-        try:
-            health = await peers.call(node_id, GetHealth(), POLL_S)
-        except TqError:
-            return None
-        return health if isinstance(health, Health) else None
-
+    """Return the health of each other voter."""
     members = cluster.view().members
     voters = [member.node_id for member in members if not member.is_self and member.role != "observer"]
-    return dict(zip(voters, await asyncio.gather(*map(health_of, voters)), strict=True))
+    healths = await asyncio.gather(*(_health_of(peers, node_id) for node_id in voters))
+    return dict(zip(voters, healths, strict=True))

@@ -82,7 +82,9 @@ def test_large_results_stop_leasing_on_three_nodes_until_a_purge(tmp_path):
         wait_until(lambda: has_stopped_leasing(client), 120, every=0.2)
         (waiting,) = client.list_tasks(status="pending", limit=1).tasks
         assert "to leave disk space for results" in waiting.state_reason
-        assert not client.health().takes_tasks
+        for address in brokers.addresses.split(","):
+            with Client(address) as node:
+                wait_until(lambda: not node.health().takes_tasks, every=0.2)
 
         purged = 0
 
@@ -110,7 +112,7 @@ def test_tasks_stop_between_steps_and_repeat_none(disk, address, client, tmp_pat
 def test_schedules_are_postponed(disk, client):
     disk.fill(leave_bytes=115 * MIB)
     for number in range(200):
-        client.schedules.set(f"s{number}", Task("echo", os.urandom(8000)), every="1s")
+        client.schedules.set(f"s{number}", Task("echo", os.urandom(8000)), every="1s", overlap="allow")
 
     wait_until(lambda: not client.health().takes_tasks, 60, every=0.2)
     disk.fill(leave_bytes=95 * MIB)
