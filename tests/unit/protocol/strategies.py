@@ -194,6 +194,8 @@ views = st.builds(
     result_bytes=st.integers(-1, 2**63 - 1),
     result_ttl_ms=numbers,
     arguments=lines,
+    run_id=st.none() | ids,
+    cause_id=st.none() | ids,
     flow=st.none()
     | st.builds(lambda size, key: FlowSpec(size, concurrency_key=key), st.integers(0, 1000), names),
 )
@@ -271,6 +273,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "Annotated[int, Since(2)]": numbers,
     "Annotated[int, Since(3)]": numbers,
     "Annotated[str, Since(3)]": lines,
+    "Annotated[LongText, Since(3)]": texts,
     "Latency": latencies,
     "tuple[int, ...]": listed(numbers),
     "tuple[KvItem, ...]": listed(st.builds(KvItem, lines, lines, blobs, numbers, numbers, flags)),
@@ -297,7 +300,9 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
         st.builds(Failure, numbers, ids, lines, lines, numbers, numbers, lines, st.integers(-1, 8), texts)
     ),
     "tuple[DeadLetterGroup, ...]": listed(
-        st.builds(DeadLetterGroup, lines, lines, lines, texts, numbers, numbers, numbers, ids, lines)
+        st.builds(
+            DeadLetterGroup, lines, lines, lines, texts, *[numbers] * 3, ids, lines, optional_ids, lines
+        )
     ),
     "tuple[TypeTimings, ...]": listed(st.builds(TypeTimings, lines, *[numbers] * 7)),
     "Annotated[bytes, Bounds(0, limits.BATCH_ITEMS_MAX)]": blobs,
@@ -401,6 +406,8 @@ requests = st.one_of(
         flags,
         flags,
         flags,
+        flags,
+        lines,
     ),
     st.builds(
         SubmitWorkflow,
