@@ -112,10 +112,10 @@ def test_tasks_stop_between_steps_and_repeat_none(disk, address, client, tmp_pat
 def test_schedules_are_postponed(disk, client):
     disk.fill(leave_bytes=115 * MIB)
     for number in range(200):
-        client.schedules.set(f"s{number}", Task("echo", os.urandom(8000)), every="1s", overlap="allow")
+        client.schedules.set(f"s{number}", Task("echo", os.urandom(8000)), every="1s", missed="all")
 
     wait_until(lambda: not client.health().takes_tasks, 60, every=0.2)
-    disk.fill(leave_bytes=95 * MIB)
+    disk.fill(leave_bytes=80 * MIB)
     due_at = client.schedules.get("s0").next_run_at.timestamp()
     wait_until(lambda: time.time() > due_at + 2.5)
     assert client.schedules.get("s0").next_run_at.timestamp() <= due_at + 1
