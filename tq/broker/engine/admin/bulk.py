@@ -141,7 +141,31 @@ class BulkOperations:
 
             self._propose(commands, count, finish)
 
-        self._select_ended(peer, request, ENDED_STATES, change, on_reply)
+        if request.task_ids and not request.root_causes:
+            self._delete_named(peer, request.task_ids, finish)
+        else:
+            self._select_ended(peer, request, ENDED_STATES, change, on_reply)
+
+    def _delete_named(self, peer: Peer, task_ids: tuple[bytes, ...], on_reply: ReplyCallback) -> None:
+        """Propose before reading, which keeps the deletion in order with the client's other requests."""
+
+        def on_deleted(reply: Reply | TqError) -> None:
+            if not isinstance(reply, Purged):
+                on_reply(reply)
+                return
+            changed = Changed(reply.purged, len(task_ids) - reply.purged, 0)
+
+            def explain(tasks: list[Selected] | Exception) -> None:
+                found = [] if isinstance(tasks, Exception) else tasks
+                reasons = (why_kept(task) for task in found if not task.is_being_deleted)
+                on_reply(changed._replace(reason=next(filter(None, reasons), "")))
+
+            if changed.skipped:
+                self._reads.call(lambda: read_selected(self._store, task_ids), explain, peer)
+            else:
+                on_reply(changed)
+
+        self._proposer.add(DeleteTasks(task_ids, 0), on_deleted, tasks=len(task_ids))
 
     # ------------------------------------------------------------ selecting tasks
 
