@@ -151,7 +151,7 @@ def check_rows(node: Node) -> None:
             (key, value) for _, key, value in pack_writes([(Table.LIVE, live.seq, live.record())]) if value
         )
         assert live.task_id not in tables[Table.ENDED], "a live task is not among the ended ones"
-    counts = {number: [0] * 4 for number in state.kinds_by_number}
+    counts = {number: [0] * 5 for number in state.kinds_by_number}
     seqs = {live.seq for live in state.live_tasks.values()}
     for task_id in tables[Table.ENDED]:
         record = node.rows.get(task_id)
@@ -160,15 +160,16 @@ def check_rows(node: Node) -> None:
         if expiry_key := record.expiry_key():
             index[keys.index_key(*expiry_key)] = task_id
         counts[record.kind][record.state - COMPLETED] += 1
+        counts[record.kind][4] += bool(record.cause_id)
         seqs.add(record.seq)
     assert tables[Table.LIVE] == live_rows
     assert tables[Table.INDEX] == index
     assert set(tables[Table.COUNT]) <= set(tables[Table.KIND]) == set(map(keys.kind_key, counts))
     for number, one in state.kinds_by_number.items():
-        assert one.counts[COMPLETED:] == counts[number]
+        assert [*one.counts[COMPLETED:], one.propagated] == counts[number]
         row = tables[Table.COUNT].get(keys.kind_key(number))
-        stored = [0] * 4 if row is None else unpack_row(Table.COUNT, keys.kind_key(number), row)[1][:4]
-        assert stored == counts[number]
+        stored = [0] * 4 if row is None else unpack_row(Table.COUNT, keys.kind_key(number), row)[1]
+        assert [*stored, 0][:5] == counts[number]
     assert {keys.seq_of(key) for key in tables[Table.PAYLOAD]} == seqs
     for table in (Table.EXTRA, Table.RESULT, Table.ATTEMPT):
         assert {keys.seq_of(key) for key in tables[table] if key[0] != 0xFF} <= seqs
