@@ -119,3 +119,27 @@ def test_a_successor_gets_each_unread_signal_once_and_in_order(tq_app, app, effe
 
     assert tq_app.finish(following) == [1, 2, "x", 3]
     assert (set(effects), warnings()) == ({0}, [])
+
+
+def test_signals_follow_a_successor_that_has_already_handed_its_own_on(app, tq_app, effects):
+    @app.task
+    def loop(generation):
+        ctx = current()
+        for _ in range(2 if generation < 2 else 3):
+            ctx.step("store", effects, ctx.wait_for_signal("item"))
+        if generation == 2:
+            return
+        successor_id = ctx.step("continue", lambda: loop.send(generation + 1).id)
+        if generation == 0:
+            for value in "abc":
+                ctx.step("meanwhile", app.handle(successor_id).signal, "item", value)
+            ctx.sleep("fall behind", 1)
+        ctx.forward_signals(successor_id)
+
+    handle = loop.send(0)
+    for value in range(4):
+        handle.signal("item", value)
+    tq_app.finish(handle)
+    tq_app.drain()
+
+    assert list(effects) == [0, 1, "a", "b", "c", 2, 3]

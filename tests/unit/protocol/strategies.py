@@ -421,7 +421,7 @@ requests = st.one_of(
         st.integers(-1, DELAY_MS_MAX),
     ),
     st.builds(GetWorkflow, ids, st.integers(0, 50_000), st.integers(0, 500), st.integers(1, 500), small),
-    st.builds(SaveStep, step_refs, blobs, names, st.integers(0, 2), lines),
+    st.builds(SaveStep, step_refs, blobs, names, st.integers(0, 2), lines, flags, st.none() | ids),
     st.builds(AwaitStep, step_refs, st.integers(1, 3), st.integers(-1, DELAY_MS_MAX), lines),
     st.builds(LoadSteps, ids, tokens, st.integers(0, 20_000)),
     st.builds(ListSteps, ids, st.integers(0, 20_000), st.integers(0, 1024 * 1024), small),

@@ -34,6 +34,7 @@ SHORTENED = (
     "SaveStep",
     "AwaitStep",
     "LoadSteps",
+    "Signal",
     "RetryMany",
     "ForgetMany",
     "TaskPage-to-ListTasks",

@@ -86,7 +86,11 @@ class Waits:
             step = yield request(AwaitStep(self._history.ref(each), SIGNAL))  # marks it as read
             origin = own_id + repr((*each, step.ended_ms)).encode()
             signal_id = blake2b(origin, digest_size=ids.ID_BYTES).digest()
-            yield request(Signal(target_id, each.name, signal_id, step.value or b""))
+            signal = Signal(target_id, each.name, signal_id, step.value or b"", is_forwarded=True)
+            # The successor may have filled up and moved on to a successor of its own.
+            while (target_id := (yield request(signal)).task_id) != signal.task_id:
+                signal = signal._replace(task_id=target_id)
+        yield request(SaveStep(self._history.ref(key), successor_id=target_id))
         self._history.unread_signals = 0
 
     def _outcome(self, key: Key, deadline: Deadline) -> Exchange[Step]:

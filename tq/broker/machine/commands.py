@@ -324,6 +324,7 @@ class RecordStep(NamedTuple):
     state: Annotated[int, _SINCE_3] = DONE
     error: Annotated[str, _SINCE_3] = ""
     closes_signals: Annotated[bool, _SINCE_3] = False
+    successor_id: Annotated[bytes | None, _SINCE_3] = None
 
 
 class WaitForStep(NamedTuple):
@@ -333,6 +334,7 @@ class WaitForStep(NamedTuple):
     kind: int
     timeout_ms: int = -1
     rejection: Annotated[str, _SINCE_3] = ""
+    is_uncaught: Annotated[bool, _SINCE_3] = False
 
 
 class AddSignal(NamedTuple):
@@ -342,6 +344,7 @@ class AddSignal(NamedTuple):
     name: str
     signal_id: bytes
     value: bytes
+    is_forwarded: Annotated[bool, _SINCE_3] = False
 
 
 Command: TypeAlias = (

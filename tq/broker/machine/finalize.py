@@ -16,6 +16,7 @@ from tq.broker.machine.state import (
 from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE
 from tq.broker.machine.versions import BASE_VERSION
 from tq.broker.machine.workflows.endings import on_task_ended
+from tq.broker.machine.workflows.ordered_keys import retain_ordered_key
 from tq.broker.tables import Table
 from tq.ids import to_text
 from tq.task import (
@@ -109,6 +110,8 @@ def _end_one(state: MachineState, task: LiveTask, end: int, *, reason: str, leas
     elif old in (SCHEDULED, RETRYING):
         state.timers.cancel(task.due_ms, DUE, task)
     if task.extras is not None and task.extras.flow is not None:
+        if task.extras.is_owner:
+            retain_ordered_key(state, task)
         state.flow.remove(task)
     del state.live_tasks[task.task_id]
     state.ended.append(task)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
-from tq.broker.machine.flow.keys import Key
+from tq.broker.machine.flow.keys import ENDED_OWNER, Key
 from tq.broker.machine.records import PREFETCHED, LiveTask, TaskExtras
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.rows import RUNNING, Composite, Durable, StepRecord
 from tq.broker.machine.workflows.waits import is_suspended
-from tq.ids import to_text
+from tq.ids import ID_BYTES, to_text
 from tq.messages.workflows import CALL, SLEEP
 from tq.parsing import format_rate
 from tq.task import BLOCKED, IN_PROGRESS, PENDING, RETRYING, SCHEDULED
@@ -58,13 +58,16 @@ def _why_in_workflow(state: MachineState, task: LiveTask, extras: TaskExtras) ->
     if not isinstance(owner, Durable) or not is_suspended(task, owner):
         return ""
     others = f", or for {_pluralize(len(owner.waits) - 1, 'other step')}" if len(owner.waits) > 1 else ""
-    return _describe_wait(stored.step(task.seq, owner.waits[0])) + others
+    return _describe_wait(state, stored.step(task.seq, owner.waits[0])) + others
 
 
-def _describe_wait(step: StepRecord) -> str:
+def _describe_wait(state: MachineState, step: StepRecord) -> str:
     until = f" until {_format_time(step.due_ms)}" if step.due_ms else ""
     if step.kind == CALL:
-        return f"waiting for the call {step.name!r}, task {to_text(step.child_id)}{until and ','}{until}"
+        call = f"waiting for the call {step.name!r}, task {to_text(step.child_id)}"
+        if step.child_id not in state.live_tasks:
+            return f"{call}, to stop and to be compensated"
+        return f"{call},{until}" if until else call
     return f"{'sleeping in' if step.kind == SLEEP else 'waiting for the signal'} {step.name!r}{until}"
 
 
@@ -104,6 +107,9 @@ def _why_held(key: Key) -> str:
     held = f"held by {limit}" + (f", key {text!r}" if text else "")
     if key.is_full:
         return f"{held}: {key.running} of {key.size.concurrency} running; it may start when one finishes"
+    if len(key.owner) > ID_BYTES:
+        owner = to_text(key.owner.removeprefix(ENDED_OWNER))
+        return f"{held}: the key is ordered; it may start when task {owner} has stopped and is compensated"
     if key.owner:
         return f"{held}: the key is ordered; it may start when task {to_text(key.owner)} finishes"
     rate = format_rate(key.size.rate_count, key.size.rate_period_ms)

@@ -5,9 +5,9 @@ import pytest
 
 from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows, call, chain, group, parts
-from tq.broker.machine.commands import RecordStep, WaitForStep
-from tq.broker.machine.workflows import members, owners, passes
-from tq.errors import InvalidStatus
+from tq.broker.machine.commands import AddSignal, RecordStep, WaitForStep
+from tq.broker.machine.workflows import members, ordered_keys, passes
+from tq.errors import BrokerUnavailable, InvalidStatus
 from tq.ids import to_text
 from tq.messages import TaskRef
 from tq.messages.workflows import CALL, DONE, FAILED, GROUP, SIGNAL, SLEEP, TIMED_OUT, WAITING
@@ -130,14 +130,86 @@ def test_a_sleep_that_ends_leaves_a_call_without_a_timeout_running(broker):
 def test_a_manual_retry_gives_a_call_its_whole_timeout_again(broker, end):
     broker.call_and_wait(1, call(2), timeout_ms=100)
     end(broker)
-    pass_on_failure(broker, 1)
     broker.free_revoked_slots()
+    pass_on_failure(broker, 1)
     broker.wait(1_000)
 
     broker.retry(1)
 
     step = broker.wait_for(1, CALL, "child")
     assert (step.state, step.due_ms - step.created_ms, broker.running()) == (WAITING, 100, [1, 2])
+
+
+@pytest.mark.parametrize("child", [call(2), chain(9, call(2))])
+@pytest.mark.parametrize("outcome", [FAILED, TIMED_OUT])
+def test_a_caller_continues_only_after_the_compensations_of_its_child(broker, child, outcome):
+    broker.call_and_wait(1, child, timeout_ms=100)
+    broker.compensate(2, "release", call(3))
+    if outcome == FAILED:
+        broker.fail(2)
+    broker.wait(100)
+    broker.free_revoked_slots()
+    assert broker.wait_for(1, CALL, "child").state == WAITING
+    broker.suspend(1)
+    assert broker.running() == [3]
+    assert broker.wait_reason(1).endswith("to stop and to be compensated")
+
+    broker.finish(3)
+
+    assert broker.wait_for(1, CALL, "child").state == outcome
+
+
+def test_a_step_that_a_deploy_adds_before_a_failed_call_does_not_make_it_final(broker):
+    broker.call_and_wait(1, call(2))
+    broker.fail(2)
+    pass_on_failure(broker, 1)
+    broker.retry(1)
+    broker.save(1, "added")
+    assert (broker.wait_for(1, CALL, "child").state, broker.running()) == (WAITING, [1, 2])
+
+
+def test_a_child_that_completed_after_its_failure_was_seen_is_not_reopened(broker):
+    broker.call_and_wait(1, call(2))
+    broker.fail(2)
+    broker.wait_for(1, CALL, "child")
+    broker.retry(2)
+    broker.finish(2, "two")
+    broker.wait_for(1, CALL, "child")
+    broker.fail(1)
+    broker.retry(1)
+    assert broker.machine.state.workflows.stored.step(broker.task(1).seq, 0).state == DONE
+
+
+def test_an_uncaught_failure_is_not_made_final_by_another_branch(broker):
+    broker.call_and_wait(1, call(2))
+    uncaught = WaitForStep(broker.ref(2, "child"), CALL, is_uncaught=True)
+    broker.send(call(3), uncaught.step)
+    assert broker.reply(uncaught).state == WAITING
+    broker.fail(3)
+    broker.wait_for(2, CALL, "child")
+    broker.save(2, "sibling")
+
+    broker.reply(uncaught)
+    broker.fail(2)
+
+    assert broker.record(2).cause_id == task_id(3)
+    broker.retry(3)
+    assert {2, 3} <= set(broker.running())
+
+
+def test_a_forwarded_signal_follows_its_receiver_to_the_successor_once_that_has_the_older_ones(broker):
+    def forward(signal_id):
+        return broker.reply(AddSignal(task_id(1), "go", task_id(signal_id), b"", is_forwarded=True))
+
+    broker.submit(spec(2))
+    assert forward(7).task_id == task_id(1)
+    broker.reply(RecordStep(broker.ref(1, "close"), b"", closes_signals=True))
+    assert isinstance(forward(8), BrokerUnavailable)
+    broker.reply(RecordStep(broker.ref(1, "close"), b"", successor_id=task_id(2)))
+    broker.finish(1)
+
+    assert (forward(7).task_id, forward(8)) == (task_id(1), TaskRef(task_id(2), IN_PROGRESS))
+    assert to_text(task_id(2)) in broker.signal(1, "go").text
 
 
 def send_tolerant(broker, root):
@@ -152,6 +224,8 @@ def test_a_tolerant_group_passes_on_failures_as_values(broker):
     broker.fail(3)
     broker.cancel(4, force=True)
     broker.fail(5)
+    assert broker.state(6) == BLOCKED, "a member has not stopped"
+    broker.free_revoked_slots()
 
     (results,) = broker.arguments(6)
 
@@ -204,6 +278,7 @@ def test_one_failure_has_one_root_cause_and_any_retry_resumes_the_whole_run(brok
 def test_a_workflow_that_a_cancel_failed_is_its_own_root_cause(broker):
     broker.call_and_wait(1, chain(9, call(2)))
     broker.cancel(2, force=True)
+    broker.free_revoked_slots()
     pass_on_failure(broker, 1)
     assert (broker.record(9).cause_id, broker.record(1).cause_id) == (b"", task_id(9))
 
@@ -263,6 +338,34 @@ def test_descendants_run_one_at_a_time_under_an_ordered_key_that_their_ancestor_
         broker.finish(number)
 
 
+@pytest.mark.parametrize("end", [lambda broker: broker.fail(2), lambda broker: broker.cancel(2, force=True)])
+def test_a_task_keeps_its_ordered_key_until_its_compensations_have_ended(broker, end):
+    broker.finish(1)
+    broker.submit(spec(2, flow=ORDERED))
+    broker.compensate(2, "release", call(4, flow=ORDERED))
+    end(broker)
+    broker.free_revoked_slots()
+    broker.node = broker.node.restart()
+
+    broker.submit(spec(3, flow=ORDERED))
+
+    assert broker.running() == [4]
+    assert broker.wait_reason(3).endswith(f"{to_text(task_id(2))} has stopped and is compensated")
+    broker.finish(4)
+    assert broker.running() == [3]
+
+
+def test_the_compensation_of_a_child_runs_under_the_ordered_key_of_its_caller(broker):
+    broker.finish(1)
+    broker.submit(spec(2, flow=ORDERED), spec(5, flow=ORDERED))
+    broker.signal(5, "early")
+    broker.cancel(5)
+    broker.call_and_wait(2, call(3))
+    broker.compensate(3, "release", call(4, flow=ORDERED))
+    broker.fail(3)
+    assert broker.running() == [4]
+
+
 def test_a_retried_child_waits_until_its_caller_holds_the_ordered_key_again(broker):
     broker.finish(1)
     broker.submit(spec(2, flow=ORDERED), spec(3, flow=ORDERED))
@@ -281,7 +384,7 @@ def test_a_retried_child_waits_until_its_caller_holds_the_ordered_key_again(brok
 
 
 def test_the_search_for_a_held_key_is_bounded(broker, monkeypatch):
-    monkeypatch.setattr(owners, "ANCESTORS_MAX", 1)
+    monkeypatch.setattr(ordered_keys, "ANCESTORS_MAX", 1)
     broker.submit(spec(2, flow=ORDERED))
     broker.call_and_wait(2, call(3))
     broker.call_and_wait(3, call(4, flow=ORDERED))

@@ -117,6 +117,7 @@ class Requests:
                 self.settle_revoked,
                 lambda: RecordStep(self.ref(), b"v", "f", random.choice((WAITING, DONE, FAILED)), "e"),
                 lambda: WaitForStep(self.ref(), SIGNAL, -1, "unreadable"),
+                lambda: WaitForStep(self.ref(), CALL, is_uncaught=True),
                 lambda: RetryTask(target, -1, True),
             ]
         return random.choice(makers)()
@@ -184,3 +185,4 @@ def test_the_invariants_hold_and_everything_can_be_deleted(seed):
         broker.drain_agenda()
     assert not broker.machine.state.live_tasks
     assert not broker.node.rows.tables[KV_TABLE]
+    assert not broker.machine.state.flow.keys

@@ -19,7 +19,7 @@ from tq.broker.machine.commands import (
     WaitForStep,
 )
 from tq.broker.machine.versions import SUPPORTED_VERSION
-from tq.broker.machine.workflows.rows import RUNNING, Composite
+from tq.broker.machine.workflows.rows import COLLECTING, RUNNING, Composite
 from tq.broker.storage import keys
 from tq.broker.tables import KV_TABLE, Table
 from tq.messages import SettleItem, StepRef
@@ -163,6 +163,8 @@ def check_workflows(node):
                 child.task_id in state.live_tasks for child in children[: owner.cursor]
             )
         is_waiting = owner.active or not task.extras.member.is_started
+        if owner.phase == COLLECTING and owner.cursor < owner.members:
+            is_waiting = stored.is_winding_down(node.rows.get(children[owner.cursor].task_id))
         assert is_waiting or owner.seq in state.workflows.agenda, "it waits for something or has work to do"
 
 

@@ -10,6 +10,7 @@ from tq.broker.machine.candidates import FAIR, Target
 from tq.broker.machine.commands import TICK_TASKS_MAX
 from tq.broker.machine.flow import tree
 from tq.broker.machine.flow.keys import (
+    ENDED_OWNER,
     FAIRNESS,
     LIMIT,
     OVERRIDE_PREFIX,
@@ -152,6 +153,21 @@ class FlowControl:
             key.owner = task.task_id
             self.changed[key.id] = None
             self._update(key)
+
+    def retain_order(self, task: LiveTask) -> bool:
+        """Keep a finished task's ordered key closed until `release_order`. Return False if it owns none."""
+        extras, flow = flow_of(task)
+        if not flow.is_ordered or (key := extras.keys[0]).owner != task.task_id:
+            return False
+        key.owner = ENDED_OWNER + task.task_id
+        self.changed[key.id] = None
+        return True
+
+    def release_order(self, key_id: KeyId) -> None:
+        key = self.keys[key_id]
+        key.owner = b""
+        self.changed[key_id] = None
+        self._update(key)
 
     def remove(self, task: LiveTask) -> None:
         """Forget a finished task."""
@@ -331,7 +347,13 @@ class FlowControl:
         """Call after any change to a key. Forgets it if it is idle."""
         if self.resizes:
             self._catch_up(key)
-        if key.tasks or key.running or key.is_cap or key.arrival_us > self._state.clock_ms * 1000:
+        if (
+            key.tasks
+            or key.running
+            or key.is_cap
+            or key.owner
+            or key.arrival_us > self._state.clock_ms * 1000
+        ):
             self.reindex(key)
         else:
             self._forget(key)
@@ -351,10 +373,9 @@ class FlowControl:
                 tree.refresh(node)
             if key.is_cap:
                 self.update_target(key.id[:2])
-        if key.owner:
-            owner = self._state.live_tasks[key.owner]
-            if (leaf := owner.policy.kind.keyed.get(owner.seq)) is not None:
-                tree.set_visible(leaf, not key.is_full)
+        owner = self._state.live_tasks.get(key.owner) if key.owner else None
+        if owner is not None and (leaf := owner.policy.kind.keyed.get(owner.seq)) is not None:
+            tree.set_visible(leaf, not key.is_full)
 
     # ------------------------------------------------------------ timers and rows
 

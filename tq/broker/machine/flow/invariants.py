@@ -47,7 +47,9 @@ def _check_keys(state: MachineState, keyed: list[LiveTask]) -> None:
         is_ahead = name[1] in flow.resizes and name >= flow.resizes[name[1]].cursor and not key.is_cap
         assert is_ahead or key.size == effective_size(key, flow.overrides), f"size of {name}"
         assert key.due_ms == key.timer_ms(), f"timer of {name}"
-        assert key.tasks or key.running or key.due_ms or key.is_cap, f"{name} is idle and in memory"
+        assert key.tasks or key.running or key.due_ms or key.is_cap or key.owner, (
+            f"{name} is idle and in memory"
+        )
         assert key.waiting or not key.nodes, f"{name} has nodes without tasks"
         assert key.is_open == _admits(key, None), f"{name} is open if and only if it admits a task"
 

@@ -22,6 +22,8 @@ KeyId: TypeAlias = tuple[str, str, str]
 
 KEY_PREFIX, OVERRIDE_PREFIX, RESIZE_PREFIX = "quota/", "override/", "resize/"
 """Prefixes of META keys. They sort after the row that holds the version."""
+ENDED_OWNER = b"ended:"
+"""Keeps a new task with the same id from taking over the key."""
 CATCH_UP_US = 10_000
 """How late a start may be without lowering a fast rate. Ticks are a few milliseconds apart."""
 FAST_INTERVAL_US = 100_000
@@ -69,7 +71,8 @@ class Key:
     declared, size: as last submitted, and after the overrides that have reached it.
     tasks, waiting: the live and the pending tasks that name it.
     running: its leases, including revoked ones that are not yet settled.
-    owner: the id of the ordered task that keeps it between attempts, or empty.
+    owner: the id of the ordered task that keeps it between attempts, or empty. It follows ENDED_OWNER while
+    that task winds down.
     arrival_us: the theoretical arrival time of GCRA, in log time.
     is_throttled: the rate admits no start. It is stored, because an entry runs a bounded number of timers.
     turn: the sequence number at which a fairness key was last served.

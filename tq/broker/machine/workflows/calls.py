@@ -8,6 +8,7 @@ from tq.broker.machine.workflows.members import cancel_member
 from tq.broker.machine.workflows.resume import revive_member
 from tq.broker.machine.workflows.rows import Durable, StepRecord
 from tq.broker.machine.workflows.steps import step_view
+from tq.broker.machine.workflows.waits import WAITS_MAX
 from tq.errors import TqError
 from tq.ids import to_text
 from tq.messages import Step
@@ -16,7 +17,10 @@ from tq.task import COMPLETED
 
 
 def call_outcome(state: MachineState, owner: Durable, number: int) -> Step:
-    """Report the child's state, reviving a failed child if its caller has been retried manually since."""
+    """Report the child's state, reviving a failed child if its caller has been retried manually since.
+
+    A failure is reported once the child has wound down, so that its compensations cannot undo a fallback.
+    """
     table = state.workflows
     step = table.step(owner.seq, number)
     if step.state == TIMED_OUT or step.is_final_failure(owner):
@@ -31,28 +35,42 @@ def call_outcome(state: MachineState, owner: Durable, number: int) -> Step:
     if is_retried and step.due_ms:
         step = step.with_new_deadline(state.clock_ms)
     step = step._replace(retries=owner.retries)
-    if record is None or step.child_id in state.live_tasks:
-        step = table.write_step(owner, number, step._replace(state=WAITING, ended_ms=0, error=""))
-        return step_view(_apply_timeout(state, owner, number, step))
+    _cancel_if_overdue(state, owner, step)
+    record = None if step.child_id in state.live_tasks else state.find_ended(step.child_id)
+    if record is None or (state.version >= DURABLE_TASKS_VERSION and table.is_winding_down(record)):
+        step = step._replace(state=WAITING, ended_ms=0 if record is None else record.ended_ms, error="")
+        return step_view(table.write_step(owner, number, step))
     error = record.reason
     if state.version >= DURABLE_TASKS_VERSION:
-        owner.failed_call = number
+        _remember_failure(owner, number)
         error += f"; {revival.text}" if isinstance(revival, TqError) else ""
-    step = step._replace(state=FAILED, ended_ms=record.ended_ms, error=error, failed_at=owner.reached)
+    end = TIMED_OUT if 0 < step.due_ms <= record.ended_ms else FAILED
+    step = step._replace(state=end, ended_ms=record.ended_ms, error=error, failed_at=owner.reached)
     return step_view(table.write_step(owner, number, step))
+
+
+def mark_uncaught(state: MachineState, owner: Durable, number: int) -> None:
+    """Keep a failure from becoming final through the steps that other branches have reached since."""
+    step = state.workflows.step(owner.seq, number)
+    if step.state in (FAILED, TIMED_OUT):
+        state.workflows.write_step(owner, number, step._replace(failed_at=owner.reached))
+        _remember_failure(owner, number)
+
+
+def _remember_failure(owner: Durable, number: int) -> None:
+    others = [each for each in owner.failed_calls if each != number]
+    owner.failed_calls = (*others, number)[-WAITS_MAX:]
 
 
 def time_out_calls(state: MachineState, owner: Durable) -> None:
     """Call when a suspended task is due. Its children may hold every slot, so it cannot ask itself."""
     for number in owner.waits:
         step = state.workflows.step(owner.seq, number)
-        if step.kind == CALL and step.child_id in state.live_tasks:
-            _apply_timeout(state, owner, number, step)
+        if step.kind == CALL:
+            _cancel_if_overdue(state, owner, step)
 
 
-def _apply_timeout(state: MachineState, owner: Durable, number: int, step: StepRecord) -> StepRecord:
-    if step.state != WAITING or not 0 < step.due_ms <= state.clock_ms:
-        return step
-    cancel_member(state, step.child_id, f"the call {step.name!r} of task {to_text(owner.task_id)} timed out")
-    step = step._replace(state=TIMED_OUT, ended_ms=state.clock_ms, failed_at=owner.reached)
-    return state.workflows.write_step(owner, number, step)
+def _cancel_if_overdue(state: MachineState, owner: Durable, step: StepRecord) -> None:
+    if 0 < step.due_ms <= state.clock_ms:
+        reason = f"the call {step.name!r} of task {to_text(owner.task_id)} timed out"
+        cancel_member(state, step.child_id, reason)

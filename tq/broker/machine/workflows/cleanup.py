@@ -14,7 +14,8 @@ from tq.broker.machine.workflows.members import (
     next_slice,
     release_hold,
 )
-from tq.broker.machine.workflows.owners import notify_draining_parent
+from tq.broker.machine.workflows.ordered_keys import release_ordered_key
+from tq.broker.machine.workflows.owners import continue_waiting_parent
 from tq.broker.machine.workflows.rows import (
     COMPENSATING,
     DELETING,
@@ -26,6 +27,7 @@ from tq.broker.machine.workflows.rows import (
     Durable,
     Owner,
 )
+from tq.broker.machine.workflows.waits import wake
 from tq.ids import to_text
 
 
@@ -68,7 +70,14 @@ def drain(state: MachineState, owner: Owner) -> int:
 
 def end_wind_down(state: MachineState, owner: Owner) -> None:
     state.begin_phase(owner, DELETING if owner.is_deleted else IDLE)
-    notify_draining_parent(state, owner)
+    if isinstance(owner, Durable):
+        release_ordered_key(state, owner)
+    continue_waiting_parent(state, owner)
+    caller = state.workflows.owner(owner.parent_seq) if owner.parent_seq else None
+    if isinstance(caller, Durable) and not owner.is_deleted:
+        member = ended_member(state, owner.task_id).member
+        assert member is not None, "a child knows its call"
+        wake(state, caller, member.position)
 
 
 def reset(state: MachineState, owner: Durable) -> int:

@@ -19,7 +19,9 @@ def on_task_ended(state: MachineState, task: LiveTask, extras: TaskExtras) -> No
         if isinstance(owner, Durable):
             owner.waits = ()
             owner.has_compensations &= task.state != COMPLETED
-            may_have_work = bool(owner.members or owner.has_compensations or owner.stopping_token)
+            may_have_work = any(
+                (owner.members, owner.has_compensations, owner.stopping_token, owner.held_key)
+            )
         else:
             may_have_work = task.state != COMPLETED
         state.begin_phase(owner, CANCELLING if may_have_work else IDLE)
@@ -31,7 +33,9 @@ def _notify_parent(state: MachineState, task: LiveTask, member: Member) -> None:
     table = state.workflows
     parent = table.owner(member.parent_seq)
     if isinstance(parent, Durable):
-        wake(state, parent, member.position)
+        record = state.ended_records[task.task_id]
+        if state.version < DURABLE_TASKS_VERSION or not table.is_winding_down(record):
+            wake(state, parent, member.position)
         if parent.compensating and table.step(parent.seq, member.position).kind == COMPENSATION:
             parent.compensating -= 1
             state.continue_pass(parent)
@@ -73,8 +77,8 @@ def note_failure(state: MachineState, parent: Composite, task_id: bytes, record:
 def note_failed_call(state: MachineState, task: LiveTask, extras: TaskExtras) -> None:
     """Call before a fatal error dead-letters a task with steps. A failed call may have caused it."""
     owner = state.workflows.durable(task.seq)
-    step = None if owner.failed_call < 0 else state.workflows.step(task.seq, owner.failed_call)
-    if step is not None and step.state == FAILED and not step.is_final_failure(owner):
+    step = state.workflows.step(task.seq, owner.failed_calls[-1]) if owner.failed_calls else None
+    if step is not None and step.state == FAILED:
         child = state.find_ended(step.child_id)
         extras.cause_id = b"" if child is None else _root_cause(step.child_id, child)
 

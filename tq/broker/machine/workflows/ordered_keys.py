@@ -1,25 +1,55 @@
-"""Lets the descendants of a task run under the ordered key that it holds while it waits for them.
+"""Extends a task's ordered key over its descendants and its compensations.
 
-They get a key of their own in its place. So they exclude each other, and the holder excludes everyone else.
+Descendants get a key of their own in its place. So they exclude each other, and the holder excludes everyone
+else. A task that ends without completing keeps the key until it has wound down.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
+from tq.broker.machine.flow.keys import CONCURRENCY
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.workflows.owners import live_lineage
+from tq.broker.machine.versions import DURABLE_TASKS_VERSION
+from tq.broker.machine.workflows.rows import ANCESTORS_MAX, Durable, Owner
 from tq.ids import to_text
 from tq.messages import WorkflowNode
+from tq.task import COMPLETED
 
 KEY_CHARS_KEPT = 200
 """Leaves room for the holder's id within the limit of a name."""
 
 
+def retain_ordered_key(state: MachineState, task: LiveTask) -> None:
+    """Call when a task with steps and flow control has ended, before flow control forgets it."""
+    if task.state != COMPLETED and state.version >= DURABLE_TASKS_VERSION and state.flow.retain_order(task):
+        state.workflows.durable(task.seq).held_key = _ordered_key(task)
+
+
+def release_ordered_key(state: MachineState, owner: Durable) -> None:
+    if owner.held_key is not None:
+        state.flow.release_order((CONCURRENCY, *owner.held_key))
+        owner.held_key = None
+
+
 def under_held_keys(
-    state: MachineState, caller_id: bytes, nodes: tuple[WorkflowNode, ...]
+    state: MachineState, caller: Durable, nodes: tuple[WorkflowNode, ...]
 ) -> tuple[WorkflowNode, ...]:
-    holders = {key: task.task_id for task in live_lineage(state, caller_id) if (key := _ordered_key(task))}
+    holders = dict(_holders(state, caller))
     return tuple([_under(holders, node) for node in nodes]) if holders else nodes
+
+
+def _holders(state: MachineState, owner: Owner) -> Iterator[tuple[tuple[str, str], bytes]]:
+    """Yield the key and id of each task that holds one, from this task outwards."""
+    for _ in range(ANCESTORS_MAX):
+        if isinstance(owner, Durable):
+            task = state.live_tasks.get(owner.task_id)
+            if key := owner.held_key or (task and _ordered_key(task)):
+                yield key, owner.task_id
+        if not owner.parent_seq:
+            return
+        owner = state.workflows.owner(owner.parent_seq)
 
 
 def _ordered_key(task: LiveTask) -> tuple[str, str] | None:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from tq.broker.machine.commands import AddSignal, WaitForStep
+from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.workflows import rows
-from tq.broker.machine.workflows.calls import call_outcome
+from tq.broker.machine.workflows.calls import call_outcome, mark_uncaught
 from tq.broker.machine.workflows.owners import durable_of, find_leased
 from tq.broker.machine.workflows.rows import Durable, StepRecord
 from tq.broker.machine.workflows.steps import (
@@ -23,13 +24,13 @@ from tq.ids import to_text
 from tq.limits import SIGNALS_MAX
 from tq.messages import Step, TaskRef
 from tq.messages.workflows import CALL, DONE, FAILED, SIGNAL, SLEEP, TASK, TIMED_OUT, WAITING
-from tq.task import STATUS_OF_STATE
+from tq.task import COMPLETED, STATUS_OF_STATE
 
-RESTART_RETRY_MS = 100
+RETRY_MS = 100
 
 
 def wait_for_step(state: MachineState, command: WaitForStep) -> Step | TqError:
-    ref, kind, timeout_ms, rejection = command
+    ref, kind, timeout_ms, rejection, is_uncaught = command
     task = find_leased(state, ref.task_id, ref.token)
     if isinstance(task, TqError):
         return task
@@ -43,6 +44,8 @@ def wait_for_step(state: MachineState, command: WaitForStep) -> Step | TqError:
         due_ms = state.clock_ms + max(timeout_ms, 0) if kind == SLEEP or timeout_ms >= 0 else 0
         step = StepRecord(kind, ref.name, ref.occurrence, state.clock_ms, due_ms=due_ms)
         number = add_step(state, owner, step)
+    if is_uncaught and kind == CALL:
+        mark_uncaught(state, owner, number)
     view = _outcome(state, owner, number, rejection)
     if view.state == WAITING:
         open_wait(owner, ref.token, number)
@@ -72,13 +75,15 @@ def _apply_deadline(state: MachineState, owner: Durable, number: int, step: Step
 
 def add_signal(state: MachineState, command: AddSignal) -> TaskRef | TqError:
     """Give the value to the name's first occurrence that has neither a signal nor a passed deadline."""
-    task_id, name, signal_id, value = command
+    task_id, name, signal_id, value, is_forwarded = command
     table, task = state.workflows, state.live_tasks.get(task_id)
     found = task or state.find_ended(task_id)
     if found is None:
         return TaskNotFound(f"no task {to_text(task_id)}")
     if table.read(rows.signal_id_key(found.seq, signal_id)) is not None:
         return TaskRef(task_id, found.state)
+    if (closed := _find_closed(state, found)) and (task is not None or closed.successor_id):
+        return _redirect(state, closed, is_forwarded)
     if task is None:
         return InvalidStatus(
             f"task {to_text(task_id)} ended as {STATUS_OF_STATE[found.state]} and takes no signals"
@@ -99,14 +104,29 @@ def add_signal(state: MachineState, command: AddSignal) -> TaskRef | TqError:
     return TaskRef(task_id, task.state)
 
 
+def _find_closed(state: MachineState, task: LiveTask | EndedRecord) -> Durable | None:
+    """Return the owner row of a task that has begun to hand its signals on."""
+    is_owner = task.is_owner if isinstance(task, EndedRecord) else task.extras and task.extras.is_owner
+    owner = state.workflows.owner(task.seq) if is_owner else None
+    return owner if isinstance(owner, Durable) and owner.refuses_signals and not owner.is_restarting else None
+
+
+def _redirect(state: MachineState, closed: Durable, is_forwarded: bool) -> TaskRef | TqError:
+    """A forwarded signal waits until the task has handed on the older ones, so that the order holds."""
+    task = f"task {to_text(closed.task_id)}"
+    if is_forwarded and closed.successor_id:
+        successor = state.live_tasks.get(closed.successor_id) or state.find_ended(closed.successor_id)
+        return TaskRef(closed.successor_id, COMPLETED if successor is None else successor.state)
+    if is_forwarded:
+        return BrokerUnavailable(f"{task} is handing its signals on; try again", retry_after_ms=RETRY_MS)
+    successor_text = f", {to_text(closed.successor_id)}" if closed.successor_id else ""
+    return InvalidStatus(f"{task} takes no more signals; signal its successor{successor_text}")
+
+
 def _check_receiver(owner: Durable) -> TqError | None:
     task = f"task {to_text(owner.task_id)}"
     if owner.is_restarting:
-        return BrokerUnavailable(
-            f"{task} is discarding its steps; try again", retry_after_ms=RESTART_RETRY_MS
-        )
-    if owner.refuses_signals:
-        return InvalidStatus(f"{task} has handed its signals on and takes no more; signal its successor")
+        return BrokerUnavailable(f"{task} is discarding its steps; try again", retry_after_ms=RETRY_MS)
     if owner.signals == SIGNALS_MAX:
         return BadRequest(f"{task} has received {SIGNALS_MAX:,} signals, which is the limit")
     return None

@@ -1,13 +1,11 @@
-"""Finds the owner row of a task that sends a request, and the tasks above a task."""
+"""Finds the owner row of a task that sends a request."""
 
 from __future__ import annotations
-
-from collections.abc import Iterator
 
 from tq.broker.machine.records import Lease, LiveTask, TaskExtras
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows import rows
-from tq.broker.machine.workflows.rows import ANCESTORS_MAX, DRAINING, Durable, Owner
+from tq.broker.machine.workflows.rows import COLLECTING, DRAINING, Durable, Owner
 from tq.errors import LeaseLost
 from tq.ids import to_text
 from tq.messages import StepRef
@@ -45,19 +43,15 @@ def durable_of(state: MachineState, task: LiveTask) -> Durable:
 def begin_stopping(state: MachineState, task: LiveTask, lease: Lease) -> None:
     """Hold back compensations, the task's own and those above it, until its revoked lease is settled."""
     durable_of(state, task).stopping_token = lease.token
+    if task.extras is not None and task.extras.flow is not None:
+        state.flow.keep_order(task)
     state.workflows.rows[rows.stopping_key(task.task_id, lease.token)] = rows.pack(task.seq)
 
 
-def notify_draining_parent(state: MachineState, owner: Owner) -> None:
-    """Call when the owner stops winding down."""
-    if owner.parent_seq and (parent := state.workflows.owner(owner.parent_seq)).phase == DRAINING:
+def continue_waiting_parent(state: MachineState, owner: Owner) -> None:
+    """Call when the owner stops winding down, which its parent's pass may be waiting for."""
+    if owner.parent_seq and (parent := state.workflows.owner(owner.parent_seq)).phase in (
+        DRAINING,
+        COLLECTING,
+    ):
         state.continue_pass(parent)
-
-
-def live_lineage(state: MachineState, task_id: bytes) -> Iterator[LiveTask]:
-    """Yield a task and those above it, up to the first that has ended."""
-    for _ in range(ANCESTORS_MAX):
-        if (task := state.live_tasks.get(task_id)) is None:
-            return
-        yield task
-        task_id = b"" if task.extras is None or task.extras.member is None else task.extras.member.parent_id

@@ -109,9 +109,11 @@ def _conclude(state: MachineState, owner: Composite, task: LiveTask) -> int:
 def _collect(state: MachineState, owner: Composite) -> int:
     """Concatenate a group's results. Between slices they are kept as chunks."""
     table, task = state.workflows, state.live_tasks[owner.task_id]
-    values = [] if owner.cursor else [array_header(owner.members)]
-    size = sum(map(len, values))
+    values = [] if owner.chunks else [array_header(owner.members)]
+    size, is_paused = sum(map(len, values)), False
     for _ in next_slice(owner):
+        if is_paused := owner.tolerates_failures and _is_next_winding_down(state, owner):
+            break
         child = next_child(state, owner)
         values.append(_value_of(state, owner, child))
         size += len(values[-1])
@@ -123,13 +125,19 @@ def _collect(state: MachineState, owner: Composite) -> int:
             )
             _fail(state, owner, task)
             return ENTRY_WORK_MAX
-    if continue_later(state, owner):
+    if is_paused or continue_later(state, owner):
         table.rows[rows.chunk_key(owner.seq, owner.chunks)] = b"".join(values)
         owner.chunks += 1
         owner.collected_bytes += size
         return len(values) + size // BYTES_PER_WORK
     chunks = [table.require(rows.chunk_key(owner.seq, number)) for number in range(owner.chunks)]
     return len(values) + _complete(state, task, b"".join(chunks + values))
+
+
+def _is_next_winding_down(state: MachineState, group: Composite) -> bool:
+    """A failure is passed on only after its compensations. The member then continues the pass."""
+    child = state.workflows.child(group.seq, group.cursor)
+    return state.workflows.is_winding_down(ended_member(state, child.task_id))
 
 
 def _value_of(state: MachineState, group: Composite, child: Child) -> bytes:

@@ -10,7 +10,8 @@ from tq.broker.machine.records import EndedRecord, extras_from_record
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.versions import DURABLE_TASKS_VERSION
 from tq.broker.machine.workflows import rows
-from tq.broker.machine.workflows.owners import notify_draining_parent
+from tq.broker.machine.workflows.ordered_keys import release_ordered_key
+from tq.broker.machine.workflows.owners import continue_waiting_parent
 from tq.broker.machine.workflows.rows import (
     ANCESTORS_MAX,
     COLLECTING,
@@ -29,7 +30,7 @@ from tq.broker.machine.workflows.rows import (
 from tq.errors import InvalidStatus, TqError
 from tq.ids import to_text
 from tq.messages import TaskRef
-from tq.messages.workflows import CALL, COMPENSATION, FAILED, TIMED_OUT
+from tq.messages.workflows import COMPENSATION, DONE, FAILED, TIMED_OUT, WAITING
 from tq.task import COMPLETED, DEAD_LETTER
 
 
@@ -188,16 +189,18 @@ def revive_member(
     if owner is None:
         return reply
     if state.version >= DURABLE_TASKS_VERSION:
-        notify_draining_parent(state, owner)
+        continue_waiting_parent(state, owner)
     if isinstance(owner, Composite):
         owner.is_restarting = restart
         state.begin_phase(owner, REVIVING)
         return reply
     state.workflows.end_stopping(owner)
+    release_ordered_key(state, owner)
     if is_reset:
         owner.is_restarting, owner.has_compensations = True, False
     else:
         owner.retries += 1
+        _reopen_failed_calls(state, owner)
         _reopen_timed_out_wait(state, owner)
     state.begin_phase(owner, RESETTING if is_reset else IDLE)
     return reply
@@ -215,6 +218,15 @@ def _resume_compensation(state: MachineState, record: EndedRecord) -> None:
             state.begin_phase(parent, COMPENSATING)
 
 
+def _reopen_failed_calls(state: MachineState, owner: Durable) -> None:
+    """Otherwise a step that a deploy has added before the call would make its failure final."""
+    for number in owner.failed_calls:
+        step = state.workflows.step(owner.seq, number)
+        if step.state != DONE:
+            state.workflows.write_step(owner, number, step._replace(state=WAITING, ended_ms=0))
+    owner.failed_calls = ()
+
+
 def _reopen_timed_out_wait(state: MachineState, owner: Durable) -> None:
     """If the task's last step was a wait that timed out, start it again. A replay would only fail again."""
     table, seq = state.workflows, owner.seq
@@ -222,5 +234,5 @@ def _reopen_timed_out_wait(state: MachineState, owner: Durable) -> None:
     if step is None or step.state != TIMED_OUT:
         return
     # Signals arrive in order, so a wait cannot be reopened once a later one has its signal.
-    if step.kind == CALL or (table.number(rows.last_signal_key(seq, step.name)) or 0) < step.occurrence:
+    if (table.number(rows.last_signal_key(seq, step.name)) or 0) < step.occurrence:
         table.write_step(owner, owner.last_reached, step.with_new_deadline(state.clock_ms))

@@ -29,7 +29,9 @@ from typing import Any, NamedTuple, TypeAlias
 
 import msgpack
 
+from tq.broker.machine.records import EndedRecord
 from tq.messages.workflows import FAILED, TASK, TIMED_OUT, WAITING
+from tq.task import COMPLETED
 
 _KEY = Struct(">2sQc")
 _NUMBERED_KEY = Struct(">2sQcI")
@@ -107,9 +109,11 @@ class Durable(_Owner):
     is_deleted: as for a Composite.
     is_restarting: it is held until its steps and members are discarded.
     is_deleting_member: a member that it has discarded still has rows.
-    failed_call: the number of the call whose failure it was last told of, or -1.
+    failed_calls: the calls that have failed or timed out, and that it has not gone on from.
     stopping_token: the lease of a cancelled attempt that has not been settled, or 0.
     compensating: its compensations that have been sent and have not ended.
+    successor_id: the task to which it has handed its signals on.
+    held_key: the name and text of the ordered key that it keeps while it winds down.
     """
 
     steps: int = 0
@@ -125,11 +129,13 @@ class Durable(_Owner):
     is_deleted: bool = False
     is_restarting: bool = False
     is_deleting_member: bool = False
-    failed_call: int = -1
+    failed_calls: tuple[int, ...] = ()
     stopping_token: int = 0
     has_compensations: bool = False
     compensating: int = 0
     refuses_signals: bool = False
+    successor_id: bytes = b""
+    held_key: tuple[str, str] | None = None
 
     @property
     def unread_signals(self) -> int:
@@ -157,6 +163,7 @@ class StepRecord(NamedTuple):
 
     retries: the owner's count when it last asked for the step.
     failed_at: the owner's `reached` when it was told of the child's failure.
+    ended_ms: set in a WAITING call if its child has failed and is still winding down.
     """
 
     kind: int
@@ -286,6 +293,10 @@ class WorkflowRows:
 
     def step(self, seq: int, number: int) -> StepRecord:
         return StepRecord(*unpack(self.require(step_key(seq, number))))
+
+    def is_winding_down(self, record: EndedRecord) -> bool:
+        """Whether a task that did not complete is, with those below it, still stopping or compensating."""
+        return record.is_owner and record.state != COMPLETED and self.owner(record.seq).phase in WINDING_DOWN
 
     def number(self, key: bytes) -> int | None:
         """Read a row that holds one number."""

@@ -62,7 +62,7 @@ def on_reached(state: MachineState, owner: Durable, number: int) -> None:
 
 def _on_progress(state: MachineState, owner: Durable, number: int) -> None:
     """The limits on retries and crashes are for a task that gets nowhere, however long it runs."""
-    owner.last_reached = number
+    owner.last_reached, owner.failed_calls = number, ()
     if owner.stopping_token:
         return
     task = state.live_tasks[owner.task_id]
@@ -92,11 +92,12 @@ def store_value(state: MachineState, owner: Durable, number: int, value: bytes) 
 
 def record_step(state: MachineState, command: RecordStep) -> Step | TqError:
     """A result is final. A failure, whether saved or withdrawn, gives way to the step's next outcome."""
-    ref, value, function, outcome, error, closes_signals = command
+    ref, value, function, outcome, error, closes_signals, successor_id = command
     owner = find_saver(state, ref)
     if isinstance(owner, TqError):
         return owner
     table, now_ms = state.workflows, state.clock_ms
+    owner.successor_id = successor_id or owner.successor_id
     number = find_step(state, owner, STEP, ref)
     earlier = None if number is None else table.step(owner.seq, number)
     if number is not None and earlier is not None and earlier.state == DONE:

@@ -64,7 +64,7 @@ def _discard_if_refused(state: MachineState, root_id: bytes, reply: TaskRef | Tq
 def _add_part(state: MachineState, command: AddWorkflowPart, caller: Parent | None) -> TaskRef | TqError:
     workflow_id, nodes, offset, total = command[:4]
     if caller is not None and state.version >= DURABLE_TASKS_VERSION:
-        nodes = under_held_keys(state, caller.owner.task_id, nodes)
+        nodes = under_held_keys(state, caller.owner, nodes)
     found = state.live_tasks.get(workflow_id) or state.find_ended(workflow_id)
     root = None if found is None else _find_incomplete(state, found.seq)
     if found is not None and root is None:

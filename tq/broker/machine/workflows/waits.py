@@ -5,7 +5,7 @@ from __future__ import annotations
 from tq.broker.machine.records import Lease, LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.rows import Durable
-from tq.messages.workflows import SLEEP
+from tq.messages.workflows import CALL, SLEEP
 from tq.task import BLOCKED, SCHEDULED
 
 WAITS_MAX = 100
@@ -39,7 +39,9 @@ def suspend(state: MachineState, task: LiveTask, lease: Lease) -> bool:
     extras.expires_at_ms = 0  # it has started, though its attempts no longer show it
     if extras.flow is not None:
         state.flow.keep_order(task)
-    deadlines = [state.workflows.step(task.seq, number).due_ms for number in owner.waits]
+    steps = [state.workflows.step(task.seq, number) for number in owner.waits]
+    # No deadline applies to a call whose child has failed and is winding down.
+    deadlines = [step.due_ms for step in steps if not (step.kind == CALL and step.ended_ms)]
     owner.due_ms = min(filter(None, deadlines), default=0)
     if owner.is_woken or 0 < owner.due_ms <= state.clock_ms:
         owner.waits = ()
