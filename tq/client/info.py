@@ -197,11 +197,19 @@ class SearchResult(NamedTuple):
 
 
 def failure_text(task: TaskInfo) -> str:
-    """Format a summary line followed by the worker's error."""
-    cause = f" ({task.cause.name.lower()})" if task.cause is not None else ""
-    reason = f": {task.state_reason}" if task.state_reason else ""
-    error = f"\n{task.error}" if task.error and not reason.endswith(task.error) else ""
-    return f"task {task.task_id} {task.task_type!r} is {task.status}{cause}{reason}{error}"
+    """Format a summary line, followed by as much of the worker's error as that line does not have."""
+    summary = f"task {task.task_id} {task.task_type!r} is {task.status}"
+    reason, error = task.state_reason, task.error
+    if task.cause is not None:
+        cause = task.cause.name.lower()
+        summary, reason = f"{summary} ({cause})", reason.removeprefix(f"{cause}: ")
+    if reason and error.startswith(reason):
+        return f"{summary}: {error}"
+    summary += f": {reason}" if reason else ""
+    if reason.endswith(error):
+        return summary
+    headline = error.partition("\n")[0]
+    return summary + (error.removeprefix(headline) if reason.endswith(headline) else f"\n{error}")
 
 
 def state_of(status: str | State) -> int:
