@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from operator import methodcaller
 from typing import Any
 
@@ -12,10 +13,11 @@ from tq.app.running import RunningTask
 from tq.app.steps import deadlines
 from tq.app.steps.deadlines import Deadline
 from tq.app.steps.exchanges import REQUEST_SECONDS, BestEffort, Exchange, request, waiting_for
+from tq.app.steps.handling import Handling, Owner, Raised
 from tq.app.steps.history import History
 from tq.app.steps.keys import Key, refusal
 from tq.app.workflows import Workflow, check_workflow
-from tq.errors import TaskFailed, TqError
+from tq.errors import TaskFailed, TqError, Unsupported
 from tq.limits import STEP_BYTES_MAX
 from tq.messages.workflows import CALL, DONE, FAILED, TIMED_OUT, WAITING, AwaitStep, Step
 from tq.task_metadata import application_entries, with_entries
@@ -27,9 +29,12 @@ INHERITED_BYTES_MAX = 32 * 1024 * 1024
 
 
 class Children:
-    def __init__(self, context: RunningTask, history: History) -> None:
+    def __init__(self, context: RunningTask, history: History, handling: Handling) -> None:
+        self.failed: dict[Key, Raised] = {}
+        """The calls that have failed or timed out in this run."""
         self._context = context
         self._history = history
+        self._handling = handling
 
     def call(self, key: Key, workflow: Workflow[Any], timeout: Deadline) -> Exchange[Any]:
         _check(key, workflow)
@@ -43,9 +48,9 @@ class Children:
         if step.state == WAITING:
             raise waiting_for(key)
         if step.state == TIMED_OUT:
-            raise mark_final(TimeoutError(f"the {key} did not end {deadlines.describe(timeout)}"))
+            raise self._failing(key, TimeoutError(f"the {key} did not end {deadlines.describe(timeout)}"))
         if step.state == FAILED:
-            raise mark_final((yield from _failure(step)))
+            raise self._failing(key, (yield from _failure(step)))
         if workflow.has_raw_result:
             return step.value or b""
         return self._history.replay(key, step, workflow.result_types())
@@ -54,6 +59,18 @@ class Children:
         _check(key, workflow)
         if self._history.reach(key) is None:
             yield from self._submit(key, workflow, STEP_BYTES_MAX // 4, is_compensation=True)
+
+    def report_uncaught(self, error: BaseException, handler: Owner) -> Exchange[None]:
+        """Keep the failures of calls from becoming final because other branches have saved steps since."""
+        for key, raised in list(self.failed.items()):
+            is_uncaught = raised.is_in(error) or raised.has_ended_its_branch()
+            if is_uncaught and not self._handling.is_handled(raised, handler):
+                with suppress(Unsupported):
+                    yield request(AwaitStep(self._history.ref(key), CALL, is_uncaught=True))
+
+    def _failing(self, key: Key, error: Exception) -> Exception:
+        self.failed[key] = self._handling.raised(error)
+        return mark_final(error)
 
     def _submit(self, key: Key, workflow: Workflow[Any], bytes_max: int, **options: object) -> Exchange[None]:
         try:

@@ -6,12 +6,12 @@ all, the saved failure is withdrawn and the retry calls the step again.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from tq.app.running import RunningTask
 from tq.app.steps.exceptions import pack_exception, safe_text, summary, unpack_exception
 from tq.app.steps.exchanges import Exchange, request
+from tq.app.steps.handling import Handling, Owner, Raised, members, origins
 from tq.app.steps.history import History, listed
 from tq.app.steps.keys import Key
 from tq.app.value_types import ValueTypes
@@ -23,14 +23,12 @@ from tq.messages.workflows import FAILED, WAITING, SaveStep, Step
 class _Failure:
     """An exception that a step has raised in this run, or that was replayed.
 
-    position: the number of steps that the run had reached by then.
     problem: why it cannot be saved, if so.
     inner: saved failures inside this step that it passed on. They share its fate.
     """
 
     key: Key
-    error: BaseException
-    position: int
+    raised: Raised
     value: bytes = b""
     function: str = ""
     text: str = ""
@@ -42,13 +40,14 @@ class _Failure:
 class Failures:
     """The step failures of one run. The caller runs one of its exchanges at a time."""
 
-    def __init__(self, context: RunningTask, history: History) -> None:
+    def __init__(self, context: RunningTask, history: History, handling: Handling) -> None:
         self.unsaved: dict[Key, _Failure] = {}
         self._saved: dict[Key, _Failure] = {}
         self._last_raised: dict[int, _Failure] = {}
         """The latest failure of each exception object, by its id."""
         self._context = context
         self._history = history
+        self._handling = handling
 
     def record(
         self, key: Key, error: BaseException, function: str, types: ValueTypes, replay_as: Exception
@@ -57,7 +56,7 @@ class Failures:
 
         replay_as: what later runs raise in its place, which is `error` itself unless that is a cancellation.
         """
-        failure = _Failure(key, error, len(self._history.reached), function=function)
+        failure = _Failure(key, self._handling.raised(error), function=function)
         failure.text = summary(f"{type(replay_as).__name__}: {safe_text(replay_as)}".removesuffix(": "))
         try:
             # Serialized now, because the handler may change the exception.
@@ -77,12 +76,12 @@ class Failures:
     def replay(self, key: Key, step: Step, types: ValueTypes) -> Exception:
         """Return the exception that an earlier run saved."""
         error: Exception = self._history.replay(key, step, types, unpack_exception)
-        self._saved[key] = _Failure(key, error, len(self._history.reached))
+        self._saved[key] = _Failure(key, self._handling.raised(error))
         return error
 
-    def save(self) -> Exchange[None]:
-        """Save the failures that the task has gone on from."""
-        for failure in list(self.unsaved.values()):
+    def save(self, scope: str = "") -> Exchange[None]:
+        """Save the failures in `scope` that the task has gone on from."""
+        for failure in [each for each in list(self.unsaved.values()) if each.key.name.startswith(scope)]:
             if not failure.problem:
                 try:
                     yield from self._save(failure)
@@ -107,23 +106,29 @@ class Failures:
         if failure.lost_attributes:
             self._history.warn(
                 "step_failure_incomplete",
-                f"{key}: later runs get its {type(failure.error).__name__} without the attributes that cannot"
-                f" be serialized ({', '.join(failure.lost_attributes):.200}); read them inside the step",
+                f"{key}: later runs get its {type(failure.raised.error).__name__} without the attributes"
+                f" that cannot be serialized ({', '.join(failure.lost_attributes):.200}); read them inside"
+                " the step",
             )
 
-    def withdraw(self, error: BaseException) -> Exchange[None]:
-        """Let the retry call the steps whose exceptions have left the task as `error`."""
+    def withdraw(self, error: BaseException, handler: Owner) -> Exchange[None]:
+        """Let the retry call the steps whose exceptions left the task as `error`, or were dropped."""
         self.unsaved.clear()
         raised = self._saved_in(error)
         if not raised:
             self._warn_if_kept(error)
         for failure in raised:
             yield from self._withdraw(failure)
+        for failure in list(self._saved.values()):
+            if failure.raised.has_ended_its_branch() and not self._handling.is_handled(
+                failure.raised, handler
+            ):
+                yield from self._withdraw(failure)
         failed = {self._history.stored(failure.key) for failure in raised}
         failed.update({each.key for each in self._last_raised.values()} - self._saved.keys())
         for failure in raised:
-            later = list(self._history.reached)[failure.position :]
-            if between := [key for key in later if key not in failed]:
+            later = map(self._history.stored, self._handling.handlers(failure.raised, handler))
+            if between := [key for key in later if key in self._history.reached and key not in failed]:
                 self._history.warn(
                     "step_failure_raised_again",
                     f"{failure.key} will run again in a retry, because its exception left the task; saved"
@@ -141,16 +146,16 @@ class Failures:
 
     def _saved_in(self, error: BaseException) -> list[_Failure]:
         """Return the saved failures that `error` is, contains or was raised from."""
-        found = {id(each) for each in _origins(error)} if self._saved else set()
+        found = {id(each) for each in origins(error)} if self._saved else set()
         return [
             failure
             for failure in list(self._saved.values())
-            if not found.isdisjoint(map(id, _members(failure.error))) and not self._is_reused(failure)
+            if not found.isdisjoint(map(id, members(failure.raised.error))) and not self._is_reused(failure)
         ]
 
     def _is_reused(self, failure: _Failure) -> bool:
         """Whether an unrelated step has raised the same exception object since."""
-        last = self._last_raised.get(id(failure.error), failure).key
+        last = self._last_raised.get(id(failure.raised.error), failure).key
         return last != failure.key and not failure.key.name.startswith(last.scope)
 
     def _warn_if_kept(self, error: BaseException) -> None:
@@ -162,23 +167,3 @@ class Failures:
                     f"{type(error).__name__} was raised while handling the saved failure of {failure.key}, so"
                     " the next run gets it too; to call the step again, use `raise ... from error`",
                 )
-
-
-def _members(error: BaseException) -> Iterator[BaseException]:
-    """Yield the exception and all that are inside it. `except*` keeps the leaves but copies the groups."""
-    yield error
-    if isinstance(error, BaseExceptionGroup):
-        for member in error.exceptions:
-            yield from _members(member)
-
-
-def _origins(error: BaseException) -> list[BaseException]:
-    """Return the exception, its members, and whatever any of them was raised from."""
-    found: dict[int, BaseException] = {}
-    pending = [error]
-    while pending:
-        for each in _members(pending.pop()):
-            if id(each) not in found:
-                found[id(each)] = each
-                pending += [] if each.__cause__ is None else [each.__cause__]
-    return list(found.values())

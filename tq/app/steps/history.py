@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import count, islice
 from typing import Any
@@ -178,8 +179,22 @@ class History:
             self.warn(
                 "step_not_reached",
                 f"this run started {listed(new)} and never reached the saved {listed(left)}, so work may have"
-                " been repeated; if a step was renamed, declare it with ctx.renamed(old, to=new)",
+                " been repeated; if a step was renamed, declare it with ctx.renamed(old, to=new) (a step also"
+                " runs again if its failure was not saved, as below cluster version 3)",
             )
+
+    def check_attempt_in_names(self) -> None:
+        """Warn if a failed attempt began a step that the previous one had under its own number."""
+        attempt = self._context.delivery.attempt
+        for key in list(self.reached) if attempt > 1 else ():
+            for number in () if key in self.saved else re.finditer(f"(?<![0-9]){attempt}(?![0-9])", key.name):
+                name = f"{key.name[: number.start()]}{attempt - 1}{key.name[number.end() :]}"
+                if (earlier := key._replace(name=name)) in self.saved and earlier not in self.reached:
+                    self.warn(
+                        "step_named_after_attempt",
+                        f"{key} seems to be named after the attempt; a new step resets the count of failures,"
+                        f" so max_retries does not apply until the task has {STEPS_MAX:,} steps",
+                    )
 
 
 def unreadable(key: Key, error: BadRequest) -> EndRun:

@@ -16,15 +16,17 @@ from tq.app.serialization import pack_step_value
 from tq.app.steps import timers
 from tq.app.steps.branches import Branches
 from tq.app.steps.children import Children
+from tq.app.steps.ending import Ending
 from tq.app.steps.exchanges import POSTPONE_MS, EndRun, Exchange, Exchanges, StepApp, request, waiting_for
 from tq.app.steps.failures import Failures
+from tq.app.steps.handling import Handling, Owner, current_owner
 from tq.app.steps.history import History, listed
 from tq.app.steps.keys import HISTORY, Key, function_name, refusal
 from tq.app.steps.order import ThreadOrder
 from tq.app.steps.waits import Waits
 from tq.app.value_types import ValueTypes
 from tq.errors import BadRequest, TqError
-from tq.messages.workflows import COMPENSATION, FAILED, STEP, WAITING, SaveStep
+from tq.messages.workflows import CALL, COMPENSATION, FAILED, STEP, WAITING, SaveStep
 
 T = TypeVar("T")
 
@@ -43,10 +45,13 @@ class Steps:
         self.suspension: Suspended | None = None
         self.history = history = History(context)
         self.waits = Waits(context, app, history)
-        self.children = Children(context, history)
+        self._handling = Handling()
+        self.children = Children(context, history, self._handling)
         self._context = context
         self._types = types
-        self._failures = Failures(context, history)
+        self._failures = Failures(context, history, self._handling)
+        self._ending = Ending(context, history)
+        self._has_returned = False
         self._exchanges = Exchanges(context, app)
         self._must_yield = False
         self._catching_up = threading.Lock()
@@ -63,6 +68,7 @@ class Steps:
         key = self._begin(STEP, name)
         types, identity = self._step_types(name, function), function_name(function)
         try:
+            self._enter(key)
             self._catch_up()
             if (value := self._replay(key, identity, types)) is not _NOT_SAVED:
                 return value
@@ -87,13 +93,17 @@ class Steps:
                 self._count_step(-1)
         except EndRun as end:
             raise self._suspend(end) from None
+        finally:
+            self._ending.leave(key)
 
     def perform(self, kind: int, name: str, exchange: Callable[..., Exchange[T]], *args: object) -> T:
         """Run the exchange of a wait, call or compensation, which takes its key and `args`."""
         key, is_save = self._begin(kind, name), kind == COMPENSATION
         self._count_step(is_save)
         try:
+            self._enter(key)
             self._catch_up()
+            self._check_not_ended(key)
             self._thread_order.enter(key)
             return self._exchanges.run(key, exchange(key, *args), is_save=is_save)
         except EndRun as end:
@@ -101,13 +111,16 @@ class Steps:
         finally:
             self._thread_order.leave(key)
             self._count_step(-is_save)
+            self._ending.leave(key)
 
     def finish(self, error: BaseException | None) -> None:
-        """Call when the handler has returned, or has raised `error`."""
+        """Call when the handler has returned, or has raised `error`. Waits for the steps in progress."""
+        if self._end(error):
+            self._ending.wait()
         if error is not None and self._must_withdraw():
             # If this fails, the retry replays the failure and withdraws it then.
             with suppress(EndRun, Stopped, TqError), self._catching_up:
-                self._exchanges.run(HISTORY, self._failures.withdraw(error))
+                self._exchanges.run(HISTORY, self._withdrawing(error, current_owner()))
         self._report(error)
 
     def _catch_up(self) -> None:
@@ -124,6 +137,7 @@ class Steps:
         types, identity = self._step_types(name, function), function_name(function)
         branches = self._enter_branch(key)
         try:
+            self._enter(key)
             if not self.history.is_loaded or self._failures.unsaved:
                 await self._acatch_up(branches)
             if (value := self._replay(key, identity, types)) is not _NOT_SAVED:
@@ -151,6 +165,7 @@ class Steps:
         except EndRun as end:
             raise await self._asuspend(end, key, branches) from None
         finally:
+            self._ending.leave(key)
             branches.order.leave(key)
             branches.leave(key)
 
@@ -159,21 +174,27 @@ class Steps:
         branches = self._enter_branch(key)
         self._count_step(is_save)
         try:
+            self._enter(key)
             if not self.history.is_loaded or self._failures.unsaved:
                 await self._acatch_up(branches)
+            self._check_not_ended(key)
             return await (self._asave if is_save else self._exchanges.arun)(key, exchange(key, *args))
         except EndRun as end:
             raise await self._asuspend(end, key, branches) from None
         finally:
             self._count_step(-is_save)
+            self._ending.leave(key)
             branches.order.leave(key)
             branches.leave(key)
 
     async def afinish(self, error: BaseException | None) -> None:
+        # After an error, a branch may be between a step and its compensation.
+        if self._end(error) and (self._ending.in_progress or (error is not None and self.suspension is None)):
+            await self._ending.await_branches()
         if error is not None and self._must_withdraw():
             with suppress(EndRun, Stopped, TqError):
                 async with self._loop_branches().catching_up:
-                    await self._exchanges.arun(HISTORY, self._failures.withdraw(error))
+                    await self._exchanges.arun(HISTORY, self._withdrawing(error, current_owner()))
         self._report(error)
 
     async def _acatch_up(self, branches: Branches) -> None:
@@ -197,6 +218,7 @@ class Steps:
     async def _asuspend(self, end: EndRun, key: Key, branches: Branches) -> Suspended:
         for each in (*_ENCLOSING.get(), key):
             branches.leave(each)
+        self._ending.leave(key)
         if _urgency(end.suspension) == 0:
             text = (
                 f"an asyncio timeout around {key} cannot fire, because a wait ends the run; pass timeout= to"
@@ -230,6 +252,30 @@ class Steps:
         enclosing = _ENCLOSING.get()
         return self.history.number(kind, name, enclosing[-1] if enclosing else None)
 
+    def _enter(self, key: Key) -> None:
+        owner = self._ending.in_progress[key] = current_owner()
+        self._check_not_ended(key)  # in this order, so that the handler's thread sees the step or stops it
+        self._handling.begin(key, owner)
+
+    def _check_not_ended(self, key: Key) -> None:
+        """Once the handler has ended, allow only compensations and what is inside a step in progress."""
+        if not self._ending.has_begun or key.kind == COMPENSATION:
+            return
+        if any(each in self._ending.in_progress for each in _ENCLOSING.get()):
+            return
+        text = f"{key} is not started, because the task has ended"
+        if self._has_returned and key.kind in (STEP, CALL):
+            self.history.warn("step_not_started", f"{text}; await every branch before returning")
+        raise Stopped(text) if isinstance(current_owner(), threading.Thread) else asyncio.CancelledError(text)
+
+    def _end(self, error: BaseException | None) -> bool:
+        """Return False if the handler had ended already."""
+        if self._ending.has_begun:
+            return False
+        self._has_returned = error is None and self.suspension is None
+        self._ending.has_begun = True
+        return True
+
     def _step_types(self, name: str, function: object) -> ValueTypes:
         if not callable(function):
             problem = f"step {name!r} needs a function and its arguments, not a {type(function).__name__}"
@@ -238,7 +284,15 @@ class Steps:
 
     def _loading_and_saving(self) -> Exchange[None]:
         yield from self.history.load()
-        yield from self._failures.save()
+        if not self._ending.has_begun:
+            yield from self._failures.save()
+        elif enclosing := _ENCLOSING.get():  # only a step in progress can still handle a failure
+            yield from self._failures.save(enclosing[0].scope)
+
+    def _withdrawing(self, error: BaseException, handler: Owner) -> Exchange[None]:
+        yield from self._failures.withdraw(error, handler)
+        if self._handling.branches > 1:
+            yield from self.children.report_uncaught(error, handler)
 
     def _replay(self, key: Key, function: str, types: ValueTypes) -> Any:
         """Return or raise a step's saved outcome. Returns _NOT_SAVED if its function is to be called now."""
@@ -252,6 +306,7 @@ class Steps:
                 raise self._failures.replay(key, step, types)
             return history.replay(key, step, types)
         self._context.check_cancelled()  # catching up may have taken a while
+        self._check_not_ended(key)
         # Between two outermost steps, the slot can be freed without losing any work.
         if self._context.is_draining and not _ENCLOSING.get():
             raise EndRun(Drained(f"the worker is draining, so {key} runs on another"))
@@ -275,18 +330,23 @@ class Steps:
                 self._context.mark_in_step(self._steps_in_progress > 0)
 
     def _suspend(self, end: EndRun) -> Suspended:
+        if self._ending.has_begun:  # the outcome is decided
+            return end.suspension
         if self.suspension is None or _urgency(end.suspension) > _urgency(self.suspension):
             self.suspension = end.suspension
         return end.suspension
 
     def _must_withdraw(self) -> bool:
-        return self.suspension is None and not self._context.cancelled and not self._failures.is_empty
+        has_failures = not self._failures.is_empty or bool(self.children.failed)
+        return self.suspension is None and has_failures and not self._context.cancelled
 
     def _report(self, error: BaseException | None) -> None:
         history, suspension = self.history, self.suspension
         history.check_unreached(
             is_cut_short=error is not None if suspension is None else _urgency(suspension) > 0
         )
+        if suspension is None and error is not None:
+            history.check_attempt_in_names()
         if suspension is None and error is None and history.unread_signals:
             known = [key for key, step in history.saved.items() if not step.is_awaited]
             unread = [key for key in known if key not in history.reached]

@@ -1,0 +1,101 @@
+"""Lets the steps in progress finish once the handler has returned or raised.
+
+`gather` passes on the first exception while its other branches run on. If the attempt were settled then,
+their steps would have their effects without being saved, possibly after the compensations.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Iterator
+
+from tq.app.running import RunningTask
+from tq.app.steps.branches import QUIET_TURNS
+from tq.app.steps.handling import Owner
+from tq.app.steps.history import History, listed
+from tq.app.steps.keys import Key
+
+POLL_SECONDS = 0.01
+UNWIND_SECONDS = 0.2
+"""The wait ends this long before the attempt's timeout, so that the handler's own outcome is settled."""
+
+
+class Ending:
+    """in_progress: who runs each step, or the request of a wait.
+
+    has_begun: the handler has ended.
+    """
+
+    def __init__(self, context: RunningTask, history: History) -> None:
+        self.in_progress: dict[Key, Owner] = {}
+        self.has_begun = False
+        self._context = context
+        self._history = history
+        self._step_ended = threading.Event()
+
+    def leave(self, key: Key) -> None:
+        self.in_progress.pop(key, None)
+        if self.has_begun:
+            self._step_ended.set()
+
+    def wait(self) -> None:
+        """Wait for other threads. They cannot be stopped."""
+        if self._owners():
+            for seconds in self._pauses(is_async=False):
+                self._step_ended.wait(seconds)
+                self._step_ended.clear()
+            self._warn_of_unfinished()
+
+    async def await_branches(self) -> None:
+        """Wait for other asyncio tasks and threads. If the attempt is stopped, the former are cancelled."""
+        task = asyncio.current_task()
+        try:
+            if not (task is not None and task.cancelling() and self._context.cancelled):
+                for seconds in self._pauses(is_async=True):
+                    await asyncio.sleep(seconds)
+                self._warn_of_unfinished()
+        finally:
+            loop = asyncio.get_running_loop()
+            owners = self._owners()
+            left = {each for each in owners if isinstance(each, asyncio.Task) and each.get_loop() is loop}
+            for each in left:
+                if not each.cancelling():
+                    each.cancel()
+        if left:
+            await asyncio.wait(left, timeout=UNWIND_SECONDS / 2)
+
+    def _pauses(self, *, is_async: bool) -> Iterator[float]:
+        """Yield pauses until no step has been in progress for a while, so that a compensation can follow one.
+
+        It measures real time, because the clock of `tq_app` stands still.
+        """
+        turns, quiet_pause, deadline_ms, ends = 0, 0.0, None, 0.0
+        while turns < QUIET_TURNS:
+            if deadline_ms != self._context.deadline_ms:  # a step may extend it
+                deadline_ms = self._context.deadline_ms
+                ends = time.monotonic() + self._context.remaining - UNWIND_SECONDS
+            if time.monotonic() >= ends:
+                return
+            owners = self._owners()
+            if owners and (not is_async or any(isinstance(each, threading.Thread) for each in owners)):
+                quiet_pause = POLL_SECONDS
+            turns = 0 if owners else turns + 1
+            yield POLL_SECONDS if owners else quiet_pause
+
+    def _owners(self) -> list[Owner]:
+        """Return those that can still finish. A sync handler may leave tasks on a stopped loop."""
+        return [
+            each
+            for each in list(self.in_progress.values())
+            if isinstance(each, threading.Thread) or each.get_loop().is_running()
+        ]
+
+    def _warn_of_unfinished(self) -> None:
+        if keys := list(self.in_progress):
+            self._history.warn(
+                "step_not_finished",
+                f"the task ended, and its time ran out before {listed(keys)} did, so that work is not saved;"
+                " await or cancel every branch",
+            )

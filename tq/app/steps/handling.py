@@ -1,0 +1,156 @@
+"""Tells the steps that handle a failure from those that concurrent branches begin meanwhile.
+
+A step handles a failure if it begins afterwards, and either in an `except` or `finally` block for it or
+outside any sibling branch. A sibling is a branch that existed at the failure, other than the handler's own,
+the one that got the exception and those that it descends from.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections.abc import Iterator
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, NamedTuple, TypeAlias
+from weakref import WeakKeyDictionary
+
+from tq.app.steps.keys import Key
+
+Owner: TypeAlias = "asyncio.Task[Any] | threading.Thread"
+
+
+@dataclass(eq=False, slots=True)
+class _Branch:
+    """An asyncio task or thread that has begun a step.
+
+    failures_before: how many failures the run had seen when it was first known to exist.
+    """
+
+    run: object
+    owner: Owner
+    parent: _Branch | None
+    failures_before: int
+    has_failed: bool = False
+
+
+_BRANCH: ContextVar[_Branch | None] = ContextVar("tq_branch", default=None)
+
+
+class Raised(NamedTuple):
+    """An exception that a step or call has raised in a branch.
+
+    number: counts the run's failures from 0.
+    position: where the steps that began afterwards start in the run's log.
+    """
+
+    error: BaseException
+    branch: _Branch | None
+    number: int
+    position: int
+
+    def has_ended_its_branch(self) -> bool:
+        """Whether it ended an asyncio task. Of several such exceptions, `gather` passes on only the first."""
+        task = self.branch and self.branch.owner
+        if not isinstance(task, asyncio.Task) or not task.done() or task.cancelled():
+            return False
+        return (error := task.exception()) is not None and self.is_in(error)
+
+    def is_in(self, error: BaseException) -> bool:
+        """Whether `error` is this exception, contains it or was raised from it."""
+        return not set(map(id, origins(error))).isdisjoint(map(id, members(self.error)))
+
+
+class Handling:
+    """The failures of one run, and the steps that began after the first.
+
+    branches: how many asyncio tasks and threads have begun a step.
+    """
+
+    def __init__(self) -> None:
+        self.branches = 0
+        self._run = object()
+        self._failures = 0
+        self._begun: list[tuple[Key, _Branch, BaseException | None]] = []
+        self._first_seen: WeakKeyDictionary[Owner, int] | None = None
+
+    def begin(self, key: Key, owner: Owner) -> None:
+        branch = self._branch()
+        if branch is None or branch.owner is not owner:
+            seen = self._first_seen.get(owner, self._failures) if self._first_seen else self._failures
+            _BRANCH.set(branch := _Branch(self._run, owner, branch, seen))
+            self.branches += 1
+        if self._failures:
+            self._begun.append((key, branch, sys.exception()))
+
+    def raised(self, error: BaseException) -> Raised:
+        """Call in the branch that is about to get the exception."""
+        branch, number = self._branch(), self._failures
+        self._failures += 1
+        if branch is not None and isinstance(branch.owner, asyncio.Task) and not branch.has_failed:
+            branch.has_failed = True
+            self._first_seen = self._first_seen or WeakKeyDictionary()
+            for task in asyncio.all_tasks():  # siblings that have not begun a step yet
+                self._first_seen.setdefault(task, number)
+        return Raised(error, branch, number, len(self._begun))
+
+    def handlers(self, raised: Raised, handler: Owner) -> Iterator[Key]:
+        """Yield the steps that handle a failure. `handler` runs the task's function."""
+        own = {handler, *(each.owner for each in _lineage(raised.branch))}
+        for key, branch, handled in self._begun[raised.position :]:
+            is_sibling = any(
+                each.failures_before <= raised.number and each.owner not in own for each in _lineage(branch)
+            )
+            if not is_sibling or any(map(raised.is_in, _contexts(handled))):
+                yield key
+
+    def is_handled(self, raised: Raised, handler: Owner) -> bool:
+        return next(self.handlers(raised, handler), None) is not None
+
+    def _branch(self) -> _Branch | None:
+        """A pool's thread may still have the branch of another run."""
+        branch = _BRANCH.get()
+        return branch if branch is not None and branch.run is self._run else None
+
+
+def current_owner() -> Owner:
+    try:
+        return asyncio.current_task() or threading.current_thread()
+    except RuntimeError:
+        return threading.current_thread()
+
+
+def members(error: BaseException) -> Iterator[BaseException]:
+    """Yield the exception and all that are inside it. `except*` keeps the leaves but copies the groups."""
+    yield error
+    if isinstance(error, BaseExceptionGroup):
+        for member in error.exceptions:
+            yield from members(member)
+
+
+def origins(error: BaseException) -> list[BaseException]:
+    """Return the exception, its members, and whatever any of them was raised from."""
+    found: dict[int, BaseException] = {}
+    pending = [error]
+    while pending:
+        for each in members(pending.pop()):
+            if id(each) not in found:
+                found[id(each)] = each
+                pending += [] if each.__cause__ is None else [each.__cause__]
+    return list(found.values())
+
+
+def _contexts(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield the exception, and those that were being handled when it was raised."""
+    seen: set[int] = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__context__
+
+
+def _lineage(branch: _Branch | None) -> Iterator[_Branch]:
+    while branch is not None:
+        yield branch
+        branch = branch.parent
