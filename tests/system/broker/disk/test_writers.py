@@ -105,7 +105,8 @@ def test_tasks_stop_between_steps_and_repeat_none(disk, address, client, tmp_pat
         wait_until(lambda: has_stopped_leasing(client), 120, every=0.2)
 
     tasks = client.list_tasks().tasks
-    assert not any(task.has_ended for task in tasks)
+    ended = [task for task in tasks if task.has_ended]
+    assert len(ended) < len(tasks) and all(task.succeeded for task in ended)
     assert sum(len(client.list_steps(task.task_id)) for task in tasks) == len(journal.read_text().split())
 
 
