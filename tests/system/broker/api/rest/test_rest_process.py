@@ -112,13 +112,17 @@ def test_api_conforms_to_its_openapi_schema(tmp_path: Path) -> None:
     settings.write_text(
         '[checks.not_a_server_error]\nexpected-statuses = ["2xx", "3xx", "4xx", 501]\n'
         # JSON Schema cannot describe cron expressions, time zones or the order of two times.
-        '[[operations]]\ninclude-name = ["PUT /api/v1/schedules/{name}", "GET /api/v1/search"]\n'
+        # Nor can it say which filters of a list exclude each other.
+        '[[operations]]\ninclude-name = ["PUT /api/v1/schedules/{name}", "GET /api/v1/search",'
+        ' "GET /api/v1/tasks"]\n'
         'checks.positive_data_acceptance.expected-statuses = ["2xx", 400]\n'
         # Nor can it describe the rules between a workflow's members, or which tasks take signals.
         '[[operations]]\ninclude-name = ["POST /api/v1/workflows", "POST /api/v1/tasks/{task_id}/signals"]\n'
         'checks.positive_data_acceptance.expected-statuses = ["2xx", 400, 404, 409]\n'
         # This phase would repeat the cases of a task at every place in the tree.
         '[[operations]]\ninclude-name = "POST /api/v1/workflows"\nphases.coverage.enabled = false\n'
+        '[[operations]]\ninclude-name = "PUT /api/v1/workflow-schedules/{name}"\n'
+        'phases.coverage.enabled = false\nchecks.positive_data_acceptance.expected-statuses = ["2xx", 400]\n'
     )
     with start_broker(tmp_path) as broker:
         document = f"http://{addresses(broker)['rest']}/openapi.json"
