@@ -98,9 +98,8 @@ def pack_step_value(value: object, types: ValueTypes, what: str) -> bytes:
     Raises BadRequest if it is unserializable, or PayloadTooLarge above 1 MiB.
     """
     try:
-        packed: bytes = msgpack.Packer(default=partial(_encode, types), strict_types=True).pack(
-            _keep_tuples(value)
-        )
+        packer = msgpack.Packer(default=partial(_encode, types), strict_types=True, buf_size=256)
+        packed: bytes = packer.pack(_keep_tuples(value))
     except Exception as error:  # a registered encoder may raise anything
         raise BadRequest(f"{_first_problem([(what, value)], types) or error}") from error
     if len(packed) > STEP_BYTES_MAX:

@@ -147,7 +147,7 @@ class Step(NamedTuple):
     error: why it failed.
     is_awaited: false for a signal that the task has not asked for yet.
     must_yield: in reply to a save, disk space is short, so the task should snooze before its next step.
-    function: see `SaveStep`.
+    function: in a page of steps; see `SaveStep`.
     unread_signals: in reply to `SaveStep` and `AwaitStep`, the signals that the task has not asked for yet.
     """
 

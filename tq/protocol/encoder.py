@@ -93,9 +93,10 @@ def _trimmed(value: tuple[Any, ...]) -> tuple[Any, ...]:
     if record is None and type(value) is messages.SetSchedule:
         name, task, *timing = _trimmed(value.schedule)
         return ((name, task[: _width([task], _ROWS_OF[messages.Submit])], *timing),)
-    width, unset = _added_fields(value.__class__)
-    if unset and value[width:] == unset:
-        value = value[:width]
+    for width, unset in _short_forms(value.__class__):
+        if value[width:] == unset:
+            value = value[:width]
+            break
     if record is None:
         return value
     width = _width(value[0], record)
@@ -103,11 +104,18 @@ def _trimmed(value: tuple[Any, ...]) -> tuple[Any, ...]:
 
 
 @cache
-def _added_fields(cls: type[Any]) -> tuple[int, tuple[object, ...]]:
-    """Return a message's width in protocol version 1, and the defaults of the fields added since."""
-    hints = get_type_hints(cls, include_extras=True)
-    added = tuple(cls._field_defaults[name] for name, hint in hints.items() if marker_of(hint, Since))
-    return len(hints) - len(added), added
+def _short_forms(cls: type[Any]) -> tuple[tuple[int, tuple[object, ...]], ...]:
+    """Return each width at which a message may be cut, and the defaults of the fields after it.
+
+    These are its width in protocol version 1, and that with its first hint, since hints are usually set.
+    """
+    markers = [marker_of(hint, Since) for hint in get_type_hints(cls, include_extras=True).values()]
+    added = [position for position, since in enumerate(markers) if since]
+    first = markers[added[0]] if added else None
+    widths = added[: 2 if first and first.is_hint else 1]
+    return tuple(
+        (width, tuple(cls._field_defaults[name] for name in cls._fields[width:])) for width in widths
+    )
 
 
 def _width(rows: Sequence[tuple[Any, ...]], record: Record) -> int:

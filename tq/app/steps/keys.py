@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import partial
+from functools import lru_cache, partial
 from typing import NamedTuple
 
 from tq.app.control import mark_final
@@ -10,6 +10,7 @@ from tq.errors import TqError
 from tq.messages.workflows import CALL, COMPENSATION, SIGNAL, SLEEP, STEP
 from tq.task import NAME_CHARS_MAX
 
+FUNCTION_NAMES_MAX = 1_024
 KIND_NAMES = {STEP: "step", SLEEP: "sleep", CALL: "call", SIGNAL: "signal", COMPENSATION: "compensation"}
 
 
@@ -48,5 +49,10 @@ def function_name(function: object) -> str:
     while isinstance(function, partial):
         function = function.func
     name = getattr(function, "__qualname__", None)
-    name = (name if isinstance(name, str) else type(function).__qualname__).rpartition("<locals>.")[2]
+    return _stable_name(name if isinstance(name, str) else type(function).__qualname__)
+
+
+@lru_cache(FUNCTION_NAMES_MAX)
+def _stable_name(qualified_name: str) -> str:
+    name = qualified_name.rpartition("<locals>.")[2]
     return name[:NAME_CHARS_MAX] if name.isprintable() and not name.endswith("<lambda>") else ""

@@ -49,10 +49,10 @@ class LoopOrder:
         self._spans: dict[object, list[tuple[int, int]]] = {}
         """The first and last turn of each branch's finished steps, in the order they ended."""
 
-    def enter(self, key: Key) -> None:
+    def enter(self, key: Key, branch: object) -> None:
         if key.kind in _SHAREABLE:
             return
-        branch, start = asyncio.current_task(), self._now()
+        start = self._now()
         spans = self._spans.setdefault(branch, [])
         user, used = self._last_uses.get(key[:2], (branch, start))
         if user is not branch:

@@ -68,7 +68,7 @@ class Steps:
         key = self._begin(STEP, name)
         types, identity = self._step_types(name, function), function_name(function)
         try:
-            self._enter(key)
+            self._enter(key, current_owner())
             self._catch_up()
             if (value := self._replay(key, identity, types)) is not _NOT_SAVED:
                 return value
@@ -101,7 +101,7 @@ class Steps:
         key, is_save = self._begin(kind, name), kind == COMPENSATION
         self._count_step(is_save)
         try:
-            self._enter(key)
+            self._enter(key, current_owner())
             self._catch_up()
             self._check_not_ended(key)
             self._thread_order.enter(key)
@@ -135,9 +135,10 @@ class Steps:
     ) -> Any:
         key = self._begin(STEP, name)
         types, identity = self._step_types(name, function), function_name(function)
-        branches = self._enter_branch(key)
+        owner = current_owner()
+        branches = self._enter_branch(key, owner)
         try:
-            self._enter(key)
+            self._enter(key, owner)
             if not self.history.is_loaded or self._failures.unsaved:
                 await self._acatch_up(branches)
             if (value := self._replay(key, identity, types)) is not _NOT_SAVED:
@@ -171,10 +172,11 @@ class Steps:
 
     async def aperform(self, kind: int, name: str, exchange: Callable[..., Exchange[T]], *args: object) -> T:
         key, is_save = self._begin(kind, name), kind == COMPENSATION
-        branches = self._enter_branch(key)
+        owner = current_owner()
+        branches = self._enter_branch(key, owner)
         self._count_step(is_save)
         try:
-            self._enter(key)
+            self._enter(key, owner)
             if not self.history.is_loaded or self._failures.unsaved:
                 await self._acatch_up(branches)
             self._check_not_ended(key)
@@ -235,9 +237,9 @@ class Steps:
         loop = asyncio.get_running_loop()
         return self._branches.get(loop) or self._branches.setdefault(loop, Branches())
 
-    def _enter_branch(self, key: Key) -> Branches:
+    def _enter_branch(self, key: Key, owner: Owner) -> Branches:
         branches = self._loop_branches()
-        branches.order.enter(key)
+        branches.order.enter(key, owner)
         branches.active.add(key)
         return branches
 
@@ -252,8 +254,8 @@ class Steps:
         enclosing = _ENCLOSING.get()
         return self.history.number(kind, name, enclosing[-1] if enclosing else None)
 
-    def _enter(self, key: Key) -> None:
-        owner = self._ending.in_progress[key] = current_owner()
+    def _enter(self, key: Key, owner: Owner) -> None:
+        self._ending.in_progress[key] = owner
         self._check_not_ended(key)  # in this order, so that the handler's thread sees the step or stops it
         self._handling.begin(key, owner)
 

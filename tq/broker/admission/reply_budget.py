@@ -17,7 +17,7 @@ from tq.broker.output.budget import POLL_S, WAITING_MAX, OutputBudget, Release, 
 from tq.broker.output.message_size import message_bytes
 from tq.errors import TqError
 from tq.limits import PASSED_RESULT_BYTES_MAX, STEP_BYTES_MAX
-from tq.messages import AwaitStep, Claim, GetTask, Reply, Request, SaveStep
+from tq.messages import AwaitStep, Claim, GetTask, Reply, Request, SaveStep, Step
 from tq.messages.workflows import CALL, SLEEP
 from tq.protocol.operations import Idempotency, requests_where
 
@@ -83,6 +83,8 @@ class ReplyBudget:
         size = reply_bytes_max(request)
         if not size:
             self._start(peer, request, on_reply)
+        elif not self._writes and self._has_room(size):
+            self._start_write(peer, request, on_reply, size)
         elif len(self._writes) >= WAITING_MAX:
             on_reply(exhausted_error())
         else:
@@ -95,22 +97,28 @@ class ReplyBudget:
         loop = get_running_loop()
         while self._writes:
             write = self._writes[0]
-            is_busy = self._writing_bytes and self._writing_bytes + write.size > self._writing_bytes_max
-            if not is_busy and not self._output.is_full:
+            if self._has_room(write.size):
                 self._writes.popleft()
-                self._writing_bytes += write.size
-                self._start(write.peer, write.request, partial(self._on_written, write))
+                self._start_write(write.peer, write.request, write.on_reply, write.size)
             elif loop.time() >= write.deadline:
                 self._writes.popleft().on_reply(exhausted_error())
             else:
                 self._resume_in(POLL_S)
                 return
 
-    def _on_written(self, write: _Write, reply: Reply | TqError) -> None:
-        self._writing_bytes -= write.size
-        if not isinstance(reply, TqError):
-            self._output.charge(message_bytes(reply))
-        write.on_reply(reply)
+    def _has_room(self, size: int) -> bool:
+        is_busy = self._writing_bytes and self._writing_bytes + size > self._writing_bytes_max
+        return not is_busy and not self._output.is_full
+
+    def _start_write(self, peer: Peer, request: Request, on_reply: ReplyCallback, size: int) -> None:
+        self._writing_bytes += size
+        self._start(peer, request, partial(self._on_written, on_reply, size))
+
+    def _on_written(self, on_reply: ReplyCallback, size: int, reply: Reply | TqError) -> None:
+        self._writing_bytes -= size
+        if type(reply) is Step:  # only its value is large
+            self._output.charge(len(reply.value or b""))
+        on_reply(reply)
         if self._writes:
             self._resume_in(0)
 
@@ -122,7 +130,9 @@ class ReplyBudget:
 
 def reply_bytes_max(write: Request) -> int:
     """Return the room that a write needs before it starts. The dispatcher paces the tasks of a claim."""
+    if isinstance(write, SaveStep):
+        return STEP_BYTES_MAX
     if isinstance(write, AwaitStep):
         return {CALL: PASSED_RESULT_BYTES_MAX, SLEEP: 0}.get(write.kind, STEP_BYTES_MAX)
-    assert isinstance(write, SaveStep | Claim), f"{type(write).__name__} does not state its largest reply"
-    return STEP_BYTES_MAX if isinstance(write, SaveStep) else 0
+    assert isinstance(write, Claim), f"{type(write).__name__} does not state its largest reply"
+    return 0

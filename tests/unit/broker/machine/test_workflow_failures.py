@@ -42,12 +42,7 @@ def pass_on_failure(broker, number):
 
 def test_a_saved_failure_gives_way_to_a_result_but_not_the_reverse(broker):
     step = save_outcome(broker, FAILED, b"exception", "Declined")
-    assert (step.state, step.value, step.error, step.function) == (
-        FAILED,
-        b"exception",
-        "Declined",
-        "shop:charge",
-    )
+    assert (step.state, step.value, step.error) == (FAILED, b"exception", "Declined")
     step = save_outcome(broker, WAITING)
     assert (step.state, step.error) == (WAITING, "Declined")
     assert save_outcome(broker, DONE, b"paid").error == ""

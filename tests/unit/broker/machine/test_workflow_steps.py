@@ -9,7 +9,7 @@ from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows, call, chain, group, parts
 from tq import limits
 from tq.broker.machine.commands import DeleteTasks, RecordStep, RetryTask, WaitForStep
-from tq.broker.machine.workflows import members, outcomes, resume, steps, waits
+from tq.broker.machine.workflows import members, outcomes, resume, steps, table, waits
 from tq.errors import BadRequest, InvalidStatus, LeaseLost, PayloadTooLarge, TaskNotFound
 from tq.ids import to_text
 from tq.messages import Purged, TaskRef
@@ -42,6 +42,14 @@ def test_a_saved_step_keeps_its_first_value(broker):
     broker.settle(1, cause=Cause.RELEASED)
     assert broker.save(1, "charge", b"second").value == b"first"
     assert broker.save(1, "charge", b"third", occurrence=2).value == b"third"
+
+
+def test_steps_are_numbered_alike_when_their_owner_is_no_longer_cached(broker, monkeypatch):
+    broker.save(1, "first")
+    monkeypatch.setattr(table, "RECENT_OWNERS_MAX", 0)
+    broker.save(1, "second")
+    broker.save(1, "third")
+    assert broker.owner(1).steps == 3
 
 
 def test_a_stale_token_changes_nothing(broker):

@@ -138,8 +138,10 @@ class WorkflowReader(Component):
 
     def _step(self, seq: int, number: int, value_bytes_max: int) -> Step:
         step = self._rows.step(seq, number)
-        if step.value_bytes > value_bytes_max:
-            return step_view(step)
+        view = step_view(step) if step.value_bytes > value_bytes_max else self._with_value(seq, number, step)
+        return view._replace(function=step.function) if step.function else view
+
+    def _with_value(self, seq: int, number: int, step: StepRecord) -> Step:
         if step.kind == CALL and step.state not in (FAILED, TIMED_OUT):
             return self._call(step)
         if step.kind == COMPENSATION:

@@ -22,9 +22,9 @@ def find_leased(state: MachineState, task_id: bytes, token: int) -> LiveTask | L
 def find_saver(state: MachineState, ref: StepRef) -> Durable | LeaseLost:
     """A cancelled attempt may save until it is settled, so that what it has done can be compensated."""
     task = find_leased(state, ref.task_id, ref.token)
-    if isinstance(task, LeaseLost):
-        return state.workflows.find_stopping(ref.task_id, ref.token) or task
-    return durable_of(state, task)
+    if isinstance(task, LiveTask):
+        return durable_of(state, task)
+    return state.workflows.find_stopping(ref.task_id, ref.token) or task
 
 
 def durable_of(state: MachineState, task: LiveTask) -> Durable:

@@ -203,6 +203,10 @@ def _layout(cls: type[Owner]) -> tuple[Callable[[Owner], tuple[object, ...]], in
 _LAYOUTS = {cls: _layout(cls) for cls in (Composite, Durable)}
 
 
+pack_small: Callable[[object], bytes] = msgpack.Packer().pack
+"""Saves creating a packer for each row. Its buffer never shrinks, so large values use `pack`."""
+
+
 def pack(value: object) -> bytes:
     row: bytes = msgpack.packb(value)
     return row
@@ -212,11 +216,11 @@ def pack_owner(owner: Owner) -> bytes:
     """The fields of version 3 are left out while they are unset, as they are in version 2."""
     values_of, width, unset = _LAYOUTS[type(owner)]
     values = values_of(owner)
-    return pack(values[:width] if values[width:] == unset else values)
+    return pack_small(values[:width] if values[width:] == unset else values)
 
 
 def pack_step(step: StepRecord) -> bytes:
-    return pack(step if step.function else step[:-1])
+    return pack_small(step if step.function else step[:-1])
 
 
 def unpack(row: bytes) -> Any:

@@ -28,7 +28,8 @@ def add_step(state: MachineState, owner: Durable, step: StepRecord) -> int:
     """Store a new step and return its number."""
     number = owner.steps
     owner.steps += 1
-    state.workflows.rows[rows.name_key(owner.seq, step.kind, step.name, step.occurrence)] = rows.pack(number)
+    name_key = rows.name_key(owner.seq, step.kind, step.name, step.occurrence)
+    state.workflows.rows[name_key] = rows.pack_small(number)
     state.workflows.write_step(owner, number, step)
     if step.is_awaited:
         on_reached(state, owner, number)
@@ -36,6 +37,7 @@ def add_step(state: MachineState, owner: Durable, step: StepRecord) -> int:
 
 
 def step_view(step: StepRecord, value: bytes | None = None, unread_signals: int = 0) -> Step:
+    """Leaves out the function, which only a replay needs, so that the usual reply stays short."""
     return Step(
         step.kind,
         step.name,
@@ -50,7 +52,7 @@ def step_view(step: StepRecord, value: bytes | None = None, unread_signals: int 
         step.error,
         step.is_awaited,
         False,
-        step.function,
+        "",
         unread_signals,
     )
 
@@ -97,7 +99,8 @@ def record_step(state: MachineState, command: RecordStep) -> Step | TqError:
     if isinstance(owner, TqError):
         return owner
     table, now_ms = state.workflows, state.clock_ms
-    owner.successor_id = successor_id or owner.successor_id
+    if successor_id:
+        owner.successor_id = successor_id
     number = find_step(state, owner, STEP, ref)
     earlier = None if number is None else table.step(owner.seq, number)
     if number is not None and earlier is not None and earlier.state == DONE:
@@ -116,7 +119,8 @@ def record_step(state: MachineState, command: RecordStep) -> Step | TqError:
         if outcome == DONE:
             _on_progress(state, owner, number)
     store_value(state, owner, number, value)
-    owner.refuses_signals |= closes_signals
+    if closes_signals:
+        owner.refuses_signals = True
     return step_view(step, value, owner.unread_signals)
 
 

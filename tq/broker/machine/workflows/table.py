@@ -23,6 +23,8 @@ from tq.broker.tables import KV_TABLE, Table
 
 AGENDA_PREFIX = "workflow/"
 """Prefix of the META keys of the agenda. They sort in its order."""
+RECENT_OWNERS_MAX = 2_000
+"""Owners kept decoded after they are written. A task that saves a step is likely to save another."""
 
 
 class WorkflowTable(WorkflowRows):
@@ -40,6 +42,7 @@ class WorkflowTable(WorkflowRows):
         self._stored_turns: dict[int, int] = {}
         self._rescheduled: dict[int, None] = {}
         self._owners: dict[int, Owner] = {}
+        self._recent: dict[int, Owner] = {}
 
     @property
     def has_changes(self) -> bool:
@@ -56,7 +59,7 @@ class WorkflowTable(WorkflowRows):
         """Return the entry's one copy of an owner. It is written back when the entry ends."""
         owner = self._owners.get(seq)
         if owner is None:
-            owner = self._owners[seq] = super().owner(seq)
+            owner = self._owners[seq] = self._recent.pop(seq, None) or super().owner(seq)
         return owner
 
     def has_owner(self, seq: int) -> bool:
@@ -126,6 +129,9 @@ class WorkflowTable(WorkflowRows):
             if (turn := self.agenda.get(seq)) is not None:
                 self._stored_turns[seq] = turn
                 writes.append((Table.META, _agenda_key(turn), (seq, turn)))
+        self._recent.update(self._owners)
+        if len(self._recent) > RECENT_OWNERS_MAX:
+            self._recent.clear()
         self._owners.clear()
         self._rescheduled.clear()
 
