@@ -59,7 +59,8 @@ class WorkflowTable(WorkflowRows):
         """Return the entry's one copy of an owner. It is written back when the entry ends."""
         owner = self._owners.get(seq)
         if owner is None:
-            owner = self._owners[seq] = self._recent.pop(seq, None) or super().owner(seq)
+            owner = self._recent.pop(seq) if seq in self._recent else super().owner(seq)
+            self._owners[seq] = owner
         return owner
 
     def has_owner(self, seq: int) -> bool:
