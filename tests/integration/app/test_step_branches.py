@@ -275,3 +275,13 @@ def test_a_failure_gives_its_error_once_before_the_traceback(tq_app, app, effect
         tq_app.finish(handle)
     summary, _, frames = str(failed.value).partition("Traceback")
     assert (summary.count("declined"), summary.count("fatal: "), "declined" in frames) == (1, 0, True)
+
+
+def test_a_task_that_returns_after_gather_swallowed_its_wait_is_warned_about(app, tq_app, warnings):
+    @app.task
+    async def impatient():
+        return await asyncio.gather(current().asleep("pause", 1), return_exceptions=True)
+
+    assert tq_app.finish(impatient.send()) == [None]
+    (warning,) = warnings()
+    assert "sleep 'pause'" in str(warning) and "return_exceptions=True" in str(warning)

@@ -347,6 +347,13 @@ class Steps:
         history.check_unreached(
             is_cut_short=error is not None if suspension is None else _urgency(suspension) > 0
         )
+        if suspension is not None and error is None:
+            history.warn(
+                "suspension_swallowed",
+                f"the task returned although its run had ended ({suspension}), so its result is ignored and"
+                " the code after that point ran too early; do not catch BaseException around a wait, and"
+                " do not pass return_exceptions=True to asyncio.gather",
+            )
         if suspension is None and error is not None:
             history.check_attempt_in_names()
         if suspension is None and error is None and history.unread_signals:
