@@ -18,7 +18,7 @@ NPM_INSTALL := npm install --silent --no-audit --no-fund --no-package-lock
 DASHBOARD := tq/broker/api/dashboard
 BROWSER_TESTS := tests/system/broker/api/dashboard
 API_TESTS := tests/integration/broker/api
-SOURCES := tq lab benchmarks examples scripts tests
+SOURCES := tq lab benchmarks examples packaging scripts tests
 
 AS_ROOT := $(if $(filter 0,$(shell id -u)),,sudo -n)
 # $(call debian,PROGRAM,PACKAGES): install the Debian packages if the program is missing.
