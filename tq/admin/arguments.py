@@ -36,10 +36,11 @@ def hoist_global_options(arguments: Sequence[str]) -> list[str]:
     """Move global options before the command name, where Typer requires them.
 
     This lets `tq-admin stats --format json` work. Values of other options stay in place even if they look
-    like global options, and so does everything after `--`.
+    like global options, and so does everything after `--`. Repeated `--broker-addr` options become one list.
     """
     front: list[str] = []
     rest: list[str] = []
+    addresses: list[str] = []
     words = list(arguments)
     while words:
         word = words.pop(0)
@@ -49,6 +50,8 @@ def hoist_global_options(arguments: Sequence[str]) -> list[str]:
             break
         if name == "--watch":
             front.append(f"--watch={value if has_value else _pop_interval(words)}")
+        elif name == "--broker-addr" and (has_value or words):
+            addresses.append(value if has_value else words.pop(0))
         elif name in GLOBAL_SWITCHES:
             front.append(word)
         elif name in GLOBAL_VALUES:
@@ -57,6 +60,8 @@ def hoist_global_options(arguments: Sequence[str]) -> list[str]:
             rest += [word, words.pop(0)]
         else:
             rest.append(word)
+    if addresses:
+        front = ["--broker-addr", ",".join(filter(None, addresses)), *front]
     return front + rest
 
 

@@ -114,7 +114,10 @@ def _print_version(is_requested: bool) -> None:
 def global_options(
     context: typer.Context,
     broker_addr: Annotated[
-        str, typer.Option(envvar="TQ_BROKER_ADDR", metavar="HOST:PORT[,...]", help="Broker addresses.")
+        str,
+        typer.Option(
+            envvar="TQ_BROKER_ADDR", metavar="HOST:PORT[,...]", help="Broker addresses. Repeatable."
+        ),
     ] = "127.0.0.1:6379",
     api_key: Annotated[
         str,

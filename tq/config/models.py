@@ -322,7 +322,8 @@ class WorkerSection:
     broker_addrs: tuple[str, ...] = setting(
         (),
         Listed(BrokerAddress()),
-        "Broker addresses, tried in order. Default: the App's addresses, or 127.0.0.1:6379.",
+        "Broker addresses, tried in order; a repeated flag adds more. "
+        "Default: the App's addresses, or 127.0.0.1:6379.",
         flag="broker-addr HOST:PORT[,...]",
     )
     api_key: str | None = setting(

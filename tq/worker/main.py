@@ -55,8 +55,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     app_path = flags.pop("app") or os.environ.get("TQ_APP", "")
     file, check, dev, brokers = (flags.pop(name) for name in ("config", "check", "dev", "broker"))
-    if brokers:
-        flags["broker_addr"] = ",".join(filter(None, [flags["broker_addr"], *brokers]))
+    if given := [*(flags["broker_addr"] or ()), *(brokers or ())]:
+        flags["broker_addr"] = ",".join(filter(None, given))
     env = {**DEV_DEFAULTS, **os.environ} if dev else os.environ
     try:
         config = load_worker(file, env, {name.replace("_", "-"): value for name, value in flags.items()})
@@ -90,7 +90,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--broker", action="append", metavar="HOST:PORT", help="Add a broker address. Repeatable."
     )
-    add_flags(parser, WorkerConfig, repeatable=("queues",))
+    add_flags(parser, WorkerConfig, repeatable=("broker-addr", "queues"))
     parser.add_argument(
         "--check",
         action="store_true",

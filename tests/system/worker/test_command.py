@@ -227,6 +227,10 @@ def test_check_tells_a_reachable_broker_from_an_absent_one(address: str) -> None
     assert command("no_such_module:app", "--check", "--broker-addr", address).returncode == 1
 
 
+def test_repeated_broker_addr_adds_addresses(address: str) -> None:
+    assert command("--check", "--broker-addr", address, "--broker-addr", "127.0.0.1:1").returncode == 0
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
