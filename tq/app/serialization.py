@@ -19,6 +19,7 @@ from tq.app.value_types import UnknownClass, ValueTypes, builtin_converter
 from tq.errors import BadRequest, PayloadTooLarge
 from tq.limits import STEP_BYTES_MAX
 from tq.payloads import SCALAR_OF_CODE, SCALARS, TAGS, Tag
+from tq.protocol.encoder import buffer_option
 from tq.task import PAYLOAD_BYTES_MAX
 
 DEPTH_MAX = 64
@@ -26,6 +27,7 @@ DEPTH_MAX = 64
 STANDARD_TYPES = ValueTypes((), {})
 """No application classes."""
 
+_SMALL_BUFFER = buffer_option(256)
 _PLAIN = (type(None), bool, float, str, bytes, bytearray, memoryview, ExtType, msgpack.Timestamp)
 _CONTAINERS = frozenset({tuple, list, dict})
 _TO_PLAIN: dict[type, Callable[[Any], object]] = {
@@ -98,7 +100,7 @@ def pack_step_value(value: object, types: ValueTypes, what: str) -> bytes:
     Raises BadRequest if it is unserializable, or PayloadTooLarge above 1 MiB.
     """
     try:
-        packer = msgpack.Packer(default=partial(_encode, types), strict_types=True, buf_size=256)
+        packer = msgpack.Packer(default=partial(_encode, types), strict_types=True, **_SMALL_BUFFER)
         packed: bytes = packer.pack(_keep_tuples(value))
     except Exception as error:  # a registered encoder may raise anything
         raise BadRequest(f"{_first_problem([(what, value)], types) or error}") from error
