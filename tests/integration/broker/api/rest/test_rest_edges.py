@@ -55,6 +55,14 @@ async def handshake(server: ScriptedServer, target: str, **changed: str) -> RawR
     return await read_response(reader)
 
 
+async def test_handshake_that_is_not_a_get_is_answered() -> None:
+    async with scripted() as server:
+        reader, writer = await server.dial()
+        writer.write(request_bytes("POST", EVENTS, b"", *(": ".join(each) for each in HANDSHAKE.items())))
+
+        assert 400 <= (await read_response(reader)).status < 500
+
+
 # ---------------------------------------------------------------- heads
 
 
