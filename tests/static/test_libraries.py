@@ -70,12 +70,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
     "structlog": ("tq/telemetry/logs.py",),
     "typer": ("tq/admin/",),
     "uvicorn": ("tq/broker/api/rest/",),
-    "uvloop": (
-        "tq/broker/main.py",
-        "tq/worker/serve.py",
-        "tq/worker/executors/event_loop.py",
-        "tq/worker/session.py",
-    ),
+    "uvloop": ("tq/broker/main.py", "tq/worker/loops.py"),
     "watchfiles": ("tq/worker/supervision/dev.py",),
     "websockets": ("tq/broker/api/rest/websocket.py",),
     "yaml": ("tq/config/", "tq/admin/output/printer.py"),

@@ -20,6 +20,7 @@ MARKER, LOCK, JOURNAL = "node.json", "LOCK", "journal"
 SCRATCH = ".restoring"
 
 PROGRAM = (sys.executable, "-m", "tq.broker.offline")
+LIBRARIES = ("rocksdict",)
 
 
 class OfflineFailed(Exception):

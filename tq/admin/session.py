@@ -14,6 +14,7 @@ import typer
 from tq import messages
 from tq.admin.values import usage_errors
 from tq.errors import BrokerUnavailable, Outcome, OutcomeUnknown, TaskNotFound, TqError
+from tq.installation import broker_required, missing_libraries
 from tq.task import TaskView
 
 if TYPE_CHECKING:
@@ -146,6 +147,12 @@ def failure(text: str) -> typer.Exit:
     """Print an error and return the exception that exits with code 1."""
     print_message(f"tq-admin: {text}")
     return typer.Exit(EXIT_REFUSED)
+
+
+def require_libraries(command: str, *modules: str) -> None:
+    """Exit with installation instructions unless these libraries of the broker are installed."""
+    if missing := missing_libraries(*modules):
+        raise failure(broker_required(f"`{command}`", missing))
 
 
 def _tls(options: Options) -> ssl.SSLContext | bool:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from tq.installation import BROKER_LIBRARIES, broker_required, missing_libraries
 from tq.version import VERSION
 
 if TYPE_CHECKING:
@@ -51,6 +52,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     from tq.config import ConfigProblems, load_broker
 
     flags = vars(_parser().parse_args(arguments))
+    if missing := missing_libraries(*BROKER_LIBRARIES):
+        sys.stderr.write(f"{broker_required('the broker', missing)}\n")
+        return USAGE
     file, only_validate = flags.pop("config"), flags.pop("validate")
     if not only_validate:
         # Ignore it until the handler is installed; the files are about to be read anyway.

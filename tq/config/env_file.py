@@ -14,6 +14,7 @@ from typing import NamedTuple
 from tq.config.parser import read_text
 from tq.config.problems import ConfigProblems, Place, problem_at
 from tq.config.values import TEXT_CHARS_MAX, InvalidSetting, expand_variables
+from tq.installation import install_extra
 from tq.telemetry.logs import get_logger
 
 _BARE_OR_ESCAPED = re.compile(r"\\\$\{?|\$([A-Za-z_][A-Za-z0-9_]*)")
@@ -73,7 +74,7 @@ def _statements(file: str) -> Iterator[_Statement]:
     try:
         from dotenv.parser import parse_stream
     except ImportError as error:
-        remedy = "install tq's `stackduck` extra: pip install '.[stackduck]'"
+        remedy = install_extra("stackduck")
         raise ConfigProblems([problem_at(Place(file), "", "python-dotenv is missing", remedy)]) from error
     for key, value, original, _ in parse_stream(io.StringIO(read_text(file), newline=None)):
         source = original.string.lstrip()

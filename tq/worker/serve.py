@@ -9,8 +9,6 @@ import sys
 import threading
 from dataclasses import replace
 
-import uvloop
-
 from tq.app.app import App
 from tq.app.connection import DEFAULT_BROKER
 from tq.client.routing import parse_addresses
@@ -19,6 +17,7 @@ from tq.errors import TqError
 from tq.telemetry.logs import get_logger
 from tq.worker import checks, signals
 from tq.worker.connection import ConnectOptions
+from tq.worker.loops import new_event_loop
 from tq.worker.runtime import EXIT_CHECK_FAILED, EXIT_FAILED, EXIT_OK, EXIT_USAGE, Worker, WorkerOptions
 from tq.worker.settings import connect_options, startup_settings, worker_options
 from tq.worker.supervision.supervised import SupervisedWorker
@@ -54,7 +53,7 @@ def serve(app_path: str, config: WorkerConfig, link: socket.socket | None, *, ch
         if dev:
             _warn_about_other_broker(app, (*startup.broker_addrs, DEFAULT_BROKER)[0])
         connect = connect_options(startup.share_connection(app))
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        with asyncio.Runner(loop_factory=new_event_loop) as runner:
             return runner.run(_check(app, options, connect) if check else _run(app, options, connect, link))
     except TqError as error:
         if check:

@@ -15,8 +15,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Protocol
 
-import uvloop
-
 from tq import ids
 from tq.app.connection import ConnectionSettings
 from tq.clock import SystemClock
@@ -26,6 +24,7 @@ from tq.task import Cause
 from tq.version import VERSION
 from tq.worker.connection import BrokerConnection, WorkerIdentity
 from tq.worker.heartbeat import HeartbeatSender
+from tq.worker.loops import new_event_loop
 from tq.worker.result_sender import LeaseKey, Requester, ResultSender
 from tq.worker.settings import connect_options
 
@@ -83,7 +82,7 @@ class Session:
         self._connect_options = connect_options(dialing)
         self._listener = listener
         self._rng = random.Random()
-        self._loop = uvloop.new_event_loop()
+        self._loop = new_event_loop()
         self._settled = asyncio.Event()
         self._results = ResultSender(self._loop, self._rng, self._settled.set, lambda _: None)
         self._heartbeats = HeartbeatSender(self._loop, SystemClock(), lambda _: None)

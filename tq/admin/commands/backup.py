@@ -14,7 +14,15 @@ from tq.admin.output import humanize, tables
 from tq.admin.output.model import KeyValues, Part, TextBlock
 from tq.admin.output.printer import Result, show
 from tq.admin.output.progress import progress
-from tq.admin.session import Options, connected_for_write, failure, options_of, print_message, reject_watch
+from tq.admin.session import (
+    Options,
+    connected_for_write,
+    failure,
+    options_of,
+    print_message,
+    reject_watch,
+    require_libraries,
+)
 from tq.json_views import Document
 
 PROBLEMS_SHOWN_MAX = 100
@@ -47,6 +55,7 @@ def verify(
     """
     options = options_of(context)
     reject_watch(options)
+    require_libraries("verify", *offline.LIBRARIES)
     if not directory.is_dir():
         raise failure(f"{directory} is not a directory")
     # Hashes detect changes since the backup; reading the rows detects corruption from before it.
@@ -77,6 +86,7 @@ def restore(
     """
     options = options_of(context)
     reject_watch(options)
+    require_libraries("restore", *offline.LIBRARIES)
     found = _read(directory)
     if data_dir.exists() and (not data_dir.is_dir() or _has_content(data_dir)):
         raise failure(f"{data_dir} is not empty; nothing was changed. Use an empty or new directory")

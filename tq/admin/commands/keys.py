@@ -10,7 +10,7 @@ import typer
 from tq.admin.commands import Command
 from tq.admin.output.model import TextBlock
 from tq.admin.output.printer import Result, show
-from tq.admin.session import options_of, reject_watch
+from tq.admin.session import options_of, reject_watch, require_libraries
 
 KEY_BYTES_MAX = 72
 """bcrypt ignores further bytes."""
@@ -34,6 +34,7 @@ def hash_key(
     """
     options = options_of(context)
     reject_watch(options)
+    require_libraries("hash-key", "bcrypt")
     content = _key(key)
     from tq.admin.key_hashes import hash_of
 

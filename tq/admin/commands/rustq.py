@@ -20,6 +20,7 @@ from tq.admin.session import call, connected_for_write, failure, has_task, optio
 from tq.admin.values import usage_errors
 from tq.clock import SystemClock
 from tq.errors import TqError
+from tq.installation import install_extra
 
 if TYPE_CHECKING:
     from tq.client.sync import Client
@@ -88,7 +89,7 @@ def _adoption(
             from tq.integrations.rustq.migration import QueueMigration
             from tq.integrations.rustq.rabbitmq.connection import AmqpConnection
         except ImportError as error:
-            raise failure(f"{error}; install tq's `rustq` extra: pip install '.[rustq]'") from error
+            raise failure(f"{error}; {install_extra('rustq')}") from error
         from tq.integrations.rustq.names import names_of
         from tq.integrations.rustq.plugins import storage_of
 

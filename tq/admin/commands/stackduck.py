@@ -25,6 +25,7 @@ from tq.admin.output.progress import progress
 from tq.admin.output.tables import REFUSED_SHOWN_MAX, refused_jobs
 from tq.admin.session import call, connected_for_write, failure, has_task, options_of, reject_watch
 from tq.errors import BadRequest
+from tq.installation import install_extra
 from tq.retry import EXPONENTIAL, RetryPolicy
 from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, METADATA_BYTES_MAX, EndedTask, TaskSpec
 
@@ -270,7 +271,7 @@ def _inspect(
         last = tool.stderr.read().strip().splitlines()[-1:]
         reason = last[0] if last else "the stores could not be read"
         if not last or "ModuleNotFoundError" in reason:
-            reason += "; install tq's `stackduck` extra: pip install '.[stackduck]'"
+            reason += f"; {install_extra('stackduck')}"
         raise failure(reason)
 
 

@@ -14,6 +14,7 @@ from importlib.metadata import EntryPoint, entry_points
 from typing import cast
 
 from tq.errors import BadRequest
+from tq.installation import install_extra
 from tq.integrations.rustq.engine import Engine, EngineOptions
 from tq.integrations.rustq.storage import JobStorage
 
@@ -59,9 +60,7 @@ def _loaded(entry: EntryPoint) -> object:
     try:
         return entry.load()
     except ImportError as error:
-        raise BadRequest(
-            f"{entry.value} cannot be imported ({error}); install tq's `rustq` extra: pip install '.[rustq]'"
-        ) from error
+        raise BadRequest(f"{entry.value} cannot be imported ({error}); {install_extra('rustq')}") from error
 
 
 def _scheme(url: str) -> str:

@@ -17,8 +17,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context, copy_context
 
-import uvloop
-
 from tq.app.app import App
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import RELEASED, AttemptResult, RunningAttempt
@@ -31,6 +29,7 @@ from tq.worker.executors.base import (
 )
 from tq.worker.executors.interrupt import ThreadInterrupter
 from tq.worker.invoke import invoke_async, run_until_done
+from tq.worker.loops import new_event_loop
 from tq.worker.prefetch_buffer import PrefetchBuffer
 
 log = get_logger("worker")
@@ -161,7 +160,7 @@ class HandlerLoop:
         self._is_replaced = False
         self._context = Context()
         self._main_loop = main_loop
-        self._loop = uvloop.new_event_loop()
+        self._loop = new_event_loop()
         self._thread = threading.Thread(target=self._run_thread, name="tq-loop", daemon=True)
         self._arrived: deque[RunningAttempt] = deque()
         self._is_waking = True  # holds back attempts until the startup hooks finish

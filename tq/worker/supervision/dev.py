@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shutil
 import socket
 import sys
 from collections.abc import Sequence
@@ -19,6 +20,7 @@ from tq.app.connection import DEFAULT_BROKER
 from tq.client.routing import parse_addresses
 from tq.config import WorkerSection
 from tq.errors import BadRequest
+from tq.installation import INSTALL_BROKER, has_broker
 from tq.telemetry.logs import get_logger
 from tq.worker.runtime import EXIT_FAILED, EXIT_USAGE
 from tq.worker.supervision.supervisor import Supervisor
@@ -30,12 +32,17 @@ DASHBOARD_PORT = 8080
 DATA_DIR = Path(".tq-dev")
 LOG_LINE_BYTES_MAX = 4 * 1024 * 1024
 _LOGGED_BY_WORKER = ("task_failed", "task_retried", "task_slow")
-_BROKER_PROGRAM = """
-import os, runpy, signal, threading
-threading.Thread(target=lambda: (os.read(0, 1), os.kill(os.getpid(), signal.SIGTERM)), daemon=True).start()
-runpy.run_module("tq.broker", run_name="__main__")
+_LAUNCHER = """
+import os, signal, sys
+broker = os.getpid()
+if os.fork():
+    os.execv(sys.argv[1], sys.argv[1:])
+os.close(1)
+os.read(0, 1)
+if os.getppid() == broker:
+    os.kill(broker, signal.SIGTERM)
 """
-"""Runs the broker until its standard input closes, so that it stops even if this process is killed."""
+"""Runs a command until its standard input closes, so that the broker stops even if this process is killed."""
 
 
 async def run_dev(section: WorkerSection, arguments: Sequence[str]) -> int:
@@ -53,7 +60,7 @@ async def run_dev(section: WorkerSection, arguments: Sequence[str]) -> int:
         addresses = ready["addresses"]
         text = f"broker at {addresses['tcp']}, dashboard at http://{addresses['rest']}/, data in {DATA_DIR}"
         log.info("dev_ready", text)
-        supervisor = Supervisor(section, [*arguments, "--broker-addr", addresses["tcp"]], reloads=True)
+        supervisor = Supervisor(section, ["--broker-addr", addresses["tcp"], *arguments], reloads=True)
         return await _supervise(supervisor, broker.stdout)
     finally:
         broker.stdin.close()
@@ -123,7 +130,21 @@ def _create_data_dir() -> Path:
     return DATA_DIR / "data"
 
 
+def _broker_command() -> tuple[list[str], dict[str, str]]:
+    """Return the command and the environment of this installation's broker, or else of the one on PATH."""
+    # Variables such as TQ_CONFIG may describe a real deployment.
+    env = {name: value for name, value in os.environ.items() if not name.startswith("TQ_")}
+    if has_broker():
+        return [sys.executable, "-P", "-m", "tq.broker"], env
+    program = shutil.which("tq-broker")
+    if program is None:
+        raise BadRequest(f"--dev needs tq-broker on PATH, and tq-sdk does not include it; {INSTALL_BROKER}")
+    # It has an environment of its own, which the application's modules must not shadow.
+    return [program], {name: value for name, value in env.items() if name not in ("PYTHONPATH", "PYTHONHOME")}
+
+
 async def _start_broker(port: int) -> asyncio.subprocess.Process:
+    command, env = _broker_command()
     settings = {
         "host": HOST,
         "port": port,
@@ -131,14 +152,13 @@ async def _start_broker(port: int) -> asyncio.subprocess.Process:
         "grpc-port": os.environ.get("TQ_GRPC_PORT") or "null",
         "data-dir": _create_data_dir(),
     }
-    command = [sys.executable, "-P", "-c", _BROKER_PROGRAM, *(f"--{k}={v}" for k, v in settings.items())]
     return await asyncio.create_subprocess_exec(
-        *command,
+        *(sys.executable, "-I", "-S", "-c", _LAUNCHER, *command),
+        *(f"--{name}={value}" for name, value in settings.items()),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         limit=LOG_LINE_BYTES_MAX,
-        # Variables such as TQ_CONFIG may describe a real deployment.
-        env={name: value for name, value in os.environ.items() if not name.startswith("TQ_")},
+        env=env,
         # Ctrl-C must not reach the broker before the worker has settled its results.
         start_new_session=True,
     )
