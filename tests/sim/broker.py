@@ -100,7 +100,7 @@ class Broker:
             around.clock,
             propose=partial(self._proposer.add, on_reply=ignore_reply),
         )
-        self._waiters = Waiters()
+        self._waiters = Waiters(on_wait=self._proposer.end_lingering)
         self._workers = WorkerHandlers(
             self._loop,
             self._proposer,

@@ -35,7 +35,7 @@ class ProductionLog:
         self.on_commit = on_commit
         self._owner.run(after)
 
-    def propose(self, data: bytes, *, is_lone: bool = False) -> Future[int]:
+    def propose(self, data: bytes) -> Future[int]:
         future: Future[int] = self._owner.around.loop.create_future()
 
         def done(result: int | TqError) -> None:

@@ -60,7 +60,7 @@ class StockLog:
         self._on_commit = on_commit
         self.feed()
 
-    def propose(self, data: bytes, *, is_lone: bool = False) -> Future[int]:
+    def propose(self, data: bytes) -> Future[int]:
         future: Future[int] = self._around.loop.create_future()
         if not self.is_leader:
             future.set_exception(NotLeader())

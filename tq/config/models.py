@@ -133,7 +133,7 @@ class PersistenceSection:
     wal_sync_interval_ms: int = setting(
         0,
         Duration(Integer(0, 1000), 1),
-        "Caps the 3 ms that a result nobody waits for may linger to share an fsync. Submits never wait.",
+        "Caps the 25 ms that a result nobody waits for may linger to share an fsync. Submits never wait.",
     )
     completed_task_retention_days: float = setting(
         7.0,

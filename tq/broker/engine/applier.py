@@ -1,8 +1,7 @@
 """Applies committed entries to the machine and writes the resulting rows to the store.
 
-Rows from several entries are buffered and sent to the disk thread as one batch, just after a log append.
-Replies do not wait for them. Until a batch is written, look-ups of finished tasks and payloads read it from
-the buffer.
+Rows from several entries are buffered and sent to the disk thread as one batch. Replies do not wait for them.
+Until a batch is written, look-ups of finished tasks and payloads read it from the buffer.
 """
 
 from __future__ import annotations
@@ -27,12 +26,14 @@ from tq.broker.tables import KV_TABLE, Table
 from tq.errors import StoreDamaged
 from tq.task import TaskSpec
 
-FLUSH_AGE_SECONDS = 0.008
-"""A buffer this old is flushed with the next proposal."""
+FLUSH_SECONDS = 0.2
+"""The longest that rows stay buffered. The intermediate rows of a task that ends sooner are not written."""
 FLUSH_ROWS = 512
-"""A buffer this large is flushed with the next proposal. Encoding it takes about a millisecond."""
-FLUSH_DELAY_SECONDS_MAX = 0.020
-"""The longest that rows stay buffered when nothing is proposed."""
+"""A buffer with this many rows is full. Encoding it takes about a millisecond."""
+FLUSH_BYTES = 256 * 1024
+"""So is one whose log entries had this size."""
+FULL_FLUSH_SECONDS = 0.001
+"""A full buffer is flushed during the next commit, or after this delay, by which its replies are written."""
 RECOVERY_CHUNK_ROWS = 128
 """Rows restored between pauses: about a millisecond of work."""
 SYNC_ENTRIES = 5_000
@@ -221,8 +222,10 @@ class Applier:
         self._store = store
         self._disk = disk
         self._loop = loop
-        self._buffered_since = 0.0
+        self._buffered_bytes = 0
+        self._is_full = False
         self._timer: TimerHandle | None = None
+        """Set exactly while rows are buffered."""
         self._on_synced = on_synced
         self._on_fatal = on_fatal
         self._on_version = on_version
@@ -253,7 +256,7 @@ class Applier:
         if self._on_version is not None:
             self._on_version(self._version)
 
-    def apply(self, index: int, now_ms: int, commands: list[Command]) -> ApplyResult:
+    def apply(self, index: int, now_ms: int, commands: Sequence[Command]) -> ApplyResult:
         outcome = self.machine.apply(index, now_ms, commands)
         if self.machine.state.version != self._version:
             self._report_version()
@@ -261,10 +264,8 @@ class Applier:
             # Write synchronously during replay, which would outrun the disk thread.
             self._store.write(pack_writes(outcome.writes))
             return outcome
-        if not self.buffer.buffered_rows:
-            self._buffered_since = self._loop.time()
-            if self._timer is None:
-                self._timer = self._loop.call_later(FLUSH_DELAY_SECONDS_MAX, self._on_flush_timer)
+        if self._timer is None:
+            self._timer = self._loop.call_later(FLUSH_SECONDS, self.flush)
         self.buffer.add(outcome, self.machine.kv.rows | self.machine.state.workflows.rows)
         if index - self._synced >= SYNC_ENTRIES:
             self.sync()
@@ -276,26 +277,27 @@ class Applier:
         fresh = [spec.task_id for spec in tasks if spec.task_id not in live and spec.unique_key not in unique]
         return len(fresh) - len(set(self.buffer.known(fresh)))
 
-    def flush_if_due(self) -> None:
-        """Flush an old or large buffer. Called after a proposal, while the loop waits for the fsync."""
-        rows = self.buffer.buffered_rows
-        if rows >= FLUSH_ROWS or (rows and self._loop.time() - self._buffered_since >= FLUSH_AGE_SECONDS):
+    def count_entry(self, size: int) -> None:
+        """Count the bytes of an entry that has been applied, and bring the flush forward if it is needed."""
+        if self._timer is None or self._is_full:
+            return
+        self._buffered_bytes += size
+        if self._buffered_bytes >= FLUSH_BYTES or self.buffer.buffered_rows >= FLUSH_ROWS:
+            self._is_full = True
+            self._timer.cancel()
+            self._timer = self._loop.call_later(FULL_FLUSH_SECONDS, self.flush)
+
+    def flush_if_full(self) -> None:
+        """Called after a proposal, while the loop waits for the fsync."""
+        if self._is_full:
             self.flush()
 
     def flush(self) -> None:
         """Queue the buffered rows on the disk thread. Jobs queued later see them in the store."""
-        if self.buffer.buffered_rows:
-            self._disk.call(self._store.prepare(pack_writes(self.buffer.seal_batch())), self._on_written)
-
-    def stop(self) -> None:
-        """Flush the remaining rows. No entry may be applied afterwards."""
         if self._timer is not None:
             self._timer.cancel()
-        self.flush()
-
-    def _on_flush_timer(self) -> None:
-        self._timer = None
-        self.flush()
+            self._timer, self._buffered_bytes, self._is_full = None, 0, False
+            self._disk.call(self._store.prepare(pack_writes(self.buffer.seal_batch())), self._on_written)
 
     def _on_written(self, result: None | Exception) -> None:
         if isinstance(result, Exception):

@@ -140,7 +140,7 @@ class NativeBackend:
             version=lambda: self._state.version,
             version_obstacles=lambda version: self.versions.find_obstacles(version),
             apply=self._applier.apply,
-            proposed=self._applier.flush_if_due,
+            proposed=self._applier.flush_if_full,
             act=self._on_applied,
             on_fatal=on_fatal,
             wait_ms=settings.wal_sync_interval_ms,
@@ -186,7 +186,7 @@ class NativeBackend:
         self._publisher = EventPublisher(
             event_bus, self._state, self._registry, log_worker=self._task_log.log_worker
         )
-        self._waiters = Waiters()
+        self._waiters = Waiters(on_wait=self._proposer.end_lingering)
         self._workers = WorkerHandlers(
             loop,
             self._proposer,
@@ -314,7 +314,7 @@ class NativeBackend:
         cluster version than this release supports.
         """
         applied = self._applier.recover(self._settings.recovery_pause_s)
-        await self._log.start(applied, self._proposer.on_commit)
+        await self._log.start(applied, self._on_commit)
         self._applier.finish_replay()
         self._counters.finish_replay()
         self._admin.finish_replay()
@@ -381,7 +381,7 @@ class NativeBackend:
             await hook()
         await self._proposer.drain()
         await self._reads.close()
-        self._applier.stop()
+        self._applier.flush()
         await self._log.close()
 
     # ------------------------------------------------------------ internals
@@ -408,6 +408,10 @@ class NativeBackend:
             self._admin.poll_stats(
                 lambda stats: self._publisher.publish_stats(self._now_ms(), stats, self._admin.latest())
             )
+
+    def _on_commit(self, index: int, data: bytes) -> None:
+        self._proposer.on_commit(index, data)
+        self._applier.count_entry(len(data))
 
     def _on_applied(self, outcome: ApplyResult) -> None:
         for hook in self._components.on_applied:

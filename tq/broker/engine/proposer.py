@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from asyncio import AbstractEventLoop, Future, TimerHandle
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 from tq.broker.backend import ReplyCallback
@@ -27,15 +27,15 @@ ENTRY_TASKS_MAX = 2_000
 """Tasks per entry, which bounds the time to apply it. A larger submit gets an entry to itself."""
 ENTRY_BYTES_MAX = 16 * 1024 * 1024
 """Payload bytes per entry, with the same exception."""
-LINGER_SECONDS = 0.003
+LINGER_SECONDS = 0.025
 """How long after the last proposal a command may linger.
 
-At a few hundred entries a second another command arrives sooner; below that, an extra entry is cheap.
+From a hundred entries a second, another command usually arrives sooner. Polled status can lag by this much.
 """
 LINGERING_COMMANDS_MAX = 64
 """This many lingering commands are proposed at once."""
 
-Apply = Callable[[int, int, list[Command]], ApplyResult]
+Apply = Callable[[int, int, Sequence[Command]], ApplyResult]
 _Waiting: TypeAlias = tuple[Command, ReplyCallback, int, int, int]
 """(command, reply callback, tasks touched, payload bytes, new tasks)"""
 
@@ -60,7 +60,7 @@ class Proposer:
     ) -> None:
         """Connect the proposer to the log and the applier.
 
-        proposed: called after an append starts, when the loop would otherwise wait.
+        proposed: called while an entry is being committed, when the loop would otherwise wait.
         act: performs an entry's effects, after its replies.
         wait_ms: an upper bound on lingering; 0 for the default. Other commands never wait.
         version: returns the current cluster version.
@@ -78,11 +78,9 @@ class Proposer:
         self._on_fatal = on_fatal
         self._linger_s = min(LINGER_SECONDS, wait_ms / 1000) if wait_ms else LINGER_SECONDS
         self._waiting: deque[_Waiting] = deque()
-        self._in_flight: tuple[bytes, int, list[Command], list[ReplyCallback]] | None = None
+        self._in_flight: tuple[bytes, int, Sequence[Command], Sequence[ReplyCallback]] | None = None
         self._is_due = False
         self._is_urgent = False
-        self._is_contended = False
-        """Commands arrived while the last entry was in flight."""
         self._timer: TimerHandle | None = None
         self._proposed_s = 0.0
         self._idle: Future[None] | None = None
@@ -132,6 +130,13 @@ class Proposer:
         if self._in_flight is None and not self._is_due:
             self._schedule()
 
+    def end_lingering(self) -> None:
+        """Propose the lingering commands now, because a client has begun to wait for a task."""
+        if self._waiting and not self._is_urgent:
+            self._is_urgent = True
+            if self._in_flight is None:
+                self._schedule()
+
     def take_largest_output(self) -> int:
         """Return the most bytes per task in a command that creates none, since the last call."""
         size, self._largest_output = self._largest_output, 0
@@ -170,33 +175,43 @@ class Proposer:
             return
         now_ms = self._stamp()
         batch = self._gather()
-        commands = [each[0] for each in batch]
-        data = pack_entry(now_ms, commands, self._version())
-        while len(data) > messages.ENTRY_BYTES_MAX and len(batch) > 1:
+        while True:
+            commands, callbacks, _, _, new = zip(*batch)  # noqa: B905  strict= is slow
+            data = pack_entry(now_ms, commands, self._version())
+            if len(data) <= messages.ENTRY_BYTES_MAX or len(batch) == 1:
+                break
             # `size` counts only payloads. Split the batch so that a small request is not rejected for others'
             # size.
             half = len(batch) // 2
             self._waiting.extendleft(reversed(batch[half:]))
-            del batch[half:], commands[half:]
-            data = pack_entry(now_ms, commands, self._version())
+            del batch[half:]
         self._is_urgent = self._is_urgent and bool(self._waiting)
-        self._in_flight_new += sum([each[4] for each in batch])
-        self._in_flight = (data, now_ms, commands, [each[1] for each in batch])
+        self._in_flight_new += sum(new)
+        self._in_flight = (data, now_ms, commands, callbacks)
         self._proposed_s = self._loop.time()
         self._proposed_ns = self._elapsed_ns()
-        is_lone = len(batch) == self._in_flight_new == 1 and not (self._waiting or self._is_contended)
-        self._log.propose(data, is_lone=is_lone).add_done_callback(self._ended)
-        self._on_proposed()
+        future = self._log.propose(data)
+        if not future.done():
+            future.add_done_callback(self._ended)
+            self._on_proposed()
+        elif self._waiting:
+            # Let the loop write the replies and read its sockets before the next entry.
+            future.add_done_callback(self._ended)
+        else:
+            self._ended(future)
 
     def _gather(self) -> list[_Waiting]:
         """Take the next entry's commands, at least one."""
         waiting = self._waiting
         batch = [waiting.popleft()]
         budget, bytes_left = ENTRY_TASKS_MAX - batch[0][2], ENTRY_BYTES_MAX - batch[0][3]
-        while waiting and waiting[0][2] <= budget and waiting[0][3] <= bytes_left:
+        while waiting:
+            _, _, tasks, size, _ = waiting[0]
+            budget -= tasks
+            bytes_left -= size
+            if budget < 0 or bytes_left < 0:
+                break
             batch.append(waiting.popleft())
-            budget -= batch[-1][2]
-            bytes_left -= batch[-1][3]
         return batch
 
     def on_commit(self, index: int, data: bytes) -> None:
@@ -205,10 +220,9 @@ class Proposer:
         try:
             if in_flight is not None and in_flight[0] is data:
                 self.commits.observe(self._elapsed_ns() - self._proposed_ns)
-                self._is_contended = bool(self._waiting)
                 _, now_ms, commands, callbacks = in_flight
                 # The proposal may also have timed out. Clear the callbacks so that they are not called twice.
-                self._in_flight = (data, now_ms, commands, [])
+                self._in_flight = (data, now_ms, commands, ())
                 outcome = self._apply(index, now_ms, commands)
                 self._clear_unapplied()
                 for on_reply, reply in zip(callbacks, outcome.replies, strict=True):

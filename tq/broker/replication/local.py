@@ -1,8 +1,7 @@
 """The log of a single broker: an entry is committed once it is synced.
 
-Syncs run on the disk thread. The exception is a run of lone submits on a fast disk: the event loop has
-nothing else to do and the two thread switches are a large part of the latency, so the loop syncs. One slow
-sync or one concurrent command ends the run. A disk that hangs during such a sync blocks the loop.
+Syncs run on the disk thread, except those of small entries on a fast disk: there the two thread switches
+would cost about as much as the sync. `SyncBudget` moves them back to the thread when the disk slows down.
 
 With the opt-in `relaxed_ms`, an entry is committed once written and is synced at most that much later. A
 process crash then loses nothing, but a power loss can lose that interval of acknowledged entries.
@@ -18,6 +17,7 @@ from tq.broker.replication.disk import Disk, run_on_disk
 from tq.broker.replication.journal.records import Entry, EntryId
 from tq.broker.replication.journal.rocks import Journal
 from tq.broker.replication.log import OnCommit, OnFatal
+from tq.broker.replication.sync_budget import SyncBudget
 from tq.errors import BrokerUnavailable, OutcomeUnknown, StoreDamaged, Unsupported
 
 TERM = 1
@@ -26,10 +26,8 @@ MARKER_SYNC_SECONDS = 1.0
 REPLAY_ENTRIES_MAX = 256
 REPLAY_BYTES_MAX = 4 * 1024**2
 """The batch size for replay."""
-FAST_SYNC_NS_MAX = 1_000_000
-LONE_ENTRY_BYTES_MAX = 16 * 1024
-FAST_LONE_SYNCS_MIN = 16
-"""The loop syncs only after this many consecutive entries were lone, small and synced fast."""
+SMALL_ENTRY_BYTES_MAX = 16 * 1024
+"""A larger entry means load, and the loop has the next requests to decode while it syncs."""
 
 
 class LocalLog:
@@ -46,7 +44,7 @@ class LocalLog:
         self._loop: AbstractEventLoop | None = None
         self._on_commit: OnCommit | None = None
         self._in_flight: tuple[int, bytes, Future[int]] | None = None
-        self._fast_lone_syncs = 0
+        self._budget = SyncBudget()
         self._sync_total_ns = 0
         """The journal's total sync time when the last entry was proposed."""
         self._timers: dict[Callable[[], None], TimerHandle] = {}
@@ -82,7 +80,7 @@ class LocalLog:
         self._on_commit = on_commit
         self._refusal = ""
 
-    def propose(self, data: bytes, *, is_lone: bool = False) -> Future[int]:
+    def propose(self, data: bytes) -> Future[int]:
         assert self._loop is not None, "start the log before proposing to it"
         assert self._in_flight is None, "one entry may be in flight at a time"
         future: Future[int] = self._loop.create_future()
@@ -94,14 +92,13 @@ class LocalLog:
         self._sync_total_ns = self._journal.syncs.total
         if self._relaxed_ms is not None:
             self._disk.call(self._journal.write, self._written)
-        elif not is_lone or len(data) > LONE_ENTRY_BYTES_MAX:
-            self._fast_lone_syncs = 0
+        elif len(data) > SMALL_ENTRY_BYTES_MAX:
             self._disk.call(self._journal.sync, self._written)
-        elif self._fast_lone_syncs >= FAST_LONE_SYNCS_MIN and self._disk.is_idle:
+        elif self._budget.is_disk_fast and self._disk.is_idle:
             # Only one thread may write the journal at a time, hence the idle disk thread.
-            self._loop.call_soon(self._lone_synced, self._sync_on_loop())
+            self._small_synced(self._sync_on_loop())
         else:
-            self._disk.call(self._journal.sync, self._lone_synced)
+            self._disk.call(self._journal.sync, self._small_synced)
         return future
 
     def release(self, upto: int) -> None:
@@ -157,9 +154,8 @@ class LocalLog:
             return error
         return None
 
-    def _lone_synced(self, result: object) -> None:
-        is_fast = self._journal.syncs.total - self._sync_total_ns <= FAST_SYNC_NS_MAX
-        self._fast_lone_syncs = self._fast_lone_syncs + 1 if is_fast else 0
+    def _small_synced(self, result: object) -> None:
+        self._budget.record(self._journal.syncs.total - self._sync_total_ns)
         self._written(result)
 
     def _written(self, result: object) -> None:

@@ -40,10 +40,10 @@ class ReplicatedLog(Protocol):
         """
         ...
 
-    def propose(self, data: bytes, *, is_lone: bool = False) -> Future[int]:
+    def propose(self, data: bytes) -> Future[int]:
         """Append one entry. The previous proposal must have completed.
 
-        is_lone: a hint that the entry is a single submit and the broker has no other commands to serve.
+        A log that syncs on the event loop calls `on_commit` before this returns.
         """
         ...
 

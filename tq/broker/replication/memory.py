@@ -42,7 +42,7 @@ class MemoryLog:
         for index in range(after + 1, len(self.entries) + 1):
             on_commit(index, self.entries[index - 1])
 
-    def propose(self, data: bytes, *, is_lone: bool = False) -> Future[int]:
+    def propose(self, data: bytes) -> Future[int]:
         loop = asyncio.get_running_loop()
         future: Future[int] = loop.create_future()
         if self.holds:

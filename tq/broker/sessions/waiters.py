@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, KeysView
 from itertools import chain, islice
 from typing import TypeAlias
 
@@ -14,7 +14,9 @@ WaitCallback: TypeAlias = Callable[[], None]
 class Waiters:
     """Watching peers, which get a push, and one-shot callbacks, by task id."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_wait: WaitCallback = lambda: None) -> None:
+        """on_wait: called whenever a client begins to wait."""
+        self._on_wait = on_wait
         self._peers: dict[bytes, dict[Peer, None]] = {}
         self._watched: dict[Peer, dict[bytes, None]] = {}
         self._calls: dict[bytes, dict[WaitCallback, None]] = {}
@@ -22,6 +24,7 @@ class Waiters:
     def watch(self, peer: Peer, task_id: bytes) -> None:
         self._peers.setdefault(task_id, {})[peer] = None
         self._watched.setdefault(peer, {})[task_id] = None
+        self._on_wait()
 
     def add_callback(self, task_id: bytes, callback: WaitCallback) -> Callable[[], None]:
         """Register a callback for when the task finishes, and return a function that cancels it.
@@ -29,6 +32,7 @@ class Waiters:
         Each registration needs a distinct callback. The task may have been retried by the time it runs.
         """
         self._calls.setdefault(task_id, {})[callback] = None
+        self._on_wait()
 
         def unregister() -> None:
             calls = self._calls.get(task_id)
@@ -41,6 +45,10 @@ class Waiters:
 
     def is_awaited(self, task_id: bytes) -> bool:
         return task_id in self._peers or task_id in self._calls
+
+    def is_any_awaited(self, task_ids: KeysView[bytes]) -> bool:
+        """Takes time in proportion to the ids or the waiters, whichever are fewer."""
+        return not (task_ids.isdisjoint(self._peers.keys()) and task_ids.isdisjoint(self._calls.keys()))
 
     def awaited(self, limit: int) -> list[bytes]:
         """Return up to `limit` ids that have a waiter."""

@@ -17,7 +17,7 @@ from tq.task import PENDING
 class BelatedLog(MemoryLog):
     """A log that can commit its last failed proposal later."""
 
-    def propose(self, data: bytes, *, is_lone: bool = False) -> asyncio.Future[int]:
+    def propose(self, data: bytes) -> asyncio.Future[int]:
         if self.fails_next:
             self._belated = data
         return super().propose(data)

@@ -9,7 +9,7 @@ import pytest
 
 from tests.integration.broker.engine.harness import Engine, FakePeer, running_engine, spec
 from tq.broker.engine import proposer
-from tq.messages import Delivery, GetTask, Settle, SettleItem, Submit, Watch
+from tq.messages import Delivery, GetTask, Prefetch, Settle, SettleItem, Submit, Watch
 from tq.task import COMPLETED, Cause
 
 Test = Callable[[Engine], Awaitable[None]]
@@ -94,6 +94,26 @@ def _with_a_call_that_waits_for_the_result() -> Test:
     return run
 
 
+def _with_a_watcher_of_the_workers_other_task() -> Test:
+    async def run(engine: Engine) -> None:
+        worker, [first, second] = await _running(engine, 2)
+        await engine.call(Watch((second.task_id,)))
+        await engine.call(_done(first), worker)
+
+    return run
+
+
+def _with_a_watcher_that_arrives_later() -> Test:
+    async def run(engine: Engine) -> None:
+        worker, [delivery] = await _running(engine)
+        settled = engine.begin(_done(delivery), worker)
+        await asyncio.sleep(0.001)
+        await engine.call(Watch((delivery.task_id,)))
+        await settled
+
+    return run
+
+
 def _with_many_of_its_kind() -> Test:
     async def run(engine: Engine) -> None:
         worker, deliveries = await _running(engine, proposer.LINGERING_COMMANDS_MAX)
@@ -109,13 +129,25 @@ def _with_many_of_its_kind() -> Test:
         _with_a_task_that_depends_on_it(),
         _with_a_watcher(),
         _with_a_call_that_waits_for_the_result(),
+        _with_a_watcher_of_the_workers_other_task(),
+        _with_a_watcher_that_arrives_later(),
         _with_many_of_its_kind(),
     ],
-    ids=["slot", "dependency", "watch", "call", "many"],
+    ids=["slot", "dependency", "watch", "call", "other-task", "late-watch", "many"],
 )
 async def test_urgent_settle_is_proposed_at_once(test: Test) -> None:
     async with running_engine() as engine:
         await test(engine)
+
+
+async def test_a_new_prefetch_limit_lingers_unless_tasks_are_waiting(engine: Engine) -> None:
+    worker, _ = await _running(engine)
+    changed = engine.begin(Prefetch(2), worker)
+    await asyncio.sleep(0.001)
+    assert not changed.done()
+    await engine.submit(spec("other"))
+    await changed
+    await engine.call(Prefetch(3), worker)
 
 
 async def test_stop_flushes_lingering_settles(engine: Engine) -> None:

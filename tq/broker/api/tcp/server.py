@@ -214,7 +214,8 @@ class TcpServer:
 
     def _flush(self) -> None:
         unflushed, self._unflushed = self._unflushed, []
-        for connection in unflushed:
+        # An entry's deliveries and results follow its acknowledgements, and are more often waited for.
+        for connection in reversed(unflushed):
             connection.flush()
         self._notify_watcher()
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from asyncio import AbstractEventLoop
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import TypeVar
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
@@ -191,8 +191,9 @@ class WorkerHandlers(Component):
             return
         session_id = self._session_of(peer, on_reply)
         if session_id is not None:
+            may_linger = not self._is_urgent(session_id)
             for items, on_part in _split(request.items, on_reply):
-                command, may_linger = SettleTasks(session_id, items), not self._is_urgent(items)
+                command = SettleTasks(session_id, items)
                 size = sum([len(item.result) + len(item.error) for item in items])
                 self._proposer.add(
                     command, on_part, tasks=len(request.items), size=size, may_linger=may_linger
@@ -221,12 +222,16 @@ class WorkerHandlers(Component):
         command = SettleTasks(lease.session_id, (item._replace(token=lease.token),))
         self._proposer.add(command, settled, size=len(item.result) + len(item.error))
 
-    def _is_urgent(self, items: Sequence[SettleItem]) -> bool:
-        """Whether delaying this settle could hold up a pending task, a dependent or a waiting client."""
-        totals, waiters = self._state.totals, self._waiters
+    def _is_urgent(self, session_id: bytes) -> bool:
+        """Whether delaying a settle could hold up a pending task, a dependent or a waiting client.
+
+        Any of the session's tasks counts, because a worker sends its next results only after the reply.
+        """
+        totals = self._state.totals
         if totals[PENDING] or totals[BLOCKED]:
             return True
-        return waiters.any() and any(waiters.is_awaited(item.task_id) for item in items)
+        session = self._state.sessions.get(session_id)
+        return session is None or self._waiters.is_any_awaited(session.held.keys())
 
     def extend(self, peer: Peer, request: Extend, on_reply: ReplyCallback) -> None:
         session_id = self._session_of(peer, on_reply)
@@ -250,7 +255,8 @@ class WorkerHandlers(Component):
         session_id = self._session_of(peer, on_reply)
         if session_id is not None:
             touched = len(request.started) + len(request.returned)
-            self._proposer.add(UpdatePrefetch(session_id, *request), on_reply, tasks=touched or 1)
+            command, may_linger = UpdatePrefetch(session_id, *request), not self._state.totals[PENDING]
+            self._proposer.add(command, on_reply, tasks=touched or 1, may_linger=may_linger and not touched)
 
     def drain(self, peer: Peer, request: DrainWorker, on_reply: ReplyCallback) -> None:
         def drained(reply: Reply | TqError) -> None:

@@ -7,7 +7,7 @@ reflects everything acknowledged before the request.
 from __future__ import annotations
 
 from asyncio import AbstractEventLoop
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
@@ -16,7 +16,14 @@ from tq.broker.engine.queries.batcher import ReadBatcher, as_error
 from tq.broker.engine.queries.dead_letters import DeadLetterReader, GroupPage
 from tq.broker.engine.queries.filters import FilteredSearch
 from tq.broker.engine.queries.pagination import IndexPage, PageBudget, PageSearch
-from tq.broker.engine.queries.views import PageViews, ViewReader, has_past_attempts, live_view, purged_view
+from tq.broker.engine.queries.views import (
+    PageViews,
+    ViewReader,
+    has_past_attempts,
+    live_view,
+    purged_view,
+    views_from_entry,
+)
 from tq.broker.engine.queries.watches import FinishedTaskSender, LongPolls
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.machine import Machine
@@ -131,25 +138,28 @@ class TaskReader(Component):
             on_reply(Watching())
 
     def on_applied(self, outcome: ApplyResult) -> None:
-        """Notify the waiters of tasks that this entry finished. The read is queued after its writes."""
+        """Notify the waiters of tasks that this entry finished, from the entry itself if that is enough."""
         if not (outcome.ended and self._waiters.any()):
             return
         awaited = {task.task_id: task for task in outcome.ended if self._waiters.is_awaited(task.task_id)}
         if not awaited:
             return
         waiting = [(task, *self._waiters.take(task_id)) for task_id, task in awaited.items()]
+        if (views := views_from_entry(outcome, awaited)) is not None:
+            self._notify_all(waiting, views)
+            return
 
-        def read(result: list[tuple[bytes, TaskView | None]] | Exception) -> None:
-            if isinstance(result, Exception):
-                return
-            self._notify_all(waiting, dict(result))
+        def read(result: dict[bytes, TaskView | None] | Exception) -> None:
+            if not isinstance(result, Exception):
+                self._notify_all(waiting, result)
 
-        self._reads.call(lambda: self._read_ended(list(awaited)), read)
+        # The read is queued after the entry's writes.
+        self._reads.call(lambda: {each: self._views.ended(each, whole=False) for each in awaited}, read)
 
     def _notify_all(
         self,
         waiting: list[tuple[LiveTask, list[Peer], list[WaitCallback]]],
-        views: dict[bytes, TaskView | None],
+        views: Mapping[bytes, TaskView | None],
     ) -> None:
         pushes: dict[Peer, list[TaskView]] = {}
         for task, peers, callbacks in waiting:
@@ -169,9 +179,6 @@ class TaskReader(Component):
                 pushes.setdefault(peer, []).append(view)
         for peer, found in pushes.items():
             self._finished_sender.send(peer, found)
-
-    def _read_ended(self, task_ids: list[bytes]) -> list[tuple[bytes, TaskView | None]]:
-        return [(task_id, self._views.ended(task_id, whole=False)) for task_id in task_ids]
 
     # ------------------------------------------------------------ lists
 

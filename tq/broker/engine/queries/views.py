@@ -9,6 +9,7 @@ from tq.broker.engine.codec import unpack_attempt, unpack_ended, unpack_metadata
 from tq.broker.engine.queries.error_text import complete_reason
 from tq.broker.engine.queries.runs import find_run_id, workflow_rows
 from tq.broker.engine.workflows.inputs import delivered_payload
+from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras, extras_from_record
@@ -201,6 +202,26 @@ class ViewReader:
             payload=payload if with_payload else None,
             payload_bytes=len(payload),
         )
+
+
+def views_from_entry(outcome: ApplyResult, tasks: dict[bytes, LiveTask]) -> dict[bytes, TaskView] | None:
+    """Return what `ViewReader.ended` would read for tasks that an entry finished.
+
+    Returns None if any of them needs the store: it failed, was retried, or belongs to a workflow.
+    """
+    result_table = Table.RESULT
+    results = {seq: value for table, seq, value in outcome.writes if table is result_table}
+    views = {}
+    for task_id, task in tasks.items():
+        record = outcome.archived.get(task_id)
+        if record is None or record.state != COMPLETED or record.counters is not None or record.member:
+            return None
+        result = results.get(record.seq, b"")
+        if record.seq != task.seq or not isinstance(result, bytes):
+            return None  # a later command deleted it, and may have used its id again
+        view = ended_view(task_id, record, task.policy.kind, ())
+        views[task_id] = view._replace(result=result, result_bytes=len(result))
+    return views
 
 
 def ended_view(task_id: bytes, record: EndedRecord, kind: ReadyQueue, past: tuple[Attempt, ...]) -> TaskView:

@@ -282,7 +282,7 @@ class RaftLog:
         await self._started
         self._sync_marker()
 
-    def propose(self, data: bytes, *, is_lone: bool = False) -> Future[int]:
+    def propose(self, data: bytes) -> Future[int]:
         assert self._loop is not None, "start the log before proposing to it"
         assert self._in_flight is None, "one entry may be in flight at a time"
         future: Future[int] = self._loop.create_future()

@@ -14,7 +14,8 @@ from tests.integration.broker.engine.harness import spec
 from tq.broker.engine.proposer import Proposer
 from tq.broker.machine.commands import SubmitTasks
 from tq.broker.replication.journal.rocks import Journal
-from tq.broker.replication.local import FAST_LONE_SYNCS_MIN, FAST_SYNC_NS_MAX, LONE_ENTRY_BYTES_MAX, LocalLog
+from tq.broker.replication.local import SMALL_ENTRY_BYTES_MAX, LocalLog
+from tq.broker.replication.sync_budget import SYNC_NS_MAX, TOLERANCE_NS, SyncBudget
 from tq.broker.storage.disk import DiskThread
 from tq.errors import OutcomeUnknown
 
@@ -74,7 +75,7 @@ class Node:
         return list(self.journal.events)
 
     async def warm_up(self):
-        for _ in range(FAST_LONE_SYNCS_MIN):
+        for _ in range(TOLERANCE_NS // SYNC_NS_MAX):
             assert await self.events_of_submit() == ["thread", "reply"]
         assert await self.events_of_submit() == ["loop", "reply"]
 
@@ -99,33 +100,53 @@ def no_periodic_disk_jobs(monkeypatch):
     monkeypatch.setattr("tq.broker.replication.local.MARKER_SYNC_SECONDS", 3600)
 
 
-async def test_one_slow_sync_returns_to_the_disk_thread_until_syncs_are_fast_again(tmp_path):
+async def test_a_rare_slow_sync_changes_nothing(tmp_path):
     async with warm_node(tmp_path) as node:
-        node.journal.sync_ns = FAST_SYNC_NS_MAX + 1
+        for _ in range(10):
+            await node.submit()
+        node.journal.sync_ns = 5 * SYNC_NS_MAX
         await node.submit()
-        for _ in range(FAST_LONE_SYNCS_MIN + 1):
+        assert await node.events_of_submit() == ["loop", "reply"]
+
+
+async def test_a_disk_that_stalls_blocks_the_loop_once(tmp_path):
+    async with warm_node(tmp_path) as node:
+        node.journal.sync_ns = 50 * SYNC_NS_MAX
+        assert await node.events_of_submit() == ["loop", "reply"]
+        node.journal.sync_ns = 0
+        for _ in range(48):
             assert await node.events_of_submit() == ["thread", "reply"]
-        node.journal.sync_ns = FAST_SYNC_NS_MAX
-        await node.warm_up()
+        assert await node.events_of_submit() == ["loop", "reply"]
 
 
-@pytest.mark.parametrize(
-    "options", [{"tasks": 2}, {"payload": bytes(LONE_ENTRY_BYTES_MAX)}], ids=["batch", "large"]
-)
-async def test_batches_and_large_tasks_sync_on_the_disk_thread(tmp_path, options):
+@pytest.mark.parametrize("durations_ms", [[1.1], [0.1] * 99 + [200]], ids=["slow", "stalling"])
+def test_a_disk_that_is_slow_on_average_stays_off_the_loop(durations_ms):
+    budget = SyncBudget()
+    for duration_ms in durations_ms:
+        budget.record(int(duration_ms * 1e6))
+    for duration_ms in durations_ms * 100:
+        assert not budget.is_disk_fast
+        budget.record(int(duration_ms * 1e6))
+
+
+async def test_a_large_entry_syncs_on_the_disk_thread(tmp_path):
     async with warm_node(tmp_path) as node:
-        assert await node.events_of_submit(**options) == ["thread", "reply"]
-        await node.warm_up()
+        assert await node.events_of_submit(payload=bytes(SMALL_ENTRY_BYTES_MAX)) == ["thread", "reply"]
+        assert await node.events_of_submit(tasks=2) == ["loop", "reply"]
 
 
-async def test_a_submit_that_arrives_during_a_commit_syncs_on_the_disk_thread(tmp_path):
+async def test_the_loop_turns_between_entries_that_follow_each_other(tmp_path):
     async with warm_node(tmp_path) as node:
-        second = []
-        node.on_proposed = lambda: second or second.append(node.submit())
+        done = asyncio.get_running_loop().create_future()
+
+        def submit_again(reply):
+            asyncio.get_running_loop().call_soon(node.journal.events.append, "turn")
+            node.proposer.add(SubmitTasks((spec(),)), done.set_result)
+
         node.journal.events.clear()
-        await node.submit()
-        await second[0]
-        assert node.journal.events == ["loop", "reply", "thread", "reply"]
+        node.proposer.add(SubmitTasks((spec(),)), submit_again)
+        await done
+        assert node.journal.events == ["loop", "turn", "loop"]
 
 
 async def test_a_sync_never_overtakes_a_job_on_the_disk_thread(tmp_path):
