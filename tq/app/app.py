@@ -450,7 +450,9 @@ class App(AppConnection):
 
     def new_ids(self, count: int) -> list[bytes]:
         """Return new task ids as bytes."""
-        if count > 1 and self._new_id is ids.new_id:
+        if count == 1:
+            return [self._new_id()]
+        if count and self._new_id is ids.new_id:
             return ids.new_ids(count, self.clock.now_ms(), os.urandom)
         return [self._new_id() for _ in range(count)]
 

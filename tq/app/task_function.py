@@ -127,8 +127,11 @@ class Sender(Generic[P, R]):
         return Signature(self._target, args, kwargs, payload, takes_input=takes_input)
 
     def _one(self, args: Sequence[object], kwargs: dict[str, object]) -> list[TaskSpec]:
-        specs = self._specs([self._payload(args, kwargs)])
-        return specs if self._keys is None else [self._keys.apply(specs[0], args, kwargs)]
+        payload = self._payload(args, kwargs)
+        given_id, fields = self._options.task_id, self._constant_fields or self._fields()
+        task_id = ids.from_text(given_id) if given_id else self._app.new_ids(1)[0]
+        spec = tuple.__new__(TaskSpec, (task_id, self._definition.name, payload, *fields))
+        return [spec if self._keys is None else self._keys.apply(spec, args, kwargs)]
 
     def _batch(self, calls: Iterable[tuple[object, ...]]) -> list[TaskSpec]:
         calls = [args if type(args) is tuple else _positional(args) for args in calls]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from operator import attrgetter
 from typing import TypeAlias, TypeVar
 
 from tq import ids
@@ -23,6 +24,7 @@ _Task = TypeVar("_Task")
 _FIELDS_BYTES_MAX = 256
 """Upper bound on the encoded size of a task's fixed-size fields."""
 _DEPENDENCY_BYTES = 18
+_ID_OF = attrgetter("task_id")
 
 
 def to_specs(tasks: Iterable[Task | TaskSpec], now_ms: int, random_bytes: RandomBytes) -> list[TaskSpec]:
@@ -109,7 +111,7 @@ def _extras_bytes_max(task: TaskSpec | EndedTask) -> int:
 
 def submitted_ids(submit: Submit, submitted: Submitted) -> list[str]:
     """Return the task ids in order. A deduplicated task gets the id of the existing one."""
-    texts = [ids.to_text(spec.task_id) for spec in submit.tasks]
+    texts = list(map(ids.to_text, map(_ID_OF, submit.tasks)))
     for existing in submitted.existing:
         texts[existing.position] = ids.to_text(existing.task_id)
     return texts

@@ -15,7 +15,7 @@ An invalid request with a readable id gets a NACK. Any other violation produces 
 from __future__ import annotations
 
 from enum import Enum
-from typing import cast
+from typing import Any
 
 from tq import limits
 from tq.errors import (
@@ -61,6 +61,9 @@ class Role(Enum):
 
 # Connection phases. Plain integers, because they are compared several times per frame.
 _NEW, _HANDSHAKE, _OPEN, _CLOSED = range(4)
+_REPLY_TYPES = frozenset((FrameType.ACK, FrameType.NACK))
+_new = tuple.__new__
+"""Builds a NamedTuple without calling its constructor, which is a Python function."""
 
 
 class Connection:
@@ -120,10 +123,17 @@ class Connection:
             return events
         for kind, body in self._reader.feed(data):
             try:
-                self._receive_frame(kind, body, events)
+                if self._phase != _OPEN:
+                    self._receive_handshake(kind, body, events)
+                elif kind in REQUEST_OF_TYPE:
+                    self._receive_request(kind, body, events)
+                elif kind in _REPLY_TYPES:
+                    self._receive_reply(kind, body, events)
+                else:
+                    self._receive_other(kind, body, events)
             except FieldError as invalid:
                 self._fail(ProtocolError(f"{_name(kind)}: {invalid.error().text}"), events)
-            if self.is_closed:
+            if self._phase == _CLOSED:
                 return events
         if self._reader.error is not None:
             self._on_bad_length(self._reader.error, events)
@@ -138,16 +148,9 @@ class Connection:
             return [Failed(BrokerUnavailable("the other side disconnected without a CLOSE"))]
         return [Failed(ProtocolError("the other side disconnected in the middle of a frame"))]
 
-    def _receive_frame(self, kind: int, body: bytes | bytearray, events: list[Event]) -> None:
-        if self._phase != _OPEN:
-            self._receive_handshake(kind, body, events)
-        elif kind in REQUEST_OF_TYPE:
-            self._receive_request(kind, body, events)
-        elif kind == FrameType.ACK or kind == FrameType.NACK:
-            self._receive_reply(kind, body, events)
-        elif kind in PUSH_OF_TYPE and not self._at_broker:
-            record = PUSH_OF_TYPE[kind]
-            events.append(PushReceived(cast(Push, record.read(self._unpack(body)))))
+    def _receive_other(self, kind: int, body: bytes | bytearray, events: list[Event]) -> None:
+        if kind in PUSH_OF_TYPE and not self._at_broker:
+            events.append(_new(PushReceived, (PUSH_OF_TYPE[kind].read(self._unpack(body)),)))
         elif kind == FrameType.CLOSE:
             self._receive_close(body, events)
         elif kind in KNOWN_TYPES:
@@ -189,7 +192,7 @@ class Connection:
         if not self._at_broker and kind != FrameType.PING:
             raise FieldError("a peer accepts only PING requests")
         try:
-            values = self._unpack(body)
+            values = decoder.unpack(body, self._list_items_max)
         except FieldError as invalid:
             self._refuse_unreadable(body, invalid, events)
             return
@@ -202,7 +205,7 @@ class Connection:
             return
         record = REQUEST_OF_TYPE[kind]
         try:
-            request = cast(Request, record.read(values[1:]))
+            request: Any = record.read(values[1:])
         except FieldError:
             self._refuse(request_id, validation_error(record, values[1:]), events)
             return
@@ -210,10 +213,10 @@ class Connection:
             self._queue(self._encoder.reply(request_id, Done()))
             return
         self._pending[request_id] = REPLY_OF[type(request)]
-        events.append(RequestReceived(request_id, request))
+        events.append(_new(RequestReceived, (request_id, request)))
 
     def _receive_reply(self, kind: int, body: bytes | bytearray, events: list[Event]) -> None:
-        values = self._unpack(body)
+        values = decoder.unpack(body, self._list_items_max)
         request_id = decoder.read_request_id(values)
         reply_kind = self._awaited.get(request_id)
         if reply_kind is None:
@@ -226,7 +229,7 @@ class Connection:
             if reply is None:
                 raise FieldError("an error without a code")
         del self._awaited[request_id]
-        events.append(ReplyReceived(request_id, reply))
+        events.append(_new(ReplyReceived, (request_id, reply)))
 
     def _receive_unknown(self, kind: int, body: bytes | bytearray, events: list[Event]) -> None:
         if not self._at_broker:
@@ -297,12 +300,11 @@ class Connection:
             check_supported(request, self._version)
         request_id = self._last_request_id + 1
         data = self._encoder.request(request_id, request)
-        if not self._fits(data):
+        if not self._queue_if_fits(data):
             text = f"the request takes {len(data)} bytes; at most {self._out_frame_bytes_max} fit one frame: "
             raise PayloadTooLarge(text + "send smaller batches")
         self._last_request_id = request_id
         self._awaited[request_id] = REPLY_OF[type(request)]
-        self._queue(data)
         return request_id
 
     # ------------------------------------------------------------ sending: the broker's side
@@ -348,11 +350,9 @@ class Connection:
         """Queue a push, split over several frames if needed. Does nothing unless the connection is open."""
         if self._phase != _OPEN:
             return
-        if not payloads_exceed(push, self._out_frame_bytes_max):
-            data = self._encoder.push(push)
-            if self._fits(data):
-                self._queue(data)
-                return
+        is_too_large = payloads_exceed(push, self._out_frame_bytes_max)
+        if not is_too_large and self._queue_if_fits(self._encoder.push(push)):
+            return
         halves = split_push(push)
         assert halves, "one row of a push always fits one frame"
         for half in halves:
@@ -362,8 +362,7 @@ class Connection:
         data, bytes_max = b"", self._out_frame_bytes_max
         if not payloads_exceed(reply, bytes_max):
             data = self._encoder.reply(request_id, reply)
-            if self._fits(data):
-                self._queue(data)
+            if self._queue_if_fits(data):
                 return
         if parts := split_reply(reply):
             self._queue_reply(request_id, parts[0])
@@ -392,8 +391,12 @@ class Connection:
         self._out.append(data)
         self._out_bytes += len(data)
 
-    def _fits(self, data: bytes) -> bool:
-        return len(data) - LENGTH_BYTES <= self._out_frame_bytes_max
+    def _queue_if_fits(self, data: bytes) -> bool:
+        if (size := len(data)) - LENGTH_BYTES > self._out_frame_bytes_max:
+            return False
+        self._out.append(data)
+        self._out_bytes += size
+        return True
 
 
 def _name(kind: int) -> str:

@@ -103,9 +103,12 @@ def unpack(body: bytes | bytearray, list_items_max: int) -> tuple[object, ...]:
 
 
 def read_request_id(values: tuple[object, ...]) -> int:
-    """The first field of a request or reply; raises Fault."""
+    """The first field of a request or reply; raises FieldError."""
+    request_id = values[0] if values else None
+    if type(request_id) is int and 0 < request_id <= limits.REQUEST_ID_MAX:
+        return request_id
     try:
-        return _REQUEST_ID.read(values[0] if values else None)
+        return _REQUEST_ID.read(request_id)
     except FieldError as invalid:
         raise invalid.within("request_id") from None
 
@@ -122,7 +125,7 @@ def guess_request_id(body: bytes | bytearray) -> int:
 
 
 def read_reply(cls: type[Reply], values: tuple[object, ...]) -> Reply:
-    """The fields of an ACK after its request id; raises Fault."""
+    """The fields of an ACK after its request id; raises FieldError."""
     return cast(Reply, REPLIES[cls].read(values[1:]))
 
 
@@ -141,7 +144,7 @@ def read_error(values: tuple[object, ...]) -> TqError | None:
 
 
 def read_hello(values: tuple[object, ...]) -> HelloReceived:
-    """Raises Fault."""
+    """Raises FieldError."""
     hello = cast(HelloReceived, _HELLO.read(values))
     if hello.role not in limits.HELLO_ROLES:
         raise FieldError(
@@ -151,7 +154,7 @@ def read_hello(values: tuple[object, ...]) -> HelloReceived:
 
 
 def read_welcome(values: tuple[object, ...]) -> Welcomed:
-    """Raises Fault."""
+    """Raises FieldError."""
     return cast(Welcomed, _WELCOME.read(values))
 
 

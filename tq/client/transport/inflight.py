@@ -205,14 +205,15 @@ class InflightRequests:
         if self.close_reason is None:  # a full broker sends CLOSE without waiting for HELLO
             self._connection.start_hello(role, token, name, f"tq-python/{VERSION}")
 
-    def send(self, request: Request, waiter: Waiter) -> None:
+    def send(self, request: Request, waiter: Waiter, *, may_batch: bool = True) -> None:
         """Queue a request. If this raises, nothing was sent and the waiter is not kept.
 
         Consecutive single-task submits are batched until the next `data_to_send`. Order is preserved.
+        may_batch: false if the caller writes at once, so that nothing could join the request.
         """
         if self.close_reason is not None:
             raise BrokerUnavailable(f"the connection to {self._peer} is closed: {self.close_reason.text}")
-        if type(request) is Submit and len(request.tasks) == 1:
+        if may_batch and type(request) is Submit and len(request.tasks) == 1:
             if not self._batcher.try_add(request, waiter):
                 self._send_batch()
                 self._batcher.try_add(request, waiter)

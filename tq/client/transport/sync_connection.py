@@ -118,7 +118,7 @@ class ClientConnection:
         self._inflight = InflightRequests(str(address))
         self._mutex = threading.Lock()
         self._step = _Step(self)
-        self._out: deque[memoryview] = deque()
+        self._out: deque[bytes | memoryview] = deque()
         self._leader: ThreadWaiter | None = None
         self._present: dict[ThreadWaiter, None] = {}
         self._is_retired = False
@@ -167,7 +167,7 @@ class ClientConnection:
         waiter = ThreadWaiter(deadline)
         try:
             with self._mutex, self._step:
-                self._inflight.send(request, waiter)
+                self._inflight.send(request, waiter, may_batch=False)
                 self._expect()
                 self._write()
             return self._wait(waiter)
@@ -189,8 +189,8 @@ class ClientConnection:
                 self._write()
             self._wait(waiter)
         finally:
-            self._leave(waiter)
             with self._mutex, self._step:
+                self._step_aside(waiter)
                 self._inflight.unwatch(watch)
 
     def call_many(self, requests: Sequence[Request], deadline: float) -> list[Reply | TqError]:
@@ -262,7 +262,7 @@ class ClientConnection:
         """Close as soon as nothing is in flight; watches end then with BrokerUnavailable."""
         with self._mutex, self._step:
             self._is_retired = True
-            self._close_if_retired()
+            self._close_if_idle()
 
     def close(self) -> None:
         """Send CLOSE and disconnect. Requests in flight get OutcomeUnknown. Idempotent."""
@@ -279,64 +279,65 @@ class ClientConnection:
     # ------------------------------------------------------------ leader and followers
 
     def _wait(self, waiter: ThreadWaiter) -> Reply:
-        """Lead or follow until the reply arrives or the deadline passes."""
-        while waiter.value is None:
-            try:
+        """Lead or follow until the reply or the deadline, taking the mutex once per wake-up."""
+        try:
+            while waiter.value is None or waiter in self._present:
                 with self._mutex, self._step:
-                    self._keep_alive(time.monotonic())
-                    if waiter.value is None and self._inflight.close_reason is not None:
-                        # The thread that should have settled it was interrupted.
-                        waiter.settle(
-                            OutcomeUnknown(f"closed before the reply: {self._inflight.close_reason.text}")
-                        )
+                    if self._leader is waiter:
+                        if self._out:
+                            self._write()
+                        self._read()
+                    seconds = self._check_deadlines(waiter) if waiter.value is None else 0.0
                     if waiter.value is not None:
+                        self._step_aside(waiter)
                         break
                     self._present[waiter] = None
                     is_blocked = bool(self._out)
-                    if self._leader is None:
+                    if self._leader is None or self._leader is waiter:
                         self._leader = waiter
+                        if isinstance(self._sock, ssl.SSLSocket) and self._sock.pending():
+                            continue
                     else:
                         waiter.prepare_sleep()
                 if self._leader is waiter:
-                    self._lead(waiter)
+                    self._poll(_READ_WRITE if is_blocked else _READ, seconds)
                 elif is_blocked:
                     self._help_write(waiter.deadline)
                 else:
                     waiter.sleep(self._keepalive_s)
-            finally:
-                self._leave(waiter)
-            if waiter.value is None and waiter.deadline <= time.monotonic():
-                with self._mutex, self._step:
-                    self._inflight.expire(time.monotonic())
+        except BaseException:
+            self._leave(waiter)
+            raise
         if isinstance(waiter.value, TqError):
             raise waiter.value
         return waiter.value
 
-    def _leave(self, waiter: ThreadWaiter) -> None:
-        """Stop waiting, and wake another thread if there is no leader. Idempotent."""
-        with self._mutex, self._step:
-            self._present.pop(waiter, None)
-            if self._leader is waiter:
-                self._leader = None
-            if self._leader is None and self._present:
-                next(iter(self._present)).wake()
-            self._close_socket_if_over()
+    def _check_deadlines(self, waiter: ThreadWaiter) -> float:
+        """Settle a waiter that can get no reply. Return the time until the next check."""
+        now = time.monotonic()
+        if now >= (keepalive_at := self._next_keepalive()):
+            self._keep_alive(now)
+            keepalive_at = self._next_keepalive()
+        if now >= waiter.deadline:
+            self._inflight.expire(now)
+        if waiter.value is None and (reason := self._inflight.close_reason) is not None:
+            # The thread that should have settled it was interrupted.
+            waiter.settle(OutcomeUnknown(f"closed before the reply: {reason.text}"))
+        return min(waiter.deadline - now, keepalive_at - now, POLL_SECONDS_MAX)
 
-    def _lead(self, waiter: ThreadWaiter) -> None:
-        """Read replies for all threads until this thread's reply arrives or its deadline passes."""
-        while waiter.value is None and self._inflight.close_reason is None:
-            now = time.monotonic()
-            if now >= waiter.deadline:
-                return
-            with self._mutex, self._step:
-                self._keep_alive(now)
-                wake_at = min(waiter.deadline, self._next_keepalive(), now + POLL_SECONDS_MAX)
-                has_bytes = isinstance(self._sock, ssl.SSLSocket) and self._sock.pending() > 0
-            if not has_bytes and waiter.value is None:
-                self._poll(_READ_WRITE if self._out else _READ, wake_at - now)
-            with self._mutex, self._step:
-                self._write()
-                self._read()
+    def _leave(self, waiter: ThreadWaiter) -> None:
+        with self._mutex, self._step:
+            self._step_aside(waiter)
+
+    def _step_aside(self, waiter: ThreadWaiter) -> None:
+        """Stop waiting, and wake another thread if there is no leader. Idempotent."""
+        self._present.pop(waiter, None)
+        if self._leader is waiter:
+            self._leader = None
+        if self._leader is None and self._present:
+            next(iter(self._present)).wake()
+        if self._inflight.close_reason is not None:
+            self._close_socket_if_over()
 
     def _help_write(self, deadline: float) -> None:
         """Flush a follower's unsent data; the leader may be polling only for reads."""
@@ -359,16 +360,16 @@ class ClientConnection:
 
     def _write(self) -> None:
         """Send as much queued data as the socket accepts."""
-        data = self._inflight.data_to_send()
-        if data:
-            self._out.append(memoryview(data))
+        out = self._out
+        if data := self._inflight.data_to_send():
+            out.append(data)
         try:
-            while self._out:
-                sent = self._sock.send(self._out[0])
-                if sent < len(self._out[0]):
-                    self._out[0] = self._out[0][sent:]
+            while out:
+                sent = self._sock.send(out[0])
+                if sent < len(out[0]):
+                    out[0] = memoryview(out[0])[sent:]
                 else:
-                    self._out.popleft()
+                    out.popleft()
         except _WOULD_BLOCK:
             return
         except OSError as error:
@@ -399,7 +400,8 @@ class ClientConnection:
             self._write()
         if inflight.close_reason is not None:
             self._shutdown()
-        self._close_if_retired()
+        if self._is_retired:
+            self._close_if_idle()
 
     def _fail(self, error: OSError | TqError) -> None:
         if isinstance(error, TqError):
@@ -416,8 +418,8 @@ class ClientConnection:
             self._write()
             self._shutdown()
 
-    def _close_if_retired(self) -> None:
-        if self._is_retired and not self._inflight.waiting_count:
+    def _close_if_idle(self) -> None:
+        if not self._inflight.waiting_count:
             self._close()
 
     def _shutdown(self) -> None:
@@ -443,8 +445,6 @@ class ClientConnection:
         return (self._quiet_since if self._pinged_at is None else self._pinged_at) + self._keepalive_s / 2
 
     def _keep_alive(self, now: float) -> None:
-        if now < self._next_keepalive():
-            return
         is_reached = not self._send_probe.is_draining(self._sock)
         if self._pinged_at is not None and is_reached:
             self._fail(BrokerUnavailable(f"{self.address} did not respond for {self._keepalive_s:g} s"))
