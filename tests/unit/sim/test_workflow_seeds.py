@@ -32,6 +32,6 @@ def test_checker_notices_lost_inputs_and_steps(monkeypatch):
     monkeypatch.setattr(dispatcher, "delivered_payload", lambda member, payload, result_of: payload)
     monkeypatch.setattr(WorkflowReader, "_page", lambda *_: StepPage((), 0))
 
-    kinds = run(Schedule(1, Options(seconds=5.0, workflow_rate=2.0), ()), HARDENED).kinds
+    kinds = run(Schedule(1, Options(seconds=5.0, workflow_rate=4.0), ()), HARDENED).kinds
 
     assert {"I22 wrong input", "I23 wrong result", "I24 saved step ran again"} <= set(kinds)

@@ -221,6 +221,8 @@ class RaftLog:
         self._marker_timer: TimerHandle | None = None
         self._wakes_up = False
         self._is_driving = False
+        self._is_step_deferred = False
+        """Whether a step was asked for during the sync in progress."""
         self._watch = SyncWatchdog(clock, times)
         self._refusal = "the log is not started"
 
@@ -365,7 +367,8 @@ class RaftLog:
         """Queue a message. Those that arrive in one loop iteration are handled in one step."""
         if self._core is not None:
             self._core.receive(peer, epoch, message)
-            self.wake_up()
+            if not self._core.can_wait(peer, message):
+                self.wake_up()
 
     def wake_up(self) -> None:
         """Schedule a step for the next loop iteration."""
@@ -405,14 +408,14 @@ class RaftLog:
         core = self._core
         if core is None or self._is_driving:
             return
+        self._is_step_deferred = self._watch.is_syncing
         if self._watch.is_syncing:
             self._check_sync(core)
             return
         self._is_driving = True
         try:
             while not core.step():
-                if core.next_due > self._clock():
-                    self._step_timer.set(core.next_due)
+                if self._sleep_until_due(core):
                     break
             else:
                 self._step_timer.set(self._watch.begin())
@@ -421,6 +424,17 @@ class RaftLog:
             self._fail(error)
         finally:
             self._is_driving = False
+        self._report()
+
+    def _sleep_until_due(self, core: RaftCore) -> bool:
+        """Set the timer for the next step, or return False if it is due already."""
+        due = core.next_due
+        if due <= self._clock():
+            return False
+        self._step_timer.set(due)
+        return True
+
+    def _report(self) -> None:
         self._check_started()
         self._notifier.update(leads=self.is_leader, members=self.configuration)
 
@@ -451,7 +465,10 @@ class RaftLog:
             self._fail(error)
         finally:
             self._is_driving = False
-        self._drive()
+        if self._core is None or self._is_step_deferred or not self._sleep_until_due(core):
+            self._drive()
+        else:
+            self._report()
 
     def _fail(self, error: Exception) -> None:
         """Drop the core, whose state may be inconsistent, so that it sends nothing more (M10)."""

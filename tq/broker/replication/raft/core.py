@@ -30,7 +30,7 @@ from tq.broker.replication.raft.interfaces import (
 )
 from tq.broker.replication.raft.leader import LeaderRequests
 from tq.broker.replication.raft.membership import Configuration, pack_configuration
-from tq.broker.replication.raft.messages import ENTRY_BYTES_MAX, Message
+from tq.broker.replication.raft.messages import ENTRY_BYTES_MAX, Ack, Message
 from tq.broker.replication.raft.outbox import Outbox
 from tq.broker.replication.raft.pysyncobj_adapter import CANDIDATE, LEADER, NO_OP, SyncObjAdapter
 from tq.broker.replication.raft.replica import Replica
@@ -254,6 +254,22 @@ class RaftCore:
 
     def receive(self, peer: str, epoch: int, message: Message) -> None:
         self._inbox.put(lambda: self._received(peer, epoch, message))
+
+    def can_wait(self, peer: str, message: Message) -> bool:
+        """Whether the next step, at most a heartbeat away, is early enough for a message.
+
+        That is so for the late acks of an entry that the other nodes have committed, if nothing is pending.
+        """
+        progress = self._sender.peers.get(peer)
+        return (
+            type(message) is Ack
+            and message.is_match
+            and progress is not None
+            and message.seq == progress.pending
+            and message.term == self._raft.term
+            and message.next_index - 1 == self._raft.commit_index == self._journal.last.index
+            and self._requests.next_due() == float("inf")
+        )
 
     def propose(self, data: bytes, done: OnDone) -> None:
         """Append an entry. `done` gets the outcome within the proposal timeout of the next step.

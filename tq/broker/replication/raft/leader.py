@@ -37,6 +37,9 @@ class PendingProposals:
     def __init__(self) -> None:
         self._waiting: dict[int, _Proposal] = {}
 
+    def __bool__(self) -> bool:
+        return bool(self._waiting)
+
     @property
     def is_full(self) -> bool:
         return len(self._waiting) >= PROPOSALS_MAX
@@ -136,8 +139,8 @@ class LeaderRequests:
         return self._raft.is_leader and self._applied() >= self._raft.first_of_term
 
     def next_due(self) -> float:
-        dues = (self.proposals.next_due(), self._reads.next_due())
-        return min(*dues, self._transfer_deadline if self._transfer_target else float("inf"))
+        due = min(self.proposals.next_due(), self._reads.next_due())
+        return min(due, self._transfer_deadline) if self._transfer_target else due
 
     def propose(self, data: bytes, done: OnDone) -> None:
         refusal = self._refusal()
@@ -158,8 +161,9 @@ class LeaderRequests:
 
     def confirm_reads(self) -> None:
         """Complete the reads that are confirmed and applied."""
-        voters = self._membership.current.voters
-        self._reads.confirm(self._sender.majority_seq(voters, self._node_id), self._applied())
+        if self._reads:
+            voters = self._membership.current.voters
+            self._reads.confirm(self._sender.majority_seq(voters, self._node_id), self._applied())
 
     def transfer(self, target: str, done: OnDone) -> None:
         refusal = self._refusal()
@@ -196,9 +200,10 @@ class LeaderRequests:
         self._end_transfer(None)
 
     def expire(self) -> None:
-        now = self._clock()
-        self.proposals.expire(now)
-        self._reads.expire(now)
+        if self.proposals or self._reads:
+            now = self._clock()
+            self.proposals.expire(now)
+            self._reads.expire(now)
 
     def close(self) -> None:
         self.proposals.close()

@@ -58,7 +58,8 @@ class Configuration(NamedTuple):
         return dict(zip(self.nodes, self.addresses, strict=False)).get(node, "")
 
     def disk(self, node: str) -> str:
-        return dict(zip(self.nodes, self.disks, strict=False)).get(node, "")
+        nodes = self.voters + self.observers
+        return self.disks[at] if node in nodes and (at := nodes.index(node)) < len(self.disks) else ""
 
     def disks_except(self, node: str) -> dict[str, str]:
         """Return node id -> disk id (empty if not logged) for all other nodes."""

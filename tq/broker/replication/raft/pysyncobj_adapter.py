@@ -5,8 +5,8 @@ messages, send or store entries, handle snapshots, parse commands or manage memb
 `_SyncObj__x` override its name-mangled private methods.
 
 Each node executes its own copy of the library's main module, from hash-checked source, with the clock,
-randomness, journal, serializer, poller and pickle replaced. Nodes in one process thus share no clock, the
-installed package is untouched, and any attempt to unpickle, dump or open a socket fails.
+randomness, journal, node class, serializer, poller and pickle replaced. Nodes in one process thus share no
+clock, the installed package is untouched, and any attempt to unpickle, dump or open a socket fails.
 """
 
 from __future__ import annotations
@@ -35,6 +35,13 @@ NEVER = 2.0**60
 """A threshold that is never reached, which disables the library's log compaction."""
 
 
+class _Node(str):
+    """Replaces the library's Node, whose hash and equality are Python methods that run in every tick."""
+
+    __slots__ = ()
+    id = property(str)
+
+
 def load_library(clock: Monotonic, rng: Rng, log: object) -> Any:
     """Return a private copy of the library that uses `log` as its journal.
 
@@ -46,6 +53,7 @@ def load_library(clock: Monotonic, rng: Rng, log: object) -> Any:
     library.__file__ = str(directory / "syncobj.py")
     exec(_code(directory), library.__dict__)
     names: dict[str, object] = {
+        "Node": _Node,
         "monotonicTime": clock,
         "random": SimpleNamespace(random=rng),
         "time": SimpleNamespace(sleep=_refuse),

@@ -28,6 +28,9 @@ class PendingReads:
     def __init__(self) -> None:
         self._waiting: list[_Read] = []
 
+    def __bool__(self) -> bool:
+        return bool(self._waiting)
+
     @property
     def is_full(self) -> bool:
         return len(self._waiting) >= READS_MAX
@@ -37,8 +40,6 @@ class PendingReads:
 
     def confirm(self, majority_seq: int, applied: int) -> None:
         """Complete reads older than `majority_seq`, the latest that a quorum acknowledged, once applied."""
-        if not self._waiting:
-            return
         waiting, self._waiting = self._waiting, []
         ready: list[_Read] = []
         for read in waiting:

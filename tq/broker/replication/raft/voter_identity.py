@@ -47,6 +47,8 @@ class VoterIdentities:
         self._membership = membership
         self._node_id = node_id
         self._disk = disk
+        self._may_lead_in: Configuration | None = None
+        """The configuration for which `may_lead` was last true. Every step asks."""
         self._shown: dict[str, PeerIdentity] = {}
         self._vouched: set[tuple[str, str]] = set()
 
@@ -83,9 +85,13 @@ class VoterIdentities:
 
     def may_lead(self) -> bool:
         """Whether the log says that this node votes, and does not name another disk for it."""
-        return self._node_id in self._membership.current.voters and (
-            not self._is_named() or self._is_confirmed_voter()
-        )
+        configuration = self._membership.current
+        if configuration is self._may_lead_in:
+            return True
+        if self._node_id not in configuration.voters or (self._is_named() and not self._is_confirmed_voter()):
+            return False
+        self._may_lead_in = configuration
+        return True
 
     def _is_named(self) -> bool:
         """Whether the log records any disk for this node."""
