@@ -1,53 +1,89 @@
-"""Broker CPU use at 5,000 tasks per second, each submitted, leased and settled."""
+"""The leader's CPU time per task, each submitted, leased and settled, and the ceiling that follows from it.
+
+`python -m benchmarks.broker_cpu` prints the table of docs/sizing.md.
+"""
 
 from __future__ import annotations
 
-import asyncio
-import time
+import argparse
 
-from benchmarks.harness import Lab, Row, Target, cpu_seconds_of, lab, median, paced
-from tq import AsyncClient
+import uvloop
 
-CPU = Target("broker CPU at 5,000 full tasks/s", "% of a core", must=50, aim=25, more_is_better=False)
+from benchmarks import cluster
+from benchmarks.harness import Row, Target, median
+from benchmarks.pages import hardware, rounded, table
+from benchmarks.unbatched import (
+    CONNECTIONS,
+    PAYLOAD,
+    Deployment,
+    Load,
+    async_noop,
+    cpu_ns_of,
+    serving,
+    steady_load,
+)
+from lab.processes import stop_on_signals
+from tq import AsyncClient, Task
+
+CPU = Target("broker CPU at 5,000 separate tasks/s", "% of a core", must=50, aim=25, more_is_better=False)
 RATE_PER_SECOND = 5_000
-GROUP = 10
-"""Requests per burst: a client on a shared core cannot wake 5,000 times per second."""
-CONCURRENCY = 256
-WARM_UP_SECONDS = 2
+WORKER_OPTIONS = ("--concurrency", "256")
 RUNS = 3
+SECONDS = 4
+BATCHED_TASKS = 30_000
+RATES = {"100 a second": 100, "1,000 a second": 1_000, "as fast as possible": 1_000_000}
 
 
 async def measure(*, quick: bool) -> list[Row]:
-    seconds = 3 if quick else 10
-    with lab() as running:
-        running.start_worker(concurrency=CONCURRENCY)
-        async with AsyncClient(running.address) as client:
-            await client.wait_for_result(await client.submit_task("noop", b""), timeout=30)
-            await _run(running, client, WARM_UP_SECONDS)
-            runs = [await _run(running, client, seconds) for _ in range(RUNS)]
-    shares = [cpu_per_task * RATE_PER_SECOND * 100 for cpu_per_task, _ in runs]
+    seconds = 2 if quick else SECONDS
+    with serving(1, *WORKER_OPTIONS) as deployment:
+        load = _median([await steady_load(deployment, RATE_PER_SECOND, seconds) for _ in range(RUNS)])
     how = (
-        f"CPU per task times {RATE_PER_SECOND:,}; median of {RUNS} runs of {seconds} s, "
-        f"{WARM_UP_SECONDS} s to warm up; "
-        f"one task per request, {GROUP} at a time; completed {median([rate for _, rate in runs]):,.0f}/s"
+        f"CPU per task times {RATE_PER_SECOND:,}; median of {RUNS} runs of {seconds} s; single submits "
+        f"at random intervals from {CONNECTIONS} connections; completed {load.tasks_per_s:,.0f}/s"
     )
-    return [Row(CPU, median(shares), how)]
+    return [Row(CPU, load.cpu_us_per_task * RATE_PER_SECOND / 10_000, how)]
 
 
-async def _run(running: Lab, client: AsyncClient, seconds: int) -> tuple[float, float]:
-    """Return (broker CPU seconds per task, completed tasks per second)."""
-    completed, cpu, start = (
-        (await client.stats()).completed_count,
-        cpu_seconds_of(running.broker),
-        time.perf_counter(),
+async def _batched_load(deployment: Deployment) -> Load:
+    task = async_noop.prepare(PAYLOAD).task
+    async with AsyncClient(deployment.addresses) as client:
+        before_ns = cpu_ns_of(deployment.leader_pid)
+        rate = await cluster.end_to_end_rate(
+            client, BATCHED_TASKS, lambda _: Task(task.task_type, task.payload)
+        )
+        return Load((cpu_ns_of(deployment.leader_pid) - before_ns) / 1000 / BATCHED_TASKS, rate)
+
+
+async def _measure_traffic(nodes: int) -> dict[str, Load]:
+    loads = {}
+    with serving(nodes, *WORKER_OPTIONS) as deployment:
+        for title, rate in RATES.items():
+            runs = [await steady_load(deployment, rate, SECONDS) for _ in range(RUNS)]
+            loads[f"Separate requests, {title}"] = _median(runs)
+        runs = [await _batched_load(deployment) for _ in range(RUNS)]
+        loads[f"Batches of {cluster.BATCH_TASKS}, as fast as possible"] = _median(runs)
+    return loads
+
+
+def _median(runs: list[Load]) -> Load:
+    return Load(*map(median, zip(*runs, strict=True)))
+
+
+def main() -> None:
+    argparse.ArgumentParser(prog="python -m benchmarks.broker_cpu", description=__doc__).parse_args()
+    with stop_on_signals():
+        one, three = (uvloop.run(_measure_traffic(nodes)) for nodes in (1, 3))
+    rows = ([title, *map(rounded, (*one[title], *three[title]))] for title in one)
+    header = (
+        "Traffic",
+        "One node: CPU per task, µs",
+        "Tasks per second",
+        "Leader of three: µs",
+        "Tasks per second",
     )
-    pending: set[asyncio.Future[list[str]]] = set()
-    async for _ in paced(RATE_PER_SECOND // GROUP, RATE_PER_SECOND // GROUP * seconds):
-        group = asyncio.gather(*(client.submit_task("noop", b"") for _ in range(GROUP)))
-        pending.add(group)
-        group.add_done_callback(pending.discard)
-    if pending:
-        await asyncio.wait(pending)
-    cpu, took = cpu_seconds_of(running.broker) - cpu, time.perf_counter() - start
-    completed = (await client.stats()).completed_count - completed
-    return cpu / completed, completed / took
+    print(f"{hardware()}\n\n{table(header, rows, align='--:')}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,7 +1,7 @@
-"""Compare submit, drain and step rates with another commit: `python -m benchmarks.release [COMMIT]`.
+"""Compare rates, latency and CPU time with another commit: `python -m benchmarks.release [COMMIT]`.
 
 Each side runs its own broker, client, worker and benchmark code on the same installed libraries. The sides
-alternate, so that drift in the machine's speed affects both.
+alternate, so that drift in the machine's speed affects both. Both use this tree's `unbatched` module.
 """
 
 from __future__ import annotations
@@ -9,26 +9,41 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
 
 from benchmarks.harness import ROOT, SCRATCH
+from benchmarks.pages import rounded
 
 LAST_RELEASE = "20dd497"
 MEASURES = {
-    "single": (("submit one at a time",), "rates_of(submit_single.measure(quick=True))"),
-    "many": (("submit in batches", "submit, 256 in flight"), "rates_of(submit_many.measure(quick=True))"),
-    "drain": (("drain, one worker",), "rates_of(drain.measure_one(quick=False))"),
-    "steps": (("steps of 100 concurrent tasks",), "[step_rate()]"),
+    "single": (("submit one at a time, per second",), "rates_of(submit_single.measure(quick=True))"),
+    "many": (
+        ("submit in batches, per second", "submit with 256 in flight, per second"),
+        "rates_of(submit_many.measure(quick=True))",
+    ),
+    "drain": (("drain by one worker, per second",), "rates_of(drain.measure_one(quick=False))"),
+    "steps": (("steps of 100 concurrent tasks, per second",), "[step_rate()]"),
+    "result": (("send to result, p50 in ms", "the same, p99"), "result_latency(1)"),
+    "cluster": (("send to result on three nodes, p50 in ms", "the same, p99"), "result_latency(3)"),
+    "start": (("send to start at 200 a second, p50 in ms", "the same, p99"), "start_latency()"),
+    "cpu-100": (("broker CPU per task at 100 separate tasks a second, µs",), "load(100)"),
+    "cpu-5000": (
+        ("broker CPU per task at 5,000 separate tasks a second, µs", "the rate that was reached"),
+        "load(5_000, '--concurrency', '256')",
+    ),
+    "memory": (("broker memory with 100,000 waiting tasks, MB",), "[waiting_memory()]"),
 }
-"""Name -> the titles of its first rates, and the call that measures them in either tree."""
+"""Name -> the titles of its first figures, and the call that measures them in either tree."""
 ROUND_SECONDS_MAX = 600
 ROUND = """
 import json, time, uvloop
-from benchmarks import drain, submit_many, submit_single
+from benchmarks import drain, submit_many, submit_single, unbatched
 
 def rates_of(measure):
     return [row.measured for row in uvloop.run(measure)]
@@ -44,9 +59,29 @@ def step_rate(tasks=100, steps=200):
             assert handle.result(WAIT_S) == steps
         return tasks * steps / (time.perf_counter() - started_s)
 
-rates = []
-{calls}
-print(json.dumps(rates))
+def result_latency(nodes):
+    with unbatched.serving(nodes):
+        return unbatched.p50_and_p99(unbatched.result_latencies_ms(1_000 // nodes))
+
+def start_latency():
+    with unbatched.serving(1):
+        return unbatched.p50_and_p99(unbatched.start_latencies_ms(800, 200))
+
+def load(rate_per_s, *worker_options):
+    with unbatched.serving(1, *worker_options) as deployment:
+        return list(uvloop.run(unbatched.steady_load(deployment, rate_per_s, 4)))
+
+def waiting_memory():
+    from benchmarks.harness import lab, memory_of
+    from tq import Client, Task
+
+    with lab() as running, Client(running.address) as client:
+        for _ in range(100):
+            client.submit_tasks([Task("noop", bytes(200))] * 1_000)
+        time.sleep(1)
+        return memory_of(running.broker).resident
+
+print(json.dumps({call}))
 """
 
 
@@ -54,26 +89,33 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("commit", nargs="?", default=LAST_RELEASE, help="baseline (default: %(default)s)")
     parser.add_argument("--rounds", type=int, default=5, help="rounds per side (default: %(default)s)")
-    parser.add_argument("--only", choices=MEASURES, help="take one measure instead of all")
+    parser.add_argument(
+        "--only", nargs="+", choices=MEASURES, default=MEASURES, help="take only these measures"
+    )
     arguments = parser.parse_args()
-    chosen = [MEASURES[name] for name in ([arguments.only] if arguments.only else MEASURES)]
-    calls = "\n".join(f"rates += {call}[:{len(titles)}]" for titles, call in chosen)
     SCRATCH.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=SCRATCH) as directory:
         baseline = Path(directory)
         archive = subprocess.check_output(["git", "archive", arguments.commit], cwd=ROOT)
         subprocess.run(["tar", "-x"], input=archive, cwd=baseline, check=True)
-        rates: dict[Path, list[list[float]]] = {baseline: [], ROOT: []}
-        for number in range(arguments.rounds):
-            for tree in (ROOT, baseline) if number % 2 else (baseline, ROOT):
-                rates[tree].append(_run_round(tree, ROUND.format(calls=calls)))
-    print(f"| per second | {arguments.commit} | this tree | median ratio | range |\n|---|---|---|---|---|")
-    for column, name in enumerate(title for titles, _ in chosen for title in titles):
-        old, new = ([row[column] for row in rates[tree]] for tree in (baseline, ROOT))
+        shutil.copy(ROOT / "benchmarks" / "unbatched.py", baseline / "benchmarks")
+        print(f"| measure | {arguments.commit} | this tree | median ratio | range |\n|---|--:|--:|--:|---|")
+        for name in arguments.only:
+            _compare(baseline, *MEASURES[name], arguments.rounds)
+
+
+def _compare(baseline: Path, titles: Sequence[str], call: str, rounds: int) -> None:
+    figures: dict[Path, list[list[float]]] = {baseline: [], ROOT: []}
+    for number in range(rounds):
+        for tree in (ROOT, baseline) if number % 2 else (baseline, ROOT):
+            figures[tree].append(_run_round(tree, ROUND.format(call=call)))
+    for column, title in enumerate(titles):
+        old, new = ([row[column] for row in figures[tree]] for tree in (baseline, ROOT))
         ratios = [after / before for before, after in zip(old, new, strict=True)]
         print(
-            f"| {name} | {median(old):,.0f} | {median(new):,.0f} | {median(ratios):.2f} "
-            f"| {min(ratios):.2f} to {max(ratios):.2f} |"
+            f"| {title} | {rounded(median(old))} | {rounded(median(new))} | {median(ratios):.2f} "
+            f"| {min(ratios):.2f} to {max(ratios):.2f} |",
+            flush=True,
         )
 
 
@@ -81,8 +123,8 @@ def _run_round(tree: Path, program: str) -> list[float]:
     environment = os.environ | {"PYTHONPATH": str(tree), "PYTHONDONTWRITEBYTECODE": ""}
     command = [sys.executable, "-c", program]
     output = subprocess.check_output(command, cwd=tree, env=environment, timeout=ROUND_SECONDS_MAX)
-    rates: list[float] = json.loads(output)
-    return rates
+    figures: list[float] = json.loads(output)
+    return figures
 
 
 if __name__ == "__main__":

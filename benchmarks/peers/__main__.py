@@ -60,7 +60,7 @@ def _conditions(systems: Sequence[System], rounds: int, redis_fsync: str) -> str
         installation = str(Path(binary("rabbitmq-server")).resolve())
         software.append(f"RabbitMQ {_find(r'rabbitmq_server-([0-9.]+)', installation)}")
     summary = f"the median of {rounds} rounds ± the largest deviation from it" if rounds > 1 else "one round"
-    return f"Tasks per second: {summary}. {hardware()}.\n{', '.join(software)}."
+    return f"Tasks per second, except in the last column: {summary}. {hardware()}.\n{', '.join(software)}."
 
 
 def _find(pattern: str, text: str) -> str:

@@ -7,12 +7,12 @@ from html import escape
 
 from benchmarks.pages import rounded
 
-Panel = Mapping[str, Sequence[float]]
-"""system -> one value per series"""
+Panel = Mapping[str, Mapping[str, float]]
+"""system -> series -> value; a system may lack a series"""
 
-COLOURS = ("#9db8d9", "#1f4e8c")
+COLOURS = ("#9db8d9", "#d9822b", "#1f4e8c")
 LABEL_WIDTH, PANEL_WIDTH, BAR_WIDTH_MAX = 160, 240, 175
-TOP, ROW_HEIGHT, BAR_HEIGHT = 66, 40, 15
+TOP, ROW_HEIGHT, BAR_HEIGHT = 66, 54, 15
 
 
 def draw(title: str, series: Sequence[str], panels: Mapping[str, Panel]) -> str:
@@ -26,22 +26,23 @@ def draw(title: str, series: Sequence[str], panels: Mapping[str, Panel]) -> str:
         _rectangle(0, 0, width, height, "#fff"),
         _text(10, 22, title, weight="bold"),
     ]
-    for number, (name, colour) in enumerate(zip(series, COLOURS, strict=True)):
-        x = width - 180 + 85 * number
+    colours = dict(zip(series, COLOURS, strict=True))
+    for number, (name, colour) in enumerate(colours.items()):
+        x = width - 265 + 85 * number
         lines += [_rectangle(x, 11, 13, 13, colour), _text(x + 18, 22, name)]
     lines += [_text(10, TOP + ROW_HEIGHT * row + BAR_HEIGHT + 4, name) for row, name in enumerate(systems)]
     for column, (name, panel) in enumerate(panels.items()):
-        lines += _panel(LABEL_WIDTH + PANEL_WIDTH * column, name, panel)
+        lines += _panel(LABEL_WIDTH + PANEL_WIDTH * column, name, panel, colours)
     return "\n".join([*lines, "</svg>\n"])
 
 
-def _panel(x: int, title: str, panel: Panel) -> Iterator[str]:
+def _panel(x: int, title: str, panel: Panel, colours: Mapping[str, str]) -> Iterator[str]:
     yield _text(x, TOP - 12, title, weight="bold")
-    largest = max(map(max, panel.values()))
+    largest = max(max(values.values()) for values in panel.values())
     for row, values in enumerate(panel.values()):
-        for number, (value, colour) in enumerate(zip(values, COLOURS, strict=True)):
+        for number, (series, value) in enumerate(values.items()):
             y, width = TOP + ROW_HEIGHT * row + BAR_HEIGHT * number, BAR_WIDTH_MAX * value / largest
-            yield _rectangle(x, y, width, BAR_HEIGHT - 1, colour)
+            yield _rectangle(x, y, width, BAR_HEIGHT - 1, colours[series])
             yield _text(x + width + 4, y + BAR_HEIGHT - 4, rounded(value))
 
 

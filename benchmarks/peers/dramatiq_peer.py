@@ -8,7 +8,7 @@ import dramatiq
 from dramatiq.brokers.redis import RedisBroker
 from redis import Redis
 
-from benchmarks.peers.workloads import PAYLOAD, block_on_io, burn_cpu
+from benchmarks.peers.workloads import PAYLOAD, block_on_io, burn_cpu, record_start
 
 ADDRESS = os.environ["PEERS_ADDRESS"]
 
@@ -31,7 +31,12 @@ def cpu(payload: str) -> None:
     burn_cpu()
 
 
-TASKS = {"noop": noop, "io": io, "cpu": cpu}
+@dramatiq.actor
+def started(payload: str) -> None:
+    record_start()
+
+
+TASKS = {"noop": noop, "io": io, "cpu": cpu, "started": started}
 
 
 def send(task: str, count: int) -> None:

@@ -12,26 +12,29 @@ from pathlib import Path
 
 import psutil
 
-from benchmarks.harness import ROOT
+from benchmarks.harness import ROOT, median
 from benchmarks.peers.systems import CORES, SYSTEMS, Workers
-from benchmarks.peers.workloads import CPU_S
+from benchmarks.peers.workloads import CPU_S, STARTS_FILE
 from lab.processes import Process, ProcessFailed, program, stop_on_signals, wait_until
 
 WARM_UP_S = 0.3
 WINDOW_S = 1.2
+DRAIN_S = 3.0
+LATENCY_TASKS, LATENCY_TASKS_PER_S = 200, 100
+BURST_TASKS = 200
 END_TO_END_S = 3.0
 POLL_S = 0.025
 START_S_MAX = 60.0
 BATCH = 1_000
 SINGLE_SENDS_PER_CHECK = 20
-BACKLOG_MAX = {"noop": 100_000, "io": 100_000, "cpu": 3_000 + int(CORES / CPU_S)}
+BACKLOG_MAX = {"noop": 100_000, "io": 100_000, "cpu": 3_000 + int(DRAIN_S * CORES / CPU_S)}
 IN_FLIGHT_MAX = 5_000
 """End to end, the producer pauses while this many tasks are unfinished."""
 WAITING_TASKS = 100_000
 
 
 class Probe:
-    """Each public method is a measure, and all but `fill` return tasks per second."""
+    """Each public method is a measure, in tasks per second unless it says otherwise."""
 
     def __init__(
         self, system: str, workload: str, workers: Workers, worker_address: str, directory: Path
@@ -51,16 +54,17 @@ class Probe:
         return _rate_of(lambda: self._peer.send_many(self._task, BATCH)) * BATCH
 
     def fill(self) -> float:
+        """Return the number of waiting tasks."""
         for _ in range(WAITING_TASKS // BATCH):
             self._peer.send_many(self._task, BATCH)
         return float(self._peer.count_unfinished())
 
     def drain(self) -> float:
-        """Measure the middle of a backlog: neither the workers' start nor the emptying queue counts."""
+        """Measure from the first finished task, so that a ramp counts, but not the emptying queue."""
         backlog = self._fill_backlog()
-        with self._running_workers(backlog):
-            began, first = self._sample_until(WARM_UP_S, backlog * 3 // 4)[-1]
-            samples = self._sample_until(WINDOW_S, backlog // 10)
+        with self._running_workers(lambda: self._peer.count_unfinished() < backlog):
+            first, began = int(self._peer.count_unfinished()), time.perf_counter()
+            samples = self._sample_until(DRAIN_S, backlog // 10)
         ended, last = next((sample for sample in reversed(samples) if sample[1]), (began, first))
         if last >= first:
             raise ProcessFailed(
@@ -68,10 +72,43 @@ class Probe:
             )
         return (first - last) / (ended - began)
 
+    def burst(self) -> float:
+        """Return the seconds that an idle worker takes to finish some tasks that arrive together."""
+        self._peer.send("noop", 1)
+        with self._running_workers(lambda: not self._peer.count_unfinished()):
+            time.sleep(WINDOW_S)  # for the worker's other processes
+            began = time.perf_counter()
+            self._peer.send_many(self._task, BURST_TASKS)
+            ended, unfinished = self._sample_until(START_S_MAX, 0)[-1]
+        if unfinished:
+            raise ProcessFailed(f"{unfinished} tasks were unfinished after {START_S_MAX:.0f} s")
+        return ended - began
+
+    def latency(self) -> float:
+        """Return the median milliseconds from a send to the start of its task, at a low and steady rate."""
+        path = self._directory / STARTS_FILE
+
+        def read_starts() -> list[int]:
+            return sorted(map(int, path.read_text().split()))[1:]
+
+        sent_ns: list[int] = []
+        self._peer.send("started", 1)
+        with self._running_workers(path.exists):
+            time.sleep(WINDOW_S)  # for the worker's other processes
+            began = time.perf_counter()
+            for number in range(LATENCY_TASKS):
+                time.sleep(max(0.0, began + number / LATENCY_TASKS_PER_S - time.perf_counter()))
+                sent_ns.append(time.monotonic_ns())
+                self._peer.send("started", 1)
+            wait_until(
+                lambda: len(read_starts()) == LATENCY_TASKS, START_S_MAX, what=lambda: "the last start"
+            )
+        return median([start - sent for sent, start in zip(sent_ns, read_starts(), strict=True)]) / 1e6
+
     def end_to_end(self) -> float:
         """Count finished tasks while a producer sends batches."""
         self._peer.send_many(self._task, BATCH * 2)
-        with self._running_workers(BATCH * 2):
+        with self._running_workers(lambda: self._peer.count_unfinished() < BATCH * 2):
             self._produce_for(WARM_UP_S)
             return self._produce_for(END_TO_END_S)
 
@@ -121,15 +158,19 @@ class Probe:
         return samples
 
     @contextmanager
-    def _running_workers(self, backlog: int) -> Iterator[None]:
-        """Enter once a task has finished. Fails if a worker exits or logs an exception."""
+    def _running_workers(self, has_started: Callable[[], bool]) -> Iterator[None]:
+        """Enter once they have started. Fails if a worker exits or logs an exception."""
         name, *arguments = f"{self._system.command} {self._workers.options}".split()
-        env = {"PEERS_ADDRESS": self._worker_address, "PYTHONPATH": str(ROOT)}
+        env = {
+            "PEERS_ADDRESS": self._worker_address,
+            "PEERS_DIRECTORY": str(self._directory),
+            "PYTHONPATH": str(ROOT),
+        }
         workers: list[Process] = []
 
         def has_progressed() -> bool:
             _check(workers)
-            return bool(self._peer.count_unfinished() < backlog)
+            return has_started()
 
         with ExitStack() as stack:
             for number in range(self._workers.copies):

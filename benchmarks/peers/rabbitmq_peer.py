@@ -12,7 +12,7 @@ from typing import Any
 
 import pika
 
-from benchmarks.peers.workloads import IO_S, PAYLOAD, block_on_io, burn_cpu
+from benchmarks.peers.workloads import IO_S, PAYLOAD, block_on_io, burn_cpu, record_start
 
 SERVER = pika.URLParameters(os.environ["PEERS_ADDRESS"])
 QUEUE = "tasks"
@@ -114,6 +114,8 @@ def main() -> None:
             block_on_io()
         elif properties.type == "cpu":
             burn_cpu()
+        elif properties.type == "started":
+            record_start()
         finish(delivery.delivery_tag)
 
     channel.basic_qos(prefetch_count=PREFETCH)

@@ -13,7 +13,7 @@ from repid import Repid, Router
 from repid.connections import RedisServer
 
 from benchmarks.peers.redis_streams import count_unacknowledged
-from benchmarks.peers.workloads import IO_S, PAYLOAD, burn_cpu
+from benchmarks.peers.workloads import IO_S, PAYLOAD, burn_cpu, record_start
 
 ADDRESS = os.environ["PEERS_ADDRESS"]
 DSN = f"{ADDRESS}?max_connections=10000"
@@ -37,6 +37,11 @@ async def io(payload: str) -> None:
 @router.actor
 async def cpu(payload: str) -> None:
     burn_cpu()
+
+
+@router.actor
+async def started(payload: str) -> None:
+    record_start()
 
 
 app.include_router(router)

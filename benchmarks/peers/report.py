@@ -7,20 +7,26 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from benchmarks.harness import median
 from benchmarks.pages import rounded, table
 from benchmarks.peers import chart
-from benchmarks.peers.systems import SETTINGS, TQ, System
+from benchmarks.peers.systems import AUTO, TQ, System
 from benchmarks.peers.trial import Trial
 from benchmarks.peers.workloads import WORKLOADS
 
 Results = Mapping[Trial, Sequence[float]]
 BEGIN = "<!-- `make peers` writes everything from here to the next comment. -->"
+CHART_SERIES = ("default", "auto", "tuned")
+SINGLE_TASKS = {"send": "sent one at a time", "latency": "send to start, ms"}
+"""Measures that are taken only with default settings, and their titles."""
 
 
 def plan(systems: Sequence[System], workloads: Iterable[str]) -> list[Trial]:
-    """Systems vary fastest, so that figures that are compared are measured close together."""
+    """Figures that are compared are measured close together."""
     drains = [
-        _drain(system, settings, name) for name in workloads for settings in SETTINGS for system in systems
+        _drain(system, settings, name)
+        for name in workloads
+        for system in systems
+        for settings in system.settings
     ]
-    return [*drains, *map(_send, systems)]
+    return [*drains, *(Trial(system.name, measure) for measure in SINGLE_TASKS for system in systems)]
 
 
 def results_table(systems: Sequence[System], workloads: Sequence[str], results: Results) -> str:
@@ -29,27 +35,43 @@ def results_table(systems: Sequence[System], workloads: Sequence[str], results: 
             system.title,
             settings,
             *(_figure(results[_drain(system, settings, name)]) for name in workloads),
-            _figure(results[_send(system)]) if settings == "default" else "",
+            *(
+                _figure(results[Trial(system.name, measure)]) if settings == "default" else ""
+                for measure in SINGLE_TASKS
+            ),
         )
         for system in systems
-        for settings in SETTINGS
+        for settings in system.settings
     ]
-    return table(("system", "settings", *(WORKLOADS[name] for name in workloads), "sent one at a time"), rows)
+    return table(
+        ("system", "settings", *(WORKLOADS[name] for name in workloads), *SINGLE_TASKS.values()), rows
+    )
 
 
 def losses(systems: Sequence[System], workloads: Sequence[str], results: Results) -> str:
-    """List every figure that is higher than tq's with the same kind of settings."""
+    """List every figure that is better than tq's with like settings. `auto` meets the others' defaults."""
+    others = [system for system in systems if system is not TQ]
     contests = {
-        f"{WORKLOADS[name]}, {settings}": {system.title: _drain(system, settings, name) for system in systems}
+        f"{WORKLOADS[name]}, {settings}": (
+            _drain(TQ, settings, name),
+            [_drain(system, "tuned" if settings == "tuned" else "default", name) for system in others],
+        )
         for name in workloads
-        for settings in SETTINGS
+        for settings in TQ.settings
     }
-    contests["sent one at a time"] = {system.title: _send(system) for system in systems}
+    for measure, title in SINGLE_TASKS.items():
+        contests[title] = (Trial(TQ.name, measure), [Trial(system.name, measure) for system in others])
     rows = []
-    for contest, trials in contests.items():
-        ours = median(results[trials[TQ.title]])
-        ratios = {title: median(results[trial]) / ours for title, trial in trials.items()}
-        if faster := [f"{title} ({ratio:.2f} times)" for title, ratio in ratios.items() if ratio > 1]:
+    for contest, (ours, theirs) in contests.items():
+        ratios = [median(results[trial]) / median(results[ours]) for trial in theirs]
+        if ours.measure == "latency":
+            ratios = [1 / ratio for ratio in ratios]
+        faster = [
+            f"{system.title} ({ratio:.2f} times)"
+            for system, ratio in zip(others, ratios, strict=True)
+            if ratio > 1
+        ]
+        if faster:
             rows.append((contest, "; ".join(faster)))
     return table(("measure", "faster than tq"), rows) if rows else "No system was faster than tq in this run."
 
@@ -58,26 +80,27 @@ def settings_table(systems: Sequence[System]) -> str:
     rows = [
         (system.title, system.defaults, "<br>".join(_tuning(system)), system.guarantee) for system in systems
     ]
-    return table(("system", "default", "tuned", "guarantees"), rows)
+    settings = table(("system", "default", "tuned", "guarantees"), rows)
+    return f"{settings}\n\ntq's auto rows use {AUTO.describe()}." if TQ in systems else settings
 
 
 def draw_chart(systems: Sequence[System], results: Results) -> str:
     panels = {
         title: {
-            system.title: [median(results[_drain(system, settings, name)]) for settings in SETTINGS]
+            system.title: {
+                settings: median(results[_drain(system, settings, name)])
+                for settings in CHART_SERIES
+                if settings in system.settings
+            }
             for system in systems
         }
         for name, title in WORKLOADS.items()
     }
-    return chart.draw("Tasks finished per second; each panel has its own scale", SETTINGS, panels)
+    return chart.draw("Tasks finished per second; each panel has its own scale", CHART_SERIES, panels)
 
 
 def _drain(system: System, settings: str, workload: str) -> Trial:
     return Trial(system.name, "drain", workload, system.workers(settings, workload))
-
-
-def _send(system: System) -> Trial:
-    return Trial(system.name, "send")
 
 
 def _tuning(system: System) -> Iterator[str]:

@@ -46,14 +46,21 @@ class System(NamedTuple):
     defaults: str
     guarantee: str
     tuned: Mapping[str, Workers]
-    fill_s: float = 1.5
+    fill_s: float = 2.0
     """How long to send the backlog that is then drained."""
+    automatic: Mapping[str, Workers] = {}
+    """Settings that are the same for every workload, by their title."""
+
+    @property
+    def settings(self) -> tuple[str, ...]:
+        return ("default", *self.automatic, "tuned")
 
     def workers(self, settings: str, workload: str) -> Workers:
-        return self.tuned[workload] if settings == "tuned" else Workers()
+        return self.tuned[workload] if settings == "tuned" else self.automatic.get(settings, Workers())
 
 
-SETTINGS = ("default", "tuned")
+AUTO = Workers("--concurrency auto --processes auto")
+ASYNC_AUTO = AUTO._replace(is_async=True)
 
 TQ = System(
     "tq",
@@ -68,6 +75,8 @@ TQ = System(
         "io": Workers("--concurrency 1000", is_async=True),
         "cpu": Workers(f"--processes {CORES} --concurrency 1"),
     },
+    fill_s=3.0,
+    automatic={"auto": AUTO, "auto, `async def`": ASYNC_AUTO},
 )
 
 CELERY_QUIET = "--without-gossip --without-mingle --without-heartbeat"
@@ -143,7 +152,7 @@ RABBITMQ = System(
         "io": Workers("--ack-every 100 --nonblocking-io", "PREFETCH=1000"),
         "cpu": Workers("--ack-every 20", "PREFETCH=100", CORES),
     },
-    fill_s=3.0,  # it drains several times as fast as it fills
+    fill_s=4.0,  # it drains several times as fast as it fills
 )
 
 SYSTEMS = {system.name: system for system in (TQ, CELERY, DRAMATIQ, TASKIQ, REPID, RABBITMQ)}

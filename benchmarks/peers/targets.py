@@ -6,15 +6,28 @@ import argparse
 from typing import NamedTuple
 
 from benchmarks.harness import median
+from benchmarks.pages import rounded
 from benchmarks.peers.options import parse_arguments
-from benchmarks.peers.systems import CELERY_QUIET, CORES, DRAMATIQ_PREFETCH, RABBITMQ, TQ, Workers
+from benchmarks.peers.systems import (
+    ASYNC_AUTO,
+    AUTO,
+    CELERY_QUIET,
+    CORES,
+    DRAMATIQ_PREFETCH,
+    RABBITMQ,
+    TQ,
+    Workers,
+)
 from benchmarks.peers.trial import Trial, run_rounds
 from benchmarks.peers.workloads import IO_S
 from tq.config.models import WorkerSection
 
+LESS_IS_BETTER = {"memory": " MB", "burst": " s"}
+"""These measures, and their units."""
+
 
 class Ratio(NamedTuple):
-    """The target for `trial` divided by `baseline`: at least `goal`, or for memory less than it."""
+    """The target for `trial` divided by `baseline`: at least `goal`, or for memory and time at most."""
 
     title: str
     trial: Trial
@@ -23,7 +36,7 @@ class Ratio(NamedTuple):
     goal: float
 
     def is_met(self, ratio: float) -> bool:
-        return ratio < self.goal if self.trial.measure == "memory" else ratio >= self.goal
+        return ratio <= self.goal if self.trial.measure in LESS_IS_BETTER else ratio >= self.goal
 
 
 DEFAULT = Trial("tq", "drain")
@@ -34,15 +47,43 @@ PREFORK = Workers(f"--concurrency {CORES} --prefetch-multiplier 64 {CELERY_QUIET
 SLOTS = WorkerSection().concurrency
 
 RATIOS = {
+    "io": Ratio(
+        "`def`, 20 ms of I/O, auto",
+        Trial("tq", "drain", "io", AUTO),
+        "Dramatiq",
+        Trial("dramatiq", "drain", "io"),
+        3,
+    ),
+    "async-io": Ratio(
+        "`async def`, 20 ms of I/O, auto",
+        Trial("tq", "drain", "io", ASYNC_AUTO),
+        "taskiq",
+        Trial("taskiq", "drain", "io"),
+        4,
+    ),
+    "cpu": Ratio(
+        "2 ms of CPU, auto",
+        Trial("tq", "drain", "cpu", AUTO),
+        "Dramatiq",
+        Trial("dramatiq", "drain", "cpu"),
+        1,
+    ),
+    "burst": Ratio(
+        "200 `async def` tasks that wait 2 s, auto",
+        Trial("tq", "burst", "wait", ASYNC_AUTO),
+        "`--concurrency 200`",
+        Trial("tq", "burst", "wait", Workers("--concurrency 200", is_async=True)),
+        2,
+    ),
     "drain": Ratio("drain, one default worker, `def` no-op", DEFAULT, DRAMATIQ_TITLE, DRAMATIQ, 3),
     "cluster": Ratio("the same on three nodes", DEFAULT._replace(nodes=3), DRAMATIQ_TITLE, DRAMATIQ, 2),
     "delays": Ratio(
         "the same with fsync +5 ms and a 2 ms round trip", DELAYED, "tq with no delay", DEFAULT, 0.5
     ),
     "delays-io": Ratio(
-        "10 ms tasks with those delays",
+        "20 ms tasks with those delays",
         DELAYED._replace(workload="io"),
-        f"{SLOTS} slots / 10 ms",
+        f"{SLOTS} slots / 20 ms",
         SLOTS / IO_S,
         0.9,
     ),
@@ -50,7 +91,7 @@ RATIOS = {
         "`wal_sync_interval_ms: 100`", DEFAULT._replace(wal_sync_interval_ms=100), "tq with 0", DEFAULT, 0.95
     ),
     "send": Ratio(
-        "`f.send()` one at a time", Trial("tq", "send"), "Dramatiq", Trial("dramatiq", "send"), 0.8
+        "`f.send()` one at a time", Trial("tq", "send"), "Dramatiq", Trial("dramatiq", "send"), 0.9
     ),
     "send-many": Ratio(
         "`send_many`, 1,000 at a time",
@@ -101,14 +142,17 @@ def main() -> None:
 
 
 def _row(ratio: Ratio, ours: list[float], theirs: list[float]) -> str:
-    unit, bound = (" MB", "<") if ratio.trial.measure == "memory" else ("/s", "≥")
+    unit, bound = (
+        LESS_IS_BETTER.get(ratio.trial.measure, "/s"),
+        "≤" if ratio.trial.measure in LESS_IS_BETTER else "≥",
+    )
     measured = median(ours) / median(theirs)
     by_round = [one / other for one, other in zip(ours, theirs, strict=True)]
     cells = (
         ratio.title,
-        f"{median(ours):,.0f}{unit}",
+        f"{rounded(median(ours))}{unit}",
         ratio.against,
-        f"{median(theirs):,.0f}{unit}",
+        f"{rounded(median(theirs))}{unit}",
         f"{measured:.2f} ({min(by_round):.2f} to {max(by_round):.2f})",
         f"{bound} {ratio.goal:g}",
         "met" if ratio.is_met(measured) else "MISSED",

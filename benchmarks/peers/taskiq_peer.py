@@ -11,7 +11,7 @@ from redis import Redis
 from taskiq_redis import RedisStreamBroker
 
 from benchmarks.peers.redis_streams import count_unacknowledged
-from benchmarks.peers.workloads import IO_S, PAYLOAD, burn_cpu
+from benchmarks.peers.workloads import IO_S, PAYLOAD, burn_cpu, record_start
 
 ADDRESS = os.environ["PEERS_ADDRESS"]
 
@@ -34,7 +34,12 @@ async def cpu(payload: str) -> None:
     burn_cpu()
 
 
-TASKS = {"noop": noop, "io": io, "cpu": cpu}
+@broker.task
+async def started(payload: str) -> None:
+    record_start()
+
+
+TASKS = {"noop": noop, "io": io, "cpu": cpu, "started": started}
 
 
 def send(task: str, count: int) -> None:

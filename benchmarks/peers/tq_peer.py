@@ -1,4 +1,4 @@
-"""tq's App, with `def` tasks and `async def` variants for the tuned settings."""
+"""tq's App, with `def` tasks and `async def` variants."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import os
 from functools import cache
 from typing import Any
 
-from benchmarks.peers.workloads import IO_S, PAYLOAD, block_on_io, burn_cpu
+from benchmarks.peers.workloads import IO_S, LONG_WAIT_S, PAYLOAD, block_on_io, burn_cpu, record_start
 from tq import App, Client
 
 ADDRESS = os.environ["PEERS_ADDRESS"]
@@ -31,6 +31,11 @@ def cpu(payload: str) -> None:
 
 
 @app.task
+def started(payload: str) -> None:
+    record_start()
+
+
+@app.task
 async def async_noop(payload: str) -> None:
     pass
 
@@ -40,7 +45,19 @@ async def async_io(payload: str) -> None:
     await asyncio.sleep(IO_S)
 
 
-TASKS: dict[str, Any] = {"noop": noop, "io": io, "cpu": cpu, "async_noop": async_noop, "async_io": async_io}
+@app.task
+async def async_cpu(payload: str) -> None:
+    burn_cpu()
+
+
+@app.task
+async def async_wait(payload: str) -> None:
+    await asyncio.sleep(LONG_WAIT_S)
+
+
+TASKS: dict[str, Any] = {
+    task.__name__: task for task in (noop, io, cpu, started, async_noop, async_io, async_cpu, async_wait)
+}
 
 
 def send(task: str, count: int) -> None:

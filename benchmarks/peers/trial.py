@@ -15,6 +15,7 @@ import psutil
 
 from benchmarks.cluster_lab import cluster_lab
 from benchmarks.harness import DEPTH_MAX, ROOT, SCRATCH
+from benchmarks.pages import rounded
 from benchmarks.peers.systems import SYSTEMS, Workers
 from lab.processes import Process, ProcessFailed, broker_address, program, start_broker, stop_on_signals
 from lab.servers import RabbitServer, RedisServer, rabbit_cluster
@@ -73,7 +74,7 @@ def run_rounds(
                 results[trial].append(result := testbed.run(trial))
                 took = time.monotonic() - began
                 print(
-                    f"[{number + 1}/{rounds}] {trial.describe()}: {result:,.0f} ({took:.1f} s)",
+                    f"[{number + 1}/{rounds}] {trial.describe()}: {rounded(result)} ({took:.1f} s)",
                     file=sys.stderr,
                 )
     return results

@@ -9,21 +9,26 @@ from benchmarks.peers.workloads import WORKLOADS
 
 ALL, NAMES = list(SYSTEMS.values()), list(WORKLOADS)
 RESULTS = {trial: [90, 100, 120] for trial in report.plan(ALL, NAMES)} | {
-    Trial("repid", "drain", "io"): [2500] * 3
+    Trial("repid", "drain", "io"): [2500] * 3,
+    Trial("celery", "latency"): [50] * 3,
+    Trial("taskiq", "latency"): [400] * 3,
 }
 
 
 def test_the_table_gives_medians_and_their_spread():
-    row = "| Repid | default | 100 ±20% | 2,500 ±0% | 100 ±20% | 100 ±20% |"
+    row = "| Repid | default | 2,500 ±0% | 100 ±20% | 100 ±20% | 100 ±20% | 100 ±20% |"
     assert row in report.results_table(ALL, NAMES, RESULTS).splitlines()
 
 
-def test_exactly_the_figures_above_tqs_are_losses():
+def test_exactly_the_figures_better_than_tqs_are_losses():
     assert report.losses(ALL, NAMES, RESULTS).splitlines()[2:] == [
-        "| 10 ms of I/O, default | Repid (25.00 times) |"
+        "| 20 ms of I/O, default | Repid (25.00 times) |",
+        "| 20 ms of I/O, auto | Repid (25.00 times) |",
+        "| 20 ms of I/O, auto, `async def` | Repid (25.00 times) |",
+        "| send to start, ms | Celery (2.00 times) |",
     ]
 
 
 def test_the_chart_labels_every_drain():
     texts = list(ElementTree.fromstring(report.draw_chart(ALL, RESULTS)).itertext())
-    assert (texts.count("100"), texts.count("2,500")) == (len(ALL) * len(NAMES) * 2 - 1, 1)
+    assert (texts.count("100"), texts.count("2,500")) == ((2 * len(ALL) + 1) * len(NAMES) - 1, 1)

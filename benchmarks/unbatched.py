@@ -1,0 +1,129 @@
+"""Latency and broker CPU for tasks that are sent one at a time, as most applications send them.
+
+`benchmarks.release` runs this module in older trees too, so it uses only what 0.2.0 has. The tasks are `def`
+functions on a worker with default settings, unless a function says otherwise.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import time
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, ExitStack, contextmanager
+from typing import NamedTuple
+
+from benchmarks.cluster_lab import cluster_lab
+from benchmarks.harness import ROOT, lab, percentile, until
+from lab.processes import start_worker
+from tq import App, AsyncClient
+
+PAYLOAD = "x" * 200
+WARM_UP = 300
+CONNECTIONS = 64
+WAIT_S = 60.0
+
+app = App()
+
+
+@app.task(name="noop")
+def noop(payload: str) -> None:
+    pass
+
+
+@app.task(name="async_noop")
+async def async_noop(payload: str) -> None:
+    pass
+
+
+@app.task(name="started")
+def started(payload: str) -> int:
+    return time.monotonic_ns()
+
+
+class Deployment(NamedTuple):
+    addresses: str
+    leader_pid: int
+
+
+class Load(NamedTuple):
+    """What a steady load cost the leader, and the rate that it reached."""
+
+    cpu_us_per_task: float
+    tasks_per_s: float
+
+
+@contextmanager
+def serving(nodes: int, *worker_options: str) -> Iterator[Deployment]:
+    """Run one broker or three, and a worker that has finished a task."""
+    with ExitStack() as stack:
+        if nodes == 1:
+            alone = stack.enter_context(lab())
+            directory, deployment = alone.directory, Deployment(alone.address, alone.broker.pid)
+        else:
+            cluster = stack.enter_context(cluster_lab())
+            leader = cluster.brokers.process(cluster.brokers.wait_for_leader())
+            directory, deployment = cluster.directory, Deployment(cluster.addresses, leader.pid)
+        arguments = ("benchmarks.unbatched:app", *worker_options)
+        stack.enter_context(start_worker(directory, deployment.addresses, *arguments, python_path=ROOT))
+        os.environ["TQ_BROKER_ADDR"] = deployment.addresses
+        stack.callback(app.close)
+        noop.send(PAYLOAD).result(WAIT_S)
+        yield deployment
+
+
+def result_latencies_ms(total: int) -> list[float]:
+    """From a send to its result, each task after the previous one."""
+    took = []
+    for _ in range(WARM_UP + total):
+        began = time.perf_counter()
+        noop.send(PAYLOAD).result(WAIT_S)
+        took.append((time.perf_counter() - began) * 1000)
+    return took[WARM_UP:]
+
+
+def start_latencies_ms(total: int, rate_per_s: int) -> list[float]:
+    """From a send to the start of its task. The results are read afterwards, so that they disturb nothing."""
+    sent, began = [], time.perf_counter()
+    for number in range(total):
+        time.sleep(max(0.0, began + number / rate_per_s - time.perf_counter()))
+        sent.append((time.monotonic_ns(), started.send(PAYLOAD)))
+    return [(handle.result(WAIT_S) - sent_ns) / 1e6 for sent_ns, handle in sent]
+
+
+def p50_and_p99(values: list[float]) -> list[float]:
+    return [percentile(values, 50), percentile(values, 99)]
+
+
+async def steady_load(deployment: Deployment, rate_per_s: float, seconds: float) -> Load:
+    """Submit `async def` tasks at random intervals, after a second to warm up.
+
+    Each connection has one request in flight, so that the client cannot merge any.
+    """
+    task, rng = async_noop.prepare(PAYLOAD).task, random.Random(1)
+
+    async def submit_for(client: AsyncClient, seconds: float) -> None:
+        due = time.perf_counter()
+        end = due + seconds
+        while (due := due + rng.expovariate(rate_per_s / CONNECTIONS)) < end and time.perf_counter() < end:
+            await until(due)
+            await client.submit_task(task.task_type, task.payload)
+
+    async with AsyncExitStack() as stack:
+        clients = [
+            await stack.enter_async_context(AsyncClient(deployment.addresses)) for _ in range(CONNECTIONS)
+        ]
+        await asyncio.gather(*(client.health() for client in clients))
+        await asyncio.gather(*(submit_for(client, 1.0) for client in clients))
+        completed = (await clients[0].stats()).completed_count
+        cpu_ns, began = cpu_ns_of(deployment.leader_pid), time.perf_counter()
+        await asyncio.gather(*(submit_for(client, seconds) for client in clients))
+        cpu_ns, took_s = cpu_ns_of(deployment.leader_pid) - cpu_ns, time.perf_counter() - began
+        completed = (await clients[0].stats()).completed_count - completed
+    return Load(cpu_ns / 1000 / completed, completed / took_s)
+
+
+def cpu_ns_of(pid: int) -> int:
+    """The CPU time of a process, from Linux's clock for it. /proc counts only in steps of 10 ms."""
+    return time.clock_gettime_ns((~pid << 3) | 2)
