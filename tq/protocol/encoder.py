@@ -19,6 +19,7 @@ from tq.protocol.records import Record
 from tq.protocol.schemas import schema_of
 from tq.task import TaskSpec, TaskView
 
+_ACK = FrameType.ACK
 _VIEW = schema_of(TaskView)
 _ROWS_OF: dict[type[Any], Record] = {
     messages.Submit: schema_of(TaskSpec, is_request=True),
@@ -45,7 +46,7 @@ class Encoder:
         return self._frame(TYPE_OF[type(request)], (request_id, *_trimmed(request)))
 
     def reply(self, request_id: int, reply: Reply) -> bytes:
-        return self._frame(FrameType.ACK, (request_id, *_trimmed(reply)))
+        return self._frame(_ACK, (request_id, *_trimmed(reply)))
 
     def error_reply(self, request_id: int, error: TqError) -> bytes:
         return self._frame(FrameType.NACK, (request_id, *_error_fields(error)))

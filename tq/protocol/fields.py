@@ -281,14 +281,15 @@ class ListOf:
         if not value:
             return ()
         try:
+            if len(value) == 1:
+                return (self._inner.read(value[0]),)
             items = tuple(self._inner.read_column(value))
         except FieldError as invalid:
-            raise invalid.within(f"[{invalid.row}]") from None
-        if len(items) > 1:
-            if self._distinct:
-                _check_distinct(items, allow_copies=self._allow_copies)
-            if self._rule is not None:
-                self._rule(items)
+            raise invalid.within(f"[{invalid.row if len(value) > 1 else 0}]") from None
+        if self._distinct:
+            _check_distinct(items, allow_copies=self._allow_copies)
+        if self._rule is not None:
+            self._rule(items)
         return items
 
     def read_column(self, column: Sequence[object]) -> Sequence[object]:

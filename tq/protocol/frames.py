@@ -12,6 +12,7 @@ from tq.errors import ProtocolError
 
 LENGTH_BYTES = 4
 HEADER_BYTES = LENGTH_BYTES + 1
+_LENGTH = struct.Struct(">I")
 _HEADER = struct.Struct(">IB")
 
 Frame: TypeAlias = tuple[int, bytes | bytearray]
@@ -68,7 +69,7 @@ class FrameReader:
         frames: list[Frame] = []
         start, end = 0, len(data)
         while end - start >= LENGTH_BYTES:
-            length = int.from_bytes(data[start : start + LENGTH_BYTES], "big")
+            (length,) = _LENGTH.unpack_from(data, start)
             if not 0 < length <= self.frame_bytes_max:
                 self._refuse(length, bytes(data[start : start + LENGTH_BYTES]))
                 return frames, end

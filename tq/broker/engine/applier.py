@@ -190,9 +190,7 @@ class WriteBuffer:
 
 def _compacted(rows: list[Row], flushed_seq: int) -> list[Row]:
     """Keep the last write per key, and drop deletes of rows that never reached the store."""
-    last: dict[tuple[Table, Any], Any] = {}
-    for table, key, record in rows:
-        last[table, key] = record
+    last = {(table, key): record for table, key, record in rows}
     live, index = Table.LIVE, Table.INDEX
     return [
         (table, key, record)

@@ -67,10 +67,14 @@ def _serve_all(
 ) -> int:
     """Serve the woken groups, and return what is left of `overdue_max`."""
     flow = state.flow
-    free = [group for group in state.woken if group.free and has_work(group)]
-    prefetching = [group for group in state.woken if group.prefetching and has_work(group)]
+    free, prefetching = [], []
     for group in state.woken:
         group.is_awake = False
+        if (group.free or group.prefetching) and has_work(group):
+            if group.free:
+                free.append(group)
+            if group.prefetching:
+                prefetching.append(group)
     state.woken.clear()
     for groups, mode in ((free, STARTED), (prefetching, PREFETCHED)):
         if len(groups) > 1:

@@ -116,7 +116,7 @@ class Database:
 
     def get(self, family: Rdict, key: bytes) -> bytes | None:
         try:
-            return cast("bytes | None", family.get(key))
+            return family.get(key)  # type: ignore[no-any-return]  # cast() is a call on every submit
         except Exception as error:
             raise self._translate(error) from error
 

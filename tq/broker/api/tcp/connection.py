@@ -149,7 +149,7 @@ class TcpConnection(asyncio.Protocol):
             self._dispatch(events)
         else:
             self._server.on_partial_frame(len(data))
-        self._flush()
+        self.flush()
 
     def eof_received(self) -> None:
         """The peer will send no more. Returning None lets the transport close."""
@@ -290,9 +290,10 @@ class TcpConnection(asyncio.Protocol):
             self._is_dirty = True
             self._server.flush_soon(self)
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
+        """Write the queued output. The server calls this at the end of a loop iteration."""
         self._is_dirty = False
-        if self._stage == _CLOSED or self._transport.is_closing():
+        if not self._core.pending_out_bytes or self._stage == _CLOSED or self._transport.is_closing():
             return
         buffered = self._transport.get_write_buffer_size()
         if buffered > self._server.limits.out_max_bytes:
@@ -302,15 +303,10 @@ class TcpConnection(asyncio.Protocol):
             return
         if buffered > SMALL_BYTES:
             self._pause_if_congested()
-        if data := self._core.data_to_send():
-            self.output.charge(len(data))
-            self._written_bytes += len(data)
-            self._transport.write(data)
-
-    def flush(self) -> None:
-        """Called by the server at the end of a loop iteration."""
-        if self._is_dirty:
-            self._flush()
+        data = self._core.data_to_send()
+        self.output.charge(len(data))
+        self._written_bytes += len(data)
+        self._transport.write(data)
 
     def _set_usual_buffer_limits(self) -> None:
         if not self._transport.is_closing():
@@ -370,7 +366,7 @@ class TcpConnection(asyncio.Protocol):
         """
         if self._stage >= _LINGERING:
             return
-        self._flush()
+        self.flush()
         self._detach(reason)
         if self._transport.is_closing():
             return

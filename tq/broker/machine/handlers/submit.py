@@ -5,6 +5,8 @@ A batch is atomic. Submitting a known id or a held unique key returns the existi
 
 from __future__ import annotations
 
+from operator import attrgetter
+
 from tq.broker.machine.commands import ImportTasks, SubmitTasks
 from tq.broker.machine.finalize import expired_reason, failed_dependency_reason, finish_task
 from tq.broker.machine.flow.debounce import collapse, debounced_due_ms
@@ -33,6 +35,7 @@ from tq.task import (
 
 _PAYLOAD = Table.PAYLOAD
 """Cached because Enum member access is slow."""
+_DEPENDENCIES_OF = attrgetter("dependencies")
 
 
 def submit_tasks(state: MachineState, command: SubmitTasks) -> Submitted | BadRequest:
@@ -74,7 +77,7 @@ def add_batch(state: MachineState, tasks: tuple[TaskSpec, ...], aliases: dict[by
 
 def _check_dependencies(state: MachineState, tasks: tuple[TaskSpec, ...]) -> BadRequest | None:
     """Return an error if a dependency neither exists nor comes earlier in the batch."""
-    if not any(spec.dependencies for spec in tasks):
+    if not any(map(_DEPENDENCIES_OF, tasks)):
         return None
     earlier: dict[bytes, None] = {}
     for position, spec in enumerate(tasks):
