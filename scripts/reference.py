@@ -48,6 +48,10 @@ SECTIONS = {
         tq.PermissionDenied tq.ProtocolError""",
     "Testing": "AppUnderTest Sent tq.testing.memory_broker.MemoryBroker",
     "Writing your own worker": "tq.worker.session.Session tq.worker.session.SessionListener",
+    "Running another framework's tasks": """tq.worker.framework.FrameworkApp tq.worker.framework.WorkerFlags
+        tq.worker.framework.WorkerPlan tq.worker.framework.RunningWorker tq.worker.framework.WorkerLink
+        tq.worker.framework.HeldTask tq.worker.framework.AttemptResult tq.worker.framework.DeferredResult
+        tq.worker.framework.truncate_error""",
 }
 """The page's entries. A dotted name is an import path; a bare one is a class that tq only hands out."""
 ENTRIES = " ".join(SECTIONS.values()).split()

@@ -116,6 +116,10 @@ class Consumer:
         """Return the leases of all running attempts. Call `drop_prefetched` first."""
         return self._runs.keys()
 
+    def attempts(self) -> list[RunningAttempt]:
+        """List the running and the prefetched attempts. Thread-safe."""
+        return list(self._runs.values())
+
     def open(self, executors: Mapping[str, Executor]) -> None:
         """Start sweeping. The executors, keyed by kind, must report to this consumer's `finished`."""
         self._executors = executors
@@ -168,9 +172,11 @@ class Consumer:
     def abort(self, push: Abort) -> None:
         """Stop cancelled tasks."""
         for task_id, token, reason in push.items:
-            run = self._runs.get((task_id, token))
-            if run is not None:
-                self._stop(run, CANCELLED, reason or "cancelled")
+            self.cancel((task_id, token), reason or "cancelled")
+
+    def cancel(self, key: LeaseKey, reason: str) -> None:
+        if (run := self._runs.get(key)) is not None:
+            self._stop(run, CANCELLED, reason)
 
     def on_leases_lost(self, keys: Iterable[LeaseKey]) -> None:
         """Stop attempts whose leases were lost. The broker will ignore their results."""

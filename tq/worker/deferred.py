@@ -18,6 +18,7 @@ class DeferredResult(AttemptResult):
 
     @classmethod
     def of(cls, final: Future[AttemptResult]) -> DeferredResult:
+        """Return a result that waits for `final`."""
         deferred = cls(DONE)  # the cause that the handler's span reports
         deferred.final = final
         return deferred

@@ -58,7 +58,7 @@ class _ApplicationHandler(logs.StandardLogHandler):
         while logger is not None:
             if any(_is_console(each) and record.levelno >= each.level for each in logger.handlers):
                 return
-            logger = logger.parent
+            logger = logger.parent if logger.propagate else None
         super().emit(record)
 
     def fields(self, record: logging.LogRecord) -> dict[str, object]:

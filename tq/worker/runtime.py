@@ -15,7 +15,7 @@ import socket
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import psutil
 
@@ -37,7 +37,10 @@ from tq.worker.executors.base import Executor
 from tq.worker.executors.child_process import ChildCommand
 from tq.worker.executors.event_loop import AsyncExecutor
 from tq.worker.executors.processes import ProcessExecutor
+from tq.worker.executors.recycling import ChildLimits
 from tq.worker.executors.threads import ThreadExecutor
+from tq.worker.framework import FrameworkApp, WorkerFlags
+from tq.worker.framework_view import FrameworkView
 from tq.worker.heartbeat import HeartbeatSender
 from tq.worker.lease_keeper.launcher import run_lease_keeper
 from tq.worker.missing_limits import REPORTED_SINCE_VERSION, MissingLimits
@@ -85,6 +88,7 @@ class WorkerOptions:
     queue_weights: (queue, weight). Unless `queues` is set, these are served as well as the app's.
     prefetch: the most tasks to hold beyond the slots. The actual number adapts.
     startup: set by `tq-worker`. A worker embedded in another program has none, and no lease keeper.
+    flags, child_limits: set by `tq-worker` for a FrameworkApp.
     """
 
     concurrency: int = 4
@@ -103,6 +107,8 @@ class WorkerOptions:
     startup: StartupSettings | None = None
     prefetch: int = 1_000
     queue_weights: tuple[tuple[str, int], ...] = ()
+    flags: WorkerFlags | None = None
+    child_limits: ChildLimits = ChildLimits()
 
 
 class Worker:
@@ -292,6 +298,11 @@ class Worker:
     # Internals
 
     async def _open(self) -> None:
+        if isinstance(self._app, FrameworkApp):
+            pool = cast("ProcessExecutor | None", self._executors.get("process"))
+            self._app.attach(
+                FrameworkView(self._identity.queues, self._loop, self._consumer, self._prefetch, pool)
+            )
         for executor in self._executors.values():
             await executor.open()
         self._consumer.open(self._executors)
@@ -370,8 +381,16 @@ class Worker:
                     "tasks of kind 'process' need the app's path, MODULE:APP, for child processes to import"
                 )
             options = self._options
+            framework = self._app if isinstance(self._app, FrameworkApp) else None
             executors["process"] = ProcessExecutor(
-                ChildCommand(options.app_path, options.kind, options.startup),
+                ChildCommand(
+                    options.app_path,
+                    options.kind,
+                    options.startup,
+                    options.child_limits,
+                    framework,
+                    options.flags,
+                ),
                 options.concurrency,
                 self._loop,
                 finished,

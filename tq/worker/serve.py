@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import socket
 import sys
 import threading
@@ -17,9 +18,10 @@ from tq.errors import TqError
 from tq.telemetry.logs import get_logger
 from tq.worker import checks, signals
 from tq.worker.connection import ConnectOptions
+from tq.worker.framework import FrameworkApp
 from tq.worker.loops import new_event_loop
 from tq.worker.runtime import EXIT_CHECK_FAILED, EXIT_FAILED, EXIT_OK, EXIT_USAGE, Worker, WorkerOptions
-from tq.worker.settings import connect_options, startup_settings, worker_options
+from tq.worker.settings import configure_framework, connect_options, startup_settings, worker_options
 from tq.worker.supervision.supervised import SupervisedWorker
 
 log = get_logger("worker")
@@ -35,6 +37,9 @@ def serve(app_path: str, config: WorkerConfig, link: socket.socket | None, *, ch
     startup = startup_settings(config, app_path)
     try:
         app = startup.load_app()
+        options = worker_options(config.worker, startup)
+        if isinstance(app, FrameworkApp):
+            options = configure_framework(app, options, startup.log_level)
     except TqError as error:
         log.critical("cannot_load", error.text, app=app_path)
         return EXIT_CHECK_FAILED if check else EXIT_USAGE
@@ -47,7 +52,6 @@ def serve(app_path: str, config: WorkerConfig, link: socket.socket | None, *, ch
     checks.warn_about_mistakes(app, config.worker.queues)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     try:
-        options = worker_options(config.worker, startup)
         if link is not None:
             options = replace(options, metrics_port=None)  # the supervisor serves them
         if dev:
@@ -87,8 +91,14 @@ async def _check(app: App, options: WorkerOptions, connect: ConnectOptions) -> i
 async def _run(app: App, options: WorkerOptions, connect: ConnectOptions, link: socket.socket | None) -> int:
     worker = Worker(app, options, connect)
     runner = _StandaloneWorker(worker) if link is None else SupervisedWorker(worker, link)
+
+    def on_signal(number: signal.Signals) -> None:
+        runner.on_signal()
+        if isinstance(app, FrameworkApp):
+            app.on_stop_signal(number.name)
+
     for number in signals.STOP_SIGNALS:
-        asyncio.get_running_loop().add_signal_handler(number, runner.on_signal)
+        asyncio.get_running_loop().add_signal_handler(number, on_signal, number)
     signals.reset_signals_after_fork()
     exit_code = await runner.run()
     # All results are settled, so a stuck thread must not keep the process alive.

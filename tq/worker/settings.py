@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from dataclasses import replace
 from typing import cast
 
 from tq.app.connection import ConnectionSettings
@@ -11,6 +13,8 @@ from tq.client.tls import client_context
 from tq.config import WorkerConfig, WorkerSection
 from tq.parsing import parse_queue_weights
 from tq.worker.connection import ConnectOptions
+from tq.worker.executors.recycling import ChildLimits
+from tq.worker.framework import FrameworkApp, WorkerFlags
 from tq.worker.runtime import WorkerOptions
 from tq.worker.startup import StartupSettings
 
@@ -33,6 +37,29 @@ def worker_options(section: WorkerSection, startup: StartupSettings) -> WorkerOp
         max_memory=section.max_memory,
         metrics_host=section.metrics_host,
         metrics_port=section.metrics_port,
+    )
+
+
+def configure_framework(app: FrameworkApp, options: WorkerOptions, log_level: str) -> WorkerOptions:
+    """Show the App the worker's flags, and return the options that follow its plan."""
+    flags = WorkerFlags(
+        pid=os.getpid(),
+        is_child=False,
+        kind=options.kind,
+        concurrency=options.concurrency,
+        queues=options.queues,
+        log_level=log_level,
+        max_tasks=options.max_tasks,
+        max_memory=options.max_memory,
+    )
+    plan = app.configure(flags)
+    weighted = [queue for queue, _ in options.queue_weights] if plan.queues and not options.queues else []
+    return replace(
+        options,
+        kind=plan.kind,
+        queues=tuple(dict.fromkeys((*plan.queues, *weighted))),
+        flags=flags,
+        child_limits=ChildLimits(plan.max_tasks_per_child, plan.max_bytes_per_child),
     )
 
 

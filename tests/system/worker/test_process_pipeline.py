@@ -3,8 +3,10 @@
 import asyncio
 import ctypes
 import os
+from collections import Counter
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgpack
 import pytest
@@ -20,7 +22,8 @@ from tq.clock import ManualClock
 from tq.limits import PREFETCH_WAIT_MS_MAX
 from tq.messages import Abort, Delivery, Prefetch
 from tq.task import Cause
-from tq.worker.executors import processes, recycling
+from tq.worker.executors import child_process, processes, recycling
+from tq.worker.executors.recycling import ChildLimits
 from tq.worker.runtime import WorkerOptions
 
 OPTIONS = WorkerOptions(concurrency=1, app_path=f"{__name__}:app")
@@ -162,6 +165,39 @@ async def test_a_worn_child_works_until_its_replacement_is_ready(tmp_path, monke
         await asyncio.to_thread(gate.write_text, "")
         await until(lambda: not Path(f"/proc/{old}").exists())
         assert await pid_of(it) != old
+
+
+async def test_a_child_that_loads_slowly_is_reported_and_awaited(tmp_path, monkeypatch):
+    monkeypatch.setattr(child_process, "SLOW_START_S", 0.01)
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "slow.py").write_text(f"open('gate').read()\nfrom {__name__} import app\n")
+    os.mkfifo(tmp_path / "gate")
+    warnings = []
+    monkeypatch.setattr(
+        child_process, "log", SimpleNamespace(warning=lambda *line, **_: warnings.append(line))
+    )
+
+    async def open_gate():
+        await until(lambda: len(warnings) >= 2)
+        await asyncio.to_thread((tmp_path / "gate").write_text, "")
+
+    opening = asyncio.create_task(open_gate())
+    async with running_worker(app, replace(OPTIONS, app_path="slow:app"), clock=ManualClock()) as it:
+        assert await pid_of(it) != os.getpid()
+    await opening
+    assert warnings[0][0] == "child_stuck" and "still loading slow:app" in warnings[0][1]
+
+
+@pytest.mark.parametrize(
+    ("limits", "tasks_per_child"), [(ChildLimits(tasks=3), [3, 2]), (ChildLimits(rss_bytes=1), [1, 1])]
+)
+async def test_an_applications_limits_hold_for_queued_tasks_too(limits, tasks_per_child):
+    async with running_worker(app, replace(OPTIONS, child_limits=limits), clock=ManualClock()) as it:
+        keys = prefetch(it, *[("pid",)] * sum(tasks_per_child))
+        pids = [msgpack.unpackb((await it.broker.settlement(key)).result) for key in keys]
+
+    assert list(Counter(pids).values()) == tasks_per_child
 
 
 @pytest.mark.parametrize("kind", ["memory", "descriptors"])

@@ -23,6 +23,7 @@ from tq.clock import Clock, SystemClock
 from tq.messages import Delivery
 from tq.worker.attempt import AttemptResult, result_from_exception
 from tq.worker.executors.pipe import (
+    APP_MESSAGE,
     ENDED,
     EXTEND,
     LENGTH_BYTES,
@@ -33,9 +34,11 @@ from tq.worker.executors.pipe import (
     MessageBuffer,
     length_of,
     pack,
+    pack_app_message,
     unpack,
 )
 from tq.worker.executors.tickets import TicketReader
+from tq.worker.framework import FrameworkApp, WorkerFlags
 from tq.worker.invoke import invoke_async, invoke_sync, run_until_done
 from tq.worker.loading import load_app
 from tq.worker.signals import ignore_stop_signals, reset_signals_after_fork
@@ -102,6 +105,8 @@ class Child:
 
     def serve(self) -> None:
         """Run tasks until the pipe closes."""
+        if isinstance(self._app, FrameworkApp):
+            self._app.attach_child(self)
         with asyncio.Runner() as runner:
             lifespan = self._app.running()
             runner.run(lifespan.__aenter__(), context=self._context)
@@ -116,6 +121,12 @@ class Child:
                 self._delivery = self._task_context = None
                 self._send(ENDED, *result)
             runner.run(lifespan.__aexit__(None, None, None), context=self._context)
+
+    def send(self, message: bytes) -> None:
+        """Implements WorkerLink."""
+        frame = pack_app_message(message)
+        with self._sending, suppress(OSError):  # the worker has closed the pipe, so this process is exiting
+            self._pipe.sendall(frame)
 
     def report_progress(self, delivery: Delivery, permille: int, text: str) -> None:
         self._notify(delivery, PROGRESS, permille, text)
@@ -168,6 +179,8 @@ class Child:
                 for message in buffer.feed(data):
                     if message[0] == NOTICE:
                         self._on_notice(*cast("list[Any]", message[1:]))
+                    elif message[0] == APP_MESSAGE:
+                        cast("FrameworkApp", self._app).on_message(cast("bytes", message[1]))
                     else:
                         self._messages.put(message)
         self._is_closed = True
@@ -203,13 +216,16 @@ def main() -> None:
     reset_signals_after_fork()
     pipe = socket.socket(fileno=int(fd))
     tickets = TicketReader(int(tickets_fd))
-    if settings := _read_message(pipe):
+    settings, flags = _read_message(pipe)
+    if settings:
         startup = StartupSettings(*settings)
         app = startup.load_app()
         startup.share_connection(app)
     else:
         sys.path.insert(0, os.getcwd())
         app = load_app(app_path)
+    if flags and isinstance(app, FrameworkApp):
+        app.configure(WorkerFlags(*flags)._replace(is_child=True))
     Child(pipe, tickets, app, cast("ExecutorKind", kind)).serve()
 
 

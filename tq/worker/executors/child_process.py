@@ -18,26 +18,44 @@ from typing import NamedTuple, Protocol, cast
 
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import AttemptResult, RunningAttempt
-from tq.worker.executors.pipe import ENDED, EXTEND, NOTICE, PROGRESS, READY, STEP, MessageBuffer, pack
-from tq.worker.executors.recycling import RecyclePolicy
+from tq.worker.executors.pipe import (
+    APP_MESSAGE,
+    ENDED,
+    EXTEND,
+    NOTICE,
+    PROGRESS,
+    READY,
+    STEP,
+    MessageBuffer,
+    pack,
+    pack_app_message,
+)
+from tq.worker.executors.recycling import ChildLimits, RecyclePolicy
 from tq.worker.executors.tickets import TicketIssuer
+from tq.worker.framework import FrameworkApp, WorkerFlags
 from tq.worker.startup import StartupSettings
 
 log = get_logger("worker")
 
-START_WAIT_S = 30.0
-"""A child that has not loaded the app by then is killed."""
+SLOW_START_S = 30.0
+"""A warning is logged this often while a child loads the App. The worker waits for as long as it lives."""
 PIPE_CLOSE_WAIT_S = 0.2
 """How long to wait for EOF after the child exits. A descendant outside its process group may hold the pipe.
 """
 
 
 class ChildCommand(NamedTuple):
-    """What a child loads. `kind` is the worker's --kind. `startup` is None for an embedded worker."""
+    """What a child loads. `kind` is the worker's --kind. `startup` is None for an embedded worker.
+
+    `framework` is the main process's App if that is a FrameworkApp, and `flags` configure the child's.
+    """
 
     app_path: str
     kind: str
     startup: StartupSettings | None
+    limits: ChildLimits = ChildLimits()
+    framework: FrameworkApp | None = None
+    flags: WorkerFlags | None = None
 
 
 class ChildListener(Protocol):
@@ -67,10 +85,11 @@ class ChildProcess:
         self.pid = 0
         self.is_ready = False
         self.tasks_run = 0
-        self.recycling = RecyclePolicy(loop.time())
+        self.recycling = RecyclePolicy(loop.time(), command.limits)
         self.started = asyncio.Event()
         self.exited = asyncio.Event()
         self._owner = owner
+        self._command = command
         self._loop = loop
         self._reassembly = MessageBuffer()
         self._pipe: asyncio.WriteTransport | None = None
@@ -85,14 +104,18 @@ class ChildProcess:
         self.runs += runs
         tickets = self._tickets.issue(len(runs))
         # If the child has just died, its exit finds these tickets unread.
-        if self._pipe is not None and not self._pipe.is_closing():
-            messages = [pack((ticket, *run.delivery)) for ticket, run in zip(tickets, runs, strict=True)]
-            self._pipe.write(b"".join(messages))
+        self.write(
+            b"".join([pack((ticket, *run.delivery)) for ticket, run in zip(tickets, runs, strict=True)])
+        )
 
     def notify(self, run: RunningAttempt) -> None:
         """Copy the state of an attempt's context to the child."""
+        self.write(pack((NOTICE, run.delivery.task_id, run.stop_reason, run.context.is_draining)))
+
+    def write(self, frames: bytes) -> None:
+        """Write packed messages, unless the pipe is closed."""
         if self._pipe is not None and not self._pipe.is_closing():
-            self._pipe.write(pack((NOTICE, run.delivery.task_id, run.stop_reason, run.context.is_draining)))
+            self._pipe.write(frames)
 
     def recall(self) -> list[RunningAttempt]:
         """Remove and return the attempts that the child has not started. It will skip them."""
@@ -116,6 +139,12 @@ class ChildProcess:
             self._pipe.close()
 
     async def _start(self, command: ChildCommand, directory: str) -> None:
+        if command.framework is not None:
+            try:
+                await asyncio.to_thread(command.framework.before_child_start)
+            except Exception as error:  # noqa: BLE001  the App's hook may raise anything
+                self._gone(f"could not be started: {error!r}")
+                return
         try:
             tickets = self._tickets = TicketIssuer()
             ours, theirs = socket.socketpair()
@@ -125,7 +154,7 @@ class ChildProcess:
         ours.setblocking(False)
         try:
             self._pipe, _ = await self._loop.create_unix_connection(lambda: _Pipe(self), sock=ours)
-            self._pipe.write(pack(command.startup or ()))
+            self._pipe.write(pack((command.startup, command.flags)))
             self._process, _ = await self._loop.subprocess_exec(
                 lambda: _Process(self),
                 sys.executable,
@@ -151,14 +180,15 @@ class ChildProcess:
         self.pid = self._process.get_pid()
         if self.is_killed:
             self.kill()
-        self._loop.call_later(START_WAIT_S, self._check_started)
+        self._loop.call_later(SLOW_START_S, self._check_started, SLOW_START_S)
 
-    def _check_started(self) -> None:
-        if not self.is_ready and not self.exited.is_set():
-            log.error(
-                "child_stuck", f"a child process was not ready within {START_WAIT_S:.0f} s", pid=self.pid
+    def _check_started(self, waited_s: float) -> None:
+        if not self.started.is_set():
+            text = (
+                f"a child process is still loading {self._command.app_path} after {waited_s:.0f} s; waiting"
             )
-            self.kill()
+            log.warning("child_stuck", text, pid=self.pid)
+            self._loop.call_later(SLOW_START_S, self._check_started, waited_s + SLOW_START_S)
 
     # Transport callbacks
 
@@ -172,10 +202,15 @@ class ChildProcess:
 
     def _on_message(self, message_type: int, fields: list[object]) -> None:
         run = self.runs[0] if self.runs else None
+        framework = self._command.framework
         if message_type == READY:
+            if framework is not None:
+                self.write(b"".join(map(pack_app_message, framework.initial_messages())))
             self.is_ready = True
             self.started.set()
             self._owner.on_ready(self)
+        elif message_type == APP_MESSAGE and framework is not None:
+            framework.on_message(cast("bytes", fields[0]))
         elif run is None:
             return
         elif message_type == ENDED:

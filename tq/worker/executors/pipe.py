@@ -1,8 +1,8 @@
 """Framing between the worker and a child process: a 4-byte big-endian length, then a msgpack array.
 
-The worker sends its StartupSettings, then `[ticket, *Delivery]` for each task, and
+The worker sends `[StartupSettings, WorkerFlags]`, then `[ticket, *Delivery]` for each task, and
 `[NOTICE, task id, stop reason, is_draining]` when a task's context changes. The child sends
-`[type, *fields]`. Nothing is pickled.
+`[type, *fields]`. Either may send `[APP_MESSAGE, bytes]` for a FrameworkApp. Nothing is pickled.
 """
 
 from __future__ import annotations
@@ -12,13 +12,15 @@ from typing import cast
 
 import msgpack
 
+from tq.errors import PayloadTooLarge
 from tq.limits import FRAME_BYTES_MAX
 
 READY, ENDED, PROGRESS, EXTEND, STEP = 0, 1, 2, 3, 4
 """The child's messages: [READY], [ENDED, *AttemptResult], [PROGRESS, permille, text], [EXTEND, ms] and
 [STEP, is_in_step, has_progressed]."""
-NOTICE = 0
-"""No ticket has this number."""
+NOTICE, APP_MESSAGE = 0, -1
+"""No ticket has these numbers."""
+APP_MESSAGE_BYTES_MAX = 4 * 1024**2
 
 _LENGTH = struct.Struct(">I")
 LENGTH_BYTES = _LENGTH.size
@@ -27,6 +29,15 @@ LENGTH_BYTES = _LENGTH.size
 def pack(message: tuple[object, ...]) -> bytes:
     body = cast("bytes", msgpack.packb(message, unicode_errors="replace"))
     return _LENGTH.pack(len(body)) + body
+
+
+def pack_app_message(message: bytes) -> bytes:
+    if len(message) > APP_MESSAGE_BYTES_MAX:
+        raise PayloadTooLarge(
+            f"a message between worker processes has {len(message):,} bytes; "
+            f"the limit is {APP_MESSAGE_BYTES_MAX:,}"
+        )
+    return pack((APP_MESSAGE, message))
 
 
 def length_of(head: bytes | bytearray) -> int:

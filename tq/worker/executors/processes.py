@@ -71,6 +71,10 @@ class ProcessExecutor:
         """The process ids of the live children."""
         return [child.pid for child in self._children]
 
+    def ready_children(self) -> list[ChildProcess]:
+        """Thread-safe."""
+        return [child for child in list(self._children) if child.is_ready]
+
     async def open(self) -> None:
         """Start one child, so that an import failure is detected before any task is taken."""
         child = self._add_child()
@@ -173,7 +177,8 @@ class ProcessExecutor:
             self._dispatch(child, successor)
         if len(child.runs) <= PIPELINE_TASKS_MAX // 2:
             share = -(-self._buffer.available // self._size)
-            count = min(share, PIPELINE_TASKS_MAX - len(child.runs))
+            allowed = min(PIPELINE_TASKS_MAX, child.recycling.tasks_allowed(child.tasks_run))
+            count = min(share, allowed - len(child.runs))
             if runs := self._buffer.lend("process", count, PIPELINE_PAYLOAD_BYTES_MAX):
                 child.send(runs)
                 if self._stall_timer is None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import NamedTuple
 
 import psutil
@@ -20,33 +21,57 @@ class Usage(NamedTuple):
     descriptors: int
 
 
+class ChildLimits(NamedTuple):
+    """An application's own limits. They are exact, and each replaces the default rule of its kind."""
+
+    tasks: int | None = None
+    rss_bytes: int | None = None
+
+
 class RecyclePolicy:
     """Tracks one child's tasks, age and growth.
 
     is_due: a replacement should start. The child keeps working until that is ready.
-    is_spent: it must take no more tasks: it was replaced, or it has been over a growth limit at two checks.
+    is_spent: it must take no more tasks: it was replaced, has reached one of `limits`, or has been over a
+    growth limit at two checks.
     """
 
-    def __init__(self, now_s: float) -> None:
+    def __init__(self, now_s: float, limits: ChildLimits) -> None:
+        self._limits = limits
         self.is_due = False
         self.is_spent = False
         self._started_s = now_s
         self._baseline: Usage | None = None
         self._has_grown = False
 
+    def tasks_allowed(self, tasks_run: int) -> int:
+        """Return how many tasks the child may be sent before the next `update`."""
+        if self._limits.rss_bytes:
+            return 1
+        return self._limits.tasks - tasks_run if self._limits.tasks else sys.maxsize
+
     def update(self, pid: int, tasks_run: int, now_s: float) -> None:
         """Call after each task."""
-        if tasks_run >= TASKS_PER_CHILD and now_s - self._started_s >= AGE_S_MIN:
+        limits = self._limits
+        if self._has_reached_limit(pid, tasks_run):
+            self.is_due = self.is_spent = True
+            return
+        if not limits.tasks and tasks_run >= TASKS_PER_CHILD and now_s - self._started_s >= AGE_S_MIN:
             self.is_due = True
         if (tasks_run > 1 and tasks_run % CHECK_EVERY_TASKS) or (usage := _usage_of(pid)) is None:
             return
         baseline = self._baseline = self._baseline or usage
         if (
-            usage.rss_bytes - baseline.rss_bytes > RSS_GROWTH_BYTES_MAX
-            or usage.descriptors - baseline.descriptors > DESCRIPTORS_GROWTH_MAX
-        ):
+            not limits.rss_bytes and usage.rss_bytes - baseline.rss_bytes > RSS_GROWTH_BYTES_MAX
+        ) or usage.descriptors - baseline.descriptors > DESCRIPTORS_GROWTH_MAX:
             self.is_spent |= self._has_grown
             self.is_due = self._has_grown = True
+
+    def _has_reached_limit(self, pid: int, tasks_run: int) -> bool:
+        tasks_max, rss_bytes_max = self._limits
+        if tasks_max and tasks_run >= tasks_max:
+            return True
+        return bool(rss_bytes_max and (usage := _usage_of(pid)) and usage.rss_bytes > rss_bytes_max)
 
 
 def _usage_of(pid: int) -> Usage | None:

@@ -1,0 +1,132 @@
+"""The public API for running the tasks of another framework under `tq-worker`.
+
+A `tq.worker.loaders` entry point turns the framework's object into a `FrameworkApp`, whose raw handler runs
+each task and returns an `AttemptResult`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple, Protocol
+
+from tq.app.app import App
+from tq.app.context import TaskContext
+from tq.app.definition import ExecutorKind
+from tq.messages import Delivery
+from tq.worker.attempt import AttemptResult, truncate_error
+from tq.worker.deferred import DeferredResult
+
+__all__ = [
+    "AttemptResult",
+    "DeferredResult",
+    "Delivery",
+    "FrameworkApp",
+    "HeldTask",
+    "RunningWorker",
+    "TaskContext",
+    "WorkerFlags",
+    "WorkerLink",
+    "WorkerPlan",
+    "truncate_error",
+]
+
+
+class WorkerFlags(NamedTuple):
+    """How `tq-worker` was started. `pid` is that of the worker's main process, also in a child."""
+
+    pid: int
+    is_child: bool
+    kind: ExecutorKind
+    concurrency: int
+    queues: Sequence[str]
+    log_level: str
+    max_tasks: int | None
+    max_memory: int | None
+
+
+class WorkerPlan(NamedTuple):
+    """How the worker must run the App. `kind` and `queues` replace the flags of those names.
+
+    A child process is replaced after exactly `max_tasks_per_child` tasks, or after a task that leaves its
+    resident set above `max_bytes_per_child`. Each of the two replaces the default rule of its kind.
+    """
+
+    kind: ExecutorKind
+    queues: Sequence[str]
+    max_tasks_per_child: int | None = None
+    max_bytes_per_child: int | None = None
+
+
+class HeldTask(NamedTuple):
+    """A task that a worker has received and not finished. `pid` runs it, and is 0 while it waits."""
+
+    delivery: Delivery
+    pid: int
+
+
+class WorkerLink(Protocol):
+    """Connects a worker's main process and its children."""
+
+    def send(self, message: bytes) -> None:
+        """Pass a message to `on_message`: from a child to the main process, or from there to every child.
+
+        Thread-safe, and in order with tasks and results. Raises PayloadTooLarge above 4 MiB.
+        """
+        ...
+
+
+class RunningWorker(WorkerLink, Protocol):
+    """The worker, as its main process sees it. Thread-safe."""
+
+    @property
+    def queues(self) -> Sequence[str]:
+        """The queues that it serves."""
+        ...
+
+    @property
+    def prefetch_limit(self) -> int:
+        """How many tasks it may now hold beyond its slots."""
+        ...
+
+    @property
+    def child_pids(self) -> Sequence[int]:
+        """The child processes that take tasks."""
+        ...
+
+    def tasks(self) -> Sequence[HeldTask]:
+        """List the running and the waiting tasks."""
+        ...
+
+    def cancel(self, delivery: Delivery, reason: str) -> None:
+        """Stop a task and settle it as cancelled. Does nothing if it has ended."""
+        ...
+
+
+class FrameworkApp(App):
+    """An App that takes part in running its worker. Each process has its own instance.
+
+    Override `configure`, and any of the other methods.
+    """
+
+    def configure(self, flags: WorkerFlags) -> WorkerPlan:
+        """Called first, in every process. Raise BadRequest to refuse to start."""
+        return WorkerPlan(flags.kind, flags.queues)
+
+    def attach(self, worker: RunningWorker) -> None:
+        """Called in the main process, before the startup hooks."""
+
+    def attach_child(self, link: WorkerLink) -> None:
+        """Called in a child process, before the startup hooks."""
+
+    def before_child_start(self) -> None:
+        """Called in a thread of the main process before each child is started."""
+
+    def initial_messages(self) -> Iterable[bytes]:
+        """Return what a new child must receive before its first task. Must not block."""
+        return ()
+
+    def on_message(self, message: bytes) -> None:
+        """Receive what another process of this worker has sent. Must not block."""
+
+    def on_stop_signal(self, name: str) -> None:
+        """Called in the main process when SIGTERM or SIGINT arrives. Must not block."""

@@ -1,0 +1,63 @@
+"""Implements `RunningWorker`, the view that a FrameworkApp has of its worker."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from tq.messages import Delivery
+from tq.worker.attempt import RunningAttempt
+from tq.worker.consumer import Consumer
+from tq.worker.executors.child_process import ChildProcess
+from tq.worker.executors.pipe import pack_app_message
+from tq.worker.executors.processes import ProcessExecutor
+from tq.worker.framework import HeldTask
+from tq.worker.prefetch import PrefetchController
+
+
+@dataclass(frozen=True)
+class FrameworkView:
+    """Reads copy the main loop's state in one step, and changes are handed to that loop."""
+
+    queues: Sequence[str]
+    _loop: asyncio.AbstractEventLoop
+    _consumer: Consumer
+    _prefetch: PrefetchController
+    _pool: ProcessExecutor | None
+
+    @property
+    def prefetch_limit(self) -> int:
+        return self._prefetch.limit
+
+    @property
+    def child_pids(self) -> Sequence[int]:
+        return [child.pid for child in self._pool.ready_children()] if self._pool else []
+
+    def tasks(self) -> Sequence[HeldTask]:
+        return [HeldTask(run.delivery, _pid_of(run)) for run in self._consumer.attempts()]
+
+    def cancel(self, delivery: Delivery, reason: str) -> None:
+        self._call_soon(lambda: self._consumer.cancel((delivery.task_id, delivery.token), reason))
+
+    def send(self, message: bytes) -> None:
+        frame, pool = pack_app_message(message), self._pool
+
+        def write() -> None:
+            for child in pool.ready_children() if pool else ():
+                child.write(frame)
+
+        self._call_soon(write)
+
+    def _call_soon(self, function: Callable[[], None]) -> None:
+        with suppress(RuntimeError):  # the worker has stopped
+            self._loop.call_soon_threadsafe(function)
+
+
+def _pid_of(run: RunningAttempt) -> int:
+    runner = run.runner
+    if isinstance(runner, ChildProcess):
+        return runner.pid
+    return 0 if runner is None else os.getpid()
