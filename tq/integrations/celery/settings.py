@@ -6,19 +6,11 @@ import logging
 from typing import Any
 
 from celery.exceptions import ImproperlyConfigured
-from kombu.common import Broadcast
 
 IGNORED_SETTINGS = {
     "worker_disable_prefetch": "set worker_prefetch_multiplier = 1 and task_acks_late instead",
     "worker_eta_task_limit": "the broker holds tasks until their ETA",
     "worker_cancel_long_running_tasks_on_connection_loss": "leases survive a reconnect",
-}
-IGNORED_BY_TQ_WORKER = {
-    "worker_concurrency": "pass --concurrency",
-    "worker_max_tasks_per_child": "it replaces children by age and growth; see also --max-tasks",
-    "worker_max_memory_per_child": "pass --max-memory",
-    "worker_state_db": "the broker stores revocations",
-    "worker_direct": "add the worker's own queue to --queues",
 }
 PRIORITY_ARGUMENTS = frozenset({"x-max-priority", "x-queue-type"})
 
@@ -43,15 +35,3 @@ def check_settings(app: Any) -> None:
         ignored += sorted((queue.queue_arguments or {}).keys() - PRIORITY_ARGUMENTS)
         if ignored:
             log.warning("tq ignores these options of queue %r: %s", queue.name, ", ".join(ignored))
-
-
-def check_tq_worker_settings(app: Any) -> None:
-    """The same for the settings that only `celery worker` can follow."""
-    if steps := sorted(map(str, app.steps["worker"] | app.steps["consumer"])):
-        raise ImproperlyConfigured(f"tq-worker cannot run the bootstep {steps[0]}; use `celery worker`")
-    for name, remedy in IGNORED_BY_TQ_WORKER.items():
-        if app.conf.get(name):
-            log.warning("tq-worker ignores %s: %s", name, remedy)
-    for queue in app.amqp.queues.values():
-        if isinstance(queue, Broadcast):
-            log.warning("tq-worker does not serve the Broadcast queue %r; use `celery worker`", queue.alias)

@@ -309,15 +309,6 @@ def test_a_task_whose_result_is_refused_becomes_a_dead_letter(site):
     assert task.error.startswith("PermissionDenied") and "could not be stored" in task.error
 
 
-def test_tq_worker_names_max_tasks_per_child_as_it_starts(site):
-    env = {"SHOP_SETTINGS": json.dumps({"worker_max_tasks_per_child": 5})}
-
-    with site.start("limited", "tq-worker", f"{SHOP}:app", "--burst", env=env) as worker:
-        assert worker.wait(TIMEOUT_S) == 0
-
-    assert worker.log_path.read_text().count("tq-worker ignores worker_max_tasks_per_child") == 1
-
-
 def test_a_killed_worker_repeats_only_tasks_with_acks_late(site, tmp_path):
     with site.shop("killed", "threads") as shop:
         early = shop.start_blocking("block", tmp_path / "early")

@@ -2,119 +2,160 @@
 
 from __future__ import annotations
 
-import logging
 import os
-import socket
 import sys
-from dataclasses import dataclass
+import threading
+from collections.abc import Iterable
 from typing import Any
 
+import click
 from celery import signals
-from celery.app.trace import setup_worker_optimizations
+from celery.app import trace
 from celery.exceptions import ImproperlyConfigured
-from kombu.common import Broadcast
 
-from tq import App, BadRequest
-from tq.app.definition import ExecutorKind, Registry
+from tq import BadRequest
 from tq.integrations.celery.endpoint import endpoint_of, is_tq_url
-from tq.integrations.celery.settings import check_settings, check_tq_worker_settings
+from tq.integrations.celery.settings import check_settings
+from tq.integrations.celery.tq_worker.bootsteps import run_bootsteps
+from tq.integrations.celery.tq_worker.events import EventPublisher
+from tq.integrations.celery.tq_worker.held_requests import HeldRequests
+from tq.integrations.celery.tq_worker.log_signals import set_up_logging
+from tq.integrations.celery.tq_worker.node import Node
 from tq.integrations.celery.tq_worker.remote_control import RemoteControl
-from tq.integrations.celery.tq_worker.runner import Runner
+from tq.integrations.celery.tq_worker.runner import Runner, build_tracer
+from tq.integrations.celery.tq_worker.shared_state import SharedState
+from tq.integrations.celery.tq_worker.strategies import check_strategies
+from tq.integrations.celery.tq_worker.worker_settings import plan_worker, select_queues, warn_about_ignored
+from tq.worker.framework import (
+    AttemptResult,
+    FrameworkApp,
+    RunningWorker,
+    WorkerFlags,
+    WorkerLink,
+    WorkerPlan,
+)
 
 SWITCH_INTERVAL_S = 0.005
 """Python's default, as in `celery worker`. tq's shorter one preempts a thread in most Celery tasks, often
 while it holds one of Celery's locks, and the others then queue behind it."""
-_CHILD_MODULE = "tq.worker.executors.child"
+RECEIVERS_WAIT_S = 2.0
+"""How long `worker_shutdown` waits for the receivers of `worker_shutting_down`."""
 
 
-@dataclass(eq=False)
-class WorkerInfo:
-    """The sender of Celery's worker signals."""
-
-    app: Any
-    hostname: str
-    pool_cls: str = "tq"
-
-
-class CeleryApp(App):
+class CeleryApp(FrameworkApp):
     """Runs every task in the Celery application's queues, by default in child processes.
 
     Tasks written for the prefork pool need not be thread-safe, so threads take `--kind thread`.
     """
 
     def __init__(self, celery: Any) -> None:
-        """Import the tasks and send the start-up signals. Raises BadRequest for an unsupported setting."""
         url = celery.conf.broker_read_url or celery.conf.broker_url
         if not is_tq_url(url):
             raise BadRequest("the Celery application's broker_url must be a tq:// URL")
         settings = endpoint_of(url, celery.conf.broker_password).settings
         super().__init__(settings["addresses"], api_key=settings["api_key"], tls=settings["tls"])
-        self._is_child = getattr(sys.modules["__main__"].__spec__, "name", "") == _CHILD_MODULE
-        self._info = WorkerInfo(celery, _node_name(self._is_child))
-        self._initialize(celery)
-        self._queues = [each for each in celery.amqp.queues.values() if not isinstance(each, Broadcast)]
-        self._runner = Runner(self._info, lambda: self.client)
-        self._control = RemoteControl(self._runner, self._queues, is_child=self._is_child)
-        self.fallback(self._runner.run)
-        self.on_startup(self._start)
-        self.on_shutdown(self._stop)
+        self._celery = celery
+        self._shutting_down: threading.Thread | None = None
+        self.fallback(self._run)
 
-    def registry(self, kind: ExecutorKind = "auto") -> Registry:
-        if kind == "async":
+    def configure(self, flags: WorkerFlags) -> WorkerPlan:
+        if flags.kind == "async":
             raise BadRequest("Celery tasks are not coroutines; use --kind thread or --kind process")
-        found = super().registry("process" if kind == "auto" else kind)
-        return _CeleryRegistry(found, tuple(sorted(each.name for each in self._queues)))
-
-    def _initialize(self, celery: Any) -> None:
-        """Children are spawned, so each repeats what a forked one would inherit."""
-        info = self._info
-        celery.loader.init_worker()
-        trace_log = logging.getLogger("celery.app.trace")
-        if not trace_log.level and trace_log.getEffectiveLevel() == logging.INFO:
-            trace_log.setLevel(logging.WARNING)  # as in `celery worker`; it would log every result
-        signals.celeryd_init.send(sender=info.hostname, instance=info, conf=celery.conf, options={})
-        setup_worker_optimizations(celery, info.hostname)
-        if self._is_child:
-            signals.worker_init.send(sender=info)
-            celery.loader.init_worker_process()
-            signals.worker_process_init.send(sender=None)
-            return
+        node = self._node = Node(self._celery, flags)
         try:
-            check_settings(celery)
-            check_tq_worker_settings(celery)
+            self._set_up(node, flags)
+            plan = plan_worker(node.app, flags)
+            if not flags.is_child:
+                check_settings(node.app)
+                check_strategies(node, plan.queues)
+                warn_about_ignored(node.app, flags)
         except ImproperlyConfigured as error:
             raise BadRequest(str(error)) from None
-        signals.worker_init.send(sender=info)
+        node.max_tasks_per_child = plan.max_tasks_per_child
+        self._shared = SharedState(node, is_child=flags.is_child)
+        self._runner = Runner(node, self._shared, lambda: self.client)
+        self.on_startup(lambda: sys.setswitchinterval(SWITCH_INTERVAL_S))
+        return plan
 
-    def _start(self) -> None:
-        sys.setswitchinterval(SWITCH_INTERVAL_S)
-        self._control.start(on_ready=self._on_ready)
+    def attach(self, worker: RunningWorker) -> None:
+        node = self._node
+        node.worker = self._shared.link = worker
+        publisher = EventPublisher(node.app, node.hostname)
+        node.event_dispatcher.sink = publisher.add
+        control = RemoteControl(node, self._shared, HeldRequests(node, self._shared, self._runner))
+        publisher.start()
+        self.on_startup(control.start)
+        for hook in (self._shut_down, self._runner.close, publisher.stop, control.stop):  # last one first
+            self.on_shutdown(hook)
 
-    def _on_ready(self) -> None:
-        if not self._is_child:
-            signals.worker_ready.send(sender=self._info)
+    def attach_child(self, link: WorkerLink) -> None:
+        self._shared.link = link
+        self._node.event_dispatcher.sink = self._shared.share_event
+        sender = self._node.hostname
+        self._celery.loader.init_worker_process()
+        signals.worker_process_init.send(sender=sender)
+        self.on_shutdown(
+            lambda: signals.worker_process_shutdown.send(sender=sender, pid=os.getpid(), exitcode=0)
+        )
+        self.on_shutdown(self._runner.close)
 
-    def _stop(self) -> None:
-        self._control.stop()
-        self._runner.close()
-        if self._is_child:
-            signals.worker_process_shutdown.send(sender=None, pid=os.getpid(), exitcode=0)
-        else:
-            self._info.app.loader.shutdown_worker()
-            signals.worker_shutdown.send(sender=self._info)
+    def before_child_start(self) -> None:
+        if (signal := getattr(signals, "worker_before_create_process", None)) is not None:  # not in 5.3.0
+            signal.send(sender=self._node.pool)
+
+    def initial_messages(self) -> Iterable[bytes]:
+        return self._shared.initial_messages()
+
+    def on_message(self, message: bytes) -> None:
+        self._shared.on_message(message)
+
+    def on_stop_signal(self, name: str) -> None:
+        if self._shutting_down is None:
+            details = {"sender": self._node.hostname, "sig": name, "how": "Warm", "exitcode": 0}
+            self._shutting_down = threading.Thread(
+                target=signals.worker_shutting_down.send, kwargs=details, daemon=True
+            )
+            self._shutting_down.start()
+
+    def _run(self, payload: bytes) -> AttemptResult:
+        return self._runner.run(payload)
+
+    def _set_up(self, node: Node, flags: WorkerFlags) -> None:
+        """Follow the order of `celery worker`. A spawned child repeats what a fork would inherit."""
+        app, options = node.app, _options(node, flags)
+        app.loader.init_worker()
+        trace.setup_worker_optimizations(app, node.hostname)
+        signals.celeryd_init.send(sender=node.hostname, instance=node, conf=app.conf, options=options)
+        if app.conf.worker_send_task_events:
+            node.event_dispatcher.groups.add("task")
+        select_queues(app, flags, node.hostname)
+        signals.worker_init.send(sender=node)
+        set_up_logging(app)
+        trace.setup_worker_optimizations(app, node.hostname)
+        self._steps = run_bootsteps(node, options)
+        signals.celeryd_after_setup.send(sender=node.hostname, instance=node, conf=app.conf)
+        for task in list(app.tasks.values()):
+            build_tracer(node, task)
+
+    def _shut_down(self) -> None:
+        if self._shutting_down is not None:
+            self._shutting_down.join(RECEIVERS_WAIT_S)
+        self._celery.loader.shutdown_worker()
+        signals.worker_shutdown.send(sender=self._node)
 
 
-class _CeleryRegistry(Registry):
-    """Leaves out tq's `default` queue, whose tasks belong to other workers."""
-
-    def __init__(self, registry: Registry, queues: tuple[str, ...]) -> None:
-        super().__init__(registry)
-        self._queues = queues
-
-    @property
-    def queues(self) -> tuple[str, ...]:
-        return self._queues
-
-
-def _node_name(is_child: bool) -> str:
-    return f"tq-{os.getppid() if is_child else os.getpid()}@{socket.gethostname()}"
+def _options(node: Node, flags: WorkerFlags) -> dict[str, Any]:
+    """Return the options that `celery worker` would pass on, with the defaults of the application's own."""
+    own = [
+        each
+        for each in node.app.user_options["worker"]
+        if isinstance(each, click.Option) and not each.required
+    ]
+    return {
+        **click.Command("worker", params=list(own)).make_context("worker", []).params,
+        "hostname": node.hostname,
+        "concurrency": flags.concurrency,
+        "queues": list(flags.queues) or None,
+        "loglevel": flags.log_level.upper(),
+        "logfile": None,
+    }

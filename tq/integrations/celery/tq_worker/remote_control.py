@@ -1,6 +1,6 @@
-"""Celery's remote control and events under `tq-worker`.
+"""Celery's remote control and heartbeats, in the main process of `tq-worker`.
 
-Every process listens, because a command may concern a task in any child. Only the main process replies.
+Celery's own handlers produce the replies, so these have the shape of the installed version.
 """
 
 from __future__ import annotations
@@ -8,70 +8,74 @@ from __future__ import annotations
 import logging
 import os
 import signal
-import socket
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
-from types import SimpleNamespace
-from typing import Any
+from contextlib import nullcontext, suppress
+from functools import partial
+from typing import Any, NamedTuple
 
+from celery import signals
+from celery.utils.collections import AttributeDict
+from celery.utils.sysinfo import load_average
 from celery.worker import control, state
 from kombu.utils.functional import maybe_list
 
-from tq import TaskNotFound, ids
-from tq.integrations.celery.messages import envelope as envelopes
-from tq.integrations.celery.tq_worker.runner import Runner
-from tq.messages import ListTasks, TaskPage, WorkerView
-from tq.task import IN_PROGRESS
+from tq.integrations.celery.tq_worker.held_requests import HeldRequests
+from tq.integrations.celery.tq_worker.node import Node
+from tq.integrations.celery.tq_worker.shared_state import SharedState
 
 HEARTBEAT_SECONDS = 2.0
 POLL_SECONDS = 0.25
 """How long a stop may go unnoticed."""
 RECONNECT_SECONDS = 2.0
-ACTIVE_MAX = 1_000
-"""Tasks listed by `inspect active`."""
 
-_CHILD_COMMANDS = ("enable_events", "disable_events")
-_CELERY_COMMANDS = ("ping", "clock", "conf", "report", "registered", "revoked", "heartbeat", *_CHILD_COMMANDS)
-"""Celery's handlers for these work unchanged."""
+# Celery's commands, by the name of their handler. Any other one needs Celery's pool or consumer.
+_PLAIN_COMMANDS = frozenset(
+    {"active_queues", "clock", "conf", "heartbeat", "hello", "memdump", "memsample", "objgraph"}
+    | {"ping", "registered", "report", "revoked", "shutdown", "stats"}
+)
+_SETTING_COMMANDS = frozenset({"disable_events", "enable_events", "rate_limit", "time_limit"})
+_REQUEST_COMMANDS = frozenset(
+    {"active", "query_task", "reserved", "revoke", "revoke_by_stamped_headers", "terminate"}
+)
 
 log = logging.getLogger("tq.celery")
 
 
+class _Heart(NamedTuple):
+    """The sender of `heartbeat_sent`."""
+
+    eventer: Any
+    interval: float = HEARTBEAT_SECONDS
+
+
 class RemoteControl:
-    def __init__(self, runner: Runner, queues: list[Any], *, is_child: bool) -> None:
-        self._runner = runner
-        self._app = runner.info.app
-        self._queues = queues
-        self._is_child = is_child
-        self._started_s = time.monotonic()
+    def __init__(self, node: Node, shared: SharedState, requests: HeldRequests) -> None:
+        self._node = node
+        self._shared = shared
+        self._requests = requests
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
-        self._on_ready: Callable[[], None] | None = None
-        self._connection = self._app.connection_for_read()
-        conf = self._app.conf
-        runner.events = self._app.events.Dispatcher(
-            self._app.connection_for_write(),
-            hostname=runner.info.hostname,
-            groups=["worker", "task"] if conf.worker_send_task_events else ["worker"],
-        )
+        self._is_ready = False
+        self._heart = _Heart(node.event_dispatcher)
 
-    def start(self, on_ready: Callable[[], None]) -> None:
-        """`on_ready` is called once, in the background, when the broker has been reached."""
-        self._on_ready = on_ready
+    def start(self) -> None:
+        """Sends `worker_ready` in the background, once the broker has been reached."""
         self._thread = threading.Thread(target=self._run, name="tq-celery-control", daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
         self._stopping.set()
-        if self._thread is not None and not self._is_child:
+        if self._thread is not None:
             self._thread.join(4 * POLL_SECONDS)
+        if self._is_ready:
+            self._announce("worker-offline")
 
     def _run(self) -> None:
         while not self._stopping.is_set():
             try:
-                with self._connection.clone() as connection:
+                with self._node.app.connection_for_read() as connection:
                     self._serve(connection)
             except Exception as error:  # noqa: BLE001  tasks go on without remote control
                 log.warning("remote control is unavailable: %r", error)
@@ -79,123 +83,65 @@ class RemoteControl:
 
     def _serve(self, connection: Any) -> None:
         channel = connection.channel()
-        if not self._is_child:
-            for queue in self._queues:
-                queue(channel).declare()
-        if self._app.conf.worker_enable_remote_control:
+        for queue in self._node.task_consumer.queues:
+            queue(channel).declare()
+        if self._node.app.conf.worker_enable_remote_control:
             self._listen(channel)
-        on_ready, self._on_ready = self._on_ready, None
-        if on_ready is not None:
-            on_ready()
         self._announce("worker-online")
+        if not self._is_ready:
+            self._is_ready = True
+            signals.worker_ready.send(sender=self._node)
         beat_at = time.monotonic() + HEARTBEAT_SECONDS
         while not self._stopping.is_set():
             with suppress(TimeoutError):
                 connection.drain_events(timeout=POLL_SECONDS)
             if time.monotonic() >= beat_at:
                 beat_at = time.monotonic() + HEARTBEAT_SECONDS
+                self._shared.forget_exited_children()
                 self._announce("worker-heartbeat")
-        self._announce("worker-offline")
-
-    def _listen(self, channel: Any) -> None:
-        info = self._runner.info
-        consumer = SimpleNamespace(event_dispatcher=self._runner.events)
-        context = SimpleNamespace(app=self._app, hostname=info.hostname, consumer=consumer, tset=set)
-        handlers = self._child_handlers() if self._is_child else self._handlers()
-        node = self._app.control.mailbox.Node(info.hostname, context, channel, handlers)
-
-        def on_message(body: dict[str, Any], message: Any) -> None:
-            if not self._is_child:
-                node.handle_message(body, message)
-            elif body.get("method") in handlers:
-                node.handle_message({**body, "reply_to": None}, message)
-
-        node.listen(callback=on_message)
 
     def _announce(self, kind: str) -> None:
-        if not self._is_child:
-            self._runner.events.send(
-                kind, freq=HEARTBEAT_SECONDS, loadavg=os.getloadavg(), **state.SOFTWARE_INFO
-            )
+        signals.heartbeat_sent.send(sender=self._heart)
+        self._node.event_dispatcher.send(
+            kind,
+            freq=HEARTBEAT_SECONDS,
+            active=self._requests.count_active(),
+            processed=state.all_total_count[0],
+            loadavg=load_average(),
+            **state.SOFTWARE_INFO,
+        )
 
-    # Commands
+    def _listen(self, channel: Any) -> None:
+        app, hostname = self._node.app, self._node.hostname
+        context = AttributeDict(app=app, hostname=hostname, consumer=self._node, tset=set)
+        mailbox_node = app.control.mailbox.Node(hostname, context, channel)
 
-    def _child_handlers(self) -> dict[str, Any]:
-        handlers = {name: control.Panel.data[name] for name in _CHILD_COMMANDS}
-        return handlers | {"revoke": self._revoke, "terminate": self._terminate}
+        def on_message(body: dict[str, Any], message: Any) -> None:
+            app.clock.forward()
+            # Looked up now, because a command may be registered or replaced at any time.
+            mailbox_node.handlers = {
+                name: partial(self._call, each) for name, each in control.Panel.data.items()
+            }
+            try:
+                mailbox_node.handle_message(body, message)
+            except SystemExit:  # how a command shuts the worker down
+                os.kill(os.getpid(), signal.SIGTERM)
 
-    def _handlers(self) -> dict[str, Any]:
-        """Celery's commands need its consumer unless they are listed here. The application's are kept."""
-        handlers = {
-            name: handler if handler.__module__ != control.__name__ or name in _CELERY_COMMANDS else _refuse
-            for name, handler in control.Panel.data.items()
-        }
-        return handlers | {
-            "revoke": self._revoke,
-            "terminate": self._terminate,
-            "shutdown": lambda *_, **__: os.kill(os.getpid(), signal.SIGTERM),
-            "stats": self._stats,
-            "active": self._active,
-            "active_queues": self._active_queues,
-            "reserved": lambda *_, **__: [],
-            "scheduled": lambda *_, **__: [],
-        }
+        mailbox_node.listen(callback=on_message)
 
-    def _revoke(
-        self, context: Any, task_id: Any, terminate: bool = False, signal: str | None = None, **_: Any
-    ) -> Any:
-        celery_ids = set(maybe_list(task_id) or ())
-        state.revoked.update(celery_ids)
-        if terminate:
-            self._runner.terminate(celery_ids, signal)
-        return None if self._is_child else control.revoke(context, list(celery_ids))
-
-    def _terminate(self, context: Any, signal: str, task_id: Any, **_: Any) -> Any:
-        return self._revoke(context, task_id, terminate=True, signal=signal)
-
-    def _stats(self, _context: Any, **_: Any) -> dict[str, Any]:
-        return {
-            "pid": os.getpid(),
-            "uptime": round(time.monotonic() - self._started_s),
-            "clock": str(self._app.clock),
-            "total": {},
-            "pool": {"implementation": "tq-worker", "max-concurrency": self._view().capacity},
-        }
-
-    def _active_queues(self, _context: Any, **_: Any) -> list[dict[str, Any]]:
-        served = self._view().queues
-        return [dict(queue.as_dict(recurse=True)) for queue in self._queues if queue.name in served]
-
-    def _active(self, _context: Any, **_: Any) -> list[dict[str, Any]]:
-        """The broker knows what the children are running."""
-        client = self._runner.client()
-        page = client.call(ListTasks(IN_PROGRESS, limit=ACTIVE_MAX, worker_id=self._view().worker_id))
-        assert isinstance(page, TaskPage)
-        active = []
-        for task in page.tasks:
-            with suppress(TaskNotFound):
-                payload = client.get_task(ids.to_text(task.task_id), with_payload=True).payload
-                headers = envelopes.decode(payload or b"").headers
-                active.append(
-                    {
-                        "id": headers.get("id"),
-                        "name": task.task_type,
-                        "type": task.task_type,
-                        "args": headers.get("argsrepr"),
-                        "kwargs": headers.get("kwargsrepr"),
-                        "hostname": self._runner.info.hostname,
-                        "time_start": task.started_ms / 1000,
-                    }
-                )
-        return active
-
-    def _view(self) -> WorkerView:
-        own = (socket.gethostname(), os.getpid())
-        for worker in self._runner.client().workers():
-            if (worker.host, worker.pid) == own:
-                return worker
-        raise LookupError("this worker has not registered yet")
-
-
-def _refuse(*_: Any, **__: Any) -> dict[str, str]:
-    return {"error": "tq-worker does not support this command"}
+    def _call(self, handler: Callable[..., Any], context: Any, /, **arguments: Any) -> Any:
+        name = handler.__name__ if handler.__module__ == control.__name__ else None
+        if name == "scheduled":
+            return []  # the broker holds tasks until their ETA
+        if name in ("revoke", "terminate", "hello"):
+            celery_ids = list(maybe_list(arguments.get("task_id") or arguments.get("revoked")) or ())
+            state.revoked.update(celery_ids)
+            self._shared.share_revoked(celery_ids)
+        if name in _PLAIN_COMMANDS:
+            return handler(context, **arguments)
+        if name is not None and name not in _SETTING_COMMANDS | _REQUEST_COMMANDS:
+            return control.nok(f"tq-worker does not support {name}")
+        with nullcontext() if name in _SETTING_COMMANDS else self._requests.listed():
+            reply = handler(context, **arguments)
+        self._shared.share_settings()
+        return reply

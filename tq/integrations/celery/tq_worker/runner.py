@@ -9,39 +9,32 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from billiard.einfo import ExceptionWithTraceback
 from celery import Task, signals
-from celery.app.trace import build_tracer
-from celery.exceptions import NotRegistered
-from celery.utils.imports import symbol_by_name
+from celery.app import trace
+from celery.exceptions import InvalidTaskError
 from celery.worker import state
 from celery.worker.request import Request
-from celery.worker.strategy import hybrid_to_proto2, proto1_to_proto2
-from kombu.serialization import prepare_accept_content
 
 from tq import Cause, Client, Snooze, TqError, current
-from tq.app.context import TaskContext
 from tq.errors import Outcome as ErrorOutcome
 from tq.integrations.celery.leases.lease import Lease
 from tq.integrations.celery.leases.message import Message
 from tq.integrations.celery.leases.outcomes import REQUEUED, Outcome, failure
-from tq.integrations.celery.leases.requests import RequestTracker, track_requests
+from tq.integrations.celery.leases.requests import DELIVERING, RequestTracker, track_requests
 from tq.integrations.celery.leases.start_records import LOST, StartRecords
 from tq.integrations.celery.messages import envelope as envelopes
 from tq.integrations.celery.messages.revocations import Revocations
 from tq.integrations.celery.results.background_result import BACKGROUND_RESULT, BackgroundResult
-from tq.integrations.celery.tq_worker.task_limits import (
-    enforce_time_limits,
-    stop_attempt,
-    wait_for_rate_limit,
-)
+from tq.integrations.celery.tq_worker.node import Node
+from tq.integrations.celery.tq_worker.receiving import announce_receipt, build_request, find_task, parse
+from tq.integrations.celery.tq_worker.shared_state import SharedState
+from tq.integrations.celery.tq_worker.strategies import Strategy, has_own_strategy
+from tq.integrations.celery.tq_worker.task_limits import enforce_time_limits, wait_for_rate_limit
 from tq.retry import DELAY_MS_MAX
-from tq.worker.attempt import AttemptResult
-from tq.worker.deferred import DeferredResult
-
-if TYPE_CHECKING:
-    from tq.integrations.celery.tq_worker.app import WorkerInfo
+from tq.worker.framework import AttemptResult, DeferredResult, TaskContext
 
 REQUEUE_SECONDS = 1.0
 """Delay for a task that could not start because the broker was unavailable."""
@@ -84,61 +77,50 @@ class _Run:
         self.background.when_stored(outcome, finish)
         return DeferredResult.of(final)
 
-    def terminate_job(self, pid: int, signal: object) -> None:
-        """Stands in for the pool in `Request.terminate`. The job is stopped after Celery's records."""
-
     def _record_end(self, outcome: Outcome) -> None:
         if self.lease.has_start_record:
             self._start_records.on_end(self.lease.delivery, outcome)
 
 
 class Runner:
-    """One per process; thread-safe. `events` is the event dispatcher, once it is connected."""
+    """One per process; thread-safe."""
 
-    def __init__(self, info: WorkerInfo, client: Callable[[], Client]) -> None:
+    def __init__(self, node: Node, shared: SharedState, client: Callable[[], Client]) -> None:
         track_requests()
-        self.info = info
         self.client = client
-        self.events: Any = None
-        self._app = info.app
-        self._accept = prepare_accept_content(self._app.conf.accept_content)
-        self._tracers: dict[str, tuple[Any, Any]] = {}
-        self._runs: set[_Run] = set()
+        self._node = node
+        self._shared = shared
+        self._app = node.app
+        self._strategies: dict[str, Strategy] = {}
+        self._started: dict[tuple[bytes, int], Any] = {}
         self._revocations: Revocations | None = None
         self._lock = threading.Lock()
 
     def run(self, payload: bytes) -> AttemptResult:
         run = _Run(current(), self._start_records)
         try:
-            request = self._receive(run.lease, payload)
+            request = self._receive(run, payload)
         except Exception as error:  # noqa: BLE001  a malformed message may raise anything
             log.error("cannot run task %s: %r", run.context.task_id, error)
             return _result(failure(error))
-        # Protocol 1 has the ETA in its body, so the broker has not waited for it.
-        is_unscheduled = request.eta and "task" not in request.message.headers
-        if is_unscheduled and (left_s := request.eta.timestamp() - time.time()) > 0:
-            raise Snooze(min(left_s, DELAY_MS_MAX / 1000))
-        self._runs.add(run)
+        if request is None:
+            return run.result()
         try:
+            # Protocol 1 has the ETA in its body, so the broker has not waited for it.
+            is_unscheduled = request.eta and "task" not in request.message.headers
+            if is_unscheduled and (left_s := request.eta.timestamp() - time.time()) > 0:
+                raise Snooze(min(left_s, DELAY_MS_MAX / 1000))
             self._execute(run, request)
         except BaseException:
             state.task_ready(request)
             raise
         finally:
-            self._runs.discard(run)
+            self._started.pop(run.lease.key, None)
         return run.result()
 
-    def terminate(self, celery_ids: set[str], signal: str | None) -> None:
-        """Revoke and stop those of the tasks that are running in this process."""
-        for run in list(self._runs):
-            request = run.lease.request
-            if request is not None and request.id in celery_ids and request.time_start:
-                request.terminate(run, signal)
-                try:
-                    self.client().cancel_task(run.context.task_id, force=True)
-                except TqError as error:
-                    log.warning("task %s is stopped but not cancelled: %s", request.id, error)
-                    stop_attempt(run.context)
+    def started_requests(self) -> dict[tuple[bytes, int], Any]:
+        """Return the requests that are running in this process, by lease."""
+        return self._started.copy()
 
     def close(self) -> None:
         if self._revocations is not None:
@@ -149,61 +131,82 @@ class Runner:
     def _start_records(self) -> StartRecords:
         return StartRecords(self.client())
 
-    def _receive(self, lease: Lease, payload: bytes) -> Any:
+    def _receive(self, run: _Run, payload: bytes) -> Any:
+        """Return the request, which holds the lease, or None if the task's strategy has settled it."""
+        lease, node = run.lease, self._node
         message = Message(envelopes.decode(payload), None, lease)
-        message.accept = self._accept
-        if message.errors:
-            raise message.errors[0][1]
-        body, headers, is_decoded = message.body, message.headers, False
-        if "task" not in headers:
-            body, headers, is_decoded, _ = proto1_to_proto2(message, message.payload)
-        elif isinstance(message.payload, dict):
-            body, headers, is_decoded, _ = hybrid_to_proto2(message, message.payload)
-        name = headers["task"]
-        if name not in self._app.tasks:
-            error = NotRegistered(name)
-            self._app.backend.mark_as_failure(headers["id"], error)
-            signals.task_unknown.send(self.info, message=message, exc=error, name=name, id=headers["id"])
-            raise error
-        return self._tracer(name)[0](
-            message,
-            on_ack=lambda *_: lease.acknowledge(),
-            on_reject=lambda _log, _errors, requeue: lease.reject(requeue=requeue),
-            hostname=self.info.hostname,
-            eventer=self.events,
-            app=self._app,
-            body=body,
-            headers=headers,
-            decoded=is_decoded,
-        )
+        callbacks = {
+            "on_ack": lambda *_: lease.acknowledge(),
+            "on_reject": lambda _log, _errors, requeue=False: lease.reject(requeue=requeue),
+        }
+        try:
+            parsed = parse(self._app, message)
+            task = find_task(node, message, parsed)
+            if has_own_strategy(task):
+                return self._receive_by_strategy(run, task, message, callbacks)
+            request = build_request(node, message, parsed, **callbacks)
+        except InvalidTaskError as error:
+            signals.task_rejected.send(sender=node, message=message, exc=error)
+            raise
+        RequestTracker(lease, request)
+        # An earlier attempt may have run it, which `_admit` must find out first.
+        if (
+            lease.delivery.attempt == 1
+            and (request.expires or request.id in state.revoked)
+            and self._is_revoked(request)
+        ):
+            return None
+        announce_receipt(node, request)
+        return request
+
+    def _receive_by_strategy(self, run: _Run, task: Any, message: Message, callbacks: dict[str, Any]) -> Any:
+        if task.name not in self._strategies:
+            self._strategies[task.name] = Strategy(self._node, task)
+        strategy, delivering = self._strategies[task.name], DELIVERING.set(run.lease)
+        try:
+            request = strategy.receive(message, **callbacks)
+        finally:
+            DELIVERING.reset(delivering)
+        if request is None and not run.lease.acknowledgement:
+            raise strategy.kept_request()
+        if request is None:
+            run.lease.release()
+        elif run.lease.request is None:  # it did not send `task_received`
+            RequestTracker(run.lease, request)
+        return request
 
     def _execute(self, run: _Run, request: Any) -> None:
-        RequestTracker(run.lease, request)
-        signals.task_received.send(sender=self.info, request=request)
-        sends_events = self.events is not None and "task" in self.events.groups
-        if sends_events:
-            _send_received(request)
-        if not self._admit(run, request) or request.revoked():
+        if not self._admit(run, request) or self._is_revoked(request):
+            state.task_ready(request)
             return
+        self._started[run.lease.key] = request
         request.on_accepted(os.getpid(), time.monotonic())
+        self._shared.share_start(run.lease.delivery, request)
         fields = request.request_dict
-        embed = (request.message.payload if request.content_type else request.body)[2]
-        fields.update(is_eager=False, **(embed or {}))
-        trace = self._tracer(request.type)[1]
-        if not sends_events and _may_store_in_background(request):
+        body = request.message.payload if request.content_type else request.body
+        fields.update(body[2] or {})
+        if "task" not in self._node.event_dispatcher.groups and _may_store_in_background(request):
             run.background = BackgroundResult(request)
             BACKGROUND_RESULT.set(run.background)  # each attempt has its own context
+        if request.task.__trace__ is None:  # registered after the start
+            build_tracer(self._node, request.task)
         with enforce_time_limits(request, run.context):
-            value, error, seconds, text = trace(request.id, request.args, request.kwargs, fields)
+            ending = trace.fast_trace_task(request.type, request.id, fields, body, None, None)
         if run.outcome is None:  # otherwise it was terminated or timed out
-            request.on_success((1, value, seconds) if error else (0, text, seconds))
+            request.on_success(_unwrapped(ending))
+
+    def _is_revoked(self, request: Any) -> bool:
+        is_revoked = bool(request.revoked())
+        if is_revoked and request.expires and request.id in state.revoked:
+            self._shared.share_revoked([request.id])  # Celery lists an expired task as revoked
+        return is_revoked
 
     def _admit(self, run: _Run, request: Any) -> bool:
         """Apply rate limits, revocations and at-most-once delivery. False means that the task is settled."""
         lease, task = run.lease, request.task
         try:
             if task.rate_limit and not self._app.conf.worker_disable_rate_limits:
-                wait_for_rate_limit(self.client(), self.info.hostname, task, run.context)
+                wait_for_rate_limit(self.client(), self._node.hostname, task, run.context)
             if self._watch_revocations().covers(request.id, lease.delivery):
                 state.revoked.add(request.id)
             lease.has_start_record = not task.acks_late
@@ -223,13 +226,18 @@ class Runner:
                 self._revocations = self._revocations or Revocations(self.client())
         return self._revocations
 
-    def _tracer(self, name: str) -> tuple[Any, Any]:
-        """Return the task's Request class and the function that runs it."""
-        if name not in self._tracers:
-            task = self._app.tasks[name]
-            tracer = build_tracer(name, task, self._app.loader, self.info.hostname, app=self._app)
-            self._tracers[name] = symbol_by_name(task.Request), tracer
-        return self._tracers[name]
+
+def build_tracer(node: Node, task: Any) -> None:
+    """Add-ons replace functions of Celery's `trace` module, so these are always looked up when called."""
+    task.__trace__ = trace.build_tracer(task.name, task, node.app.loader, node.hostname, app=node.app)
+
+
+def _unwrapped(ending: tuple[int, Any, float]) -> tuple[int, Any, float]:
+    """The prefork pool's pickling removes this wrapper. Events would otherwise name it, not the exception."""
+    has_failed, info, _ = ending
+    if has_failed and isinstance(info.exception, ExceptionWithTraceback):
+        info.exception = info.exception.exc
+    return ending
 
 
 def _may_store_in_background(request: Any) -> bool:
@@ -246,20 +254,6 @@ def _may_store_in_background(request: Any) -> bool:
         or type(request) is not Request
         or getattr(task.on_success, "__func__", None) is not Task.on_success
         or getattr(task.after_return, "__func__", None) is not Task.after_return
-    )
-
-
-def _send_received(request: Any) -> None:
-    request.send_event(
-        "task-received",
-        name=request.name,
-        args=request.argsrepr,
-        kwargs=request.kwargsrepr,
-        root_id=request.root_id,
-        parent_id=request.parent_id,
-        retries=request.request_dict.get("retries", 0),
-        eta=request.eta and request.eta.isoformat(),
-        expires=request.expires and request.expires.isoformat(),
     )
 
 

@@ -14,7 +14,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from celery.utils.time import rate
 
 from tq import Client
-from tq.app.context import TaskContext
+from tq.worker.framework import TaskContext
 
 BACKSTOP_SECONDS = 5.0
 """tq stops a task this long after its hard limit, in case it holds the GIL and the timer cannot run."""
@@ -37,11 +37,6 @@ def enforce_time_limits(request: Any, context: TaskContext) -> AbstractContextMa
             _warned_tasks.add(request.type)
             log.warning("the soft time limit of %s is ignored under --kind thread", request.type)
     return _limited(request, context, hard_s, soft_s) if hard_s or soft_s else _NO_LIMITS
-
-
-def stop_attempt(context: TaskContext) -> None:
-    """Make the worker kill the child or interrupt the thread, as for any timeout."""
-    context.extend(0.001)
 
 
 def wait_for_rate_limit(client: Client, node_name: str, task: Any, context: TaskContext) -> None:
@@ -78,7 +73,7 @@ def _limited(
         with ending:
             if is_running:
                 request.on_timeout(False, hard_s)
-                stop_attempt(context)
+                context.extend(0.001)  # the worker kills the child or interrupts the thread
 
     timers = []
     if soft_s:

@@ -1,0 +1,1 @@
+"""Celery applications under `tq-worker`."""

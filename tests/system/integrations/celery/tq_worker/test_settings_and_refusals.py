@@ -1,0 +1,122 @@
+"""What `tq-worker` makes of an application's worker settings, and of extensions that it cannot run."""
+
+import json
+from textwrap import dedent
+
+import pytest
+from billiard.exceptions import TimeLimitExceeded
+from celery.exceptions import TaskRevokedError
+
+from tests.support.waiting import wait_until
+from tests.system.integrations.celery.conftest import TIMEOUT_S
+from tests.system.integrations.celery.tq_worker.conftest import PROBE, probe_environment
+
+BATCHES = """
+class Batches(Task):
+    def Strategy(self, task, app, consumer):
+        self.timer, self.pool = consumer.timer, consumer.pool
+        return lambda *message: None
+
+@app.task(name="count", base=Batches)
+def count(requests): ...
+"""
+
+
+@pytest.fixture
+def run_burst(site, tmp_path):
+    def run(queue, source, *flags, **settings):
+        """Run `tq-worker --burst` on the probe with more source. Returns its exit code and log messages."""
+        (tmp_path / "extended.py").write_text(f"from {PROBE} import *\n{dedent(source)}")
+        command = ("tq-worker", str(tmp_path / "extended.py"), "--burst", "--kind", "thread", *flags)
+        with site.start(queue, *command, env=probe_environment(site, queue, settings)) as worker:
+            return worker.wait(TIMEOUT_S), "\n".join(str(line["message"]) for line in worker.events())
+
+    return run
+
+
+def pids_of(probe, count):
+    return [probe.send("pid").get(TIMEOUT_S) for _ in range(count)]
+
+
+def test_a_child_is_replaced_after_max_tasks_per_child_and_the_next_one_knows_earlier_commands(start_probe):
+    with start_probe("two-each", worker_max_tasks_per_child=2) as probe:
+        probe.command("revoke", task_id="two-each-revoked")
+        probe.command("time_limit", task_name="block", hard=0.1)
+        first, second, third = pids_of(probe, 3)
+
+        assert first == second != third
+        assert probe.command("stats")["pool"]["max-tasks-per-child"] == 2
+        wait_until(lambda: "worker_process_shutdown" in probe.log_path.read_text(), TIMEOUT_S)
+        with pytest.raises(TimeLimitExceeded):
+            probe.send("block", f"{probe.log_path}.flag").get(TIMEOUT_S)
+        assert probe.send("pid", task_id="two-each-revoked").get(TIMEOUT_S, propagate=False).args == (
+            "revoked",
+        )
+
+        probe.command("rate_limit", task_name="echo", rate_limit="1/h")
+        results = [probe.send("echo", "x") for _ in range(3)]
+        waiting, *_ = wait_until(lambda: results[0].ready() and probe.command("reserved"), TIMEOUT_S)
+        assert (waiting["args"], waiting["time_start"], waiting["acknowledged"]) == (["x"], None, False)
+        probe.command("revoke", task_id=[each.id for each in results], terminate=True)
+        with pytest.raises(TaskRevokedError):
+            results[2].get(TIMEOUT_S)
+
+        probe.app.control.shutdown([probe.node])
+        assert probe.worker.wait(TIMEOUT_S) == 0
+
+
+def test_a_child_is_replaced_above_max_memory_per_child(start_probe):
+    with start_probe("one-kib", worker_max_memory_per_child=1) as probe:
+        assert len(set(pids_of(probe, 2))) == 2
+
+
+def test_settings_that_do_not_apply_are_named_once(run_burst):
+    settings = {"worker_pool": "solo", "worker_max_tasks_per_child": 5, "worker_max_memory_per_child": 9}
+
+    code, log = run_burst("ignored", "", "--max-tasks", "100", **settings)
+
+    assert code == 0
+    assert [line for line in log.splitlines() if "ignores" in line] == [
+        "tq-worker ignores worker_max_tasks_per_child = 5: --max-tasks applies instead",
+        "tq-worker ignores worker_max_memory_per_child = 9: "
+        "--kind thread has no child processes; pass --max-memory",
+        "tq-worker ignores worker_pool = 'solo': pass --concurrency 1",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("source", "reason"),
+    [
+        ("class Probe(bootsteps.StartStopStep):\n    def start(self, worker): ...", "it defines start()"),
+        ("class Probe(bootsteps.Step):\n    def create(self, worker): worker.timer", "no attribute 'timer'"),
+    ],
+    ids=["start", "timer"],
+)
+def test_a_bootstep_that_needs_celerys_worker_is_refused_by_name(run_burst, source, reason):
+    required = "class Outer(bootsteps.Step):\n    requires = [Probe]\napp.steps['consumer'].add(Outer)"
+
+    code, log = run_burst("steps", f"{source}\n{required}")
+
+    assert code == 2
+    assert "cannot run the bootstep extended.Probe" in log and reason in log and "use `celery worker`" in log
+
+
+def test_a_strategy_that_runs_requests_itself_is_refused_on_a_served_queue(run_burst):
+    code, log = run_burst("batches", BATCHES)
+
+    assert code == 2
+    assert "the task count, whose Strategy is Batches.Strategy" in log and "queue 'batches' out" in log
+
+
+def test_on_another_queue_it_is_a_warning_and_a_stray_call_does_not_run(site, run_burst):
+    message = {
+        "body": [[1], {}, {}],
+        "headers": {"task": "count", "id": "stray"},
+        "content_type": "application/json",
+    }
+    stray = site.admin.submit_task("count", json.dumps(message).encode(), queue="stray", max_retries=0)
+
+    code, log = run_burst("stray", BATCHES, task_routes={"count": {"queue": "elsewhere"}})
+
+    assert code == 0 and "a call that reaches this worker becomes a dead letter" in log
+    assert "serve the task with `celery worker`" in site.admin.get_task(stray).error

@@ -1,0 +1,108 @@
+"""Runs a task's own `Strategy`, provided that it passes each request on as Celery's default one does.
+
+A strategy that keeps requests and calls the pool itself, as celery-batches does, needs `celery worker`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextvars import ContextVar
+from types import SimpleNamespace
+from typing import Any
+
+from celery.exceptions import ImproperlyConfigured
+
+from tq.integrations.celery.tq_worker.node import Node
+
+DEFAULT_STRATEGY = "celery.worker.strategy:default"
+
+log = logging.getLogger("tq.celery")
+_passed_on: ContextVar[list[Any]] = ContextVar("tq_celery_passed_on")
+
+
+class Strategy:
+    """Raises ImproperlyConfigured if `tq-worker` cannot run the task's strategy."""
+
+    def __init__(self, node: Node, task: Any) -> None:
+        self._task = task
+        consumer = _Consumer(node)
+        try:
+            self._handle = task.start_strategy(node.app, consumer)
+        except Exception as error:
+            raise _unsupported(task, f"it raised {error!r}") from error
+        if not consumer.takes_requests:
+            raise _unsupported(task, "it runs requests itself")
+
+    def receive(self, message: Any, *, on_ack: Callable[..., None], on_reject: Callable[..., None]) -> Any:
+        """Return the request to run, or None if the strategy did not pass one on."""
+        requests: list[Any] = []
+        _passed_on.set(requests)  # each attempt has its own context
+        self._handle(message, None if "task" in message.headers else message.payload, on_ack, on_reject, [])
+        return requests[0] if requests else None
+
+    def kept_request(self) -> ImproperlyConfigured:
+        return _unsupported(self._task, "it kept the request")
+
+
+def has_own_strategy(task: Any) -> bool:
+    return bool(task.Strategy != DEFAULT_STRATEGY)
+
+
+def check_strategies(node: Node, queues: Sequence[str]) -> None:
+    """Raise ImproperlyConfigured if a task that cannot run here is routed to one of this worker's queues."""
+    for task in filter(has_own_strategy, list(node.app.tasks.values())):
+        try:
+            Strategy(node, task)
+        except ImproperlyConfigured as error:
+            if (queue := _queue_of(node.app, task)) in queues:
+                raise ImproperlyConfigured(
+                    f"{error}, and leave its queue {queue!r} out of --queues"
+                ) from None
+            log.warning("%s; a call that reaches this worker becomes a dead letter", error)
+
+
+class _Consumer:
+    """What Celery's default strategy uses. The broker has waited for the ETA, and the runner limits rates."""
+
+    connection_errors = ()
+    disable_rate_limits = True
+    apply_eta_task = _limit_task = _limit_post_eta = None
+
+    def __init__(self, node: Node) -> None:
+        self.takes_requests = False
+        self.app, self.hostname, self.controller = node.app, node.hostname, node
+        self.event_dispatcher = node.event_dispatcher
+        self.task_buckets: dict[str, None] = defaultdict(lambda: None)
+        self.pool = SimpleNamespace(apply_async=None)
+        self.qos = SimpleNamespace(increment_eventually=lambda: None)
+        self.timer = SimpleNamespace(call_at=lambda _eta, _function, args, **_: _pass_on(args[0]))
+
+    @property
+    def on_task_request(self) -> Callable[[Any], None]:
+        self.takes_requests = True
+        return _pass_on
+
+
+def _pass_on(request: Any) -> None:
+    _passed_on.get().append(request)
+
+
+def _queue_of(app: Any, task: Any) -> str | None:
+    """Return the queue of a call without arguments or options, if the application's routers can tell."""
+    options = {
+        name: value for name in ("queue", "exchange", "routing_key") if (value := getattr(task, name, None))
+    }
+    try:
+        return str(app.amqp.router.route(options, task.name, (), {}, task)["queue"].name)
+    except Exception:  # noqa: BLE001  a router may need the arguments
+        return None
+
+
+def _unsupported(task: Any, reason: str) -> ImproperlyConfigured:
+    strategy = getattr(task.Strategy, "__qualname__", task.Strategy)
+    return ImproperlyConfigured(
+        f"tq-worker cannot run the task {task.name}, whose Strategy is {strategy}: {reason}; "
+        "serve the task with `celery worker`"
+    )

@@ -1,0 +1,93 @@
+"""Applies Celery's worker settings to `tq-worker`, and names those that it cannot follow."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from celery import signals
+from celery.app.defaults import DEFAULTS
+from celery.exceptions import ImproperlyConfigured
+from celery.utils.nodenames import worker_direct
+from kombu.common import Broadcast
+
+from tq.worker.framework import WorkerFlags, WorkerPlan
+
+IGNORED_SETTINGS = {
+    "worker_concurrency": "pass --concurrency",
+    "worker_state_db": "the broker stores revocations",
+    "worker_consumer": "a consumer class needs `celery worker`",
+    "worker_timer": "a timer class needs `celery worker`",
+    "worker_autoscaler": "an autoscaler needs `celery worker`",
+}
+_POOL_REMEDIES = {
+    "prefork": "leave out --kind",
+    "processes": "leave out --kind",
+    "threads": "pass --kind thread",
+    "solo": "pass --concurrency 1",
+    "gevent": "pass --kind thread, or use `celery worker`",
+    "eventlet": "pass --kind thread, or use `celery worker`",
+}
+
+log = logging.getLogger("tq.celery")
+
+
+def select_queues(app: Any, flags: WorkerFlags, hostname: str) -> None:
+    """Select the queues in Celery's registry, where a `celeryd_after_setup` receiver may add more."""
+    queues = app.amqp.queues
+    for name in flags.queues:
+        if name not in queues:
+            queues.add(queues.new_missing(name))
+    queues.select(flags.queues)
+    if app.conf.worker_direct:
+        queues.select_add(worker_direct(hostname))
+
+
+def plan_worker(app: Any, flags: WorkerFlags) -> WorkerPlan:
+    """Raises ImproperlyConfigured if there is no queue to serve."""
+    selected = app.amqp.queues.consume_from.values()
+    if not (queues := [queue.name for queue in selected if not isinstance(queue, Broadcast)]):
+        raise ImproperlyConfigured("the application has no queue that tq-worker can serve; pass --queues")
+    if flags.kind == "thread":
+        return WorkerPlan("thread", queues)
+    tasks = None if flags.max_tasks else _limit(app, "worker_max_tasks_per_child")
+    kibibytes = None if flags.max_memory else _limit(app, "worker_max_memory_per_child")
+    return WorkerPlan("process", queues, tasks, kibibytes and kibibytes * 1024)
+
+
+def warn_about_ignored(app: Any, flags: WorkerFlags) -> None:
+    conf, ignored = app.conf, dict(IGNORED_SETTINGS)
+    for name, flag, is_given in (
+        ("worker_max_tasks_per_child", "--max-tasks", flags.max_tasks),
+        ("worker_max_memory_per_child", "--max-memory", flags.max_memory),
+    ):
+        if is_given:
+            ignored[name] = f"{flag} applies instead"
+        elif flags.kind == "thread":
+            ignored[name] = f"--kind thread has no child processes; pass {flag}"
+    pool = conf.worker_pool
+    if not ((pool == "threads" and flags.kind == "thread") or (pool == "solo" and flags.concurrency == 1)):
+        ignored["worker_pool"] = _POOL_REMEDIES.get(pool, "a pool class needs `celery worker`")
+    for name, remedy in ignored.items():
+        if conf.get(name) and conf.get(name) != DEFAULTS.get(name):
+            log.warning("tq-worker ignores %s = %r: %s", name, conf.get(name), remedy)
+    if signals.user_preload_options.receivers:
+        log.warning(
+            "tq-worker does not send user_preload_options: it has none of the `celery` command's options"
+        )
+    for queue in app.amqp.queues.consume_from.values():
+        if isinstance(queue, Broadcast):
+            log.warning("tq-worker does not serve the Broadcast queue %r; use `celery worker`", queue.alias)
+
+
+def _limit(app: Any, name: str) -> int | None:
+    """A value that is not a positive number is ignored with a warning. Text may come from the environment."""
+    if not (value := app.conf.get(name)):
+        return None
+    try:
+        if (number := int(value)) > 0:
+            return number
+    except (TypeError, ValueError, OverflowError):
+        pass
+    log.warning("tq-worker ignores %s = %r: it must be a positive number", name, value)
+    return None
