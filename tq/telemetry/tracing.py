@@ -83,7 +83,7 @@ def run_span(delivery: Delivery) -> AbstractContextManager[OutcomeRecorder]:
 
 @contextmanager
 def _submit_span(tasks: tuple[TaskSpec, ...]) -> Iterator[tuple[TaskSpec, ...]]:
-    from opentelemetry.trace import SpanKind, get_tracer
+    from opentelemetry.trace import SpanKind, StatusCode, get_tracer
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
     first = tasks[0]
@@ -100,10 +100,21 @@ def _submit_span(tasks: tuple[TaskSpec, ...]) -> Iterator[tuple[TaskSpec, ...]]:
         # A batch reports the queue and type of its first task.
         attributes["messaging.batch.message_count"] = len(tasks)
     tracer = get_tracer(SYSTEM, VERSION)
-    with tracer.start_as_current_span(SUBMIT_SPAN, kind=SpanKind.PRODUCER, attributes=attributes):
+    with tracer.start_as_current_span(
+        SUBMIT_SPAN,
+        kind=SpanKind.PRODUCER,
+        attributes=attributes,
+        record_exception=False,
+        set_status_on_exception=False,
+    ) as span:
         carrier: dict[str, str] = {}
         TraceContextTextMapPropagator().inject(carrier)
-        yield _with_trace(tasks, carrier)
+        try:
+            yield _with_trace(tasks, carrier)
+        except Exception as error:
+            span.set_attribute("error.type", type(error).__qualname__)
+            span.set_status(StatusCode.ERROR, type(error).__qualname__)
+            raise
 
 
 def with_trace_headers(

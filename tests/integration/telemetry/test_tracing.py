@@ -18,7 +18,7 @@ from opentelemetry.trace import NonRecordingSpan, SpanContext, SpanKind, StatusC
 
 from lab.processes import broker_address, start_broker
 from tests.integration.worker.harness import running_worker
-from tq import AsyncClient, current
+from tq import AsyncClient, QueueFull, current
 from tq.app.app import App
 from tq.app.serialization import pack_arguments
 from tq.client.routing import parse_addresses
@@ -311,3 +311,12 @@ import tq.client.sync, tq.client.aio, tq.worker.runtime
 assert not [name for name in sys.modules if name.startswith(("opentelemetry", "prometheus_client"))]
 """
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
+
+
+def test_a_rejected_submit_has_the_error_type_but_not_the_message(spans: InMemorySpanExporter) -> None:
+    with pytest.raises(QueueFull), submit_span((spec(),)):
+        raise QueueFull(SECRET)
+
+    span = only(spans)
+    assert (span.status.status_code, span.attributes["error.type"]) == (StatusCode.ERROR, "QueueFull")
+    assert SECRET not in span.to_json()
