@@ -18,17 +18,20 @@ data:
       secret: ${RAFT_SECRET}
     auth:
       enabled: true
+      # Celery needs the key-value and topic permissions of app and worker, and the worker's cancel_tasks.
       api_keys:
         - name: admin
           key_hash: ${ADMIN_HASH}
           permissions: [admin]
         - name: app
           key_hash: ${APP_HASH}
-          permissions: [submit_tasks, read_tasks, cancel_tasks]
+          permissions:
+            [submit_tasks, read_tasks, cancel_tasks, read_kv, write_kv, publish_topics, subscribe_topics]
           rate_limit_per_second: null
         - name: worker
           key_hash: ${WORKER_HASH}
-          permissions: [work_tasks, submit_tasks, read_tasks]
+          permissions:
+            [work_tasks, submit_tasks, read_tasks, cancel_tasks, read_kv, write_kv, publish_topics, subscribe_topics]
           rate_limit_per_second: null
         - name: metrics
           key_hash: ${METRICS_HASH}

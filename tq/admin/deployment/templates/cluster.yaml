@@ -30,15 +30,17 @@ api:
 auth:
   enabled: true
   # The keys are in secrets/. Without rate_limit_per_second, a key is limited to 100 tasks a second.
+  # Celery needs the key-value and topic permissions of app and worker, and the worker's cancel_tasks.
   api_keys:
     - name: app
       key_hash: "@app"
-      permissions: [submit_tasks, read_tasks, cancel_tasks]
+      permissions: [submit_tasks, read_tasks, cancel_tasks, read_kv, write_kv, publish_topics, subscribe_topics]
       rate_limit_per_second: null
     - name: worker
       key_hash: "@worker"
       # Schedules and subtasks need submit_tasks, and the results of subtasks need read_tasks.
-      permissions: [work_tasks, submit_tasks, read_tasks]
+      permissions:
+        [work_tasks, submit_tasks, read_tasks, cancel_tasks, read_kv, write_kv, publish_topics, subscribe_topics]
       rate_limit_per_second: null
     - name: prometheus
       key_hash: "@prometheus"
