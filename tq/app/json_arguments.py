@@ -7,7 +7,7 @@ import json
 from base64 import b64decode
 from collections.abc import Callable, Iterator
 from dataclasses import InitVar
-from functools import partial
+from functools import cache, partial
 from types import UnionType
 from typing import Annotated, Any, NotRequired, Required, Union, get_args, get_origin, is_typeddict
 
@@ -25,9 +25,18 @@ class JsonArguments:
     """Decodes JSON calls of one function."""
 
     def __init__(
-        self, function: Callable[..., object], types: ValueTypes, *, has_input: bool = False
+        self,
+        function: Callable[..., object],
+        types: ValueTypes,
+        *,
+        has_input: bool = False,
+        ignores_unknown_fields: bool = False,
     ) -> None:
-        """has_input: a workflow supplies the first positional argument, so the JSON has only the others."""
+        """has_input: a workflow supplies the first positional argument, so the JSON has only the others.
+
+        ignores_unknown_fields: drop the keys that a record's constructor does not take, instead of failing.
+        """
+        self._ignores_unknown_fields = ignores_unknown_fields
         signatures = signature_of(function), signature_of(function, follow_wrapped=False)
         self._signature, self._outer_signature = map(_without_first, signatures) if has_input else signatures
         self._hints = function_hints(function)
@@ -61,7 +70,7 @@ class JsonArguments:
             except TypeError:
                 continue
             for name, value in bound.arguments.items():
-                bound.arguments[name] = self._convert_parameter(name, value)
+                bound.arguments[name] = self.convert_parameter(name, value)
             # Keywords stay keywords: a decorator may look for them.
             by_name = {**bound.arguments, **bound.kwargs}
             return list(bound.args[: len(args)]), {name: by_name[name] for name in kwargs}
@@ -125,7 +134,8 @@ class JsonArguments:
             return False
         return True
 
-    def _convert_parameter(self, name: str, value: Any) -> Any:
+    def convert_parameter(self, name: str, value: Any) -> Any:
+        """Convert the JSON value of one parameter. Raises BadRequest."""
         kind = self._signature.parameters[name].kind
         if kind is inspect.Parameter.VAR_POSITIONAL:
             return tuple(self._convert(name, item) for item in value)
@@ -180,6 +190,9 @@ class JsonArguments:
         """Construct a record. pydantic reports only ValueError as invalid input."""
         if not isinstance(fields, dict):
             raise ValueError(f"expected an object for {cls.__qualname__}")
+        if self._ignores_unknown_fields and not is_typeddict(cls):
+            accepted = _parameter_names(cls)
+            fields = {name: value for name, value in fields.items() if name in accepted}
         values = dict(fields)
         for name in fields.keys() & hints.keys():
             hint = getattr(hints[name], "type", None) if isinstance(hints[name], InitVar) else hints[name]
@@ -188,11 +201,17 @@ class JsonArguments:
             try:
                 values[name] = self._validate((cls, name), hint, fields[name])
             except ValidationError as error:
-                raise ValueError(f"{name}: {error.errors()[0]['msg']}") from None
+                first = error.errors()[0]
+                raise ValueError(f"{'.'.join(map(str, (name, *first['loc'][1:])))}: {first['msg']}") from None
         try:
             return cls(**values)
         except TypeError as error:
             raise ValueError(str(error)) from None
+
+
+@cache
+def _parameter_names(cls: type) -> frozenset[str]:
+    return frozenset(signature_of(cls).parameters)
 
 
 def _without_first(signature: inspect.Signature) -> inspect.Signature:

@@ -12,6 +12,7 @@ from enum import Enum
 from typing import Any, NamedTuple, TypeAlias
 
 from tq.errors import BadRequest
+from tq.integrations.rustq.annotations import AnnotationDecoder
 from tq.integrations.rustq.job import Job
 from tq.task import NAME_CHARS_MAX
 
@@ -51,7 +52,7 @@ class PayloadError(Exception):
 class Handler(NamedTuple):
     function: Callable[[Any], object]
     is_async: bool
-    decode: Decode | None
+    decode: Decode
 
 
 class Handlers:
@@ -72,7 +73,9 @@ class Handlers:
             )
         if job_type in self._handlers:
             raise BadRequest(f"job type {job_type!r} already has a handler")
-        self._handlers[job_type] = Handler(function, is_async, decode)
+        self._handlers[job_type] = Handler(
+            function, is_async, AnnotationDecoder(function) if decode is None else decode
+        )
 
     @property
     def job_types(self) -> tuple[str, ...]:
@@ -155,8 +158,7 @@ class Handlers:
 def decoded(handler: Handler, payload: bytes) -> object:
     """Return the handler's argument. Raises PayloadError."""
     try:
-        data = json.loads(payload)
-        return data if handler.decode is None else handler.decode(data)
+        return handler.decode(json.loads(payload))
     except Exception as error:  # noqa: BLE001  user code may raise anything
         raise PayloadError(f"Deserialization error: {type(error).__name__}: {error}") from error
 
