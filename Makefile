@@ -94,7 +94,7 @@ protoc:  ## install protoc, for StackDuck and the Go and Rust examples
 chromium:  ## install headless Chromium, for the dashboard tests
 	@$(call debian,chromium-headless-shell,chromium-headless-shell)
 
-servers:  ## install Redis, RabbitMQ, PostgreSQL and the proxies; tests start private instances
+servers:  ## install Redis, RabbitMQ, PostgreSQL, MariaDB and the proxies; tests start private instances
 	@sh scripts/servers.sh
 
 # Demo, tests and checks

@@ -1,4 +1,4 @@
-"""Private Redis, RabbitMQ and PostgreSQL servers for tests. `make servers` installs them.
+"""Private Redis, RabbitMQ, PostgreSQL and MariaDB servers for tests. `make servers` installs them.
 
 Each has its own directory and ports, so any number can run at once, also as root. A killed server restarts on
 the same port and data.
@@ -310,6 +310,34 @@ class PostgresServer(Server):
         # The server answers an SSLRequest even during recovery, so probe with a start-up packet.
         packet = b"\x00\x03\x00\x00user\x00tq\x00database\x00tq\x00\x00"
         return probe(self.port, (len(packet) + 4).to_bytes(4, "big") + packet).startswith(b"R")
+
+
+class MariaDbServer(Server):
+    """MariaDB with a database named `tq`. It accepts any user without a password."""
+
+    name = "mariadb"
+
+    @property
+    def url(self) -> str:
+        return f"mysql://tq@127.0.0.1:{self.port}/tq"
+
+    def stop(self) -> None:
+        self.kill()  # a clean shutdown flushes data that is about to be deleted
+        super().stop()
+
+    def _command(self) -> Sequence[str]:
+        # Without grant tables it needs no system database, and a directory is an empty database.
+        (self.directory / "data" / "tq").mkdir(parents=True, exist_ok=True)
+        return (
+            binary("mariadbd"),
+            *("--no-defaults", "--skip-grant-tables", *(("--user=root",) if os.geteuid() == 0 else ())),
+            *(f"--datadir={self.directory}/data", f"--socket={self.directory}/socket"),
+            *(f"--port={self.port}", "--bind-address=127.0.0.1", "--character-set-server=utf8mb4"),
+            *("--innodb-log-file-size=8M", "--innodb-flush-log-at-trx-commit=2", "--skip-name-resolve"),
+        )
+
+    def _is_ready(self) -> bool:
+        return b"MariaDB" in probe(self.port, b"")  # the greeting has the server's version
 
 
 POSTGRES_USER = "postgres"

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Installs Redis, RabbitMQ, PostgreSQL, PgBouncer, HAProxy and nginx from Debian where they are missing, and starts
-# none of them: tests run private instances. Needs root, or sudo that asks nothing.
+# Installs Redis, RabbitMQ, PostgreSQL, PgBouncer, MariaDB, HAProxy and nginx from Debian where they are missing, and
+# starts none of them: tests run private instances. Needs root, or sudo that asks nothing.
 set -eu
 
 missing=
@@ -8,6 +8,7 @@ command -v redis-server >/dev/null || missing="$missing redis-server"
 ls /usr/lib/rabbitmq/bin/rabbitmq-server >/dev/null 2>&1 || missing="$missing rabbitmq-server"
 ls /usr/lib/postgresql/*/bin/postgres >/dev/null 2>&1 || missing="$missing postgresql"
 test -x /usr/sbin/pgbouncer || missing="$missing pgbouncer"
+test -x /usr/sbin/mariadbd || missing="$missing mariadb-server"
 test -x /usr/sbin/haproxy || missing="$missing haproxy"
 test -x /usr/sbin/nginx || missing="$missing nginx"
 test -n "$missing" || exit 0
@@ -36,6 +37,7 @@ rm -f "$log"
 # The packages also enable their services for the next boot.
 if command -v systemctl >/dev/null; then
   for service in $missing; do
+    test "$service" != mariadb-server || service=mariadb
     $as_root systemctl disable "$service" >/dev/null 2>&1 || echo "could not disable the $service service" >&2
   done
 fi

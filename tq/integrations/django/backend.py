@@ -69,7 +69,7 @@ class Backend(BaseTaskBackend):
             schedule_at=run_after,
             timeout=self._options["TIMEOUT"],
             max_retries=self._options["MAX_RETRIES"],
-            metadata={results.BACKEND_KEY: self.alias},
+            metadata=results.metadata_of(self.alias, run_after),
         )
         call: Prepared[bytes] = Prepared(submitted, is_raw=True)
         if self._options["ON_COMMIT"]:

@@ -19,6 +19,8 @@ from tq.task import Attempt
 
 BACKEND_KEY = "django_backend"
 """The metadata entry that holds the alias in TASKS."""
+RUN_AFTER_KEY = "django_run_after"
+"""The metadata entry that holds `run_after` in ISO 8601, since a delivery has no scheduled time."""
 CLASS_NOTE = "Exception class: "
 """Starts the note that carries an exception's import path in the stored traceback."""
 
@@ -67,6 +69,17 @@ def find_task(path: str) -> DjangoTask:
     return found
 
 
+def metadata_of(alias: str, run_after: datetime | None) -> dict[str, str]:
+    """`run_after` must be aware."""
+    return {BACKEND_KEY: alias} | ({RUN_AFTER_KEY: run_after.isoformat()} if run_after else {})
+
+
+def _run_after_of(metadata: dict[str, str]) -> datetime | None:
+    with suppress(KeyError, ValueError, OverflowError):  # any sender can set the entry
+        return _like_now(datetime.fromisoformat(metadata[RUN_AFTER_KEY]).astimezone(UTC))
+    return None
+
+
 def as_enqueued(
     task: DjangoTask, queue: str, priority: int, metadata: dict[str, str], run_after_ms: int = 0
 ) -> DjangoTask:
@@ -76,7 +89,7 @@ def as_enqueued(
         return task.using(
             priority=django_priority,
             queue_name=queue,
-            run_after=to_datetime(run_after_ms),
+            run_after=_run_after_of(metadata) or to_datetime(run_after_ms),
             backend=metadata.get(BACKEND_KEY),
         )
     except (ImproperlyConfigured, *loaded("exceptions", "TaskException")):
@@ -146,9 +159,10 @@ def class_path(cls: type[BaseException]) -> str:
 
 def to_datetime(epoch_ms: int) -> datetime | None:
     """Convert a time as `timezone.now()` would give it. 0 means none."""
-    if not epoch_ms:
-        return None
-    aware = datetime.fromtimestamp(epoch_ms / 1000, UTC)
+    return _like_now(datetime.fromtimestamp(epoch_ms / 1000, UTC)) if epoch_ms else None
+
+
+def _like_now(aware: datetime) -> datetime:
     return aware if settings.USE_TZ else timezone.make_naive(aware, timezone.get_default_timezone())
 
 

@@ -8,6 +8,7 @@ from typing import Any
 from django.apps import apps
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.transaction import TransactionManagementError
 
 from tq import App
 from tq.app.submitter import Prepared
@@ -35,9 +36,18 @@ def submit_on_commit(app: App, call: Prepared[Any], backend: str = "") -> None:
 
 
 def after_commit(callback: Callable[[], object]) -> None:
-    """Like `transaction.on_commit`, which would connect to the database only to find no transaction."""
+    """Like `transaction.on_commit`, which would connect to the database only to find no transaction.
+
+    Django cannot report the commit of a manual transaction. With the outbox, the callback then runs at once,
+    because the row already follows the transaction. Without it, this raises TransactionManagementError.
+    """
     connection = connections[database_alias()]
-    if connection.in_atomic_block or connection.connection is not None:
+    if connection.in_atomic_block:
         connection.on_commit(callback)
-    else:
+    elif connection.connection is None or connection.get_autocommit() or has_outbox():
         callback()
+    else:
+        raise TransactionManagementError(
+            "a task cannot wait for the commit while autocommit is off; use transaction.atomic(), "
+            f"or add {OUTBOX_APP!r} to INSTALLED_APPS"
+        )

@@ -88,6 +88,39 @@ def test_committed_tasks_wait_in_the_outbox_until_a_relay_runs(servers, store, w
     assert (handle.result(90), result.return_value, rows().count()) == ("new", "new", 0)
 
 
+def test_a_task_follows_a_manual_transaction(store, rows):
+    transaction.set_autocommit(False)
+    try:
+        store.echo.enqueue()
+        transaction.rollback()
+        kept = store.echo.enqueue()
+        transaction.commit()
+    finally:
+        transaction.set_autocommit(True)
+
+    assert [str(row.task_id) for row in rows()] == [kept.id]
+
+
+def test_a_manual_transaction_is_refused_without_the_outbox(store, without_outbox):
+    transaction.set_autocommit(False)
+    try:
+        with pytest.raises(transaction.TransactionManagementError, match="INSTALLED_APPS"):
+            store.echo.enqueue()
+    finally:
+        transaction.set_autocommit(True)
+
+
+def test_a_task_sees_the_options_that_it_was_enqueued_with(servers, store, worker, rows):
+    run_after = timezone.now()
+    task = store.describe.using(run_after=run_after, priority=-7, queue_name="mail", backend="retried")
+    result = task.enqueue()
+    relay_all()
+
+    servers.finished(result.id)
+    result.refresh()
+    assert result.return_value == [run_after.timestamp(), -7, "mail", "retried"]
+
+
 def test_a_crash_right_after_the_commit_loses_nothing(servers, store, worker, rows):
     script = """
 import os, signal

@@ -10,14 +10,12 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
-from contextlib import nullcontext
 from datetime import timedelta
 from itertools import groupby
 from operator import attrgetter
 
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections, transaction
-from django.db.models import Q
+from django.db.models import Q, QuerySet
 from django.db.models.functions import Length
 from django.utils import timezone
 
@@ -33,9 +31,9 @@ from tq import (
     Unsupported,
 )
 from tq.integrations.django.outbox import storage
+from tq.integrations.django.outbox.locking import batch_transaction, delete_rows
 from tq.integrations.django.outbox.models import OutboxTask
 from tq.integrations.django.project import project_app
-from tq.integrations.django.transactions import database_alias
 
 BATCH_ROWS_MAX = 500
 BATCH_BYTES_MAX = 4 * 1024 * 1024
@@ -65,6 +63,19 @@ class Relay:
 
     def run_batch(self) -> bool:
         """Handle one batch, and return whether any row was due. Raises only database errors."""
+        due, submitted = self.due_rows(), 0
+        with batch_transaction() as can_lock:
+            if can_lock:
+                due = due.select_for_update(skip_locked=True)
+            row_ids = _fitting(list(due.values_list("id", Length("spec"))[:BATCH_ROWS_MAX]))
+            batch = storage.rows().filter(id__in=row_ids).order_by("backend", "id")
+            for _, rows in groupby(batch, attrgetter("backend")):
+                submitted += self._relay(list(rows))
+        self.submitted += submitted  # only now, because a batch that is rolled back is submitted again
+        return bool(row_ids)
+
+    def due_rows(self) -> QuerySet[OutboxTask]:
+        """Return the rows that are neither postponed nor paused, including those that another relay holds."""
         now_s = self._monotonic()
         self._paused_until = {
             rows: until_s for rows, until_s in self._paused_until.items() if until_s > now_s
@@ -72,37 +83,31 @@ class Relay:
         due = storage.rows().filter(Q(retry_at=None) | Q(retry_at__lte=timezone.now())).order_by("id")
         for paused in self._paused_until:
             due = due.exclude(paused)
-        # Without row locks a transaction would gain nothing, and on SQLite it would block every writer.
-        can_lock = connections[database_alias()].features.has_select_for_update_skip_locked
-        with transaction.atomic(database_alias()) if can_lock else nullcontext():
-            if can_lock:
-                due = due.select_for_update(skip_locked=True)
-            row_ids = _fitting(list(due.values_list("id", Length("spec"))[:BATCH_ROWS_MAX]))
-            batch = storage.rows().filter(id__in=row_ids).order_by("backend", "id")
-            for _, rows in groupby(batch, attrgetter("backend")):
-                self._relay(list(rows))
-        return bool(row_ids)
+        return due
 
-    def _relay(self, rows: list[OutboxTask]) -> None:
-        """Submit rows of one backend. A batch is atomic, so a refused one is halved to find the cause."""
+    def _relay(self, rows: list[OutboxTask]) -> int:
+        """Submit rows of one backend and return how many the broker took.
+
+        A batch is atomic, so a refused one is halved to find the cause.
+        """
         rows = [row for row in rows if self._paused_until.keys().isdisjoint((_broker(row), _queue(row)))]
         if not rows:
-            return
+            return 0
         try:
             _submit(rows)
         except (QueueFull, *_REJECTIONS) as error:
             if len(rows) > 1:
-                self._relay(rows[: len(rows) // 2])
-                self._relay(rows[len(rows) // 2 :])
-            elif isinstance(error, QueueFull):
+                return self._relay(rows[: len(rows) // 2]) + self._relay(rows[len(rows) // 2 :])
+            if isinstance(error, QueueFull):
                 self._pause(_queue(rows[0]), error)
             else:
                 _postpone(rows[0], error)
         except TqError as error:
             self._pause(_broker(rows[0]), error)
         else:
-            storage.rows().filter(id__in=[row.id for row in rows]).delete()
-            self.submitted += len(rows)
+            delete_rows([row.id for row in rows])
+            return len(rows)
+        return 0
 
     def _pause(self, rows: Q, error: TqError) -> None:
         pause_s = max(PAUSE_S, error.retry_after_ms / 1000)

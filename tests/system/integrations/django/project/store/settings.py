@@ -18,6 +18,10 @@ DATABASES = {
         **json.loads(os.environ.get("STORE_DATABASE_OPTIONS", "{}")),
     }
 }
+if DATABASES["default"]["ENGINE"].endswith("mysql"):
+    import pymysql
+
+    pymysql.install_as_MySQLdb()  # mysqlclient would need a compiler
 DATABASES["second"] = dict(DATABASES["default"])
 
 

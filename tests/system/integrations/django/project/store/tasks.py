@@ -125,3 +125,9 @@ def succeed_on_retry(context):
         result.worker_ids,
         [each.exception_class_path for each in result.errors],
     ]
+
+
+@task(takes_context=True)
+def describe(context):
+    own = context.task_result.task
+    return [own.run_after.timestamp(), own.priority, own.queue_name, own.backend]

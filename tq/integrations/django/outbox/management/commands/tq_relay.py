@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import signal
+import time
 from argparse import ArgumentParser
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
-from django.db import Error, reset_queries
+from django.db import Error, OperationalError, connections, reset_queries
 
 from tq import BadRequest
 from tq.integrations.django.connections import discard_connections
 from tq.integrations.django.outbox import storage
 from tq.integrations.django.outbox.relay import PAUSE_S, Relay, log
 from tq.integrations.django.project import project_app
+from tq.integrations.django.transactions import database_alias
 from tq.parsing import duration_s
 
 INTERVAL_MIN_S, INTERVAL_MAX_S = 0.01, 3600.0
+BURST_FAILURES_MAX = 5
+"""Consecutive deadlocks, lock timeouts or lost connections after which `--burst` gives up."""
+BURST_WAIT_S = 30.0
+"""How long `--burst` waits for rows that another relay holds. It exceeds the timeouts of a submit."""
 
 
 class Command(BaseCommand):
@@ -40,8 +46,7 @@ class Command(BaseCommand):
         project_app()  # reports a wrong TQ_APP now, not at the first task
         if options["burst"]:
             relay = Relay(monotonic=lambda: 0.0)  # pauses never end, so the loop does
-            while relay.run_batch():
-                pass
+            _run_until_done(relay, interval_s)
         else:
             relay = Relay()
             _run_until_signal(relay, interval_s)
@@ -49,6 +54,35 @@ class Command(BaseCommand):
             self.stdout.write(f"Tasks submitted: {relay.submitted}")
         if options["burst"] and (remaining := storage.rows().count()):
             raise CommandError(f"tasks still in the outbox: {remaining}")
+
+
+def _run_until_done(relay: Relay, interval_s: float) -> None:
+    """Raises CommandError if the database keeps failing."""
+    failures, waited_s = 0, 0.0
+    while waited_s < BURST_WAIT_S:
+        try:
+            if relay.run_batch():
+                waited_s = 0.0
+            elif relay.due_rows().exists():
+                time.sleep(min(interval_s, PAUSE_S))
+                waited_s += min(interval_s, PAUSE_S)
+            else:
+                return
+            failures = 0
+        except Error as error:
+            failures += 1
+            can_retry = (
+                isinstance(error, OperationalError) and not connections[database_alias()].in_atomic_block
+            )
+            if not can_retry or failures == BURST_FAILURES_MAX:
+                raise CommandError(f"cannot relay the outbox: {error}") from error
+            _recover(error)
+            time.sleep(PAUSE_S)
+
+
+def _recover(error: Error) -> None:
+    log.warning("cannot read the outbox; retrying in %.0f s: %s", PAUSE_S, error)
+    discard_connections()
 
 
 def _run_until_signal(relay: Relay, interval_s: float) -> None:
@@ -61,8 +95,7 @@ def _run_until_signal(relay: Relay, interval_s: float) -> None:
         try:
             wait_s = 0.0 if relay.run_batch() else interval_s
         except Error as error:
-            log.warning("cannot read the outbox; retrying in %.0f s: %s", PAUSE_S, error)
-            discard_connections()
+            _recover(error)
             wait_s = PAUSE_S
         with suppress(Empty):
             signals.get(timeout=wait_s)
