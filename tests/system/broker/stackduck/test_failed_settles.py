@@ -45,18 +45,26 @@ async def test_job_released_while_both_stores_are_down_runs_afterwards(servers: 
 async def test_job_that_failed_after_losing_its_lease_is_completed_by_the_new_holder(
     servers: Servers,
 ) -> None:
-    async with deployed(servers) as deployment, cutter(servers.redis.port) as way:
+    async with (
+        deployed(servers) as deployment,
+        cutter(servers.redis.port) as way,
+        cutter(servers.postgres.port) as sql_way,
+    ):
         second = await deployment.broker()
+        deployment.database_url = deployment.database_url.replace(
+            str(servers.postgres.port), str(sql_way.port)
+        )
         deployment.redis_url = deployment.redis_url.replace(str(servers.redis.port), str(way.port))
         first = await deployment.broker()
         worker, task = await at_work(first, "mail")
         way.mark, way.reaches = b"\r\n", False
+        sql_way.mark, sql_way.reaches = b"\0", False
         await until(lambda: degraded(first))
         other = Worker(second, "mail")
         await other.register(1)
         again = await other.task(WAIT_S)
         assert (again.task_id, again.token != task.token) == (task.task_id, True)
-        way.mark = b""
+        way.mark = sql_way.mark = b""
         await until(lambda: healthy(first))
 
         await worker.ask(Settle((SettleItem(task.task_id, task.token, Cause.ERROR, b"", "boom"),)))

@@ -15,7 +15,6 @@ from tests.system.broker.stackduck.workers import Worker, at_work, submit
 from tq.broker.stackduck.stores.availability import StoreStatus
 from tq.broker.stackduck.stores.redis_queue import Lease, RedisQueue, member_of
 from tq.clock import SystemClock
-from tq.errors import BrokerUnavailable
 from tq.ids import new_id, to_text
 from tq.messages import SETTLED_OK, Claim, Claimed, ListWorkers, SetCapacity, Settled, Workers
 
@@ -250,8 +249,7 @@ async def test_worker_that_moves_while_redis_is_down_keeps_its_job_and_has_it_wh
         servers.redis.kill()
         try:
             await until(lambda: degraded(second))
-            with pytest.raises(BrokerUnavailable, match="Redis is unavailable"):
-                await worker.move(second, 1)
+            await worker.move(second, 1)
         finally:
             await asyncio.to_thread(servers.redis.start)
         await until(lambda: healthy(second))

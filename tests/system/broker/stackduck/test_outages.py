@@ -44,13 +44,14 @@ async def test_jobs_that_come_while_redis_is_down_are_kept_worked_on_and_requeue
             assert [await deployment.status(job_id) for job_id in ids] == ["Queued"] * 5
             assert broker.backend.store_measures().in_memory == 5
             done, failed = [(await broker.dequeued()).id for _ in range(2)]
+            assert done == before
             assert await broker.complete(done)
             assert await deployment.status(done) == "completed"
         finally:
             await asyncio.to_thread(servers.redis.start)
 
         async def put_back() -> bool:
-            return len(await deployment.queue()) == 4
+            return len(await deployment.queue()) == 4 and before not in str(await deployment.queue())
 
         await until(lambda: healthy(broker))
         await until(put_back)
@@ -59,7 +60,7 @@ async def test_jobs_that_come_while_redis_is_down_are_kept_worked_on_and_requeue
         )
         assert await broker.complete(failed)
         found = sorted([(await broker.dequeued()).id for _ in range(4)])
-        assert found == sorted([before, *(each for each in ids if each not in (done, failed))])
+        assert found == sorted(each for each in ids if each != failed)
         for job_id in found:
             assert await broker.complete(job_id)
         assert (await broker.dequeue(), await deployment.queue(), await deployment.running()) == (
@@ -122,7 +123,7 @@ async def test_outcome_that_redis_missed_is_reported_when_it_is_back(servers: Se
         assert [member[:37] for member, _ in await deployment.running()] == [f"{failed}:"]
 
 
-async def test_retry_of_a_job_that_redis_never_knew_runs_from_memory_and_gets_into_redis_once(
+async def test_retry_of_a_job_that_redis_never_knew_runs_from_postgres_and_gets_into_redis_once(
     servers: Servers,
 ) -> None:
     async with deployed(servers) as deployment:
@@ -316,7 +317,7 @@ async def test_jobs_that_run_while_redis_loses_everything_and_postgres_is_down_r
         assert (await deployment.queue(), await deployment.running()) == ([], [])
 
 
-async def test_job_that_is_taken_from_memory_while_redis_returns_is_known_to_it(servers: Servers) -> None:
+async def test_job_that_is_taken_from_postgres_while_redis_returns_is_known_to_it(servers: Servers) -> None:
     async with deployed(servers) as deployment, cutter(servers.postgres.port) as way:
         deployment.database_url = deployment.database_url.replace(str(servers.postgres.port), str(way.port))
         broker = await deployment.broker()

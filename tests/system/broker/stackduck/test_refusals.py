@@ -14,6 +14,7 @@ from redis.exceptions import ResponseError
 
 from tests.system.broker.stackduck import rust
 from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, until
+from tests.system.broker.stackduck.test_table_fallback import until_redis_has
 from tq.messages import GetHealth, Health
 
 
@@ -79,12 +80,12 @@ async def test_redis_that_takes_no_writes_is_down_until_it_does(
             new = await broker.enqueue()
             assert await broker.complete(held)
             assert await deployment.status(held) == "completed"
-            assert (await broker.dequeued()).id == new, "it runs from memory"
+            assert (await broker.dequeued()).id == waiting, "it is served from PostgreSQL"
             assert word in await problems(broker)
         await until(lambda: is_healthy(broker))
-        assert await broker.complete(new)
-        assert (await broker.dequeued()).id == waiting
-        assert [member[:36] for member, _ in await deployment.running()] == [waiting]
+        assert await broker.complete(waiting)
+        assert (await broker.dequeued()).id == new
+        await until_redis_has(deployment, running=[new])
 
 
 @REFUSALS

@@ -1,7 +1,7 @@
 """The `Backend` on StackDuck's stores.
 
-PostgreSQL is the source of truth, Redis is the queue, and memory replaces Redis during an outage. In a
-deployment without Redis, PostgreSQL is the queue too. Brokers share jobs, and each has its own workers.
+PostgreSQL is the source of truth, and Redis is the queue. During a Redis outage, and in a deployment without
+Redis, PostgreSQL is the queue too. Brokers share jobs, and each has its own workers.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from tq.broker.stackduck.backend.recovery.reaper import Reaper
 from tq.broker.stackduck.backend.sessions import Sessions
 from tq.broker.stackduck.backend.settle import Settler
 from tq.broker.stackduck.backend.submit import Submitter
+from tq.broker.stackduck.backend.table_fallback import TableFallback
 from tq.broker.stackduck.backend.task_control import TaskControl
 from tq.broker.stackduck.backend.worker_handlers import WorkerHandlers
 from tq.broker.stackduck.model.names import QUEUE
@@ -36,6 +37,7 @@ from tq.broker.stackduck.stores.availability import StoreStatus
 from tq.broker.stackduck.stores.postgres import PostgresRows
 from tq.broker.stackduck.stores.postgres_queue import PostgresQueue
 from tq.broker.stackduck.stores.redis_queue import RedisQueue
+from tq.broker.stackduck.stores.row_leases import RowLeases
 from tq.broker.stackduck.stores.schema import UnusableSchema
 from tq.clock import Clock
 from tq.errors import Unsupported
@@ -143,6 +145,9 @@ class StackDuckBackend:
             clock=clock,
             queue=_queue_of(settings, rows, clock, broker=to_text(new_id())),
             rows=rows,
+            row_leases=RowLeases(
+                settings.database_url, self._row_store, alive_ms=settings.intervals.alive_ms
+            ),
             registry=registry,
             sessions=Sessions(registry),
             waiters=Waiters(),
@@ -151,11 +156,14 @@ class StackDuckBackend:
             on_fatal=on_fatal,
             intervals=settings.intervals,
         )
-        self._settler = Settler(context)
+        table = TableFallback(context)
+        self._settler = Settler(context, table)
         self._submitter = Submitter(context)
         self._control = TaskControl(context, self._settler, self._submitter)
-        self._workers = WorkerHandlers(context, self._settler, self._control, grace_ms=settings.grace_ms)
-        self._dispatcher = JobDispatcher(context, self._settler)
+        self._workers = WorkerHandlers(
+            context, self._settler, self._control, table, grace_ms=settings.grace_ms
+        )
+        self._dispatcher = JobDispatcher(context, self._settler, table)
         self._queries = Queries(context, self._control)
         self._admin = AdminHandlers(context, self._control)
         self._reaper = Reaper(context, self._settler, self._submitter)
@@ -164,6 +172,7 @@ class StackDuckBackend:
             self._settler,
             self._submitter,
             self._reaper,
+            table,
             poll_finished=self._queries.poll_finished,
             end_overdue=self._end_overdue,
             let_go=self._workers.let_go,
@@ -270,6 +279,7 @@ class StackDuckBackend:
         await self._context.rows.close()
         await self._settler.stop()
         await self._wait_for_tasks()
+        await self._context.row_leases.close()
         await self._context.queue.close(leaves_leases=leaves_leases)
 
     async def _wait_for_tasks(self) -> None:
@@ -289,7 +299,7 @@ class StackDuckBackend:
         if redis is not None and not redis.store.is_up:
             problem = redis.store.problem
             if self._row_store.is_up:
-                problem += f"; new tasks wait in memory ({len(self._context.fallback)}) and in PostgreSQL"
+                problem += "; tasks are served from PostgreSQL"
             problems.append(problem)
         elif self._context.is_spilling:
             count = len(self._context.fallback)

@@ -22,6 +22,7 @@ from tq.broker.stackduck.model.tasks import state_of, view_of
 from tq.broker.stackduck.stores.postgres import PostgresRows
 from tq.broker.stackduck.stores.postgres_queue import PostgresQueue
 from tq.broker.stackduck.stores.redis_queue import RedisQueue
+from tq.broker.stackduck.stores.row_leases import RowLeases
 from tq.clock import Clock
 from tq.ids import to_text
 from tq.messages import TaskEnded
@@ -67,6 +68,7 @@ class BackendContext:
     clock: Clock
     queue: RedisQueue | PostgresQueue
     rows: PostgresRows
+    row_leases: RowLeases
     registry: WorkerRegistry
     sessions: Sessions
     waiters: Waiters

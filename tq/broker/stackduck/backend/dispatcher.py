@@ -4,8 +4,8 @@
   worker has capacity, because StackDuck servers send no notifications.
 - A job is leased in the queue, marked in PostgreSQL, then delivered, even if PostgreSQL is down or the
   row locked.
-- During a Redis outage, only jobs submitted since are dispatched. Other brokers may still reach the older
-  ones.
+- During a Redis outage, jobs are claimed in PostgreSQL. While Redis is full, those that it refused are
+  dispatched from memory.
 """
 
 from __future__ import annotations
@@ -19,12 +19,14 @@ from tq.broker.stackduck.backend.context import BackendContext, format_time
 from tq.broker.stackduck.backend.recovery.lost_leases import restore_leases
 from tq.broker.stackduck.backend.sessions import LeasedJob, Session, round_robin
 from tq.broker.stackduck.backend.settle import Settler, finish_of
+from tq.broker.stackduck.backend.table_fallback import TableFallback
 from tq.broker.stackduck.backend.transitions import apply_outcome
 from tq.broker.stackduck.model.enqueue import LEASE_MS
-from tq.broker.stackduck.model.stored import RUNNING, RUNNING_KEY, BadJob, StoredJob, read_job
+from tq.broker.stackduck.model.stored import QUEUED, RUNNING, RUNNING_KEY, BadJob, StoredJob, read_job
 from tq.broker.stackduck.stores.availability import StoreInterrupted, StoreUnavailable
 from tq.broker.stackduck.stores.postgres import Change
 from tq.broker.stackduck.stores.redis_queue import Finish, RedisQueue, Taken, member_of
+from tq.broker.stackduck.stores.row_leases import FROM_QUEUE, RowState
 from tq.errors import TqError
 from tq.task import Cause
 from tq.telemetry.logs import get_logger
@@ -43,7 +45,8 @@ INTERRUPTED_MARKS_MAX = 100
 
 
 class JobDispatcher:
-    def __init__(self, context: BackendContext, settler: Settler) -> None:
+    def __init__(self, context: BackendContext, settler: Settler, table: TableFallback) -> None:
+        self._table = table
         self._context = context
         self._settler = settler
         self._is_stopped = False
@@ -104,20 +107,22 @@ class JobDispatcher:
                 job_types, limit, now_ms=now_ms, deadline_ms=now_ms + LEASE_MS, now_text=format_time(now_ms)
             )
         except StoreUnavailable:
+            if context.redis is not None and not context.redis.store.is_up:
+                return await self._serve_table(job_types, group, limit)
             return await self._serve_fallback(job_types, group, limit)
         context.counters.set_aside += moved - len(taken)
         if not taken and context.is_spilling:
             return await self._serve_fallback(job_types, group, limit)
         if not taken:
             return 0, has_more
-        admitted = await self._admitted(job_types, taken)
+        admitted = await self._admitted(job_types, taken, now_ms)
         self._deliver(admitted, group, now_ms)
         return len(admitted), has_more or context.is_spilling
 
     # ------------------------------------------------------------ from the queue
 
     async def _admitted(
-        self, job_types: Sequence[str], taken: Sequence[Taken]
+        self, job_types: Sequence[str], taken: Sequence[Taken], now_ms: int
     ) -> list[tuple[StoredJob, Taken]]:
         """Return the well-formed, unfinished jobs of the requested types."""
         found: list[tuple[StoredJob, Taken]] = []
@@ -135,27 +140,37 @@ class JobDispatcher:
                     Finish(job, each.token, member_of(job.job_id, each.queued), requeues=True)
                 )
         try:
-            unfit = await self._mark([job for job, _ in found], is_strict=False)
+            unfit, overtaken = await self._mark([job for job, _ in found], now_ms, is_strict=False)
         except TqError as error:
             _log_mark_error(error)
             return found
         for job, each in found:
             if job.job_id in unfit:
                 await self._set_aside(each.queued, unfit[job.job_id], job)
-        return [(job, each) for job, each in found if job.job_id not in unfit]
+            elif job.job_id in overtaken:
+                member = member_of(job.job_id, each.queued)
+                self._settler.finish_later(Finish(overtaken[job.job_id], each.token, member, requeues=True))
+        return [(job, each) for job, each in found if job.job_id not in unfit and job.job_id not in overtaken]
 
-    async def _mark(self, jobs: Sequence[StoredJob], *, is_strict: bool) -> dict[bytes, str]:
-        """Mark jobs as running, inserting missing rows. Returns those that must not run, with reasons."""
+    async def _mark(
+        self, jobs: Sequence[StoredJob], now_ms: int, *, is_strict: bool
+    ) -> tuple[dict[bytes, str], dict[bytes, StoredJob]]:
+        """Mark jobs as running, inserting missing rows.
+
+        Returns those that must not run, with reasons, and those to requeue in a newer form.
+        """
         context = self._context
-        ids, at_us = [job.job_id for job in jobs], context.now_us
+        at_us = now_ms * 1000 + FROM_QUEUE
         try:
-            marked = await context.rows.mark_running(ids, at_us=at_us, is_strict=is_strict)
+            marked = await context.rows.mark_running(
+                jobs, at_us=at_us, is_strict=is_strict, alive_ms=context.intervals.alive_ms
+            )
         except StoreInterrupted:
             self._interrupted_marks_us.append(at_us)
             raise
         rest = [job for job in jobs if job.job_id not in marked]
         if not rest:
-            return {}
+            return {}, {}
         known = await context.rows.find(job.job_id for job in rest)
         unfit = {
             job_id: "duplicate: the job has ended"
@@ -170,8 +185,25 @@ class JobDispatcher:
             }
         if is_strict:
             waiting = {job_id for job_id, row in known.items() if row.status.lower() == "queued"}
-            self._locked += [job for job in rest if job.job_id in waiting and job.job_id in unfit]
-        return unfit
+            self._locked += [known[job.job_id] for job in rest if job.job_id in waiting & unfit.keys()]
+            return unfit, {}
+        return unfit, self._overtaken([job for job in rest if job.job_id not in unfit], known)
+
+    def _overtaken(self, jobs: Sequence[StoredJob], rows: dict[bytes, StoredJob]) -> dict[bytes, StoredJob]:
+        """Return the replacements for queue entries whose job was taken from the table."""
+        context, newer = self._context, {}
+        for job in jobs:
+            row = rows.get(job.job_id)
+            if row is None:
+                continue
+            if RowState(row.status.lower(), row.retries, row.started_us).table_lease_ms:
+                # Its holder removes this entry. If the holder dies, the entry is due when the lease expires.
+                newer[job.job_id] = job._replace(
+                    scheduled_us=context.now_us + context.intervals.alive_ms * 1000
+                )
+            elif row.retries > job.retries:
+                newer[job.job_id] = row._replace(status=QUEUED, started_us=None)
+        return newer
 
     async def _set_aside(self, queued: bytes, reason: str, job: StoredJob | None = None) -> None:
         context = self._context
@@ -195,7 +227,21 @@ class JobDispatcher:
                 return bytes(member)
         return b""
 
-    # ------------------------------------------------------------ from memory
+    # ------------------------------------------------------------ without Redis
+
+    async def _serve_table(
+        self, job_types: tuple[str, ...], group: list[Session], limit: int
+    ) -> tuple[int, bool]:
+        now_ms = self._context.clock.now_ms()
+        try:
+            jobs, has_more = await self._table.take(job_types, limit, now_ms)
+        except TqError as error:
+            _log_mark_error(error)  # rows that were claimed all the same are requeued when the lease expires
+            return 0, False
+        for job in jobs:
+            self._table.note(job.job_id, job.job_type, now_ms * 1000 - 1)
+        await self._deliver_without_redis(jobs, group, now_ms)
+        return len(jobs), has_more
 
     async def _serve_fallback(
         self, job_types: tuple[str, ...], group: list[Session], limit: int
@@ -207,23 +253,28 @@ class JobDispatcher:
         now_ms = context.clock.now_ms()
         try:
             # Another broker may have requeued the row in Redis. The first to mark it wins.
-            unfit = await self._mark(jobs, is_strict=True)
+            unfit, _ = await self._mark(jobs, now_ms, is_strict=True)
         except TqError as error:
             _log_mark_error(error)
             context.fallback.add(jobs, context.now_us)
             return 0, False
-        admitted = []
+        fit = [job for job in jobs if job.job_id not in unfit]
+        await self._deliver_without_redis(fit, group, now_ms)
+        return len(fit), len(jobs) == limit
+
+    async def _deliver_without_redis(
+        self, jobs: Sequence[StoredJob], group: list[Session], now_ms: int
+    ) -> None:
+        context, admitted = self._context, []
         for job in jobs:
-            if job.job_id not in unfit:
-                self._token = max(self._token + 1, now_ms * 1000)
-                admitted.append((job, Taken(self._token, 0, b"")))
+            self._token = max(self._token + 1, now_ms * 1000)
+            admitted.append((job, Taken(self._token, 0, b"")))
         self._deliver(admitted, group, now_ms)
         if context.queue.store.is_up:
             # Redis is only full, or recovered during the marking, so it lacks these leases.
             held = [context.sessions.held.get(job.job_id) for job, _ in admitted]
             with suppress(StoreUnavailable):
                 await restore_leases(context, [each for each in held if each is not None])
-        return len(admitted), len(jobs) == limit
 
     # ------------------------------------------------------------ to workers
 

@@ -16,6 +16,7 @@ from typing import TypeAlias
 
 from tq.broker.stackduck.backend.context import BackendContext, format_time
 from tq.broker.stackduck.backend.sessions import LeasedJob
+from tq.broker.stackduck.backend.table_fallback import TableFallback
 from tq.broker.stackduck.backend.transitions import Transition, apply_outcome
 from tq.broker.stackduck.model.stored import BadJob, read_job
 from tq.broker.stackduck.stores.availability import RETRY_MS, StoreInterrupted, StoreRefused, StoreUnavailable
@@ -41,8 +42,9 @@ LATE_MAX = 200_000
 
 
 class Settler:
-    def __init__(self, context: BackendContext) -> None:
+    def __init__(self, context: BackendContext, table: TableFallback) -> None:
         self._context = context
+        self._table = table
         self._finishes: Batcher[Finish, bool] = Batcher(
             self._finish_batch, context.on_fatal, weigh=_weight_of_finish
         )
@@ -66,7 +68,7 @@ class Settler:
     def needs_check(self, held: LeasedJob) -> bool:
         """Whether another broker may have taken the lease."""
         clock, intervals = self._context.clock, self._context.intervals
-        return bool(held.member) and (
+        return (
             held.deadline_ms - clock.now_ms() < intervals.alive_ms
             or clock.monotonic_ms() - self.last_heartbeat_ms > intervals.safe_ms
         )
@@ -207,6 +209,12 @@ class Settler:
             context.fallback.add(back, context.now_us)
             late = [item for item in items if not (item.is_pending_write or item.is_new and item.requeues)]
             self._late += late[: max(LATE_MAX - len(self._late), 0)]
+            if context.redis is not None and not context.redis.store.is_up:
+                # A job that is requeued now may run from the table before Redis learns of it.
+                for item in items:
+                    if item.requeues and not item.is_pending_write:
+                        self._table.note(item.job.job_id, item.job.job_type)
+                        context.wake.set()
             return [error if item.is_pending_write else True for item in items]
 
     async def _finish(self, items: Sequence[Finish]) -> list[bool]:

@@ -1,6 +1,6 @@
 """Submits: insert into PostgreSQL, enqueue in Redis, then reply.
 
-If Redis is down, jobs are queued in memory. If PostgreSQL is down, submits fail, since only it is durable.
+If Redis is down, jobs are kept in memory for it. If PostgreSQL is down, submits fail: only it is durable.
 In a deployment without Redis, the insert alone enqueues a job.
 """
 
@@ -99,14 +99,27 @@ class Submitter:
         await self._pushes.stop()
 
     async def flush_fallback(self) -> None:
-        """Move the fallback queue to Redis, skipping known jobs. Raises StoreUnavailable."""
+        """Move the fallback queue to Redis, skipping known jobs and those taken since. Raises TqError."""
         context = self._context
         while context.redis is not None and (jobs := context.fallback.drain()):
             try:
-                await context.redis.push(jobs, now_us=context.now_us, only_unknown=True)
-            except StoreUnavailable:
+                waiting = await self._still_waiting(jobs)
+                await context.redis.push(waiting, now_us=context.now_us, only_unknown=True)
+            except TqError:
                 context.fallback.add(jobs, context.now_us)
                 raise
+
+    async def _still_waiting(self, jobs: list[StoredJob]) -> list[StoredJob]:
+        try:
+            states = await self._context.row_leases.states([job.job_id for job in jobs])
+        except StoreUnavailable:
+            return jobs  # the dispatcher checks each against its row
+        return [
+            job
+            for job in jobs
+            if (state := states.get(job.job_id)) is None
+            or (state.status == "queued" and state.retries <= job.retries)
+        ]
 
     # ------------------------------------------------------------ internals
 

@@ -14,9 +14,10 @@ from tq.broker.stackduck.backend.recovery.lost_leases import restore_leases
 from tq.broker.stackduck.backend.sessions import LeasedJob, OpenClaim, Session
 from tq.broker.stackduck.backend.settle import Done as Ended
 from tq.broker.stackduck.backend.settle import Settler
+from tq.broker.stackduck.backend.table_fallback import TableFallback
 from tq.broker.stackduck.backend.task_control import TaskControl
 from tq.broker.stackduck.model.enqueue import LEASE_MS
-from tq.broker.stackduck.model.stored import BadJob, read_job
+from tq.broker.stackduck.model.stored import QUEUED, BadJob, read_job
 from tq.broker.stackduck.stores.availability import StoreUnavailable, write_error
 from tq.broker.stackduck.stores.batching import PAGE
 from tq.broker.stackduck.stores.redis_queue import Lease
@@ -48,8 +49,15 @@ _log = get_logger("stackduck")
 
 class WorkerHandlers:
     def __init__(
-        self, context: BackendContext, settler: Settler, control: TaskControl, *, grace_ms: int
+        self,
+        context: BackendContext,
+        settler: Settler,
+        control: TaskControl,
+        table: TableFallback,
+        *,
+        grace_ms: int,
     ) -> None:
+        self._table = table
         self._context = context
         self._settler = settler
         self._control = control
@@ -76,7 +84,7 @@ class WorkerHandlers:
         try:
             if unknown:
                 await self._adopt(session, unknown)
-        except StoreUnavailable as error:
+        except TqError as error:
             # Ownership is unknown. Reporting the leases as lost would stop the tasks, so make the worker
             # retry.
             context.registry.release(peer)
@@ -110,9 +118,15 @@ class WorkerHandlers:
                     self._context.sessions.drop(each)
 
     async def _adopt(self, session: Session, listed: Sequence[tuple[bytes, int]]) -> None:
-        """Adopt valid leases from before a restart or from another broker. Raises StoreUnavailable."""
+        """Adopt valid leases from before a restart or from another broker. Raises TqError."""
         queue = self._context.queue
-        leases = await queue.lease_of([job_id for job_id, _ in listed])
+        try:
+            leases = await queue.lease_of([job_id for job_id, _ in listed])
+        except StoreUnavailable:
+            if self._context.redis is None or queue.store.is_up:
+                raise
+            await self._adopt_in_table(session, listed)
+            return
         valid = {
             job_id: lease._replace(broker=queue.broker)
             for (job_id, token), lease in zip(listed, leases, strict=True)
@@ -122,6 +136,24 @@ class WorkerHandlers:
             mine = [(valid[job_id], member) for job_id, member in members.items()]
             await queue.hold(mine)
             self._take_over(session, mine)
+
+    async def _adopt_in_table(self, session: Session, listed: Sequence[tuple[bytes, int]]) -> None:
+        context, tokens = self._context, dict(listed)
+        for job in await self._table.adopt(listed):
+            if (
+                context.sessions.get(session.session_id) is session
+                and job.job_id not in context.sessions.held
+            ):
+                held = LeasedJob(
+                    job._replace(status=QUEUED, started_us=None),
+                    tokens[job.job_id],
+                    member=b"",
+                    session=session,
+                    now_ms=(job.started_us or 0) // 1000,
+                    deadline_ms=context.clock.now_ms() + LEASE_MS,  # only Redis knows of any extension
+                    lost=0,
+                )
+                context.sessions.add(held)
 
     def _take_over(self, session: Session, runs: Sequence[tuple[Lease, bytes]]) -> None:
         """`runs` pairs each lease with its running-set member."""
@@ -179,13 +211,18 @@ class WorkerHandlers:
         """Settle these leases, except those that have moved to another broker."""
         context = self._context
         leases: Sequence[Lease | None] = [None] * len(left)
+        moved: set[bytes] = set()
         if left:
-            with suppress(StoreUnavailable):
+            try:
                 leases = await context.queue.lease_of([each.job.job_id for each in left])
+            except StoreUnavailable:
+                with suppress(StoreUnavailable):
+                    moved = await self._table.moved(left)
         for each, lease in zip(left, leases, strict=True):
             if each.settling:
                 continue
-            if lease is None or (lease.token, lease.broker) == (each.token, context.queue.broker):
+            is_mine = lease is None or (lease.token, lease.broker) == (each.token, context.queue.broker)
+            if is_mine and each.job.job_id not in moved:
                 self._end(each, cause, error)
             else:
                 context.sessions.drop(each)
@@ -311,17 +348,20 @@ class WorkerHandlers:
     async def _settle_checked(
         self, session: Session | None, items: Sequence[SettleItem], on_reply: ReplyCallback
     ) -> None:
-        """Verify the leases in Redis before settling."""
+        """Verify the leases in both stores before settling."""
         context = self._context
         held = [context.sessions.find(session, item.task_id, item.token) for item in items]
         mine = [each for each in held if each is not None and each.member]
         try:
-            leases = await context.queue.lease_of([each.job.job_id for each in mine])
+            leases = await context.queue.lease_of([each.job.job_id for each in mine]) if mine else []
         except StoreUnavailable:
             leases = [Lease(each.job.job_id, each.token, 0, "") for each in mine]  # PostgreSQL decides alone
         for each, lease in zip(mine, leases, strict=True):
             if (lease is None or lease.token != each.token) and not each.settling:
                 context.sessions.drop(each)
+        if context.redis is not None:
+            with suppress(StoreUnavailable):
+                await self._table.drop_superseded([each for each in held if each is not None])
         self._settle(session, items, on_reply)
 
     def extend(self, peer: Peer, request: Extend, on_reply: ReplyCallback) -> None:

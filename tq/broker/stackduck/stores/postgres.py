@@ -20,6 +20,7 @@ from tq.broker.stackduck.model.tasks import wrapped
 from tq.broker.stackduck.stores.availability import StoreRefused, StoreStatus, StoreUnavailable
 from tq.broker.stackduck.stores.batching import Batcher, batches, weight, weight_of, weight_of_all
 from tq.broker.stackduck.stores.postgres_connection import FIRST_US, PostgresConnection
+from tq.broker.stackduck.stores.row_leases import FROM_TABLE, is_leased
 from tq.broker.stackduck.stores.schema import UnusableSchema, prepare
 from tq.clock import Clock
 from tq.errors import BadRequest, TqError
@@ -83,8 +84,11 @@ broker has already applied it and the job was retried since.
 MARK = f"""
 UPDATE jobs SET status = 'running', started_at = $2
 WHERE id = ANY($1::uuid[]) AND lower(status) NOT IN {ENDED} AND (lower(status) = 'queued' OR NOT $3)
+  AND COALESCE(retry_count, 0) <= ($4::int[])[array_position($1::uuid[], id)]
+  AND NOT {is_leased("$5", FROM_TABLE)}
 RETURNING id
 """
+"""Skips a queue entry that was overtaken while Redis was down: its attempt is over or is running."""
 MARK_UNLOCKED = MARK.replace(
     "ANY($1::uuid[])",
     "ANY(ARRAY(SELECT id FROM jobs WHERE id = ANY($1::uuid[]) FOR NO KEY UPDATE SKIP LOCKED))",
@@ -182,12 +186,15 @@ class PostgresRows:
             raise
         self.store.mark_up()
 
-    async def mark_running(self, ids: Sequence[bytes], *, at_us: int, is_strict: bool) -> set[bytes]:
+    async def mark_running(
+        self, jobs: Sequence[StoredJob], *, at_us: int, is_strict: bool, alive_ms: int
+    ) -> set[bytes]:
         """Mark unfinished, unlocked rows and return their ids. `is_strict` also skips running ones."""
+        values = [job.job_id for job in jobs], at_us, is_strict, [job.retries for job in jobs], alive_ms
         try:
-            rows = await self._marking.run(lambda c: c.fetch(MARK, ids, at_us, is_strict))
+            rows = await self._marking.run(lambda c: c.fetch(MARK, *values))
         except StoreRefused:
-            rows = await self.fetch(MARK_UNLOCKED, ids, at_us, is_strict)
+            rows = await self.fetch(MARK_UNLOCKED, *values)
         except asyncpg.PostgresError as error:
             raise _refusal(error) from error
         return {row["id"] for row in rows}

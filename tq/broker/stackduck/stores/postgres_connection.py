@@ -111,6 +111,8 @@ LOCK_S = 2
 """Lock timeout. Shorter than REPLY_TIMEOUT_S, so that a lock is not mistaken for an outage."""
 STATEMENT_S = 6
 """Server-side timeout for abandoned statements: a busy server does not notice a closed connection."""
+INDEXES_ONLY = {"enable_seqscan": "off", "jit": "off"}
+"""Planner settings. A table can be empty when a statement is planned, and large when that plan is reused."""
 _LOCKED = "another transaction holds a lock in PostgreSQL; try again"
 _2000_US = 946_684_800_000_000
 FIRST_US = _2000_US - 2**63
@@ -168,6 +170,14 @@ class PostgresConnection:
         self._is_pooled = False
         # When one connection detects an outage, the others need not wait for their own timeouts.
         store.on_down.append(self._discard)
+
+    async def fetch(self, statement: str, *values: object) -> list[asyncpg.Record]:
+        """Like `run` for one statement, but any error of the statement is raised as StoreRefused."""
+        try:
+            return list(await self.run(lambda c: c.fetch(statement, *values)))
+        except asyncpg.PostgresError as error:  # such as a deadlock between two brokers' batches
+            text = f"PostgreSQL: {str(error).splitlines()[0][:200]}"
+            raise StoreRefused(text, retry_after_ms=RETRY_MS) from error
 
     async def run(self, use: Callable[[asyncpg.Connection], Awaitable[R]], *, is_probe: bool = False) -> R:
         """Call `use` with the connection. Unless `is_probe` is set, fail fast during an outage.

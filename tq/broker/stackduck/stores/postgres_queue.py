@@ -19,12 +19,10 @@ from tq.broker.stackduck.model.stored import QUEUED, StoredJob, write_job
 from tq.broker.stackduck.stores.availability import RETRY_MS, StoreRefused, StoreUnavailable
 from tq.broker.stackduck.stores.batching import PAGE, batches
 from tq.broker.stackduck.stores.postgres import ENDED, PostgresRows
-from tq.broker.stackduck.stores.postgres_connection import PostgresConnection
+from tq.broker.stackduck.stores.postgres_connection import INDEXES_ONLY, PostgresConnection
 from tq.broker.stackduck.stores.redis_queue import TAKE_BYTES, Finish, Lease, Taken, id_of, member_of
 from tq.errors import TqError
 
-_PLANNER = {"enable_seqscan": "off", "jit": "off"}
-"""The tables can be empty when a statement is planned, and large when that plan is reused."""
 _LEASED = "EXISTS (SELECT FROM tq_leases WHERE job_id = jobs.id AND broker IS NOT NULL)"
 _WAITS = f"lower(status) = 'queued' AND NOT {_LEASED}"
 _UNFINISHED = f"EXISTS (SELECT FROM jobs WHERE id = lease.job_id AND lower(status) NOT IN {ENDED})"
@@ -115,17 +113,17 @@ class PostgresQueue:
         self._alive_ms = alive_ms
         # Separate connections, so that leases, settles and heartbeats do not wait for each other.
         self._taking, self._finishing, self._liveness = (
-            PostgresConnection(url, rows.store, settings=_PLANNER) for _ in range(3)
+            PostgresConnection(url, rows.store, settings=INDEXES_ONLY) for _ in range(3)
         )
 
     async def probe(self) -> None:
         """Renew this broker's liveness row. `PostgresRows.probe` is what ends an outage."""
-        await _fetch(self._liveness, _HEARTBEAT, self.broker, self._alive_ms)
+        await self._liveness.fetch(_HEARTBEAT, self.broker, self._alive_ms)
 
     async def close(self, *, leaves_leases: bool = False) -> None:
         if not leaves_leases:
             with suppress(StoreUnavailable):
-                await _fetch(self._liveness, "DELETE FROM tq_brokers WHERE name = $1", self.broker)
+                await self._liveness.fetch("DELETE FROM tq_brokers WHERE name = $1", self.broker)
         for connection in (self._taking, self._finishing, self._liveness):
             await connection.close()
 
@@ -137,7 +135,7 @@ class PostgresQueue:
         # The jobs of one submit are created a microsecond apart, so include all of this millisecond.
         due_us = now_ms * 1000 + 999
         names = [name for name in job_types if "\0" not in name]  # no row can have such a type
-        due = await _fetch(self._taking, TAKE, names, limit, due_us, now_ms * 1000, self.broker, deadline_ms)
+        due = await self._taking.fetch(TAKE, names, limit, due_us, now_ms * 1000, self.broker, deadline_ms)
         leased = [row for row in due if row["token"] is not None]
         jobs = await self._jobs(row["id"] for row in leased)
         taken, stale = [], []
@@ -158,17 +156,17 @@ class PostgresQueue:
         return [not item.token or item.job.job_id in done for item in items]
 
     async def _release(self, runs: Sequence[tuple[bytes, int, int]]) -> set[bytes]:
-        return {row["job_id"] for row in await _fetch(self._finishing, _FINISH, *zip(*runs, strict=True))}
+        return {row["job_id"] for row in await self._finishing.fetch(_FINISH, *zip(*runs, strict=True))}
 
     async def hold(self, held: Iterable[tuple[Lease, bytes]], *, are_new: bool = False) -> None:
         for leases in batches([lease for lease, _ in held], lambda _: 1):
-            await _fetch(self._finishing, _RESTORE if are_new else _HOLD, *zip(*leases, strict=True))
+            await self._finishing.fetch(_RESTORE if are_new else _HOLD, *zip(*leases, strict=True))
 
     async def let_go(self, runs: Sequence[tuple[bytes, int, bytes]]) -> list[bool]:
         """Return whether each lease is gone. The broker that finishes a job also ends its lease."""
         ids = [job_id for job_id, _, _ in runs]
         if ids:
-            await _fetch(self._finishing, _DROP_WITHOUT_ROW, ids)
+            await self._finishing.fetch(_DROP_WITHOUT_ROW, ids)
         leases = await self.lease_of(ids)
         return [lease is None or lease.token != run[1] for lease, run in zip(leases, runs, strict=True)]
 
@@ -177,13 +175,13 @@ class PostgresQueue:
         return [found.get(job_id) for job_id in ids]
 
     async def leases(self) -> AsyncIterator[Lease]:
-        for row in await _fetch(self._finishing, _LEASES):
+        for row in await self._finishing.fetch(_LEASES):
             yield Lease(*row[:4])
 
     # ------------------------------------------------------------ reads
 
     async def running(self) -> AsyncIterator[tuple[bytes, float]]:
-        async for row, member in self._members(await _fetch(self._finishing, _LEASES)):
+        async for row, member in self._members(await self._finishing.fetch(_LEASES)):
             yield member, row["deadline_ms"] / 1000
 
     async def running_member_of(self, job_id: bytes) -> bytes:
@@ -194,11 +192,11 @@ class PostgresQueue:
         yield {row["job_id"]: member async for row, member in members}
 
     async def overdue(self, now_s: int) -> list[bytes]:
-        leases = await _fetch(self._finishing, f"{_LEASES} AND deadline_ms <= $1 LIMIT {PAGE}", now_s * 1000)
+        leases = await self._finishing.fetch(f"{_LEASES} AND deadline_ms <= $1 LIMIT {PAGE}", now_s * 1000)
         return [member async for _, member in self._members(leases)]
 
     async def is_queued(self, job_type: str, job_id: bytes) -> bool:
-        return bool(await _fetch(self._finishing, f"SELECT id FROM jobs WHERE id = $1 AND {_WAITS}", job_id))
+        return bool(await self._finishing.fetch(f"SELECT id FROM jobs WHERE id = $1 AND {_WAITS}", job_id))
 
     async def depth(self) -> int:
         """Count the waiting jobs of all types."""
@@ -206,7 +204,7 @@ class PostgresQueue:
         return int(rows[0][0])
 
     async def _leases_of(self, ids: Sequence[bytes]) -> list[asyncpg.Record]:
-        return await _fetch(self._finishing, f"{_LEASES} AND job_id = ANY($1::uuid[])", ids) if ids else []
+        return await self._finishing.fetch(f"{_LEASES} AND job_id = ANY($1::uuid[])", ids) if ids else []
 
     async def _members(self, leases: Sequence[asyncpg.Record]) -> AsyncIterator[tuple[asyncpg.Record, bytes]]:
         """Pair each lease whose job has a row with its running-set member."""
@@ -228,30 +226,22 @@ class PostgresQueue:
     # ------------------------------------------------------------ maintenance
 
     async def alive(self, brokers: Sequence[str]) -> set[str]:
-        return {row["name"] for row in await _fetch(self._liveness, _ALIVE)}.intersection(brokers)
+        return {row["name"] for row in await self._liveness.fetch(_ALIVE)}.intersection(brokers)
 
     async def try_become_reaper(self, ms: int) -> bool:
         """The live broker with the lowest name is the reaper, for as long as it lives."""
-        first = await _fetch(self._liveness, f"{_ALIVE} ORDER BY name LIMIT 1")
+        first = await self._liveness.fetch(f"{_ALIVE} ORDER BY name LIMIT 1")
         return [row["name"] for row in first] == [self.broker]
 
     async def set_aside(self, key: str, member: bytes, *, reason: str, now_text: str) -> bool:
         """End the lease of an unusable job, and dead-letter it unless it has ended."""
         job_id = id_of(member[:36])
-        return bool(job_id and await _fetch(self._finishing, _SET_ASIDE, job_id, reason))
+        return bool(job_id and await self._finishing.fetch(_SET_ASIDE, job_id, reason))
 
     async def requeue_unleased(self, age_ms: int) -> int:
         """Requeue a batch of rows that have been running without a lease for `age_ms`. Returns the count."""
-        return len(await _fetch(self._finishing, _REQUEUE_UNLEASED, age_ms))
+        return len(await self._finishing.fetch(_REQUEUE_UNLEASED, age_ms))
 
 
 def _queued_text(job: StoredJob) -> bytes:
     return write_job(job._replace(status=QUEUED, started_us=None)).encode()
-
-
-async def _fetch(connection: PostgresConnection, statement: str, *values: object) -> list[asyncpg.Record]:
-    try:
-        return list(await connection.run(lambda c: c.fetch(statement, *values)))
-    except asyncpg.PostgresError as error:  # such as a deadlock between two brokers' batches
-        text = f"PostgreSQL: {str(error).splitlines()[0][:200]}"
-        raise StoreRefused(text, retry_after_ms=RETRY_MS) from error

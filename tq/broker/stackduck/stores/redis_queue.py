@@ -38,7 +38,7 @@ from tq.broker.stackduck.stores.redis_connection import (
 )
 from tq.ids import to_text
 
-PUSH, TAKE, FINISH, HOLD, RELEASE, CACHE_RUNNING, RESCORE, DROP = (
+PUSH, TAKE, FINISH, HOLD, RELEASE, CACHE_RUNNING, RESCORE, DROP, REMOVE_STALE = (
     Script(text)
     for text in (
         redis_scripts.PUSH,
@@ -49,6 +49,7 @@ PUSH, TAKE, FINISH, HOLD, RELEASE, CACHE_RUNNING, RESCORE, DROP = (
         redis_scripts.CACHE_RUNNING,
         redis_scripts.RESCORE,
         redis_scripts.DROP,
+        redis_scripts.REMOVE_STALE,
     )
 )
 
@@ -92,7 +93,7 @@ class Finish(NamedTuple):
     member: its entry in the running set, if any.
     letter: an entry for the dead-letter list.
     lost: 1 increments the lost-worker count and -1 resets it.
-    is_new: the job was submitted and ran during a Redis outage.
+    is_new: the job was dispatched without Redis.
     is_pending_write: PostgreSQL is down, so also keep the job and its result for it.
     """
 
@@ -391,6 +392,15 @@ class RedisQueue:
                 self._other_connection, DROP, keys, [member, json.dumps(entry), _lease_key(member)]
             )
         )
+
+    async def remove_stale(self, key: str, entries: Sequence[tuple[bytes, bytes, int]]) -> None:
+        """Remove members, given as (job id, member, token), each with its lease unless the token is 0."""
+        for some in batches(entries, lambda entry: weight(len(entry[1]))):
+            keys, args = [key, redis_scripts.LEASES], list[Argument]()
+            for job_id, member, token in some:
+                keys.append(cache_key(job_id))
+                args += (to_text(job_id), member, token)
+            await self._redis.run(self._other_connection, REMOVE_STALE, keys, args)
 
     async def try_become_reaper(self, ms: int) -> bool:
         """Try to become the one broker that runs the reaper for the next `ms`."""

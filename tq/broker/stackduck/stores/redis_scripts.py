@@ -367,3 +367,17 @@ redis.call('RPUSH', KEYS[2], ARGV[2])
 redis.call('HDEL', KEYS[3], ARGV[3])
 return 1
 """
+
+REMOVE_STALE = """
+-- KEYS: a queue or the running set, leases, then each job's cache. ARGV: id, member and lease token for each.
+-- The cache goes too, or the job would count as known and not be enqueued again.
+for i = 3, #KEYS do
+  local a = (i - 3) * 3 + 1
+  local token = string.match(redis.call('HGET', KEYS[2], ARGV[a]) or '', '^(%d+):')
+  if (ARGV[a + 2] == '0' or ARGV[a + 2] == token) and redis.call('ZREM', KEYS[1], ARGV[a + 1]) == 1 then
+    redis.call('DEL', KEYS[i])
+    if ARGV[a + 2] == token then redis.call('HDEL', KEYS[2], ARGV[a]) end
+  end
+end
+return 1
+"""

@@ -13,6 +13,7 @@ from tq.broker.stackduck.backend.recovery.lost_leases import restore_leases
 from tq.broker.stackduck.backend.recovery.reaper import Reaper
 from tq.broker.stackduck.backend.settle import Settler
 from tq.broker.stackduck.backend.submit import Submitter
+from tq.broker.stackduck.backend.table_fallback import TableFallback
 from tq.broker.stackduck.stores.availability import RETRY_MS, StoreRefused, StoreUnavailable
 from tq.broker.stackduck.stores.postgres_queue import PostgresQueue
 from tq.broker.stackduck.stores.redis_queue import id_of
@@ -35,6 +36,7 @@ class Monitor:
         settler: Settler,
         submitter: Submitter,
         reaper: Reaper,
+        table: TableFallback,
         *,
         poll_finished: Callable[[list[bytes]], Awaitable[None]],
         end_overdue: Callable[[], None],
@@ -44,6 +46,8 @@ class Monitor:
         self._settler = settler
         self._submitter = submitter
         self._reaper = reaper
+        self._table = table
+        context.rows.store.on_down.append(self._expect_pending_writes)
         self._poll_finished = poll_finished
         self._end_overdue = end_overdue
         self._let_go = let_go
@@ -63,6 +67,8 @@ class Monitor:
             (context.intervals.heartbeat_ms / 1000, self._ask_postgres),
             (context.intervals.sweep_ms / 1000, self._reaper.sweep),
             (context.intervals.sweep_ms / 1000, self._let_go),
+            (context.intervals.heartbeat_ms / 1000, self._table.renew),
+            (context.intervals.sweep_ms / 1000, self._table.sweep_table),
             (RESCORE_S, self._reaper.rescore),
             (DEPTH_S, self._measure),
             (ENDED_S, self._check_awaited),
@@ -103,7 +109,7 @@ class Monitor:
     @property
     def _is_behind(self) -> bool:
         """Whether jobs or outcomes are waiting for the queue to accept them."""
-        return bool(self._context.fallback or self._settler.late_count)
+        return bool(self._context.fallback or self._settler.late_count or self._table.is_behind)
 
     async def _check_redis(self) -> None:
         """Heartbeat to the queue, in Redis or not, and catch up after an outage."""
@@ -128,8 +134,12 @@ class Monitor:
         """Replay what Redis missed. The order matters."""
         context = self._context
         waited = len(context.fallback)
+        if context.redis is not None:
+            await self._table.remove_stale_leases(context.redis)
         await self._settler.catch_up()
         await restore_leases(context, context.sessions.held.values())
+        if context.redis is not None and context.rows.store.is_up:
+            await self._table.correct_queues(context.redis)
         await self._submitter.flush_fallback()
         if waited:
             _log.info("memory_emptied", f"{waited} jobs went from memory into Redis", count=waited)
@@ -137,6 +147,7 @@ class Monitor:
 
     async def _check_postgres(self) -> None:
         if not self._context.rows.store.is_up:
+            self._expect_pending_writes()
             await self._context.rows.probe()
         await self._submitter.resolve_in_doubt()
         await self._flush_pending_writes()
@@ -146,12 +157,18 @@ class Monitor:
         if self._context.rows.store.is_up:
             await self._context.rows.probe()
 
+    def _expect_pending_writes(self) -> None:
+        """Record that outcomes can go to Redis alone, which they do while only PostgreSQL is down."""
+        self._table.may_lack_outcomes |= self._context.queue.store.is_up
+
     async def _flush_pending_writes(self) -> None:
         redis = self._context.redis
         if redis is None:
             return
         while redis.store.is_up and (pending_writes := await redis.pending_writes.next_batch()):
             await self._settler.apply_pending(pending_writes)
+        if redis.store.is_up and self._context.rows.store.is_up:
+            self._table.may_lack_outcomes = False
 
     # ------------------------------------------------------------ other periodic jobs
 

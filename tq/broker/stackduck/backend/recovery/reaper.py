@@ -148,9 +148,13 @@ class Reaper:
             ids = [job.job_id for job, _ in page]
             rows = await context.rows.find(ids)
             leases = await context.queue.lease_of(ids)
+            # A broker that cannot reach Redis still renews its rows.
+            renewed = await context.row_leases.leased(ids) if judged and context.redis else set()
             for (job, member), lease in zip(page, leases, strict=True):
                 if judged.get(job.job_id, lease) != lease or job.job_id in context.sessions.held:
                     continue  # its worker has reconnected
+                if job.job_id in renewed:
+                    continue
                 count += 1
                 self._requeue_one(job, rows.get(job.job_id), member, lease, cause=cause, error=error)
         if count:
