@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import signal
-import time
 from argparse import ArgumentParser
 from contextlib import suppress
 from queue import Empty, SimpleQueue
+from threading import Event
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
@@ -64,7 +64,7 @@ def _run_until_done(relay: Relay, interval_s: float) -> None:
             if relay.run_batch():
                 waited_s = 0.0
             elif relay.due_rows().exists():
-                time.sleep(min(interval_s, PAUSE_S))
+                Event().wait(min(interval_s, PAUSE_S))  # another relay holds them, which can only be polled
                 waited_s += min(interval_s, PAUSE_S)
             else:
                 return
@@ -77,7 +77,7 @@ def _run_until_done(relay: Relay, interval_s: float) -> None:
             if not can_retry or failures == BURST_FAILURES_MAX:
                 raise CommandError(f"cannot relay the outbox: {error}") from error
             _recover(error)
-            time.sleep(PAUSE_S)
+            Event().wait(PAUSE_S)
 
 
 def _recover(error: Error) -> None:
