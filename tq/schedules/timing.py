@@ -83,7 +83,8 @@ class Cron:
         wall_s = self._wall_s(now_s)
         # During the second pass, later wall times have already occurred.
         start_s = wall_s + (now_s - self._instants(wall_s)[0])
-        for due_times in self._search(start_s + 1, reverse=True):
+        # From the next whole minute, because cronsim 2.6 drops the seconds of its start.
+        for due_times in self._search((start_s // 60 + 1) * 60, reverse=True):
             earlier += [due_s for due_s in due_times if due_s <= now_s]
             if due_times[-1] <= now_s:
                 return max(earlier) * 1000
