@@ -194,13 +194,19 @@ def _namespace(function: Callable[..., object]) -> dict[str, Any]:
     return names
 
 
-def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
-    """Like `inspect.signature`, but a builtin without one accepts any arguments."""
+def _lenient_format(keyword: str) -> dict[str, Any]:
+    """Return the option that lets Python 3.14 read annotations whose names exist only under TYPE_CHECKING."""
     options: dict[str, Any] = {}
     if sys.version_info >= (3, 14):
         from annotationlib import Format
 
-        options["annotation_format"] = Format.FORWARDREF  # names may exist only under TYPE_CHECKING
+        options[keyword] = Format.FORWARDREF
+    return options
+
+
+def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Like `inspect.signature`, but a builtin without one accepts any arguments."""
+    options = _lenient_format("annotation_format")
     try:
         return inspect.signature(function, follow_wrapped=follow_wrapped, **options)
     except ValueError:
@@ -222,8 +228,7 @@ def class_hints(cls: type) -> dict[str, Any]:
     hints: dict[str, Any] = {}
     for base in filter(_is_application_class, reversed(cls.__mro__)):
         names = {**vars(base), **getattr(sys.modules.get(base.__module__), "__dict__", {})}
-        with suppress(NameError):
-            hints |= _resolve(inspect.get_annotations(base), names)
+        hints |= _resolve(inspect.get_annotations(base, **_lenient_format("format")), names)
     return hints
 
 

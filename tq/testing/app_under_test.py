@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import warnings
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, suppress
@@ -19,6 +18,7 @@ from tq.app.definition import FALLBACK_NAME, Definition, Registry
 from tq.app.handle import Handle
 from tq.app.schedules import AppSchedules, declared_spec
 from tq.app.task_function import TaskFunction
+from tq.app.value_types import signature_of
 from tq.app.workflows import Workflow
 from tq.client.aio import AsyncClient
 from tq.client.info import TaskInfo
@@ -382,7 +382,7 @@ class AppUnderTest:
     def _assert_any(
         self, task: AnyTask, args: tuple[object, ...], kwargs: dict[str, object], *, status: str
     ) -> Sent:
-        signature = inspect.signature(task.definition.function)
+        signature = signature_of(task.definition.function)
         wanted = signature.bind_partial(*args, **kwargs).arguments
         all_sent = self.tasks(task)
         for sent in all_sent:
