@@ -119,19 +119,15 @@ test: setup tools node chromium servers tracers  ## checks, tests and coverage g
 	    || { cat build/coverage.txt; echo "coverage gate missed: $$gate"; exit 1; }; \
 	done
 
-test-ranges: | $(BIN)/python  ## test gRPC and REST on the newest dependencies, then gRPC on the oldest grpcio
-	@$(BIN)/python -m venv --clear build/ranges
-	@build/ranges/bin/pip install --quiet --editable . pytest pytest-timeout pytest-xdist hypothesis coverage httpx trustme
-	@build/ranges/bin/python -m pytest $(API_TESTS)/grpc $(API_TESTS)/rest
-	@build/ranges/bin/pip install --quiet 'grpcio==1.63.*' 'protobuf==4.25.*' 'grpcio-reflection==1.62.*' \
-	  'grpcio-health-checking==1.62.*'
-	@build/ranges/bin/python -m pytest $(API_TESTS)/grpc -k aio
+test-ranges: setup servers  ## test on the lowest and newest dependencies and Python 3.11 to 3.14; part of interop
+	@$(PIP_INSTALL) --editable '.[dev,interop]' </dev/null
+	@$(PYTEST_SERIAL) --timeout 3600 tests/interop/test_versions.py </dev/null
 
 test-celery: setup servers  ## run Celery's own integration suite on tq
 	@$(PIP_INSTALL) pytest-rerunfailures pytest-click cryptography </dev/null
 	@$(BIN)/python -m tests.system.integrations.celery.upstream
 
-interop: setup servers protoc  ## test against StackDuck, Go, Rust, generated clients and the lowest dependency versions
+interop: setup servers protoc  ## test against StackDuck, Go, Rust, generated clients, real applications and other versions
 	@$(PIP_INSTALL) --editable '.[dev,interop]' </dev/null
 	@$(PYTEST_SERIAL) --timeout 3600 tests/interop </dev/null
 

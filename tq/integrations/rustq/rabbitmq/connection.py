@@ -41,6 +41,9 @@ HEARTBEAT_SECONDS = 10
 _QUEUE_DOWN = re.compile("down or inaccessible|stopped by supervisor|has crashed|due to timeout")
 """RabbitMQ also replies 404 for a queue that exists but is not running; only the text differs."""
 
+_CHANNEL_INTERNALS = ("closing", "on_consumer_cancel_callbacks", "write_queue")
+"""What tq uses of aiormq's channel beyond its AMQP methods. Checked, because no version is capped."""
+
 _T = TypeVar("_T")
 CONNECTION_ERRORS = (exceptions.AMQPError, exceptions.ChannelInvalidStateError, OSError, asyncio.TimeoutError)
 """aiormq's errors for a closed or unresponsive channel or connection."""
@@ -113,6 +116,12 @@ class AmqpConnection:
         except (*CONNECTION_ERRORS, RuntimeError) as error:
             await self.drop()
             raise BrokerUnavailable(f"RabbitMQ cannot be reached: {_describe(error)}") from error
+        if missing := [name for name in _CHANNEL_INTERNALS if not hasattr(channel, name)]:
+            await self.drop()
+            raise BadRequest(
+                f"aio-pika {aio_pika.__version__} is not supported, because its channels lack "
+                f"{', '.join(missing)}; install aio-pika 10"
+            )
         self._failures = 0
         return channel
 
