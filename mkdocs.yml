@@ -14,6 +14,7 @@ nav:
   - Home: index.md
   - Start:
       - Quickstart: quickstart.md
+      - Install: installation.md
       - Task lifecycle: lifecycle.md
       - Glossary: glossary.md
   - Develop:
