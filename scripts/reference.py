@@ -48,6 +48,8 @@ SECTIONS = {
         tq.PermissionDenied tq.ProtocolError""",
     "Testing": "AppUnderTest Sent tq.testing.memory_broker.MemoryBroker",
     "Writing your own worker": "tq.worker.session.Session tq.worker.session.SessionListener",
+    "Running a worker in your own program": """tq.worker.embedded.Worker tq.worker.embedded.WorkerOptions
+        tq.worker.embedded.ConnectOptions""",
     "Running another framework's tasks": """tq.worker.framework.FrameworkApp tq.worker.framework.WorkerFlags
         tq.worker.framework.WorkerPlan tq.worker.framework.RunningWorker tq.worker.framework.WorkerLink
         tq.worker.framework.HeldTask tq.worker.framework.AttemptResult tq.worker.framework.DeferredResult
@@ -81,6 +83,8 @@ INTERNAL = {
     "Watch": "deliver request",
     "Subscription": "deliver request",
     "AppUnderTest": "async_client_of client_of schedules_of",
+    "Worker": """held_leases is_recycling on_abort on_deliver on_disconnected on_drain on_registered
+        send_heartbeat totals""",
     "Session": "held_leases on_abort on_deliver on_disconnected on_drain on_registered send_heartbeat",
 }
 """Members that only other parts of tq call."""

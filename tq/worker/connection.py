@@ -66,6 +66,8 @@ class WorkerIdentity(NamedTuple):
 
 
 class ConnectOptions(NamedTuple):
+    """How a worker reaches the broker. Without `tls`, it uses plain TCP."""
+
     addresses: tuple[Address, ...]
     api_key: str
     tls: ssl.SSLContext | None

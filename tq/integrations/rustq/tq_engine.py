@@ -23,9 +23,8 @@ from tq.integrations.rustq.options import JobOptions, WorkerOptions
 from tq.integrations.rustq.storage import JobStorage
 from tq.parsing import duration_s
 from tq.task import TIMEOUT_MS_MAX, State
-from tq.worker.connection import ConnectOptions
-from tq.worker.runtime import EXIT_OK, EXIT_REFUSED, Worker
-from tq.worker.runtime import WorkerOptions as RuntimeOptions
+from tq.worker.embedded import EXIT_OK, EXIT_REFUSED, ConnectOptions, Worker
+from tq.worker.embedded import WorkerOptions as RuntimeOptions
 
 STATUSES = {
     State.SCHEDULED: JobStatus.PENDING,

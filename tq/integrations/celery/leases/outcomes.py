@@ -9,7 +9,7 @@ from celery.exceptions import Ignore, Reject, Retry
 from celery.utils.serialization import get_pickled_exception
 
 from tq import Cause
-from tq.worker.attempt import truncate_error
+from tq.worker.framework import truncate_error
 
 
 class Outcome(NamedTuple):
