@@ -7,6 +7,8 @@ from typing import Any
 
 from celery.exceptions import ImproperlyConfigured
 
+from tq.integrations.celery.add_ons import warn_about_add_ons
+
 IGNORED_SETTINGS = {
     "worker_disable_prefetch": "set worker_prefetch_multiplier = 1 and task_acks_late instead",
     "worker_eta_task_limit": "the broker holds tasks until their ETA",
@@ -22,6 +24,7 @@ def check_settings(app: Any) -> None:
     conf = app.conf
     if str(app.backend_cls or conf.result_backend).startswith("rpc"):
         raise ImproperlyConfigured("result_backend 'rpc://' is not supported; use the tq:// URL instead")
+    warn_about_add_ons(app)
     for name, remedy in IGNORED_SETTINGS.items():
         if conf.get(name):
             log.warning("tq ignores %s: %s", name, remedy)
