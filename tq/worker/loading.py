@@ -31,8 +31,10 @@ def load_app(path: str) -> App:
     traceback.
     """
     load: Callable[[], object] = partial(_import_target, path)
-    for loader in sorted(entry_points(group=LOADERS_GROUP), key=lambda each: each.name):
-        load = partial(loader.load(), load)
+    # By name, because tq and tq-sdk declare the same loaders and may both be installed.
+    loaders = entry_points(group=LOADERS_GROUP)
+    for name in sorted(loaders.names):
+        load = partial(loaders[name].load(), load)
     found = load()
     if not isinstance(found, App):
         raise BadRequest(f"{path!r} is {type(found).__name__}, not a tq.App")
