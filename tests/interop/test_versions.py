@@ -37,6 +37,7 @@ LIBRARY_TESTS = (
     *(f"tests/integration/broker/api/rest/test_rest_{name}.py" for name in ("events", "edges")),
     *(f"tests/integration/broker/api/grpc/test_{name}.py" for name in ("server", "tasks", "work", "drain")),
     *(f"tests/system/integrations/rustq/test_{name}.py" for name in ("confirms", "cut_links")),
+    *(f"tests/system/broker/stackduck/test_{name}.py" for name in ("calls", "closed_redis_connection")),
     "tests/system/integrations/django/test_django_backend.py",
 )
 """These cover the code that depends most on a library's version, and little on Python's."""
