@@ -63,10 +63,12 @@ def weekday(order: Order, note: Note | None = None) -> Note | int:
     return order.due.weekday()
 
 def test_conversion(tq_app):
-    handle = weekday.send({"due": "2026-01-01"})
+    order = Order(date(2026, 1, 1))
+    assert weekday.definition.decode_arguments(b'[{"due": "2026-01-01"}]') == ([order], {})
+    handle = weekday.send(order)
     tq_app.drain()
-    assert handle.result() == 3
-    tq_app.assert_done(weekday)
+    tq_app.assert_done(weekday, order)
+    assert handle.result(timeout=60) == 3
 """
 
 
