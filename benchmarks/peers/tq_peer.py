@@ -55,9 +55,8 @@ async def async_wait(payload: str) -> None:
     await asyncio.sleep(LONG_WAIT_S)
 
 
-TASKS: dict[str, Any] = {
-    task.__name__: task for task in (noop, io, cpu, started, async_noop, async_io, async_cpu, async_wait)
-}
+_ALL: list[Any] = [noop, io, cpu, started, async_noop, async_io, async_cpu, async_wait]
+TASKS = {task.__name__: task for task in _ALL}
 
 
 def send(task: str, count: int) -> None:

@@ -34,10 +34,14 @@ def load_broker(
 
 
 def load_worker(
-    file: str | None = None, env: Mapping[str, str] | None = None, flags: Mapping[str, object] = _NO_FLAGS
+    file: str | None = None,
+    env: Mapping[str, str] | None = None,
+    flags: Mapping[str, object] = _NO_FLAGS,
+    *,
+    defaults: Mapping[Path, object] | None = None,
 ) -> WorkerConfig:
-    """Load the worker's configuration, like `load_broker`."""
-    return _load(WorkerConfig, file, env or {}, flags, validation.for_worker)
+    """Load the worker's configuration, like `load_broker`. `defaults` replace those of the model."""
+    return _load(WorkerConfig, file, env or {}, flags, validation.for_worker, defaults)
 
 
 def _load(
@@ -46,6 +50,7 @@ def _load(
     env: Mapping[str, str],
     flags: Mapping[str, object],
     check: Callable[[_Config, Mapping[Path, Place]], Iterator[validation.Violation]],
+    defaults: Mapping[Path, object] | None = None,
 ) -> _Config:
     file = file or env.get(FILE_VARIABLE) or None
     own = frozenset(field.name for field in dataclasses.fields(model))
@@ -54,7 +59,7 @@ def _load(
     _imply(found)
     if model is BrokerConfig:
         stackduck_variables.apply(found, env)
-    config = _build(model, (), found.values)
+    config = _build(model, (), {**(defaults or {}), **found.values})
     for violation in check(config, found.places):
         # Skip errors that follow only from the default of a value already reported as invalid.
         if not found.bad.intersection(violation.paths):

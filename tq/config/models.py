@@ -6,6 +6,7 @@ Field names are the keys of the configuration file. Rules that involve several s
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Literal
 
 from tq.config.settings import required, section, sections, setting
 from tq.config.values import (
@@ -19,6 +20,7 @@ from tq.config.values import (
     Duration,
     Host,
     Integer,
+    IntegerOrAuto,
     Listed,
     Number,
     Optional,
@@ -43,6 +45,7 @@ PERMISSIONS = (
 )
 SECOND_MS, DAY_MS = 1000, 86_400_000
 DAYS_MAX = 3650
+PROCESSES_MAX = 256
 SECRET_CHARS_MIN = 16
 
 _NAME = Text("a name of 1 to 255 characters", chars_max=255)
@@ -355,8 +358,11 @@ class WorkerSection:
     tls_key: str | None = setting(
         None, _CERTIFICATE, "PEM file with the certificate's private key.", flag="tls-key FILE"
     )
-    concurrency: int = setting(
-        4, Integer(1, 10_000), "Maximum tasks running at once in each worker process.", flag="concurrency N"
+    concurrency: int | Literal["auto"] = setting(
+        4,
+        IntegerOrAuto(Integer(1, 10_000)),
+        "Maximum tasks running at once in each worker process; `auto` adapts it to the work.",
+        flag="concurrency {N,auto}",
     )
     kind: str = setting(
         "auto",
@@ -392,11 +398,11 @@ class WorkerSection:
         None, Optional(PORT), "Port for the worker's `/metrics` endpoint.", flag="metrics-port PORT"
     )
     burst: bool = setting(False, Boolean(), "Exit when the queues are empty.", flag="burst")
-    processes: int = setting(
+    processes: int | Literal["auto"] = setting(
         1,
-        Integer(1, 256),
-        "Worker processes to run under a supervisor, each with its own slots.",
-        flag="processes N",
+        IntegerOrAuto(Integer(1, PROCESSES_MAX)),
+        "Worker processes under a supervisor, each with its own slots; `auto` starts one per usable core.",
+        flag="processes {N,auto}",
     )
     max_tasks: int | None = setting(
         None,
@@ -430,6 +436,12 @@ class WorkerSection:
         Listed(_NAME),
         "Share the worker between queues, such as high=5,default=1. Default: priority, then FIFO.",
         flag="queue-weights QUEUE=N[,...]",
+    )
+    max_concurrency: int | None = setting(
+        None,
+        Optional(Integer(1, 10_000), "unlimited"),
+        "Caps `concurrency` in each worker process. `auto` never exceeds 32 threads and 500 coroutines.",
+        flag="max-concurrency N",
     )
 
 

@@ -86,6 +86,23 @@ class Integer:
 
 
 @dataclass(frozen=True)
+class IntegerOrAuto:
+    integer: Integer
+
+    @property
+    def expected(self) -> str:
+        return f"{self.integer.expected}, or auto"
+
+    def read(self, text: str) -> int | str:
+        if text.lower() == "auto":
+            return "auto"
+        try:
+            return self.integer.read(text)
+        except InvalidSetting as invalid:
+            raise InvalidSetting(invalid.text, f"expected {self.expected}") from None
+
+
+@dataclass(frozen=True)
 class Number:
     minimum: float
     maximum: float

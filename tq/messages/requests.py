@@ -242,12 +242,16 @@ class Register(NamedTuple):
 
 
 class Heartbeat(NamedTuple):
-    """Keep the session alive and report task progress since the last heartbeat."""
+    """Keep the session alive and report task progress since the last heartbeat.
+
+    needs_slots: the worker has a fixed concurrency, its slots are full and its CPU is idle.
+    """
 
     running: _Slots = 0
     cpu_percent: int = 0
     memory_bytes: int = 0
     progress: Annotated[tuple[_Progress, ...], Bounds(0, limits.BATCH_ITEMS_MAX)] = ()
+    needs_slots: Annotated[bool, Since(3, is_hint=True)] = False
 
 
 class SetCapacity(NamedTuple):

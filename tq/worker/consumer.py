@@ -3,6 +3,7 @@
 - Everything runs on the main loop and never waits for user code.
 - A started attempt leaves `_runs` exactly once, in `_end`: its handler either finished or was abandoned.
 - The broker sends an ordinary task only for a free slot. A prefetched one waits in the buffer for one.
+- With automatic concurrency, each executor also has a limit. An ordinary task above it waits in its pool.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from tq.app.context import TaskContext
 from tq.app.definition import Registry
 from tq.clock import Clock
 from tq.messages import Abort, Delivery, SettleItem
+from tq.task import LEASE_SLACK_MS, Cause
 from tq.telemetry.logs import LogThrottle, get_logger
 from tq.worker import sentry
 from tq.worker.attempt import (
@@ -31,6 +33,7 @@ from tq.worker.attempt import (
     RunningAttempt,
     traceback_frames,
 )
+from tq.worker.concurrency.pool import SlotPool
 from tq.worker.executors.base import ABANDON_AFTER_MS, Executor
 from tq.worker.heartbeat import HeartbeatSender
 from tq.worker.prefetch import PrefetchController
@@ -47,6 +50,8 @@ ABANDONED_MAX = 100
 """The worker exits for a restart when this many abandoned handlers still hold threads."""
 STEP_GRACE_MS = 5_000
 """How long a cancelled attempt may take to finish its step. An interrupted step cannot be compensated."""
+POOL_WAIT_MS_MAX = LEASE_SLACK_MS // 2
+"""A task that has waited this long for its executor is requeued, because its lease is already running."""
 RELEASE_UNKNOWN_MS = 5_000
 """Requeue delay for a task whose type this worker does not serve. The broker should never send one."""
 
@@ -64,15 +69,21 @@ class Consumer:
         heartbeats: HeartbeatSender,
         on_idle: Callable[[], None],
         on_exhausted: Callable[[], None],
+        on_failure: Callable[[], None],
         worker_id: str,
         log_error_text: bool = False,
     ) -> None:
-        """`on_idle` is called whenever the last attempt ends, and `on_exhausted` at ABANDONED_MAX."""
+        """slots: the limit for all executors together.
+
+        `on_idle` is called whenever the last attempt ends, `on_exhausted` at ABANDONED_MAX, and `on_failure`
+        after an attempt has failed, before its slot is filled.
+        """
         self._registry = registry
         self._log_error_text = log_error_text
         self._loop = loop
         self._clock = clock
         self._free_slots = slots
+        self.pools = {lane: SlotPool() for lane in ("async", "thread", "process")}
         self._prefetch = prefetch
         self.buffer = PrefetchBuffer(clock)
         self._buffer_timer: asyncio.TimerHandle | None = None
@@ -80,6 +91,7 @@ class Consumer:
         self._heartbeats = heartbeats
         self._on_idle = on_idle
         self._on_exhausted = on_exhausted
+        self._on_failure = on_failure
         self._log = get_logger("worker").bind(worker_id=worker_id)
         self._throttle = LogThrottle(self._log, clock.monotonic_ms())
         self._executors: Mapping[str, Executor] = {}
@@ -100,7 +112,22 @@ class Consumer:
 
     @property
     def running(self) -> int:
-        return len(self._runs) - len(self.buffer)
+        return sum(pool.running for pool in self.pools.values())
+
+    @property
+    def held(self) -> int:
+        """The number of tasks that are running or waiting to start."""
+        return len(self._runs)
+
+    def busy_s(self) -> float:
+        """Return the time that slots have been occupied, summed over the slots."""
+        now_ms = self._clock.monotonic_ms()
+        return sum(pool.usage(now_ms).busy_s for pool in self.pools.values())
+
+    def mean_run_ms(self, name: str) -> float | None:
+        """Return None if no attempt of this type has ended."""
+        ended = sum(self.ended[name, cause] for cause in Cause)
+        return self.run_ms[name] / ended if ended else None
 
     @property
     def is_idle(self) -> bool:
@@ -125,6 +152,15 @@ class Consumer:
         self._executors = executors
         self._swept_ms = self._clock.monotonic_ms()
         self._sweeper = self._loop.call_later(SWEEP_S, self._sweep)
+
+    def resize(self, lane: str, limit: int) -> None:
+        """Set an executor's limit. After a reduction, its attempts finish and are not replaced."""
+        pool = self.pools[lane]
+        if limit < pool.limit:
+            pool.reduced_ms = self._clock.monotonic_ms()
+        pool.limit = limit
+        self._serve_pool(lane, pool)
+        self._fill_slots()
 
     def close(self) -> None:
         if self._sweeper is not None:
@@ -152,8 +188,12 @@ class Consumer:
             self._runs[key] = run
             if delivery.is_prefetched:
                 self.buffer.add(run)
-            else:
+            elif (pool := self.pools[definition.lane]).running < pool.limit:
                 self._start(run)
+            else:
+                run.is_waiting = True
+                pool.waiting.append(run)
+                self.buffer.closed_lanes.add(definition.lane)
         if self.buffer:
             self._fill_slots()
             if self._buffer_timer is None:
@@ -192,6 +232,8 @@ class Consumer:
         """Return the tasks that have not started, and let durable ones start no further step."""
         self._is_draining = True
         self.return_prefetched()
+        for pool in self.pools.values():
+            self._requeue_waiting(pool, "the worker is stopping")
         for run in self._runs.values():
             self._mark_draining(run)
 
@@ -212,6 +254,9 @@ class Consumer:
 
     def _start(self, run: RunningAttempt) -> None:
         self._free_slots -= 1
+        pool = self.pools[run.definition.lane]
+        pool.running += 1
+        pool.busy_ms -= run.started_ms
         if self._is_draining:
             self._mark_draining(run)
         self._executors[run.definition.lane].start(run)
@@ -221,8 +266,28 @@ class Consumer:
         self._executors[run.definition.lane].notify(run)
 
     def _fill_slots(self) -> None:
-        while self._free_slots > 0 and (run := self.buffer.take()) is not None:
+        while self._free_slots > 0 and (run := self.buffer.take(self._has_slot)) is not None:
             self._start(run)
+
+    def _has_slot(self, lane: str) -> bool:
+        pool = self.pools[lane]
+        return pool.running < pool.limit
+
+    def _serve_pool(self, lane: str, pool: SlotPool) -> None:
+        """Start the tasks that wait for this executor. Until it has caught up, no slot is passed on."""
+        while pool.waiting and pool.running < pool.limit:
+            run = pool.waiting.popleft()
+            run.begin(self._clock.monotonic_ms())
+            self._start(run)
+        pool.has_returned_tasks &= pool.running >= pool.limit
+        if pool.waiting or pool.has_returned_tasks or pool.running > pool.limit:
+            self.buffer.closed_lanes.add(lane)
+        else:
+            self.buffer.closed_lanes.discard(lane)
+
+    def _requeue_waiting(self, pool: SlotPool, reason: str) -> None:
+        while pool.waiting:
+            self._stop(pool.waiting[0], RELEASED, reason)
 
     def _clear_buffer(self) -> list[LeaseKey]:
         keys = [run.key for run in self.buffer.clear()]
@@ -251,6 +316,9 @@ class Consumer:
         name = run.definition.name
         self.ended[name, result.cause] += 1
         self.run_ms[name] += took_ms
+        pool = self.pools[lane := run.definition.lane]
+        pool.ended += 1
+        pool.run_ms += took_ms
         if result.cause != DONE or took_ms > SLOW_MS:
             self._report(run, result, took_ms)
         # Settle lost leases too: the broker counts a revoked task's slot as busy until then.
@@ -258,14 +326,22 @@ class Consumer:
         self._results.add(SettleItem(task_id, token, *result))
         if successor is None:
             self._free_slots += 1
+            pool.running -= 1
+            pool.busy_ms += run.started_ms + took_ms
+        if result.cause in _FAILURE_VERBS and run.started_ms > pool.reduced_ms:
+            pool.failed += 1
+            self._on_failure()
+        if successor is None:
+            if lane in self.buffer.closed_lanes:
+                self._serve_pool(lane, pool)
             self._fill_slots()
         if not self._runs:
             self._on_idle()
 
     def _stop(self, run: RunningAttempt, cause: int, reason: str) -> None:
-        if self.buffer.remove(run):
+        if self._withdraw(run):
             del self._runs[run.key]
-            self._results.add(SettleItem(*run.key, cause, error=reason))
+            self._results.add(SettleItem(*run.key, cause, error=reason, delay_ms=0))
             if not self._runs:
                 self._on_idle()
             return
@@ -277,6 +353,14 @@ class Consumer:
         elif not was_stopped or (run.is_stop_deferred and cause != CANCELLED):
             self._interrupt(run)
 
+    def _withdraw(self, run: RunningAttempt) -> bool:
+        """Remove a task from where it waits. False means that it has started."""
+        if run.delivery.is_prefetched:
+            return self.buffer.remove(run)
+        if run.is_waiting:
+            self.pools[run.definition.lane].waiting.remove(run)
+        return run.is_waiting
+
     def _interrupt(self, run: RunningAttempt) -> None:
         run.is_stop_deferred, run.stop_ms = False, self._clock.monotonic_ms()
         self._executors[run.definition.lane].stop(run)
@@ -287,6 +371,10 @@ class Consumer:
         late_ms = now_ms - self._swept_ms - int(SWEEP_S * 1000)
         self._swept_ms = now_ms
         self._throttle.tick(now_ms)
+        for lane, pool in self.pools.items():
+            if pool.longest_wait_ms(now_ms) > POOL_WAIT_MS_MAX:
+                pool.has_returned_tasks = True
+                self._requeue_waiting(pool, f"all {pool.limit} of the worker's {lane} slots were in use")
         runs = [run for run in self._runs.values() if not run.is_waiting]
         self._confirm([run for run in runs if not run.is_confirmed])
         for run in runs:

@@ -32,7 +32,10 @@ __all__ = [
 
 
 class WorkerFlags(NamedTuple):
-    """How `tq-worker` was started. `pid` is that of the worker's main process, also in a child."""
+    """How `tq-worker` was started. `pid` is that of the worker's main process, also in a child.
+
+    With automatic concurrency, `concurrency` is its ceiling.
+    """
 
     pid: int
     is_child: bool

@@ -59,7 +59,9 @@ class HeartbeatSender:
         if self._deadlines:
             self._deadlines.pop(key, None)
 
-    def send_heartbeat(self, connection: Requester, running: int, deadline: float) -> asyncio.Future[Reply]:
+    def send_heartbeat(
+        self, connection: Requester, running: int, deadline: float, needs_slots: bool = False
+    ) -> asyncio.Future[Reply]:
         """Send a heartbeat with the progress reported since the last one. `deadline` is loop time."""
         progress: list[tuple[bytes, int, str]] = []
         while self._progress and len(progress) < BATCH_ITEMS_MAX:
@@ -71,6 +73,7 @@ class HeartbeatSender:
                 round(self._process.cpu_percent()),
                 self._process.memory_info().rss,
                 tuple(progress),
+                needs_slots,
             ),
             deadline,
         )

@@ -19,10 +19,10 @@ DEV_DEFAULTS = {"TQ_LOG_FORMAT": "text", "TQ_LOG_ERROR_TEXT": "true", "TQ_GRACEF
 EXAMPLES = """\
 examples:
   tq-worker                                      the built-in handlers echo, sleep, compute, fail
-  tq-worker shop.tasks:app --concurrency 100     the tasks of `app` in the module shop.tasks
+  tq-worker shop.tasks:app --concurrency auto    the tasks of `app` in the module shop.tasks
   tq-worker shop.tasks:app --broker-addr b1:6379,b2:6379 --queues mail,default
   tq-worker shop.tasks:app --dev                 also start a local broker, and reload on save
-  tq-worker shop.tasks:app --processes 4         use four cores
+  tq-worker shop.tasks:app --processes auto      use every core
   tq-worker shop.tasks:app --burst               stop when the queues are empty
   tq-worker shop.tasks:app --check               check that the App starts and a broker accepts it
 
@@ -59,13 +59,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
         flags["broker_addr"] = ",".join(filter(None, given))
     env = {**DEV_DEFAULTS, **os.environ} if dev else os.environ
     try:
-        config = load_worker(file, env, {name.replace("_", "-"): value for name, value in flags.items()})
+        named = {name.replace("_", "-"): value for name, value in flags.items()}
+        config = load_worker(file, env, named, defaults={("worker", "concurrency"): "auto"} if dev else None)
     except ConfigProblems as problems:
         sys.stderr.write(f"{problems}\n")
         return EXIT_USAGE
     configure(config.monitoring.log_level, config.monitoring.log_format)
     section, link = config.worker, inherited_link()
-    needs_supervisor = dev or section.processes > 1 or section.max_tasks or section.max_memory
+    needs_supervisor = dev or section.processes != 1 or section.max_tasks or section.max_memory
     if needs_supervisor and link is None and not check:
         return _supervise(section, arguments, dev=dev)
     return serve(app_path or section.app or BUILTIN_APP, config, link, check=check, dev=dev)

@@ -27,6 +27,8 @@ class PrefetchBuffer:
         self._lent: set[RunningAttempt] = set()
         self._recall: Callable[[], None] = lambda: None
         self._lock = threading.Lock()
+        self.closed_lanes: set[str] = set()
+        """Executors that must give their slots back to the consumer, instead of passing them on."""
 
     def __len__(self) -> int:
         return len(self._waiting) + len(self._lent)
@@ -40,16 +42,19 @@ class PrefetchBuffer:
         run.is_waiting = True
         self._waiting.append(run)
 
-    def take(self, lane: str | None = None) -> RunningAttempt | None:
-        """Start the oldest task's clock and return it, unless it is overdue or not for the given executor."""
-        if lane is None and self._lent and not self._waiting:
+    def take(self, has_slot: Callable[[str], bool]) -> RunningAttempt | None:
+        """Start the oldest task's clock and return it, unless it is overdue or its executor has no slot."""
+        if self._lent and not self._waiting and has_slot("process"):
             self._recall()  # a slot is free, so nothing should wait in a busy child
+        return self._take_oldest(has_slot)
+
+    def _take_oldest(self, is_wanted: Callable[[str], bool]) -> RunningAttempt | None:
         now_ms = self._clock.monotonic_ms()
         with self._lock:
             if not self._waiting:
                 return None
             run = self._waiting[0]
-            if now_ms - run.started_ms > PREFETCH_WAIT_MS_MAX or lane not in (None, run.definition.lane):
+            if now_ms - run.started_ms > PREFETCH_WAIT_MS_MAX or not is_wanted(run.definition.lane):
                 return None
             self._waiting.popleft()
             run.begin(now_ms)
@@ -60,9 +65,10 @@ class PrefetchBuffer:
 
         Executors call this before they post the result, and must run the task that it returns.
         """
-        if not self._waiting or finished.stop_cause >= 0:
+        lane = finished.definition.lane
+        if not self._waiting or finished.stop_cause >= 0 or lane in self.closed_lanes:
             return None
-        run = finished.successor = self.take(finished.definition.lane)
+        run = finished.successor = self._take_oldest(lane.__eq__)
         return run
 
     def remove(self, run: RunningAttempt) -> bool:
@@ -102,7 +108,7 @@ class PrefetchBuffer:
         oldest_ms = self._clock.monotonic_ms() - PREFETCH_WAIT_MS_MAX
         runs: list[RunningAttempt] = []
         with self._lock:
-            while self._waiting and len(runs) < count:
+            while self._waiting and len(runs) < count and lane not in self.closed_lanes:
                 run = self._waiting[0]
                 is_small = len(run.delivery.payload) <= payload_bytes_max
                 if run.started_ms < oldest_ms or run.definition.lane != lane or not is_small:

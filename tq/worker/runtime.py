@@ -15,7 +15,7 @@ import socket
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Literal, cast
 
 import psutil
 
@@ -30,6 +30,11 @@ from tq.messages import Abort, Delivery, Drain, Reply
 from tq.telemetry.logs import get_logger
 from tq.version import VERSION
 from tq.worker.attempt import DONE, RELEASED
+from tq.worker.concurrency.advice import ConcurrencyAdvisor
+from tq.worker.concurrency.cgroups import usable_cores
+from tq.worker.concurrency.controller import SLOTS_MIN
+from tq.worker.concurrency.resources import Resources
+from tq.worker.concurrency.tuner import SLOTS_MAX, SlotTuner
 from tq.worker.connection import BrokerConnection, ConnectOptions, WorkerIdentity
 from tq.worker.consumer import ABANDONED_MAX, Consumer
 from tq.worker.counts import WorkerCounts
@@ -80,6 +85,9 @@ METRICS_HOST = "0.0.0.0"
 class WorkerOptions:
     """Worker settings; see `tq-worker --help`.
 
+    concurrency: the slots, or `auto` to adapt them.
+    max_concurrency: a cap on either.
+    processes: how many workers share the machine's cores. It sizes the process pool for `auto`.
     queues: defaults to the queues of the App's tasks, plus `default`.
     worker_id: defaults to the host name and process id.
     app_path: MODULE:APP, which child processes import. Required for tasks of kind `process`.
@@ -91,7 +99,7 @@ class WorkerOptions:
     flags, child_limits: set by `tq-worker` for a FrameworkApp.
     """
 
-    concurrency: int = 4
+    concurrency: int | Literal["auto"] = 4
     kind: ExecutorKind = "auto"
     queues: tuple[str, ...] = ()
     worker_id: str = ""
@@ -109,6 +117,21 @@ class WorkerOptions:
     queue_weights: tuple[tuple[str, int], ...] = ()
     flags: WorkerFlags | None = None
     child_limits: ChildLimits = ChildLimits()
+    max_concurrency: int | None = None
+    processes: int = 1
+
+    @property
+    def slots_max(self) -> int:
+        """The most tasks that run at once."""
+        slots = SLOTS_MAX if self.concurrency == "auto" else self.concurrency
+        return min(slots, self.max_concurrency or slots)
+
+    @property
+    def children(self) -> int:
+        """The size of the process pool."""
+        if self.concurrency != "auto":
+            return self.slots_max
+        return min(max(SLOTS_MIN, usable_cores() // self.processes), self.slots_max)
 
 
 class Worker:
@@ -136,25 +159,33 @@ class Worker:
         self._connect_options = connect
         self._registry = app.registry(options.kind)
         self._identity = _identity(self._registry, options)
-        self._prefetch = PrefetchController(loop, min(options.prefetch, CAPACITY_MAX - options.concurrency))
+        self._prefetch = PrefetchController(loop, min(options.prefetch, CAPACITY_MAX - options.slots_max))
         self._results = ResultSender(loop, rng, self._on_settled, self._prefetch.record_commit)
         self._heartbeats = HeartbeatSender(loop, self._clock, self._on_lost)
         self._consumer = Consumer(
             self._registry,
             loop=loop,
             clock=self._clock,
-            slots=options.concurrency,
+            slots=options.slots_max,
             prefetch=self._prefetch,
             results=self._results,
             heartbeats=self._heartbeats,
             on_idle=self._on_idle,
             on_exhausted=self._on_exhausted,
+            on_failure=self._on_failure,
             log_error_text=options.log_error_text,
             worker_id=self._identity.worker_id,
         )
         self._executors = self._make_executors()
-        capacity = min(options.concurrency, options.max_tasks or options.concurrency)
+        self._tuner: SlotTuner | None = None
+        self._advisor: ConcurrencyAdvisor | None = None
+        capacity = min(options.slots_max, options.max_tasks or options.slots_max)
+        if options.concurrency == "auto":
+            self._tuner = self._make_tuner(capacity)
+            capacity = self._tuner.capacity
         self._connection = BrokerConnection(self._identity, connect, capacity, self, rng)
+        if self._tuner is None and options.startup is not None and not options.max_concurrency:
+            self._advisor = ConcurrencyAdvisor(self._consumer, capacity, self._connection.check_session)
         self._drain_requested = asyncio.Event()
         self._stop_requested = asyncio.Event()
         self._idle = asyncio.Event()
@@ -236,7 +267,7 @@ class Worker:
     @property
     def counts(self) -> WorkerCounts:
         return WorkerCounts(
-            slots=self._options.concurrency,
+            slots=self._options.slots_max if self._tuner is None else self._tuner.capacity,
             running=self._consumer.running,
             abandoned=self._consumer.abandoned,
             settled=self._results.settled,
@@ -277,6 +308,10 @@ class Worker:
         self._idle.clear()
         self._settled.clear()
         self._consumer.deliver(deliveries)
+        if self._tuner is not None:
+            self._tuner.on_deliver()
+        elif self._advisor is not None:
+            self._advisor.on_deliver(leases=self._consumer.held + self._results.count)
         if self._connection.protocol_version >= REPORTED_SINCE_VERSION:
             self._missing_limits.check(deliveries)
         received = self._delivered - self._prefetch.returned
@@ -293,7 +328,8 @@ class Worker:
         self.drain()
 
     def send_heartbeat(self, connection: Requester, deadline: float) -> asyncio.Future[Reply]:
-        return self._heartbeats.send_heartbeat(connection, self._consumer.running, deadline)
+        needs_slots = self._advisor is not None and self._advisor.needs_slots
+        return self._heartbeats.send_heartbeat(connection, self._consumer.running, deadline, needs_slots)
 
     # Internals
 
@@ -318,6 +354,10 @@ class Worker:
                     run_lease_keeper(self._identity, self._connect_options, startup, on_takeover)
                 )
             group.create_task(self._connection.run())
+            if self._tuner is not None:
+                self._tuner.start()
+            if self._advisor is not None:
+                group.create_task(self._advisor.run())
             if self._options.max_memory:
                 group.create_task(self._watch_memory(self._options.max_memory))
             if self._options.max_memory or self._options.max_tasks:
@@ -348,7 +388,12 @@ class Worker:
         if not self._recycling.is_set() and not self._drain_requested.is_set():
             log.info("recycling", f"replacing this process: {reason}", worker_id=self._identity.worker_id)
             self._recycling.set()
-            self._connection.set_capacity(0)
+            self._take_no_more_tasks()
+
+    def _take_no_more_tasks(self) -> None:
+        if self._tuner is not None:
+            self._tuner.stop()
+        self._connection.set_capacity(0)
 
     async def _exit_after_recycling(self) -> None:
         """Wait for running tasks without a grace period, or a long task might be requeued forever."""
@@ -391,12 +436,23 @@ class Worker:
                     framework,
                     options.flags,
                 ),
-                options.concurrency,
+                options.children,
                 self._loop,
                 finished,
                 buffer,
             )
         return executors
+
+    def _make_tuner(self, slots_max: int) -> SlotTuner:
+        return SlotTuner(
+            self._consumer,
+            {each.lane: self._executors[each.lane] for each in self._registry.values()},
+            self._clock,
+            lambda capacity: self._connection.set_capacity(capacity),
+            slots_max=slots_max,
+            children=self._options.children,
+            resources=Resources(),
+        )
 
     async def _drain(self) -> None:
         log.info(
@@ -405,7 +461,7 @@ class Worker:
             running=self._consumer.running,
             grace_s=self._options.grace_s,
         )
-        self._connection.set_capacity(0)
+        self._take_no_more_tasks()
         self._consumer.drain()
         grace_ends = self._loop.time() + self._options.grace_s
         await self._finish_runs(grace_ends)
@@ -481,6 +537,10 @@ class Worker:
     def _on_lost(self, keys: list[LeaseKey]) -> None:
         self._consumer.on_leases_lost(keys)
 
+    def _on_failure(self) -> None:
+        if self._tuner is not None:
+            self._tuner.on_failure()
+
     def _on_exhausted(self) -> None:
         if not self._drain_requested.is_set():
             log.critical("exhausted", f"{ABANDONED_MAX} handlers were abandoned; exiting for a restart")
@@ -499,6 +559,8 @@ class Worker:
     async def _close(self) -> None:
         if self._metrics is not None:
             self._metrics.close()
+        if self._tuner is not None:
+            self._tuner.stop()
         self._consumer.close()
         self._prefetch.disconnect()
         for executor in self._executors.values():

@@ -11,7 +11,10 @@ from tq.app.definition import ExecutorKind
 from tq.client.routing import parse_addresses
 from tq.client.tls import client_context
 from tq.config import WorkerConfig, WorkerSection
+from tq.config.models import PROCESSES_MAX
 from tq.parsing import parse_queue_weights
+from tq.worker.concurrency.cgroups import usable_cores
+from tq.worker.concurrency.tuner import CEILINGS
 from tq.worker.connection import ConnectOptions
 from tq.worker.executors.recycling import ChildLimits
 from tq.worker.framework import FrameworkApp, WorkerFlags
@@ -19,9 +22,15 @@ from tq.worker.runtime import WorkerOptions
 from tq.worker.startup import StartupSettings
 
 
+def count_processes(section: WorkerSection) -> int:
+    return min(usable_cores(), PROCESSES_MAX) if section.processes == "auto" else section.processes
+
+
 def worker_options(section: WorkerSection, startup: StartupSettings) -> WorkerOptions:
     return WorkerOptions(
         concurrency=section.concurrency,
+        max_concurrency=section.max_concurrency,
+        processes=count_processes(section),
         prefetch=section.prefetch,
         kind=cast("ExecutorKind", section.kind),
         queues=section.queues,
@@ -46,7 +55,7 @@ def configure_framework(app: FrameworkApp, options: WorkerOptions, log_level: st
         pid=os.getpid(),
         is_child=False,
         kind=options.kind,
-        concurrency=options.concurrency,
+        concurrency=_concurrency_max(options),
         queues=options.queues,
         log_level=log_level,
         max_tasks=options.max_tasks,
@@ -61,6 +70,13 @@ def configure_framework(app: FrameworkApp, options: WorkerOptions, log_level: st
         flags=flags,
         child_limits=ChildLimits(plan.max_tasks_per_child, plan.max_bytes_per_child),
     )
+
+
+def _concurrency_max(options: WorkerOptions) -> int:
+    """Return the most tasks that run at once if all use one executor, by default child processes."""
+    if options.concurrency == "auto" and options.kind in CEILINGS:
+        return min(CEILINGS[options.kind], options.slots_max)
+    return options.children
 
 
 def startup_settings(config: WorkerConfig, app_path: str) -> StartupSettings:

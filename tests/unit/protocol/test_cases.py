@@ -27,6 +27,7 @@ SHORTENED = (
     "ListTasks",
     "TaskView-to-GetTask",
     "Register",
+    "Heartbeat",
     "Health",
     "ListQueues",
     "Queues-to-ListQueues",

@@ -116,7 +116,7 @@ class Database:
 
     def get(self, family: Rdict, key: bytes) -> bytes | None:
         try:
-            return family.get(key)  # type: ignore[no-any-return]  # cast() is a call on every submit
+            return family.get(key)
         except Exception as error:
             raise self._translate(error) from error
 

@@ -40,7 +40,8 @@ class ThreadExecutor:
         self._finished = finished
         self._mailbox = ResultMailbox(loop, self._on_finished)
         self._waiting: SimpleQueue[RunningAttempt | None] = SimpleQueue()
-        self._threads: set[HandlerThread] = set()
+        self._threads = 0
+        """Those that are neither abandoned nor told to exit."""
         self._in_flight = 0
         self._abandoned: set[HandlerThread] = set()
         self._is_closed = False
@@ -55,7 +56,7 @@ class ThreadExecutor:
     def start(self, run: RunningAttempt) -> None:
         self._in_flight += 1
         self._waiting.put(run)
-        if self._in_flight > len(self._threads):
+        if self._in_flight > self._threads:
             self._add_thread()
 
     def notify(self, run: RunningAttempt) -> None:
@@ -70,14 +71,20 @@ class ThreadExecutor:
         self._in_flight -= run.successor is None
         thread = run.runner
         if isinstance(thread, HandlerThread) and thread.retire(run):
-            self._threads.discard(thread)
+            self._threads -= 1
             self._abandoned.add(thread)
-            if self._in_flight > len(self._threads):
+            if self._in_flight > self._threads:
                 self._add_thread()
 
     async def close(self) -> None:
         self._is_closed = True
-        for _ in self._threads:
+        for _ in range(self._threads):
+            self._waiting.put(None)
+
+    def trim(self, threads_max: int) -> None:
+        """End the idle threads above this number, and with them any connections that they hold."""
+        while self._threads > max(threads_max, self._in_flight):
+            self._threads -= 1
             self._waiting.put(None)
 
     def _interrupt(self, run: RunningAttempt) -> None:
@@ -104,9 +111,9 @@ class ThreadExecutor:
             thread.start()
         except RuntimeError as error:
             # Thread limit reached. The attempt waits for a free thread, and the next start tries again.
-            log.error("thread_refused", f"cannot start a thread: {error}", threads=len(self._threads))
+            log.error("thread_refused", f"cannot start a thread: {error}", threads=self._threads)
             return
-        self._threads.add(thread)
+        self._threads += 1
 
 
 class HandlerThread(threading.Thread):

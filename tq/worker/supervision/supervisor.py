@@ -20,6 +20,7 @@ from tq.worker.counts import WorkerCounts
 from tq.worker.executors.child_process import describe_exit
 from tq.worker.executors.pipe import MessageBuffer
 from tq.worker.runtime import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_RESTART, EXIT_USAGE
+from tq.worker.settings import count_processes
 from tq.worker.signals import STOP_SIGNALS
 from tq.worker.supervision.supervised import LINK_VARIABLE, STOP_NOW, StatusReport
 
@@ -150,7 +151,7 @@ class Supervisor:
             except OSError as error:
                 log.error("cannot_work", f"cannot open the metrics port: {error}")
                 return EXIT_FAILED
-        await asyncio.gather(*(self._keep_running(number + 1) for number in range(section.processes)))
+        await asyncio.gather(*(self._keep_running(number + 1) for number in range(count_processes(section))))
         if metrics is not None:
             metrics.close()
         return self._exit_code
@@ -200,7 +201,7 @@ class Supervisor:
 
     async def _run_child(self, child: WorkerProcess, number: int) -> int:
         arguments = list(self._arguments)
-        if self._section.worker_id and self._section.processes > 1:
+        if self._section.worker_id and self._section.processes != 1:
             arguments.append(f"--worker-id={self._section.worker_id}-{number}")
         self._children.add(child)
         try:

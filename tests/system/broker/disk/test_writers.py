@@ -101,8 +101,13 @@ def test_tasks_stop_between_steps_and_repeat_none(disk, address, client, tmp_pat
     journal = tmp_path / "journal"
     client.submit_tasks([call("save_steps", str(journal), number, 100) for number in range(8)])
 
+    def has_stopped_on_a_full_disk():
+        disk.fill(leave_bytes=70 * MIB)  # again each time, because flushes free space
+        return has_stopped_leasing(client)
+
     with start_writers(tmp_path, address, 8):
-        wait_until(lambda: has_stopped_leasing(client), 120, every=0.2)
+        wait_until(lambda: journal.exists() and client.stats().in_progress_count < 8, 120, every=0.1)
+        wait_until(has_stopped_on_a_full_disk, 120, every=0.2)
 
     tasks = client.list_tasks().tasks
     ended = [task for task in tasks if task.has_ended]

@@ -1,0 +1,161 @@
+"""`--concurrency auto`, `--processes auto`, and the advice to use them."""
+
+import os
+import signal
+
+import msgpack
+import psycopg
+import pytest
+
+from lab.servers import PostgresServer
+from tests.support.waiting import wait_until
+from tq import Task
+
+JOBS = """
+import threading
+
+@app.task
+async def hold_coroutine():
+    while not os.path.exists("go"):
+        await asyncio.sleep(0.5)
+    return current().attempt
+
+@app.task
+def hold_thread():
+    open(f"thread-{current().task_id}", "w").close()
+    while not os.path.exists("go"):
+        time.sleep(0.25)
+    return current().attempt
+
+@app.task
+def wait(seconds):
+    time.sleep(seconds)
+
+@app.task
+def spin(seconds):
+    end = time.thread_time() + seconds
+    while time.thread_time() < end:
+        pass
+
+local = threading.local()
+
+@app.task
+def query(url):
+    import psycopg
+
+    # As in Django, each thread keeps its connection.
+    if not hasattr(local, "connection"):
+        local.connection = psycopg.connect(url, autocommit=True)
+    local.connection.execute("SELECT pg_sleep(0.4)")
+"""
+
+
+def send(project, name, count, *args, max_retries=0):
+    task = Task(f"jobs.{name}", msgpack.packb([args, {}]), queue=project.queue, max_retries=max_retries)
+    return project.client.submit_tasks([task] * count)
+
+
+def sessions(project):
+    return [worker for worker in project.client.workers() if project.queue in worker.queues]
+
+
+def leases(project):
+    return sum(len(worker.task_ids) for worker in sessions(project))
+
+
+def running_threads(project):
+    return len(list(project.directory.glob("thread-*")))
+
+
+def events(worker, name):
+    return [line for line in worker.events() if line["event"] == name]
+
+
+def finish(project, task_ids):
+    (project.directory / "go").touch()
+    return [msgpack.unpackb(result) for result in project.client.wait_for_results(task_ids, 90)]
+
+
+@pytest.fixture(autouse=True)
+def jobs(project):
+    project.write(JOBS)
+
+
+def test_coroutines_and_threads_have_separate_limits(project):
+    project.start("--concurrency", "auto")
+    coroutines = send(project, "hold_coroutine", 100)
+    wait_until(lambda: leases(project) == 100, 60, every=0.1)
+
+    threads = send(project, "hold_thread", 80)
+    wait_until(lambda: running_threads(project) == 32, 60, every=0.1)
+    # The tasks that came too early go back, for other workers.
+    wait_until(lambda: leases(project) == 132, 60, every=0.1)
+    assert running_threads(project) == 32
+
+    assert set(finish(project, coroutines)) == {1}
+    assert len(finish(project, threads)) == 80
+
+
+def test_max_concurrency_caps_all_executors_together(project):
+    project.start("--concurrency", "auto", "--max-concurrency", "6")
+    task_ids = send(project, "hold_coroutine", 5) + send(project, "hold_thread", 10)
+    wait_until(lambda: running_threads(project) == 1, 60, every=0.1)
+    assert [(worker.capacity, len(worker.task_ids)) for worker in sessions(project)] == [(6, 6)]
+    assert set(finish(project, task_ids)) == {1}
+
+
+def test_a_drain_requeues_the_tasks_that_wait_for_a_thread_and_takes_no_more(project):
+    worker = project.start("--concurrency", "auto")
+    coroutines = send(project, "hold_coroutine", 40)
+    wait_until(lambda: leases(project) == 40, 60, every=0.1)
+    threads = send(project, "hold_thread", 60)
+    wait_until(lambda: running_threads(project) >= 4, 60, every=0.02)
+
+    worker.send(signal.SIGTERM)
+    worker.wait_for_event("draining")
+    wait_until(lambda: leases(project) == 40 + running_threads(project), 60, every=0.1)
+    assert [worker.status for worker in sessions(project)] == ["draining"]
+    finish(project, coroutines)
+    assert worker.wait(60) == 0
+    statuses = [project.client.get_task(task_id).status for task_id in threads]
+    assert statuses.count("completed") == running_threads(project) == 60 - statuses.count("pending")
+
+
+def test_cpu_bound_tasks_get_no_more_threads(project):
+    project.start("--concurrency", "auto")
+    project.client.wait_for_results(send(project, "spin", 6, 0.3), 90)
+    assert [worker.capacity for worker in sessions(project)] == [4]
+
+
+def test_it_backs_off_from_postgresqls_connection_limit_and_closes_its_connections(project):
+    with PostgresServer(fsync=False) as server, psycopg.connect(server.url, autocommit=True) as admin:
+        admin.execute("CREATE ROLE shop LOGIN CONNECTION LIMIT 10")
+        url = server.url.replace("//tq@", "//shop@")
+        task_ids = send(project, "query", 150, url, max_retries=5)
+        worker = project.start("--concurrency", "auto")
+
+        assert worker.wait_for_event("slots_limited", 90)["message"].endswith("threads: more tasks failed")
+        tasks = project.client.wait_for_tasks(task_ids, 120)
+
+        assert all(task.succeeded for task in tasks)
+        assert 0 < sum(task.retry_count for task in tasks) <= 40
+        count = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'shop'"
+        wait_until(lambda: admin.execute(count).fetchone()[0] <= 8, 60, every=0.1)
+
+
+def test_processes_auto_starts_one_for_each_usable_core(project):
+    cores = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, allowed := sorted(cores)[:2])
+    try:
+        worker = project.start("--processes", "auto", "--burst")
+    finally:
+        os.sched_setaffinity(0, cores)
+    assert worker.wait(90) == 0
+    assert len({line["worker_id"] for line in events(worker, "ready")}) == len(allowed)
+
+
+def test_a_fixed_worker_with_a_backlog_and_an_idle_cpu_names_the_flag(project):
+    send(project, "wait", 1_000, 0.2)
+    worker = project.start()
+    assert "--concurrency auto" in worker.wait_for_event("slots_full", 90)["message"]
+    assert [worker.capacity for worker in sessions(project)] == [4]

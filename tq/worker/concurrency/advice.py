@@ -1,0 +1,63 @@
+"""Notices when a fixed concurrency holds a worker back: its slots are full and its CPU is idle."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+
+from tq.telemetry.logs import get_logger
+from tq.worker.concurrency.resources import has_busy_children
+from tq.worker.consumer import Consumer
+
+log = get_logger("worker")
+
+WINDOW_S = 2.0
+BUSY_SHARE_MIN = 0.75
+IDLE_CORES_MAX = 0.3
+
+
+class ConcurrencyAdvisor:
+    """Logs once if there is also a backlog. The broker, which sees the queues, gets `needs_slots`."""
+
+    def __init__(self, consumer: Consumer, slots: int, on_change: Callable[[], None]) -> None:
+        """on_change: called when `needs_slots` has changed."""
+        self.needs_slots = False
+        self._has_seen_backlog = False
+        self._consumer = consumer
+        self._slots = slots
+        self._on_change = on_change
+        self._has_logged = False
+
+    def on_deliver(self, *, leases: int) -> None:
+        """leases: the tasks that the worker now holds, including those with unacknowledged results.
+
+        With more than its slots, a task was prefetched, or took a slot in the very entry that freed it.
+        """
+        self._has_seen_backlog |= leases > self._slots
+
+    async def run(self) -> None:
+        pools = self._consumer.pools
+        while True:
+            busy_s, cpu_s, began_s = self._consumer.busy_s(), time.process_time(), time.monotonic()
+            await asyncio.sleep(WINDOW_S)
+            seconds = time.monotonic() - began_s
+            is_full = self._consumer.busy_s() - busy_s >= BUSY_SHARE_MIN * self._slots * seconds
+            is_idle = time.process_time() - cpu_s < IDLE_CORES_MAX * seconds
+            needs_slots = is_full and is_idle and not await asyncio.to_thread(has_busy_children)
+            if needs_slots and self._has_seen_backlog and not self._has_logged:
+                self._has_logged = True
+                self._log(uses_processes=bool(pools["process"].running))
+            self._has_seen_backlog = False
+            if needs_slots != self.needs_slots:
+                self.needs_slots = needs_slots
+                self._on_change()
+
+    def _log(self, *, uses_processes: bool) -> None:
+        remedy = "a higher --concurrency" if uses_processes else "--concurrency auto, or a higher number"
+        log.warning(
+            "slots_full",
+            f"tasks are waiting for this worker's {self._slots} slots while its CPU is idle; "
+            f"to run more at once, start it with {remedy}",
+            slots=self._slots,
+        )

@@ -1,0 +1,98 @@
+"""Reads the CPU and memory limits of this process's control group, in cgroup v2 or v1.
+
+A limit may be set on any ancestor, as systemd slices and Kubernetes pods do. Files that are missing or
+unreadable mean no limit, so this also works on systems without cgroups.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+UNLIMITED_BYTES = 2**60
+"""v1 reports no limit as a number close to 2**63."""
+
+
+class Memory(NamedTuple):
+    total_bytes: int
+    available_bytes: int
+
+
+class CpuQuota(NamedTuple):
+    """used_s: the CPU time that the group has used."""
+
+    cores: float
+    used_s: float
+
+
+class ControlGroup:
+    def __init__(self, root: Path = Path("/")) -> None:
+        """root: the directory that holds `proc` and `sys`."""
+        self._mount = root / "sys/fs/cgroup"
+        self._paths: dict[str, str] = {}
+        """Controller, or "" for v2 -> the group's path"""
+        with suppress(OSError, ValueError):
+            for line in (root / "proc/self/cgroup").read_text().splitlines():
+                _, controllers, path = line.split(":", 2)
+                self._paths |= dict.fromkeys(controllers.split(","), path.lstrip("/"))
+
+    def memory(self) -> list[Memory]:
+        """Return each limit. File cache that the kernel would reclaim counts as available."""
+        found = []
+        for controller, limit_file, usage_file, cache_key in (
+            ("", "memory.max", "memory.current", "inactive_file"),
+            ("", "memory.high", "memory.current", "inactive_file"),
+            ("memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
+        ):
+            for directory in self._ancestors(controller):
+                with suppress(OSError, ValueError, KeyError):
+                    if (limit := int((directory / limit_file).read_text())) < UNLIMITED_BYTES:
+                        used = int((directory / usage_file).read_text())
+                        used -= _read_statistic(directory / "memory.stat", cache_key)
+                        found.append(Memory(limit, max(0, limit - used)))
+        return found
+
+    def cpu_quota(self) -> CpuQuota | None:
+        """Return the lowest quota."""
+        found = []
+        for directory in self._ancestors(""):
+            with suppress(OSError, ValueError, KeyError):
+                quota, period = map(int, (directory / "cpu.max").read_text().split())
+                found.append(
+                    CpuQuota(quota / period, _read_statistic(directory / "cpu.stat", "usage_usec") / 1e6)
+                )
+        for directory in self._ancestors("cpu"):
+            with suppress(OSError, ValueError):
+                if (quota := int((directory / "cpu.cfs_quota_us").read_text())) > 0:
+                    cores = quota / int((directory / "cpu.cfs_period_us").read_text())
+                    found.append(CpuQuota(cores, _read_v1_usage_s(directory)))
+        return min(found, default=None)
+
+    def _ancestors(self, controller: str) -> Iterator[Path]:
+        """Yield the group's directory and those above it. A container may see its own group as the top."""
+        if (path := self._paths.get(controller)) is not None:
+            for part in (Path(path), *Path(path).parents):
+                yield self._mount / controller / part
+
+
+def usable_cores(group: ControlGroup | None = None) -> int:
+    """Count the cores that this process may run on. A fractional CPU quota is rounded up."""
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    quota = (group or ControlGroup()).cpu_quota()
+    return cores if quota is None else min(cores, math.ceil(quota.cores))
+
+
+def _read_statistic(path: Path, key: str) -> int:
+    return int(dict(line.split() for line in path.read_text().splitlines())[key])
+
+
+def _read_v1_usage_s(directory: Path) -> float:
+    """Return 0 where the `cpuacct` controller is not mounted together with `cpu`."""
+    try:
+        return int((directory / "cpuacct.usage").read_text()) / 1e9
+    except OSError:
+        return 0.0

@@ -1,0 +1,45 @@
+"""One executor's share of the worker's slots."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from tq.limits import CAPACITY_MAX
+from tq.worker.attempt import RunningAttempt
+from tq.worker.concurrency.controller import Usage
+
+
+class SlotPool:
+    """Counted by the consumer, and resized by the tuner. With a fixed concurrency it has no limit of its own.
+
+    waiting: ordinary deliveries above the limit. The broker knows only the total of all pools.
+    reduced_ms: when the limit was last lowered. Attempts that began earlier do not count as failed.
+    has_returned_tasks: some waited for too long, and no slot has been free since.
+    """
+
+    __slots__ = (
+        "busy_ms",
+        "ended",
+        "failed",
+        "has_returned_tasks",
+        "limit",
+        "reduced_ms",
+        "run_ms",
+        "running",
+        "waiting",
+    )
+
+    def __init__(self) -> None:
+        self.limit = CAPACITY_MAX
+        self.running = self.ended = self.failed = self.run_ms = self.reduced_ms = 0
+        self.busy_ms = 0
+        """The times at which slots were freed, minus those at which they were taken."""
+        self.waiting: deque[RunningAttempt] = deque()
+        self.has_returned_tasks = False
+
+    def usage(self, now_ms: int) -> Usage:
+        busy_ms = self.busy_ms + self.running * now_ms
+        return Usage(now_ms / 1000, busy_ms / 1000, self.run_ms / 1000, self.ended, self.failed)
+
+    def longest_wait_ms(self, now_ms: int) -> int:
+        return now_ms - self.waiting[0].started_ms if self.waiting else 0

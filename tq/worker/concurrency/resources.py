@@ -1,0 +1,115 @@
+"""Measures whether the machine, and the container if there is one, has room for more tasks."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from typing import NamedTuple
+
+import psutil
+
+from tq.worker.concurrency.cgroups import ControlGroup, Memory
+
+OWN_CORES_MAX = 0.7
+"""Handlers share the GIL, so a worker that uses this much of one core gains nothing from more slots."""
+SATURATED_SHARE = 0.9
+OWN_CORES_NEGLIGIBLE = 0.1
+"""Tasks that use less CPU than this may multiply even on a saturated machine."""
+CPU_WINDOW_S_MIN, CPU_WINDOW_S_MAX = 0.04, 1.0
+MEMORY_INTERVAL_S = 0.1
+RESERVE_SHARE, RESERVE_BYTES_MAX = 0.1, 1024**3
+"""Growth leaves this much memory free, and below half of it the slots shrink."""
+BUSY_CHILDREN_S = 1.0
+"""How long that finding is reused. Listing children reads the state of every process."""
+
+
+class _CpuTimes(NamedTuple):
+    """Seconds since some origin. The machine's times are summed over its cores."""
+
+    wall: float
+    own: float
+    machine: float
+    machine_idle: float
+    group: float
+
+
+class Resources:
+    def __init__(self, group: ControlGroup | None = None) -> None:
+        self._group = group or ControlGroup()
+        self._quota_cores = 0.0
+        self._cpu_times = self._read_cpu_times()
+        self._own_cores = 0.0
+        self._is_saturated = False
+        self._memory = self._idle_memory = self._read_memory()
+        self._memory_read_s = self._cpu_times.wall
+        self._children_busy_until_s = 0.0
+
+    def sample(self, *, is_idle: bool) -> None:
+        """Keep the measurements recent. Memory that is used while no task runs is not charged to tasks."""
+        if time.monotonic() - self._cpu_times.wall >= CPU_WINDOW_S_MAX:
+            self._measure_cpu()
+            if is_idle:
+                self._idle_memory = self._current_memory()
+
+    def start_measuring(self) -> None:
+        """Leave the idle time before this moment out of the next measurement."""
+        self._cpu_times = self._read_cpu_times()
+
+    def has_room_to_grow(self) -> bool:
+        """Whether there is CPU time and memory for twice the tasks."""
+        return self._has_spare_cpu() and all(
+            now.available_bytes - max(0, idle.available_bytes - now.available_bytes) >= _reserve_bytes(now)
+            for now, idle in zip(self._current_memory(), self._idle_memory, strict=False)
+        )
+
+    def is_memory_short(self) -> bool:
+        return any(2 * each.available_bytes < _reserve_bytes(each) for each in self._current_memory())
+
+    def _has_spare_cpu(self) -> bool:
+        if time.monotonic() - self._cpu_times.wall >= CPU_WINDOW_S_MIN:
+            self._measure_cpu()
+        if self._own_cores >= OWN_CORES_MAX * min(self._quota_cores or 1.0, 1.0):
+            return False
+        if not self._is_saturated:
+            return True
+        if self._own_cores >= OWN_CORES_NEGLIGIBLE or time.monotonic() < self._children_busy_until_s:
+            return False
+        if has_busy_children():
+            self._children_busy_until_s = time.monotonic() + BUSY_CHILDREN_S
+            return False
+        return True
+
+    def _measure_cpu(self) -> None:
+        before, self._cpu_times = self._cpu_times, self._read_cpu_times()
+        spent = _CpuTimes._make(now - then for now, then in zip(self._cpu_times, before, strict=True))
+        self._own_cores = spent.own / spent.wall
+        is_throttled = 0 < SATURATED_SHARE * self._quota_cores * spent.wall <= spent.group
+        self._is_saturated = is_throttled or spent.machine_idle < (1 - SATURATED_SHARE) * spent.machine
+
+    def _read_cpu_times(self) -> _CpuTimes:
+        machine = psutil.cpu_times()
+        self._quota_cores, group_s = self._group.cpu_quota() or (0.0, 0.0)
+        idle_s = machine.idle + getattr(machine, "iowait", 0.0)
+        return _CpuTimes(time.monotonic(), time.process_time(), sum(machine), idle_s, group_s)
+
+    def _current_memory(self) -> list[Memory]:
+        if (now_s := time.monotonic()) - self._memory_read_s >= MEMORY_INTERVAL_S:
+            self._memory, self._memory_read_s = self._read_memory(), now_s
+        return self._memory
+
+    def _read_memory(self) -> list[Memory]:
+        machine = psutil.virtual_memory()
+        return [Memory(machine.total, machine.available), *self._group.memory()]
+
+
+def has_busy_children() -> bool:
+    """Whether any descendant of this process is on a core or waiting for one."""
+    for child in psutil.Process().children(recursive=True):
+        with suppress(psutil.Error):
+            if child.status() == psutil.STATUS_RUNNING:
+                return True
+    return False
+
+
+def _reserve_bytes(memory: Memory) -> float:
+    return min(RESERVE_SHARE * memory.total_bytes, RESERVE_BYTES_MAX)

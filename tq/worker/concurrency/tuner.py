@@ -1,0 +1,161 @@
+"""Runs a controller for each executor, and turns their limits into the one capacity that the broker knows.
+
+The broker leases tasks in its own order, whatever their executor. So the capacity is the sum of the limits of
+the executors in use, and a task above its executor's limit waits in the worker. If that takes long, the
+worker takes nothing more until that executor has room.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+
+from tq.clock import Clock
+from tq.telemetry.logs import get_logger
+from tq.worker.concurrency.controller import LONG_RUN_S, SLOTS_MIN, SlotController
+from tq.worker.concurrency.resources import Resources
+from tq.worker.consumer import Consumer
+from tq.worker.executors.base import Executor
+from tq.worker.executors.threads import ThreadExecutor
+
+log = get_logger("worker")
+
+CEILINGS = {"thread": 32, "async": 500}
+"""Nothing reveals a connection limit before it is hit, and each thread may hold a connection."""
+SLOTS_MAX = 1_000
+"""For all executors together, unless `max_concurrency` is lower."""
+POLL_S, IDLE_POLL_S = 0.02, 0.1
+IN_USE_MS = 1_000
+"""An executor counts towards the capacity for this long after it last had a task."""
+OVERFLOW_MS = 250
+"""A shorter wait for a slot does not lower the capacity."""
+_NOUNS = {"thread": "threads", "async": "coroutines"}
+
+
+class _LaneEnvironment:
+    """Implements `controller.Environment` for one executor."""
+
+    def __init__(self, lane: str, consumer: Consumer, resources: Resources) -> None:
+        self._lane = lane
+        self._consumer = consumer
+        self.has_room_to_grow = resources.has_room_to_grow
+        self.is_memory_short = resources.is_memory_short
+
+    def expects_long_runs(self) -> bool:
+        consumer = self._consumer
+        names = [run.definition.name for run in consumer.attempts() if run.definition.lane == self._lane]
+        means_ms = {name: consumer.mean_run_ms(name) for name in set(names)}
+        short = {name for name, ms in means_ms.items() if ms is not None and ms < LONG_RUN_S * 1000}
+        return 2 * sum(name in short for name in names) < len(names)
+
+
+class SlotTuner:
+    """Runs on the main loop."""
+
+    def __init__(
+        self,
+        consumer: Consumer,
+        executors: Mapping[str, Executor],
+        clock: Clock,
+        set_capacity: Callable[[int], None],
+        *,
+        slots_max: int,
+        children: int,
+        resources: Resources,
+    ) -> None:
+        """executors: those that the App's tasks use.
+        slots_max: the limit for all of them together.
+        children: the size of the process pool, which does not change.
+        """
+        self._consumer = consumer
+        self._threads = executors.get("thread")
+        self._clock = clock
+        self._set_capacity = set_capacity
+        self._slots_max = slots_max
+        self._resources = resources
+        self._pools = pools = {lane: consumer.pools[lane] for lane in executors}
+        now_ms = clock.monotonic_ms()
+        self._controllers = {
+            lane: SlotController(
+                min(ceiling, slots_max),
+                _LaneEnvironment(lane, consumer, resources),
+                pools[lane].usage(now_ms),
+            )
+            for lane, ceiling in CEILINGS.items()
+            if lane in pools
+        }
+        for lane, pool in pools.items():
+            pool.limit = self._controllers[lane].slots if lane in self._controllers else children
+        self._last_use = dict.fromkeys(pools, (0, now_ms - IN_USE_MS))
+        """lane -> (attempts ended, when it last had any)"""
+        self._reported: dict[str, tuple[int, str]] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_idle, self._is_stopped = True, False
+        self.capacity = min(SLOTS_MIN, slots_max)
+
+    def start(self) -> None:
+        if not self._is_stopped:
+            self._poll()
+
+    def stop(self) -> None:
+        """Leave the limits as they are, and the capacity to the caller."""
+        self._is_stopped = True
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def on_deliver(self) -> None:
+        if self._is_idle and self._timer is not None:
+            self._timer.cancel()
+            self._resources.start_measuring()
+            self._poll()
+
+    def on_failure(self) -> None:
+        """Decide at once: slots above a connection limit fail a task every few milliseconds."""
+        if self._timer is not None:
+            self._update()
+
+    def _poll(self) -> None:
+        self._update()
+        self._resources.sample(is_idle=self._consumer.is_idle)
+        self._timer = asyncio.get_running_loop().call_later(
+            IDLE_POLL_S if self._is_idle else POLL_S, self._poll
+        )
+
+    def _update(self) -> None:
+        now_ms = self._clock.monotonic_ms()
+        for lane, controller in self._controllers.items():
+            pool = self._pools[lane]
+            controller.update(pool.usage(now_ms), pool.running)
+            if controller.slots != pool.limit:
+                self._consumer.resize(lane, controller.slots)
+                self._report(lane, controller)
+        if isinstance(self._threads, ThreadExecutor):
+            self._threads.trim(self._pools["thread"].limit)
+        if (capacity := self._find_capacity(now_ms)) != self.capacity:
+            self.capacity = capacity
+            self._set_capacity(capacity)
+
+    def _find_capacity(self, now_ms: int) -> int:
+        in_use, overflowing = [], []
+        for lane, pool in self._pools.items():
+            ended, used_ms = self._last_use[lane]
+            if pool.running or pool.ended != ended:
+                self._last_use[lane] = (pool.ended, used_ms := now_ms)
+            if now_ms - used_ms < IN_USE_MS:
+                in_use.append(pool.limit)
+            if pool.has_returned_tasks or pool.longest_wait_ms(now_ms) >= OVERFLOW_MS:
+                overflowing.append(pool.limit)
+        self._is_idle = not in_use
+        capacity = min(overflowing, default=sum(in_use)) or min(pool.limit for pool in self._pools.values())
+        return min(capacity, self._slots_max)
+
+    def _report(self, lane: str, controller: SlotController) -> None:
+        """Log at INFO why growth stopped, unless that was the last thing logged."""
+        slots, cause = outcome = controller.slots, controller.cause
+        text = f"running up to {slots} {_NOUNS[lane]}"
+        if cause and self._reported.get(lane) != outcome:
+            self._reported[lane] = outcome
+            log.info("slots_limited", f"{text}: {cause}", executor=lane, slots=slots)
+        else:
+            log.debug("slots_changed", text, executor=lane, slots=slots)
