@@ -265,11 +265,13 @@ class Prefetch(NamedTuple):
 
     started: they are now running, so losing the worker counts as an attempt.
     returned: they will not be started. Each goes back to its place and uses no attempt number.
+    waiting: they have not started after all, and become prefetched. It applies before `started`.
     """
 
     limit: _Slots
     started: _Leases = ()
     returned: _Leases = ()
+    waiting: Annotated[_Leases, Since(3, cluster_version=3, is_hint=True)] = ()
 
 
 class Claim(NamedTuple):

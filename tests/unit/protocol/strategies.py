@@ -477,7 +477,7 @@ requests = st.one_of(
     ),
     st.builds(SetCapacity, st.integers(0, 10_000)),
     st.builds(
-        Prefetch, st.integers(0, 10_000), *[st.lists(st.tuples(ids, tokens), max_size=1).map(tuple)] * 2
+        Prefetch, st.integers(0, 10_000), *[st.lists(st.tuples(ids, tokens), max_size=1).map(tuple)] * 3
     ),
     st.builds(Claim, st.integers(1, 1000), st.integers(0, 30_000)),
     st.builds(Settle, batches(settled)),

@@ -142,7 +142,7 @@ class TaskDispatcher(Component):
                 task.lease and task.lease.mode == ISOLATED and is_near_crash_limit(task, 1) for task in tasks
             )
             seconds = LAST_ISOLATION_SECONDS if is_last else ISOLATION_SECONDS
-            self._loop.call_later(seconds, self._propose, UpdatePrefetch(session_id, None, isolated))
+            self._loop.call_later(seconds, self._end_isolation, session_id, tasks, isolated)
         peer = self._registry.peer_of(session_id)
         if session_id in self._claims:
             deliveries = self._take_chunk(peer, tasks) if peer is None or _has_room(peer) else []
@@ -160,6 +160,13 @@ class TaskDispatcher(Component):
                 return
             tasks = tasks[len(deliveries) :]
         self._enqueue(peer, tasks)
+
+    def _end_isolation(
+        self, session_id: bytes, tasks: Sequence[LiveTask], isolated: tuple[tuple[bytes, int], ...]
+    ) -> None:
+        """Count the tasks as started, unless their worker has since said that they are waiting."""
+        waiting = _leases_in_mode(tasks, PREFETCHED)
+        self._propose(UpdatePrefetch(session_id, None, tuple(one for one in isolated if one not in waiting)))
 
     # ------------------------------------------------------------ unsent tasks
 

@@ -162,6 +162,7 @@ class UpdatePrefetch(NamedTuple):
     limit: int | None
     started: tuple[tuple[bytes, int], ...] = ()
     returned: tuple[tuple[bytes, int], ...] = ()
+    waiting: Annotated[tuple[tuple[bytes, int], ...], Since(3, cluster_version=3, is_hint=True)] = ()
 
 
 class FreeKinds(NamedTuple):

@@ -36,7 +36,7 @@ def wait_reason(state: MachineState, task: LiveTask) -> str:
     lease = task.lease
     assert lease is not None, f"task {task.task_id.hex()} is running without a lease"
     if lease.mode == PREFETCHED:
-        return f"prefetched by worker {lease.worker_id}, which starts or returns it within 0.1 s"
+        return f"prefetched by worker {lease.worker_id}, which has not reported its start"
     return f"running on worker {lease.worker_id}, attempt {task.attempts}"
 
 

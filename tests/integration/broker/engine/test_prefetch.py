@@ -9,7 +9,7 @@ from tests.support.waiting import async_wait_until
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.dispatcher import LAST_ISOLATION_SECONDS
 from tq.errors import InvalidStatus, Unsupported
-from tq.messages import Cancel, GetTask, Prefetch, UpdateTask
+from tq.messages import Cancel, GetTask, Prefetch, SetCapacity, UpdateTask
 from tq.task import CANCELLED, CRASH_LIMIT, PENDING
 
 
@@ -69,6 +69,23 @@ async def test_the_last_attempt_before_the_crash_limit_is_isolated_for_longer(en
     await (await engine.worker(capacity=2)).delivered(2)
 
     assert loop.time() - before_s > LAST_ISOLATION_SECONDS / 2  # a busy machine only adds to it
+
+
+async def test_the_end_of_an_isolation_leaves_a_waiting_task_prefetched(engine):
+    worker, _ = await prefetched(engine)
+    engine.backend.disconnected(worker)
+    engine.clock.advance(60_000)
+    await engine.backend.catch_up()
+    other = await engine.worker(capacity=2)
+    (first,) = (await other.next()).tasks
+
+    await engine.call(Prefetch(0, waiting=((first.task_id, first.token),)), other)
+    await engine.submit(spec())
+    await other.next()
+    await engine.call(SetCapacity(3), other)
+    await other.next()  # the second isolation has ended, and so has the first
+
+    assert "prefetched" in (await engine.call(GetTask(first.task_id))).state_reason
 
 
 async def test_prefetched_tasks_that_cannot_be_sent_in_time_are_returned():

@@ -67,7 +67,8 @@ def _command(rng: random.Random, scenario: Scenario) -> Command:
     if state.version > 1 and state.sessions and rng.random() < 0.2:
         session = rng.choice(list(state.sessions.values()))
         started, returned = (tuple(one for one in session.held.items() if rng.random() < 0.2) for _ in "ab")
-        return UpdatePrefetch(session.session_id, rng.choice((None, 0, 3, 5)), started, returned)
+        waiting = tuple(session.held.items())[:1] if state.version > 2 else ()
+        return UpdatePrefetch(session.session_id, rng.choice((None, 0, 3, 5)), started, returned, waiting)
     if state.version > 2 and rng.random() < 0.05:
         return LimitLeases(rng.choice((0, 2, 1_000, 1_000)))
     roll = rng.randrange(20)

@@ -77,6 +77,17 @@ def test_returning_a_cancelled_task_frees_its_place_and_duplicates_do_nothing():
     assert [leased(it.apply(command)) for _ in range(2)] == [[4], []]
 
 
+@pytest.mark.parametrize(("version", "mode"), [(2, STARTED), (3, PREFETCHED)])
+def test_a_task_reported_as_waiting_becomes_prefetched_unless_it_has_also_started(version, mode):
+    it = Prefetching(tasks=2)
+    it.apply(RaiseVersion(version))
+
+    it.apply(UpdatePrefetch(b"w1", None, started=it.leases([2]), waiting=it.leases([1, 2])))
+
+    it.node = it.node.restart()
+    assert it.modes(1, 2) == [mode, STARTED]
+
+
 def test_a_closed_session_cannot_prefetch():
     assert isinstance(Prefetching().prefetch(1, name="unknown").replies[0], LeaseLost)
 

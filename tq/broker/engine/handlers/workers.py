@@ -254,7 +254,7 @@ class WorkerHandlers(Component):
     def prefetch(self, peer: Peer, request: Prefetch, on_reply: ReplyCallback) -> None:
         session_id = self._session_of(peer, on_reply)
         if session_id is not None:
-            touched = len(request.started) + len(request.returned)
+            touched = len(request.started) + len(request.returned) + len(request.waiting)
             command, may_linger = UpdatePrefetch(session_id, *request), not self._state.totals[PENDING]
             self._proposer.add(command, on_reply, tasks=touched or 1, may_linger=may_linger and not touched)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from tq.broker.machine.commands import UpdatePrefetch
-from tq.broker.machine.records import STARTED, LiveTask, TaskExtras
+from tq.broker.machine.records import PREFETCHED, STARTED, LiveTask, TaskExtras
 from tq.broker.machine.sessions import NO_SESSION, Session
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.timers import EXPIRY
@@ -19,6 +19,8 @@ def update_prefetch(state: MachineState, command: UpdatePrefetch) -> Done | Leas
     session = state.sessions.get(command.session_id)
     if session is None:
         return LeaseLost(NO_SESSION)
+    if state.version >= 3:
+        _set_mode(state, session, command.waiting, PREFETCHED)
     confirm_started(state, session, command.started)
     for task_id, token in command.returned:
         if session.held.get(task_id) == token:
@@ -36,11 +38,15 @@ def update_prefetch(state: MachineState, command: UpdatePrefetch) -> Done | Leas
 
 def confirm_started(state: MachineState, session: Session, leases: Iterable[tuple[bytes, int]]) -> None:
     """Turn prefetched and isolated leases into ordinary ones. The caller updates the availability."""
+    _set_mode(state, session, leases, STARTED)
+
+
+def _set_mode(state: MachineState, session: Session, leases: Iterable[tuple[bytes, int]], mode: int) -> None:
     for task_id, token in leases:
         task = state.live_tasks[task_id] if session.held.get(task_id) == token else None
-        if task is not None and task.lease is not None and task.lease.mode != STARTED:
+        if task is not None and task.lease is not None and task.lease.mode != mode:
             session.end_isolation(task.lease)
-            task.lease = task.lease._replace(mode=STARTED)
+            task.lease = task.lease._replace(mode=mode)
             state.touched[task.seq] = task
 
 
