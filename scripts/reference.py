@@ -47,7 +47,8 @@ SECTIONS = {
         tq.ScheduleNotFound tq.InvalidStatus tq.LeaseLost tq.Unsupported tq.AuthenticationFailed
         tq.PermissionDenied tq.ProtocolError""",
     "Testing": "AppUnderTest Sent tq.testing.memory_broker.MemoryBroker",
-    "Writing your own worker": "tq.worker.session.Session tq.worker.session.SessionListener",
+    "Writing your own worker": """tq.worker.session.Session tq.worker.session.SessionListener
+        tq.client.role.declare_worker_process""",
     "Running a worker in your own program": """tq.worker.embedded.Worker tq.worker.embedded.WorkerOptions
         tq.worker.embedded.ConnectOptions""",
     "Running another framework's tasks": """tq.worker.framework.FrameworkApp tq.worker.framework.WorkerFlags

@@ -18,7 +18,7 @@ from typing import Protocol
 from tq import ids
 from tq.app.connection import ConnectionSettings
 from tq.clock import SystemClock
-from tq.limits import HEARTBEAT_MS_ADVISED
+from tq.limits import CAPACITY_MAX, HEARTBEAT_MS_ADVISED
 from tq.messages import Abort, Delivery, Drain, Reply, SettleItem
 from tq.task import Cause
 from tq.version import VERSION
@@ -26,6 +26,7 @@ from tq.worker.connection import BrokerConnection, WorkerIdentity
 from tq.worker.heartbeat import HeartbeatSender
 from tq.worker.loops import new_event_loop
 from tq.worker.result_sender import LeaseKey, Requester, ResultSender
+from tq.worker.session_prefetch import SessionPrefetch
 from tq.worker.settings import connect_options
 
 __all__ = ["FLUSH_SECONDS", "LeaseKey", "Session", "SessionListener"]
@@ -60,7 +61,7 @@ class SessionListener(Protocol):
 class Session:
     """A worker's connection, for frameworks that run tasks themselves. It takes every type in its queues.
 
-    Give `run` a thread of its own, and call `configure`, `settle` and `stop` from any other.
+    Give `run` a thread of its own, and call the other methods from any other.
 
     dialing: the connection settings, such as those from `App.dialing()`.
     worker_id: if empty, the host name and process id.
@@ -86,6 +87,7 @@ class Session:
         self._settled = asyncio.Event()
         self._results = ResultSender(self._loop, self._rng, self._settled.set, lambda _: None)
         self._heartbeats = HeartbeatSender(self._loop, SystemClock(), lambda _: None)
+        self._prefetch: SessionPrefetch | None = None
         self._held: set[LeaseKey] = set()
         self._outbox: deque[SettleItem] = deque()
         self._is_lingering = False
@@ -100,9 +102,18 @@ class Session:
         self._loop.run_until_complete(self._serve())
         self._loop.close()
 
-    def configure(self, queues: tuple[str, ...], capacity: int) -> None:
-        """Take up to `capacity` tasks at a time from these queues."""
-        self._call(self._configure, queues, capacity)
+    def configure(self, queues: tuple[str, ...], capacity: int, *, prefetch: int | None = None) -> None:
+        """Run up to `capacity` tasks at a time from these queues.
+
+        prefetch: hold this many more, up to 10,000 tasks in all. Once it has been given, even as 0, call
+        `mark_started` for every task.
+        """
+        self._call(self._configure, queues, capacity, prefetch)
+
+    def mark_started(self, key: LeaseKey) -> None:
+        """Report that a task has started. Until then, losing this worker does not count as its attempt."""
+        if self._prefetch is not None and self._prefetch.note_start(key):
+            self._call(self._prefetch.report_starts)
 
     def settle(
         self, key: LeaseKey, cause: int, text: str = "", delay_ms: int = -1, *, backlog: int = 0
@@ -137,9 +148,13 @@ class Session:
             self._listener.on_lease_lost(key)
         self._results.discard(set(lost))
         self._results.connect(connection)
+        if self._prefetch is not None:
+            self._prefetch.connect(connection)
 
     def on_disconnected(self) -> None:
         self._results.disconnect()
+        if self._prefetch is not None:
+            self._prefetch.disconnect()
 
     def on_deliver(self, deliveries: tuple[Delivery, ...]) -> None:
         unsettled = set(self._results.keys())
@@ -147,6 +162,8 @@ class Session:
             key = (delivery.task_id, delivery.token)
             if key not in self._held and key not in unsettled:
                 self._held.add(key)
+                if self._prefetch is not None:
+                    self._prefetch.add(delivery)
                 self._listener.on_delivery(delivery)
 
     def on_abort(self, push: Abort) -> None:
@@ -180,30 +197,47 @@ class Session:
         self._running.cancel()
         await asyncio.wait([self._running])
 
-    def _configure(self, queues: tuple[str, ...], capacity: int) -> None:
+    def _configure(self, queues: tuple[str, ...], capacity: int, prefetch: int | None) -> None:
+        if prefetch is not None and self._prefetch is None:
+            self._prefetch = SessionPrefetch(self._loop, self._set_capacity)
+            if self._requester is not None and self._connection and self._connection.is_registered:
+                self._prefetch.connect(self._requester)
         if self._change is not None:
             self._change.cancel()
         if self._connection is None:
             if queues:
-                self._register(queues, capacity)
+                self._register(queues, capacity, prefetch)
         elif queues == self._identity.queues:
-            self._connection.set_capacity(capacity)
+            self._resize(capacity, prefetch)
         else:
-            self._connection.set_capacity(0)
+            self._resize(0, 0)
             if queues:
-                self._change = self._loop.call_later(CHANGE_DELAY_SECONDS, self._register, queues, capacity)
+                self._change = self._loop.call_later(
+                    CHANGE_DELAY_SECONDS, self._register, queues, capacity, prefetch
+                )
 
-    def _register(self, queues: tuple[str, ...], capacity: int) -> None:
+    def _resize(self, capacity: int, prefetch: int | None) -> None:
+        if self._prefetch is None:
+            self._set_capacity(capacity)
+        else:
+            self._prefetch.resize(capacity, max(0, min(prefetch or 0, CAPACITY_MAX - capacity)))
+
+    def _set_capacity(self, capacity: int) -> None:
+        if self._connection is not None:
+            self._connection.set_capacity(capacity)
+
+    def _register(self, queues: tuple[str, ...], capacity: int, prefetch: int | None) -> None:
         """Other queues need a new registration. The session id stays, and with it the leases."""
         if self._closing.is_set():
             return
         if self._running is not None:
             self._running.cancel()
         if self._requester is not None:
-            self._results.disconnect()
+            self.on_disconnected()
             self._requester.close()
         self._identity = self._identity._replace(queues=queues)
         self._connection = BrokerConnection(self._identity, self._connect_options, capacity, self, self._rng)
+        self._resize(capacity, prefetch)
         self._running = self._loop.create_task(self._connection.run())
         self._running.add_done_callback(self._on_stopped)
 
@@ -218,5 +252,8 @@ class Session:
     def _flush(self) -> None:
         while self._outbox:
             item = self._outbox.popleft()
-            self._held.discard((item.task_id, item.token))
+            key = (item.task_id, item.token)
+            self._held.discard(key)
+            if self._prefetch is not None:
+                self._prefetch.remove(key)
             self._results.add(item)
