@@ -123,8 +123,8 @@ test-ranges: setup servers  ## test on the lowest and newest dependencies and Py
 	@$(PIP_INSTALL) --editable '.[dev,interop]' </dev/null
 	@$(PYTEST_SERIAL) --timeout 3600 tests/interop/test_versions.py </dev/null
 
-test-celery: setup servers  ## run Celery's own integration suite on tq
-	@$(PIP_INSTALL) pytest-rerunfailures pytest-click cryptography </dev/null
+test-celery: setup servers  ## run Celery's own integration suite on tq, with the newest and the oldest Celery
+	@$(PIP_INSTALL) uv </dev/null
 	@$(BIN)/python -m tests.system.integrations.celery.upstream
 
 interop: setup servers protoc  ## test against StackDuck, Go, Rust, generated clients, real applications and other versions

@@ -1,7 +1,8 @@
 """Run Celery's own integration suite on tq: `make test-celery`.
 
-The suite comes from the source distribution of the installed Celery. It mostly waits, so it runs in shards,
-each with a private broker and a private Redis, in which many of its tasks record their effects.
+It runs on the newest Celery and on the oldest supported one, each in an environment of its own with the SDK.
+The suite comes from that Celery's source distribution. It mostly waits, so it runs in shards, each with a
+private broker and a private Redis, in which many of its tasks record their effects.
 """
 
 import argparse
@@ -14,28 +15,20 @@ import tarfile
 import tempfile
 from collections import Counter
 from contextlib import ExitStack
-from importlib.metadata import version
 from pathlib import Path
+from typing import NamedTuple
 from xml.etree import ElementTree
 
 from lab.processes import TCP_ONLY, Process, broker_address, start_broker, stop_on_signals
 from lab.servers import RedisServer
+from tests.interop.environments import sdk_environment
 from tests.support.paths import ROOT
 
 BUILD = ROOT / "build" / "celery"
-PASSED_MIN = 374
 SHARD_SECONDS_MAX = 2400
 TEST_SECONDS_MAX = 300
-PYTEST = (
-    sys.executable,
-    "-m",
-    "pytest",
-    "-p",
-    "celery.contrib.pytest",
-    "-p",
-    "no:cacheprovider",
-    "--tb=native",
-)
+PYTEST = ("-m", "pytest", "-p", "celery.contrib.pytest", "-p", "no:cacheprovider", "--tb=native")
+TEST_PACKAGES = ("pytest", "pytest-click", "pytest-rerunfailures", "pytest-timeout", "cryptography", "redis")
 LEFT_OUT = (
     "--ignore=t/integration/test_backend.py",  # needs Azure
     # These name fixed addresses.
@@ -48,6 +41,9 @@ WIDENED = ("test_canvas.py", "test_group_chains.py", "test_tasks.py")
 REDIS_ONLY = re.compile(
     r"""(if not (?:manager\.)?app\.conf\.result_backend\.startswith\()\(?['"]redis['"].*:"""
 )
+DEFAULT_REDIS_PORT = "StrictRedis(host=os.environ.get('REDIS_HOST'))"
+"""How older suites connect. They must not reach whatever listens on the default port, and they block on Redis
+for longer than redis-py's default timeout."""
 ISOLATED = re.compile(r"::test_basic_task$|test_trace_log_arguments|test_pidbox_reset")
 """These get a shard of their own, because other tests change the process's logging and worker state.
 
@@ -62,11 +58,22 @@ KNOWN_FAILURES = {
     "test_mutable_errback_called_by_chord_from_group_fail_multiple_on_body_failure",
     "test_replaced_task_nesting_level_0",
 }
-"""CONTRIBUTING.md explains each."""
+"""CONTRIBUTING.md explains these and those of the releases."""
 
 
-def fetch_source():
-    release = version("celery")
+class Release(NamedTuple):
+    packages: tuple[str, ...]
+    passed_min: int
+    known_failures: set[str]
+
+
+RELEASES = {
+    "newest": Release(("celery",), 374, KNOWN_FAILURES),
+    "oldest": Release(("celery==5.3.*", "kombu==5.3.*", "pytest-subtests"), 0, KNOWN_FAILURES),
+}
+
+
+def fetch_source(release):
     source = BUILD / f"celery-{release}"
     archive = BUILD / f"{source.name}.tar.gz"
     if not archive.exists():
@@ -75,13 +82,18 @@ def fetch_source():
     shutil.rmtree(source, ignore_errors=True)
     with tarfile.open(archive) as files:
         files.extractall(BUILD, filter="data")
-    for name in WIDENED:
-        path = source / "t" / "integration" / name
+    suite = source / "t" / "integration"
+    for path in filter(Path.exists, (suite / name for name in WIDENED)):
         path.write_text(REDIS_ONLY.sub(r"\1('redis', 'tq')):", path.read_text()))
+    conftest = suite / "conftest.py"
+    with_port = DEFAULT_REDIS_PORT.removesuffix(")") + ", port=os.environ['REDIS_PORT'], socket_timeout=None)"
+    conftest.write_text(conftest.read_text().replace(DEFAULT_REDIS_PORT, with_port))
+    if "REDIS_PORT" not in conftest.read_text():
+        sys.exit(f"{conftest} does not read REDIS_PORT, so it would use a Redis that is not its own")
     return source
 
 
-def start_servers(stack):
+def start_servers(stack, python):
     """Return the environment that points the suite at them. Its defaults are the usual local ports."""
     directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tq-celery-")))
     url = "tq://" + broker_address(stack.enter_context(start_broker(directory, *TCP_ONLY)))
@@ -91,14 +103,13 @@ def start_servers(stack):
         "TEST_BACKEND": url,
         "REDIS_HOST": "127.0.0.1",
         "REDIS_PORT": str(redis.port),
-        "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+        "PATH": f"{Path(python).parent}{os.pathsep}{os.environ['PATH']}",
     }
 
 
-def collect(source, env):
-    log = BUILD / "collected.log"
-    log.unlink(missing_ok=True)
-    command = [*PYTEST, "--collect-only", "-q", "t/integration", *LEFT_OUT]
+def collect(python, source, env):
+    log = source / "collected.log"
+    command = [python, *PYTEST, "--collect-only", "-q", "t/integration", *LEFT_OUT]
     with Process(command, log_path=log, env=env, directory=source) as process:
         if process.wait():
             sys.exit(f"the suite could not be collected:\n{process.log_tail()}")
@@ -107,22 +118,22 @@ def collect(source, env):
     ]
 
 
-def start_shard(source, env, number, tests):
-    log, report = BUILD / f"shard-{number}.log", BUILD / f"shard-{number}.xml"
-    for path in (log, report):
-        path.unlink(missing_ok=True)
-    command = [*PYTEST, "-v", f"--timeout={TEST_SECONDS_MAX}", f"--junitxml={report}", *tests]
+def start_shard(python, source, env, number, tests):
+    log, report = source / f"shard-{number}.log", source / f"shard-{number}.xml"
+    command = [python, *PYTEST, "-v", f"--timeout={TEST_SECONDS_MAX}", f"--junitxml={report}", *tests]
     return Process(command, log_path=log, env=env, directory=source)
 
 
-def read_report(number):
+def read_report(source, number):
     """Return each test's outcome. Of a test that pytest ran again, the last run counts."""
     outcomes = {}
     # The XML report counts these as passed.
-    xpassed = re.findall(r"::([^:\n]+) XPASS", (BUILD / f"shard-{number}.log").read_text())
-    for case in ElementTree.parse(BUILD / f"shard-{number}.xml").iter("testcase"):
+    xpassed = re.findall(r"::([^:\n]+) XPASS", (source / f"shard-{number}.log").read_text())
+    for case in ElementTree.parse(source / f"shard-{number}.xml").iter("testcase"):
         outcome = "xpassed" if case.get("name") in xpassed else "passed"
-        if case.find("failure") is not None or case.find("error") is not None:
+        if (failure := case.find("failure")) is not None:
+            outcome = "xpassed" if failure.get("message", "").startswith("[XPASS(strict)]") else "failed"
+        elif case.find("error") is not None:
             outcome = "failed"
         elif (skipped := case.find("skipped")) is not None:
             outcome = "xfailed" if skipped.get("type") == "pytest.xfail" else "skipped"
@@ -130,40 +141,45 @@ def read_report(number):
     return outcomes
 
 
-def is_known(name):
-    return name.partition("[")[0] in KNOWN_FAILURES
-
-
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--shards", type=int, default=6, choices=range(1, 9))
-    parser.add_argument("--only", default="", metavar="REGEX", help="run only the tests whose ids match")
-    options = parser.parse_args()
-    BUILD.mkdir(parents=True, exist_ok=True)
-    source = fetch_source()
+def run_suite(name, options):
+    """Return whether the suite of this release did as well as expected."""
+    release = RELEASES[name]
+    environment = sdk_environment(BUILD / name, *release.packages, *TEST_PACKAGES, extras=["celery"])
+    python, source = environment.python, fetch_source(environment.versions()["celery"])
     with stop_on_signals(), ExitStack() as stack:
-        environments = [start_servers(stack) for _ in range(options.shards + 1)]
+        environments = [start_servers(stack, python) for _ in range(options.shards + 1)]
         environments[-1]["WORKER_LOGLEVEL"] = "INFO"
-        tests = [test for test in collect(source, environments[0]) if re.search(options.only, test)]
-        print(f"running {len(tests)} tests of {source.name}; the logs are in {BUILD}", flush=True)
+        tests = [test for test in collect(python, source, environments[0]) if re.search(options.only, test)]
+        print(f"running {len(tests)} tests of {source.name}; the logs are in {source}", flush=True)
         shared = [test for test in tests if not ISOLATED.search(test)]
         parts = [shared[number :: options.shards] for number in range(options.shards)]
         parts.append([test for test in tests if ISOLATED.search(test)])
         shards = {
-            number: stack.enter_context(start_shard(source, environments[number], number, part))
+            number: stack.enter_context(start_shard(python, source, environments[number], number, part))
             for number, part in enumerate(parts)
             if part
         }
         for shard in shards.values():
             shard.wait(SHARD_SECONDS_MAX)
-    outcomes = {test: outcome for number in shards for test, outcome in read_report(number).items()}
-    failed = sorted(test for test, outcome in outcomes.items() if outcome == "failed")
-    for group, name in failed:
-        print(f"{'known' if is_known(name) else 'UNEXPECTED'} failure: {group}.{name}")
+    outcomes = {test: outcome for number in shards for test, outcome in read_report(source, number).items()}
+    failed = {test: test[1].partition("[")[0] for test, outcome in outcomes.items() if outcome == "failed"}
+    for (group, test), function in sorted(failed.items()):
+        print(f"{'known' if function in release.known_failures else 'UNEXPECTED'} failure: {group}.{test}")
     counts = Counter(outcomes.values())
-    print(", ".join(f"{count} {outcome}" for outcome, count in counts.most_common()))
-    is_complete = len(outcomes) == len(tests) and (options.only or counts["passed"] >= PASSED_MIN)
-    return 0 if is_complete and all(is_known(name) for _, name in failed) else 1
+    print(", ".join(f"{count} {outcome}" for outcome, count in counts.most_common()), flush=True)
+    is_complete = len(outcomes) == len(tests) and (options.only or counts["passed"] >= release.passed_min)
+    return is_complete and release.known_failures.issuperset(failed.values())
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--release", choices=RELEASES, help="run on only this one")
+    parser.add_argument("--shards", type=int, default=6, choices=range(1, 9))
+    parser.add_argument("--only", default="", metavar="REGEX", help="run only the tests whose ids match")
+    options = parser.parse_args()
+    BUILD.mkdir(parents=True, exist_ok=True)
+    verdicts = [run_suite(name, options) for name in ([options.release] if options.release else RELEASES)]
+    return 0 if all(verdicts) else 1
 
 
 if __name__ == "__main__":
