@@ -9,15 +9,15 @@ from typing import Any
 from celery import states
 from celery.backends.asynchronous import AsyncBackendMixin
 from celery.backends.base import BaseKeyValueStoreBackend
-from celery.exceptions import ImproperlyConfigured, TaskRevokedError
+from celery.exceptions import ImproperlyConfigured
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from tq import BadRequest, Outcome, PayloadTooLarge, QueueFull, TqError
 from tq.integrations.celery.endpoint import endpoint_of, split_key, with_key
 from tq.integrations.celery.results.background_result import BACKGROUND_RESULT, VALUE_BYTES_MAX
-from tq.integrations.celery.results.cancellations import Cancellations
 from tq.integrations.celery.results.chords import Chords
+from tq.integrations.celery.results.endings import Endings
 from tq.integrations.celery.results.result_consumer import ResultConsumer
 
 STORE_SECONDS = 120.0
@@ -75,21 +75,34 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
         self.client.kv.delete(key)
 
     @cached_property
-    def cancellations(self) -> Cancellations:
-        return Cancellations(self.app)
+    def endings(self) -> Endings:
+        return Endings(self.app, self.client, self.expires, self._failure_expires)
+
+    def stored_meta(self, task_id: str) -> dict[str, Any]:
+        """Return what Celery has stored, without asking the broker about the task."""
+        meta: dict[str, Any] = super()._get_task_meta_for(task_id)
+        return meta
 
     def _get_task_meta_for(self, task_id: str) -> dict[str, Any]:
-        meta: dict[str, Any] = super()._get_task_meta_for(task_id)
-        if meta["status"] in states.READY_STATES or not self.cancellations.covers(task_id):
+        meta = self.stored_meta(task_id)
+        if meta["status"] in states.READY_STATES or (ending := self.endings.find(task_id)) is None:
             return meta
-        error = TaskRevokedError("cancelled through tq")
+        meta = self.stored_meta(task_id)  # a worker may have stored the result and settled in between
+        if meta["status"] in states.READY_STATES:
+            return meta
         return {
             "task_id": task_id,
-            "status": states.REVOKED,
-            "result": error,
+            "status": ending.state,
+            "result": ending.error,
             "traceback": None,
             "children": [],
         }
+
+    def _forget(self, task_id: str) -> None:
+        self.endings.forget(
+            task_id, has_failed=self._get_task_meta_for(task_id)["status"] in states.PROPAGATE_STATES
+        )
+        super()._forget(task_id)
 
     def mark_as_done(self, task_id: str, *args: Any, **kwargs: Any) -> None:
         if (background := BACKGROUND_RESULT.get()) is not None and background.task_id == task_id:

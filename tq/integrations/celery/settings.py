@@ -14,6 +14,8 @@ IGNORED_SETTINGS = {
     "worker_eta_task_limit": "the broker holds tasks until their ETA",
     "worker_cancel_long_running_tasks_on_connection_loss": "leases survive a reconnect",
 }
+PREFIX_OPTIONS = ("global_keyprefix", "queue_name_prefix")
+"""Transport options that keep applications apart on other brokers. `separation` checks them."""
 PRIORITY_ARGUMENTS = frozenset({"x-max-priority", "x-queue-type"})
 
 log = logging.getLogger("tq.celery")
@@ -30,7 +32,7 @@ def check_settings(app: Any) -> None:
             log.warning("tq ignores %s: %s", name, remedy)
     if conf.task_protocol == 1:
         log.warning("task_protocol = 1 hides names, ids and ETAs from the tq broker; use protocol 2")
-    if options := sorted(conf.broker_transport_options or ()):
+    if options := sorted(set(conf.broker_transport_options or ()).difference(PREFIX_OPTIONS)):
         log.warning("tq ignores broker_transport_options: %s", ", ".join(options))
     for queue in app.amqp.queues.values():
         limits = ("expires", "message_ttl", "max_length", "max_length_bytes")

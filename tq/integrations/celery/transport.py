@@ -10,16 +10,18 @@ from urllib.parse import unquote
 from celery import signals
 from kombu.transport import base
 
-from tq import BadRequest, BrokerUnavailable, OutcomeUnknown, QueueFull, RateLimited
+from tq import BadRequest, BrokerUnavailable, OutcomeUnknown, QueueFull, RateLimited, __version__
 from tq.integrations.celery.channels import stock_worker
 from tq.integrations.celery.channels.channel import Channel
 from tq.integrations.celery.channels.exchanges import Binding, Exchanges
 from tq.integrations.celery.channels.inbox import Inbox
+from tq.integrations.celery.channels.priorities import PriorityOrders
 from tq.integrations.celery.endpoint import endpoint_of, split_key, with_key
-from tq.version import VERSION
+from tq.integrations.celery.separation import check_separation
 
 # Celery resolves its transport before it sends `worker_init`, but may create no instance until later.
 signals.worker_init.connect(stock_worker.on_worker_init)
+signals.beat_init.connect(stock_worker.on_beat_init)
 
 
 class Transport(base.Transport):  # type: ignore[misc]
@@ -50,7 +52,7 @@ class Transport(base.Transport):  # type: ignore[misc]
         self.exchanges = Exchanges(self.endpoint.client)
         self.exchange_types: dict[str, str] = {}
         self.bindings: set[Binding] = set()
-        self.high_first_queues: set[str] = set()
+        self.priorities = PriorityOrders(self.endpoint.client, self.endpoint.priority_order)
         self.channels: set[Channel] = set()
         self._channel_ids = count(1)
         self._hub: Any = None
@@ -60,14 +62,16 @@ class Transport(base.Transport):  # type: ignore[misc]
         return Inbox()
 
     def driver_version(self) -> str:
-        return VERSION
+        return __version__
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
         key = self.client.password
         return with_key(split_key(uri)[0], key if include_password else key and mask)
 
     def establish_connection(self) -> Transport:
-        self.endpoint.client.ping(call_timeout=self.client.connect_timeout or None)
+        timeout_s = self.client.connect_timeout or None
+        self.endpoint.client.ping(call_timeout=timeout_s)
+        check_separation(self.client, self.endpoint.client, timeout_s)
         return self
 
     def close_connection(self, connection: Transport) -> None:

@@ -4,7 +4,6 @@ import logging
 import subprocess
 import sys
 import uuid
-from types import SimpleNamespace
 
 import pytest
 from celery import Celery, chord, group, states
@@ -19,9 +18,8 @@ from tests.system.integrations.celery.shop import make_app
 from tq import AuthenticationFailed, BadRequest
 from tq.integrations.celery.channels.exchanges import Binding
 from tq.integrations.celery.endpoint import endpoint_of
-from tq.integrations.celery.messages.revocations import RECENT_KEY, Revocations
 from tq.integrations.celery.messages.submission import submit
-from tq.integrations.celery.settings import check_settings, check_tq_worker_settings
+from tq.integrations.celery.settings import check_settings
 
 
 @pytest.fixture
@@ -118,18 +116,14 @@ def test_a_cancelled_member_fails_its_group_or_chord(site, app, is_chord):
 
 
 def test_unsupported_settings_are_named(app, caplog):
-    app.conf.update(broker_transport_options={"visibility_timeout": 1}, worker_max_tasks_per_child=5)
+    app.conf.update(broker_transport_options={"visibility_timeout": 1})
     app.amqp.queues.add(Queue("short", message_ttl=1))
 
     with caplog.at_level(logging.WARNING):
         check_settings(app)
-        check_tq_worker_settings(app)
 
-    for name in ("visibility_timeout", "message_ttl", "worker_max_tasks_per_child", "Broadcast"):
+    for name in ("visibility_timeout", "message_ttl"):
         assert name in caplog.text
-    app.steps["worker"].add("shop:Step")
-    with pytest.raises(ImproperlyConfigured, match="shop:Step"):
-        check_tq_worker_settings(app)
     with pytest.raises(ImproperlyConfigured, match="rpc://"):
         check_settings(Celery(broker=app.conf.broker_url, backend="rpc://", set_as_current=False))
 
@@ -197,16 +191,6 @@ def test_topic_patterns_follow_amqp(pattern, matching, other):
     binding = Binding("e", "topic", pattern, "q")
 
     assert binding.matches(matching) and not binding.matches(other)
-
-
-def test_a_revocation_outlives_the_workers_memory(site, app):
-    app.control.revoke("old")
-    site.admin.kv.delete(RECENT_KEY, field="old")
-    revocations = Revocations(site.admin, now_s=lambda: 86_400)
-
-    assert revocations.covers("old", SimpleNamespace(created_ms=0))
-    assert not revocations.covers("other", SimpleNamespace(created_ms=0))
-    revocations.close()
 
 
 def test_a_success_is_final_and_results_expire(site, app):

@@ -121,7 +121,6 @@ def test_revoked_and_expired_tasks_are_cancelled(shop):
         shop.send("add", 1, 1, expires=0.001, countdown=0.1),
     )
     revoked.revoke()
-    shop.admin.run_now(revoked.id)
 
     for result in (revoked, expired):
         assert shop.ended(result).status == "cancelled"

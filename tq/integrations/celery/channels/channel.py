@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Any
 from amqp.protocol import queue_declare_ok_t
 from kombu.transport import base
 
-from tq import Unsupported, ids
+from tq import BadRequest, PermissionDenied, Unsupported, ids
+from tq.integrations.celery.channels import stock_worker
 from tq.integrations.celery.channels.exchanges import Binding, is_mailbox
 from tq.integrations.celery.channels.subscriptions import TopicQueue
 from tq.integrations.celery.leases.message import Message
 from tq.integrations.celery.messages.envelope import Envelope
-from tq.integrations.celery.messages.revocations import record_command
+from tq.integrations.celery.messages.lookup import consumer_counts
+from tq.integrations.celery.messages.revocations import free_places, record_command
 from tq.integrations.celery.messages.submission import submit
 
 if TYPE_CHECKING:
@@ -69,14 +71,21 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         return base.to_rabbitmq_queue_arguments(arguments, **options)
 
     def queue_declare(self, queue: str = "", passive: bool = False, **options: Any) -> Any:
-        """Only a passive declaration counts the messages."""
         queue = queue or f"amq.gen-{uuid.uuid4()}"
-        arguments = options.get("arguments") or {}
-        if arguments.get("x-max-priority") or arguments.get("x-queue-type") == "quorum":
-            self._transport.high_first_queues.add(queue)
-        if not passive and (options.get("auto_delete") or options.get("exclusive")):
+        is_temporary = options.get("auto_delete") or options.get("exclusive")
+        if is_temporary and not passive:
             self._temporary_queues.add(queue)
-        return queue_declare_ok_t(queue, self._size(queue) if passive else 0, 0)
+        self._transport.priorities.declare(
+            queue, options.get("arguments") or {}, is_stored=not (passive or is_temporary)
+        )
+        if options.get("nowait"):
+            return queue_declare_ok_t(queue, None, None)
+        try:
+            return queue_declare_ok_t(queue, self._size(queue), self._consumer_count(queue))
+        except PermissionDenied:
+            if passive:
+                raise
+            return queue_declare_ok_t(queue, None, None)  # a key that only sends can still declare
 
     def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
         exchange_type = self._transport.exchange_types.get(exchange, "direct")
@@ -101,13 +110,14 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         return sum(self._client.purge(status, queue=queue) for status in ("scheduled", "pending"))
 
     def queue_delete(self, queue: str, if_empty: bool = False, **_: Any) -> None:
-        """Purge a queue and remove the bindings that this connection declared for it."""
+        """Purge a queue and remove its priority order and the bindings that this connection declared."""
         if queue in self._topic_queues:
             self.after_reply_message_received(queue)
         elif not (if_empty and self._size(queue)):
             for binding in [each for each in self._transport.bindings if each.queue == queue]:
                 self.queue_unbind(queue, binding.exchange, binding.routing_key)
                 self._transport.bindings.discard(binding)
+            self._transport.priorities.delete(queue)
             self.queue_purge(queue)
 
     def after_reply_message_received(self, queue: str) -> None:
@@ -135,12 +145,14 @@ class Channel(base.StdChannel):  # type: ignore[misc]
 
     def basic_publish(self, message: Envelope, exchange: str = "", routing_key: str = "", **_: Any) -> None:
         message.exchange, message.routing_key = exchange or "", routing_key or ""
-        if is_mailbox(message.exchange) and not routing_key:
-            record_command(self._client, message)
-        order = self._transport.endpoint.priority_order
+        is_command = is_mailbox(message.exchange) and not routing_key
+        revoked = record_command(self._client, message) if is_command else []
+        has_priority = bool(message.properties.get("priority"))
         for queue in self._transport.exchanges.route(message):
-            is_high_first = order == "high-first" if order else queue in self._transport.high_first_queues
+            is_high_first = has_priority and self._transport.priorities.is_high_first(queue)
             submit(self._client, message, queue, is_high_first=is_high_first)
+        if revoked:
+            free_places(self._client, revoked)
 
     # Consuming
 
@@ -169,7 +181,9 @@ class Channel(base.StdChannel):  # type: ignore[misc]
                 self._consumer = QueueConsumer(
                     self, transport.endpoint, transport.inbox, self._prefetch_count
                 )
-            self._consumer.consume(queue, Handler(callback, bool(no_ack)))
+            self._consumer.consume(
+                queue, Handler(callback, bool(no_ack), stock_worker.pool_size_for(callback))
+            )
         # kombu sets `nowait` for all of a consumer's queues but the last, so they are registered together.
         if self._consumer is not None and not options.get("nowait"):
             self._consumer.configure()
@@ -185,9 +199,9 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         raise Unsupported("tq does not support basic_get; consume the queue instead")
 
     def basic_ack(self, delivery_tag: Lease | None, multiple: bool = False) -> None:
-        if multiple:
-            raise Unsupported("tq does not support multiple=True; acknowledge each message")
-        if delivery_tag is not None:
+        if multiple and delivery_tag is not None and self._consumer is not None:
+            self._consumer.acknowledge_up_to(delivery_tag)
+        elif delivery_tag is not None:
             delivery_tag.acknowledge()
 
     def basic_reject(self, delivery_tag: Lease | None, requeue: bool = False) -> None:
@@ -201,4 +215,12 @@ class Channel(base.StdChannel):  # type: ignore[misc]
     def _size(self, queue: str) -> int:
         if queue in self._topic_queues:
             return len(self._topic_queues[queue])
-        return sum(each.pending for each in self._client.stats().queues if each.queue == queue)
+        try:
+            return self._client.list_tasks(status="pending", queue=queue, limit=1).total
+        except BadRequest:  # no task can be in a queue with this name
+            return 0
+
+    def _consumer_count(self, queue: str) -> int:
+        if queue in self._topic_queues:
+            return int(queue in self._queue_of_tag.values())
+        return consumer_counts(self._client)[queue]

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from celery.worker import state
 from kombu.exceptions import DecodeError
@@ -31,7 +31,7 @@ from tq.messages import Delivery
 from tq.worker.session import LeaseKey, Session
 
 UNLIMITED_PREFETCH = 1_000
-"""The capacity for a prefetch count of 0."""
+"""The messages held for a prefetch count of 0."""
 REQUEUE_DELAY_MS = 1_000
 """Delay for a task that could not be checked because the broker was unavailable."""
 EARLY_MS = 5_000
@@ -43,6 +43,8 @@ log = logging.getLogger("tq.celery")
 class Handler(NamedTuple):
     callback: Callable[[Message], object]
     no_ack: bool
+    pool_size: int
+    """Of the Celery worker whose task consumer this is. Otherwise 0: the callback handles the message."""
 
 
 class QueueConsumer:
@@ -57,8 +59,11 @@ class QueueConsumer:
         self._leases: dict[LeaseKey, Lease] = {}
         self._started_early: set[LeaseKey] = set()
         self._started_early_max = 0
+        self._handed_out: set[LeaseKey] = set()
+        self._handed_out_max = 0
         self._lock = threading.Lock()
         self._is_closed = False
+        self._recording: Any = None
         self._start_records = StartRecords(endpoint.client)
         self._revocations = Revocations(endpoint.client)
         self._session = Session(endpoint.settings, stock_worker.node_name(), self)
@@ -66,6 +71,8 @@ class QueueConsumer:
 
     def consume(self, queue: str, handler: Handler) -> None:
         self._handlers[queue] = handler
+        if handler.pool_size and self._recording is None:
+            self._recording = stock_worker.record_endings(self._handlers.copy)
 
     def cancel(self, queue: str) -> None:
         self._handlers.pop(queue, None)
@@ -77,11 +84,21 @@ class QueueConsumer:
             self.configure()
 
     def configure(self) -> None:
-        """Tell the broker the queues and the capacity."""
+        """Tell the broker the queues, how many messages can start at once, and how many more may wait."""
         with self._lock:
             # An acknowledged task does not count towards Celery's prefetch, but it still holds a lease.
-            capacity = (self._prefetch_count or UNLIMITED_PREFETCH) + self._started_early_max
-            self._session.configure(tuple(sorted(self._handlers)), min(capacity, CAPACITY_MAX))
+            held = min((self._prefetch_count or UNLIMITED_PREFETCH) + self._started_early_max, CAPACITY_MAX)
+            handlers = self._handlers.copy()
+            pool_size = max((each.pool_size for each in handlers.values()), default=0)
+            capacity = min((pool_size or 1) + self._handed_out_max, held)
+            self._session.configure(tuple(sorted(handlers)), capacity, prefetch=held - capacity)
+
+    def acknowledge_up_to(self, last: Lease) -> None:
+        """Acknowledge `last` and the unacknowledged messages that were delivered before it."""
+        leases = list(self._leases.values())
+        for lease in leases[: leases.index(last) + 1] if last in leases else ():
+            if lease.acknowledgement is None:
+                lease.acknowledge()
 
     def requeue_unacknowledged(self) -> None:
         for lease in list(self._leases.values()):
@@ -90,12 +107,16 @@ class QueueConsumer:
 
     def close(self) -> None:
         self._is_closed = True
+        if self._recording is not None:
+            self._recording.cancel()
         self._revocations.close()
         self._thread.close()
 
     # Called by leases, on any thread
 
     def on_early_start(self, lease: Lease) -> None:
+        if lease.key not in self._leases:  # it was acknowledged before it started
+            return
         self._start_records.on_start(lease.delivery)
         self._started_early.add(lease.key)
         if (count := len(self._started_early)) > self._started_early_max:
@@ -105,6 +126,7 @@ class QueueConsumer:
     def settle(self, lease: Lease, outcome: Outcome, delay_ms: int = -1) -> None:
         if self._leases.pop(lease.key, None) is None:
             return
+        self._handed_out.discard(lease.key)
         backlog = len(state.reserved_requests) - len(state.active_requests)
         self._session.settle(lease.key, outcome.cause, outcome.text, delay_ms, backlog=backlog)
         if lease.has_start_record:
@@ -136,7 +158,8 @@ class QueueConsumer:
     def _deliver(self, delivery: Delivery) -> None:
         if self._is_closed:
             return
-        lease = Lease(self, delivery)
+        lease = Lease(self, delivery, partial(self._session.mark_started, (delivery.task_id, delivery.token)))
+        lease.will_report = False  # until Celery hands the request to its pool, which a Strategy need not do
         self._leases[lease.key] = lease
         handler = self._handlers.get(delivery.queue)
         if handler is None:
@@ -150,8 +173,9 @@ class QueueConsumer:
         try:
             envelope = envelopes.decode(delivery.payload)
             lease.celery_id = str(envelope.headers.get("id") or "")
+            due_ms = eta_ms(envelope.headers)
             earlier = self._start_records.earlier_outcome(delivery) if delivery.attempt > 1 else None
-            if lease.celery_id and self._revocations.covers(lease.celery_id, delivery):
+            if lease.celery_id and self._revocations.covers(lease.celery_id, delivery, due_ms):
                 state.revoked.add(lease.celery_id)
         except (DecodeError, TqError) as error:
             log.error("cannot run task %s: %s", ids.to_text(delivery.task_id), error)
@@ -164,7 +188,7 @@ class QueueConsumer:
             self.settle(lease, earlier)
             return None
         lease.was_lost = earlier is LOST
-        if eta_ms(envelope.headers) > time.time() * 1000 + EARLY_MS:
+        if due_ms > time.time() * 1000 + EARLY_MS:
             envelope.headers["eta"] = None
         return Message(envelope, self._channel, lease)
 
@@ -172,6 +196,8 @@ class QueueConsumer:
         lease.is_delivering = True
         token = DELIVERING.set(lease)
         try:
+            if not handler.pool_size:
+                lease.start(is_once=False)
             if handler.no_ack:
                 lease.acknowledge()
             handler.callback(message)
@@ -185,6 +211,15 @@ class QueueConsumer:
             DELIVERING.reset(token)
             lease.is_delivering = False
             lease.settle_if_due()
+            if not handler.pool_size and lease.key in self._leases:
+                self._free_slot(lease)
+
+    def _free_slot(self, lease: Lease) -> None:
+        """The callback has returned without acknowledging, so it can take another message."""
+        self._handed_out.add(lease.key)
+        if len(self._handed_out) > self._handed_out_max:
+            self._handed_out_max = len(self._handed_out)
+            self.configure()
 
     def _cancel(self, key: LeaseKey) -> None:
         if (lease := self._leases.get(key)) is not None and lease.request is not None:

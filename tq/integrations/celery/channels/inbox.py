@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import posix  # unlike `os`, it is never monkey-patched
 import socket
 import time
 import weakref
@@ -18,18 +18,20 @@ RECEIVE_BYTES = 4096
 class Inbox:
     """A queue of jobs, with a socket that is readable while any are waiting. Its senders bound it.
 
-    It takes no lock, so a native thread can post to a gevent program.
+    It takes no lock, so a native thread can post to a gevent or eventlet program.
     """
 
     def __init__(self) -> None:
         self._jobs: deque[Callable[[], object]] = deque()
         self._reader, writer = socket.socketpair()
         writer.setblocking(False)
-        self._writer_fd = writer.fileno()
+        # A plain descriptor, because a green socket belongs to the thread that made it.
+        self._writer_fd = posix.dup(writer.fileno())
+        writer.close()
         self._is_signalled = False
         # Closed only when no sender is left, so that none can write to a reused descriptor.
-        for each in (self._reader, writer):
-            weakref.finalize(self, each.close)
+        weakref.finalize(self, self._reader.close)
+        weakref.finalize(self, posix.close, self._writer_fd)
 
     def fileno(self) -> int:
         return self._reader.fileno()
@@ -61,7 +63,7 @@ class Inbox:
         if not self._is_signalled:
             self._is_signalled = True
             with suppress(BlockingIOError):
-                os.write(self._writer_fd, b"\0")
+                posix.write(self._writer_fd, b"\0")
 
     def _consume_signal(self, timeout_s: float | None) -> bool:
         if self._reader.gettimeout() != timeout_s:

@@ -1,9 +1,11 @@
-"""Checks and controls the `celery worker` of this process."""
+"""Checks and controls the `celery worker` or `celery beat` of this process."""
 
 from __future__ import annotations
 
 import logging
 import weakref
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from celery.concurrency.base import BasePool
@@ -11,6 +13,8 @@ from celery.exceptions import ImproperlyConfigured
 
 from tq.client.role import declare_worker_process
 from tq.integrations.celery.endpoint import is_tq_url
+from tq.integrations.celery.results.recorder import POLL_SECONDS, EndingRecorder
+from tq.integrations.celery.separation import check_app_separation
 from tq.integrations.celery.settings import check_settings
 
 log = logging.getLogger("tq.celery")
@@ -25,16 +29,36 @@ def on_worker_init(sender: Any, **_: Any) -> None:
     conf = sender.app.conf
     if isinstance(sender, WorkController) and is_tq_url(conf.broker_read_url or conf.broker_url):
         _workers[:] = [weakref.ref(sender)]
-        try:
+        with _refusing_to_start():
             check_settings(sender.app)
-        except ImproperlyConfigured as error:
-            raise SystemExit(f"tq: {error}") from None  # Celery only logs a signal handler's Exception
+            check_app_separation(sender.app, waits=False)
+
+
+def on_beat_init(sender: Any, **_: Any) -> None:
+    if is_tq_url(sender.app.conf.broker_write_url or sender.app.conf.broker_url):
+        with _refusing_to_start():
+            check_app_separation(sender.app, waits=False)
 
 
 def node_name() -> str:
     """The worker's name, or "" in a program that only uses kombu."""
     worker = _worker()
     return "" if worker is None else str(worker.hostname)
+
+
+def pool_size_for(callback: Callable[..., object]) -> int:
+    """Return the size of the pool that runs a kombu consumer's messages, or 0 if it is another consumer."""
+    worker = _worker()
+    task_consumer = getattr(getattr(worker, "consumer", None), "task_consumer", None)
+    if task_consumer is None or getattr(callback, "__self__", None) is not task_consumer:
+        return 0
+    return int(getattr(worker, "max_concurrency", None) or worker.pool.limit or 1)
+
+
+def record_endings(queues: Callable[[], Collection[str]]) -> Any:
+    """Start an `EndingRecorder` on the worker's timer, and return the entry, which can be cancelled."""
+    worker = _worker()
+    return worker.timer.call_repeatedly(POLL_SECONDS, EndingRecorder(worker.app, queues).poll)
 
 
 def shut_down() -> None:
@@ -49,6 +73,14 @@ def terminate(request: Any) -> None:
     worker = _worker()
     if request.time_start and worker and worker.pool.terminate_job.__func__ is not BasePool.terminate_job:
         request.terminate(worker.pool)
+
+
+@contextmanager
+def _refusing_to_start() -> Iterator[None]:
+    try:
+        yield
+    except ImproperlyConfigured as error:
+        raise SystemExit(f"tq: {error}") from None  # Celery only logs a signal handler's Exception
 
 
 def _worker() -> Any:

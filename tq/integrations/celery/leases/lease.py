@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Protocol
 
 from tq.integrations.celery.leases.outcomes import ACKNOWLEDGED, REJECTED, REQUEUED, Outcome
@@ -18,16 +19,24 @@ class LeaseOwner(Protocol):
 class Lease:
     """It is settled once it is acknowledged or rejected and nothing holds it.
 
-    Celery may acknowledge before the task runs, so its request holds the lease until the outcome is known.
+    Celery may acknowledge before the task runs, so a running request holds the lease until its outcome is
+    known. A request that is run in any other way holds nothing, and its acknowledgement settles it.
     """
 
-    def __init__(self, owner: LeaseOwner, delivery: Delivery) -> None:
+    def __init__(
+        self, owner: LeaseOwner, delivery: Delivery, on_start: Callable[[], object] = lambda: None
+    ) -> None:
         self.delivery = delivery
         self.key = (delivery.task_id, delivery.token)
         self.celery_id = ""
         self.request: Any = None
-        """The Celery request that holds the lease."""
+        """The Celery request, until it has ended."""
+        self.will_report = True
+        """Whatever starts the request will also report its outcome."""
         self.is_delivering = False
+        self.is_running = False
+        self.is_ending = False
+        """Celery is handling the outcome, and may acknowledge before it is recorded."""
         self.is_cancelled = False
         self.is_stale = False
         """The broker has given the task to another worker."""
@@ -38,12 +47,15 @@ class Lease:
         self.acknowledgement: Outcome | None = None
         """ACKNOWLEDGED or REJECTED, which applies if there is no outcome."""
         self._owner = owner
+        self._on_start = on_start
 
     def record(self, outcome: Outcome) -> None:
         """Set the outcome. The first one wins."""
         self.outcome = self.outcome or outcome
 
     def acknowledge(self) -> None:
+        if self.is_running:
+            self._start_once()
         self._set_acknowledgement(ACKNOWLEDGED)
 
     def reject(self, *, requeue: bool) -> None:
@@ -51,22 +63,33 @@ class Lease:
             self.outcome = REQUEUED
         self._set_acknowledgement(REJECTED)
 
-    def start_once(self) -> None:
-        """Note that the task has started and must not be started again."""
-        self.has_start_record = True
-        self._owner.on_early_start(self)
+    def start(self, *, is_once: bool) -> None:
+        """Note that the task has started. With `is_once`, it must not be started again."""
+        self._on_start()
+        self.is_running = self.will_report
+        if is_once and self.is_running:
+            self._start_once()
+
+    def begin_ending(self) -> None:
+        self.is_ending, self.is_running = True, False
 
     def release(self) -> None:
         """End the request's hold."""
         self.request = None
+        self.is_running = self.is_ending = False
         self.settle_if_due()
 
     def settle_if_due(self) -> None:
-        if self.acknowledgement and self.request is None and not self.is_delivering:
+        if self.acknowledgement and not (self.is_delivering or self.is_running or self.is_ending):
             outcome = self.outcome or self.acknowledgement
             # With early acknowledgement, Celery ignores a request to requeue.
             is_refused = outcome is REQUEUED and self.acknowledgement is ACKNOWLEDGED
             self._owner.settle(self, REJECTED if is_refused else outcome)
+
+    def _start_once(self) -> None:
+        if not self.has_start_record:
+            self.has_start_record = True
+            self._owner.on_early_start(self)
 
     def _set_acknowledgement(self, acknowledgement: Outcome) -> None:
         self.acknowledgement = acknowledgement

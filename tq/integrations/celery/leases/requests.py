@@ -14,6 +14,7 @@ from billiard.exceptions import TimeLimitExceeded, WorkerLostError
 from celery import signals
 from celery.exceptions import NotRegistered
 from celery.worker import state
+from celery.worker.request import Request
 
 from tq import Cause
 from tq.integrations.celery.leases.lease import Lease
@@ -23,7 +24,7 @@ from tq.integrations.celery.leases.start_records import LOST_TEXT
 DELIVERING: ContextVar[Lease | None] = ContextVar("tq_celery_delivering", default=None)
 """The lease whose message Celery is receiving. Some signals fire before there is a request."""
 
-_WRAPPED = ("on_accepted", "on_success", "on_failure", "on_timeout", "revoked")
+_WRAPPED = ("execute_using_pool", "on_accepted", "on_success", "on_failure", "on_timeout", "revoked")
 _trackers: weakref.WeakValueDictionary[int, RequestTracker] = weakref.WeakValueDictionary()
 """By the identity of the message's properties, the one object that `task_revoked` shares with the request."""
 
@@ -37,7 +38,7 @@ def track_requests() -> None:
 
 
 class RequestTracker:
-    """Holds a lease from `task_received` until the request ends."""
+    """Follows a request from `task_received`, and holds its lease while it runs."""
 
     def __init__(self, lease: Lease, request: Any) -> None:
         self._lease = lease
@@ -47,8 +48,20 @@ class RequestTracker:
         for name in _WRAPPED:
             setattr(request, name, getattr(self, name))
 
+    def execute_using_pool(self, *args: Any, **kwargs: Any) -> Any:
+        self._lease.will_report = True
+        return self._base.execute_using_pool(self._request, *args, **kwargs)
+
     def revoked(self) -> bool:
         """Celery asks this just before it starts the task, and skips the task if it is true."""
+        self._lease.is_ending = True
+        try:
+            return self._skip()
+        finally:
+            self._lease.is_ending = False
+            self._lease.settle_if_due()
+
+    def _skip(self) -> bool:
         lease, request = self._lease, self._request
         if lease.is_stale:
             state.task_ready(request)
@@ -72,14 +85,14 @@ class RequestTracker:
         return True
 
     def on_accepted(self, *args: Any, **kwargs: Any) -> Any:
-        if not self._request.task.acks_late:
-            self._lease.start_once()
+        self._lease.start(is_once=not self._request.task.acks_late)
         return self._base.on_accepted(self._request, *args, **kwargs)
 
     def on_success(self, result: Any, **kwargs: Any) -> Any:
         if isinstance(result, ExceptionInfo):  # how the solo and thread pools report a BaseException
             return self.on_failure(result)
         has_failed, value, _ = result
+        self._lease.begin_ending()
         try:
             return self._base.on_success(self._request, result, **kwargs)
         finally:
@@ -87,6 +100,7 @@ class RequestTracker:
 
     def on_failure(self, exception_info: Any, *args: Any, **kwargs: Any) -> Any:
         request, outcome = self._request, outcome_of(exception_info)
+        self._lease.begin_ending()
 
         def send_event(kind: str, **fields: Any) -> None:
             # After a child dies, Celery may find a stored result or send a retry. Only the event tells.
@@ -102,6 +116,8 @@ class RequestTracker:
             self.finish(outcome)
 
     def on_timeout(self, soft: bool, timeout: float) -> Any:
+        if not soft:
+            self._lease.begin_ending()
         try:
             return self._base.on_timeout(self._request, soft, timeout)
         finally:
@@ -117,7 +133,7 @@ class RequestTracker:
 
 def _on_received(request: Any, **_: Any) -> None:
     lease = DELIVERING.get()
-    if lease is not None and request.message.delivery_tag is lease:
+    if lease is not None and isinstance(request, Request) and request.message.delivery_tag is lease:
         RequestTracker(lease, request)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -12,8 +11,9 @@ from hashlib import sha256
 from math import ceil
 from typing import Any, cast
 
-from tq import BadRequest, Client, PermissionDenied, QueueFull, TaskNotFound, ids
+from tq import BadRequest, Client, PermissionDenied, TaskNotFound, ids
 from tq.integrations.celery.messages.envelope import Envelope, encode
+from tq.integrations.celery.messages.lookup import UNFINISHED, record_latest
 from tq.messages import Submit, Submitted
 from tq.task import DEFAULT_PRIORITY, PRIORITY_MAX, TIMEOUT_MS_MAX, TaskSpec
 
@@ -21,9 +21,6 @@ SUBMIT_SECONDS = 10.0
 """Deadline of one try, which outlasts an election. By default Celery tries four times."""
 ONCE_TTL_MS = 3_600_000
 """How long the broker remembers a finished task that was sent under `submit_once`."""
-LATEST_SECONDS = 86_400
-"""How long after its ETA `latest_task_id` finds a task. Celery's default lifetime of a result."""
-LATEST_WAIT_SECONDS_MAX = 300 * 86_400
 UNNAMED_TYPE = "kombu.message"
 """The task type of a message without a `task` header."""
 
@@ -70,23 +67,15 @@ def submit(client: Client, envelope: Envelope, queue: str, *, is_high_first: boo
         unique_ttl_ms=ONCE_TTL_MS if unique_key else 0,
     )
     task_id = _own_id(headers)
-    if task_id is not None and _submit_as(client, spec._replace(task_id=task_id)):
-        return
-    metadata = {"celery_id": str(headers["id"])} if headers.get("id") else {}
-    spec = spec._replace(task_id=_derived_id(envelope.nonce, queue), metadata=metadata)
-    (submitted_id,) = client.submit_tasks([spec], call_timeout=SUBMIT_SECONDS)
-    if metadata:
-        ttl_s = (
-            min(max(spec.schedule_at_ms / 1000 - time.time(), 0), LATEST_WAIT_SECONDS_MAX) + LATEST_SECONDS
-        )
-        with suppress(QueueFull):  # the task is durable; only a cancel of it would go unnoticed
-            client.kv.put_nowait(_latest_key(metadata["celery_id"]), submitted_id.encode(), ttl=ttl_s)
-
-
-def latest_task_id(client: Client, celery_id: str, timeout_s: float) -> str | None:
-    """Return the tq id of the last message that could not use its Celery id, such as a retry."""
-    value = client.kv.get(_latest_key(celery_id), call_timeout=timeout_s)
-    return value.decode() if value else None
+    celery_id = str(headers.get("id") or "")
+    if task_id is None or not _submit_as(client, spec._replace(task_id=task_id)):
+        metadata = {"celery_id": celery_id} if celery_id else {}
+        spec = spec._replace(task_id=_derived_id(envelope.nonce, queue), metadata=metadata)
+        (submitted_id,) = client.submit_tasks([spec], call_timeout=SUBMIT_SECONDS)
+        if celery_id:
+            record_latest(client, celery_id, submitted_id, spec.schedule_at_ms)
+    if celery_id and not headers.get("ignore_result"):
+        UNFINISHED.add(client, celery_id)
 
 
 def eta_ms(headers: dict[str, Any]) -> int:
@@ -111,10 +100,6 @@ def _submit_as(client: Client, spec: TaskSpec) -> bool:
     except (PermissionDenied, TaskNotFound):
         return False  # a duplicate is better than a loss
     return found.payload == spec.payload
-
-
-def _latest_key(celery_id: str) -> str:
-    return "celery:latest:" + sha256(celery_id.encode("utf-8", "replace")).hexdigest()[:32]
 
 
 def _own_id(headers: dict[str, Any]) -> bytes | None:

@@ -1,1 +1,1 @@
-"""The parts of the result backend: waiting, chords, cancellations and background writes."""
+"""The parts of the result backend: waiting, chords, tasks that tq ended, and background writes."""

@@ -21,7 +21,7 @@ WATCHED_MAX = 20_000
 WATCH_SECONDS = 5.0
 """Timeout of one try to start watching. The caller's timeout decides how many tries there are."""
 CHECK_SECONDS = 0.9
-"""How often a waiting caller looks for cancelled tasks. Just under Celery's one-second poll."""
+"""How often a waiting caller looks for tasks that tq has ended. Just under Celery's one-second poll."""
 CHECKED_MAX = 10
 """Tasks checked each time, in turn. It keeps a large group well below the default request rate limit."""
 
@@ -71,17 +71,17 @@ class ResultConsumer(BaseResultConsumer):  # type: ignore[misc]
         watch = self._watch_more()
         self._drain(watch, timeout)
         if time.monotonic() >= self._check_at_s:
-            self._report_cancelled(watch)
+            self._report_ended(watch)
             self._check_at_s = time.monotonic() + CHECK_SECONDS
 
-    def _report_cancelled(self, watch: Watch) -> None:
-        """A cancel through tq writes no result, so the watch cannot report it."""
+    def _report_ended(self, watch: Watch) -> None:
+        """The broker writes no result when it ends a task, so the watch cannot report it."""
         self._unchecked = self._unchecked & watch.names or set(watch.names)
         deadline_s = time.monotonic() + CHECK_SECONDS
         for _ in range(min(CHECKED_MAX, len(self._unchecked))):
             key = self._unchecked.pop()
             task_id = key.removeprefix(self.backend.task_keyprefix)
-            if self.backend.cancellations.covers(task_id):
+            if self.backend.endings.find(task_id) is not None:
                 with suppress(BrokerUnavailable):  # the next round tries again
                     self._report(watch, key, self.backend.get_task_meta(task_id))  # a stored result wins
             if time.monotonic() >= deadline_s:

@@ -15,6 +15,8 @@ from celery.exceptions import ImproperlyConfigured
 
 from tq import BadRequest
 from tq.integrations.celery.endpoint import endpoint_of, is_tq_url
+from tq.integrations.celery.results.recorder import EndingRecorder
+from tq.integrations.celery.separation import check_app_separation
 from tq.integrations.celery.settings import check_settings
 from tq.integrations.celery.tq_worker.bootsteps import run_bootsteps
 from tq.integrations.celery.tq_worker.events import EventPublisher
@@ -67,10 +69,12 @@ class CeleryApp(FrameworkApp):
             plan = plan_worker(node.app, flags)
             if not flags.is_child:
                 check_settings(node.app)
+                check_app_separation(node.app, waits=True)
                 check_strategies(node, plan.queues)
                 warn_about_ignored(node.app, flags)
         except ImproperlyConfigured as error:
             raise BadRequest(str(error)) from None
+        self._queues = plan.queues
         node.max_tasks_per_child = plan.max_tasks_per_child
         self._shared = SharedState(node, is_child=flags.is_child)
         self._runner = Runner(node, self._shared, lambda: self.client)
@@ -85,6 +89,9 @@ class CeleryApp(FrameworkApp):
         control = RemoteControl(node, self._shared, HeldRequests(node, self._shared, self._runner))
         publisher.start()
         self.on_startup(control.start)
+        recorder = EndingRecorder(node.app, lambda: self._queues)
+        self.on_startup(recorder.start_thread)
+        self.on_shutdown(recorder.stop_thread)
         for hook in (self._shut_down, self._runner.close, publisher.stop, control.stop):  # last one first
             self.on_shutdown(hook)
 

@@ -27,6 +27,7 @@ from tq.integrations.celery.leases.requests import DELIVERING, RequestTracker, t
 from tq.integrations.celery.leases.start_records import LOST, StartRecords
 from tq.integrations.celery.messages import envelope as envelopes
 from tq.integrations.celery.messages.revocations import Revocations
+from tq.integrations.celery.messages.submission import eta_ms
 from tq.integrations.celery.results.background_result import BACKGROUND_RESULT, BackgroundResult
 from tq.integrations.celery.tq_worker.node import Node
 from tq.integrations.celery.tq_worker.receiving import announce_receipt, build_request, find_task, parse
@@ -207,7 +208,7 @@ class Runner:
         try:
             if task.rate_limit and not self._app.conf.worker_disable_rate_limits:
                 wait_for_rate_limit(self.client(), self._node.hostname, task, run.context)
-            if self._watch_revocations().covers(request.id, lease.delivery):
+            if self._watch_revocations().covers(request.id, lease.delivery, eta_ms(request.message.headers)):
                 state.revoked.add(request.id)
             lease.has_start_record = not task.acks_late
             earlier = self._start_records.claim(lease.delivery) if lease.has_start_record else None
