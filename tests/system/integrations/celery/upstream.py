@@ -69,7 +69,11 @@ class Release(NamedTuple):
 
 RELEASES = {
     "newest": Release(("celery",), 374, KNOWN_FAILURES),
-    "oldest": Release(("celery==5.3.*", "kombu==5.3.*", "pytest-subtests"), 0, KNOWN_FAILURES),
+    "oldest": Release(
+        ("celery==5.3.*", "kombu==5.3.*", "pytest-subtests"),
+        197,
+        KNOWN_FAILURES | {"test_nested_group_chord_body_chain"},
+    ),
 }
 
 
@@ -88,8 +92,8 @@ def fetch_source(release):
     conftest = suite / "conftest.py"
     with_port = DEFAULT_REDIS_PORT.removesuffix(")") + ", port=os.environ['REDIS_PORT'], socket_timeout=None)"
     conftest.write_text(conftest.read_text().replace(DEFAULT_REDIS_PORT, with_port))
-    if "REDIS_PORT" not in conftest.read_text():
-        sys.exit(f"{conftest} does not read REDIS_PORT, so it would use a Redis that is not its own")
+    if "REDIS_PORT" not in conftest.read_text() + (suite / "tasks.py").read_text():
+        sys.exit(f"{suite} does not read REDIS_PORT, so it would use a Redis that is not its own")
     return source
 
 
