@@ -111,9 +111,14 @@ class Session:
         self._call(self._configure, queues, capacity, prefetch)
 
     def mark_started(self, key: LeaseKey) -> None:
-        """Report that a task has started. Until then, losing this worker does not count as its attempt."""
-        if self._prefetch is not None and self._prefetch.note_start(key):
-            self._call(self._prefetch.report_starts)
+        """Report that a task is starting. Until then, losing this worker does not count as its attempt.
+
+        If the task has waited although a slot was free, this blocks for one commit, and at most a second.
+        """
+        if self._prefetch is not None:
+            if self._prefetch.note_start(key):
+                self._call(self._prefetch.report_starts)
+            self._prefetch.wait_for_confirmation(key)
 
     def settle(
         self, key: LeaseKey, cause: int, text: str = "", delay_ms: int = -1, *, backlog: int = 0

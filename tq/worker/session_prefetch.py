@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import threading
+import time
 from collections import deque
 from collections.abc import Callable
 
@@ -14,10 +16,12 @@ START_SECONDS = 0.25
 """How long a task that was sent for a free slot may take to start. Longer than the broker's isolation."""
 REFRESH_SECONDS = 1.0
 """While tasks arrive, the limit is resent this often, because the broker resets it on a slow connection."""
+CONFIRM_SECONDS, CONFIRM_POLL_SECONDS = 1.0, 0.001
+"""How long the start of a delayed task waits for the broker, and how often it looks."""
 
 
 class SessionPrefetch:
-    """Runs on the session's loop, except for `note_start`.
+    """Runs on the session's loop, except for `note_start` and `wait_for_confirmation`.
 
     The framework may keep a task waiting although a slot is free, for a rate limit or a batch. That slot is
     offered again, because the broker sends the tasks of a crashed worker only to free slots.
@@ -35,6 +39,8 @@ class SessionPrefetch:
         """Unstarted tasks that the broker knows as such."""
         self._delayed: set[LeaseKey] = set()
         """Those of `_prefetched` that were sent for a free slot."""
+        self._confirming: set[LeaseKey] = set()
+        """Delayed tasks whose start the broker has yet to confirm."""
         self._is_reporting = False
         self._sent_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
@@ -75,8 +81,20 @@ class SessionPrefetch:
 
     def note_start(self, key: LeaseKey) -> bool:
         """Thread-safe. Return whether the caller must schedule `report_starts`."""
+        if key in self._delayed:
+            self._confirming.add(key)
         self._starts.append(key)
         return key in self._prefetched and not self._is_reporting
+
+    def wait_for_confirmation(self, key: LeaseKey) -> None:
+        """A task that is always delayed and then kills its worker at once would otherwise never be blamed.
+
+        It polls, because a green thread cannot wait for an event that a native thread sets.
+        """
+        deadline_s = time.monotonic() + CONFIRM_SECONDS
+        while key in self._confirming and self._connection is not None and time.monotonic() < deadline_s:
+            threading.Event().wait(CONFIRM_POLL_SECONDS)
+        self._confirming.discard(key)
 
     def report_starts(self) -> None:
         """One report is in flight at a time, so that starts share a commit."""
@@ -121,10 +139,13 @@ class SessionPrefetch:
         """Nothing is resent, because `connect` reports the whole state."""
         if (connection := self._connection) is not None:
             self._is_reporting, self._sent_s = True, self._loop.time()
-            connection.request(request).add_done_callback(lambda done: self._on_reply(connection, done))
+            connection.request(request).add_done_callback(
+                lambda done: self._on_reply(connection, request, done)
+            )
 
-    def _on_reply(self, connection: Requester, done: asyncio.Future[Reply]) -> None:
+    def _on_reply(self, connection: Requester, request: Prefetch, done: asyncio.Future[Reply]) -> None:
         error = None if done.cancelled() else done.exception()
+        self._confirming.difference_update(request.started)
         if connection is not self._connection:
             return
         self._is_reporting = False

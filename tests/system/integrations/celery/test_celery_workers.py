@@ -163,6 +163,16 @@ def test_a_retry_cancelled_through_tq_is_revoked(shop):
         result.get(TIMEOUT_S)
 
 
+def test_a_cancel_through_tq_reaches_the_end_of_a_chain(shop):
+    add = shop.app.tasks["add"]
+    last = (add.s(1, 1).set(countdown=3600) | add.s(1)).delay()
+
+    shop.admin.cancel_task(last.parent.id)
+
+    with pytest.raises(TaskRevokedError, match="cancelled through tq"):
+        shop.app.AsyncResult(last.id).get(TIMEOUT_S)
+
+
 def test_time_limits(shop, tmp_path):
     soft = shop.send("catch_soft_limit", str(tmp_path / "soft"), soft_time_limit=0.5)
     hard = shop.send("block", str(tmp_path / "hard"), time_limit=0.5)

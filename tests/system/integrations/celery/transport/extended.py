@@ -10,6 +10,7 @@ from celery.worker.request import Request
 from kombu import Consumer, Queue
 
 from tests.system.integrations.celery.shop import FOREVER_S, app
+from tq.worker.session_prefetch import START_SECONDS
 
 
 def keeping_strategy(task, app, consumer):
@@ -62,6 +63,12 @@ def skipped(): ...
 @app.task(name="poison", acks_late=True)
 def poison():
     os.kill(os.getpid(), signal.SIGKILL)
+
+
+@signals.worker_ready.connect
+def start_slowly(**_):
+    """The first message waits for long enough to be reported as prefetched."""
+    threading.Event().wait(2 * START_SECONDS)
 
 
 class PlainConsumer(bootsteps.ConsumerStep):

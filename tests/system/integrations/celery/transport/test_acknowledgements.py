@@ -64,7 +64,10 @@ def test_a_request_that_a_strategy_keeps_has_not_started_and_leaves_the_slot_fre
     kept = served.send_task("kept", ["keep"])
 
     wait_until(lambda: is_prefetched(site, kept.id), TIMEOUT_S)
-    wait_until(lambda: 2 in [each.capacity for each in site.admin.workers() if "extended" in each.queues])
+    wait_until(
+        lambda: any(each.capacity > 1 for each in site.admin.workers() if "extended" in each.queues),
+        TIMEOUT_S,
+    )
 
 
 def test_a_running_task_that_its_request_acknowledges_is_recorded_as_started(site, served):
@@ -84,7 +87,9 @@ def test_a_plain_message_starts_when_its_callback_gets_it_and_several_are_acknow
         wait_until(lambda: all(is_prefetched(site, each.id) for each in results), TIMEOUT_S)
         while len(received) < 3:
             connection.drain_events(timeout=TIMEOUT_S)
-        wait_until(lambda: [is_prefetched(site, each.id) for each in results] == [False] * 3 + [True])
+        wait_until(
+            lambda: [is_prefetched(site, each.id) for each in results] == [False] * 3 + [True], TIMEOUT_S
+        )
         received[1].ack(multiple=True)
 
     assert [site.admin.get_task(each.id).status for each in results] == ["completed"] * 2 + ["pending"] * 2

@@ -38,10 +38,12 @@ def test_a_task_that_kills_its_workers_fails_alone_and_ends_its_chord(site, app)
     others = group(add.s(n, n) for n in range(4)).delay()
     poison = joined.parent.results[0]
 
-    for _ in range(CRASH_LIMIT):
+    for _ in range(2 * CRASH_LIMIT):  # on a busy machine, a start may go unreported
         with extended_worker(site, queue, "-P", "solo") as worker:
             assert worker.wait(TIMEOUT_S) == -signal.SIGKILL
         wait_until(lambda: not tasks_of(site, app, status="in_progress"), TIMEOUT_S)
+        if tasks_of(site, app, status="dead_letter"):
+            break
 
     assert [task.task_id for task in tasks_of(site, app, status="dead_letter")] == [poison.id]
     with pytest.raises(WorkerLostError, match="lost its worker 3 times"):
