@@ -44,7 +44,7 @@ DELAYED = DEFAULT._replace(sync_delay_ms=5, round_trip_ms=2)
 DRAMATIQ = Trial("dramatiq", "drain", workers=Workers("--processes 1 --threads 4", DRAMATIQ_PREFETCH))
 DRAMATIQ_TITLE = "Dramatiq: 1 process, 4 threads, prefetch 500"
 PREFORK = Workers(f"--concurrency {CORES} --prefetch-multiplier 64 {CELERY_QUIET}", "ACKS_LATE=1")
-SLOTS = WorkerSection().concurrency
+SLOTS = int(WorkerSection().concurrency)
 
 RATIOS = {
     "io": Ratio(

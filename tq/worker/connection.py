@@ -102,7 +102,7 @@ class BrokerConnection:
     ) -> None:
         self._identity = identity
         self._connect_options = connect
-        self._capacity = capacity
+        self.capacity = capacity
         self._listener = listener
         self._rng = rng
         self._rotation = NodeSelector(connect.addresses, time.monotonic)
@@ -166,7 +166,7 @@ class BrokerConnection:
 
     def set_capacity(self, capacity: int) -> None:
         """Send the new capacity now, or with the next registration."""
-        self._capacity = capacity
+        self.capacity = capacity
         if self._connection is not None:
             self._connection.request(SetCapacity(capacity)).add_done_callback(self._note_failure)
 
@@ -188,7 +188,7 @@ class BrokerConnection:
             for _ in range(2):
                 if connection is None:
                     return False
-                await connection.request(SetCapacity(self._capacity))
+                await connection.request(SetCapacity(self.capacity))
         except TqError:
             return False
         return connection is self._connection
@@ -212,11 +212,11 @@ class BrokerConnection:
         connection = await self._connect(
             address, lambda error: None if lost.done() else lost.set_result(error)
         )
-        capacity = self._capacity
+        capacity = self.capacity
         reply = await self._open_session(connection, capacity)
         self._on_registered(connection, lost, reply)
-        if capacity != self._capacity:
-            self.set_capacity(self._capacity)  # it changed during registration
+        if capacity != self.capacity:
+            self.set_capacity(self.capacity)  # it changed during registration
         return connection
 
     async def _connect(
@@ -276,12 +276,12 @@ class BrokerConnection:
         self._has_registered = True
         log.info(
             event,
-            f"registered with {connection.address}, {self._capacity} slots",
+            f"registered with {connection.address}, {self.capacity} slots",
             worker_id=self._identity.worker_id,
             address=str(connection.address),
             queues=self._identity.queues,
             task_types=self._identity.task_types,
-            capacity=self._capacity,
+            capacity=self.capacity,
         )
         self._listener.on_registered(connection, list(reply.lost))
 

@@ -39,7 +39,7 @@ def prefetch_for(tasks_per_s: float, run_ms: float, latency_s: float) -> int:
 
 
 class PrefetchController:
-    """Runs on the main loop, and only while tasks finish. An idle worker's limit is 0."""
+    """Runs on the main loop, and only while tasks wait for its slots. Otherwise the limit is 0."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, limit_max: int) -> None:
         self._limit_max = limit_max
@@ -55,6 +55,7 @@ class PrefetchController:
         self._retry_s = 0.0
         self._tasks = 0
         self._run_ms = 0
+        self._has_backlog = False
         self._unsent: list[Prefetch] = []
         """Reports made without a connection, at most two for each lease."""
 
@@ -80,12 +81,16 @@ class PrefetchController:
         self._tasks += 1
         self._run_ms += run_ms
 
+    def record_backlog(self) -> None:
+        """Record that a task had to wait for a slot."""
+        self._has_backlog = True
+
     def record_commit(self, latency_s: float) -> None:
         """Record the round trip of a Settle."""
         self._latency_s = (3 * self._latency_s + latency_s) / 4 if self._timer else latency_s
         now_s = self._loop.time()
         if self._timer is None:
-            if self._limit_max and now_s >= self._retry_s:
+            if self._has_backlog and self._limit_max and now_s >= self._retry_s:
                 self._start_sample()
         elif now_s - self._sampled_s >= self._sample_s:
             self._resize()
@@ -120,9 +125,10 @@ class PrefetchController:
         self._stop_sample()
         now_s, tasks = self._loop.time(), self._tasks
         wanted = 0
-        if tasks:
+        if tasks and self._has_backlog:
             wanted = prefetch_for(tasks / (now_s - self._sampled_s), self._run_ms / tasks, self._latency_s)
             self._start_sample()
+        self._has_backlog = False
         wanted = min(wanted, self._limit_max)
         if 0 < wanted < self.limit:
             wanted = (wanted + self.limit) // 2  # one slow sample must not starve the slots

@@ -310,8 +310,11 @@ class Worker:
         self._consumer.deliver(deliveries)
         if self._tuner is not None:
             self._tuner.on_deliver()
-        elif self._advisor is not None:
-            self._advisor.on_deliver(leases=self._consumer.held + self._results.count)
+        # With more leases than slots, a task was prefetched, or took a slot in the very entry that freed it.
+        if self._consumer.held + self._results.count > self._connection.capacity:
+            self._prefetch.record_backlog()
+            if self._advisor is not None:
+                self._advisor.record_backlog()
         if self._connection.protocol_version >= REPORTED_SINCE_VERSION:
             self._missing_limits.check(deliveries)
         received = self._delivered - self._prefetch.returned

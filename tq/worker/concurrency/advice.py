@@ -29,12 +29,9 @@ class ConcurrencyAdvisor:
         self._on_change = on_change
         self._has_logged = False
 
-    def on_deliver(self, *, leases: int) -> None:
-        """leases: the tasks that the worker now holds, including those with unacknowledged results.
-
-        With more than its slots, a task was prefetched, or took a slot in the very entry that freed it.
-        """
-        self._has_seen_backlog |= leases > self._slots
+    def record_backlog(self) -> None:
+        """Record that a task had to wait for a slot."""
+        self._has_seen_backlog = True
 
     async def run(self) -> None:
         pools = self._consumer.pools
