@@ -68,7 +68,7 @@ class Release(NamedTuple):
 
 
 RELEASES = {
-    "newest": Release(("celery",), 374, KNOWN_FAILURES),
+    "newest": Release(("celery", "django", "sqlalchemy"), 374, KNOWN_FAILURES),
     "oldest": Release(
         ("celery==5.3.*", "kombu==5.3.*", "pytest-subtests"),
         197,
