@@ -33,7 +33,6 @@ ROOT = Path(__file__).parents[2]
 FAILING_TASKS = 3
 KILL_AFTER_SHARE = 0.3
 """The fraction of the job that is done when a worker is killed."""
-CONCURRENCY = 4
 POLL_SECONDS = 0.1
 DEMO_SECONDS_MAX = 300.0
 
@@ -71,7 +70,7 @@ def run(console: Console, directory: Path) -> Verdict:
         address = broker_address(broker)
 
         def start_one(name: str) -> Process:
-            options = ("examples.demo.tasks:app", "--concurrency", str(CONCURRENCY))
+            options = ("examples.demo.tasks:app", "--concurrency", "auto")
             worker = start_worker(directory, address, *options, name=name, python_path=ROOT)
             return started.enter_context(worker)
 

@@ -1,4 +1,4 @@
-"""The demo's tasks. Serve them with `tq-worker examples.demo.tasks:app`."""
+"""The demo's tasks. Serve them with `tq-worker examples.demo.tasks:app --concurrency auto`."""
 
 from __future__ import annotations
 

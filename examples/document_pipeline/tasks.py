@@ -1,4 +1,4 @@
-"""The service's tasks: `tq-worker examples.document_pipeline.tasks:app`."""
+"""The service's tasks: `tq-worker examples.document_pipeline.tasks:app --concurrency auto`."""
 
 import os
 from collections import defaultdict

@@ -30,7 +30,6 @@ NODES = ("n1", "n2", "n3")
 DISK_BYTES = 300 * 1024**2
 RESERVE_BYTES = DISK_BYTES // 3
 WORKERS = 2
-SLOTS = 8
 REVIEW_SECONDS = 8
 ELECTION_MS = 2_000
 HEARTBEAT_SECONDS = 5
@@ -93,7 +92,7 @@ class Deployment:
 
     def add_workers(self, number: int) -> None:
         """Return once they are ready."""
-        arguments = (self._app, f"--concurrency={SLOTS}", f"--heartbeat-interval={HEARTBEAT_SECONDS}")
+        arguments = (self._app, "--concurrency=auto", f"--heartbeat-interval={HEARTBEAT_SECONDS}")
         env = {**self._env, "TQ_API_KEY": self._key("worker")}
         for _ in range(number):
             name = f"worker-{next(self._worker_numbers)}"
