@@ -55,5 +55,11 @@ WORKER = View[WorkerView](
     Field("memory_bytes", INTEGER),
     Field("last_heartbeat", or_null(TIME), "last_heartbeat_ms"),
     Field("connected_at", or_null(TIME), "connected_ms"),
+    Field(
+        "needs_slots",
+        BOOLEAN,
+        description="Tasks wait for its fixed number of slots while its CPU is idle.",
+        default=False,
+    ),
 )
 WORKERS = View[Workers]("WorkerList", Field("workers", array(WORKER)))

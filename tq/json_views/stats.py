@@ -97,6 +97,7 @@ STATS = View[Stats](
     Field("completed_last_hour", INTEGER),
     Field("failed_last_hour", INTEGER),
     Field("worker_count", INTEGER),
+    Field("workers_needing_slots", INTEGER, description="How many workers have `needs_slots`.", default=0),
     Field("avg_processing_time_ms", INTEGER),
     Field("oldest_pending_age_ms", INTEGER),
     Field("queues", array(QUEUE)),

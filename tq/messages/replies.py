@@ -93,6 +93,7 @@ class Stats(NamedTuple):
 
     omitted_queues: how many queues come after those listed; `ListQueues` returns them in pages.
     propagated_count: the dead letters that only passed on a failure from below. The others are root causes.
+    workers_needing_slots: how many workers have `WorkerView.needs_slots`.
     """
 
     pending_count: int
@@ -116,10 +117,14 @@ class Stats(NamedTuple):
     durability: str = "strict"
     omitted_queues: Annotated[int, Since(2)] = 0
     propagated_count: Annotated[int, Since(3)] = 0
+    workers_needing_slots: Annotated[int, Since(3)] = 0
 
 
 class WorkerView(NamedTuple):
-    """A worker session. `status` is active, draining (capacity 0) or disconnected (in its grace period)."""
+    """A worker session. `status` is active, draining (capacity 0) or disconnected (in its grace period).
+
+    needs_slots: tasks wait for its fixed number of slots while its CPU is idle.
+    """
 
     worker_id: str
     session_id: Uuid
@@ -135,6 +140,7 @@ class WorkerView(NamedTuple):
     memory_bytes: int
     last_heartbeat_ms: int
     connected_ms: int
+    needs_slots: Annotated[bool, Since(3)] = False
 
 
 class Workers(NamedTuple):

@@ -31,6 +31,7 @@ _ROWS_OF: dict[type[Any], Record] = {
     messages.SearchPage: _VIEW,
     messages.DeadLetters: schema_of(messages.DeadLetterGroup),
     messages.Watching: _VIEW,
+    messages.Workers: schema_of(messages.WorkerView),
 }
 """Messages whose first field is a list of rows that are worth trimming."""
 

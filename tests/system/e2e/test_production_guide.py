@@ -141,7 +141,8 @@ def install(operator):
 def run_an_application(operator):
     operator.run("ssh host1 'mkdir -p /srv/shop/shop; cat >/srv/shop/shop/tasks.py'", APP)
     operator.run("ssh host1 'echo msgpack >/srv/shop/requirements.txt'")
-    write_settings, deploy = commands_under("Run your application").splitlines()
+    *settings, deploy = commands_under("Run your application").splitlines()
+    write_settings = "; ".join(settings)
     operator.run(
         f"{write_settings}; cat >>~/tq-prod/workers/shop.env; {deploy}", "export GREETING = a $b\r\n"
     )

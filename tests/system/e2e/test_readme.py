@@ -130,7 +130,7 @@ def test_the_page_has_the_blocks_that_are_run_here() -> None:
         "tq-admin submit --type mail.send_email --queue mail"
         """ --payload '{"to": "a@b.c", "subject": "hi"}' --wait""",
         "tq-broker --host 127.0.0.1",
-        "tq-worker",
+        "tq-worker --concurrency auto",
         "tq-admin submit --type echo --payload hi --wait",
         "from tq import Client, Priority, Task",
         "curl -s localhost:8080/api/v1/tasks -H 'content-type: application/json' \\",
@@ -182,7 +182,7 @@ def test_the_pages_about_python_begin_with_examples_that_work_after_those_steps(
     newcomer.start_broker(broker.strip())
     newcomer.start(worker.strip())
     (newcomer.directory / "mail.py").write_text(tasks)
-    newcomer.start("tq-worker mail:app")
+    newcomer.start("tq-worker mail:app --concurrency auto")
 
     assert newcomer.python(blocking).splitlines() == ["b'hello'", "1000"]
     assert newcomer.python(awaited).splitlines() == ["b'hello'"]

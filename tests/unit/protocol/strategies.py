@@ -326,6 +326,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
             listed(lines),
             listed(ids),
             *[numbers] * 4,
+            flags,
         )
     ),
     "tuple[Member, ...]": listed(

@@ -200,7 +200,7 @@ def of_workers(workers: Workers, now_ms: int) -> View:
             worker.worker_id,
             worker.host,
             str(worker.pid),
-            status(worker.status),
+            Styled("slots full", "yellow") if worker.needs_slots else status(worker.status),
             f"{len(worker.task_ids)}/{worker.capacity}",
             ", ".join(worker.queues),
             f"{worker.cpu_percent}%",
@@ -222,7 +222,20 @@ def of_workers(workers: Workers, now_ms: int) -> View:
         ">HEARTBEAT",
         ">CONNECTED",
     )
-    return [Grid(headers, rows)] if rows else [Styled("no worker is connected")]
+    if not rows:
+        return [Styled("no worker is connected")]
+    return [Grid(headers, rows), *_slots_advice(sum(worker.needs_slots for worker in workers.workers))]
+
+
+def _slots_advice(count: int) -> list[Styled]:
+    """count: the workers that need more slots."""
+    if not count:
+        return []
+    workers, them = ("1 worker has", "it") if count == 1 else (f"{number(count)} workers have", "them")
+    return [
+        Styled(f"{workers} full slots and an idle CPU while tasks wait", "yellow"),
+        Styled(f"start {them} with --concurrency auto, or a higher number", "yellow"),
+    ]
 
 
 def of_stats(stats: Stats) -> View:
@@ -245,7 +258,8 @@ def of_stats(stats: Stats) -> View:
             ("durability", stats.durability),
         ]
     )
-    return [facts, _queues(stats.queues), *_omitted(stats)] if stats.queues else [facts]
+    queues: View = [_queues(stats.queues), *_omitted(stats)] if stats.queues else []
+    return [facts, *queues, *_slots_advice(stats.workers_needing_slots)]
 
 
 def _omitted(stats: Stats) -> list[Styled]:

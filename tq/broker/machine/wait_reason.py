@@ -90,7 +90,8 @@ def _why_pending(state: MachineState, task: LiveTask) -> str:
     return (
         f"waiting for a free slot; in use: {_pluralize(slots, 'slot')}"
         f" of {_pluralize(workers, 'worker')} that can run it;"
-        f" pending: {_pluralize(kind.counts[PENDING], 'task')} of this type"
+        f" pending: {_pluralize(kind.counts[PENDING], 'task')} of this type;"
+        " to run more at once, use tq-worker --concurrency auto or add workers"
     )
 
 

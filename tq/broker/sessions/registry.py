@@ -173,6 +173,11 @@ class WorkerRegistry:
         presence = self._present.get(session_id)
         return presence is not None and presence.peer is not None
 
+    def asks_for_slots(self, session_id: bytes) -> bool:
+        """Whether the worker is connected and its last heartbeat set `needs_slots`."""
+        presence = self._present.get(session_id)
+        return presence is not None and presence.peer is not None and presence.heartbeat.needs_slots
+
     def connected_count(self) -> int:
         return len(self._session_of)
 

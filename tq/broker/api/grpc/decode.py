@@ -429,5 +429,11 @@ def heartbeat_of(heartbeat: pb.Heartbeat) -> Heartbeat:
         for place, each in enumerate(bounded(heartbeat.progress, "heartbeat.progress", BATCH_ITEMS_MAX))
     ]
     problems.raise_if_any()
-    request = Heartbeat(heartbeat.running, heartbeat.cpu_percent, heartbeat.memory_bytes, tuple(progress))
+    request = Heartbeat(
+        heartbeat.running,
+        heartbeat.cpu_percent,
+        heartbeat.memory_bytes,
+        tuple(progress),
+        heartbeat.needs_slots,
+    )
     return problems.check(request, lambda path: f"heartbeat.{path}")

@@ -142,8 +142,8 @@ class AdminHandlers(Component):
     def _build_stats(self) -> Job[Stats]:
         return build_stats(
             self._state,
+            self._registry,
             now_ms=self._now_ms(),
-            worker_count=self._registry.connected_count(),
             durability=self._durability,
             rates=self._time_series.rates(),
         )

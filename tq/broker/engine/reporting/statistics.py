@@ -8,6 +8,7 @@ from tq.broker.engine.reporting.slices import Job, visit, visit_groups
 from tq.broker.machine.finalize import MINUTE_MS
 from tq.broker.machine.flow.control import FlowControl
 from tq.broker.machine.flow.keys import QUEUE, TYPE
+from tq.broker.machine.flow.selection import has_work
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.sessions import Session
@@ -36,9 +37,9 @@ _UNKNOWN = (-1, -1)
 
 def build_stats(
     state: MachineState,
+    registry: WorkerRegistry,
     *,
     now_ms: int,
-    worker_count: int,
     durability: str,
     rates: Mapping[str, tuple[int, int]],
 ) -> Job[Stats]:
@@ -56,6 +57,12 @@ def build_stats(
         yield from visit(
             state.kinds.values(), lambda some: propagated.append(sum([kind.propagated for kind in some]))
         )
+    needing_slots: list[bool] = []
+    if totals[PENDING]:
+        yield from visit(
+            state.sessions.values(),
+            lambda some: needing_slots.extend(_needs_slots(state, registry, one) for one in some),
+        )
     since = now_ms // MINUTE_MS - HOUR_MINUTES
     minutes = [counts for minute, counts in state.meter.items() if minute > since]
     completed = sum(counts.completed for counts in minutes)
@@ -72,7 +79,7 @@ def build_stats(
         expired_count=totals[EXPIRED],
         completed_last_hour=completed,
         failed_last_hour=sum(counts.failed for counts in minutes),
-        worker_count=worker_count,
+        worker_count=registry.connected_count(),
         avg_processing_time_ms=sum(counts.run_ms for counts in minutes) // completed if completed else 0,
         oldest_pending_age_ms=max(ages),
         depth_high=high,
@@ -82,6 +89,18 @@ def build_stats(
         durability=durability,
         omitted_queues=omitted,
         propagated_count=min(sum(propagated), totals[DEAD_LETTER]),
+        workers_needing_slots=sum(needing_slots),
+    )
+
+
+def _needs_slots(state: MachineState, registry: WorkerRegistry, session: Session) -> bool:
+    """Whether the worker asks for more slots, and one more would start a task now."""
+    return (
+        registry.asks_for_slots(session.session_id)
+        and session.slots > 0
+        and not session.has_free_slot()
+        and state.totals[IN_PROGRESS] < state.lease_limit
+        and has_work(session.group)
     )
 
 
@@ -194,12 +213,12 @@ def _front_age_ms(kind: ReadyQueue, keyed: list[LiveTask], now_ms: int) -> int:
 def build_worker_list(state: MachineState, registry: WorkerRegistry) -> Job[Workers]:
     views: list[WorkerView] = []
     yield from visit(
-        state.sessions.values(), lambda some: views.extend(_worker_view(one, registry) for one in some)
+        state.sessions.values(), lambda some: views.extend(_worker_view(state, registry, one) for one in some)
     )
     return Workers(tuple(views))
 
 
-def _worker_view(session: Session, registry: WorkerRegistry) -> WorkerView:
+def _worker_view(state: MachineState, registry: WorkerRegistry, session: Session) -> WorkerView:
     presence = registry.presence(session.session_id)
     if presence is None or presence.peer is None:
         status = "disconnected"
@@ -220,4 +239,5 @@ def _worker_view(session: Session, registry: WorkerRegistry) -> WorkerView:
         memory_bytes=presence.heartbeat.memory_bytes if presence else 0,
         last_heartbeat_ms=presence.last_seen_wall_ms if presence else 0,
         connected_ms=presence.connected_ms if presence else 0,
+        needs_slots=_needs_slots(state, registry, session),
     )

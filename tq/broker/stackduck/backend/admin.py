@@ -72,6 +72,8 @@ class AdminHandlers:
         self._context = context
         self._control = control
         self._counted: tuple[int, Stats, tuple[TypeStats, ...]] | None = None
+        self._pending_types: frozenset[str] = frozenset()
+        """The task types that had due jobs at the last count."""
 
     # ------------------------------------------------------------ statistics
 
@@ -114,6 +116,7 @@ class AdminHandlers:
                 pending[name] = pending.get(name, 0) + n
                 depth[int(str(row["rank"]))] += n
                 oldest_s = max(oldest_s, float(str(row["oldest_s"])))
+        self._pending_types = frozenset(pending)
         served = self._served()
         oldest_ms = int(oldest_s * 1000)
         queue = QueueStats(
@@ -146,6 +149,7 @@ class AdminHandlers:
             depth_normal=depth[2],
             depth_low=depth[3],
             queues=(queue,),
+            workers_needing_slots=sum(map(self._needs_slots, self._context.sessions)),
         )
         most = sorted(pending.items(), key=lambda one: (-one[1], one[0]))[:TYPES_SHOWN_MAX]
         return stats, tuple(TypeStats(name, n, served.get(name, 0)) for name, n in most)
@@ -157,6 +161,15 @@ class AdminHandlers:
             for name in session.registration.task_types if session.job_types else ():
                 served[name] = served.get(name, 0) + 1
         return served
+
+    def _needs_slots(self, session: Session) -> bool:
+        """Whether the worker asks for more slots, and one more would start a job."""
+        return (
+            self._context.registry.asks_for_slots(session.session_id)
+            and bool(session.job_types)
+            and 0 < session.capacity <= len(session.held)
+            and not self._pending_types.isdisjoint(session.registration.task_types)
+        )
 
     def workers(self) -> Workers:
         """List this broker's workers."""
@@ -183,6 +196,7 @@ class AdminHandlers:
             memory_bytes=presence.heartbeat.memory_bytes if presence else 0,
             last_heartbeat_ms=presence.last_seen_wall_ms if presence else 0,
             connected_ms=presence.connected_ms if presence else 0,
+            needs_slots=self._needs_slots(session),
         )
 
     async def failures(self, request: ListFailures) -> Failures:

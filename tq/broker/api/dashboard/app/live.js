@@ -84,6 +84,8 @@ export class Live {
     this.expectMessage();
     this.failures = 0;
     this.stopPolling();
+    // Automatic concurrency can resize every worker several times a second. The next stats event redraws.
+    if (event.change === 'capacity') return;
     if (event.type === 'stats') syncClock(event.at);
     this.publish('live', event.type === 'stats' ? { stats: event } : {});
   }

@@ -386,6 +386,7 @@
  * @property {number} completed_last_hour
  * @property {number} failed_last_hour
  * @property {number} worker_count
+ * @property {number} [workers_needing_slots] How many workers have `needs_slots`. Default: `0`.
  * @property {number} avg_processing_time_ms
  * @property {number} oldest_pending_age_ms
  * @property {Array<QueueShown>} queues
@@ -569,6 +570,8 @@
  * @property {number} memory_bytes
  * @property {string|null} last_heartbeat
  * @property {string|null} connected_at
+ * @property {boolean} [needs_slots] Tasks wait for its fixed number of slots while its CPU is idle. Default:
+ * `false`.
  */
 
 /**

@@ -3,6 +3,7 @@
 import { h } from '../app/dom.js';
 import { duration, pluralize, escapeName, rootCauses } from '../app/format.js';
 import { icon } from '../components/icon.js';
+import { slotsAdvice } from './slots_advice.js';
 import { unserved } from './unserved.js';
 
 /** @typedef {import('../app/schemas.js').ClusterShown} Cluster */
@@ -100,6 +101,7 @@ function leaderless({ members }) {
 function warningsFor(stats, workers) {
   const waiting = stats.pending_count > 0;
   const left = workers === 0 ? null : unserved(stats.queues);
+  const needingSlots = stats.workers_needing_slots ?? 0;
   return [
     ...(waiting && workers === 0
       ? [
@@ -107,6 +109,7 @@ function warningsFor(stats, workers) {
         ]
       : []),
     ...(left === null ? [] : [left]),
+    ...(needingSlots > 0 ? [slotsAdvice(needingSlots, (text) => link('/workers', text))] : []),
     ...stats.queues
       .filter((queue) => queue.paused && queue.pending > 0)
       .map((queue) => [

@@ -7,11 +7,12 @@ import { validName, oneOf } from '../components/query_validation.js';
 import { badge } from '../components/badge.js';
 import { showDialog } from '../components/dialog.js';
 import { icon } from '../components/icon.js';
-import { emptyState } from '../components/notice.js';
+import { emptyState, notice } from '../components/notice.js';
 import { dataTable, nextOrder, orderOf, ordersOf, sorted } from '../components/table.js';
 import { ago } from '../components/time.js';
 import { toast } from '../components/toast.js';
 import { names, taskLink } from './links.js';
+import { slotsAdvice } from './slots_advice.js';
 import { taskTable } from './task_table.js';
 
 /** @typedef {import('../app/schemas.js').WorkerShown} Worker */
@@ -56,6 +57,7 @@ export const workers = {
 function draw(view, data) {
   const order = orderOf(view.route.query.get('sort'), 'id');
   const slots = data.workers.reduce((sum, worker) => sum + worker.capacity, 0);
+  const needingSlots = data.workers.filter((worker) => worker.needs_slots).length;
   return [
     h(
       'header',
@@ -63,6 +65,9 @@ function draw(view, data) {
       h('h1', null, 'Workers'),
       h('p', { class: 'faint' }, `${pluralize(data.workers.length, 'worker')}, ${pluralize(slots, 'slot')}`),
     ),
+    needingSlots > 0
+      ? notice('warn', 'slots', ...slotsAdvice(needingSlots))
+      : h('span', { key: 'no-advice' }),
     workerDetail(view, data),
     dataTable({
       name: 'workers',
@@ -72,7 +77,12 @@ function draw(view, data) {
       order,
       onOrder: (by) => view.setQuery({ sort: nextOrder(order, by) }),
       rowClass: (worker) => (worker.worker_id === view.route.query.get('worker') ? 'shown' : null),
-      empty: emptyState('No worker is connected', 'Start one with ', h('code', null, 'tq-worker'), '.'),
+      empty: emptyState(
+        'No worker is connected',
+        'Start one with ',
+        h('code', null, 'tq-worker --concurrency auto'),
+        '.',
+      ),
       columns: columns(view),
     }),
   ];
@@ -153,6 +163,7 @@ function slotsOf(worker) {
     { class: 'slots', title: `${busy} of ${worker.capacity} slots busy` },
     bar,
     `${busy}/${worker.capacity}`,
+    worker.needs_slots ? h('span', { class: 'faint' }, 'needs more') : null,
   );
 }
 

@@ -1,0 +1,28 @@
+"""The dashboard and tq-admin name the flag when a worker's fixed concurrency makes tasks wait."""
+
+from __future__ import annotations
+
+import subprocess
+
+from lab.processes import program
+from tests.system.broker.api.dashboard.site import WAIT_S, WORKER, Site, Tab
+from tq import Task
+
+ADVICE = "1 worker has full slots and an idle CPU while tasks wait"
+
+
+def test_the_advice_lasts_as_long_as_the_backlog(tab: Tab, site: Site) -> None:
+    site.client.submit_tasks([Task("sleep", b"600")] * 6)
+
+    tab.open("/", "overview")
+    tab.find("health").get_by_text(f"{ADVICE}. Start it with --concurrency auto").wait_for()
+    tab.find("health").get_by_role("link", name="1 worker").click()
+    tab.find("notice-slots").get_by_text(ADVICE).wait_for()
+    tab.page.get_by_role("row", name=WORKER).get_by_text("needs more").wait_for()
+    for command in ("stats", "workers"):
+        arguments = [program("tq-admin"), "--broker-addr", site.address, command]
+        shown = subprocess.run(arguments, capture_output=True, text=True, timeout=WAIT_S, check=True).stdout
+        assert ADVICE in shown and "--concurrency auto" in shown
+
+    site.client.pause_queue("default")
+    tab.find("notice-slots").wait_for(state="detached")
