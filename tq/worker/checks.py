@@ -72,10 +72,14 @@ async def _probe(address: Address, connect: ConnectOptions, submits: bool) -> No
         await connection.wait_closed()
 
 
-def has_green_threads() -> bool:
-    """Whether gevent has replaced threads, which the executors depend on."""
-    monkey = sys.modules.get("gevent.monkey")
-    return monkey is not None and bool(monkey.is_module_patched("threading"))
+def green_thread_patch() -> str:
+    """Name the call, if any, that has replaced threads, which the executors depend on."""
+    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    if gevent is not None and gevent.is_module_patched("threading"):
+        return "gevent's patch_all()"
+    if eventlet is not None and eventlet.is_monkey_patched("thread"):
+        return "eventlet's monkey_patch()"
+    return ""
 
 
 def warn_about_mistakes(app: App, queues: Sequence[str]) -> None:

@@ -46,8 +46,8 @@ def serve(app_path: str, config: WorkerConfig, link: socket.socket | None, *, ch
     except Exception as error:  # noqa: BLE001  the user's module may raise anything
         log.critical("cannot_load", f"{app_path} cannot be imported: {error!r}", exc_info=_trimmed(error))
         return EXIT_CHECK_FAILED if check else EXIT_FAILED
-    if checks.has_green_threads():
-        log.critical("cannot_start", "tq-worker needs real threads; do not call gevent's patch_all() in it")
+    if patch := checks.green_thread_patch():
+        log.critical("cannot_start", f"tq-worker needs real threads; do not call {patch} in it")
         return EXIT_CHECK_FAILED if check else EXIT_FAILED
     checks.warn_about_mistakes(app, config.worker.queues)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
