@@ -112,7 +112,10 @@ class FrameworkApp(App):
     """
 
     def configure(self, flags: WorkerFlags) -> WorkerPlan:
-        """Called first, in every process. Raise BadRequest to refuse to start."""
+        """Called first, in every process. Raise BadRequest to refuse to start.
+
+        As during the import, tq's log handler is `logging.lastResort`, and joins the root logger afterwards.
+        """
         return WorkerPlan(flags.kind, flags.queues)
 
     def attach(self, worker: RunningWorker) -> None:

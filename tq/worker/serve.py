@@ -30,16 +30,17 @@ EXIT_WAIT_S = 5.0
 """How long leftover threads and the application's exit handlers may delay the exit."""
 SWITCH_INTERVAL_S = 0.0005
 """The GIL switch interval. At the default of 5 ms, a CPU-bound handler delays every frame by that much."""
+_LOADER_MODULES = ("tq.", "importlib", "contextlib")
 
 
 def serve(app_path: str, config: WorkerConfig, link: socket.socket | None, *, check: bool, dev: bool) -> int:
     """Return the exit code. `link` is the connection to the supervisor, if there is one."""
     startup = startup_settings(config, app_path)
     try:
-        app = startup.load_app()
         options = worker_options(config.worker, startup)
-        if isinstance(app, FrameworkApp):
-            options = configure_framework(app, options, startup.log_level)
+        with startup.loading_app() as app:
+            if isinstance(app, FrameworkApp):
+                options = configure_framework(app, options, startup.log_level)
     except TqError as error:
         log.critical("cannot_load", error.text, app=app_path)
         return EXIT_CHECK_FAILED if check else EXIT_USAGE
@@ -70,7 +71,7 @@ def serve(app_path: str, config: WorkerConfig, link: socket.socket | None, *, ch
 def _trimmed(error: Exception) -> Exception:
     """Drop the frames of tq's loaders and of importlib, so that the traceback starts in the application."""
     frames = error.__traceback__
-    while frames and frames.tb_frame.f_globals.get("__name__", "").startswith(("tq.", "importlib")):
+    while frames and frames.tb_frame.f_globals.get("__name__", "").startswith(_LOADER_MODULES):
         frames = frames.tb_next
     return error.with_traceback(frames)
 

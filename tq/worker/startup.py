@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import ssl
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import NamedTuple
 
 from tq.app.app import App
@@ -32,10 +33,16 @@ class StartupSettings(NamedTuple):
 
     def load_app(self) -> App:
         """Import the App from the working directory and set up logging. Call once per process."""
+        with self.loading_app() as app:
+            return app
+
+    @contextmanager
+    def loading_app(self) -> Iterator[App]:
+        """The same, but the block counts as part of the import, so it may still configure `logging`."""
         declare_worker_process()
         sys.path.insert(0, os.getcwd())
         with application_logging(self.log_level, self.log_format):
-            return load_app(self.app_path)
+            yield load_app(self.app_path)
 
     def share_connection(self, app: App) -> ConnectionSettings:
         """Resolve the worker's connection, with the App's as the fallback, and make the App use it.

@@ -219,13 +219,13 @@ def main() -> None:
     settings, flags = _read_message(pipe)
     if settings:
         startup = StartupSettings(*settings)
-        app = startup.load_app()
+        with startup.loading_app() as app:
+            if flags and isinstance(app, FrameworkApp):
+                app.configure(WorkerFlags(*flags)._replace(is_child=True))
         startup.share_connection(app)
     else:
         sys.path.insert(0, os.getcwd())
         app = load_app(app_path)
-    if flags and isinstance(app, FrameworkApp):
-        app.configure(WorkerFlags(*flags)._replace(is_child=True))
     Child(pipe, tickets, app, cast("ExecutorKind", kind)).serve()
 
 

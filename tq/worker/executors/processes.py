@@ -59,6 +59,8 @@ class ProcessExecutor:
         self._waiting: deque[RunningAttempt] = deque()
         self._idle: list[ChildProcess] = []
         self._children: set[ChildProcess] = set()
+        self._retired: set[ChildProcess] = set()
+        """Replaced children that are running their shutdown hooks."""
         self._start_failures = 0
         self._is_closing = False
 
@@ -114,12 +116,12 @@ class ProcessExecutor:
         self._is_closing = True
         if self._stall_timer is not None:
             self._stall_timer.cancel()
-        children = list(self._children)
+        children = [*self._children, *self._retired]
         # Idle children get time to run their shutdown hooks and flush logs and error reports.
         idle = list(self._idle)
         for child in idle:
             child.retire()
-        await _wait_for_exit(idle)
+        await _wait_for_exit([*idle, *self._retired])
         for child in children:
             if not child.exited.is_set():
                 child.kill()
@@ -149,6 +151,7 @@ class ProcessExecutor:
 
     def on_exited(self, child: ChildProcess, how: str) -> None:
         self._children.discard(child)
+        self._retired.discard(child)
         if child in self._idle:
             self._idle.remove(child)
         crashed = self._take_back_unstarted(child)
@@ -256,6 +259,7 @@ class ProcessExecutor:
         if not child.runs:
             child.retire()
             self._children.discard(child)
+            self._retired.add(child)
             if child in self._idle:
                 self._idle.remove(child)
         self._add_children()

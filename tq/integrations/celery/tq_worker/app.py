@@ -21,7 +21,7 @@ from tq.integrations.celery.settings import check_settings
 from tq.integrations.celery.tq_worker.bootsteps import run_bootsteps
 from tq.integrations.celery.tq_worker.events import EventPublisher
 from tq.integrations.celery.tq_worker.held_requests import HeldRequests
-from tq.integrations.celery.tq_worker.log_signals import set_up_logging
+from tq.integrations.celery.tq_worker.log_signals import set_up_logging, worker_log_handler
 from tq.integrations.celery.tq_worker.node import Node
 from tq.integrations.celery.tq_worker.remote_control import RemoteControl
 from tq.integrations.celery.tq_worker.runner import Runner, build_tracer
@@ -66,12 +66,13 @@ class CeleryApp(FrameworkApp):
         node = self._node = Node(self._celery, flags)
         try:
             self._set_up(node, flags)
-            plan = plan_worker(node.app, flags)
-            if not flags.is_child:
-                check_settings(node.app)
-                check_app_separation(node.app, waits=True)
-                check_strategies(node, plan.queues)
-                warn_about_ignored(node.app, flags)
+            with worker_log_handler():
+                plan = plan_worker(node.app, flags)
+                if not flags.is_child:
+                    check_settings(node.app)
+                    check_app_separation(node.app, waits=True)
+                    check_strategies(node, plan.queues)
+                    warn_about_ignored(node.app, flags)
         except ImproperlyConfigured as error:
             raise BadRequest(str(error)) from None
         self._queues = plan.queues
@@ -99,8 +100,6 @@ class CeleryApp(FrameworkApp):
         self._shared.link = link
         self._node.event_dispatcher.sink = self._shared.share_event
         sender = self._node.hostname
-        self._celery.loader.init_worker_process()
-        signals.worker_process_init.send(sender=sender)
         self.on_shutdown(
             lambda: signals.worker_process_shutdown.send(sender=sender, pid=os.getpid(), exitcode=0)
         )
@@ -143,6 +142,9 @@ class CeleryApp(FrameworkApp):
         signals.celeryd_after_setup.send(sender=node.hostname, instance=node, conf=app.conf)
         for task in list(app.tasks.values()):
             build_tracer(node, task)
+        if flags.is_child:
+            app.loader.init_worker_process()
+            signals.worker_process_init.send(sender=node.hostname)
 
     def _shut_down(self) -> None:
         if self._shutting_down is not None:

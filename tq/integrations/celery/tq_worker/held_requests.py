@@ -59,7 +59,7 @@ class HeldRequests:
         with suppress(Exception):  # a malformed or unknown task, which is about to become a dead letter
             message = Message(envelopes.decode(task.delivery.payload), None)
             message.delivery_info["redelivered"] = task.delivery.attempt > 1
-            request = build_request(self._node, message, parse(self._node.app, message))
+            request = build_request(self._node, message, parse(self._node, message))
             state.reserved_requests.add(request)
             if (time_start := self._shared.time_start(task)) is not None:
                 request.time_start, request.worker_pid = time_start, task.pid

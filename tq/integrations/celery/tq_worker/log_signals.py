@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from celery import signals
@@ -12,23 +14,28 @@ _VERBOSE_LOGGERS = ("celery.app.trace", "celery.worker.strategy")
 
 
 def set_up_logging(app: Any) -> None:
-    root = logging.getLogger()
+    root, conf = logging.getLogger(), app.conf
     details = {"sender": None, "loglevel": root.level, "logfile": None, "colorize": False}
-    own = [handler for handler in root.handlers if type(handler).__module__.startswith("tq.")]
-    # `logging.basicConfig` in a receiver does nothing while the root logger has a handler.
-    root.handlers = [handler for handler in root.handlers if handler not in own]
-    is_set_up = signals.setup_logging.send(format=app.conf.worker_log_format, **details)
-    root.handlers += own
-    if not is_set_up:
-        handlers = list(root.handlers)
-        signals.after_setup_logger.send(logger=root, format=app.conf.worker_log_format, **details)
+    if not signals.setup_logging.send(format=conf.worker_log_format, **details):
+        with worker_log_handler():  # receivers expect the logger to have one
+            handlers = list(root.handlers)
+            signals.after_setup_logger.send(logger=root, format=conf.worker_log_format, **details)
         if signals.after_setup_task_logger.receivers:
             # As in Celery, so that a handler which is added to both loggers gets each record once.
             logger = logging.getLogger("celery.task")
             logger.handlers, logger.propagate = logger.handlers or handlers, False
-            signals.after_setup_task_logger.send(
-                logger=logger, format=app.conf.worker_task_log_format, **details
-            )
+            signals.after_setup_task_logger.send(logger=logger, format=conf.worker_task_log_format, **details)
     for logger in map(logging.getLogger, _VERBOSE_LOGGERS):
         if not logger.level and logger.getEffectiveLevel() == logging.INFO:
             logger.setLevel(logging.WARNING)
+
+
+@contextmanager
+def worker_log_handler() -> Iterator[None]:
+    """Put tq's handler on the root logger for a block. While the application loads, it is the last resort."""
+    root, handler = logging.getLogger(), logging.lastResort or logging.NullHandler()
+    root.addHandler(handler)
+    try:
+        yield
+    finally:
+        root.removeHandler(handler)

@@ -6,10 +6,12 @@ import os
 import resource
 import socket
 import time
+from functools import cached_property
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from celery.worker import state
+from kombu.serialization import prepare_accept_content
 
 from tq.integrations.celery.tq_worker.events import Events
 from tq.worker.framework import RunningWorker, WorkerFlags
@@ -47,6 +49,10 @@ class Node:
 
     def __str__(self) -> str:
         return self.hostname
+
+    @cached_property
+    def accepted_content(self) -> set[str]:
+        return set(prepare_accept_content(self.app.conf.accept_content))
 
     @property
     def task_consumer(self) -> SimpleNamespace:

@@ -8,7 +8,6 @@ from celery import signals
 from celery.exceptions import InvalidTaskError, NotRegistered
 from celery.utils.imports import symbol_by_name
 from celery.worker import strategy
-from kombu.serialization import prepare_accept_content
 
 from tq.integrations.celery.tq_worker.node import Node
 
@@ -21,9 +20,9 @@ class Parsed(NamedTuple):
     is_decoded: bool
 
 
-def parse(app: Any, message: Any) -> Parsed:
+def parse(node: Node, message: Any) -> Parsed:
     """Raises InvalidTaskError if it is not a task, and anything if it cannot be decoded."""
-    message.accept = prepare_accept_content(app.conf.accept_content)
+    message.accept = node.accepted_content
     if message.errors:
         raise message.errors[0][1]
     payload = message.payload

@@ -141,7 +141,7 @@ class Runner:
             "on_reject": lambda _log, _errors, requeue=False: lease.reject(requeue=requeue),
         }
         try:
-            parsed = parse(self._app, message)
+            parsed = parse(node, message)
             task = find_task(node, message, parsed)
             if has_own_strategy(task):
                 return self._receive_by_strategy(run, task, message, callbacks)

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from celery.exceptions import ImproperlyConfigured
+from celery.worker import strategy
 
 from tq.integrations.celery.tq_worker.node import Node
 
@@ -47,7 +48,10 @@ class Strategy:
 
 
 def has_own_strategy(task: Any) -> bool:
-    return bool(task.Strategy != DEFAULT_STRATEGY)
+    """Whether the task names another strategy, or an add-on has replaced the default one."""
+    default = strategy.default
+    is_patched = hasattr(default, "__wrapped__") or getattr(default, "__module__", "") != strategy.__name__
+    return is_patched or bool(task.Strategy != DEFAULT_STRATEGY)
 
 
 def check_strategies(node: Node, queues: Sequence[str]) -> None:
@@ -101,8 +105,8 @@ def _queue_of(app: Any, task: Any) -> str | None:
 
 
 def _unsupported(task: Any, reason: str) -> ImproperlyConfigured:
-    strategy = getattr(task.Strategy, "__qualname__", task.Strategy)
+    name = getattr(task.Strategy, "__qualname__", task.Strategy)
     return ImproperlyConfigured(
-        f"tq-worker cannot run the task {task.name}, whose Strategy is {strategy}: {reason}; "
+        f"tq-worker cannot run the task {task.name}, whose Strategy is {name}: {reason}; "
         "serve the task with `celery worker`"
     )

@@ -34,6 +34,15 @@ def run_burst(site, tmp_path):
     return run
 
 
+def submit(site, name, args, queue):
+    message = {
+        "body": [args, {}, {}],
+        "headers": {"task": name, "id": queue},
+        "content_type": "application/json",
+    }
+    return site.admin.submit_task(name, json.dumps(message).encode(), queue=queue, max_retries=0)
+
+
 def pids_of(probe, count):
     return [probe.send("pid").get(TIMEOUT_S) for _ in range(count)]
 
@@ -84,6 +93,29 @@ def test_settings_that_do_not_apply_are_named_once(run_burst):
     ]
 
 
+def test_a_start_up_receiver_can_configure_logging_and_replace_the_default_strategy(
+    site, run_burst, tmp_path
+):
+    source = f"""
+    @signals.celeryd_init.connect
+    def set_up(**_):
+        logging.basicConfig(filename={str(tmp_path / "app.log")!r})
+        default = strategy.default
+
+        def replacement(*args, **kwargs):
+            handle = default(*args, **kwargs)
+            return lambda *message: logging.warning("through the replacement") or handle(*message)
+
+        strategy.default = replacement
+    """
+    task_id = submit(site, "pid", [], "patched")
+
+    code, log = run_burst("patched", source)
+
+    assert (code, site.admin.get_task(task_id).status) == (0, "completed")
+    assert log.count("through the replacement") == (tmp_path / "app.log").read_text().count("through") == 1
+
+
 @pytest.mark.parametrize(
     ("source", "reason"),
     [
@@ -109,12 +141,7 @@ def test_a_strategy_that_runs_requests_itself_is_refused_on_a_served_queue(run_b
 
 
 def test_on_another_queue_it_is_a_warning_and_a_stray_call_does_not_run(site, run_burst):
-    message = {
-        "body": [[1], {}, {}],
-        "headers": {"task": "count", "id": "stray"},
-        "content_type": "application/json",
-    }
-    stray = site.admin.submit_task("count", json.dumps(message).encode(), queue="stray", max_retries=0)
+    stray = submit(site, "count", [1], "stray")
 
     code, log = run_burst("stray", BATCHES, task_routes={"count": {"queue": "elsewhere"}})
 
