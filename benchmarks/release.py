@@ -78,7 +78,7 @@ def waiting_memory():
     with lab() as running, Client(running.address) as client:
         for _ in range(100):
             client.submit_tasks([Task("noop", bytes(200))] * 1_000)
-        time.sleep(1)
+        client.list_tasks(limit=1)  # a read waits for the store's writes
         return memory_of(running.broker).resident
 
 print(json.dumps({call}))

@@ -20,10 +20,12 @@ BANNED: dict[str, tuple[tuple[str, ...], str]] = {
     r"\btime\.sleep\(": (
         (
             "lab/processes.py",
-            "benchmarks/peers/probe.py",  # these three sleep for a measured time
+            "benchmarks/peers/probe.py",  # these four sleep for a measured time
             "benchmarks/peers/trial.py",
             "benchmarks/peers/workloads.py",
-            "tests/system/worker/test_durable_steps.py",  # in these three, sleeping is the task under test
+            "benchmarks/unbatched.py",
+            "tests/system/worker/test_auto_concurrency.py",  # in these, sleeping is the task under test
+            "tests/system/worker/test_durable_steps.py",
             "tests/system/worker/test_lease_keeper.py",
             "tests/system/worker/test_supervisor.py",
             "tests/integration/worker/victim.py",
