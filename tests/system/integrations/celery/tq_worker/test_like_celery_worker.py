@@ -218,14 +218,12 @@ def test_the_same_signals_are_sent_with_the_same_arguments(stock, ours):
 
 
 def test_tracers_steps_strategies_requests_and_log_handlers_see_the_same_calls(stock, ours):
-    def calls(seen):
-        return Counter(
-            json.dumps(each) for each in seen.records if each[0] != "signal" or each[1].startswith("task_")
-        )
+    def is_compared(kind, name, *_):
+        # Whether the terminated task still sends task_postrun depends on how it is stopped.
+        return kind != "signal" or (name.startswith("task_") and name != "task_postrun")
 
-    assert not calls(ours) - calls(stock)
-    # Celery terminates a task with SIGTERM, after which it still sends this signal. tq-worker kills it.
-    assert all(
-        '"task_postrun"' in call and count == 1 for call, count in (calls(stock) - calls(ours)).items()
-    )
+    def calls(seen):
+        return Counter(json.dumps(each) for each in seen.records if is_compared(*each))
+
+    assert calls(ours) == calls(stock)
     assert {each[0] for each in ours.records} == {"signal", "traced", "step", "strategy", "request", "logged"}
