@@ -6,6 +6,7 @@ import pytest
 
 from tests.interop.environments import sdk_environment
 from tests.interop.programs.deployment import TIMEOUT_S, deployed
+from tq import Client
 
 
 @pytest.mark.parametrize("celery", ["celery", "celery==5.3.*"])
@@ -20,5 +21,7 @@ def test_a_patched_worker_serves_a_patched_producer_and_stops(tmp_path, library,
         assert site.run("python", "green.py", library).endswith("[190, 20, 'retried', 1]")
         worker.send(signal.SIGTERM)
         assert worker.wait(TIMEOUT_S) == 0
+        with Client(site.variables["BROKER_URL"].removeprefix("tq://")) as client:
+            assert {task.status for task in client.list_tasks().tasks} == {"completed"}
 
     assert "Traceback" not in worker.log_path.read_text()

@@ -127,8 +127,13 @@ class RequestTracker:
     def finish(self, outcome: Outcome) -> None:
         for name in _WRAPPED:
             vars(self._request).pop(name, None)  # they form a reference cycle
-        self._lease.record(outcome)
-        self._lease.release()
+        lease = self._lease
+        lease.record(outcome)
+        # Celery defers acknowledgements to its consumer loop, and 5.3 drops the last ones when it stops.
+        is_deferred = self._request.acknowledged and lease.acknowledgement is None
+        if is_deferred and (lease.has_start_record or outcome.cause == Cause.DONE):  # so it is no rejection
+            lease.acknowledge()
+        lease.release()
 
 
 def _on_received(request: Any, **_: Any) -> None:
