@@ -200,7 +200,7 @@ def of_workers(workers: Workers, now_ms: int) -> View:
             worker.worker_id,
             worker.host,
             str(worker.pid),
-            Styled("slots full", "yellow") if worker.needs_slots else status(worker.status),
+            Styled("active, needs slots", "yellow") if worker.needs_slots else status(worker.status),
             f"{len(worker.task_ids)}/{worker.capacity}",
             ", ".join(worker.queues),
             f"{worker.cpu_percent}%",
@@ -232,10 +232,8 @@ def _slots_advice(count: int) -> list[Styled]:
     if not count:
         return []
     workers, them = ("1 worker has", "it") if count == 1 else (f"{number(count)} workers have", "them")
-    return [
-        Styled(f"{workers} full slots and an idle CPU while tasks wait", "yellow"),
-        Styled(f"start {them} with --concurrency auto, or a higher number", "yellow"),
-    ]
+    remedy = f"start {them} with --concurrency auto, or a higher number"
+    return [Styled(f"{workers} full slots and an idle CPU while tasks wait; {remedy}", "yellow")]
 
 
 def of_stats(stats: Stats) -> View:

@@ -83,6 +83,13 @@ def test_the_end_of_an_async_task_leaves_the_cursor_of_another_open(store, worke
     assert iterating.result(90) == order_ids
 
 
+def test_the_command_takes_automatic_concurrency(servers, store):
+    queue = uuid.uuid4().hex
+    with start_worker(servers, queue, PERSISTENT, "--concurrency", "auto", "--max-concurrency", "2"):
+        assert store.app.handle(servers.client.submit_task("billing.invoice", queue=queue)).result(90)
+        assert [each.capacity for each in servers.client.workers() if queue in each.queues] == [2]
+
+
 def test_the_command_exits_with_the_code_of_tq_worker(servers, store):
     with servers.manage("tq_worker", "--settings", "store.settings", "--concurrency", "0") as process:
         assert process.wait() == 2

@@ -176,6 +176,17 @@ async def test_pending_requests_are_answered_after_a_half_close() -> None:
         assert await worker.read_to_end() == grpc.StatusCode.OK
 
 
+async def test_stats_count_a_worker_that_needs_slots() -> None:
+    async with serving() as api:
+        await api.client.submit()
+        await api.client.submit()
+        worker = await api.client.worker("echo", capacity=1)
+        await worker.delivery()
+        await worker.send(heartbeat=pb.Heartbeat(running=1, needs_slots=True))
+
+        assert (await api.client.ask(pb.GetStatsRequest())).workers_needing_slots == 1
+
+
 async def test_heartbeat_carries_progress_and_an_extension_moves_the_deadline() -> None:
     async with serving() as api:
         task_id = await api.client.submit()
