@@ -40,7 +40,9 @@ USAGE = 2
 """The same as argparse's exit code. The others are in `lifecycle`."""
 SWITCH_INTERVAL_S = 0.0005
 """The disk thread needs the GIL after every sync, so the default of 5 ms would delay each commit."""
-HEAP_BUFFER_BYTES_MAX = 4 * 1024 * 1024
+HEAP_BUFFER_BYTES_MAX = 1024 * 1024
+"""With more, the tables that a growing backlog leaves behind stay in the heap: 10 % of the memory."""
+HEAP_SPARE_BYTES_MAX = 8 * 1024 * 1024
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -130,7 +132,7 @@ def _tune_allocator() -> None:
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None and "MALLOC_MMAP_THRESHOLD_" not in os.environ:
         mallopt(mmap_threshold, HEAP_BUFFER_BYTES_MAX)
-        mallopt(trim_threshold, 2 * HEAP_BUFFER_BYTES_MAX)
+        mallopt(trim_threshold, HEAP_SPARE_BYTES_MAX)
 
 
 async def _serve(config: BrokerConfig, tls: TlsContext | None, load: Callable[[], BrokerConfig]) -> int:
