@@ -186,6 +186,15 @@ def test_it_shrinks_when_the_service_saturates_and_grows_when_it_recovers():
     assert world.slots == 32
 
 
+def test_a_pause_of_the_process_changes_nothing():
+    world = World(0.02)
+    world.run(2)
+    world.ends = [(end_s + 0.4, *rest) for end_s, *rest in world.ends]
+    world.is_stalled = True
+    world.run(3)
+    assert set(world.history) == {32}
+
+
 def test_slower_tasks_keep_their_slots_if_they_need_them():
     world = World(0.02)
     world.run(2)

@@ -14,10 +14,10 @@ from math import sqrt
 from typing import NamedTuple, Protocol
 
 SLOTS_MIN = 4
-SAMPLE_S_MIN, SAMPLE_TURNOVERS = 0.05, 2
-SAMPLE_TASKS_MIN = 64
+SAMPLE_TURNOVERS = 2
+SAMPLE_S_MIN, SAMPLE_TASKS_MIN = 0.25, 64
 """With exponential run times, about 1 % of such samples are off by SLOWDOWN_MAX."""
-QUICK_SAMPLE_TASKS_MIN, QUICK_SLOWDOWN_MAX = 16, 1.25
+QUICK_SAMPLE_S_MIN, QUICK_SAMPLE_TASKS_MIN, QUICK_SLOWDOWN_MAX = 0.05, 16, 1.25
 """A smaller sample is enough to go on growing, if the tasks are hardly slower."""
 BUSY_SHARE_MIN = 0.6
 """Slots also stand empty while a result commits, so a backlog does not keep all of them busy."""
@@ -106,9 +106,12 @@ class FailureRate:
         self._failed, self._ended = (self._failed + window.failed) * kept, ended * kept
 
     def is_exceeded(self, window: Usage) -> bool:
-        """Whether failures rose by five points, and by more than three standard deviations and two tasks."""
-        expected = window.ended * self._failed / self._ended if self._ended else 0.0
-        return window.failed > expected + FAILURE_RISE_MIN * window.ended + 3 * sqrt(expected) + 2
+        """Whether failures rose by five points, and by more than three standard deviations."""
+        known = max(self._ended, QUICK_SAMPLE_TASKS_MIN)
+        share = self._failed / self._ended if self._ended else 0.0
+        # The usual share is an estimate too, and none in `known` tasks does not mean never.
+        variance = window.ended * (share + 1 / known) * (1 + window.ended / known)
+        return window.failed > (share + FAILURE_RISE_MIN) * window.ended + 3 * sqrt(variance) + 1
 
 
 class SlotController:
@@ -122,6 +125,8 @@ class SlotController:
         self._environment = environment
         self._slower, self._failing = Barrier(2, 60), Barrier(30, 600)
         self._failures = FailureRate()
+        self._alarm_share = 1.0
+        """The share of failures at the last retreat. If it stays that high, the slots were not the cause."""
         self._usage = self._window_start = usage
         self._changed_s = self._peak_since_s = usage.seconds
         self._peak = 0
@@ -131,6 +136,8 @@ class SlotController:
         """The number of slots before the trial in progress, or 0."""
         self._task_s = 0.0
         """The time per task that a trial or slowdown is compared with, or 0 until it is known."""
+        self._doubted_s = 0.0
+        """The time per task in the last sample, if that was too slow."""
         self._shrink_after_s = 0.0
         self._ramp_start: Usage | None = usage
         """None while a ramp waits to be checked."""
@@ -140,7 +147,7 @@ class SlotController:
         is_idle = not running and usage.ended == self._usage.ended
         self._usage, window = usage, usage.since(self._window_start)
         if self.slots > self._floor and self._failures.is_exceeded(window):
-            self._retreat_from_failures()
+            self._retreat_from_failures(window)
         elif self._must_free_memory():
             self._change(self.slots // 2, "memory is short")
         elif is_idle:
@@ -163,47 +170,56 @@ class SlotController:
             self._judge(window)
 
     def _is_sample(self, window: Usage) -> bool:
-        if window.seconds < SAMPLE_S_MIN or window.ended < SAMPLE_TURNOVERS * self.slots:
+        if window.ended < SAMPLE_TURNOVERS * self.slots:
             return False
         is_growing = not self._slower.slots and self._slots_before < self.slots
-        is_slower = 0 < QUICK_SLOWDOWN_MAX * self._task_s < window.busy_s / window.ended
-        is_quick = is_growing and not is_slower
-        return window.ended >= (QUICK_SAMPLE_TASKS_MIN if is_quick else SAMPLE_TASKS_MIN)
+        if is_growing and not 0 < QUICK_SLOWDOWN_MAX * self._task_s < window.busy_s / window.ended:
+            return window.seconds >= QUICK_SAMPLE_S_MIN and window.ended >= QUICK_SAMPLE_TASKS_MIN
+        return window.seconds >= SAMPLE_S_MIN and window.ended >= SAMPLE_TASKS_MIN
 
     def _judge(self, sample: Usage) -> None:
-        now_s, task_s = self._usage.seconds, sample.busy_s / sample.ended
+        task_s, before = sample.busy_s / sample.ended, self._slots_before
         is_busy = sample.busy_s >= BUSY_SHARE_MIN * self.slots * sample.seconds
-        before, self._slots_before = self._slots_before, 0
+        doubted_s, self._doubted_s = self._doubted_s, 0.0
+        is_slower = 0 < self._task_s * _slowdown_max(self.slots / before if before else 2) < task_s
         if before > self.slots:
-            self._judge_reduction(before, task_s, sample.seconds)
-        elif before and task_s > self._task_s * (1 + (SLOWDOWN_MAX - 1) * (self.slots / before - 1)):
-            self._slower.hit(self.slots, now_s)
+            self._judge_reduction(task_s, sample.seconds)
+        elif not is_slower:
+            self._slots_before = 0
+            if is_busy:
+                self._accept(sample, task_s, is_new=bool(before))
+        elif not doubted_s:
+            self._doubted_s = task_s  # a pause of the process spoils one sample, so take a second
+        elif before:
+            self._slower.hit(self.slots, self._usage.seconds)
             self._change(before, "more slots did not raise throughput")
-        elif not is_busy:
-            return
-        elif not before and self.slots > self._floor and 0 < SLOWDOWN_MAX * self._task_s < task_s:
-            if now_s >= self._shrink_after_s:
-                self._try(self.slots // 2, task_s)
-        else:
-            self._slower.clear_up_to(self.slots)
-            self._failing.clear_up_to(self.slots)
-            self._ramp_start, self._is_ramping = self._usage, False
-            if before or not self._task_s:
-                self._task_s = task_s
-            elif task_s < self._task_s:  # a gradual slowdown must not become the norm
-                self._task_s -= (self._task_s - task_s) / 4
-            is_worthwhile = task_s >= RUN_S_MIN and 2 * sample.failed < sample.ended
-            if is_worthwhile and (slots := self._next_slots()) and self._environment.has_room_to_grow():
-                self._try(slots, task_s)
+        elif self.slots == self._floor:
+            self._task_s = min(task_s, doubted_s)
+        elif is_busy and self._usage.seconds >= self._shrink_after_s:
+            self._try(self.slots // 2, min(task_s, doubted_s))
 
-    def _judge_reduction(self, before: int, task_s: float, sample_s: float) -> None:
-        now_s = self._usage.seconds
-        if self._task_s <= task_s * (1 + (SLOWDOWN_MAX - 1) * (before / self.slots - 1)):
+    def _accept(self, sample: Usage, task_s: float, *, is_new: bool) -> None:
+        """Keep the slots, which are busy and have done no harm, and try more."""
+        self._slower.clear_up_to(self.slots)
+        is_false_alarm = 2 * sample.failed >= self._alarm_share * sample.ended
+        self._failing.clear_up_to(self._ceiling if is_false_alarm else self.slots)
+        self._ramp_start, self._is_ramping = self._usage, False
+        if is_new or not self._task_s:
+            self._task_s = task_s
+        elif task_s < self._task_s:  # a gradual slowdown must not become the norm
+            self._task_s -= (self._task_s - task_s) / 4
+        is_worthwhile = task_s >= RUN_S_MIN and 2 * sample.failed < sample.ended
+        if is_worthwhile and (slots := self._next_slots()) and self._environment.has_room_to_grow():
+            self._try(slots, task_s)
+
+    def _judge_reduction(self, task_s: float, sample_s: float) -> None:
+        now_s, before = self._usage.seconds, self._slots_before
+        if self._task_s <= task_s * _slowdown_max(before / self.slots):
             self._shrink_after_s = now_s + SHRINK_PAUSE_SAMPLES * sample_s
             self._change(before)
             return
         self._slower.hit(before, now_s)
-        self._task_s, self.cause = task_s, "fewer slots are as fast"
+        self._slots_before, self._task_s = 0, task_s
         if self.slots > self._floor:
             self._try(self.slots // 2, task_s)
 
@@ -252,7 +268,8 @@ class SlotController:
 
     # ------------------------------------------------------------ reductions that need no trial
 
-    def _retreat_from_failures(self) -> None:
+    def _retreat_from_failures(self, window: Usage) -> None:
+        self._alarm_share = window.failed / window.ended
         now_s, is_trial = self._usage.seconds, 0 < self._slots_before < self.slots
         if is_trial or self._is_ramping:
             self._failing.hit(self.slots, now_s)
@@ -277,8 +294,14 @@ class SlotController:
     def _change(self, slots: int, cause: str = "") -> None:
         self.slots, self.cause = max(slots, self._floor), cause
         self._slots_before, self._is_settling, self._changed_s = 0, True, self._usage.seconds
+        self._doubted_s = 0.0
         self._start_window()
 
     def _start_window(self) -> None:
         self._failures.add(self._usage.since(self._window_start))
         self._window_start = self._usage
+
+
+def _slowdown_max(growth: float) -> float:
+    """Return how much slower tasks may get if the slots are multiplied by `growth`."""
+    return 1 + (SLOWDOWN_MAX - 1) * (growth - 1)
