@@ -103,6 +103,7 @@ class Consumer:
         """Finished attempts by (task type, cause)."""
         self.run_ms: Counter[str] = Counter()
         """Total run time by task type."""
+        self.last_run_ms: dict[str, int] = {}
         self.retried = 0
         self.dead_lettered = 0
 
@@ -124,10 +125,8 @@ class Consumer:
         now_ms = self._clock.monotonic_ms()
         return sum(pool.usage(now_ms).busy_s for pool in self.pools.values())
 
-    def mean_run_ms(self, name: str) -> float | None:
-        """Return None if no attempt of this type has ended."""
-        ended = sum(self.ended[name, cause] for cause in Cause)
-        return self.run_ms[name] / ended if ended else None
+    def count_ended(self, name: str) -> int:
+        return sum(self.ended[name, cause] for cause in Cause)
 
     @property
     def is_idle(self) -> bool:
@@ -316,6 +315,7 @@ class Consumer:
         name = run.definition.name
         self.ended[name, result.cause] += 1
         self.run_ms[name] += took_ms
+        self.last_run_ms[name] = took_ms
         pool = self.pools[lane := run.definition.lane]
         pool.ended += 1
         pool.run_ms += took_ms

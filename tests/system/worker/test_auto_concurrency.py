@@ -121,6 +121,14 @@ def test_a_drain_requeues_the_tasks_that_wait_for_a_thread_and_takes_no_more(pro
     assert statuses.count("completed") == running_threads(project) == 60 - statuses.count("pending")
 
 
+def test_a_task_type_that_was_short_gets_more_slots_once_it_waits_for_long(project):
+    project.start("--concurrency", "auto", "--graceful-shutdown-timeout", "0")
+    for _ in range(20):
+        project.result(project.send("wait", 0))
+    send(project, "wait", 100, 1.0)
+    wait_until(lambda: leases(project) == 32, 60, every=0.1)
+
+
 def test_cpu_bound_tasks_get_no_more_threads(project):
     project.start("--concurrency", "auto")
     project.client.wait_for_results(send(project, "spin", 6, 0.3), 90)

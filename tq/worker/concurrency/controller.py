@@ -68,7 +68,7 @@ class Environment(Protocol):
     def is_memory_short(self) -> bool: ...
 
     def expects_long_runs(self) -> bool:
-        """False if most running tasks are of types that are usually short, and so are stalled."""
+        """False if most running tasks are of types that have just been short, and so are stalled."""
         ...
 
 

@@ -8,6 +8,7 @@ worker takes nothing more until that executor has room.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Mapping
 
 from tq.clock import Clock
@@ -29,6 +30,7 @@ IN_USE_MS = 1_000
 """An executor counts towards the capacity for this long after it last had a task."""
 OVERFLOW_MS = 250
 """A shorter wait for a slot does not lower the capacity."""
+KNOWN_TYPE_ATTEMPTS_MIN = 16
 _NOUNS = {"thread": "threads", "async": "coroutines"}
 
 
@@ -42,11 +44,13 @@ class _LaneEnvironment:
         self.is_memory_short = resources.is_memory_short
 
     def expects_long_runs(self) -> bool:
-        consumer = self._consumer
-        names = [run.definition.name for run in consumer.attempts() if run.definition.lane == self._lane]
-        means_ms = {name: consumer.mean_run_ms(name) for name in set(names)}
-        short = {name for name, ms in means_ms.items() if ms is not None and ms < LONG_RUN_S * 1000}
-        return 2 * sum(name in short for name in names) < len(names)
+        runs = self._consumer.attempts()
+        counts = Counter(run.definition.name for run in runs if run.definition.lane == self._lane)
+        return 2 * sum(count for name, count in counts.items() if self._is_short(name)) < counts.total()
+
+    def _is_short(self, name: str) -> bool:
+        is_known = self._consumer.count_ended(name) >= KNOWN_TYPE_ATTEMPTS_MIN
+        return is_known and self._consumer.last_run_ms[name] < LONG_RUN_S * 1000
 
 
 class SlotTuner:
