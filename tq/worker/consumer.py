@@ -318,7 +318,6 @@ class Consumer:
         self.last_run_ms[name] = took_ms
         pool = self.pools[lane := run.definition.lane]
         pool.ended += 1
-        pool.run_ms += took_ms
         if result.cause != DONE or took_ms > SLOW_MS:
             self._report(run, result, took_ms)
         # Settle lost leases too: the broker counts a revoked task's slot as busy until then.

@@ -314,7 +314,7 @@ class Worker:
         if self._consumer.held + self._results.count > self._connection.capacity:
             self._prefetch.record_backlog()
             if self._advisor is not None:
-                self._advisor.record_backlog()
+                self._advisor.record_backlog(deliveries)
         if self._connection.protocol_version >= REPORTED_SINCE_VERSION:
             self._missing_limits.check(deliveries)
         received = self._delivered - self._prefetch.returned

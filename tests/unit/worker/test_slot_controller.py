@@ -26,9 +26,10 @@ class World:
         self.run_s, self.shape, self.failure_share = run_s, 10_000, 0.0
         self.pool = self.connections = self.backlog = 10**9
         self.has_room, self.lacks_memory, self.is_stalled = True, False, False
+        self.timeout_s = 300
         vars(self).update(conditions)
-        self.now_s = self.reduced_s = 0.0
-        self.busy_s = self.run_total_s = 0.0
+        self.now_s = self.reduced_s = self.slowest_s = 0.0
+        self.busy_s = 0.0
         self.running = self.serving = self.ended = self.failed = self.counted_failures = 0
         self.queued, self.ends = deque(), []
         self.controller = SlotController(ceiling, self, Usage())
@@ -42,6 +43,12 @@ class World:
 
     def expects_long_runs(self):
         return not self.is_stalled
+
+    def shortest_timeout_s(self):
+        return self.timeout_s
+
+    def longest_run_s(self):
+        return self.now_s - min((*self.queued, *(began_s for _, began_s, _ in self.ends)), default=self.now_s)
 
     @property
     def slots(self):
@@ -67,7 +74,7 @@ class World:
 
     def _update(self):
         before = self.slots
-        usage = Usage(self.now_s, self.busy_s, self.run_total_s, self.ended, self.counted_failures)
+        usage = Usage(self.now_s, self.busy_s, self.ended, self.counted_failures)
         self.controller.update(usage, self.running)
         if self.slots < before:
             self.reduced_s = self.now_s
@@ -93,7 +100,7 @@ class World:
         self.running -= 1
         self.serving -= was_served
         self.ended += 1
-        self.run_total_s += end_s - began_s
+        self.slowest_s = max(self.slowest_s, end_s - began_s)
         self._serve()
         if not was_served or self.rng.random() < self.failure_share:
             self.failed += 1
@@ -130,7 +137,7 @@ def test_a_burst_of_long_tasks_after_short_ones_ramps_up_too():
     world = World(0.001, ceiling=500)
     world.run(1)
     assert world.slots == SLOTS_MIN
-    world.run_s, world.backlog = 2.0, 200
+    world.run_s, world.backlog = 2.0, 100
     world.run(3.8)
     assert (world.backlog, world.running) == (0, 0)
 
@@ -171,8 +178,31 @@ def test_long_tasks_behind_a_pool_come_back_down():
     world = World(0.5, pool=8)
     world.run(120)
     assert world.run(240) > 0.95 * 8 / 0.5
-    assert max(world.history) == 16
-    assert world.history.count(8) > 0.8 * len(world.history)
+    assert max(world.history) <= 3 * 8
+    assert world.history.count(min(world.history)) > 0.8 * len(world.history)
+
+
+@pytest.mark.parametrize(("pool", "run_s"), [(1, 1.0), (5, 2.0), (15, 2.0), (6, 10.0)])
+def test_a_ramp_into_a_pool_is_undone_within_a_few_run_times_and_not_repeated(pool, run_s):
+    world = World(run_s, ceiling=500, pool=pool)
+    world.run(3 * run_s * max(1, 4 / pool) + 2)
+    assert max(world.history) == RAMP_SLOTS_MAX
+    assert world.run(300 * run_s) > 0.9 * pool / run_s
+    assert max(world.history) <= 3 * max(pool, SLOTS_MIN) + 8
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_ramp_of_tasks_with_very_uneven_run_times_is_kept(seed):
+    world = World(20.0, ceiling=RAMP_SLOTS_MAX, shape=1, seed=seed)
+    world.run(1.5)
+    assert world.run(600) > 0.85 * RAMP_SLOTS_MAX / 20
+
+
+@pytest.mark.parametrize(("pool", "timeout_s"), [(4, 5), (6, 10), (5, 30), (4, 60)])
+def test_a_ramp_into_a_pool_leaves_the_tasks_time_to_finish(pool, timeout_s):
+    world = World(1.0, ceiling=500, pool=pool, timeout_s=timeout_s)
+    world.run(600)
+    assert world.slowest_s < timeout_s
 
 
 def test_it_shrinks_when_the_service_saturates_and_grows_when_it_recovers():

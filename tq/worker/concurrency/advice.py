@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
+from tq.messages import Delivery
+from tq.task import Limit
 from tq.telemetry.logs import get_logger
 from tq.worker.concurrency.resources import has_busy_children
 from tq.worker.consumer import Consumer
@@ -29,9 +31,10 @@ class ConcurrencyAdvisor:
         self._on_change = on_change
         self._has_logged = False
 
-    def record_backlog(self) -> None:
-        """Record that a task had to wait for a slot."""
-        self._has_seen_backlog = True
+    def record_backlog(self, deliveries: Sequence[Delivery]) -> None:
+        """Record that tasks had to wait. One with a concurrency limit may have waited for that instead."""
+        if not self._has_seen_backlog:
+            self._has_seen_backlog = any(not each.limits & Limit.CONCURRENCY for each in deliveries)
 
     async def run(self) -> None:
         pools = self._consumer.pools

@@ -10,6 +10,7 @@ checked afterwards.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from math import sqrt
 from typing import NamedTuple, Protocol
 
@@ -27,8 +28,11 @@ SLOWDOWN_MAX = 1.5
 """For twice the slots. It is the same as a third more throughput."""
 LONG_RUN_S = 0.2
 """Tasks count as long from this run time, and their slots double this often."""
-RAMP_SLOTS_MAX = 256
+RAMP_SLOTS_MAX = 128
 """More slots than this need measured throughput."""
+RAMP_SLOTS_PER_TIMEOUT_S = 4 / 3
+"""If only four such tasks can end per second, the last one of a ramp waits for a third of its timeout."""
+RAMP_USEFUL_SHARE_MIN = 0.25
 FAILURE_RISE_MIN = 0.05
 FAILURE_HISTORY_TASKS = 200
 IDLE_S = 10.0
@@ -45,12 +49,10 @@ class Usage(NamedTuple):
     """An executor's totals, or their difference over a window.
 
     busy_s: the time that slots were occupied, summed over the slots.
-    run_s: the run time of the attempts that have ended.
     """
 
     seconds: float = 0.0
     busy_s: float = 0.0
-    run_s: float = 0.0
     ended: int = 0
     failed: int = 0
 
@@ -69,6 +71,14 @@ class Environment(Protocol):
 
     def expects_long_runs(self) -> bool:
         """False if most running tasks are of types that have just been short, and so are stalled."""
+        ...
+
+    def shortest_timeout_s(self) -> float:
+        """Of the running tasks."""
+        ...
+
+    def longest_run_s(self) -> float:
+        """For how long the oldest running task has run, or 0."""
         ...
 
 
@@ -114,6 +124,18 @@ class FailureRate:
         return window.failed > (share + FAILURE_RISE_MIN) * window.ended + 3 * sqrt(variance) + 1
 
 
+@dataclass
+class _Ramp:
+    """Growth that no throughput has confirmed yet.
+
+    first_run_s: the run time of the tasks that began before it, once all of them have ended.
+    """
+
+    began: Usage
+    first_run_s: float = 0.0
+    is_checked: bool = False
+
+
 class SlotController:
     """Call `update` every few tens of milliseconds, and after a failure."""
 
@@ -140,8 +162,8 @@ class SlotController:
         """The time per task in the last sample, if that was too slow."""
         self._shrink_after_s = 0.0
         self._ramp_start: Usage | None = usage
-        """None while a ramp waits to be checked."""
-        self._is_ramping = False
+        """From when ended tasks count against a ramp. None after one, until a sample has been accepted."""
+        self._ramp: _Ramp | None = None
 
     def update(self, usage: Usage, running: int) -> None:
         is_idle = not running and usage.ended == self._usage.ended
@@ -152,15 +174,13 @@ class SlotController:
             self._change(self.slots // 2, "memory is short")
         elif is_idle:
             self._start_window()
-        elif not self._ramp(running):
+        elif not (self._undo_ramp(running) or self._extend_ramp(running)):
             self._measure(window, running)
         self._give_up_unused(running)
 
     # ------------------------------------------------------------ measured changes
 
     def _measure(self, window: Usage, running: int) -> None:
-        if self._is_ramping and not self._task_s and window.ended:
-            self._task_s = window.run_s / window.ended  # of tasks that began before the slots grew
         if self._is_settling:
             if window.ended >= self.slots >= running:
                 self._is_settling = False
@@ -203,7 +223,7 @@ class SlotController:
         self._slower.clear_up_to(self.slots)
         is_false_alarm = 2 * sample.failed >= self._alarm_share * sample.ended
         self._failing.clear_up_to(self._ceiling if is_false_alarm else self.slots)
-        self._ramp_start, self._is_ramping = self._usage, False
+        self._ramp_start, self._ramp = self._usage, None
         if is_new or not self._task_s:
             self._task_s = task_s
         elif task_s < self._task_s:  # a gradual slowdown must not become the norm
@@ -240,15 +260,15 @@ class SlotController:
 
     # ------------------------------------------------------------ long tasks
 
-    def _ramp(self, running: int) -> bool:
+    def _extend_ramp(self, running: int) -> bool:
         """Double the slots if all are taken by tasks that wait for long. Return whether it did."""
         usage, start = self._usage, self._ramp_start
         if 2 * running < self.slots:
-            self._ramp_start, self._is_ramping = usage, False
+            self._ramp_start, self._ramp = usage, None
         if start is None or usage.seconds - max(start.seconds, self._changed_s) < LONG_RUN_S:
             return False
         if usage.ended - start.ended > max(SLOTS_MIN, self.slots // 4):
-            self._ramp_start = None if self._is_ramping else usage
+            self._ramp_start = None if self._ramp else usage
             return False
         slots = min(2 * self.slots, self._ceiling, RAMP_SLOTS_MAX)
         has_measured_long_runs = self._task_s >= LONG_RUN_S
@@ -257,13 +277,38 @@ class SlotController:
             or self._slots_before > self.slots
             or self._failing.is_reached(slots)
             or (has_measured_long_runs and self._slower.is_reached(slots))
-            or not (self._environment.expects_long_runs() and self._environment.has_room_to_grow())
+            or not self._environment.expects_long_runs()
+            or slots > RAMP_SLOTS_PER_TIMEOUT_S * self._environment.shortest_timeout_s()
+            or not self._environment.has_room_to_grow()
         ):
             return False
         self._change(slots)
-        self._is_ramping = True
+        self._ramp = self._ramp or _Ramp(usage)
         if not has_measured_long_runs:
             self._task_s = 0.0
+        return True
+
+    def _undo_ramp(self, running: int) -> bool:
+        """Go back if far fewer tasks end than the ramp started. Return whether it did.
+
+        Such tasks are queued for something, such as a pool. Samples would take minutes to show that.
+        """
+        ramp, now_s = self._ramp, self._usage.seconds
+        if ramp is None or ramp.is_checked:
+            return False
+        window = self._usage.since(ramp.began)
+        if not ramp.first_run_s and self._environment.longest_run_s() <= window.seconds:
+            ramp.first_run_s = window.seconds + LONG_RUN_S
+            self._task_s = self._task_s or ramp.first_run_s
+        if not ramp.first_run_s or now_s - self._changed_s < SAMPLE_TURNOVERS * ramp.first_run_s:
+            return False
+        ramp.is_checked = True
+        useful_slots = ramp.first_run_s * window.ended / window.seconds
+        if useful_slots >= RAMP_USEFUL_SHARE_MIN * running:
+            return False
+        self._ramp_start = self._ramp = None
+        self._change(round(SLOWDOWN_MAX * useful_slots), "more slots did not raise throughput")
+        self._slower.hit(self.slots + 1, now_s)
         return True
 
     # ------------------------------------------------------------ reductions that need no trial
@@ -271,13 +316,13 @@ class SlotController:
     def _retreat_from_failures(self, window: Usage) -> None:
         self._alarm_share = window.failed / window.ended
         now_s, is_trial = self._usage.seconds, 0 < self._slots_before < self.slots
-        if is_trial or self._is_ramping:
+        if is_trial or self._ramp:
             self._failing.hit(self.slots, now_s)
         else:
             self._failing.slots = self.slots
             self._failing.until_s = max(self._failing.until_s, now_s + FAILURE_PAUSE_S)
         self._window_start = self._usage  # these failures must not count as usual
-        self._ramp_start, self._is_ramping, self._task_s = None, False, 0.0
+        self._ramp_start, self._ramp, self._task_s = None, None, 0.0
         self._change(self._slots_before if is_trial else self.slots // 2, "more tasks failed")
 
     def _must_free_memory(self) -> bool:

@@ -24,14 +24,13 @@ class SlotPool:
         "has_returned_tasks",
         "limit",
         "reduced_ms",
-        "run_ms",
         "running",
         "waiting",
     )
 
     def __init__(self) -> None:
         self.limit = CAPACITY_MAX
-        self.running = self.ended = self.failed = self.run_ms = self.reduced_ms = 0
+        self.running = self.ended = self.failed = self.reduced_ms = 0
         self.busy_ms = 0
         """The times at which slots were freed, minus those at which they were taken."""
         self.waiting: deque[RunningAttempt] = deque()
@@ -39,7 +38,7 @@ class SlotPool:
 
     def usage(self, now_ms: int) -> Usage:
         busy_ms = self.busy_ms + self.running * now_ms
-        return Usage(now_ms / 1000, busy_ms / 1000, self.run_ms / 1000, self.ended, self.failed)
+        return Usage(now_ms / 1000, busy_ms / 1000, self.ended, self.failed)
 
     def longest_wait_ms(self, now_ms: int) -> int:
         return now_ms - self.waiting[0].started_ms if self.waiting else 0

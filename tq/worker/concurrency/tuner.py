@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 
 from tq.clock import Clock
 from tq.telemetry.logs import get_logger
+from tq.worker.attempt import RunningAttempt
 from tq.worker.concurrency.controller import LONG_RUN_S, SLOTS_MIN, SlotController
 from tq.worker.concurrency.resources import Resources
 from tq.worker.consumer import Consumer
@@ -37,16 +38,27 @@ _NOUNS = {"thread": "threads", "async": "coroutines"}
 class _LaneEnvironment:
     """Implements `controller.Environment` for one executor."""
 
-    def __init__(self, lane: str, consumer: Consumer, resources: Resources) -> None:
+    def __init__(self, lane: str, consumer: Consumer, clock: Clock, resources: Resources) -> None:
         self._lane = lane
+        self._clock = clock
         self._consumer = consumer
         self.has_room_to_grow = resources.has_room_to_grow
         self.is_memory_short = resources.is_memory_short
 
     def expects_long_runs(self) -> bool:
-        runs = self._consumer.attempts()
-        counts = Counter(run.definition.name for run in runs if run.definition.lane == self._lane)
+        counts = Counter(run.definition.name for run in self._running())
         return 2 * sum(count for name, count in counts.items() if self._is_short(name)) < counts.total()
+
+    def shortest_timeout_s(self) -> float:
+        return min((run.context.deadline_ms - run.started_ms for run in self._running()), default=0) / 1000
+
+    def longest_run_s(self) -> float:
+        now_ms = self._clock.monotonic_ms()
+        return (now_ms - min((run.started_ms for run in self._running()), default=now_ms)) / 1000
+
+    def _running(self) -> list[RunningAttempt]:
+        runs = self._consumer.attempts()
+        return [run for run in runs if run.definition.lane == self._lane and not run.is_waiting]
 
     def _is_short(self, name: str) -> bool:
         is_known = self._consumer.count_ended(name) >= KNOWN_TYPE_ATTEMPTS_MIN
@@ -82,7 +94,7 @@ class SlotTuner:
         self._controllers = {
             lane: SlotController(
                 min(ceiling, slots_max),
-                _LaneEnvironment(lane, consumer, resources),
+                _LaneEnvironment(lane, consumer, clock, resources),
                 pools[lane].usage(now_ms),
             )
             for lane, ceiling in CEILINGS.items()
