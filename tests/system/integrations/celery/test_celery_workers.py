@@ -219,11 +219,12 @@ def message(body, content_type="application/json"):
     ("payload", "error"),
     [
         (b"\xff not JSON", "not a Celery message"),
+        (b'{"a": 1}', "(it has no field 'body'); send Celery tasks with delay()"),
         (message(b"[[1, 2"), "DecodeError"),
         (message(b"[1]"), "ValueError"),
         (message(b"[]", "application/x-python-serialize"), "ContentDisallowed"),
     ],
-    ids=["payload", "body", "shape", "content-type"],
+    ids=["payload", "plain-json", "body", "shape", "content-type"],
 )
 def test_an_undecodable_message_becomes_a_dead_letter(shop, payload, error):
     task = shop.ended(shop.admin.submit_task("add", payload, queue=shop.queue, max_retries=0))

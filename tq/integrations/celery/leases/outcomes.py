@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from billiard.einfo import ExceptionWithTraceback
+from celery import states
 from celery.exceptions import Ignore, Reject, Retry
+from celery.utils.saferepr import saferepr
 from celery.utils.serialization import get_pickled_exception
 
 from tq import Cause
@@ -41,6 +43,15 @@ def outcome_of(exception_info: Any) -> Outcome:
     if isinstance(error, Reject) and error.requeue:
         return REQUEUED
     return failure(error, exception_info.traceback)
+
+
+def stored_outcome(meta: dict[str, Any], result_chars_max: int) -> Outcome:
+    """Convert a final result from the result backend."""
+    if meta["status"] == states.SUCCESS:
+        return Outcome(Cause.DONE, saferepr(meta["result"], result_chars_max))
+    if meta["status"] == states.REVOKED:
+        return Outcome(Cause.CANCELLED, "revoked")
+    return failure(meta["result"], meta.get("traceback") or "")
 
 
 def _text(error: BaseException) -> str:

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import logging
 import weakref
 from contextvars import ContextVar
 from typing import Any
@@ -18,12 +19,14 @@ from celery.worker.request import Request
 
 from tq import Cause
 from tq.integrations.celery.leases.lease import Lease
-from tq.integrations.celery.leases.outcomes import REQUEUED, Outcome, failure, outcome_of
+from tq.integrations.celery.leases.outcomes import REQUEUED, Outcome, failure, outcome_of, stored_outcome
 from tq.integrations.celery.leases.start_records import LOST_TEXT
+from tq.integrations.celery.leases.stored_results import final_meta
 
 DELIVERING: ContextVar[Lease | None] = ContextVar("tq_celery_delivering", default=None)
 """The lease whose message Celery is receiving. Some signals fire before there is a request."""
 
+log = logging.getLogger("tq.celery")
 _WRAPPED = ("execute_using_pool", "on_accepted", "on_success", "on_failure", "on_timeout", "revoked")
 _trackers: weakref.WeakValueDictionary[int, RequestTracker] = weakref.WeakValueDictionary()
 """By the identity of the message's properties, the one object that `task_revoked` shares with the request."""
@@ -64,9 +67,7 @@ class RequestTracker:
     def _skip(self) -> bool:
         lease, request = self._lease, self._request
         if lease.is_stale:
-            state.task_ready(request)
-            lease.reject(requeue=True)
-            self.finish(REQUEUED)
+            self._requeue()
         elif lease.is_cancelled:
             # Only this attempt is revoked, so that an operator can retry the task.
             state.revoked.add(request.id)
@@ -75,14 +76,42 @@ class RequestTracker:
             finally:
                 state.revoked.discard(request.id)
         elif lease.was_lost:
-            try:
-                raise WorkerLostError(LOST_TEXT)
-            except WorkerLostError:
-                request.acknowledge()
-                self.on_failure(ExceptionInfo())
+            self._end_earlier_run()
         else:
             return bool(self._base.revoked(request))
         return True
+
+    def _requeue(self) -> None:
+        state.task_ready(self._request)
+        self._lease.reject(requeue=True)
+        self.finish(REQUEUED)
+
+    def _end_earlier_run(self) -> None:
+        """A run without an end record was lost, unless it had stored its result."""
+        request, task = self._request, self._request.task
+        try:
+            meta = final_meta(task.backend, request.id)
+        except Exception as error:  # noqa: BLE001  a backend may raise anything
+            log.warning("cannot read the result of task %s, whose worker was lost: %r", request.id, error)
+            if task.backend.exception_safe_to_retry(error):
+                self._lease.has_start_record = False  # so that no end is recorded
+                self._requeue()
+                return
+            meta = None
+        request.acknowledge()
+        if meta is None:
+            try:
+                raise WorkerLostError(LOST_TEXT)
+            except WorkerLostError:
+                self.on_failure(ExceptionInfo())
+            return
+        outcome = stored_outcome(meta, task.resultrepr_maxsize)
+        state.task_ready(request)
+        self.finish(outcome)
+        if outcome.cause == Cause.DONE:
+            request.send_event("task-succeeded", result=outcome.text, runtime=None)
+        elif outcome.cause == Cause.FATAL:
+            request.send_event("task-failed", exception=repr(meta["result"]), traceback=meta.get("traceback"))
 
     def on_accepted(self, *args: Any, **kwargs: Any) -> Any:
         self._lease.start(is_once=not self._request.task.acks_late)

@@ -71,7 +71,11 @@ def decode(payload: bytes) -> Envelope:
             str(fields.get("routing_key", "")),
         )
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
-        raise DecodeError(f"the payload is not a Celery message ({type(error).__name__}: {error})") from None
+        problem = f"it has no field {error}" if isinstance(error, KeyError) else str(error)
+        raise DecodeError(
+            f"the payload is not a Celery message ({problem}); send Celery tasks with delay() or "
+            "send_task(), and plain tq tasks to a queue that no Celery worker serves"
+        ) from None
 
 
 def _split(payload: bytes) -> tuple[bytes, dict[str, Any]]:
@@ -79,7 +83,10 @@ def _split(payload: bytes) -> tuple[bytes, dict[str, Any]]:
     if head.startswith(_BODY_PREFIX) and tail.startswith(b'"headers":'):
         return head[len(_BODY_PREFIX) :], json.loads(b"{" + tail)
     fields = json.loads(payload)
-    return _dumps(fields["body"]) if "body" in fields else b64decode(fields["body_base64"]), fields
+    if not isinstance(fields, dict):
+        raise TypeError("it is not a JSON object")
+    is_encoded = "body" not in fields and "body_base64" in fields
+    return b64decode(fields["body_base64"]) if is_encoded else _dumps(fields["body"]), fields
 
 
 def _dumps(value: object) -> bytes:

@@ -15,12 +15,12 @@ from typing import Any
 
 from celery import states
 from celery.app.task import Context
-from celery.backends.base import DisabledBackend
 from kombu.serialization import prepare_accept_content
 
 from tq import PermissionDenied, TaskInfo, TaskNotFound, TqError
 from tq.integrations.celery.endpoint import endpoint_of
 from tq.integrations.celery.leases.message import Message
+from tq.integrations.celery.leases.stored_results import final_meta
 from tq.integrations.celery.messages import envelope as envelopes
 from tq.integrations.celery.messages.lookup import find_task
 from tq.integrations.celery.results.endings import ending_of, was_lost
@@ -125,10 +125,8 @@ class EndingRecorder:
         request = self._request_of(message)
         definition = self._app.tasks.get(message.headers["task"])
         backend = (definition or self._app).backend
-        if not isinstance(backend, DisabledBackend):
-            read = getattr(backend, "stored_meta", backend.get_task_meta)
-            if read(request.id)["status"] in states.READY_STATES:
-                return
+        if final_meta(backend, request.id) is not None:
+            return
         backend.mark_as_failure(
             request.id,
             ending.error,

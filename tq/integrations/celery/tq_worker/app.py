@@ -23,6 +23,7 @@ from tq.integrations.celery.tq_worker.events import EventPublisher
 from tq.integrations.celery.tq_worker.held_requests import HeldRequests
 from tq.integrations.celery.tq_worker.log_signals import set_up_logging, worker_log_handler
 from tq.integrations.celery.tq_worker.node import Node
+from tq.integrations.celery.tq_worker.receiving import check_request_classes
 from tq.integrations.celery.tq_worker.remote_control import RemoteControl
 from tq.integrations.celery.tq_worker.runner import Runner, build_tracer
 from tq.integrations.celery.tq_worker.shared_state import SharedState
@@ -71,7 +72,8 @@ class CeleryApp(FrameworkApp):
                 if not flags.is_child:
                     check_settings(node.app)
                     check_app_separation(node.app, waits=True)
-                    check_strategies(node, plan.queues)
+                    check_strategies(node, plan.queues, has_children=plan.kind == "process")
+                    check_request_classes(node)
                     warn_about_ignored(node.app, flags)
         except ImproperlyConfigured as error:
             raise BadRequest(str(error)) from None

@@ -2,14 +2,31 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Any, NamedTuple
 
 from celery import signals
 from celery.exceptions import InvalidTaskError, NotRegistered
 from celery.utils.imports import symbol_by_name
 from celery.worker import strategy
+from celery.worker.request import Request
 
+from tq.integrations.celery.leases.lease import Lease
 from tq.integrations.celery.tq_worker.node import Node
+
+log = logging.getLogger("tq.celery")
+
+
+class LeaseChannel:
+    """What a message's `ack`, `reject` and `requeue` need of a channel. The delivery tag is the lease."""
+
+    no_ack_consumers = None
+
+    def basic_ack(self, delivery_tag: Lease, multiple: bool = False) -> None:
+        delivery_tag.acknowledge()
+
+    def basic_reject(self, delivery_tag: Lease, requeue: bool = False) -> None:
+        delivery_tag.reject(requeue=requeue)
 
 
 class Parsed(NamedTuple):
@@ -60,6 +77,22 @@ def build_request(node: Node, message: Any, parsed: Parsed, **callbacks: Any) ->
         decoded=parsed.is_decoded,
         **callbacks,
     )
+
+
+def check_request_classes(node: Node) -> None:
+    """Warn about each task whose Request class overrides a method that only Celery's pools can serve."""
+    for task in list(node.app.tasks.values()):
+        try:
+            request_class = symbol_by_name(task.Request)
+        except (ImportError, AttributeError, ValueError) as error:
+            log.warning("cannot import the Request class of the task %s: %s", task.name, error)
+            continue
+        if getattr(request_class, "execute_using_pool", None) is not Request.execute_using_pool:
+            log.warning(
+                "tq-worker does not call %s.execute_using_pool for the task %s; move its work to on_accepted",
+                request_class.__qualname__,
+                task.name,
+            )
 
 
 def announce_receipt(node: Node, request: Any) -> None:

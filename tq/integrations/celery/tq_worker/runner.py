@@ -22,7 +22,7 @@ from tq import Cause, Client, Snooze, TqError, current
 from tq.errors import Outcome as ErrorOutcome
 from tq.integrations.celery.leases.lease import Lease
 from tq.integrations.celery.leases.message import Message
-from tq.integrations.celery.leases.outcomes import REQUEUED, Outcome, failure
+from tq.integrations.celery.leases.outcomes import ACKNOWLEDGED, REQUEUED, Outcome, failure
 from tq.integrations.celery.leases.requests import DELIVERING, RequestTracker, track_requests
 from tq.integrations.celery.leases.start_records import LOST, StartRecords
 from tq.integrations.celery.messages import envelope as envelopes
@@ -30,7 +30,13 @@ from tq.integrations.celery.messages.revocations import Revocations
 from tq.integrations.celery.messages.submission import eta_ms
 from tq.integrations.celery.results.background_result import BACKGROUND_RESULT, BackgroundResult
 from tq.integrations.celery.tq_worker.node import Node
-from tq.integrations.celery.tq_worker.receiving import announce_receipt, build_request, find_task, parse
+from tq.integrations.celery.tq_worker.receiving import (
+    LeaseChannel,
+    announce_receipt,
+    build_request,
+    find_task,
+    parse,
+)
 from tq.integrations.celery.tq_worker.shared_state import SharedState
 from tq.integrations.celery.tq_worker.strategies import Strategy, has_own_strategy
 from tq.integrations.celery.tq_worker.task_limits import enforce_time_limits, wait_for_rate_limit
@@ -41,6 +47,7 @@ REQUEUE_SECONDS = 1.0
 """Delay for a task that could not start because the broker was unavailable."""
 
 log = logging.getLogger("tq.celery")
+_CHANNEL = LeaseChannel()
 
 
 class _Run:
@@ -135,7 +142,7 @@ class Runner:
     def _receive(self, run: _Run, payload: bytes) -> Any:
         """Return the request, which holds the lease, or None if the task's strategy has settled it."""
         lease, node = run.lease, self._node
-        message = Message(envelopes.decode(payload), None, lease)
+        message = Message(envelopes.decode(payload), _CHANNEL, lease)
         callbacks = {
             "on_ack": lambda *_: lease.acknowledge(),
             "on_reject": lambda _log, _errors, requeue=False: lease.reject(requeue=requeue),
@@ -161,18 +168,24 @@ class Runner:
         return request
 
     def _receive_by_strategy(self, run: _Run, task: Any, message: Message, callbacks: dict[str, Any]) -> Any:
-        if task.name not in self._strategies:
-            self._strategies[task.name] = Strategy(self._node, task)
+        with self._lock:  # threads share one strategy, and so its state
+            if task.name not in self._strategies:
+                self._strategies[task.name] = Strategy(self._node, task)
         strategy, delivering = self._strategies[task.name], DELIVERING.set(run.lease)
+        run.lease.is_delivering = True
         try:
             request = strategy.receive(message, **callbacks)
         finally:
+            run.lease.is_delivering = False
             DELIVERING.reset(delivering)
         if request is None and not run.lease.acknowledgement:
             raise strategy.kept_request()
         if request is None:
             run.lease.release()
-        elif run.lease.request is None:  # it did not send `task_received`
+            return None
+        if run.lease.acknowledgement is ACKNOWLEDGED:  # it still runs, and Celery acknowledges it again
+            run.lease.acknowledgement = None
+        if run.lease.request is None:  # it did not send `task_received`
             RequestTracker(run.lease, request)
         return request
 

@@ -8,19 +8,19 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from contextvars import ContextVar
 from types import SimpleNamespace
 from typing import Any
 
 from celery.exceptions import ImproperlyConfigured
 from celery.worker import strategy
 
+from tq import current
 from tq.integrations.celery.tq_worker.node import Node
+from tq.integrations.celery.tq_worker.strategy_timer import Receipt, StrategyTimer, pass_on
 
 DEFAULT_STRATEGY = "celery.worker.strategy:default"
 
 log = logging.getLogger("tq.celery")
-_passed_on: ContextVar[list[Any]] = ContextVar("tq_celery_passed_on")
 
 
 class Strategy:
@@ -29,6 +29,7 @@ class Strategy:
     def __init__(self, node: Node, task: Any) -> None:
         self._task = task
         consumer = _Consumer(node)
+        self.close = consumer.timer.stop
         try:
             self._handle = task.start_strategy(node.app, consumer)
         except Exception as error:
@@ -38,10 +39,9 @@ class Strategy:
 
     def receive(self, message: Any, *, on_ack: Callable[..., None], on_reject: Callable[..., None]) -> Any:
         """Return the request to run, or None if the strategy did not pass one on."""
-        requests: list[Any] = []
-        _passed_on.set(requests)  # each attempt has its own context
+        receipt = Receipt()
         self._handle(message, None if "task" in message.headers else message.payload, on_ack, on_reject, [])
-        return requests[0] if requests else None
+        return receipt.wait(current().check_cancelled)
 
     def kept_request(self) -> ImproperlyConfigured:
         return _unsupported(self._task, "it kept the request")
@@ -54,17 +54,24 @@ def has_own_strategy(task: Any) -> bool:
     return is_patched or bool(task.Strategy != DEFAULT_STRATEGY)
 
 
-def check_strategies(node: Node, queues: Sequence[str]) -> None:
+def check_strategies(node: Node, queues: Sequence[str], *, has_children: bool) -> None:
     """Raise ImproperlyConfigured if a task that cannot run here is routed to one of this worker's queues."""
     for task in filter(has_own_strategy, list(node.app.tasks.values())):
         try:
-            Strategy(node, task)
+            Strategy(node, task).close()
         except ImproperlyConfigured as error:
             if (queue := _queue_of(node.app, task)) in queues:
                 raise ImproperlyConfigured(
                     f"{error}, and leave its queue {queue!r} out of --queues"
                 ) from None
             log.warning("%s; a call that reaches this worker becomes a dead letter", error)
+        else:
+            if has_children and task.Strategy != DEFAULT_STRATEGY:
+                log.warning(
+                    "the Strategy of the task %s runs in each child process, so any state that it keeps is "
+                    "not shared; if it keeps state, pass --kind thread or use `celery worker`",
+                    task.name,
+                )
 
 
 class _Consumer:
@@ -72,7 +79,8 @@ class _Consumer:
 
     connection_errors = ()
     disable_rate_limits = True
-    apply_eta_task = _limit_task = _limit_post_eta = None
+    apply_eta_task = staticmethod(pass_on)
+    _limit_task = _limit_post_eta = None
 
     def __init__(self, node: Node) -> None:
         self.takes_requests = False
@@ -81,16 +89,12 @@ class _Consumer:
         self.task_buckets: dict[str, None] = defaultdict(lambda: None)
         self.pool = SimpleNamespace(apply_async=None)
         self.qos = SimpleNamespace(increment_eventually=lambda: None)
-        self.timer = SimpleNamespace(call_at=lambda _eta, _function, args, **_: _pass_on(args[0]))
+        self.timer = StrategyTimer()
 
     @property
     def on_task_request(self) -> Callable[[Any], None]:
         self.takes_requests = True
-        return _pass_on
-
-
-def _pass_on(request: Any) -> None:
-    _passed_on.get().append(request)
+        return pass_on
 
 
 def _queue_of(app: Any, task: Any) -> str | None:

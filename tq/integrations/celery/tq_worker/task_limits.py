@@ -10,7 +10,9 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
-from celery.exceptions import SoftTimeLimitExceeded
+from billiard.einfo import ExceptionInfo
+from celery import signals
+from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from celery.utils.time import rate
 
 from tq import Client
@@ -72,8 +74,10 @@ def _limited(
     def on_hard_limit() -> None:
         with ending:
             if is_running:
-                request.on_timeout(False, hard_s)
-                context.extend(0.001)  # the worker kills the child or interrupts the thread
+                try:
+                    _report_hard_limit(request, hard_s)
+                finally:
+                    context.extend(0.001)  # the worker kills the child or interrupts the thread
 
     timers = []
     if soft_s:
@@ -92,3 +96,36 @@ def _limited(
             is_running = False
         for timer in timers:
             timer.cancel()
+
+
+def _report_hard_limit(request: Any, hard_s: float | None) -> None:
+    """Call both hooks, as the prefork pool does, but store and announce the failure only once.
+
+    `on_timeout` stores it and calls the error callbacks. Only newer Celery releases also announce it there.
+    """
+    is_announced = False
+
+    def on_announced(task_id: str, **_: Any) -> None:
+        nonlocal is_announced
+        is_announced = is_announced or task_id == request.id
+
+    signals.task_failure.connect(on_announced, weak=False)
+    try:
+        request.on_timeout(False, hard_s)
+    finally:
+        signals.task_failure.disconnect(on_announced)
+    try:
+        raise TimeLimitExceeded(hard_s)
+    except TimeLimitExceeded as error:
+        info = ExceptionInfo()
+        request.on_failure(info, send_failed_event=not is_announced, return_ok=True)
+        if not is_announced:
+            signals.task_failure.send(
+                sender=request.task,
+                task_id=request.id,
+                exception=error,
+                args=request.args,
+                kwargs=request.kwargs,
+                traceback=info.traceback,
+                einfo=info,
+            )

@@ -147,3 +147,87 @@ def test_on_another_queue_it_is_a_warning_and_a_stray_call_does_not_run(site, ru
 
     assert code == 0 and "a call that reaches this worker becomes a dead letter" in log
     assert "serve the task with `celery worker`" in site.admin.get_task(stray).error
+
+
+WRAPPER = """
+def wrapper(task, app, consumer):
+    default, seen = strategy.default(task, app, consumer), set()
+
+    def handle(message, *rest):
+        (action,) = message.payload[0]
+        if action == "defer":
+            consumer.timer.call_after(0.01, consumer.timer.call_after, (0.01, default, (message, *rest)))
+        elif action == "ack first":
+            message.ack()
+            default(message, *rest)
+        elif action in seen:
+            default(message, *rest)
+        else:
+            seen.add(action)
+            getattr(message, action)()
+
+    return handle
+
+class Pooled(Request):
+    def execute_using_pool(self, pool, **options): ...
+
+@app.task(name="wrapped", Strategy="extended:wrapper", Request=Pooled)
+def wrapped(action):
+    return action
+"""
+
+
+def test_a_strategy_can_settle_or_defer_its_message(site, run_burst):
+    actions = ("ack", "reject", "requeue", "defer", "ack first")
+    task_ids = [submit(site, "wrapped", [action], "wrapper") for action in actions]
+
+    code, log = run_burst("wrapper", WRAPPER)
+
+    assert code == 0 and "each child process" not in log
+    assert [(task.status, task.result or None) for task in map(site.admin.get_task, task_ids)] == [
+        ("completed", None),
+        ("dead_letter", None),
+        *(("completed", repr(action).encode()) for action in actions[2:]),
+    ]
+
+
+def test_extensions_that_differ_in_child_processes_are_named(run_burst):
+    code, log = run_burst("named", WRAPPER, "--kind", "process", "--concurrency", "1")
+
+    assert code == 0 and "the Strategy of the task wrapped runs in each child process" in log
+    assert "does not call Pooled.execute_using_pool for the task wrapped" in log
+
+
+def test_a_hard_time_limit_is_reported_once(site, run_burst):
+    source = """
+    @app.task(name="slow", Request=RecordingRequest, time_limit=0.1)
+    def slow():
+        while True:
+            threading.Event().wait(0.01)
+    """
+    task_id = submit(site, "slow", [], "hard")
+
+    run_burst("hard", source)
+
+    records = (site.directory / "hard.jsonl").read_text()
+    assert (records.count('"on_failure"'), records.count('"task_failure"')) == (1, 1)
+    assert site.admin.get_task(task_id).status == "dead_letter"
+
+
+@pytest.mark.parametrize(("ending", "status"), [("done", "completed"), ("failure", "dead_letter")])
+def test_a_task_that_stored_its_result_before_its_worker_died_is_not_lost(site, run_burst, ending, status):
+    queue = f"stored-{ending}"
+    source = f"""
+    @app.task(name="last_words", bind=True)
+    def last_words(self):
+        self.backend.mark_as_{ending}(self.request.id, {"7" if ending == "done" else "KeyError(7)"})
+        os._exit(1)
+    """
+    task_id = submit(site, "last_words", [], queue)
+
+    run_burst(queue, source, "--kind", "process", "--concurrency", "1")
+
+    task = site.admin.get_task(task_id)
+    assert task.status == status
+    assert task.result == b"7" if ending == "done" else task.error.startswith("KeyError: 7")
+    assert '"task_failure"' not in (site.directory / f"{queue}.jsonl").read_text()
