@@ -30,6 +30,8 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
     supports_native_join = True
     supports_result_compression = True
     supports_failure_expires = True
+    counts_members_once = True
+    """`on_chord_part_return` may be repeated."""
 
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
         super().__init__(app, url=url, **kwargs)

@@ -91,6 +91,9 @@ class RequestTracker:
         request, task = self._request, self._request.task
         try:
             meta = final_meta(task.backend, request.id)
+            if meta is not None and request.chord and getattr(task.backend, "counts_members_once", False):
+                # Celery counts a member after it has stored the result, so the run may have missed that.
+                task.backend.on_chord_part_return(request, meta["status"], meta["result"])
         except Exception as error:  # noqa: BLE001  a backend may raise anything
             log.warning("cannot read the result of task %s, whose worker was lost: %r", request.id, error)
             if task.backend.exception_safe_to_retry(error):

@@ -231,3 +231,27 @@ def test_a_task_that_stored_its_result_before_its_worker_died_is_not_lost(site, 
     assert task.status == status
     assert task.result == b"7" if ending == "done" else task.error.startswith("KeyError: 7")
     assert '"task_failure"' not in (site.directory / f"{queue}.jsonl").read_text()
+
+
+def test_a_chord_counts_a_member_whose_worker_died_after_storing_its_result(site, run_burst, tmp_path):
+    source = f"""
+    from celery import chord
+
+    @app.task(name="member", bind=True)
+    def member(self):
+        self.backend.store_result(self.request.id, 7, "SUCCESS")
+        os._exit(1)
+
+    @app.task(name="body")
+    def body(results):
+        open({str(tmp_path / "body")!r}, "w").write(repr(results))
+
+    @app.task(name="start_chord")
+    def start_chord():
+        chord([member.s().set(queue="uncounted")], body.s().set(queue="uncounted")).delay()
+    """
+    submit(site, "start_chord", [], "uncounted")
+
+    run_burst("uncounted", source, "--kind", "process", "--concurrency", "1")
+
+    assert (tmp_path / "body").read_text() == "[7]"
