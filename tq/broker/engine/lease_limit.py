@@ -57,11 +57,8 @@ class LeaseLimiter(Component):
     def on_applied(self, outcome: ApplyResult) -> None:
         """Lower the limit at once. Only a sweep raises it, so that it does not change with every entry."""
         if self._is_leader:
-            decayed = max(self._result_bytes * DECAY ** len(outcome.ended), RESULT_BYTES_MIN)
-            self._result_bytes = max(decayed, self._proposer.take_largest_output())
-            # Without a limit there is room for LEASES_MAX results, which lasts until the next sweep.
-            if self._state.lease_limit == NO_LEASE_LIMIT and self._result_bytes == decayed:
-                return
+            decayed = self._result_bytes * DECAY ** len(outcome.ended)
+            self._result_bytes = max(decayed, self._proposer.take_largest_output(), RESULT_BYTES_MIN)
             if (limit := self._wanted_limit()) < self._state.lease_limit:
                 self._propose(limit)
 
