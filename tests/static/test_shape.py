@@ -30,6 +30,7 @@ BANNED: dict[str, tuple[tuple[str, ...], str]] = {
             "tests/system/worker/test_supervisor.py",
             "tests/integration/worker/victim.py",
             "tq/broker/engine/applier.py",
+            "tq/broker/rocksdb/opening.py",
             "tq/worker/executors/interrupt.py",
         ),
         "wait for a signal or a condition with a deadline",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import time
 from collections.abc import Sequence
 
 from rocksdict import AccessType, Cache, DbClosedError, Rdict
@@ -26,6 +27,8 @@ _REMEDY = (
     "Do not modify or delete these files. In a cluster, move the data directory away and the node resyncs "
     "from its peers; otherwise restore a backup (tq-admin restore). 'tq-admin verify' lists all problems."
 )
+NO_SPACE_TRIES_MAX, NO_SPACE_PAUSE_S = 6, 0.5
+"""The node's other database may have just opened, and its first compaction holds space for a moment."""
 
 
 def open_rdict(
@@ -38,10 +41,15 @@ def open_rdict(
     if is_on_small_disk(path):
         for each in (options, *by_family.values()):
             fit_small_disk(each)
-    try:
-        return Rdict(path, options, column_families=by_family, access_type=access)
-    except Exception as error:
-        raise translate_error(error, path) from error
+    tries = 0
+    while True:
+        try:
+            return Rdict(path, options, column_families=by_family, access_type=access)
+        except Exception as error:
+            tries += 1
+            if _NO_SPACE not in str(error) or tries == NO_SPACE_TRIES_MAX:
+                raise translate_error(error, path) from error
+        time.sleep(NO_SPACE_PAUSE_S)
 
 
 def translate_error(error: Exception, path: str) -> Exception:
