@@ -16,7 +16,7 @@ from typing import NamedTuple
 import psutil
 import uvloop
 
-from benchmarks import celery_speed, cluster, cluster_faults, rest, start_latency
+from benchmarks import celery_speed, cluster, cluster_faults, rest, start_latency, unbatched
 from benchmarks.cluster_lab import PAYLOAD, WARM_UP, ClusterLab, cluster_lab, submit_one_by_one
 from benchmarks.floor import floor_rate
 from benchmarks.harness import ROOT, Lab, cpu_seconds_of, lab, median, percentile
@@ -94,6 +94,9 @@ def conditions(sizes: Sizes) -> str:
 
 def throughput_and_latency(sizes: Sizes) -> str:
     one, three = (uvloop.run(_measure_nodes(nodes, sizes)) for nodes in (1, 3))
+    for nodes, found in ((1, one), (3, three)):
+        with unbatched.serving(nodes):
+            found.latencies["Send to result"] = unbatched.result_latencies_ms(sizes.latencies)
     rates = table(
         ("Tasks per second", "One node", "Three nodes"),
         ([title, rounded(one.rates[title]), rounded(three.rates[title])] for title in one.rates),

@@ -13,7 +13,7 @@ from pathlib import Path
 from benchmarks.harness import ROOT
 from benchmarks.pages import hardware, replace_generated
 from benchmarks.peers import report
-from benchmarks.peers.options import ROUNDS, parse_arguments
+from benchmarks.peers.options import parse_arguments
 from benchmarks.peers.systems import SYSTEMS, TQ, System
 from benchmarks.peers.trial import run_rounds
 from benchmarks.peers.workloads import WORKLOADS
@@ -42,7 +42,7 @@ def main() -> None:
         sections += ["### Where tq is slower", report.losses(systems, workloads, results)]
     sections += ["### Settings and guarantees", report.settings_table(systems)]
     print(text := "\n\n".join(sections))
-    is_full = len(systems) == len(SYSTEMS) and not arguments.workload and arguments.rounds == ROUNDS
+    is_full = len(systems) == len(SYSTEMS) and not arguments.workload and arguments.rounds > 1
     if is_full and arguments.redis_fsync == "always":
         (PAGE.parent / CHART).write_text(report.draw_chart(systems, results))
         image = f"![Tasks per second by system and workload; the table below has the figures]({CHART})"
