@@ -68,6 +68,7 @@ def serving(nodes: int, *worker_options: str) -> Iterator[Deployment]:
         arguments = ("benchmarks.unbatched:app", *worker_options)
         stack.enter_context(start_worker(directory, deployment.addresses, *arguments, python_path=ROOT))
         os.environ["TQ_BROKER_ADDR"] = deployment.addresses
+        stack.callback(os.environ.pop, "TQ_BROKER_ADDR")
         stack.callback(app.close)
         noop.send(PAYLOAD).result(WAIT_S)
         yield deployment
