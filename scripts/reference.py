@@ -145,7 +145,8 @@ def main() -> int:
 def security_page() -> str:
     rows = ["| Permission | Purpose | Requests |", "|---|---|---|"]
     for permission in (*Permission, None):
-        names = sorted(op.request.__name__ for op in OPERATIONS.values() if op.permission is permission)
+        found = sorted((op.request.__name__, op) for op in OPERATIONS.values() if op.permission is permission)
+        names = [f"**{name}**" if op.is_audited else name for name, op in found]
         label = f"`{permission}`" if permission else "none"
         rows.append(f"| {label} | {PURPOSES[permission]} | {', '.join(names)} |")
     page = (ROOT / "docs" / "security.md").read_text(encoding="utf-8")

@@ -300,6 +300,7 @@ class Node:
                 security.rates,
                 disk=self._disk,
                 output=self._output,
+                audit=security.audit,
             )
 
         service = over(backends.backend)

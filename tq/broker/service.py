@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from enum import Enum
 from functools import partial
 from typing import NamedTuple
@@ -13,6 +13,7 @@ from typing import NamedTuple
 from tq.broker.admission.disk_reserve import DiskReserve
 from tq.broker.admission.limits import Admission
 from tq.broker.admission.reply_budget import ReplyBudget
+from tq.broker.auth.audit import AUDITED, Actor, AuditLog
 from tq.broker.auth.permissions import PERMISSION_OF, Access, AuthCallback, Principal, denial
 from tq.broker.auth.rate_limit import Quota, RateLimiter
 from tq.broker.awaiting import awaited
@@ -44,13 +45,14 @@ class _Checks(NamedTuple):
     uses_reserve: bool
     adds_tasks: bool
     has_large_reply: bool
+    is_audited: bool = False
 
 
 _CHECKED = (Resource.NEW_DATA, Resource.RESERVE, Resource.TASKS, Resource.LARGE_REPLY)
 _CHECKS = {
-    request: _Checks(*(resource in operation.uses for resource in _CHECKED))
+    request: _Checks(*(resource in operation.uses for resource in _CHECKED), operation.is_audited)
     for request, operation in OPERATIONS.items()
-    if any(resource in operation.uses for resource in _CHECKED)
+    if operation.is_audited or any(resource in operation.uses for resource in _CHECKED)
 }
 _SAVES_COMPENSATION = _Checks(is_new_data=False, uses_reserve=True, adds_tasks=False, has_large_reply=False)
 """It is admitted like a step, since the step that it undoes has already run."""
@@ -105,10 +107,12 @@ class Service:
         *,
         disk: DiskReserve | None = None,
         output: OutputBudget | None = None,
+        audit: AuditLog | None = None,
     ) -> None:
         """`on_fatal` is called if the backend raises. Without `rates`, nothing is rate-limited.
 
         `output` is shared by the services of one broker, and by their API servers.
+        `audit` is None for requests from peers, which have logged them with the caller's key.
         """
         self._backend = backend
         self._access = access
@@ -117,6 +121,8 @@ class Service:
         self._on_fatal = on_fatal
         self._rates = rates
         self._disk = disk
+        self._audit = audit
+        self.namespace = "default"
         self.output = output or OutputBudget(admission.limits.reply_bytes_total_max)
         self._replies = ReplyBudget(self.output, self._start)
         self._stage = _Stage.OPEN
@@ -138,6 +144,16 @@ class Service:
     def is_key_valid(self, caller: Caller) -> bool:
         """False once the caller's key is revoked or changed; its connection should then be closed."""
         return self._access.is_key_valid(caller.principal)
+
+    def require(
+        self, caller: Caller, request_type: type[Request], target: Mapping[str, object] | None = None
+    ) -> None:
+        """Raise PermissionDenied before a request is decoded. `target` is what is known of it so far."""
+        if request_type not in caller.principal.request_types:
+            error = denial(caller.principal, request_type)
+            if self._audit is not None and request_type in AUDITED:
+                self._audit.record(self._actor(caller), request_type, target or {}, error)
+            raise error
 
     def quota(self, caller: Caller) -> Quota | None:
         """The caller's remaining rate limit, or None if it has none."""
@@ -165,7 +181,7 @@ class Service:
         elif self._is_guarded:
             rejection = self._guard(caller, request)
         if rejection is not None:
-            on_reply(rejection)
+            (self._audited(caller, request, on_reply) if request_type in AUDITED else on_reply)(rejection)
             return
         try:
             if (checks := _CHECKS.get(request_type)) is not None:
@@ -182,6 +198,8 @@ class Service:
     ) -> None:
         """Start a request once each resource that its operation declares admits it."""
         peer = caller.peer
+        if checks.is_audited:
+            on_reply = self._audited(caller, request, on_reply)
         if type(request) is SubmitWorkflow and request.is_compensation:
             checks = _SAVES_COMPENSATION
         if checks.adds_tasks and (rejection := self._check_depth(request)) is not None:
@@ -199,6 +217,14 @@ class Service:
             self._replies.handle(peer, request, on_reply)
         else:
             self._backend.handle(peer, request, on_reply)
+
+    def _audited(self, caller: Caller, request: Request, on_reply: ReplyCallback) -> ReplyCallback:
+        if self._audit is None:
+            return on_reply
+        return self._audit.recording(self._actor(caller), request, on_reply)
+
+    def _actor(self, caller: Caller) -> Actor:
+        return Actor(caller.principal.name, caller.address, self.namespace)
 
     def _start(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
         """Start a request that may have waited for the output budget."""
@@ -240,6 +266,8 @@ class Service:
 
     def sweep(self) -> None:
         """Periodic checks, run about once per second."""
+        if self._audit is not None:
+            self._audit.sweep()
         if self._stage is _Stage.OPEN:
             self._counters.watch_depth(self._backend.depth)
 

@@ -157,6 +157,10 @@ class Resource(Flag):
     """Its reply grows with the stored data, and waits for room in the memory budget."""
 
 
+_ROUTINE_WRITES = frozenset({m.Submit, m.SubmitWorkflow, m.KvPut, m.Publish})
+"""Applications send these in bulk."""
+
+
 class Operation(NamedTuple):
     """One request type. Its wire schema comes from the annotations of `request`.
 
@@ -176,6 +180,12 @@ class Operation(NamedTuple):
     while_draining: bool = False
     long_poll: bool = False
     since: int = 1
+
+    @property
+    def is_audited(self) -> bool:
+        """Every write is, unless it is routine or part of running a task."""
+        is_exempt = self.request in _ROUTINE_WRITES or self.permission is Permission.WORK_TASKS
+        return self.idempotency is not Idempotency.READ and not is_exempt
 
     @property
     def is_rate_limited(self) -> bool:

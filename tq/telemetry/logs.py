@@ -90,10 +90,17 @@ class Logger:
 
     def emit(self, level: str, event: str, message: str, fields: Mapping[str, object]) -> None:
         """Write a line regardless of the configured level."""
+        _output.write(event, self._line(level, message or event, fields))
+
+    def emit_json(self, level: str, event: str, message: str, fields: Mapping[str, object]) -> None:
+        """Write a line as JSON, regardless of the configured level and format."""
+        _output.write(event, self._line(level, message, fields), as_json=True)
+
+    def _line(self, level: str, message: str, fields: Mapping[str, object]) -> dict[str, object]:
         line = {**self._fields, **fields}
-        line.update(level=level, message=message or event, component=self._component)
+        line.update(level=level, message=message, component=self._component)
         line.pop("event", None)
-        _output.write(event, line)
+        return line
 
 
 def level_name(number: int) -> Level:
@@ -168,7 +175,8 @@ class _LogOutput:
 
     def __init__(self) -> None:
         self.level = LEVELS["warning"]
-        self._logger: structlog.BoundLoggerBase | None = None
+        self._loggers: dict[str, structlog.BoundLoggerBase] = {}
+        self._format = "text"
 
     def open(self, level: int, format: str, stream: TextIO, clock: Clock) -> None:
         # Deferred: structlog imports Rich, which would add 100 ms to every CLI start.
@@ -178,24 +186,22 @@ class _LogOutput:
             # Nested until here, so that field names cannot clash with structlog's parameters.
             return {**line["fields"], "event": line["event"], "timestamp": _iso_ms(clock.now_ms())}
 
-        self._logger = structlog.wrap_logger(
-            _Sink(stream),
-            processors=[
-                stamp,
-                structlog.processors.ExceptionRenderer(),
-                _normalize,
-                _as_json if format == "json" else _as_text,
-            ],
-            wrapper_class=structlog.BoundLoggerBase,
-            context_class=dict,
-        ).bind()
-        self.level = level
+        sink = _Sink(stream)
+        self._loggers = {
+            name: structlog.wrap_logger(
+                sink,
+                processors=[stamp, structlog.processors.ExceptionRenderer(), _normalize, render],
+                wrapper_class=structlog.BoundLoggerBase,
+                context_class=dict,
+            ).bind()
+            for name, render in (("json", _as_json), ("text", _as_text))
+        }
+        self.level, self._format = level, format
 
-    def write(self, event: str, line: dict[str, object]) -> None:
-        if self._logger is None:
+    def write(self, event: str, line: dict[str, object], *, as_json: bool = False) -> None:
+        if not self._loggers:
             self.open(self.level, "text", sys.stderr, SystemClock())
-        assert self._logger is not None
-        self._logger._proxy_to_logger("msg", event, fields=line)
+        self._loggers["json" if as_json else self._format]._proxy_to_logger("msg", event, fields=line)
 
 
 _output = _LogOutput()

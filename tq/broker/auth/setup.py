@@ -1,4 +1,4 @@
-"""Build a broker's authentication, rate limits and TLS from its configuration."""
+"""Build a broker's authentication, rate limits, audit log and TLS from its configuration."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from ipaddress import ip_address
 
 from tq.broker.auth.api_keys import Key, KeyAccess, KeyCheckQueue
+from tq.broker.auth.audit import AuditLog
 from tq.broker.auth.permissions import Access, OpenAccess, Permission, principal
 from tq.broker.auth.rate_limit import RateLimiter
 from tq.broker.auth.tls import TlsContext, TlsFiles, TlsUnusable
@@ -23,6 +24,7 @@ class Security:
     def __init__(self, config: BrokerConfig, clock: Clock, tls: TlsContext | None) -> None:
         self.tls = tls
         self.rates = _rates_of(config.auth, clock)
+        self.audit = AuditLog(clock.monotonic_ms)
         self.access: Access = OpenAccess()
         loop = asyncio.get_running_loop()
         self._checks = KeyCheckQueue(loop)
@@ -62,7 +64,8 @@ class Security:
         return use
 
     def close(self) -> None:
-        """Abandon the key checks in progress."""
+        """Abandon the key checks in progress, and complete the audit log."""
+        self.audit.flush()
         self._checks.close()
 
 

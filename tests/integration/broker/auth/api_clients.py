@@ -23,6 +23,7 @@ from tq.broker.api.grpc.server import GrpcServer
 from tq.broker.api.rest.app import RestContext
 from tq.broker.api.rest.server import RestServer
 from tq.broker.api.tcp.server import TcpServer
+from tq.broker.auth.audit import AuditLog
 from tq.broker.auth.permissions import Access
 from tq.broker.auth.rate_limit import RateLimiter
 from tq.broker.auth.tls import TlsContext
@@ -84,7 +85,8 @@ def server_parts(
         raise AssertionError("the broker would stop") from error
 
     admission, counters = Admission(Limits()), RequestCounters()
-    service = Service(recorder, access, admission, counters, never, rates)
+    audit = AuditLog(SystemClock().monotonic_ms)
+    service = Service(recorder, access, admission, counters, never, rates, audit=audit)
     return ServerParts(service, admission, counters, EventBus(100), tls)
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 from urllib.parse import unquote
@@ -31,7 +32,7 @@ from tq.broker.api.grpc.runtime.call import (
     Handler,
     UnaryRequestHandler,
 )
-from tq.broker.auth.permissions import Principal, denial
+from tq.broker.auth.permissions import Principal
 from tq.broker.backend import Peer
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Caller, NullPeer, Service
@@ -122,8 +123,7 @@ class GrpcDispatcher:
     async def permit(self, context: Context, request: type[Request], peer: Peer | None = None) -> Caller:
         """Like `caller`, but raises PermissionDenied unless it may send this type of request."""
         caller = await self.caller(context, peer)
-        if request not in caller.principal.request_types:
-            raise denial(caller.principal, request)
+        self.service.require(caller, request)
         return caller
 
     # Handlers
@@ -278,6 +278,17 @@ def parse(cls: type[M], data: bytes, calls: GrpcDispatcher | None = None) -> M:
     return parse_checked(cls, data)
 
 
+def _named_in(cls: type[Message], data: bytes) -> dict[str, object]:
+    """Return the id or name in a small request that is about to be denied, for the audit log."""
+    if len(data) < CHECKED_BYTES_MIN:
+        with suppress(DecodeError):
+            fields = cls.FromString(data).ListFields()
+            return {
+                field.name: value for field, value in fields if field.name in ("task_id", "scope", "name")
+            }
+    return {}
+
+
 def parse_checked(cls: type[M], data: bytes) -> M:
     """Parse a message whose items have been counted, or raise BadRequest."""
     try:
@@ -387,11 +398,11 @@ class _UnaryCall(Generic[M, R]):
             return
         caller = self._call.caller
         assert caller is not None, "the request is read only after authentication"
-        self._execute(caller, partial(self._read, cls, data, caller.principal))
+        self._execute(caller, partial(self._read, cls, data, caller))
 
-    def _read(self, cls: type[M], data: bytes, principal: Principal) -> DecodeResult[R]:
-        if self._needs is not None and self._needs not in principal.request_types:
-            raise denial(principal, self._needs)
+    def _read(self, cls: type[M], data: bytes, caller: Caller) -> DecodeResult[R]:
+        if self._needs is not None and self._needs not in caller.principal.request_types:
+            self._calls.service.require(caller, self._needs, _named_in(cls, data))
         return self._decode(parse(cls, data), self._call.headers)
 
     def _execute(self, caller: Caller, decoded: Callable[[], DecodeResult[R] | TqError]) -> None:

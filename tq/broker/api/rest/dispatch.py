@@ -10,7 +10,7 @@ from starlette.requests import HTTPConnection
 from tq.broker.api.auth import authenticate_token, bearer_of
 from tq.broker.api.errors import with_task_ids
 from tq.broker.api.rest.errors import HttpError, write_timeout
-from tq.broker.auth.permissions import PERMISSION_OF, Permission, denial
+from tq.broker.auth.permissions import PERMISSION_OF, Permission
 from tq.broker.backend import Peer
 from tq.broker.service import Caller, NullPeer, Service
 from tq.errors import AuthenticationFailed, BadRequest, BrokerUnavailable, PayloadTooLarge, TqError
@@ -107,8 +107,7 @@ class RestDispatcher:
     ) -> Caller:
         """Check a permission without calling the service. Raises AuthenticationFailed or PermissionDenied."""
         caller = await self.caller(request, token=token)
-        if message not in caller.principal.request_types:
-            raise denial(caller.principal, message)
+        self._service.require(caller, message, request.path_params)
         return caller
 
     async def check_quota(self, request: HTTPConnection) -> None:

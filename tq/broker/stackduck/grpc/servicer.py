@@ -25,7 +25,6 @@ from tq.broker.api.grpc.dispatch import (
 )
 from tq.broker.api.grpc.runtime.call import Handler
 from tq.broker.api.parser_process import ParserProcess, is_slow_to_parse
-from tq.broker.auth.permissions import denial
 from tq.broker.service import Caller
 from tq.broker.stackduck.grpc.completion import Done, JobFinisher
 from tq.broker.stackduck.grpc.consumers import Consumers
@@ -183,8 +182,7 @@ class StackDuck:
     async def _caller(self, context: Context, request_type: type[Request]) -> Caller:
         """Authenticate the caller and check that it may make this type of request."""
         caller = await self._calls.caller(context)
-        if request_type not in caller.principal.request_types:
-            raise denial(caller.principal, request_type)
+        self._calls.service.require(caller, request_type)
         return caller
 
 
