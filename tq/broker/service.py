@@ -22,6 +22,7 @@ from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.output.budget import OutputBudget
 from tq.errors import AuthenticationFailed, BrokerUnavailable, RateLimited, TqError
 from tq.messages import (
+    AwaitStep,
     GetHealth,
     Health,
     Push,
@@ -200,8 +201,13 @@ class Service:
         peer = caller.peer
         if checks.is_audited:
             on_reply = self._audited(caller, request, on_reply)
-        if type(request) is SubmitWorkflow and request.is_compensation:
-            checks = _SAVES_COMPENSATION
+        if type(request) is SubmitWorkflow:
+            if request.caller is not None and AwaitStep not in caller.principal.request_types:
+                # It writes a step. The lease's token is no proof, because readers can see it.
+                on_reply(denial(caller.principal, AwaitStep))
+                return
+            if request.is_compensation:
+                checks = _SAVES_COMPENSATION
         if checks.adds_tasks and (rejection := self._check_depth(request)) is not None:
             on_reply(rejection)
             return

@@ -29,6 +29,7 @@ from tq.broker.engine.queries.reader import TaskReader
 from tq.broker.engine.queries.search import TaskSearcher
 from tq.broker.engine.reporting.counters import TaskCounters
 from tq.broker.engine.reporting.health import ClusterStatus, HealthReporter, Standalone
+from tq.broker.engine.reporting.limit_changes import LimitChanges
 from tq.broker.engine.reporting.publisher import EventPublisher
 from tq.broker.engine.reporting.task_log import TaskLogger
 from tq.broker.engine.schedules.service import ScheduleService
@@ -257,6 +258,7 @@ class NativeBackend:
             stager,
             TaskHandlers(self._loop, proposer, self._limits, state, stager),
             FlowHandlers(state, proposer),
+            LimitChanges(state),
             self._limits,
             self._lease_limiter,
             workflow_admission,

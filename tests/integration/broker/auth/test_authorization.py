@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from tests.integration.broker.api.double import MemoryBackend
 from tests.integration.broker.api.serving import serving
 from tests.integration.broker.auth.keyring import key, keyring, verdict_of
@@ -24,6 +26,7 @@ from tq.clock import ManualClock
 from tq.errors import AuthenticationFailed, BrokerUnavailable, PermissionDenied, RateLimited, TqError
 from tq.ids import new_id
 from tq.messages import Done, GetTask, Heartbeat, Ping, Reply, Request, Submit, Submitted
+from tq.messages.workflows import StepRef, SubmitWorkflow, WorkflowNode
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived
 from tq.task import TaskSpec
@@ -53,6 +56,22 @@ def caller(rate: float | None = None, *permissions: Permission, address: str = "
 
 def submit(count: int = 1) -> Submit:
     return Submit(tuple(TaskSpec(new_id(), "t") for _ in range(count)))
+
+
+@pytest.mark.parametrize("is_compensation", [False, True])
+def test_only_a_worker_may_add_a_child_to_a_running_task(is_compensation: bool) -> None:
+    service, _ = make_service()
+    child = TaskSpec(new_id(), "t")
+    request = SubmitWorkflow(
+        child.task_id,
+        (WorkflowNode(child),),
+        0,
+        1,
+        StepRef(new_id(), 7, "x"),
+        is_compensation=is_compensation,
+    )
+    answer = call(service, caller(None, Permission.SUBMIT_TASKS, Permission.READ_TASKS), request)
+    assert isinstance(answer, TqError) and "lacks the work_tasks permission" in answer.text
 
 
 def test_a_request_beyond_the_rate_never_reaches_the_backend() -> None:

@@ -14,9 +14,10 @@ from typing import NamedTuple, TypeAlias
 
 from tq.broker.backend import ReplyCallback
 from tq.broker.engine.proposer import Proposer
+from tq.broker.engine.schedules.change_log import ChangeLog
 from tq.broker.machine.commands import PutSchedule, RetireSchedule
 from tq.broker.machine.machine import Machine
-from tq.broker.machine.schedules import set_at_run_time
+from tq.broker.machine.schedules import Schedule, set_at_run_time
 from tq.errors import BadRequest, LeaseLost, TqError
 from tq.messages import Declared, DeclareSchedules, Reply, ScheduleSpec
 from tq.telemetry.logs import get_logger
@@ -45,9 +46,11 @@ class Declarations:
         proposer: Proposer,
         now_ms: Callable[[], int],
         check: Callable[[ScheduleSpec], ScheduleSpec],
+        changes: ChangeLog,
     ) -> None:
         """check: returns the schedule to store, or raises the reason for rejecting it."""
         self._check_schedule = check
+        self._changes = changes
         self._sessions = machine.state.sessions
         self._table = machine.schedules
         self._proposer = proposer
@@ -194,12 +197,22 @@ class Declarations:
     def _propose(self, commands: _Commands, done: Callable[[_Errors], None]) -> None:
         replies: dict[str, Reply | TqError] = {}
 
-        def on_applied(name: str, reply: Reply | TqError) -> None:
+        def on_applied(name: str, old: Schedule | None, reply: Reply | TqError) -> None:
             replies[name] = reply
+            if old is not None and not isinstance(reply, TqError):
+                self._log_change(old.spec, commands[name])
             if len(replies) == len(commands):
                 done({key: each for key, each in replies.items() if isinstance(each, TqError)})
 
         if not commands:
             done({})
         for name, command in commands.items():
-            self._proposer.add(command, partial(on_applied, name))
+            self._proposer.add(command, partial(on_applied, name, self._table.find(name)))
+
+    def _log_change(self, old: ScheduleSpec, command: PutSchedule | RetireSchedule) -> None:
+        if isinstance(command, RetireSchedule):
+            self._changes.retired(old.name)
+            return
+        declaration = self._by_name.get(old.name)
+        session = None if declaration is None else self._sessions.get(declaration.session_id)
+        self._changes.replaced(old, command.spec, f"worker {session.worker_id}" if session else "a worker")

@@ -11,6 +11,7 @@ from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
 from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.proposer import Proposer
+from tq.broker.engine.schedules.change_log import ChangeLog
 from tq.broker.engine.schedules.declarations import Declarations
 from tq.broker.engine.schedules.firing import ScheduleTimers
 from tq.broker.engine.schedules.planning import next_due_ms, run_bytes, run_counts
@@ -59,7 +60,8 @@ class ScheduleService(Component):
         self._proposer = proposer
         self._limits = limits
         self._timers = ScheduleTimers(loop, self._table, proposer, now_ms, limits, is_disk_low)
-        self._declarations = Declarations(machine, proposer, now_ms, self._check)
+        self._changes = ChangeLog(now_ms)
+        self._declarations = Declarations(machine, proposer, now_ms, self._check, self._changes)
         self.catch_up = self._timers.catch_up
 
     def handlers(self) -> HandlerTable:
@@ -82,6 +84,7 @@ class ScheduleService(Component):
 
     def sweep(self) -> None:
         self._declarations.sweep()
+        self._changes.sweep()
 
     def stop(self) -> None:
         self._timers.stop()
@@ -113,9 +116,16 @@ class ScheduleService(Component):
             spec = self._check(request.schedule)
         except TqError as error:
             on_reply(error)
-        else:
-            on_stored = self._declarations.reserve_until(spec.name, partial(self._show, spec.name, on_reply))
-            self._proposer.add(PutSchedule(spec, is_declared=False), on_stored, size=run_bytes(spec))
+            return
+        old = self._table.find(spec.name)
+
+        def on_stored(reply: Reply | TqError) -> None:
+            if old is not None and not isinstance(reply, TqError):
+                self._changes.replaced(old.spec, spec, "a client")
+            self._show(spec.name, on_reply, reply)
+
+        on_released = self._declarations.reserve_until(spec.name, on_stored)
+        self._proposer.add(PutSchedule(spec, is_declared=False), on_released, size=run_bytes(spec))
 
     def _declare(self, peer: Peer, request: DeclareSchedules, on_reply: ReplyCallback) -> None:
         self._declarations.declare(request, on_reply)

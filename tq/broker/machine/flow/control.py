@@ -48,6 +48,7 @@ class FlowControl:
     roots: by (kind number, whether its tasks have fairness keys). ready: those with an eligible task.
     debounced: (kind number, debounce key) -> the id of the task that collects the sends.
     changed: keys whose rows this entry must write.
+    redeclared: (task type, limit, old size, new size) of the latest change by a task, for the broker's log.
     pending, collapsed: the pending keyed tasks, and the sends collapsed by this process, for metrics.
     """
 
@@ -64,6 +65,7 @@ class FlowControl:
         self.debounced: dict[tuple[int, str], bytes] = {}
         self.timers: SortedSet[tuple[int, KeyId]] = SortedSet()
         self.changed: dict[KeyId, None] = {}
+        self.redeclared: tuple[str, str, Size, Size] | None = None
         self.pending = self.collapsed = 0
 
     # ------------------------------------------------------------ tasks
@@ -82,6 +84,8 @@ class FlowControl:
             if (is_new or is_first) and key.declared != declared:
                 if self.resizes:
                     self._catch_up(key)
+                if not is_first:
+                    self.redeclared = kind.task_type, key_id[1], key.declared, declared
                 key.declared = declared
                 self._resize(key)
             elif key.due_ms:

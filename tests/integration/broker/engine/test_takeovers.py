@@ -1,0 +1,42 @@
+"""The leader warns when one application may have changed another's schedule or limit."""
+
+from tests.integration.broker.engine.harness import spec
+from tests.integration.broker.engine.test_schedules import SPEC, advance, open_session
+from tests.support.logged import logged
+from tests.support.waiting import async_wait_until
+from tq.messages import DeclareSchedules, Deregister, SetSchedule
+from tq.task import FlowSpec
+
+
+async def test_replacing_a_run_time_schedule_is_logged_but_repeating_it_is_not(engine):
+    with logged() as log:
+        for schedule in (SPEC, SPEC, SPEC._replace(task=spec("noop"), every_ms=0, cron="0 0 29 2 *")):
+            await engine.call(SetSchedule(schedule))
+    (line,) = log.lines("schedule_replaced")
+    assert "from 'report' on queue 'default' every 1 s to 'noop'" in line["message"]
+
+
+async def test_replacing_and_retiring_a_declared_schedule_are_logged(engine):
+    production = SPEC._replace(every_ms=60_000)
+    staging = production._replace(task=production.task._replace(queue="staging"))
+    with logged() as log:
+        for started_ms, schedule in enumerate((production, staging), 1):
+            await engine.call(DeclareSchedules(await open_session(engine), started_ms, (schedule,)))
+            await engine.call(Deregister())
+        (line,) = log.lines("schedule_replaced")
+        assert "worker w changed" in line["message"] and "queue 'staging'" in line["message"]
+
+        await open_session(engine)
+        await advance(engine, 0)
+        await advance(engine, 2_000)
+        await async_wait_until(lambda: log.lines("schedule_retired"))
+
+
+async def test_resizing_a_limit_that_is_in_use_is_logged(engine):
+    with logged() as log:
+        for task_type, size in (("ours", 1), ("ours", 1), ("theirs", 1_000)):
+            flow = FlowSpec(concurrency=size, concurrency_name="vendor")
+            await engine.submit(spec(task_type)._replace(flow=flow))
+        await async_wait_until(lambda: log.lines("limit_resized"))
+    (line,) = log.lines("limit_resized")
+    assert "'theirs' changed the limit 'vendor' from 1 at a time to 1000 at a time" in line["message"]
