@@ -37,6 +37,7 @@ SECTIONS = {
     "Inside a task": "tq.current TaskContext tq.Snooze tq.RetryLater tq.Fatal",
     "Workflows": "tq.chain tq.group tq.Workflow tq.Signature Composition Progress",
     "Flow control": "tq.Concurrency tq.Rate tq.Debounce",
+    "Encryption": "tq.Encryption tq.DecryptionFailed",
     "Periodic tasks": "AppSchedules Schedules ScheduleOptions ScheduleInfo RunInfo",
     "Clients": """tq.Client tq.AsyncClient tq.TaskQueueClient tq.TaskQueueAsyncClient tq.Task tq.TaskInfo
         TaskList SearchResult tq.client.tls.client_context tq.client.tls.context_of_environment""",

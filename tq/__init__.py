@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     from tq.app.app import App
     from tq.app.context import current
     from tq.app.control import Fatal, RetryLater, Snooze
+    from tq.app.encryption import DecryptionFailed, Encryption
     from tq.app.handle import Handle
     from tq.app.options import Retry
     from tq.app.workflows import Signature, Workflow, chain, group
@@ -54,6 +55,8 @@ _EXPORTS = {
     "Snooze": "tq.app.control:Snooze",
     "RetryLater": "tq.app.control:RetryLater",
     "Fatal": "tq.app.control:Fatal",
+    "Encryption": "tq.app.encryption:Encryption",
+    "DecryptionFailed": "tq.app.encryption:DecryptionFailed",
     "current": "tq.app.context:current",
     "Handle": "tq.app.handle:Handle",
     "Signature": "tq.app.workflows:Signature",
@@ -103,6 +106,8 @@ __all__ = [
     "Client",
     "Concurrency",
     "Debounce",
+    "DecryptionFailed",
+    "Encryption",
     "Fatal",
     "Handle",
     "InvalidStatus",

@@ -29,6 +29,10 @@ DISPLAY_BYTES_MAX = 64 * 1024
 DISPLAY_DEPTH_MAX = 64
 FAILURE_CLASS = b"tq.errors:TaskFailed"
 """Names the record that stands for a failed member in a group's result."""
+ENCRYPTED_CLASS = b"tq:Encrypted"
+"""Names an encrypted value, whose contents are its key's id and bytes. See `tq.app.encryption`."""
+CALL_WITHOUT_INPUT = b"\x92\x90"
+"""Begins an encrypted call that has received no previous result."""
 _MICROSECOND = timedelta(microseconds=1)
 
 
@@ -94,13 +98,38 @@ SCALARS: dict[type, Scalar] = {
 }
 SCALAR_OF_CODE = {scalar.code: scalar for scalar in SCALARS.values()}
 TAGS = frozenset(map(int, Tag))
+ENCRYPTED_PREFIX: bytes = b"\x92" + msgpack.packb(msgpack.ExtType(Tag.OBJECT, ENCRYPTED_CLASS))
+_KEY_ID_BYTES_MAX = 128
 
 
 class Readable(NamedTuple):
-    """`value` holds only JSON types. `format` is `call`, `msgpack`, `json` or `text`."""
+    """`value` holds only JSON types. `format` is `call`, `msgpack`, `json`, `text` or `encrypted`."""
 
     format: str
     value: Any
+
+
+class _Encrypted(dict[str, object]):
+    """How an encrypted value is shown."""
+
+    def __init__(self, key_id: str) -> None:
+        super().__init__(encrypted=True, key_id=key_id)
+
+
+def encryption_key_id(data: bytes) -> str | None:
+    """Return the id of the key that encrypted a whole call or value, in constant time."""
+    start = len(CALL_WITHOUT_INPUT) if data.startswith(CALL_WITHOUT_INPUT) else 0
+    if not data.startswith(ENCRYPTED_PREFIX, start):
+        return None
+    start += len(ENCRYPTED_PREFIX)
+    unpacker = msgpack.Unpacker(max_buffer_size=_KEY_ID_BYTES_MAX)
+    unpacker.feed(data[start : start + _KEY_ID_BYTES_MAX])
+    try:
+        unpacker.read_array_header()
+        key_id = unpacker.unpack()
+    except (ValueError, msgpack.UnpackException):
+        return None
+    return key_id if type(key_id) is str else None
 
 
 def readable_payload(data: bytes, bytes_max: int = DISPLAY_BYTES_MAX) -> Readable | None:
@@ -110,6 +139,8 @@ def readable_payload(data: bytes, bytes_max: int = DISPLAY_BYTES_MAX) -> Readabl
     """
     found = readable_result(data, bytes_max=bytes_max)
     match found:
+        case ("msgpack", [list(), _Encrypted() as call]):
+            return Readable("encrypted", call)
         case ("msgpack", [list(args), dict(kwargs)]):
             return Readable("call", {"args": args, "kwargs": kwargs})
     return found
@@ -122,6 +153,8 @@ def readable_result(
 
     is_call: the task is known to be an App function. One printable byte is then a msgpack integer, not text.
     """
+    if (key_id := encryption_key_id(data)) is not None:
+        return Readable("encrypted", _Encrypted(key_id))
     if not 0 < len(data) <= bytes_max:
         return None
     for read in (
@@ -169,6 +202,8 @@ def _display(value: Any, depth: int) -> Any:
     if cls is str:
         return value if value.isascii() else value.encode(errors="replace").decode()
     if cls is bytes:
+        if (key_id := encryption_key_id(value)) is not None:  # a raw handler's result in a workflow
+            return _Encrypted(key_id)
         return {"base64": b64encode(value).decode()}
     if cls is msgpack.ExtType:
         return _display_scalar(value.code, value.data)
@@ -190,6 +225,8 @@ def _display_key(key: Any, depth: int) -> str:
 def _display_tagged(name: bytes, contents: Any) -> Any:
     if name.startswith(b"pydantic.types:Secret"):
         return "**********"
+    if name == ENCRYPTED_CLASS and type(contents) is list and contents and type(contents[0]) is str:
+        return _Encrypted(contents[0])
     if name == FAILURE_CLASS and type(contents) is dict:
         return {"task_failed": True, **contents}
     if type(contents) is dict:

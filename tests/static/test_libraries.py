@@ -18,7 +18,11 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
     "billiard": ("tq/integrations/celery/",),
     "celery": ("tq/integrations/celery/",),
     "click": ("tq/integrations/celery/tq_worker/app.py",),
-    "cryptography": ("tq/admin/deployment/certificates.py", "tq/broker/auth/expiry.py"),
+    "cryptography": (
+        "tq/app/encryption.py",
+        "tq/admin/deployment/certificates.py",
+        "tq/broker/auth/expiry.py",
+    ),
     "django": ("tq/integrations/django/",),
     "dotenv": ("tq/config/env_file.py",),
     "fastapi": ("tq/broker/api/rest/",),
@@ -37,6 +41,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
         "tq/broker/machine/workflows/rows.py",
         "tq/broker/api/workflows.py",
         "tq/broker/admission/disk_reserve.py",
+        "tq/app/encryption.py",
         "tq/app/value_types.py",
         "tq/app/steps/exceptions.py",
         "tq/broker/engine/versioning.py",
@@ -106,7 +111,7 @@ LOADED = {
     "pysyncobj": "tq/broker/replication/raft/pysyncobj_adapter.py",
 }
 """library -> where its files are loaded, without an import statement"""
-EXTRAS = ("celery", "django", "otel", "rustq", "stackduck", "testing")
+EXTRAS = ("celery", "django", "encryption", "otel", "rustq", "stackduck", "testing")
 """Optional dependencies that tq itself imports, when they are there."""
 
 

@@ -36,6 +36,7 @@ from tq.app.connection import DEFAULT_BROKER as DEFAULT_BROKER
 from tq.app.connection import AppConnection, ConnectionSettings, newest_with_tasks
 from tq.app.context import CURRENT
 from tq.app.definition import FALLBACK_NAME, Definition, ExecutorKind, Registry, define, in_lane_of
+from tq.app.encryption import Encryption
 from tq.app.handle import Handle
 from tq.app.hints import warn_once
 from tq.app.middleware import AsyncMiddleware, SyncMiddleware
@@ -81,6 +82,7 @@ class App(AppConnection):
         api_key: str | None = None,
         tls: ssl.SSLContext | bool | None = None,
         send_timeout: Duration | None = None,
+        encryption: Encryption | None = None,
         clock: Clock | None = None,
         new_id: Callable[[], bytes] = ids.new_id,
     ) -> None:
@@ -90,9 +92,15 @@ class App(AppConnection):
         api_key: defaults to TQ_API_KEY.
         tls: True trusts the system CAs. Defaults to the TQ_TLS* environment variables.
         send_timeout: deadline of a send, including retries. Defaults to 30 s.
+        encryption: the keys that hide arguments, results, steps and signals from the broker.
         clock, new_id: for tests.
         """
         super().__init__(broker_addr, api_key=api_key, tls=tls, send_timeout=send_timeout)
+        if not isinstance(encryption, Encryption | None):
+            raise BadRequest(
+                f"encryption is a {type(encryption).__name__}; pass tq.Encryption(keys={{'k1': key}})"
+            )
+        self._encryption = encryption
         self.clock: Clock = clock or SystemClock()
         self.async_middleware: list[AsyncMiddleware] = []
         self.sync_middleware: list[SyncMiddleware] = []
@@ -245,6 +253,7 @@ class App(AppConnection):
                 aliases=(aliases,) if isinstance(aliases, str) else tuple(aliases),
                 cron=cron,
                 types=ValueTypes([function], self._converters),
+                encryption=self._encryption,
                 retry_on=retry_on,
                 no_retry_on=no_retry_on,
             )
@@ -287,7 +296,9 @@ class App(AppConnection):
         def decorate(function: RawHandler) -> RawHandler:
             definition = define(function, name=FALLBACK_NAME, kind=kind, is_raw=True, options=SubmitOptions())
             names = (queues,) if isinstance(queues, str) else tuple(queues)
-            self._add(replace(definition, is_fallback=True, fallback_queues=names))
+            self._add(
+                replace(definition, is_fallback=True, fallback_queues=names, encryption=self._encryption)
+            )
             return function
 
         return decorate if function is None else decorate(function)

@@ -13,6 +13,7 @@ from tq.errors import BrokerUnavailable
 from tq.parsing import Duration, duration_s
 
 if TYPE_CHECKING:
+    from tq.app.encryption import Encryption
     from tq.client.aio import AsyncClient
     from tq.client.sync import Client
     from tq.workflow import Node
@@ -36,6 +37,7 @@ class AppConnection:
 
     _worker_settings: ClassVar[ConnectionSettings | None] = None
     """The connection of the worker that runs in this process, if any."""
+    _encryption: Encryption | None = None
 
     def __init__(
         self,
@@ -52,6 +54,11 @@ class AppConnection:
         self._client_lock = threading.Lock()
         self._client: Client | None = None
         self._async_client: AsyncClient | None = None
+
+    @property
+    def encryption(self) -> Encryption | None:
+        """The keys that the App was created with."""
+        return self._encryption
 
     @property
     def client(self) -> Client:

@@ -10,6 +10,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, get_args
 
+from tq.app.encryption import Encryption, decrypt, encrypt
 from tq.app.hints import warn_once
 from tq.app.key_templates import key_templates
 from tq.app.options import ExceptionTypes, SubmitOptions
@@ -46,6 +47,7 @@ class Definition:
     aliases: earlier names, which workers also serve.
     cron, overlap, missed: the due times and policies of a periodic task.
     types: the application classes that its arguments and result may contain.
+    encryption: the keys of its App.
     is_fallback: it receives the task types that have no definition, from `fallback_queues` by default.
     """
 
@@ -65,6 +67,7 @@ class Definition:
     fallback_queues: tuple[str, ...] = ()
     overlap: Overlap = "allow"
     missed: Missed = "once"
+    encryption: Encryption | None = None
 
     @cached_property
     def signature(self) -> inspect.Signature:
@@ -101,10 +104,18 @@ class Definition:
                 self._call_problems[shape] = problem
         return problem
 
+    def encrypt_payload(self, payload: bytes, *, is_deterministic: bool = False) -> bytes:
+        """Return a serialized call as it is sent. Raises PayloadTooLarge."""
+        if self.encryption is None:
+            return payload
+        what, is_call = f"{self.name}: the call", not self.is_raw
+        return encrypt(payload, self.encryption, what, is_call=is_call, is_deterministic=is_deterministic)
+
     def decode_arguments(
         self, payload: bytes, metadata: Mapping[str, str] | None = None
     ) -> tuple[list[object], dict[str, object]]:
         """Decode a msgpack or JSON call, given its task's metadata. Raises BadRequest."""
+        payload = decrypt(payload, self.encryption)
         if metadata and JSON_ARGUMENTS in metadata and payload[:1] in _MSGPACK_PREFIXES:
             return self._decode_member(payload, metadata[JSON_ARGUMENTS])
         if payload[:1] in _MSGPACK_PREFIXES:
@@ -181,6 +192,7 @@ def define(
     aliases: tuple[str, ...] = (),
     cron: Cron | Interval | None = None,
     types: ValueTypes = STANDARD_TYPES,
+    encryption: Encryption | None = None,
     retry_on: ExceptionTypes | None = None,
     no_retry_on: ExceptionTypes | None = None,
 ) -> Definition:
@@ -216,6 +228,7 @@ def define(
         aliases=aliases,
         cron=cron,
         types=types,
+        encryption=encryption,
         retry_on=_exception_types(name, "retry_on", BaseException if retry_on is None else retry_on),
         no_retry_on=_exception_types(name, "no_retry_on", no_retry_on or ()),
     )

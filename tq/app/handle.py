@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar, cast
 
+from tq.app.encryption import Encryption, decrypt
 from tq.app.hints import missing_attribute, warn_once
 from tq.app.running import RUNNING
 from tq.app.serialization import STANDARD_TYPES, pack_step_value, unpack_result
@@ -27,6 +28,9 @@ class ClientProvider(Protocol):
 
     @property
     def async_client(self) -> AsyncClient: ...
+
+    @property
+    def encryption(self) -> Encryption | None: ...
 
 
 class Progress(NamedTuple):
@@ -59,6 +63,7 @@ class Handle(Generic[R]):
         """Wait for the task and return its result. Tuples are returned as lists.
 
         Raises TaskFailed if the task ended without a result, or TimeoutError. By default there is no timeout.
+        Raises DecryptionFailed if the result is encrypted and the App lacks its key.
         """
         _warn_if_in_task()
         return self._value(self._app.client.wait_for_result(self._id, timeout))
@@ -120,14 +125,17 @@ class Handle(Generic[R]):
 
         Raises InvalidStatus if the task has finished, BadRequest, or PayloadTooLarge above 1 MiB.
         """
-        self._app.client.signal(self._id, name, pack_step_value(value, self._types, "the signal's value"))
+        self._app.client.signal(self._id, name, self._signal_value(value))
 
     async def asignal(self, name: str, value: object = None) -> None:
         """`signal` for async code."""
-        packed = pack_step_value(value, self._types, "the signal's value")
-        await self._app.async_client.signal(self._id, name, packed)
+        await self._app.async_client.signal(self._id, name, self._signal_value(value))
+
+    def _signal_value(self, value: object) -> bytes:
+        return pack_step_value(value, self._types, "the signal's value", self._app.encryption)
 
     def _value(self, result: bytes) -> R:
+        result = decrypt(result, self._app.encryption)
         # R comes from the function's annotation and is not checked at run time.
         return cast("R", result if self._is_raw else unpack_result(result, self._types))
 

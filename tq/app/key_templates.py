@@ -9,6 +9,7 @@ from functools import cached_property
 from string import Formatter
 from typing import Any
 
+from tq.app.encryption import Encryption, digest
 from tq.app.options import SubmitOptions
 from tq.app.value_types import signature_of
 from tq.client.flow import fit_key, flow_spec
@@ -22,10 +23,13 @@ _DEFAULT_REPR = re.compile(r" object at 0x[0-9a-fA-F]+>")
 class KeyTemplates:
     """The flow control and `unique` of one set of options."""
 
-    def __init__(self, name: str, signature: inspect.Signature, options: SubmitOptions) -> None:
+    def __init__(
+        self, name: str, signature: inspect.Signature, options: SubmitOptions, encryption: Encryption | None
+    ) -> None:
         """Raises BadRequest if a template is malformed or names something that is not a parameter."""
         self._name = name
         self._signature = signature
+        self._encryption = encryption
         self._unique = None if options.unique_key else options.unique
         self._flow = flow_spec(
             options.concurrency, options.rate, options.fair_by, options.debounce, key_of=str
@@ -47,10 +51,12 @@ class KeyTemplates:
         if flow is not None and self._templates:
             keys = {field: fit_key(self._format(text, values)) for field, text in self._templates.items()}
             flow = flow._replace(**keys)  # type: ignore[arg-type]  # all are string fields
+            if self._encryption is not None and (debounce := self._templates.get("debounce_key")):
+                flow = flow._replace(debounce_key=fit_key(self._identity(debounce, values)))
         if self._unique is None:
             return spec._replace(flow=flow)
         return spec._replace(
-            flow=flow, unique_key=fit_key(f"{self._name}({self._format(self._unique, values)})")
+            flow=flow, unique_key=fit_key(f"{self._name}({self._identity(self._unique, values)})")
         )
 
     @cached_property
@@ -73,6 +79,11 @@ class KeyTemplates:
         bound = self._signature.bind_partial(*args, **kwargs)
         bound.apply_defaults()
         return {**kwargs, **bound.arguments}
+
+    def _identity(self, template: str, values: Mapping[str, object]) -> str:
+        """Format a key that is only compared. With encryption, it must not show the arguments."""
+        key = self._format(template, values)
+        return key if self._encryption is None or "{" not in template else digest(key, self._encryption)
 
     def _format(self, template: str, values: Mapping[str, object]) -> str:
         try:
@@ -158,7 +169,9 @@ def _field_names(template: str) -> Iterator[str]:
             yield from _field_names(format_spec or "")
 
 
-def key_templates(name: str, function: Callable[..., object], options: SubmitOptions) -> KeyTemplates | None:
+def key_templates(
+    name: str, function: Callable[..., object], options: SubmitOptions, encryption: Encryption | None = None
+) -> KeyTemplates | None:
     """Return None if the options use neither flow control nor `unique`. Raises BadRequest."""
     given = options.concurrency, options.rate, options.debounce, options.unique, options.fair_by or None
     if all(one is None for one in given):
@@ -167,4 +180,4 @@ def key_templates(name: str, function: Callable[..., object], options: SubmitOpt
     # A decorator that forwards (*args, **kwargs) hides the names of the parameters.
     if all(one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD) for one in signature.parameters.values()):
         signature = signature_of(function)
-    return KeyTemplates(name, signature, options)
+    return KeyTemplates(name, signature, options, encryption)

@@ -115,7 +115,7 @@ def periodic_task(definition: Definition, options: SubmitOptions, task_id: str) 
     options = options.merged({"metadata": {**(options.metadata or {}), **label}})
     payload = pack_arguments((), {}, of="a periodic task")
     task = options.task(definition.name, payload, new_id=task_id, clock=SystemClock())
-    keys = key_templates(definition.name, definition.function, options)
+    keys = key_templates(definition.name, definition.function, options, definition.encryption)
     return task if keys is None else Task.from_spec(keys.apply(task.spec_with(b""), (), {}))
 
 

@@ -14,6 +14,7 @@ from typing import Any
 import msgpack
 from msgpack import ExtType
 
+from tq.app.encryption import Encryption, encrypt
 from tq.app.hints import warn_once
 from tq.app.value_types import UnknownClass, ValueTypes, builtin_converter
 from tq.errors import BadRequest, PayloadTooLarge
@@ -94,7 +95,9 @@ def pack_result(value: object, types: ValueTypes = STANDARD_TYPES) -> bytes:
     return packed if len(packed) <= PAYLOAD_BYTES_MAX else checked_result(packed)
 
 
-def pack_step_value(value: object, types: ValueTypes, what: str) -> bytes:
+def pack_step_value(
+    value: object, types: ValueTypes, what: str, encryption: Encryption | None = None
+) -> bytes:
     """Encode a step's result or a signal's value. Tuples stay tuples, as they would without the step.
 
     Raises BadRequest if it is unserializable, or PayloadTooLarge above 1 MiB.
@@ -109,7 +112,7 @@ def pack_step_value(value: object, types: ValueTypes, what: str) -> bytes:
             f"{what} takes {len(packed):,} bytes, and the limit is {STEP_BYTES_MAX:,}; "
             "store the data elsewhere and pass a reference"
         )
-    return packed
+    return encrypt(packed, encryption, what, bytes_max=STEP_BYTES_MAX)
 
 
 def checked_result(result: object) -> bytes:

@@ -50,7 +50,7 @@ class Sender(Generic[P, R]):
         self._definition = definition
         self._options = options
         self._constant_fields: tuple[Any, ...] | None = None
-        self._keys = key_templates(definition.name, definition.function, options)
+        self._keys = key_templates(definition.name, definition.function, options, definition.encryption)
         self._target: Target | None = None
 
     def options(self, **changes: Unpack[OptionChanges]) -> Sender[P, R]:
@@ -123,7 +123,7 @@ class Sender(Generic[P, R]):
         if self._target is None:
             self._fields()  # validates the options
             self._target = Target(self._app, self._definition, self._options, self._keys, self._fields)
-        payload = self._payload(args, kwargs, is_complete=not takes_input)
+        payload = self._serialize(args, kwargs, is_complete=not takes_input)
         return Signature(self._target, args, kwargs, payload, takes_input=takes_input)
 
     def _one(self, args: Sequence[object], kwargs: dict[str, object]) -> list[TaskSpec]:
@@ -146,7 +146,11 @@ class Sender(Generic[P, R]):
             return specs
         return [self._keys.apply(spec, args, {}) for spec, args in zip(specs, calls, strict=True)]
 
-    def _payload(
+    def _payload(self, args: Sequence[object], kwargs: dict[str, object]) -> bytes:
+        payload, definition = self._serialize(args, kwargs), self._definition
+        return payload if definition.encryption is None else definition.encrypt_payload(payload)
+
+    def _serialize(
         self, args: Sequence[object], kwargs: dict[str, object], *, is_complete: bool = True
     ) -> bytes:
         definition = self._definition

@@ -62,8 +62,20 @@ class _Keys(NamedTuple):
 
 _NO_KEYS = _Keys()
 _BLANK = TaskSpec(b"", "")
-_Fields = dict[Target, tuple[Any, ...]]
-"""The result of `Target.fields`, kept for the duration of one send."""
+
+
+class _Build:
+    """The state of one conversion to a tree.
+
+    fields: the results of `Target.fields`.
+    is_template: it is for a schedule, which must not look changed each time that it is declared.
+    """
+
+    __slots__ = ("fields", "is_template")
+
+    def __init__(self, *, is_template: bool = False) -> None:
+        self.fields: dict[Target, tuple[Any, ...]] = {}
+        self.is_template = is_template
 
 
 class Workflow(ABC, Generic[R_co]):
@@ -96,27 +108,30 @@ class Workflow(ABC, Generic[R_co]):
         app = self._app()
         return self._handle(app, await app.asubmit_workflow(self.to_node()))
 
-    def to_node(self) -> Node:
-        """Return the tree for `Client.submit_workflow`. Raises BadRequest if a signature does not fit."""
-        return self._guarded_node({}, has_input=False)
+    def to_node(self, *, is_template: bool = False) -> Node:
+        """Return the tree for `Client.submit_workflow`. Raises BadRequest if a signature does not fit.
+
+        is_template: the tree is for a schedule, so equal calls are encrypted to equal bytes.
+        """
+        return self._guarded_node(_Build(is_template=is_template), has_input=False)
 
     def to_template(self) -> Task | Node:
         """Return what a schedule submits at each due time."""
-        return self.to_node()
+        return self.to_node(is_template=True)
 
     def apps(self) -> list[Submitter]:
         """Return the App of each task and error handler."""
         return [app for handler in self._handlers for app in handler.apps()]
 
-    def _guarded_node(self, fields: _Fields, *, has_input: bool) -> Node:
+    def _guarded_node(self, build: _Build, *, has_input: bool) -> Node:
         """Add the error handlers. Only a chain or group can have one, and only one."""
-        node = self._node(fields, has_input=has_input)
+        node = self._node(build, has_input=has_input)
         for handler in self._handlers:
             if isinstance(node, Call):
                 node = Composite(CHAIN, (node,), result_ttl_ms=node.task.result_ttl_ms)
             elif node.on_error is not None:
                 node = Composite(CHAIN, (node._replace(task_id=b""),), None, node.task_id, node.result_ttl_ms)
-            node = node._replace(on_error=handler._node(fields, has_input=True))
+            node = node._replace(on_error=handler._node(build, has_input=True))
         return node
 
     @property
@@ -129,7 +144,7 @@ class Workflow(ABC, Generic[R_co]):
         return ValueTypes.union({target.definition.types: None for target in self._result_targets()})
 
     @abstractmethod
-    def _node(self, fields: _Fields, *, has_input: bool) -> Node: ...
+    def _node(self, build: _Build, *, has_input: bool) -> Node: ...
 
     @abstractmethod
     def _targets(self) -> Iterator[Target]: ...
@@ -208,29 +223,33 @@ class Signature(Workflow[R_co]):
     def to_template(self) -> Task | Node:
         """Return the task for a schedule, without the expiry, which counts from each due time."""
         if self._handlers:
-            return self.to_node()
-        return Task.from_spec(self._new_spec()._replace(expires_at_ms=0))
+            return super().to_template()
+        return Task.from_spec(self._new_spec(is_template=True)._replace(expires_at_ms=0))
 
     def apps(self) -> list[Submitter]:
         """Return the App of the task, and those of its error handlers."""
         return [self._target.app, *super().apps()]
 
-    def _new_spec(self) -> TaskSpec:
+    def _new_spec(self, *, is_template: bool = False) -> TaskSpec:
         if self._handlers:
             raise BadRequest(f"{self!r} has an error handler, so it can be sent only as a workflow")
-        spec = self._node({}, has_input=False).task
+        spec = self._node(_Build(is_template=is_template), has_input=False).task
         return spec if spec.task_id else spec._replace(task_id=self._target.app.new_ids(1)[0])
 
-    def _node(self, fields: _Fields, *, has_input: bool) -> Call:
+    def _node(self, build: _Build, *, has_input: bool) -> Call:
         target, definition = self._target, self._target.definition
         keys = self._with_input if has_input else self._alone
         if isinstance(keys, str):
             is_first = not has_input and isinstance(self._with_input, _Keys)
             raise BadRequest(f"{keys}; no task before it passes a result" if is_first else keys)
-        if (rest := fields.get(target)) is None:
-            rest = fields[target] = target.fields()
+        if (rest := build.fields.get(target)) is None:
+            rest = build.fields[target] = target.fields()
         task_id = ids.from_text(target.options.task_id) if target.options.task_id else b""
-        spec = TaskSpec._make((task_id, definition.name, self._payload, *rest))
+        payload = self._payload
+        # An empty payload has nothing to hide, and must stay empty for a previous result to replace it.
+        if definition.encryption is not None and payload:
+            payload = definition.encrypt_payload(payload, is_deterministic=build.is_template)
+        spec = TaskSpec._make((task_id, definition.name, payload, *rest))
         if keys is not _NO_KEYS:
             spec = spec._replace(flow=keys.flow, unique_key=keys.unique_key or spec.unique_key)
         if not (has_input and self._takes_input):
@@ -306,10 +325,10 @@ class Composition(Workflow[R_co]):
         is_plain = not self._handlers and not self._task_id and not self._result_ttl_ms
         return self._members if self._role == CHAIN and is_plain else (self,)
 
-    def _node(self, fields: _Fields, *, has_input: bool) -> Composite:
+    def _node(self, build: _Build, *, has_input: bool) -> Composite:
         is_chain = self._role == CHAIN
         members = tuple(
-            member._guarded_node(fields, has_input=has_input or (is_chain and position > 0))
+            member._guarded_node(build, has_input=has_input or (is_chain and position > 0))
             for position, member in enumerate(self._members)
         )
         return Composite(

@@ -61,10 +61,11 @@ COUNTERS = View[Counters](
 )
 DECODED_VALUE = View[Readable](
     "DecodedValue",
-    Field("format", one_of(("call", "msgpack", "json", "text"))),
+    Field("format", one_of(("call", "msgpack", "json", "text", "encrypted"))),
     Field("value", ANY),
     description="A best-effort reading of a payload or result. "
-    'A `call` is `{"args": [...], "kwargs": {...}}`.',
+    'A `call` is `{"args": [...], "kwargs": {...}}`. '
+    'An encrypted value is `{"encrypted": true, "key_id": "..."}`.',
 )
 
 

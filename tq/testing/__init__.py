@@ -46,7 +46,9 @@ def tq_app(tq_broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> Iterator
     monkeypatch.setattr(AppConnection, "async_client", property(under_test.async_client_of))
     monkeypatch.setattr(App, "schedules", property(under_test.schedules_of))
     to_node = Workflow.to_node
-    monkeypatch.setattr(Workflow, "to_node", lambda flow: to_node(under_test.register_members(flow)))
+    monkeypatch.setattr(
+        Workflow, "to_node", lambda flow, **options: to_node(under_test.register_members(flow), **options)
+    )
     # The setter ignores the clock that App.__init__ assigns.
     monkeypatch.setattr(
         App, "clock", property(lambda _: tq_broker.clock, lambda _, clock: None), raising=False

@@ -8,6 +8,7 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from tq.app.definition import Definition
+from tq.app.encryption import DecryptionFailed, decrypt
 from tq.app.serialization import STANDARD_TYPES, unpack_arguments, unpack_result
 from tq.client.info import TaskInfo
 from tq.client.sync import Client
@@ -91,6 +92,11 @@ class TaskHistory:
     def _decode(self, info: TaskInfo) -> Sent:
         definition = self._find(info.task_type)
         payload, result = info.payload or b"", info.result
+        if definition is not None:
+            with suppress(DecryptionFailed):  # the task's error gives the reason
+                payload = decrypt(payload, definition.encryption)
+            with suppress(DecryptionFailed):
+                result = result and decrypt(result, definition.encryption)
         args: Sequence[object] = (payload,)
         kwargs: dict[str, object] = {}
         value: object = result
@@ -99,7 +105,7 @@ class TaskHistory:
                 if definition is None:
                     args, kwargs = unpack_arguments(payload)
                 else:
-                    args, kwargs = definition.decode_arguments(payload, info.metadata)
+                    args, kwargs = definition.decode_arguments(info.payload or b"", info.metadata)
             if result is not None:
                 with suppress(BadRequest):
                     value = unpack_result(result, STANDARD_TYPES if definition is None else definition.types)

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from tq.app.context import TaskContext
 from tq.app.control import Fatal, RetryLater, Snooze, Stopped, is_final
 from tq.app.definition import Definition
+from tq.app.encryption import encrypt
 from tq.app.serialization import checked_result, pack_result
 from tq.errors import TaskFailed, TqError
 from tq.messages import Delivery
@@ -36,9 +37,10 @@ def result_from_value(definition: Definition, value: object) -> AttemptResult:
     if isinstance(value, Snooze):
         return AttemptResult(SNOOZED, delay_ms=value.delay_ms)
     try:
-        return AttemptResult(
-            DONE, checked_result(value) if definition.is_raw else pack_result(value, definition.types)
-        )
+        result = checked_result(value) if definition.is_raw else pack_result(value, definition.types)
+        if definition.encryption is not None:
+            result = encrypt(result, definition.encryption, "the result")
+        return AttemptResult(DONE, result)
     except TqError as error:
         sentry.report_exception(error)
         return AttemptResult(

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, TypeVar, cast
 
 from tq.app.context import CURRENT, TaskContext
 from tq.app.control import Drained, Fatal, ReplayFailed, RetryLater, Snooze
+from tq.app.encryption import MissingKey, decrypt
 from tq.app.middleware import AsyncCall, SyncCall, wrap_async, wrap_sync
 from tq.app.serialization import is_unknown_class
 from tq.errors import BadRequest
@@ -155,12 +156,12 @@ def _call_to_completion(call: Callable[[], object]) -> object:
 
 
 def _bound(definition: Definition, context: TaskContext, payload: bytes) -> Callable[[], object]:
-    if definition.is_raw:
-        return partial(definition.function, payload)
     try:
+        if definition.is_raw:
+            return partial(definition.function, decrypt(payload, definition.encryption))
         args, kwargs = definition.decode_arguments(payload, context.delivery.metadata)
     except BadRequest as error:
-        if is_unknown_class(error):  # during a deploy, another worker may have it
+        if isinstance(error, MissingKey) or is_unknown_class(error):  # another worker may have it
             raise RetryLater(f"{definition.name}: {error.text}") from None
         raise Fatal(f"{definition.name}: {error.text}") from None
     return partial(definition.function, *args, **kwargs)

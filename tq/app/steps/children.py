@@ -52,7 +52,7 @@ class Children:
         if step.state == FAILED:
             raise self._failing(key, (yield from _failure(step)))
         if workflow.has_raw_result:
-            return step.value or b""
+            return self._history.replay(key, step, workflow.result_types(), lambda data, _: data) or b""
         return self._history.replay(key, step, workflow.result_types())
 
     def compensate(self, key: Key, workflow: Workflow[Any]) -> Exchange[None]:

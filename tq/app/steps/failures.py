@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from tq.app.encryption import encrypt
 from tq.app.running import RunningTask
 from tq.app.steps.exceptions import pack_exception, safe_text, summary, unpack_exception
 from tq.app.steps.exchanges import Exchange, request
@@ -16,6 +17,7 @@ from tq.app.steps.history import History, listed
 from tq.app.steps.keys import Key
 from tq.app.value_types import ValueTypes
 from tq.errors import Unsupported
+from tq.limits import STEP_BYTES_MAX
 from tq.messages.workflows import FAILED, WAITING, SaveStep, Step
 
 
@@ -57,10 +59,13 @@ class Failures:
         replay_as: what later runs raise in its place, which is `error` itself unless that is a cancellation.
         """
         failure = _Failure(key, self._handling.raised(error), function=function)
-        failure.text = summary(f"{type(replay_as).__name__}: {safe_text(replay_as)}".removesuffix(": "))
+        encryption = self._history.encryption
+        message = safe_text(replay_as) if encryption is None else ""  # it repeats the exception's arguments
+        failure.text = summary(f"{type(replay_as).__name__}: {message}".removesuffix(": "))
         try:
             # Serialized now, because the handler may change the exception.
-            failure.value, failure.lost_attributes = pack_exception(replay_as, types)
+            packed, failure.lost_attributes = pack_exception(replay_as, types)
+            failure.value = encrypt(packed, encryption, "it", bytes_max=STEP_BYTES_MAX)
         except Exception as problem:  # noqa: BLE001  it must not replace the step's exception
             failure.problem = f"its {type(replay_as).__name__} cannot be saved ({safe_text(problem)})"
         self.forget_inside(key)

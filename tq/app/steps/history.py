@@ -8,6 +8,7 @@ from itertools import count, islice
 from typing import Any
 
 from tq.app.control import ReplayFailed, mark_final
+from tq.app.encryption import Encryption, decrypt
 from tq.app.running import RunningTask
 from tq.app.serialization import unpack_result
 from tq.app.steps.exchanges import EndRun, Exchange, request
@@ -28,12 +29,14 @@ LISTED_MAX = 5
 class History:
     """The steps of one run. Its threads and asyncio tasks may share it.
 
+    encryption: the keys of the saved values.
     saved: the steps of earlier runs, oldest first, once `is_loaded`.
     reached: the steps that this run has come to, in order and under their saved names.
     unread_signals: how many signals the task has not asked for, as of the broker's last reply.
     """
 
-    def __init__(self, context: RunningTask) -> None:
+    def __init__(self, context: RunningTask, encryption: Encryption | None) -> None:
+        self.encryption = encryption
         self.saved: dict[Key, Step] = {}
         self.is_loaded = not context.delivery.saved_steps
         self.reached: dict[Key, None] = {}
@@ -131,7 +134,7 @@ class History:
         problems: list[str] = []
         collecting = UNKNOWN_FIELDS.set(problems)
         try:
-            return unpack(value, types) if value else None
+            return unpack(decrypt(value, self.encryption), types) if value else None
         finally:
             UNKNOWN_FIELDS.reset(collecting)
             for problem in problems:

@@ -43,7 +43,7 @@ class Steps:
 
     def __init__(self, context: RunningTask, app: StepApp, types: ValueTypes) -> None:
         self.suspension: Suspended | None = None
-        self.history = history = History(context)
+        self.history = history = History(context, app.encryption)
         self.waits = Waits(context, app, history)
         self._handling = Handling()
         self.children = Children(context, history, self._handling)
@@ -81,7 +81,7 @@ class Steps:
                     if inspect.iscoroutine(value):
                         value.close()
                         raise mark_final(BadRequest(f"step {name!r} is async; use `await ctx.astep(...)`"))
-                    packed = _packed(key, value, types)
+                    packed = self._packed(key, value, types)
                 except Exception as error:
                     self._failures.record(key, error, identity, types, error)
                     raise
@@ -148,7 +148,7 @@ class Steps:
                 enclosing = _ENCLOSING.set((*_ENCLOSING.get(), key))
                 try:
                     value = function(*args, **kwargs)
-                    packed = _packed(key, await value if inspect.isawaitable(value) else value, types)
+                    packed = self._packed(key, await value if inspect.isawaitable(value) else value, types)
                 except Exception as error:
                     self._failures.record(key, error, identity, types, error)
                     raise
@@ -317,6 +317,12 @@ class Steps:
         history.reach(key)
         return _NOT_SAVED
 
+    def _packed(self, key: Key, value: object, types: ValueTypes) -> bytes:
+        try:
+            return pack_step_value(value, types, "the result", self.history.encryption)
+        except TqError as error:
+            raise refusal(key, error) from error
+
     def _save(self, key: Key, packed: bytes, function: str, types: ValueTypes) -> Exchange[Any]:
         if self._failures.unsaved:
             self._failures.forget_inside(key)
@@ -369,10 +375,3 @@ class Steps:
 def _urgency(suspension: Suspended) -> int:
     """Rank the reasons for which concurrent branches end a run. A plain wait is 0."""
     return {ReplayFailed: 3, Drained: 2}.get(type(suspension), int(suspension.delay_ms > 0))
-
-
-def _packed(key: Key, value: object, types: ValueTypes) -> bytes:
-    try:
-        return pack_step_value(value, types, "the result")
-    except TqError as error:
-        raise refusal(key, error) from error

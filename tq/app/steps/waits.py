@@ -7,6 +7,7 @@ from typing import Any
 
 from tq import ids
 from tq.app.control import mark_final
+from tq.app.encryption import MissingKey
 from tq.app.running import RunningTask
 from tq.app.serialization import is_msgpack, unpack_result
 from tq.app.steps import deadlines
@@ -58,6 +59,8 @@ class Waits:
             if step.state == DONE:
                 try:
                     return self._history.decode(key, step.value or b"", self._app.value_types, unpack_result)
+                except MissingKey as error:  # the signal is valid, so it must not be skipped
+                    raise unreadable(key, error) from None
                 except BadRequest as error:
                     yield from self._reject(key, step, error)
             if step.due_ms:

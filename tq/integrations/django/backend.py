@@ -8,10 +8,11 @@ from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 
-from tq import App, BadRequest, Priority, Task, TaskNotFound, ids
+from tq import App, BadRequest, DecryptionFailed, Priority, Task, TaskNotFound, ids
+from tq.app.encryption import decrypt, encrypt
 from tq.app.submitter import Prepared
 from tq.integrations.django import results
-from tq.integrations.django.project import app_for
+from tq.integrations.django.project import app_for, app_path, project_app
 from tq.integrations.django.results import DjangoTask, TaskResult
 from tq.integrations.django.tasks_api import BaseTaskBackend, result_missing, send_signal
 from tq.integrations.django.transactions import after_commit, has_outbox, submit_on_commit
@@ -48,8 +49,12 @@ class Backend(BaseTaskBackend):
     def check(self, **kwargs: Any) -> list[checks.CheckMessage]:
         try:
             self.app.dialing()
+            is_left_plain = self.app.encryption is None and project_app().encryption is not None
         except (ImproperlyConfigured, BadRequest) as error:
             return [checks.Error(str(error), id="tq.E001")]
+        if is_left_plain:
+            text = f"{app_path()} encrypts its tasks, but TASKS[{self.alias!r}] sends plain text"
+            return [checks.Warning(text, hint="Set TQ_ENCRYPTION to the same keys.", id="tq.W001")]
         return []
 
     def enqueue(self, task: DjangoTask, args: Any, kwargs: Any) -> Any:
@@ -62,7 +67,7 @@ class Backend(BaseTaskBackend):
             run_after = timezone.make_aware(run_after, timezone.get_default_timezone())
         submitted = Task(
             task.module_path,
-            results.encode_call(result),
+            encrypt(results.encode_call(result), app.encryption, f"{task.module_path}: the call"),
             Priority.NORMAL + int(task.priority),
             task_id=result.id,
             queue=task.queue_name,
@@ -81,12 +86,20 @@ class Backend(BaseTaskBackend):
         return result
 
     def get_result(self, result_id: str) -> TaskResult:
-        """Raises TaskResultDoesNotExist, also for a task whose transaction has not committed."""
+        """Raises TaskResultDoesNotExist, also for a task whose transaction has not committed.
+
+        Raises DecryptionFailed if the task is encrypted with a key that TQ_ENCRYPTION lacks.
+        """
         try:
             task_id = ids.to_text(ids.from_text(result_id))
             # The outbox comes first: the relay deletes a row only after the broker has the task.
             waiting = self._read_outbox(task_id) if has_outbox() else None
-            return waiting or results.result_of(self.app.client.get_task(task_id, with_payload=True))
+            app = self.app
+            return waiting or results.result_of(
+                app.client.get_task(task_id, with_payload=True), app.encryption
+            )
+        except DecryptionFailed:
+            raise
         except (BadRequest, TaskNotFound) as error:
             raise result_missing(f"no result {result_id!r}: {error.text}") from error
 
@@ -99,7 +112,8 @@ class Backend(BaseTaskBackend):
         spec = storage.decode(row.spec)
         task = results.find_task(spec.task_type)
         task = results.as_enqueued(task, spec.queue, spec.priority, spec.metadata, spec.schedule_at_ms)
-        return results.new_result(task, task_id, *results.decode_call(spec.payload), row.created_at)
+        args, kwargs = results.decode_call(decrypt(spec.payload, self.app.encryption))
+        return results.new_result(task, task_id, args, kwargs, row.created_at)
 
 
 def _options_problem(options: dict[str, Any]) -> str:

@@ -10,7 +10,7 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
-from tq import App, BadRequest
+from tq import App, BadRequest, Encryption
 from tq.integrations.broker_url import parse_broker_url
 
 SHARED_APP_PATH = "tq.integrations.django:app"
@@ -49,7 +49,7 @@ def shared_app() -> App:
     # Imports stay outside the lock: a thread that holds a module's import lock may be waiting for it.
     backends = _tq_backends()
     urls = [params.get("OPTIONS", {}).get("URL") for params in backends]
-    app = SharedApp(**_connection(urls[0] if urls else None))
+    app = SharedApp(**_connection(urls[0] if urls else None), encryption=_encryption())
     if backends:
         from tq.integrations.django.runner import run_task
 
@@ -77,7 +77,7 @@ def app_for(url: str | None) -> App:
     shared_app()
     with _lock:
         if url not in _apps_by_url:
-            _apps_by_url[url] = App(**_connection(url))
+            _apps_by_url[url] = App(**_connection(url), encryption=_encryption())
         return _apps_by_url[url]
 
 
@@ -89,6 +89,13 @@ def _tq_backends() -> list[dict[str, Any]]:
     from tq.integrations.django.backend import Backend
 
     return [params for _, params in entries if issubclass(import_string(params["BACKEND"]), Backend)]
+
+
+def _encryption() -> Encryption | None:
+    found = getattr(settings, "TQ_ENCRYPTION", None)
+    if not isinstance(found, Encryption | None):
+        raise ImproperlyConfigured(f"TQ_ENCRYPTION is a {type(found).__name__}, not a tq.Encryption")
+    return found
 
 
 def _connection(url: str | None) -> dict[str, Any]:

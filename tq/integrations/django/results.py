@@ -13,7 +13,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from tq import BadRequest, Cause, Priority, State, TaskInfo
+from tq import BadRequest, Cause, Encryption, Priority, State, TaskInfo
+from tq.app.encryption import decrypt
 from tq.integrations.django.tasks_api import base, is_task, loaded
 from tq.task import Attempt
 
@@ -122,10 +123,10 @@ def update(result: TaskResult, **fields: object) -> None:
         object.__setattr__(result, name, value)
 
 
-def result_of(info: TaskInfo) -> TaskResult:
+def result_of(info: TaskInfo, encryption: Encryption | None = None) -> TaskResult:
     """Convert a task that was read with its payload. Raises BadRequest unless it is a Django task."""
     view, attempts = info.view, info.attempts
-    args, kwargs = decode_call(info.payload or b"")
+    args, kwargs = decode_call(decrypt(info.payload or b"", encryption))
     task = as_enqueued(
         find_task(info.task_type), info.queue, info.priority, info.metadata, view.schedule_at_ms
     )
@@ -142,7 +143,7 @@ def result_of(info: TaskInfo) -> TaskResult:
         finished_at=to_datetime(view.ended_ms) if info.has_ended else None,
         errors=errors,
         worker_ids=[attempt.worker_id for attempt in attempts],
-        _return_value=json.loads(info.result or b"null"),
+        _return_value=json.loads(decrypt(info.result or b"null", encryption)),
     )
     return result
 

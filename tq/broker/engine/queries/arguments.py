@@ -7,7 +7,7 @@ import json
 from tq.broker.storage import keys
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
-from tq.payloads import DISPLAY_BYTES_MAX, readable_payload
+from tq.payloads import DISPLAY_BYTES_MAX, encryption_key_id, readable_payload
 
 SUMMARY_CHARS_MAX = 200
 RAW_BYTES_MAX = 256 * 1024
@@ -53,6 +53,8 @@ class PageArguments:
     def of(self, payload: bytes) -> str:
         """Past the budget, return only the payload's size."""
         self._read_left -= len(payload)
+        if encryption_key_id(payload) is not None:
+            return summarize(payload)
         if len(payload) > min(self._decoded_left, DISPLAY_BYTES_MAX):
             return _size(payload)
         self._decoded_left -= len(payload)
@@ -68,6 +70,8 @@ def _render_payload(payload: bytes) -> str | None:
     if readable is None:
         return None
     match readable.value:
+        case {"key_id": key_id} if readable.format == "encrypted":
+            return f"(encrypted with the key {key_id})"
         case str(text) if readable.format == "text":
             return text
         case {"args": list(args), "kwargs": dict(kwargs), **rest} if not rest:

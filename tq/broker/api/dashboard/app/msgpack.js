@@ -6,6 +6,15 @@
 const DEPTH_MAX = 64;
 /** Extension codes, as in `tq/payloads.py`. A compound value is `[tag, contents]`; a scalar holds its text. */
 const [TAG_MIN, TAG_MAX, SCALAR_MAX, TIMEDELTA] = [96, 99, 116, 103];
+const ENCRYPTED_CLASS = 'tq:Encrypted';
+/** How an encrypted value begins: a pair whose first item is the extension that names its class. */
+const ENCRYPTED_PREFIX = [
+  0x92,
+  0xc7,
+  ENCRYPTED_CLASS.length,
+  TAG_MIN,
+  ...new TextEncoder().encode(ENCRYPTED_CLASS),
+];
 
 /** The data is invalid, truncated or nested too deeply. */
 class NotMsgpack extends Error {}
@@ -26,6 +35,31 @@ export function msgpackText(data) {
   }
 }
 
+/**
+ * Return the id of the key that encrypted a whole value or call, or null. A call is `[inputs, value]`.
+ * @param {Uint8Array} data
+ * @param {boolean} isPayload a result of that shape is a group's list
+ * @returns {string|null}
+ */
+export function encryptionKeyId(data, isPayload) {
+  const reader = new Reader(data);
+  try {
+    if (isPayload && data[0] === 0x92 && (data[1] === 0x90 || data[1] === 0x91)) {
+      reader.skip(1);
+      reader.value(0);
+    }
+    return reader.keyId();
+  } catch (error) {
+    if (error instanceof NotMsgpack || error instanceof RangeError || error instanceof TypeError) return null;
+    throw error;
+  }
+}
+
+/** @param {string} keyId */
+function encryptedText(keyId) {
+  return JSON.stringify({ encrypted: true, key_id: keyId });
+}
+
 class Reader {
   /** @param {Uint8Array} data */
   constructor(data) {
@@ -39,6 +73,8 @@ class Reader {
   /** @param {number} depth @returns {string} */
   value(depth) {
     if (depth > DEPTH_MAX) throw new NotMsgpack();
+    const keyId = this.keyId();
+    if (keyId !== null) return encryptedText(keyId);
     const tag = this.number(1);
     if (tag < 0x80) return String(tag);
     if (tag < 0x90) return this.map(tag & 0x0f, depth);
@@ -46,6 +82,19 @@ class Reader {
     if (tag < 0xc0) return this.text(tag & 0x1f);
     if (tag >= 0xe0) return String(tag - 0x100);
     return this.tagged(tag, depth);
+  }
+
+  /** Read an encrypted value, if one comes next, and return its key's id. @returns {string|null} */
+  keyId() {
+    if (!ENCRYPTED_PREFIX.every((byte, offset) => this.data[this.at + offset] === byte)) return null;
+    this.skip(ENCRYPTED_PREFIX.length);
+    const [pair, text] = [this.number(1), this.number(1)];
+    if (pair !== 0x92 || (text !== 0xd9 && text >> 5 !== 5)) throw new NotMsgpack();
+    const keyId = JSON.parse(this.text(text === 0xd9 ? this.number(1) : text & 0x1f));
+    const bin = this.number(1);
+    if (bin < 0xc4 || bin > 0xc6) throw new NotMsgpack();
+    this.skip(this.number(1 << (bin - 0xc4)));
+    return keyId;
   }
 
   /** @param {number} tag @param {number} depth */
@@ -103,6 +152,8 @@ class Reader {
   /** @param {number} size */
   binary(size) {
     const at = this.skip(size);
+    const keyId = encryptionKeyId(this.data.subarray(at, at + size), false); // a raw handler's result
+    if (keyId !== null) return encryptedText(keyId);
     return JSON.stringify(
       `<${size} bytes: ${hexOf(this.data.subarray(at, at + Math.min(size, 32)))}${size > 32 ? '…' : ''}>`,
     );

@@ -89,9 +89,10 @@
  */
 
 /**
- * A best-effort reading of a payload or result. A `call` is `{"args": [...], "kwargs": {...}}`.
+ * A best-effort reading of a payload or result. A `call` is `{"args": [...], "kwargs": {...}}`. An encrypted
+ * value is `{"encrypted": true, "key_id": "..."}`.
  * @typedef {object} DecodedValue
- * @property {'call'|'msgpack'|'json'|'text'} format
+ * @property {'call'|'msgpack'|'json'|'text'|'encrypted'} format
  * @property {unknown} value
  */
 

@@ -4,8 +4,8 @@
  */
 
 import { h, memoized } from '../app/dom.js';
-import { bytes as size, count } from '../app/format.js';
-import { msgpackText } from '../app/msgpack.js';
+import { bytes as size, count, escapeName } from '../app/format.js';
+import { encryptionKeyId, msgpackText } from '../app/msgpack.js';
 import { jsonNodes } from './json.js';
 
 /** Values up to this size load automatically. */
@@ -50,6 +50,15 @@ export function payloadView(payload) {
         { type: 'button', class: 'small', 'data-test': `load-${name}`, onclick: payload.fetch },
         'Load',
       ),
+    );
+  }
+  const keyId = encryptionKeyId(data, name === 'payload');
+  if (keyId !== null) {
+    return h(
+      'div',
+      { class: 'payload', 'data-test': name, 'data-form': 'encrypted' },
+      h('header', null, h('span', { class: 'faint' }, size(payload.length)), save(name, data)),
+      h('p', null, 'Encrypted with the key ', h('code', null, escapeName(keyId))),
     );
   }
   const texts = formsOf(data, payload.prefersMsgpack);

@@ -3,7 +3,7 @@
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
 import { bytes, unescapeName, escapeName } from '../app/format.js';
-import { msgpackText } from '../app/msgpack.js';
+import { encryptionKeyId, msgpackText } from '../app/msgpack.js';
 import { packJson } from '../app/msgpack_write.js';
 import { SUBMIT_FIELDS } from '../app/submit_fields.js';
 import { showDialog } from './dialog.js';
@@ -56,9 +56,10 @@ export async function submitTask({ suggestions, like }) {
 
 /** @param {Task|undefined} like @param {Editable} editable */
 function notes(like, editable) {
-  return editable === null
-    ? [`The binary payload (${bytes(like?.payload_bytes ?? 0)}) is copied unchanged.`]
-    : [];
+  if (editable !== null) return [];
+  const keyId = encryptionKeyId(fromBase64(like?.payload ?? ''), true);
+  const what = keyId === null ? 'binary payload' : `payload encrypted with the key ${escapeName(keyId)}`;
+  return [`The ${what} (${bytes(like?.payload_bytes ?? 0)}) is copied unchanged.`];
 }
 
 /** The payload as text, if it can be edited without loss. @param {Task|undefined} like @returns {Editable} */

@@ -1,0 +1,254 @@
+"""Encrypts serialized values before they leave the process, and restores them.
+
+Both directions work on bytes: `decrypt` returns what the broker would have delivered without encryption.
+
+A value is stored as the msgpack `[tag, [key id, key check + nonce + ciphertext]]`. The tag is that of a class
+which no application has, so an older worker fails instead of passing ciphertext to a function. A call is
+stored as `[[], value]`, which leaves the broker an array to insert a workflow's previous result into.
+
+The cipher is AES-256-SIV (RFC 5297). Unlike GCM it does not fail if a nonce repeats, so a key has no
+practical limit of messages, and a schedule can use a fixed nonce.
+"""
+
+from __future__ import annotations
+
+import hmac
+import os
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+import msgpack
+
+from tq.errors import BadRequest, PayloadTooLarge
+from tq.installation import install_extra
+from tq.limits import PAYLOAD_BYTES_MAX
+from tq.messages.workflows import AS_ARGUMENT
+from tq.payloads import CALL_WITHOUT_INPUT, ENCRYPTED_PREFIX
+from tq.workflow_values import with_input
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import AESSIV
+
+KEY_BYTES = 32
+KEY_ID_CHARS_MAX = 64
+
+_CHECK_BYTES, _NONCE_BYTES, _DIGEST_BYTES = 4, 16, 16
+_HEADER_BYTES = _CHECK_BYTES + _NONCE_BYTES
+_VALUE, _CALL = b"v", b"c"
+"""The first byte of a plaintext."""
+_CALL_WITH_INPUT = b"\x92\x91"
+_ARRAY_MARKERS = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
+_BIN_HEADER_BYTES = {0xC4: 2, 0xC5: 3, 0xC6: 5}
+
+
+class DecryptionFailed(BadRequest):
+    """An encrypted value has been changed, or its key is not available."""
+
+
+class MissingKey(DecryptionFailed):
+    """This process does not have the key that encrypted a value."""
+
+
+class Encryption:
+    """The keys with which an App encrypts arguments, results, steps and signals."""
+
+    __slots__ = ("_current", "_digest_key", "_keys")
+
+    def __init__(self, keys: Mapping[str, bytes]) -> None:
+        """keys: 32 random bytes for each key id. The first key encrypts, and all of them decrypt.
+
+        An id has 1 to 64 printable ASCII characters, and is stored in plain text with each value.
+        Raises BadRequest, or ImportError without the `encryption` extra.
+        """
+        _check_keys(keys)
+        self._keys = {key_id: _Key(key_id, bytes(secret)) for key_id, secret in keys.items()}
+        self._current = next(iter(self._keys.values()))
+        # Independent of the order, so that digests change once in a rotation, not at each of its steps.
+        self._digest_key = _derive(bytes(keys[min(keys)]), b"digest")
+
+    def __repr__(self) -> str:
+        return f"<Encryption with the keys {', '.join(map(repr, self._keys))}>"
+
+
+def encrypt(
+    data: bytes,
+    encryption: Encryption | None,
+    what: str,
+    *,
+    bytes_max: int = PAYLOAD_BYTES_MAX,
+    is_call: bool = False,
+    is_deterministic: bool = False,
+) -> bytes:
+    """Return serialized data as it is to be stored. Raises PayloadTooLarge, naming `what`.
+
+    is_call: the data is `[args, kwargs]`.
+    is_deterministic: equal data gives equal bytes, which also shows the broker that it is equal.
+    """
+    if encryption is None:
+        return data
+    nonce = bytes(_NONCE_BYTES) if is_deterministic else os.urandom(_NONCE_BYTES)
+    stored = encryption._current.encrypt((_CALL if is_call else _VALUE) + data, nonce)
+    if is_call:
+        stored = CALL_WITHOUT_INPUT + stored
+    if len(stored) > bytes_max:
+        raise PayloadTooLarge(
+            f"{what} takes {len(stored):,} bytes when encrypted, and the limit is {bytes_max:,}; "
+            "store the data elsewhere and pass a reference"
+        )
+    return stored
+
+
+def decrypt(data: bytes, encryption: Encryption | None) -> bytes:
+    """Replace the encrypted values in a payload or result. Plain data is returned as it is.
+
+    Raises MissingKey, or DecryptionFailed if a value has been changed.
+    """
+    if ENCRYPTED_PREFIX not in data:
+        return data
+    if _is_one_value(data):
+        return _decrypt_items(data, {} if encryption is None else encryption._keys)
+    if data.startswith((ENCRYPTED_PREFIX, CALL_WITHOUT_INPUT + ENCRYPTED_PREFIX)):
+        raise _malformed()
+    return data  # a raw payload, such as an archive, that merely contains encrypted values
+
+
+def digest(text: str, encryption: Encryption) -> str:
+    """Return a keyed hash, which lets the broker compare text that it must not read."""
+    message = text.encode(errors="surrogatepass")
+    return hmac.digest(encryption._digest_key, message, "sha256")[:_DIGEST_BYTES].hex()
+
+
+class _Key:
+    """The check value tells a different key with the same id from a changed value."""
+
+    __slots__ = ("_check", "_cipher", "_id")
+
+    def __init__(self, key_id: str, secret: bytes) -> None:
+        self._id = key_id
+        self._check = _derive(secret, b"check")[:_CHECK_BYTES]
+        self._cipher = _cipher_class()(_derive(secret, b"cipher"))
+
+    def encrypt(self, plaintext: bytes, nonce: bytes) -> bytes:
+        ciphertext = self._cipher.encrypt(plaintext, [self._id.encode(), nonce])
+        contents: bytes = msgpack.packb([self._id, self._check + nonce + ciphertext])
+        return ENCRYPTED_PREFIX + contents
+
+    def decrypt(self, body: bytes) -> bytes:
+        from cryptography.exceptions import InvalidTag  # deferred: an optional dependency
+
+        check, nonce, ciphertext = body[:_CHECK_BYTES], body[_CHECK_BYTES:_HEADER_BYTES], body[_HEADER_BYTES:]
+        if check != self._check:
+            raise MissingKey(
+                f"cannot decrypt a value: the key {self._id!r} of this App is not the key {self._id!r} that "
+                "encrypted it; give every process the same keys, and a new key a new id"
+            )
+        try:
+            return self._cipher.decrypt(ciphertext, [self._id.encode(), nonce])
+        except (InvalidTag, ValueError):
+            raise DecryptionFailed(
+                f"cannot decrypt a value with the key {self._id!r}: it has been tampered with or corrupted"
+            ) from None
+
+
+def _derive(secret: bytes, purpose: bytes) -> bytes:
+    """Return 64 bytes that are used for one purpose only."""
+    return hmac.digest(secret, b"tq encryption 1 " + purpose, "sha512")
+
+
+def _cipher_class() -> type[AESSIV]:
+    try:
+        from cryptography.hazmat.primitives.ciphers.aead import AESSIV
+    except ImportError as error:
+        raise ImportError(f"tq.Encryption needs cryptography; {install_extra('encryption')}") from error
+    return AESSIV
+
+
+def _check_keys(keys: object) -> None:
+    """The errors quote nothing that could be a key, even if it was passed in the place of an id."""
+    if not isinstance(keys, Mapping) or not keys:
+        raise BadRequest('Encryption needs at least one key, as in Encryption(keys={"k1": key})')
+    for position, (key_id, secret) in enumerate(keys.items(), 1):
+        is_text = isinstance(key_id, str) and key_id.isascii() and key_id.isprintable()
+        if not (is_text and 0 < len(key_id) <= KEY_ID_CHARS_MAX):
+            raise BadRequest(
+                f"the id of encryption key {position} must be a string of 1 to {KEY_ID_CHARS_MAX} printable "
+                'ASCII characters, as in keys={"k1": key}'
+            )
+        if not isinstance(secret, bytes | bytearray):
+            raise BadRequest(
+                f"encryption key {position} is a {type(secret).__name__}, not {KEY_BYTES} bytes; "
+                "decode text with bytes.fromhex or base64.b64decode"
+            )
+        if len(secret) != KEY_BYTES:
+            raise BadRequest(
+                f"the encryption key {key_id!r} has {len(secret)} bytes, not {KEY_BYTES}; "
+                f"create one with os.urandom({KEY_BYTES})"
+            )
+
+
+def _unpacker(data: bytes) -> msgpack.Unpacker:
+    unpacker = msgpack.Unpacker(max_buffer_size=len(data))
+    unpacker.feed(data)
+    return unpacker
+
+
+def _is_one_value(data: bytes) -> bool:
+    unpacker = _unpacker(data)
+    try:
+        unpacker.skip()
+    except (ValueError, msgpack.UnpackException):
+        return False
+    return bool(unpacker.tell() == len(data))
+
+
+def _decrypt_items(data: bytes, keys: Mapping[str, _Key]) -> bytes:
+    """Search the arrays that the broker builds: argument lists, and the results of nested groups."""
+    unpacker = _unpacker(data)
+    parts = []
+    while (start := unpacker.tell()) < len(data):
+        is_encrypted = data.startswith(ENCRYPTED_PREFIX, start)
+        if data[start] in _ARRAY_MARKERS and not is_encrypted:
+            unpacker.read_array_header()
+        else:
+            unpacker.skip()
+        item = data[start : unpacker.tell()]
+        if is_encrypted:
+            kind, item = _decrypt_value(item, keys)
+            if kind == _CALL:
+                return _joined_call(b"".join(parts), item, is_last=unpacker.tell() == len(data))
+        elif (header := _BIN_HEADER_BYTES.get(item[0])) and item.startswith(ENCRYPTED_PREFIX, header):
+            # The broker passes a raw handler's result on as bytes.
+            item = msgpack.packb(_decrypt_value(item[header:], keys)[1])
+        parts.append(item)
+    return b"".join(parts)
+
+
+def _decrypt_value(stored: bytes, keys: Mapping[str, _Key]) -> tuple[bytes, bytes]:
+    """Return the kind and the data."""
+    try:
+        key_id, body = msgpack.unpackb(stored[len(ENCRYPTED_PREFIX) :])
+    except (ValueError, TypeError):
+        raise _malformed() from None
+    if type(key_id) is not str or type(body) is not bytes or len(key_id) > KEY_ID_CHARS_MAX:
+        raise _malformed()
+    if key_id not in keys:
+        own = f"has only {', '.join(map(repr, keys))}" if keys else "has no keys"
+        raise MissingKey(
+            f"a value is encrypted with the key {key_id!r}, but this App {own}; "
+            "add the key to App(encryption=tq.Encryption(keys={...}))"
+        )
+    plaintext = keys[key_id].decrypt(body)
+    return plaintext[:1], plaintext[1:]
+
+
+def _joined_call(before: bytes, call: bytes, *, is_last: bool) -> bytes:
+    """Move the previous result, if the broker inserted one, into the decrypted call."""
+    if is_last and before == CALL_WITHOUT_INPUT:
+        return call
+    if is_last and before.startswith(_CALL_WITH_INPUT):
+        return with_input(call, AS_ARGUMENT, before[len(_CALL_WITH_INPUT) :], is_raw=False)
+    raise _malformed()
+
+
+def _malformed() -> DecryptionFailed:
+    return DecryptionFailed("cannot decrypt a malformed value: it has been tampered with or corrupted")
