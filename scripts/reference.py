@@ -45,8 +45,8 @@ SECTIONS = {
     "Values": "tq.Priority tq.State tq.Cause tq.RetryPolicy tq.__version__",
     "Errors": """tq.TqError tq.Outcome tq.TaskFailed tq.OutcomeUnknown tq.BrokerUnavailable tq.NotLeader
         tq.TooManyConnections tq.QueueFull tq.RateLimited tq.BadRequest tq.PayloadTooLarge tq.TaskNotFound
-        tq.ScheduleNotFound tq.InvalidStatus tq.LeaseLost tq.Unsupported tq.AuthenticationFailed
-        tq.PermissionDenied tq.ProtocolError""",
+        tq.NamespaceNotFound tq.ScheduleNotFound tq.InvalidStatus tq.LeaseLost tq.Unsupported
+        tq.AuthenticationFailed tq.PermissionDenied tq.ProtocolError""",
     "Testing": "AppUnderTest Sent tq.testing.memory_broker.MemoryBroker",
     "Writing your own worker": """tq.worker.session.Session tq.worker.session.SessionListener
         tq.client.role.declare_worker_process""",

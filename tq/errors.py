@@ -85,6 +85,13 @@ class ScheduleNotFound(TqError):
     outcome = Outcome.REJECTED
 
 
+class NamespaceNotFound(TqError):
+    """No namespace has this name."""
+
+    code = "NAMESPACE_NOT_FOUND"
+    outcome = Outcome.REJECTED
+
+
 class InvalidStatus(TqError):
     """The task's status does not allow this."""
 

@@ -44,6 +44,13 @@ PATH_CHARS_MAX = 4_096
 TOKEN_CHARS_MAX = 4_096
 """Length of an API key; large enough for a signed token."""
 
+NAMESPACES_MAX = 100
+"""Per cluster, including `default`."""
+NAMESPACE_CHARS_MAX = 63
+NAMESPACE_WAITING_DEFAULT = 10_000
+NAMESPACE_QUOTA_MAX = 1_000_000_000
+NAMESPACE_RATE_PERIOD_MS_MAX = 86_400_000
+
 SCHEDULES_MAX = 50_000
 """The schedule of a workflow counts once for each of its nodes."""
 SCHEDULE_NODES_MAX = 100

@@ -14,6 +14,7 @@ TASK_ID = new_id()
 TASK = to_text(TASK_ID)
 REF = m.TaskRef(bytes(16), 3)
 STATS = m.Stats(*[0] * 17, queues=())
+NAMESPACE = m.NamespaceView("sample", m.NamespaceSettings(), 0, 0, 0, 0, 0)
 SERIES = m.Series(60_000, 60_000, *[(-1,)] * 6, m.Latency(300_000))
 
 
@@ -231,6 +232,10 @@ _ROWS = (
         None,
         m.Changed(0, 0, 0),
     ),
+    Sample(m.CreateNamespace("sample"), None, None, NAMESPACE),
+    Sample(m.UpdateNamespace("sample"), None, None, NAMESPACE),
+    Sample(m.DeleteNamespace("sample"), None, None, m.Done()),
+    Sample(m.ListNamespaces(), None, None, m.Namespaces(())),
     Sample(m.Import((EndedTask(TASK_ID, "t", 6),)), None, None, m.Changed(0, 0, 0)),
 )
 SAMPLES = {type(row.request): row for row in _ROWS}

@@ -31,6 +31,7 @@ from tq.messages import (
     Submit,
     SubmitWorkflow,
 )
+from tq.namespaces import DEFAULT_NAMESPACE
 from tq.protocol.operations import OPERATIONS, Resource, requests_where
 
 STOPPING_RETRY_MS = 2_000
@@ -109,12 +110,14 @@ class Service:
         disk: DiskReserve | None = None,
         output: OutputBudget | None = None,
         audit: AuditLog | None = None,
+        namespace: str = DEFAULT_NAMESPACE,
     ) -> None:
         """`on_fatal` is called if the backend raises. Without `rates`, nothing is rate-limited.
 
         `output` is shared by the services of one broker, and by their API servers.
         `audit` is None for requests from peers, which have logged them with the caller's key.
         """
+        self.namespace = namespace
         self._backend = backend
         self._access = access
         self._admission = admission

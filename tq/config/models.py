@@ -30,6 +30,7 @@ from tq.config.values import (
     Size,
     Text,
 )
+from tq.namespaces import NAME_PATTERN, NAME_RULE
 from tq.telemetry.logs import FORMATS, LEVELS
 
 PERMISSIONS = (
@@ -50,6 +51,8 @@ SECRET_CHARS_MIN = 16
 
 _NAME = Text("a name of 1 to 255 characters", chars_max=255)
 _CERTIFICATE = Optional(PATH, "none")
+_KEY_NAMESPACE = Text(f'a namespace ({NAME_RULE}) or "*"', rf"\*|{NAME_PATTERN}")
+"""Not `Optional`: an empty variable, or a namespace named `none`, must not give a key to `default`."""
 _RATE = Optional(Number(0.001, 1_000_000), "unlimited")
 _TOKEN = Text("a key without spaces", r"[\x21-\x7e]+", secret=True)
 
@@ -281,6 +284,11 @@ class ApiKeySection:
         100.0,
         _RATE,
         "Requests per second, with a one-second burst. Each task in a batch counts.",
+    )
+    namespace: str | None = setting(
+        None,
+        _KEY_NAMESPACE,
+        'The only namespace that the key reaches, or "*" for all. Without it, the key reaches `default`.',
     )
 
 

@@ -56,6 +56,16 @@ from tq.messages.kv import (
     KvWatch as KvWatch,
     KvWritten as KvWritten,
 )
+from tq.messages.namespaces import (
+    BROKER_RETENTION as BROKER_RETENTION,
+    CreateNamespace as CreateNamespace,
+    DeleteNamespace as DeleteNamespace,
+    ListNamespaces as ListNamespaces,
+    Namespaces as Namespaces,
+    NamespaceSettings as NamespaceSettings,
+    NamespaceView as NamespaceView,
+    UpdateNamespace as UpdateNamespace,
+)
 from tq.messages.pushes import (
     Abort as Abort,
     Deliver as Deliver,
@@ -228,6 +238,10 @@ Request: TypeAlias = (
     | LoadSteps
     | ListSteps
     | Signal
+    | CreateNamespace
+    | UpdateNamespace
+    | DeleteNamespace
+    | ListNamespaces
 )
 Reply: TypeAlias = (
     Done
@@ -265,6 +279,8 @@ Reply: TypeAlias = (
     | WorkflowTree
     | Step
     | StepPage
+    | NamespaceView
+    | Namespaces
 )
 Push: TypeAlias = Deliver | Abort | TaskEnded | Draining | Drain | KvChanged | TopicMessage
 

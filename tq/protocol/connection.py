@@ -28,6 +28,7 @@ from tq.errors import (
     Unsupported,
 )
 from tq.messages import Done, Ping, Push, Reply, Request
+from tq.namespaces import DEFAULT_NAMESPACE
 from tq.protocol import decoder, sniffing
 from tq.protocol.encoder import Encoder
 from tq.protocol.events import (
@@ -85,6 +86,8 @@ class Connection:
         self._last_request_id = 0
         self._version = version
         """The highest version to offer; after the handshake, the negotiated one."""
+        self._namespace = ""
+        """The one that this peer named in HELLO."""
         self._list_items_max = limits.BATCH_ITEMS_MAX if self._at_broker else limits.PEER_LIST_ITEMS_MAX
         self._in_frame_bytes_max = limits.FRAME_BYTES_MAX if self._at_broker else limits.PEER_FRAME_BYTES_MAX
         self._out_frame_bytes_max = limits.PEER_FRAME_BYTES_MAX if self._at_broker else limits.FRAME_BYTES_MAX
@@ -177,6 +180,14 @@ class Connection:
         welcome = decoder.read_welcome(self._unpack(body))
         if welcome.version > self._version:
             raise FieldError(f"version {welcome.version} was not offered")
+        if self._namespace and self._namespace != (welcome.namespace or DEFAULT_NAMESPACE):
+            # An older broker ignores the field, and would serve `default`.
+            text = (
+                f"the broker did not select the namespace {self._namespace!r}; namespaces need tq 0.3.0 or"
+                " later on every node, so upgrade the broker"
+            )
+            self._fail(Unsupported(text), events)
+            return
         self._version = welcome.version
         if welcome.frame_bytes_max:
             self._out_frame_bytes_max = welcome.frame_bytes_max
@@ -275,14 +286,18 @@ class Connection:
 
     # ------------------------------------------------------------ sending: the peer's side
 
-    def start_hello(self, role_name: str, token: str = "", name: str = "", software: str = "") -> None:
+    def start_hello(
+        self, role_name: str, token: str = "", name: str = "", software: str = "", namespace: str = ""
+    ) -> None:
         """Start the handshake, which ends with `Welcomed`, `CloseReceived` or `Failed`.
 
         `role_name` is client or worker, `token` is the API key, and `name` and `software` are informational.
+        With a `namespace`, the handshake fails unless the broker selects it.
         """
         assert not self._at_broker and self._phase == _NEW, "a peer says hello first, and once"
-        self._phase = _HANDSHAKE
-        self._queue(self._encoder.hello(HelloReceived(self._version, role_name, token, name, software)))
+        self._phase, self._namespace = _HANDSHAKE, namespace
+        hello = HelloReceived(self._version, role_name, token, name, software, namespace)
+        self._queue(self._encoder.hello(hello))
 
     def send_request(self, request: Request) -> int:
         """Queue a request and return its id. A broker may send only Ping.
@@ -310,7 +325,12 @@ class Connection:
     # ------------------------------------------------------------ sending: the broker's side
 
     def accept_hello(
-        self, node_id: str, cluster_id: str = "", *, heartbeat_ms: int = limits.HEARTBEAT_MS_ADVISED
+        self,
+        node_id: str,
+        cluster_id: str = "",
+        *,
+        heartbeat_ms: int = limits.HEARTBEAT_MS_ADVISED,
+        namespace: str = "",
     ) -> None:
         """Complete the handshake with a WELCOME."""
         assert self._at_broker and self._phase == _HANDSHAKE, "there is no hello to answer"
@@ -324,6 +344,7 @@ class Connection:
             batch_items_max=limits.BATCH_ITEMS_MAX,
             requests_max=limits.REQUESTS_MAX,
             heartbeat_ms=heartbeat_ms,
+            namespace=namespace,
         )
         self._queue(self._encoder.welcome(welcome))
 

@@ -50,6 +50,7 @@ _HELLO = Record(
     token=Line(limits.TOKEN_CHARS_MAX),
     name=_LABEL,
     software=_LABEL,
+    namespace=_LABEL,
 )
 _WELCOME = Record(
     Welcomed,
@@ -61,6 +62,7 @@ _WELCOME = Record(
     batch_items_max=Int(),
     requests_max=Int(),
     heartbeat_ms=Int(),
+    namespace=_LABEL,
 )
 _REQUEST_ID = Int(1, limits.REQUEST_ID_MAX)
 

@@ -56,10 +56,10 @@ class Encoder:
         return self._frame(TYPE_OF[type(push)], _trimmed(push))
 
     def hello(self, hello: HelloReceived) -> bytes:
-        return self._frame(FrameType.HELLO, hello)
+        return self._frame(FrameType.HELLO, hello if hello.namespace else hello[:-1])
 
     def welcome(self, welcome: Welcomed) -> bytes:
-        return self._frame(FrameType.WELCOME, welcome)
+        return self._frame(FrameType.WELCOME, welcome if welcome.namespace else welcome[:-1])
 
     def close(self, error: TqError | None) -> bytes:
         return self._frame(FrameType.CLOSE, _error_fields(error) if error else ("",))

@@ -12,7 +12,7 @@ class HelloReceived(NamedTuple):
     """A peer started the handshake. Respond with `accept_hello` or `refuse_hello`.
 
     `version` is the highest that the peer supports, `role` is in `limits.HELLO_ROLES`, and `token` is its API
-    key.
+    key. An empty `namespace` leaves the choice to the key.
     """
 
     version: int
@@ -20,6 +20,7 @@ class HelloReceived(NamedTuple):
     token: str
     name: str
     software: str = ""
+    namespace: str = ""
 
     def __repr__(self) -> str:
         # Keep the API key out of logs.
@@ -27,7 +28,10 @@ class HelloReceived(NamedTuple):
 
 
 class Welcomed(NamedTuple):
-    """The broker accepted the handshake: the negotiated version, its limits and a suggested heartbeat."""
+    """The broker accepted the handshake: the negotiated version, its limits and a suggested heartbeat.
+
+    namespace: the one selected. It is empty if that is `default` and the peer named none.
+    """
 
     version: int
     node_id: str
@@ -37,6 +41,7 @@ class Welcomed(NamedTuple):
     batch_items_max: int = 0
     requests_max: int = 0
     heartbeat_ms: int = 0
+    namespace: str = ""
 
 
 class RequestReceived(NamedTuple):

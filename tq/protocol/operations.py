@@ -93,6 +93,10 @@ class FrameType(IntEnum):
     LOAD_STEPS = 94
     LIST_STEPS = 95
     SIGNAL = 96
+    CREATE_NAMESPACE = 100
+    UPDATE_NAMESPACE = 101
+    DELETE_NAMESPACE = 102
+    LIST_NAMESPACES = 103
 
 
 class Permission(StrEnum):
@@ -161,6 +165,17 @@ _ROUTINE_WRITES = frozenset({m.Submit, m.SubmitWorkflow, m.KvPut, m.Publish})
 """Applications send these in bulk."""
 
 
+class Scope(Enum):
+    """What a request acts on, which decides the keys that may send it."""
+
+    NAMESPACE = auto()
+    """The caller's namespace, or nothing that a namespace owns."""
+    CLUSTER = auto()
+    """Every namespace at once. A key that is bound to one may not send it."""
+    DIRECTORY = auto()
+    """The set of namespaces. The key needs the namespace "*"."""
+
+
 class Operation(NamedTuple):
     """One request type. Its wire schema comes from the annotations of `request`.
 
@@ -180,6 +195,7 @@ class Operation(NamedTuple):
     while_draining: bool = False
     long_poll: bool = False
     since: int = 1
+    scope: Scope = Scope.NAMESPACE
 
     @property
     def is_audited(self) -> bool:
@@ -206,6 +222,11 @@ SESSION, MEMBERSHIP = Route.SESSION, Route.MEMBERSHIP
 NONE, NEW, RESERVE, UPKEEP = Resource.NONE, Resource.NEW_DATA, Resource.RESERVE, Resource.UPKEEP
 TASKS, LARGE = Resource.TASKS, Resource.LARGE_REPLY
 
+
+def _with_scope(scope: Scope, *rows: Operation) -> list[Operation]:
+    return [row._replace(scope=scope) for row in rows]
+
+
 # A comment gives the reason for the idempotency of the row below it.
 _TABLE = (
     # The client generates the task ids.
@@ -230,13 +251,16 @@ _TABLE = (
     _Op(m.ListWorkers, m.Workers, F.LIST_WORKERS, VIEW, READ, LEADER, LARGE),
     _Op(m.GetCluster, m.Cluster, F.GET_CLUSTER, VIEW, READ, LOCAL, NONE),
     _Op(m.GetHealth, m.Health, F.GET_HEALTH, ANYONE, READ, LOCAL, NONE, while_draining=True),
-    _Op(m.AddNode, m.Cluster, F.ADD_NODE, ADMIN, SAFE, MEMBERSHIP, UPKEEP),
-    # A resend would report an unknown node.
-    _Op(m.RemoveNode, m.Cluster, F.REMOVE_NODE, ADMIN, UNSAFE, MEMBERSHIP, UPKEEP),
-    # The new leader would step down too.
-    _Op(m.TransferLeadership, m.Cluster, F.TRANSFER_LEADERSHIP, ADMIN, UNSAFE, MEMBERSHIP, UPKEEP),
-    # The directory may exist by now.
-    _Op(m.Backup, m.BackedUp, F.BACKUP, ADMIN, UNSAFE, LOCAL, NONE),
+    *_with_scope(
+        Scope.CLUSTER,
+        _Op(m.AddNode, m.Cluster, F.ADD_NODE, ADMIN, SAFE, MEMBERSHIP, UPKEEP),
+        # A resend would report an unknown node.
+        _Op(m.RemoveNode, m.Cluster, F.REMOVE_NODE, ADMIN, UNSAFE, MEMBERSHIP, UPKEEP),
+        # The new leader would step down too.
+        _Op(m.TransferLeadership, m.Cluster, F.TRANSFER_LEADERSHIP, ADMIN, UNSAFE, MEMBERSHIP, UPKEEP),
+        # The directory may exist by now.
+        _Op(m.Backup, m.BackedUp, F.BACKUP, ADMIN, UNSAFE, LOCAL, NONE),
+    ),
     _Op(m.DrainWorker, m.Drained, F.DRAIN_WORKER, ADMIN, SAFE, LEADER, UPKEEP),
     _Op(m.GetSeries, m.Series, F.GET_SERIES, VIEW, READ, LEADER, NONE),
     _Op(m.ListQueues, m.Queues, F.LIST_QUEUES, VIEW, READ, LEADER, LARGE),
@@ -276,6 +300,14 @@ _TABLE = (
     _Op(m.ListSteps, m.StepPage, F.LIST_STEPS, VIEW, READ, CHOSEN, LARGE, since=2),
     # The client generates the signal id.
     _Op(m.Signal, m.TaskRef, F.SIGNAL, SUBMIT, SAFE, LEADER, NEW, since=2),
+    *_with_scope(
+        Scope.DIRECTORY,
+        _Op(m.CreateNamespace, m.NamespaceView, F.CREATE_NAMESPACE, ADMIN, SAFE, LEADER, NEW, since=3),
+        _Op(m.UpdateNamespace, m.NamespaceView, F.UPDATE_NAMESPACE, ADMIN, SAFE, LEADER, RESERVE, since=3),
+        # The name may have been reused by now.
+        _Op(m.DeleteNamespace, m.Done, F.DELETE_NAMESPACE, ADMIN, UNSAFE, LEADER, UPKEEP, since=3),
+    ),
+    _Op(m.ListNamespaces, m.Namespaces, F.LIST_NAMESPACES, VIEW, READ, LEADER, NONE, since=3),
     # The session id identifies it.
     _Op(m.Register, m.Registered, F.REGISTER, WORK, SAFE, SESSION, UPKEEP),
     _Op(m.Heartbeat, m.Done, F.HEARTBEAT, WORK, SAFE, SESSION, NONE, while_draining=True),

@@ -18,7 +18,7 @@ def test_every_request_has_a_permission_entry() -> None:
 
 
 def test_admin_may_send_every_request() -> None:
-    assert principal("root", [Permission.ADMIN]).request_types == REQUEST_TYPES
+    assert principal("root", [Permission.ADMIN], namespace="*").request_types == REQUEST_TYPES
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_key_without_permissions_may_only_check_health() -> None:
 def test_request_without_a_permission_entry_is_denied_even_to_admin(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(PERMISSION_OF, Submit)
 
-    assert Submit not in principal("root", [Permission.ADMIN]).request_types
+    assert Submit not in principal("root", [Permission.ADMIN], namespace="*").request_types
 
 
 def test_denial_names_the_request_and_the_missing_permission() -> None:
@@ -63,4 +63,4 @@ def test_every_client_is_admin_without_authentication() -> None:
 
     OpenAccess().authenticate("", verdicts.append)
 
-    assert verdicts == [principal("anonymous", [Permission.ADMIN])]
+    assert verdicts == [principal("anonymous", [Permission.ADMIN], namespace="*")]

@@ -46,6 +46,8 @@ from tq.messages import (
     ListWorkers,
     LoadSteps,
     Member,
+    NamespaceSettings,
+    NamespaceView,
     NodeView,
     PauseQueue,
     Ping,
@@ -263,7 +265,10 @@ node_views = st.builds(
     numbers,
     numbers,
 )
+namespace_settings = st.builds(NamespaceSettings, *[st.integers(1, 1_000)] * 4, *[st.integers(-1, 1_000)] * 2)
 FIELDS: dict[str, st.SearchStrategy[Any]] = {
+    "NamespaceSettings": namespace_settings,
+    "tuple[NamespaceView, ...]": listed(st.builds(NamespaceView, lines, namespace_settings, *[numbers] * 5)),
     "Annotated[tuple[_Rejection, ...], Since(3)]": listed(st.tuples(names, texts)),
     "tuple[KvKey, ...]": listed(st.builds(KvKey, names, numbers, numbers)),
     "bool": flags,

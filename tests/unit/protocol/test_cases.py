@@ -24,6 +24,8 @@ from tq.protocol.operations import FrameType
 
 SHORTENED = (
     "NoneType",
+    "HelloReceived",
+    "Welcomed",
     "ListTasks",
     "TaskView-to-GetTask",
     "Register",

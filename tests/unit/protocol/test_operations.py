@@ -93,6 +93,10 @@ GOLDEN = {
     94: "LOAD_STEPS",
     95: "LIST_STEPS",
     96: "SIGNAL",
+    100: "CREATE_NAMESPACE",
+    101: "UPDATE_NAMESPACE",
+    102: "DELETE_NAMESPACE",
+    103: "LIST_NAMESPACES",
 }
 """Append only: a released number is never reused."""
 

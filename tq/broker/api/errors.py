@@ -31,6 +31,7 @@ STATUS_OF: dict[str, ApiStatus] = {
     errors.TaskNotFound.code: ApiStatus(404, "TASK_NOT_FOUND", "NOT_FOUND"),
     errors.WorkerNotFound.code: ApiStatus(404, "WORKER_NOT_FOUND", "NOT_FOUND"),
     errors.ScheduleNotFound.code: ApiStatus(404, "SCHEDULE_NOT_FOUND", "NOT_FOUND"),
+    errors.NamespaceNotFound.code: ApiStatus(404, "NAMESPACE_NOT_FOUND", "NOT_FOUND"),
     errors.InvalidStatus.code: ApiStatus(409, "INVALID_STATUS", "FAILED_PRECONDITION"),
     errors.LeaseLost.code: ApiStatus(409, "LEASE_LOST", "FAILED_PRECONDITION"),
     errors.Unsupported.code: ApiStatus(501, "UNSUPPORTED", "UNIMPLEMENTED"),

@@ -7,7 +7,8 @@ from typing import NamedTuple, Protocol, TypeAlias
 
 from tq.errors import PermissionDenied, TqError
 from tq.messages import DeclareSchedules, Request
-from tq.protocol.operations import OPERATIONS
+from tq.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE, name_error
+from tq.protocol.operations import OPERATIONS, Scope
 from tq.protocol.operations import Permission as Permission
 
 PERMISSION_OF = {request_type: operation.permission for request_type, operation in OPERATIONS.items()}
@@ -17,23 +18,56 @@ _WORKERS_ONLY = frozenset({DeclareSchedules})
 
 
 class Principal(NamedTuple):
-    """An authenticated identity, with its precomputed request types and its rate limit, if any."""
+    """An authenticated identity, with its precomputed request types and its rate limit, if any.
+
+    namespace: the key's setting: a name, ANY_NAMESPACE, or empty if it has none.
+    """
 
     name: str
     permissions: frozenset[Permission]
     request_types: frozenset[type[Request]]
     rate_per_s: float | None = None
+    namespace: str = ""
+
+    def reaches(self, namespace: str) -> bool:
+        return self.namespace == ANY_NAMESPACE or namespace == (self.namespace or DEFAULT_NAMESPACE)
 
 
-def principal(name: str, permissions: Iterable[Permission], rate_per_s: float | None = None) -> Principal:
+def principal(
+    name: str, permissions: Iterable[Permission], rate_per_s: float | None = None, namespace: str = ""
+) -> Principal:
     held = frozenset(permissions)
     verbs = (
         request_type
         for request_type, needed in PERMISSION_OF.items()
-        if needed is None or needed in held or Permission.ADMIN in held
+        if (needed is None or needed in held or Permission.ADMIN in held)
+        and _covers(namespace, OPERATIONS[request_type].scope)
     )
     denied = _WORKERS_ONLY if held.isdisjoint((Permission.WORK_TASKS, Permission.ADMIN)) else frozenset()
-    return Principal(name, held, frozenset(verbs) - denied, rate_per_s)
+    return Principal(name, held, frozenset(verbs) - denied, rate_per_s, namespace)
+
+
+def _covers(key_namespace: str, scope: Scope) -> bool:
+    return (
+        scope is Scope.NAMESPACE
+        or key_namespace == ANY_NAMESPACE
+        or (scope is Scope.CLUSTER and not key_namespace)
+    )
+
+
+def choose_namespace(who: Principal, named: str) -> str | TqError:
+    """Return the namespace of a caller who names this one, or none if it is empty. It may not exist."""
+    if not named:
+        return DEFAULT_NAMESPACE if who.namespace in ("", ANY_NAMESPACE) else who.namespace
+    return name_error(named) or (named if who.reaches(named) else namespace_denial(who, named))
+
+
+def namespace_denial(who: Principal, namespace: str) -> PermissionDenied:
+    """The same error whether or not the namespace exists."""
+    return PermissionDenied(
+        f"API key {who.name!r} reaches only the namespace {who.namespace or DEFAULT_NAMESPACE!r}, not"
+        f" {namespace!r}; use a key for that namespace"
+    )
 
 
 def prober() -> Principal:
@@ -46,6 +80,11 @@ def denial(who: Principal, request_type: type[Request]) -> PermissionDenied:
     needed = PERMISSION_OF.get(request_type)
     if needed is None:
         return PermissionDenied(f"no permission covers {request_type.__name__}")
+    if Permission.ADMIN in who.permissions:
+        return PermissionDenied(
+            f"API key {who.name!r} reaches only the namespace {who.namespace or DEFAULT_NAMESPACE!r}, but"
+            f' {request_type.__name__} acts beyond it; use an admin key with `namespace: "*"`'
+        )
     if request_type in _WORKERS_ONLY and needed in who.permissions:
         needed = Permission.WORK_TASKS
     return PermissionDenied(
@@ -84,7 +123,7 @@ class OpenAccess:
     is_open = True
 
     def __init__(self) -> None:
-        self._anonymous = principal("anonymous", (Permission.ADMIN,))
+        self._anonymous = principal("anonymous", (Permission.ADMIN,), namespace=ANY_NAMESPACE)
 
     def authenticate(self, token: str, verdict: AuthCallback, address: str = "") -> None:
         verdict(self._anonymous)

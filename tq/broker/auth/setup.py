@@ -99,7 +99,12 @@ def _files_of(api: ApiSection) -> TlsFiles | None:
 def _keys_of(auth: AuthSection) -> Sequence[Key]:
     return [
         Key(
-            principal(key.name, [Permission(word) for word in key.permissions], key.rate_limit_per_second),
+            principal(
+                key.name,
+                [Permission(word) for word in key.permissions],
+                key.rate_limit_per_second,
+                key.namespace or "",
+            ),
             key.key_hash.encode(),
         )
         for key in auth.api_keys

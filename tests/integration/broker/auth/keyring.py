@@ -30,7 +30,7 @@ def key(
     rate: float | None = None,
     cost: int = COST,
 ) -> Key:
-    return Key(principal(name, permissions, rate), hash_of(token, cost).encode())
+    return Key(principal(name, permissions, rate, "*"), hash_of(token, cost).encode())
 
 
 def keyring(*keys: Key, clock: Clock | None = None, checks: KeyCheckQueue | None = None) -> KeyAccess:

@@ -22,7 +22,9 @@ from tq.messages import (
     Cancel,
     CancelMany,
     Claim,
+    CreateNamespace,
     DeclareSchedules,
+    DeleteNamespace,
     DeleteSchedule,
     Deregister,
     DrainWorker,
@@ -46,6 +48,7 @@ from tq.messages import (
     KvWatch,
     ListFailures,
     ListLimits,
+    ListNamespaces,
     ListQueues,
     ListSchedules,
     ListSteps,
@@ -77,6 +80,7 @@ from tq.messages import (
     TransferLeadership,
     TriggerSchedule,
     Unsubscribe,
+    UpdateNamespace,
     UpdateTask,
     Watch,
 )
@@ -106,6 +110,7 @@ RULES: dict[str, frozenset[RequestType]] = {
             SearchTasks,
             GetTimings,
             GroupDeadLetters,
+            ListNamespaces,
         }
     ),
     "cancel_tasks": frozenset({Cancel, CancelMany, PauseSchedule, DeleteSchedule}),
@@ -130,6 +135,9 @@ RULES: dict[str, frozenset[RequestType]] = {
             DrainWorker,
             ForgetMany,
             Import,
+            CreateNamespace,
+            UpdateNamespace,
+            DeleteNamespace,
         }
     ),
     "": frozenset({Ping, GetHealth}),
