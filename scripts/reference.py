@@ -34,7 +34,7 @@ LINE_COLUMNS_MAX = 100
 SECTIONS = {
     "Defining and sending tasks": """tq.App TaskFunction tq.Handle SubmitOptions TaskOptions OptionChanges
         tq.Retry""",
-    "Inside a task": "tq.current TaskContext tq.Snooze tq.RetryLater tq.Fatal",
+    "Inside a task": "tq.current TaskContext Resource tq.Snooze tq.RetryLater tq.Fatal",
     "Workflows": "tq.chain tq.group tq.Workflow tq.Signature Composition Progress",
     "Flow control": "tq.Concurrency tq.Rate tq.Debounce",
     "Encryption": "tq.Encryption tq.DecryptionFailed",

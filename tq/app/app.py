@@ -14,10 +14,17 @@ from __future__ import annotations
 import inspect
 import os
 import ssl
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    suppress,
+)
 from dataclasses import replace
 from datetime import tzinfo
+from functools import cached_property
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -50,6 +57,7 @@ from tq.parsing import Duration
 from tq.task import TaskSpec
 
 if TYPE_CHECKING:
+    from tq.app.resources import AppResources, Resource
     from tq.app.schedules import AppSchedules
     from tq.client.schedule_info import Missed, Overlap
     from tq.messages import ScheduleSpec
@@ -383,16 +391,41 @@ class App(AppConnection):
         self._lifespans.append(factory)
         return factory
 
+    @overload
+    def resource(
+        self, function: Callable[[], AsyncIterator[R] | AbstractAsyncContextManager[R]], /
+    ) -> Resource[R]: ...
+    @overload
+    def resource(self, function: Callable[[], Iterator[R] | AbstractContextManager[R]], /) -> Resource[R]: ...
+    def resource(self, function: Callable[[], object], /) -> Resource[Any]:
+        """Share the value that a sync or async generator yields, such as a client or a connection pool.
+
+        Each process opens it once: a sync one on first use, and an async one when the worker starts. After
+        the shutdown hooks, resources are closed in reverse order of opening.
+
+        Raises BadRequest unless the function is a generator without parameters.
+        """
+        return self.resources.define(function)
+
+    @cached_property
+    def resources(self) -> AppResources:
+        """Opens and closes the App's resources. For workers and tests."""
+        from tq.app.resources import AppResources  # deferred: loads asyncio
+
+        return AppResources()
+
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Run the startup hooks on entry and the shutdown hooks on exit. For workers and tests."""
+        """Start the hooks and async resources on entry, and stop them on exit. For workers and tests."""
         async with AsyncExitStack() as stack:
+            await stack.enter_async_context(self.resources.running())
             for hook in self._stop_hooks:
                 stack.push_async_callback(_call_hook, hook)
             for hook in self._start_hooks:
                 await _call_hook(hook)
             for factory in self._lifespans:
                 await stack.enter_async_context(factory())
+            await self.resources.open_async()
             yield
 
     # Sending

@@ -1,0 +1,290 @@
+import asyncio
+import subprocess
+import sys
+import textwrap
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, contextmanager
+
+import pytest
+
+from tests.support.logged import logged
+from tests.support.waiting import async_wait_until
+from tq import App, BadRequest
+
+
+@pytest.fixture
+def loop_kind():
+    return "asyncio"
+
+
+@pytest.fixture
+def app():
+    app = App("nowhere.invalid:1")
+    yield app
+    app.resources.close_sync()
+
+
+@pytest.fixture
+def events():
+    return []
+
+
+def sync_resource(app, events, name):
+    @app.resource
+    def resource():
+        events.append(f"open {name}")
+        yield name
+        events.append(f"close {name}")
+
+    return resource
+
+
+def async_resource(app, events, name):
+    @app.resource
+    async def resource():
+        events.append(f"open {name}")
+        await asyncio.sleep(0)
+        yield name
+        await asyncio.sleep(0)
+        events.append(f"close {name}")
+
+    return resource
+
+
+def test_threads_that_race_on_first_use_share_one_value(app, events):
+    everyone = threading.Barrier(8)
+
+    @app.resource
+    def pool():
+        events.append("open")
+        threading.Event().wait(0.05)
+        yield object()
+
+    def use(_):
+        everyone.wait()
+        return pool.get()
+
+    with ThreadPoolExecutor(8) as threads:
+        assert len(set(threads.map(use, range(8)))) == 1
+    assert events == ["open"]
+
+
+async def test_resources_close_after_the_hooks_in_reverse_order_of_opening(app, events):
+    late, early = sync_resource(app, events, "late"), sync_resource(app, events, "early")
+    sync_resource(app, events, "unused")
+    http = async_resource(app, events, "http")
+    app.on_startup(early.get)
+    app.on_shutdown(lambda: events.append(f"hook sees {http.get()}"))
+    async with app.running():
+        assert (http.get(), await late.aget()) == ("http", "late")
+    assert events == [
+        *("open early", "open http", "open late", "hook sees http"),
+        *("close late", "close http", "close early"),
+    ]
+
+
+async def test_a_failing_close_is_logged_and_the_others_still_close(app, events):
+    first = sync_resource(app, events, "first")
+
+    @app.resource
+    def broken():
+        yield first.get()
+        raise OSError("gone")
+
+    with logged("error") as log:
+        async with app.running():
+            broken.get()
+    assert events == ["open first", "close first"]
+    assert "broken failed to close: OSError('gone')" in log.lines("resource_failed")[0]["message"]
+
+
+def test_a_failed_open_is_tried_again_by_the_next_use(app, events):
+    @app.resource
+    def db():
+        events.append("try")
+        if len(events) == 1:
+            raise ConnectionError("refused")
+        yield "db"
+
+    with pytest.raises(ConnectionError, match="refused"):
+        db.get()
+    assert (db.get(), db.get(), events) == ("db", "db", ["try", "try"])
+
+
+async def test_an_async_resource_that_fails_at_start_up_recovers_for_callers_of_get(app, events):
+    @app.resource
+    async def http():
+        events.append("try")
+        if len(events) == 1:
+            raise ConnectionError("refused")
+        yield "http"
+
+    with logged("error") as log:
+        async with app.running():
+            with pytest.raises(RuntimeError, match=r"http could not be opened: ConnectionError\('refused'\)"):
+                http.get()
+            await async_wait_until(lambda: len(events) == 2, 60)
+            assert http.get() == "http"
+    assert len(log.lines("resource_failed")) == 1
+
+
+async def test_cancelling_the_first_caller_does_not_cancel_the_opening(app, events):
+    began, proceed = asyncio.Event(), asyncio.Event()
+
+    @app.resource
+    async def http():
+        events.append(asyncio.current_task())
+        began.set()
+        await proceed.wait()
+        yield "http"
+
+    first, second = asyncio.create_task(http.aget()), asyncio.create_task(http.aget())
+    await began.wait()
+    first.cancel()
+    proceed.set()
+    assert (await second, len(events)) == ("http", 1)
+
+
+async def test_a_resource_may_hold_a_task_group(app, events):
+    @app.resource
+    async def background():
+        async with asyncio.TaskGroup() as group:
+            yield group
+        events.append("joined")
+
+    async with app.running():
+        background.get().create_task(asyncio.sleep(0))
+    assert events == ["joined"]
+
+
+def test_outside_a_worker_async_resources_close_with_their_loop_and_open_again_on_the_next(app, events):
+    resources = [async_resource(app, events, name) for name in "abc"]
+
+    async def use():
+        return [await each.aget() and each.get() for each in resources]
+
+    assert asyncio.run(use()) == asyncio.run(use()) == ["a", "b", "c"]
+    assert events == 2 * ["open a", "open b", "open c", "close c", "close b", "close a"]
+
+
+async def test_an_async_resource_says_why_it_cannot_be_used(app, events):
+    http = async_resource(app, events, "http")
+    with pytest.raises(RuntimeError, match=r"is not open.*await resource.aget\(\)"):
+        http.get()
+    async with app.running():
+        with pytest.raises(RuntimeError, match="none is running here"):
+            await asyncio.to_thread(http.get)
+        with pytest.raises(RuntimeError, match="belongs to another event loop"):
+            await asyncio.to_thread(asyncio.run, http.aget())
+
+
+async def test_a_replacement_loop_opens_its_own_async_resources_and_shares_the_sync_ones(app, events):
+    db, http = sync_resource(app, events, "db"), async_resource(app, events, "http")
+
+    async def replacement():
+        async with app.running():
+            return db.get(), http.get()
+
+    async with app.running():
+        assert await asyncio.to_thread(asyncio.run, replacement()) == ("db", "http")
+        assert events == ["open http", "open http", "open db", "close http"]
+    assert events[4:] == ["close db", "close http"]
+
+
+async def test_overrides_nest_reach_other_threads_and_open_nothing(app, events):
+    http = async_resource(app, events, "http")
+    with http.override("outer") as fake:
+        async with app.running():
+            with http.override(None):
+                assert await http.aget() is None
+            assert await asyncio.to_thread(http.get) == fake == "outer"
+    assert events == []
+    assert await http.aget() == "http"
+
+
+async def test_resources_that_need_each_other_fail_instead_of_hanging(app):
+    @app.resource
+    def hen():
+        yield egg.get()
+
+    @app.resource
+    def egg():
+        yield hen.get()
+
+    @app.resource
+    async def itself():
+        yield await itself.aget()
+
+    with pytest.raises(RuntimeError, match=r"hen -> .*egg -> .*hen"):
+        hen.get()
+    with pytest.raises(RuntimeError, match="need each other"):
+        await itself.aget()
+
+
+async def test_a_generator_may_already_be_a_context_manager(app):
+    @app.resource
+    @contextmanager
+    def db():
+        yield "db"
+
+    @app.resource
+    @asynccontextmanager
+    async def http():
+        yield "http"
+
+    assert (db.get(), await http.aget()) == ("db", "http")
+
+
+def test_a_function_that_cannot_be_a_resource_fails_with_an_example(app):
+    def needs_argument(url):
+        yield url
+
+    with pytest.raises(BadRequest, match=r"(?s)must yield its value.*yield connection"):
+        app.resource(lambda: "client")
+    with pytest.raises(BadRequest, match="must take no arguments"):
+        app.resource(needs_argument)
+
+
+def test_a_forked_child_opens_its_own_and_never_closes_its_parents():
+    program = """
+        import os, sys
+        from tq import App
+        app, name = App(), "parent"
+
+        @app.resource
+        def db():
+            owner = name
+            try:
+                yield owner
+            finally:
+                os.write(1, f"{name} closes {owner}\\n".encode())
+
+        db.get()
+        if os.fork() == 0:
+            name = "child"
+            sys.exit(db.get() != "child")
+        assert os.wait()[1] == 0
+    """
+    output = subprocess.check_output([sys.executable, "-c", textwrap.dedent(program)], text=True)
+    assert output.splitlines() == ["child closes child", "parent closes parent"]
+
+
+def test_under_tq_app_sync_resources_outlive_a_drain_and_nested_drains_get_async_ones(tq_app, app, events):
+    db, http = sync_resource(app, events, "db"), async_resource(app, events, "http")
+
+    @app.task
+    async def fetch():
+        return http.get()
+
+    @app.task
+    def store():
+        return db.get(), fetch.send().result()
+
+    assert tq_app.finish(store.send()) == ["db", "http"]
+    with http.override("fake"):
+        assert tq_app.finish(store.send()) == ["db", "fake"]
+    assert (events.count("open db"), events.count("close db")) == (1, 0)
+    assert events.count("open http") == events.count("close http")
+    tq_app.close()
+    assert events[-1] == "close db"
