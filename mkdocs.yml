@@ -40,6 +40,7 @@ nav:
       - Kubernetes and Docker: kubernetes.md
       - Operate a cluster: cluster.md
       - Secure a broker: security.md
+      - Several teams and environments on one cluster: namespaces.md
       - Run behind a proxy: proxies.md
       - Sizing: sizing.md
       - Use the dashboard: dashboard.md

@@ -15,6 +15,7 @@ from numbers import Real
 from typing import NamedTuple, TypeAlias
 
 from tq.errors import BadRequest
+from tq.namespaces import name_error
 from tq.task import (
     CANCELLED,
     COMPLETED,
@@ -233,10 +234,53 @@ class Address(NamedTuple):
         return f"{host}:{self.port}"
 
 
+class Location(NamedTuple):
+    """The brokers of one cluster, and a namespace there. If that is empty, the API key selects it."""
+
+    addresses: tuple[Address, ...]
+    namespace: str = ""
+
+    @property
+    def urls(self) -> tuple[str, ...]:
+        """One text per broker, from which `parse_location` gives this location again."""
+        path = f"/{self.namespace}" if self.namespace else ""
+        return tuple(f"{address}{path}" for address in self.addresses)
+
+
+def parse_location(addresses: str | Sequence[str]) -> Location:
+    """Like `parse_addresses`, but a path names a namespace for them all: `tq://a:6379,b:6379/shop`."""
+    hosts = [split_namespace(part)[0] for part in _address_parts(addresses)]
+    return Location(parse_addresses(hosts), namespace_in(addresses))
+
+
+def namespace_in(addresses: str | Sequence[str]) -> str:
+    """Return the namespace that the addresses name, or an empty string. Raises BadRequest."""
+    names = sorted({split_namespace(part)[1] for part in _address_parts(addresses)} - {""})
+    if len(names) > 1:
+        raise BadRequest(f"the broker addresses name both {names[0]!r} and {names[1]!r}; use one namespace")
+    return names[0] if names else ""
+
+
+def split_namespace(part: str) -> tuple[str, str]:
+    """Split one address from the namespace in its path, which may be empty. Raises BadRequest."""
+    start = len(SCHEME) if part.lower().startswith(SCHEME) else 0
+    address, _, path = part[start:].partition("/")
+    if not address or not path or "://" in part[start:] or "@" in part:
+        return part, ""  # `parse_address` explains what is wrong with it, if anything
+    name = path.removesuffix("/")
+    if error := name_error(name):
+        raise BadRequest(f"the path of a broker address is a namespace, and {error.text}")
+    return address, name
+
+
+def _address_parts(addresses: str | Sequence[str]) -> list[str]:
+    texts = [addresses] if isinstance(addresses, str) else addresses
+    return [part.strip() for text in texts for part in text.split(",")]
+
+
 def parse_addresses(addresses: str | Sequence[str]) -> tuple[Address, ...]:
     """Parse `a:6379,b`, `tq://a,[::1]:6380` or a list of these, dropping duplicates. Raises BadRequest."""
-    texts = [addresses] if isinstance(addresses, str) else list(addresses)
-    parts = [part.strip() for text in texts for part in text.split(",")]
+    parts = _address_parts(addresses)
     if not any(parts):
         raise BadRequest("no broker address given; write host:port, several separated by commas")
     if len(parts) > ADDRESSES_MAX:

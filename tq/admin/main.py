@@ -22,6 +22,7 @@ from tq.admin.commands import (
     keys,
     kv,
     limits,
+    namespaces,
     rustq,
     schedules,
     stackduck,
@@ -52,6 +53,8 @@ COMMANDS = (
     *init.COMMANDS,
 )
 GROUPS = {
+    "namespaces": ("Create, list, change and delete namespaces.", namespaces.COMMANDS),
+    "keys": ("Create API keys.", keys.GROUP_COMMANDS),
     "limits": ("List concurrency and rate limits, or override them.", limits.COMMANDS),
     "schedules": ("List and change cron and interval schedules.", schedules.COMMANDS),
     "kv": ("List and delete the keys of the key-value store.", kv.COMMANDS),
@@ -116,7 +119,9 @@ def global_options(
     broker_addr: Annotated[
         str,
         typer.Option(
-            envvar="TQ_BROKER_ADDR", metavar="HOST:PORT[,...]", help="Broker addresses. Repeatable."
+            envvar="TQ_BROKER_ADDR",
+            metavar="HOST:PORT[,...]",
+            help="Broker addresses. Repeatable. A path names a namespace: HOST:PORT/NAME.",
         ),
     ] = "127.0.0.1:6379",
     api_key: Annotated[

@@ -15,6 +15,7 @@ from tq import messages
 from tq.admin.values import usage_errors
 from tq.errors import BrokerUnavailable, Outcome, OutcomeUnknown, TaskNotFound, TqError
 from tq.installation import broker_required, missing_libraries
+from tq.parsing import parse_location
 from tq.task import TaskView
 
 if TYPE_CHECKING:
@@ -60,11 +61,10 @@ def options_of(context: typer.Context) -> Options:
 @contextmanager
 def connected(options: Options) -> Iterator[Client]:
     """Yield a connected client. Raises BrokerUnavailable or AuthenticationFailed."""
-    from tq.client.routing import parse_addresses
     from tq.client.sync import Client
 
     with usage_errors():
-        address_count = len(parse_addresses(options.addresses))
+        address_count = len(parse_location(options.addresses).addresses)
         connect_s = max(CONNECT_SECONDS, address_count * CONNECT_SECONDS_PER_ADDRESS)
         client = Client(
             options.addresses,

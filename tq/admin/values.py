@@ -13,6 +13,7 @@ import typer
 
 from tq import ids, parsing
 from tq.errors import BadRequest, PayloadTooLarge
+from tq.namespaces import name_error
 from tq.task import PAYLOAD_BYTES_MAX
 
 INTERVAL_SECONDS_MIN = 0.1
@@ -31,6 +32,12 @@ def status(text: str) -> int:
 
 def priority(text: str) -> int:
     return _checked(parsing.parse_priority, text)
+
+
+def namespace(text: str) -> str:
+    if error := name_error(text):
+        raise typer.BadParameter(error.text)
+    return text
 
 
 def duration_ms(text: str) -> int:

@@ -97,6 +97,7 @@ class App(AppConnection):
         """Create an App.
 
         broker_addr: comma-separated `host:port` addresses. Defaults to TQ_BROKER_ADDR, then 127.0.0.1:6379.
+        A path names a namespace, as in `tq://b1:6379,b2:6379/shop`.
         api_key: defaults to TQ_API_KEY.
         tls: True trusts the system CAs. Defaults to the TQ_TLS* environment variables.
         send_timeout: deadline of a send, including retries. Defaults to 30 s.

@@ -18,7 +18,6 @@ from tq.client.aio_topics import AsyncTopics
 from tq.client.chunking import chunk_submits, submit_error, submitted_ids, to_specs
 from tq.client.flow import ConcurrencyLike, DebounceLike, RateLike, clear_request, flow_spec, set_request
 from tq.client.info import SearchResult, TaskInfo, TaskList, state_of
-from tq.client.routing import parse_addresses
 from tq.client.task import PriorityLike, RetryLike, Task, priority_number, task_spec
 from tq.client.tls import client_context
 from tq.client.transport.aio_connection import CONNECT_SECONDS
@@ -28,7 +27,8 @@ from tq.client.transport.aio_waits import clock, current_scope, is_scope_closed
 from tq.client.workflows import part_error, traced
 from tq.clock import SystemClock
 from tq.errors import BadRequest, OutcomeUnknown, TqError
-from tq.parsing import Duration, Timestamp, duration_ms, duration_s, to_epoch_ms
+from tq.namespaces import DEFAULT_NAMESPACE
+from tq.parsing import Duration, Timestamp, duration_ms, duration_s, parse_location, to_epoch_ms
 from tq.protocol.validate import check_request
 from tq.task import (
     CANCELLED,
@@ -85,6 +85,7 @@ class AsyncClient:
         """Configure the client without connecting. Raises BadRequest for an invalid option.
 
         addresses: comma-separated `host:port`. The port (6379) and a `tq://` prefix are optional.
+        A path names a namespace, as in `tq://b1:6379,b2:6379/shop`.
         timeout: deadline of one call, including retries.
         pool_size: number of connections. With more than one, concurrent submits are not ordered.
         tls: True to trust the system CAs, or an SSLContext.
@@ -93,8 +94,10 @@ class AsyncClient:
         keepalive: reconnect if the broker is silent this long. Default 10 s, or 3 s with several addresses.
         """
         self._timeout_s = duration_s(timeout, "timeout")
+        location = parse_location(addresses)
         self._options = PoolOptions(
-            addresses=parse_addresses(addresses),
+            addresses=location.addresses,
+            namespace=location.namespace,
             api_key=api_key or "",
             name=name,
             tls=client_context() if tls is True else tls or None,
@@ -546,6 +549,12 @@ class AsyncClient:
     async def health(self, *, call_timeout: Duration | None = None) -> messages.Health:
         """Get the broker's health and a description of any problems."""
         return await self._call(messages.GetHealth(), messages.Health, call_timeout)
+
+    async def namespace(self, *, call_timeout: Duration | None = None) -> str:
+        """Connect, and return the namespace that the address or the API key has selected."""
+        welcomed = (await self._pool().connect(self._timeout_for(call_timeout))).welcomed
+        assert welcomed is not None
+        return welcomed.namespace or DEFAULT_NAMESPACE
 
     async def ping(self, *, call_timeout: Duration | None = None) -> None:
         """Return as soon as a broker has answered. Raises BrokerUnavailable when none does in time."""

@@ -18,7 +18,6 @@ from tq import ids, messages
 from tq.client.chunking import chunk_submits, submit_error, submitted_ids, to_specs
 from tq.client.flow import ConcurrencyLike, DebounceLike, RateLike, clear_request, flow_spec, set_request
 from tq.client.info import SearchResult, TaskInfo, TaskList, state_of
-from tq.client.routing import parse_addresses
 from tq.client.sync_kv import KeyValue
 from tq.client.sync_schedules import Schedules
 from tq.client.sync_topics import Topics
@@ -31,7 +30,8 @@ from tq.client.transport.sync_waits import clock, current_scope, is_scope_closed
 from tq.client.workflows import part_error, traced
 from tq.clock import SystemClock
 from tq.errors import BadRequest, OutcomeUnknown, TqError
-from tq.parsing import Duration, Timestamp, duration_ms, duration_s, to_epoch_ms
+from tq.namespaces import DEFAULT_NAMESPACE
+from tq.parsing import Duration, Timestamp, duration_ms, duration_s, parse_location, to_epoch_ms
 from tq.protocol.validate import check_request
 from tq.task import (
     CANCELLED,
@@ -88,6 +88,7 @@ class Client:
         """Configure the client without connecting. Raises BadRequest for an invalid option.
 
         addresses: comma-separated `host:port`. The port (6379) and a `tq://` prefix are optional.
+        A path names a namespace, as in `tq://b1:6379,b2:6379/shop`.
         timeout: deadline of one call, including retries.
         pool_size: number of connections. With more than one, concurrent submits are not ordered.
         tls: True to trust the system CAs, or an SSLContext.
@@ -96,8 +97,10 @@ class Client:
         keepalive: reconnect if the broker is silent this long. Default 10 s, or 3 s with several addresses.
         """
         self._timeout_s = duration_s(timeout, "timeout")
+        location = parse_location(addresses)
         self._options = PoolOptions(
-            addresses=parse_addresses(addresses),
+            addresses=location.addresses,
+            namespace=location.namespace,
             api_key=api_key or "",
             name=name,
             tls=client_context() if tls is True else tls or None,
@@ -545,6 +548,12 @@ class Client:
     def health(self, *, call_timeout: Duration | None = None) -> messages.Health:
         """Get the broker's health and a description of any problems."""
         return self._call(messages.GetHealth(), messages.Health, call_timeout)
+
+    def namespace(self, *, call_timeout: Duration | None = None) -> str:
+        """Connect, and return the namespace that the address or the API key has selected."""
+        welcomed = (self._pool().connect(self._timeout_for(call_timeout))).welcomed
+        assert welcomed is not None
+        return welcomed.namespace or DEFAULT_NAMESPACE
 
     def ping(self, *, call_timeout: Duration | None = None) -> None:
         """Return as soon as a broker has answered. Raises BrokerUnavailable when none does in time."""

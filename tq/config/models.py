@@ -333,7 +333,7 @@ class WorkerSection:
     broker_addrs: tuple[str, ...] = setting(
         (),
         Listed(BrokerAddress()),
-        "Broker addresses, tried in order; a repeated flag adds more. "
+        "Broker addresses, tried in order; a repeated flag adds more. A path names a namespace. "
         "Default: the App's addresses, or 127.0.0.1:6379.",
         flag="broker-addr HOST:PORT[,...]",
     )

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from tq.errors import BadRequest
-from tq.parsing import SCHEME, duration_ms, parse_bool
+from tq.parsing import SCHEME, duration_ms, parse_bool, split_namespace
 from tq.telemetry.logs import get_logger
 from tq.urls import ESCAPING_HINT, url_problem
 
@@ -248,14 +248,20 @@ class Address:
 
 @dataclass(frozen=True)
 class BrokerAddress:
-    """An address as clients accept it: the scheme and the port are optional."""
+    """An address as clients accept it: the scheme, the port and the namespace are optional."""
 
-    expected: str = "host:port or tq://host:port"
+    expected: str = "host:port or tq://host:port/namespace"
 
     def read(self, text: str) -> str:
+        try:
+            text, namespace = split_namespace(text)
+        except BadRequest as error:
+            raise InvalidSetting(error.text, f"expected {self.expected}") from None
         has_scheme = text.lower().startswith(SCHEME)
         address = text[len(SCHEME) :].removesuffix("/") if has_scheme else text
-        return address if _HOST.fullmatch(address) else Address().read(address)
+        if not _HOST.fullmatch(address):
+            Address().read(address)
+        return f"{address}/{namespace}" if namespace else address
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""The `tq://:KEY@host:port,host:port?tls=1` URL with which frameworks name a broker."""
+"""The `tq://:KEY@host:port,host:port/NAMESPACE?tls=1` URL with which frameworks name a broker."""
 
 from __future__ import annotations
 
@@ -10,12 +10,16 @@ from urllib.parse import parse_qsl, unquote
 
 from tq.client.tls import context_of_environment
 from tq.errors import BadRequest
-from tq.parsing import FALSE_WORDS, SCHEME, TRUE_WORDS, parse_addresses
+from tq.namespaces import NAME_RULE, name_error
+from tq.parsing import FALSE_WORDS, SCHEME, TRUE_WORDS, Location, parse_addresses
 from tq.urls import ESCAPING_HINT
 
 
 class BrokerUrl(NamedTuple):
-    """Arguments for `App`, where None leaves a setting to the environment, and the other query options."""
+    """Arguments for `App`, where None leaves a setting to the environment, and the other query options.
+
+    The addresses include the namespace.
+    """
 
     addresses: tuple[str, ...]
     api_key: str | None
@@ -35,14 +39,15 @@ def parse_broker_url(url: str, options: Collection[str] = ()) -> BrokerUrl:
     hosts, _, path = location.partition("/")
     if hosts.startswith(":"):
         raise BadRequest(f"the broker URL names no host; write {SCHEME}:KEY@host:port")
-    if path.strip("/"):
-        raise BadRequest("tq has no database numbers or virtual hosts; remove the path from the broker URL")
+    namespace = unquote(path).strip("/")  # RabbitMQ's default virtual host is written / or %2F
+    if namespace and name_error(namespace):
+        raise BadRequest(f"the path of the broker URL is a namespace, whose name has {NAME_RULE}")
     given = dict(parse_qsl(query, keep_blank_values=True))
     if unknown := sorted(given.keys() - {"tls", *options}):
         valid = ", ".join(sorted({"tls", *options}))
         raise BadRequest(f"the broker URL has no option {unknown[0]!r}; valid options: {valid}")
     tls = _tls(given.pop("tls", None))
-    return BrokerUrl(tuple(map(str, parse_addresses(hosts))), unquote(key) or None, tls, given)
+    return BrokerUrl(Location(parse_addresses(hosts), namespace).urls, unquote(key) or None, tls, given)
 
 
 def _tls(word: str | None) -> ssl.SSLContext | bool | None:

@@ -55,7 +55,12 @@ async def _probe(address: Address, connect: ConnectOptions, submits: bool) -> No
     if submits:
         probes["submit periodic tasks"] = Retry(ids.new_id())
     connection = await ClientConnection.open(
-        address, role="worker", token=connect.api_key, name="check", tls=connect.tls
+        address,
+        role="worker",
+        token=connect.api_key,
+        name="check",
+        namespace=connect.namespace,
+        tls=connect.tls,
     )
     deadline = asyncio.get_running_loop().time() + REGISTER_TIMEOUT_S
     try:

@@ -17,7 +17,7 @@ from typing import NamedTuple, Protocol
 from tq.client.routing import Address, NodeSelector, back_off_s
 from tq.client.transport.aio_connection import ClientConnection
 from tq.client.transport.send_buffer import SendBufferProbe
-from tq.errors import NotLeader, Outcome, OutcomeUnknown, TqError
+from tq.errors import NamespaceNotFound, NotLeader, Outcome, OutcomeUnknown, TqError
 from tq.limits import BATCH_ITEMS_MAX
 from tq.messages import (
     Abort,
@@ -33,6 +33,8 @@ from tq.messages import (
     Reply,
     SetCapacity,
 )
+from tq.namespaces import DEFAULT_NAMESPACE
+from tq.parsing import Location
 from tq.telemetry.logs import get_logger
 from tq.worker.result_sender import LeaseKey, Requester
 
@@ -66,11 +68,17 @@ class WorkerIdentity(NamedTuple):
 
 
 class ConnectOptions(NamedTuple):
-    """How a worker reaches the broker. Without `tls`, it uses plain TCP."""
+    """How a worker reaches the broker. Without `tls`, it uses plain TCP; without `namespace`, its key's."""
 
     addresses: tuple[Address, ...]
     api_key: str
     tls: ssl.SSLContext | None
+    namespace: str = ""
+
+    @property
+    def urls(self) -> tuple[str, ...]:
+        """The addresses with the namespace, for a client or another process."""
+        return Location(self.addresses, self.namespace).urls
 
 
 class ConnectionListener(Protocol):
@@ -116,13 +124,17 @@ class BrokerConnection:
         self._redirects = 0
         self.reconnects = 0
         self.protocol_version = 0
+        self.is_namespace_missing = False
 
     @property
     def is_registered(self) -> bool:
         return self._connection is not None
 
     async def run(self) -> None:
-        """Stay connected until cancelled or deregistered. Raises if the first registration is rejected."""
+        """Stay connected until cancelled or deregistered.
+
+        Raises if the first registration is rejected, or once the namespace has been deleted.
+        """
         while not self._is_leaving:
             address = self._rotation.current
             try:
@@ -227,6 +239,7 @@ class BrokerConnection:
             role="worker",
             token=self._connect_options.api_key,
             name=self._identity.worker_id,
+            namespace=self._connect_options.namespace,
             tls=self._connect_options.tls,
             reach_s=self._rotation.reach_s,
             on_push=self._on_push,
@@ -279,6 +292,7 @@ class BrokerConnection:
             f"registered with {connection.address}, {self.capacity} slots",
             worker_id=self._identity.worker_id,
             address=str(connection.address),
+            namespace=(connection.welcomed and connection.welcomed.namespace) or DEFAULT_NAMESPACE,
             queues=self._identity.queues,
             task_types=self._identity.task_types,
             capacity=self.capacity,
@@ -351,7 +365,8 @@ class BrokerConnection:
 
     def _after_failure(self, address: Address, error: TqError) -> float:
         """Choose the next address and return the seconds to wait before trying it."""
-        if error.outcome is Outcome.REJECTED and not self._has_registered:
+        self.is_namespace_missing = isinstance(error, NamespaceNotFound)
+        if self.is_namespace_missing or (error.outcome is Outcome.REJECTED and not self._has_registered):
             raise error
         if isinstance(error, NotLeader) and error.leader:
             self._rotation.redirect(address, error.leader)

@@ -261,6 +261,11 @@ class Worker:
         return self._recycling.is_set()
 
     @property
+    def is_namespace_missing(self) -> bool:
+        """Whether the worker stopped because its namespace does not exist, so that a restart is useless."""
+        return self._connection.is_namespace_missing
+
+    @property
     def totals(self) -> AttemptTotals:
         return self._consumer
 
@@ -375,11 +380,11 @@ class Worker:
         from tq.client.aio import AsyncClient  # most workers never submit
         from tq.worker.periodic import PeriodicSubmitter
 
-        addresses, api_key, tls = self._connect_options
+        connect = self._connect_options
 
         def new_client() -> AsyncClient:
             return AsyncClient(
-                list(map(str, addresses)), api_key=api_key, tls=tls or False, name=self._identity.worker_id
+                connect.urls, api_key=connect.api_key, tls=connect.tls or False, name=self._identity.worker_id
             )
 
         self._periodic = PeriodicSubmitter(

@@ -8,13 +8,15 @@ import signal
 import socket
 import sys
 import threading
+from contextlib import suppress
 from dataclasses import replace
 
 from tq.app.app import App
 from tq.app.connection import DEFAULT_BROKER
-from tq.client.routing import parse_addresses
 from tq.config import WorkerConfig
-from tq.errors import TqError
+from tq.errors import BadRequest, TqError
+from tq.messages import CreateNamespace
+from tq.parsing import parse_location
 from tq.telemetry.logs import get_logger
 from tq.worker import checks, signals
 from tq.worker.connection import ConnectOptions
@@ -58,6 +60,8 @@ def serve(app_path: str, config: WorkerConfig, link: socket.socket | None, *, ch
         if dev:
             _warn_about_other_broker(app, (*startup.broker_addrs, DEFAULT_BROKER)[0])
         connect = connect_options(startup.share_connection(app))
+        if dev and connect.namespace:
+            _create_dev_namespace(connect)
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             return runner.run(_check(app, options, connect) if check else _run(app, options, connect, link))
     except TqError as error:
@@ -77,10 +81,19 @@ def _trimmed(error: Exception) -> Exception:
 
 
 def _warn_about_other_broker(app: App, address: str) -> None:
-    own = str(parse_addresses(app.dialing()["addresses"])[0])
+    own = str(parse_location(app.dialing()["addresses"]).addresses[0])
+    address = address.partition("/")[0]
     if own.replace("localhost:", "127.0.0.1:") != address:
         remedy = f"set TQ_BROKER_ADDR={address} for it and leave the address out of App(...)"
         log.warning("other_broker", f"your application sends to {own}, not to this broker; {remedy}")
+
+
+def _create_dev_namespace(connect: ConnectOptions) -> None:
+    """The broker of --dev is the worker's own, so nobody else could have created the namespace."""
+    from tq.client.sync import Client  # deferred: most workers never need it
+
+    with Client(str(connect.addresses[0])) as client, suppress(BadRequest):  # it has other settings by now
+        client.call(CreateNamespace(connect.namespace))
 
 
 async def _check(app: App, options: WorkerOptions, connect: ConnectOptions) -> int:

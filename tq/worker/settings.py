@@ -8,11 +8,10 @@ from typing import cast
 
 from tq.app.connection import ConnectionSettings
 from tq.app.definition import ExecutorKind
-from tq.client.routing import parse_addresses
 from tq.client.tls import client_context
 from tq.config import WorkerConfig, WorkerSection
 from tq.config.models import PROCESSES_MAX
-from tq.parsing import parse_queue_weights
+from tq.parsing import parse_location, parse_queue_weights
 from tq.worker.concurrency.cgroups import usable_cores
 from tq.worker.concurrency.tuner import CEILINGS
 from tq.worker.connection import ConnectOptions
@@ -99,4 +98,5 @@ def connect_options(settings: ConnectionSettings) -> ConnectOptions:
     """Raises BadRequest for an invalid address."""
     tls = settings["tls"]
     context = client_context() if tls is True else tls or None
-    return ConnectOptions(parse_addresses(settings["addresses"]), settings["api_key"] or "", context)
+    addresses, namespace = parse_location(settings["addresses"])
+    return ConnectOptions(addresses, settings["api_key"] or "", context, namespace)

@@ -13,6 +13,7 @@ from tq.app.app import App
 from tq.app.connection import ConnectionSettings
 from tq.client.role import declare_worker_process
 from tq.client.tls import client_context
+from tq.parsing import namespace_in, parse_location
 from tq.worker.loading import load_app
 from tq.worker.output import application_logging
 
@@ -51,12 +52,21 @@ class StartupSettings(NamedTuple):
         """
         own = app.dialing()
         settings = ConnectionSettings(
-            addresses=self.broker_addrs or own["addresses"],
+            addresses=self._addresses(own["addresses"]),
             api_key=self.api_key or own["api_key"],
             tls=self.tls_context() or own["tls"],
         )
         app.adopt_worker_connection(settings)
         return settings
+
+    def _addresses(self, own: str | Sequence[str]) -> str | Sequence[str]:
+        """The worker's addresses replace the App's. If they name no namespace, the App's still applies."""
+        if not self.broker_addrs:
+            return own
+        location = parse_location(self.broker_addrs)
+        if location.namespace or not (namespace := namespace_in(own)):
+            return self.broker_addrs
+        return location._replace(namespace=namespace).urls
 
     def tls_context(self) -> ssl.SSLContext | None:
         if not (self.tls or self.tls_ca or self.tls_insecure or self.tls_cert):

@@ -14,6 +14,8 @@ from tq.integrations.broker_url import parse_broker_url
         ("tq://b1", (("b1:6379",), None, None, {})),
         ("tq://:a%2Fb@b1:1,[::1]:2/", (("b1:1", "[::1]:2"), "a/b", None, {})),
         ("TQ://:a/b?c@d@b1//?tls=1&order=x", (("b1:6379",), "a/b?c@d", True, {"order": "x"})),
+        ("tq://b1,b2:2/shop?tls=0", (("b1:6379/shop", "b2:2/shop"), None, False, {})),
+        ("tq://b1/%2F", (("b1:6379",), None, None, {})),
         ("tq://b1?tls=off", (("b1:6379",), None, False, {})),
     ],
 )
@@ -34,7 +36,7 @@ def test_tls_uses_the_settings_of_the_environment(monkeypatch):
         ("tq://secret@b1", "no user names"),
         ("tq://:secret", "names no host"),
         ("tq://:secret@", "no broker address"),
-        ("tq://:secret@b1/0", "remove the path"),
+        ("tq://:secret@b1/Shop_1", "is a namespace"),
         ("tq://:secret@b1?ssl=1", "no option 'ssl'"),
         ("tq://:secret@b1?tls=maybe", "write tls=1"),
     ],

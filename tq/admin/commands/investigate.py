@@ -162,7 +162,7 @@ def retry_all(
         if not yes:
             what = f"{number(count)} dead letter{'s' if count != 1 else ''}"
             question = f"Restart {what}, discarding saved steps?" if restart else f"Retry {what}?"
-            confirm(question, "nothing was retried")
+            confirm(question, "nothing was retried", client.namespace())
         done, skipped, _, reason = _retry(client, request, count)
         has_dependents = done and not request.root_causes and _has_dead_dependents(client)
     facts = KeyValues([("retried", number(done)), ("skipped", number(skipped))])

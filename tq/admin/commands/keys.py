@@ -1,21 +1,71 @@
-"""The `hash-key` command."""
+"""The commands that create and hash API keys. They need no broker."""
 
 from __future__ import annotations
 
+import re
 import sys
 from typing import Annotated
 
 import typer
 
+from tq.admin import roles, values
 from tq.admin.commands import Command
 from tq.admin.output.model import TextBlock
 from tq.admin.output.printer import Result, show
 from tq.admin.session import options_of, reject_watch, require_libraries
+from tq.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE
+from tq.parsing import namespace_in
 
 KEY_BYTES_MAX = 72
 """bcrypt ignores further bytes."""
 COST = 12
 """About 250 ms per check: slow for brute force, acceptable for a handshake."""
+
+
+_NAME = re.compile(r"[A-Za-z0-9._@:/-]{1,255}")
+
+
+def create_key(
+    context: typer.Context,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The key's name in logs and errors.")],
+    role: Annotated[str, typer.Option(metavar="|".join(roles.ROLES), help="What the key is for.")],
+    namespace: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME|'*'",
+            help="The namespace that it reaches, or all. Default: the broker address's, or `default`.",
+        ),
+    ] = None,
+) -> None:
+    """Create an API key for a role, and print its configuration entry.
+
+    Add the entry to every broker's configuration and send SIGHUP. The key is not stored anywhere.
+    """
+    options = options_of(context)
+    reject_watch(options)
+    require_libraries("keys create", "bcrypt")
+    role = role.lower()
+    if role not in roles.ROLES:
+        raise typer.BadParameter(f"{role!r} is not one of {', '.join(roles.ROLES)}", param_hint="--role")
+    if not _NAME.fullmatch(name):
+        raise typer.BadParameter("use 1 to 255 letters, digits or ._@:/-", param_hint="NAME")
+    if namespace is None:
+        with values.usage_errors():
+            namespace = namespace_in(options.addresses) or None
+    elif namespace != ANY_NAMESPACE:
+        namespace = values.namespace(namespace)
+    from tq.admin.key_hashes import hash_of
+
+    key = roles.new_secret()
+    entry = roles.key_entry(name, role, hash_of(key.encode(), roles.RANDOM_KEY_HASH_COST), namespace)
+    reach = (
+        "every namespace" if namespace == ANY_NAMESPACE else f"the namespace {namespace or DEFAULT_NAMESPACE}"
+    )
+    view = [
+        TextBlock(f"TQ_API_KEY={key}", f"{role} key for {reach}, shown only once"),
+        TextBlock(roles.entry_text(entry), "add under auth.api_keys on every broker, then send SIGHUP"),
+    ]
+    show(Result({"key": key, "entry": entry}, view), options)
 
 
 def hash_key(
@@ -64,3 +114,10 @@ def _prompt() -> str:
 
 
 COMMANDS = (Command("hash-key", hash_key),)
+GROUP_COMMANDS = (
+    Command(
+        "create",
+        create_key,
+        ("shop-web --role producer --namespace shop", "ops --role operator --namespace '*'"),
+    ),
+)

@@ -58,7 +58,11 @@ def delete(
         find = partial(_existing, client, keys) if keys else partial(client.kv.keys, prefix or "")
         if not yes and (sizes := [each.value_bytes for each in find()]):
             what = f"{humanize.number(len(sizes))} key{'s' if len(sizes) != 1 else ''}"
-            confirm(f"Permanently delete {what} with {humanize.size(sum(sizes))}?", "nothing was deleted")
+            confirm(
+                f"Permanently delete {what} with {humanize.size(sum(sizes))}?",
+                "nothing was deleted",
+                client.namespace(),
+            )
         count, value_bytes = _delete(client, find())
     facts = KeyValues([("deleted", humanize.number(count)), ("size", humanize.size(value_bytes))])
     show(Result({"deleted": count, "value_bytes": value_bytes}, [facts]), options)

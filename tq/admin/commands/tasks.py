@@ -29,6 +29,7 @@ from tq.admin.session import (
 from tq.clock import SystemClock
 from tq.errors import OutcomeUnknown, TqError, Unsupported
 from tq.json_views.tasks import SUBMITTED_TASK, TASK, TASK_PAGE
+from tq.namespaces import DEFAULT_NAMESPACE
 from tq.task import (
     COMPLETED,
     DEFAULT_MAX_RETRIES,
@@ -368,7 +369,7 @@ def purge(
         listing = messages.ListTasks(status, task_type, queue, limit=1)
         count = call(client, listing, messages.TaskPage).total
         if count and not yes:
-            confirm(_question(request, count), "nothing was purged")
+            confirm(_question(request, count), "nothing was purged", client.namespace())
         purged = _purge(client, request, count) if count else 0
         kept = call(client, listing, messages.TaskPage).total if purged < count else 0
     document = {"status": STATUS_OF_STATE[status], "purged": purged}
@@ -394,8 +395,10 @@ def _question(request: messages.Purge, count: int) -> str:
     return f"Of {tasks}{where}{of_type}, permanently delete those unchanged for {since}?"
 
 
-def confirm(question: str, refusal: str) -> None:
+def confirm(question: str, refusal: str, namespace: str = DEFAULT_NAMESPACE) -> None:
     """Ask on the terminal, and fail with `refusal` unless the answer is yes."""
+    if namespace != DEFAULT_NAMESPACE:
+        question = f"In the namespace {namespace!r}: {question}"
     if not sys.stdin.isatty():
         print_message(question)
         raise typer.BadParameter("cannot confirm without a terminal; add --yes")

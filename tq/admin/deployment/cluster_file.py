@@ -6,7 +6,7 @@ import json
 import os
 import re
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from tq.admin.deployment.errors import InitFailed
@@ -27,9 +27,11 @@ _PLACEHOLDERS = {
 """Values for what differs between hosts. No host has an underscore in its name, so every peer is kept."""
 
 
-def initial_text(hosts: Sequence[str], key_hashes: Mapping[str, str]) -> str:
+def initial_text(hosts: Sequence[str], key_entries: Sequence[str]) -> str:
     is_cluster = json.dumps(len(hosts) > 1)
-    return template(NAME, is_cluster=is_cluster, peers=_as_yaml(_peers(hosts, RAFT_PORT)), **key_hashes)
+    return template(
+        NAME, is_cluster=is_cluster, peers=_as_yaml(_peers(hosts, RAFT_PORT)), api_keys="\n".join(key_entries)
+    )
 
 
 def load(path: Path, hosts: Sequence[str]) -> tuple[str, BrokerConfig]:

@@ -9,30 +9,33 @@ from __future__ import annotations
 
 import json
 import re
-import secrets
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from tq.admin import key_hashes
+from tq.admin import key_hashes, roles
 from tq.admin.deployment import cluster_file
 from tq.admin.deployment.certificates import CA_CERTIFICATE, CA_KEY, Authority
 from tq.admin.deployment.errors import InitFailed
 from tq.admin.deployment.files import EXECUTABLE, PRIVATE, PUBLIC, Writer, template
 from tq.admin.deployment.nodes import node_id_of, parse_hosts, parse_proxies
 from tq.config import BrokerConfig
+from tq.namespaces import ANY_NAMESPACE
 
-API_KEYS = ("app", "worker", "prometheus", "operator")
+API_KEYS = {
+    "app": ("producer", None),
+    "worker": ("worker", None),
+    "prometheus": ("viewer", ANY_NAMESPACE),
+    "operator": ("operator", ANY_NAMESPACE),
+}
+"""name -> (role, namespace)"""
 RAFT_SECRET = "raft"
 FOUNDERS = "founders"
 """Lists the hosts that form the cluster by themselves. Later ones wait for `add-node`."""
 PROXIES = "proxies"
 """Lists the names that every certificate has besides its host's."""
-SECRET_BYTES = 24
-KEY_HASH_COST = 6
-"""The keys are random, so a slow hash would add nothing but delay to each key's first use."""
 _SECRET = re.compile(r"[A-Za-z0-9._+/=-]{16,72}")
 """These characters need no quoting in a shell or a systemd environment file."""
 
@@ -133,14 +136,21 @@ def _claim(root: Path) -> None:
 
 def _create_secrets(writer: Writer, hosts: Sequence[str], now: datetime) -> None:
     for name in (*API_KEYS, RAFT_SECRET):
-        writer.create(f"secrets/{name}.key", f"{secrets.token_hex(SECRET_BYTES)}\n", PRIVATE)
+        writer.create(f"secrets/{name}.key", f"{roles.new_secret()}\n", PRIVATE)
     writer.create(".gitignore", "# This directory holds secrets.\n*\n", PUBLIC)
     Authority(writer, now)
     keys = {name: _read_secret(writer.root / "secrets" / f"{name}.key") for name in API_KEYS}
-    hashes = {name: key_hashes.hash_of(key.encode(), KEY_HASH_COST) for name, key in keys.items()}
-    writer.create(cluster_file.NAME, cluster_file.initial_text(hosts, hashes), PRIVATE)
+    entries = [
+        roles.entry_text(roles.key_entry(name, role, _hash_of(keys[name]), namespace))
+        for name, (role, namespace) in API_KEYS.items()
+    ]
+    writer.create(cluster_file.NAME, cluster_file.initial_text(hosts, entries), PRIVATE)
     writer.create("workers/demo.env", template("demo.env"), PRIVATE)
     writer.create(FOUNDERS, _lines(hosts), PUBLIC)
+
+
+def _hash_of(key: str) -> str:
+    return key_hashes.hash_of(key.encode(), roles.RANDOM_KEY_HASH_COST)
 
 
 def _read_secret(path: Path) -> str:
@@ -205,7 +215,7 @@ def _warnings(hosts: Sequence[str], config: BrokerConfig, keys: Mapping[str, str
         if not any(key_hashes.matches(key, each.key_hash) for each in config.auth.api_keys):
             yield (
                 f"the brokers will reject secrets/{name}.key, because {cluster_file.NAME} lacks its hash; "
-                f'under auth.api_keys, set key_hash: "{key_hashes.hash_of(key, KEY_HASH_COST)}"'
+                f'under auth.api_keys, set key_hash: "{_hash_of(keys[name])}"'
             )
 
 

@@ -77,6 +77,7 @@ class ClientConnection(asyncio.Protocol):
         role: str = "client",
         token: str = "",
         name: str = "",
+        namespace: str = "",
         tls: ssl.SSLContext | None = None,
         timeout_s: float = CONNECT_SECONDS,
         reach_s: float = inf,
@@ -88,11 +89,12 @@ class ClientConnection(asyncio.Protocol):
 
         role: client or worker.
         token: the API key.
+        namespace: if empty, the key selects it.
         reach_s: a shorter timeout for TCP and TLS alone.
         on_closed: called once, after all waiters have failed; not called if `open` raises.
 
-        Raises BrokerUnavailable (unreachable or full), AuthenticationFailed (bad key or certificate) or
-        ProtocolError (not a tq broker).
+        Raises BrokerUnavailable (unreachable or full), AuthenticationFailed (bad key or certificate),
+        ProtocolError (not a tq broker), or the broker's rejection of the namespace.
         """
         target = parse_address(address) if isinstance(address, str) else address
         connection = cls(target, keepalive_s=keepalive_s, on_push=on_push)
@@ -103,7 +105,7 @@ class ClientConnection(asyncio.Protocol):
                     await connection._loop.create_connection(
                         lambda: connection, target.host, target.port, ssl=tls
                     )
-                connection._inflight.hello(role=role, token=token, name=name)
+                connection._inflight.hello(role=role, token=token, name=name, namespace=namespace)
                 connection._flush()
                 await connection._handshake_done
             is_connected = True

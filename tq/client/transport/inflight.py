@@ -200,10 +200,10 @@ class InflightRequests:
 
     # ------------------------------------------------------------ out
 
-    def hello(self, *, role: str, token: str, name: str) -> None:
+    def hello(self, *, role: str, token: str, name: str, namespace: str = "") -> None:
         """Start the handshake, which ends by setting `welcomed` or `close_reason`."""
         if self.close_reason is None:  # a full broker sends CLOSE without waiting for HELLO
-            self._connection.start_hello(role, token, name, f"tq-python/{VERSION}")
+            self._connection.start_hello(role, token, name, f"tq-python/{VERSION}", namespace)
 
     def send(self, request: Request, waiter: Waiter, *, may_batch: bool = True) -> None:
         """Queue a request. If this raises, nothing was sent and the waiter is not kept.

@@ -135,6 +135,7 @@ class ClientConnection:
         role: str = "client",
         token: str = "",
         name: str = "",
+        namespace: str = "",
         tls: ssl.SSLContext | None = None,
         timeout_s: float = CONNECT_SECONDS,
         reach_s: float = inf,
@@ -144,14 +145,14 @@ class ClientConnection:
 
         reach_s: a shorter timeout for TCP and TLS alone.
 
-        Raises BrokerUnavailable (unreachable or full), AuthenticationFailed (bad key or certificate) or
-        ProtocolError (not a tq broker).
+        Raises BrokerUnavailable (unreachable or full), AuthenticationFailed (bad key or certificate),
+        ProtocolError (not a tq broker), or the broker's rejection of the namespace.
         """
         target = parse_address(address) if isinstance(address, str) else address
         deadline = time.monotonic() + timeout_s
         connection = cls(target, dial(target, tls, min(reach_s, timeout_s)), keepalive_s)
         try:
-            connection._handshake(role, token, name, deadline)
+            connection._handshake(role, token, name, namespace, deadline)
         except BaseException:
             connection.close()
             raise
@@ -455,10 +456,10 @@ class ClientConnection:
 
     # ------------------------------------------------------------ handshake
 
-    def _handshake(self, role: str, token: str, name: str, deadline: float) -> None:
+    def _handshake(self, role: str, token: str, name: str, namespace: str, deadline: float) -> None:
         inflight = self._inflight
         with self._mutex, self._step:
-            inflight.hello(role=role, token=token, name=name)
+            inflight.hello(role=role, token=token, name=name, namespace=namespace)
             self._write()
         while inflight.welcomed is None and inflight.close_reason is None:
             now = time.monotonic()

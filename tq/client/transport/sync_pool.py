@@ -32,6 +32,7 @@ class PoolOptions:
     """Connection settings. If `keepalive_s` is None, it depends on the number of addresses."""
 
     addresses: tuple[Address, ...]
+    namespace: str = ""
     api_key: str = ""
     name: str = ""
     tls: ssl.SSLContext | None = None
@@ -195,6 +196,7 @@ class ConnectionPool:
                     role=process_role(),
                     token=options.api_key,
                     name=options.name,
+                    namespace=options.namespace,
                     tls=options.tls,
                     timeout_s=min(options.connect_timeout_s, max(deadline - self._now_s(), 0.001)),
                     reach_s=reach_s,

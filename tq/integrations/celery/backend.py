@@ -14,7 +14,7 @@ from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from tq import BadRequest, Outcome, PayloadTooLarge, QueueFull, TqError
-from tq.integrations.celery.endpoint import endpoint_of, split_key, with_key
+from tq.integrations.celery.endpoint import result_endpoint_of, split_key, with_key
 from tq.integrations.celery.results.background_result import BACKGROUND_RESULT, VALUE_BYTES_MAX
 from tq.integrations.celery.results.chords import Chords
 from tq.integrations.celery.results.endings import Endings
@@ -36,7 +36,7 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
         super().__init__(app, url=url, **kwargs)
         try:
-            endpoint = endpoint_of(url or "")
+            endpoint = result_endpoint_of(url or "", app.conf.broker_write_url or app.conf.broker_url)
         except BadRequest as error:
             raise ImproperlyConfigured(f"result_backend: {error.text}") from None
         if app.conf.get("redis_backend_use_ssl") and not endpoint.settings["tls"]:

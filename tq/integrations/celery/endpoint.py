@@ -8,7 +8,8 @@ from urllib.parse import quote
 
 from tq import App, BadRequest, Client
 from tq.app.connection import ConnectionSettings
-from tq.integrations.broker_url import parse_broker_url
+from tq.integrations.broker_url import BrokerUrl, parse_broker_url
+from tq.parsing import Location, parse_location
 
 ENDPOINTS_MAX = 64
 """Distinct URLs whose clients are kept."""
@@ -31,15 +32,39 @@ def endpoint_of(url: str, password: str | None = None) -> Endpoint:
     return _resolve(url if "@" in url else with_key(url, password))
 
 
-@lru_cache(ENDPOINTS_MAX)
-def _resolve(url: str) -> Endpoint:
+def result_endpoint_of(url: str, broker_url: object) -> Endpoint:
+    """Resolve a result backend's URL. On the broker's cluster, only a name selects another namespace.
+
+    On Redis, results often have the next database number. They need none here, and a key reaches only one.
+    """
+    if is_tq_url(broker_url):
+        own, broker = _location(url), _location(str(broker_url))
+        is_named = bool(own.namespace) and not own.namespace.isdigit()
+        if not is_named and own.namespace != broker.namespace and set(own.addresses) & set(broker.addresses):
+            return _resolve(url, Location(own.addresses, broker.namespace))
+    return endpoint_of(url)
+
+
+def _parse(url: str) -> BrokerUrl:
     if ";" in url.rpartition("@")[2]:
         raise BadRequest("name all nodes in one URL, as in tq://b1:6379,b2:6379, instead of using ';'")
-    parsed = parse_broker_url(url, ("priority",))
+    return parse_broker_url(url, ("priority",))
+
+
+def _location(url: str) -> Location:
+    """Database 0 names no namespace, like a URL without a path."""
+    location = parse_location(_parse(url).addresses)
+    return Location(location.addresses) if location.namespace == "0" else location
+
+
+@lru_cache(ENDPOINTS_MAX)
+def _resolve(url: str, location: Location | None = None) -> Endpoint:
+    """`location` replaces the URL's."""
+    parsed = _parse(url)
     order = parsed.options.get("priority", "")
     if order and order not in _PRIORITY_ORDERS:
         raise BadRequest(f"the broker URL has priority={order!r}; write {' or '.join(_PRIORITY_ORDERS)}")
-    settings = App(parsed.addresses, api_key=parsed.api_key, tls=parsed.tls).dialing()
+    settings = App((location or _location(url)).urls, api_key=parsed.api_key, tls=parsed.tls).dialing()
     return Endpoint(settings, Client(**settings, name="celery"), order)
 
 

@@ -1,7 +1,8 @@
-"""Keeps two applications that rely on a key prefix or a virtual host from sharing one cluster.
+"""Keeps two applications that rely on a key prefix or on `broker_vhost` from sharing one namespace.
 
-tq applies neither, and renaming queues would strand their tasks. So the cluster records the first value of
-each setting, and a process with another value is refused. A process without the setting is not checked.
+Only the URL selects a namespace: applying these settings now would strand the tasks of those who have them.
+So the namespace records the first value of each, and a process with another value is refused. A process
+without the setting is not checked.
 """
 
 from __future__ import annotations
@@ -32,10 +33,10 @@ def check_separation(connection: Any, client: Client, timeout_s: float | None) -
             recorded = client.kv.get(KEY, field=name, call_timeout=timeout_s)  # another may have been first
         if recorded not in (value, None):
             raise ImproperlyConfigured(
-                f"{name} is {_shown(value)}, but this tq cluster is used by a Celery application with"
-                f" {_shown(recorded)}. tq ignores {name} and has no namespaces, so the two would run each"
-                " other's tasks; give each its own cluster. If the setting has only changed, reset the record"
-                f" with `tq-admin kv delete {KEY}`"
+                f"{name} is {_shown(value)}, but this tq namespace is used by a Celery application with"
+                f" {_shown(recorded)}. tq ignores {name}, so the two would run each other's tasks; run"
+                " `tq-admin namespaces create NAME` and end broker_url with /NAME. If the setting has only"
+                f" changed, reset the record with `tq-admin kv delete {KEY}`"
             )
 
 

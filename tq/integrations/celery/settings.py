@@ -10,6 +10,7 @@ from celery.exceptions import ImproperlyConfigured
 from tq.integrations.celery.add_ons import warn_about_add_ons
 
 IGNORED_SETTINGS = {
+    "broker_vhost": "to select a namespace, put its name in the path of broker_url",
     "worker_disable_prefetch": "set worker_prefetch_multiplier = 1 and task_acks_late instead",
     "worker_eta_task_limit": "the broker holds tasks until their ETA",
     "worker_cancel_long_running_tasks_on_connection_loss": "leases survive a reconnect",
@@ -28,7 +29,7 @@ def check_settings(app: Any) -> None:
         raise ImproperlyConfigured("result_backend 'rpc://' is not supported; use the tq:// URL instead")
     warn_about_add_ons(app)
     for name, remedy in IGNORED_SETTINGS.items():
-        if conf.get(name):
+        if conf.get(name) not in (None, False, "", "/"):
             log.warning("tq ignores %s: %s", name, remedy)
     if conf.task_protocol == 1:
         log.warning("task_protocol = 1 hides names, ids and ETAs from the tq broker; use protocol 2")

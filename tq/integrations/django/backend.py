@@ -23,7 +23,7 @@ DEFAULT_OPTIONS: dict[str, Any] = {"URL": None, "ON_COMMIT": True, "MAX_RETRIES"
 class Backend(BaseTaskBackend):
     """Stores Django's tasks in tq. `tq-worker tq.integrations.django:app` runs them.
 
-    URL: `tq://:KEY@host:port,host:port`. Defaults to TQ_BROKER_ADDR.
+    URL: `tq://:KEY@host:port,host:port/NAMESPACE`. Defaults to TQ_BROKER_ADDR.
     ON_COMMIT: submit only when the current transaction commits, through the outbox if that is installed.
     MAX_RETRIES: retries after an exception or timeout.
     TIMEOUT: of one attempt.

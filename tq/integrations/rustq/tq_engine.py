@@ -11,7 +11,6 @@ from tq.app.app import App
 from tq.app.control import Fatal
 from tq.client.aio import AsyncClient
 from tq.client.info import TaskInfo
-from tq.client.routing import parse_addresses
 from tq.client.task import Task
 from tq.errors import BadRequest, BrokerUnavailable, TaskNotFound, Unsupported
 from tq.integrations.rustq.backoff import BackoffStrategy
@@ -21,7 +20,7 @@ from tq.integrations.rustq.job import Additions, Job, JobStatus
 from tq.integrations.rustq.names import names_of
 from tq.integrations.rustq.options import JobOptions, WorkerOptions
 from tq.integrations.rustq.storage import JobStorage
-from tq.parsing import duration_s
+from tq.parsing import duration_s, parse_location
 from tq.task import TIMEOUT_MS_MAX, State
 from tq.worker.embedded import EXIT_OK, EXIT_REFUSED, ConnectOptions, Worker
 from tq.worker.embedded import WorkerOptions as RuntimeOptions
@@ -101,7 +100,8 @@ class BrokerEngine:
             return None
 
     def worker(self, handlers: Handlers, options: WorkerOptions) -> BrokerWorker:
-        connect_options = ConnectOptions(parse_addresses(self._address), self._api_key or "", self._tls)
+        addresses, namespace = parse_location(self._address)
+        connect_options = ConnectOptions(addresses, self._api_key or "", self._tls, namespace)
         return BrokerWorker(handlers, options, connect_options, self._queue)
 
     async def close(self) -> None:

@@ -27,7 +27,7 @@ async def run_lease_keeper(
     on_takeover: Callable[[], None],
 ) -> None:
     """Keep a lease keeper running until cancelled. `on_takeover` is called while it has the session."""
-    resolved = startup._replace(broker_addrs=list(map(str, connect.addresses)), api_key=connect.api_key)
+    resolved = startup._replace(broker_addrs=connect.urls, api_key=connect.api_key)
     settings = {
         "identity": identity._asdict() | {"session_id": identity.session_id.hex()},
         "startup": resolved,

@@ -7,11 +7,12 @@ import random
 import time
 from typing import Any
 
-from tq.client.routing import Address, NodeSelector, parse_addresses
+from tq.client.routing import Address, NodeSelector
 from tq.client.tls import client_context
 from tq.client.transport.aio_connection import ClientConnection
 from tq.errors import LeaseLost, NotLeader, TqError
 from tq.messages import Deliver, Heartbeat, Push, Register
+from tq.parsing import parse_location
 from tq.task import lease_ms
 from tq.telemetry.logs import configure, get_logger
 from tq.worker.connection import PING_TIMEOUT_S, REGISTER_TIMEOUT_S
@@ -32,7 +33,8 @@ class SessionTakeover:
         configure(startup.log_level, startup.log_format)
         self._watch = watch
         self._api_key = startup.api_key or ""
-        self._rotation = NodeSelector(parse_addresses(startup.broker_addrs), time.monotonic)
+        addresses, self._namespace = parse_location(startup.broker_addrs)
+        self._rotation = NodeSelector(addresses, time.monotonic)
         self._register = Register(**identity, capacity=0)._replace(
             session_id=bytes.fromhex(identity["session_id"]),
             queues=tuple(identity["queues"]),
@@ -78,6 +80,7 @@ class SessionTakeover:
             role="worker",
             token=self._api_key,
             name=worker_id,
+            namespace=self._namespace,
             tls=self._tls,
             reach_s=self._rotation.reach_s,
             on_push=self._on_push,

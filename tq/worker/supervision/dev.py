@@ -17,10 +17,10 @@ from typing import Any
 import watchfiles
 
 from tq.app.connection import DEFAULT_BROKER
-from tq.client.routing import parse_addresses
 from tq.config import WorkerSection
 from tq.errors import BadRequest
 from tq.installation import INSTALL_BROKER, has_broker
+from tq.parsing import parse_location
 from tq.telemetry.logs import get_logger
 from tq.worker.runtime import EXIT_FAILED, EXIT_USAGE
 from tq.worker.supervision.supervisor import Supervisor
@@ -102,7 +102,7 @@ async def _reload_on_change(supervisor: Supervisor, stopped: asyncio.Event) -> N
 
 
 def _broker_port(section: WorkerSection) -> int:
-    address, *others = parse_addresses(section.broker_addrs or DEFAULT_BROKER)
+    address, *others = parse_location(section.broker_addrs or DEFAULT_BROKER).addresses
     if others or address.host not in (HOST, "localhost"):
         raise BadRequest(
             f"--dev starts its own broker, so --broker-addr or TQ_BROKER_ADDR must be {HOST}:PORT"

@@ -26,6 +26,7 @@ class StatusReport(NamedTuple):
     wants_replacement: bool
     is_final: bool
     """Distinguishes a clean exit from a task that called `os._exit(0)`."""
+    is_namespace_missing: bool = False
 
 
 def inherited_link() -> socket.socket | None:
@@ -78,4 +79,5 @@ class SupervisedWorker:
             run_ms=dict(worker.totals.run_ms),
             wants_replacement=worker.is_recycling or self._was_signalled,
             is_final=is_final,
+            is_namespace_missing=worker.is_namespace_missing,
         )

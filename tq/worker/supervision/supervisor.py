@@ -188,7 +188,9 @@ class Supervisor:
             elif code in STARTUP_FAILURES and self._reloads:
                 log.error("process_died", "the worker failed to start; fix the error and save to try again")
                 await wakeup.wait()
-            elif code in STARTUP_FAILURES and not self._totals.has_connected:
+            elif child.report.is_namespace_missing or (
+                code in STARTUP_FAILURES and not self._totals.has_connected
+            ):
                 self.stop(code)
             else:
                 delay_s = 0.0 if loop.time() - started > STABLE_S else delay_s * 2

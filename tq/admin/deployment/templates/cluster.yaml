@@ -29,24 +29,6 @@ api:
   tls_key_path: ${KEY_PATH:-/etc/tq/broker.key}
 auth:
   enabled: true
-  # The keys are in secrets/. Without rate_limit_per_second, a key is limited to 100 tasks a second.
-  # Celery needs the key-value and topic permissions of app and worker, and the worker's cancel_tasks.
+  # These keys are in secrets/. `tq-admin keys create` prints the entry for another.
   api_keys:
-    - name: app
-      key_hash: "@app"
-      permissions: [submit_tasks, read_tasks, cancel_tasks, read_kv, write_kv, publish_topics, subscribe_topics]
-      rate_limit_per_second: null
-    - name: worker
-      key_hash: "@worker"
-      # Schedules and subtasks need submit_tasks, and the results of subtasks need read_tasks.
-      permissions:
-        [work_tasks, submit_tasks, read_tasks, cancel_tasks, read_kv, write_kv, publish_topics, subscribe_topics]
-      rate_limit_per_second: null
-    - name: prometheus
-      key_hash: "@prometheus"
-      permissions: [read_tasks]
-      rate_limit_per_second: 100
-    - name: operator
-      key_hash: "@operator"
-      permissions: [admin]
-      rate_limit_per_second: null
+@api_keys

@@ -14,7 +14,7 @@ from tq.client.chunking import validation_problem
 from tq.integrations.django.outbox.models import OutboxTask
 from tq.integrations.django.project import app_path, project_app
 from tq.integrations.django.transactions import database_alias
-from tq.parsing import parse_addresses
+from tq.parsing import parse_location
 from tq.task import TaskSpec
 
 _checked_apps: WeakSet[App] = WeakSet()
@@ -78,10 +78,10 @@ def _check_broker(app: App) -> None:
     """Rows hold no address, so that they survive a move of the broker. The relay uses the project's App."""
     if app in _checked_apps:
         return
-    own, relayed = (parse_addresses(each.dialing()["addresses"]) for each in (app, project_app()))
-    if set(own).isdisjoint(relayed):
+    own, relayed = (parse_location(each.dialing()["addresses"]) for each in (app, project_app()))
+    if set(own.urls).isdisjoint(relayed.urls):
         raise ImproperlyConfigured(
-            f"this task's App sends to {own[0]}, but the outbox relay submits to {relayed[0]}, the broker of "
-            f"{app_path()}; set TQ_APP in the settings to the MODULE:APP of the task's App"
+            f"this task's App sends to {own.urls[0]}, but the outbox relay submits to {relayed.urls[0]}, the "
+            f"broker of {app_path()}; set TQ_APP in the settings to the MODULE:APP of the task's App"
         )
     _checked_apps.add(app)

@@ -1,0 +1,39 @@
+"""Views of namespaces."""
+
+from __future__ import annotations
+
+from tq.json_views.values import INTEGER, SECONDS, TEXT, TIME
+from tq.json_views.view import Field, View, array, nullable, or_null
+from tq.messages.namespaces import BROKER_RETENTION, Namespaces, NamespaceSettings, NamespaceView
+from tq.parsing import format_rate
+
+
+def submit_rate(settings: NamespaceSettings) -> str | None:
+    return format_rate(settings.submit_limit, settings.submit_period_ms) if settings.submit_limit else None
+
+
+def _own(retention_ms: int) -> int | None:
+    return None if retention_ms == BROKER_RETENTION else retention_ms
+
+
+SETTINGS = View[NamespaceSettings](
+    "NamespaceSettingsShown",
+    Field("max_waiting", or_null(INTEGER)),
+    Field("submit_rate", nullable(TEXT), submit_rate),
+    Field("max_connections", or_null(INTEGER)),
+    Field("retention_seconds", nullable(SECONDS), lambda each: _own(each.retention_ms)),
+    Field(
+        "dead_letter_retention_seconds", nullable(SECONDS), lambda each: _own(each.dead_letter_retention_ms)
+    ),
+)
+NAMESPACE = View[NamespaceView](
+    "NamespaceShown",
+    Field("name", TEXT),
+    Field("settings", SETTINGS),
+    Field("created_at", or_null(TIME), "created_ms"),
+    Field("waiting", INTEGER),
+    Field("running", INTEGER),
+    Field("dead_letters", INTEGER),
+    Field("workers", INTEGER),
+)
+NAMESPACES = View[Namespaces]("NamespaceList", Field("namespaces", array(NAMESPACE)))
