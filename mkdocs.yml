@@ -20,6 +20,7 @@ nav:
   - Develop:
       - Write tasks: tasks.md
       - Run workers: worker.md
+      - Process items in batches: batches.md
       - Build workflows: workflows.md
       - Write durable tasks: durable-tasks.md
       - Flow control: flow-control.md

@@ -33,8 +33,8 @@ ROOT = Path(__file__).resolve().parent.parent
 LINE_COLUMNS_MAX = 100
 
 SECTIONS = {
-    "Defining and sending tasks": """tq.App TaskFunction tq.Handle SubmitOptions TaskOptions OptionChanges
-        tq.Retry""",
+    "Defining and sending tasks": """tq.App TaskFunction BatchFunction tq.Handle SubmitOptions TaskOptions
+        OptionChanges tq.Retry""",
     "Inside a task": "tq.current TaskContext Resource tq.Snooze tq.RetryLater tq.Fatal",
     "Workflows": "tq.chain tq.group tq.Workflow tq.Signature Composition Progress",
     "Flow control": "tq.Concurrency tq.Rate tq.Debounce",
@@ -72,7 +72,7 @@ SUMMARIES = {
 """Entries that would repeat another one or have no docstring."""
 INTERNAL = {
     "App": """adopt_worker_connection asubmit_specs asubmit_workflow commit_hook definitions new_id new_ids
-        newest registry submit_on_commit submit_specs submit_workflow value_types""",
+        newest registry resources submit_on_commit submit_specs submit_workflow value_types""",
     "Workflow": "has_raw_result result_types",
     "Signature": "__init__ expires has_raw_result result_types to_template",
     "Composition": "has_raw_result result_types to_template",
@@ -87,7 +87,7 @@ INTERNAL = {
     "Subscription": "deliver request",
     "AppUnderTest": "async_client_of client_of schedules_of",
     "Worker": """held_leases is_namespace_missing is_recycling on_abort on_deliver on_disconnected on_drain
-        on_registered send_heartbeat totals""",
+        on_idle on_received on_registered on_session_open on_settled send_heartbeat totals""",
     "Session": "held_leases on_abort on_deliver on_disconnected on_drain on_registered send_heartbeat",
 }
 """Members that only other parts of tq call."""

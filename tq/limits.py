@@ -107,6 +107,11 @@ TIME_MS_MAX = 253_402_300_799_999
 REQUEST_ID_MAX = INT_MAX
 CAPACITY_MAX = 10_000
 """Slots per worker."""
+BATCH_SIZE_MAX = CAPACITY_MAX
+"""Items in one call of a batch handler."""
+BATCH_WAIT_MS_MAX = 3_600_000
+BATCH_PAYLOAD_BYTES_MAX = 8 * 1024 * 1024
+"""Total size of the items in one call, unless it has only one. It fits a message to a child process."""
 CLAIM_TASKS_MAX = 1_000
 CLAIM_WAIT_MS_MAX = 30_000
 GET_WAIT_MS_MAX = 300_000

@@ -52,6 +52,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
         "tq/broker/replication/cluster/snapshots.py",
         "tq/app/serialization.py",
         "tq/integrations/django/outbox/storage.py",
+        "tq/worker/batches/envelope.py",
         "tq/worker/executors/pipe.py",
     ),
     "opentelemetry": ("tq/telemetry/tracing.py",),

@@ -29,6 +29,7 @@ from typing import (
     TYPE_CHECKING,
     Any,
     ClassVar,
+    Never,
     ParamSpec,
     Protocol,
     TypeVar,
@@ -39,6 +40,9 @@ from typing import (
 from uuid import UUID
 
 from tq import ids
+from tq.app.batch_function import BatchDecorator, BatchFunction
+from tq.app.batch_policy import EXAMPLE as BATCH_EXAMPLE
+from tq.app.batch_policy import BatchPolicy, batch_policy, check_handler
 from tq.app.connection import DEFAULT_BROKER as DEFAULT_BROKER
 from tq.app.connection import AppConnection, ConnectionSettings, newest_with_tasks
 from tq.app.context import CURRENT
@@ -170,6 +174,31 @@ class App(AppConnection):
         decorate = self._decorator(name, kind, aliases, options)
         return decorate if function is None else decorate(function)
 
+    def batch(
+        self,
+        *misplaced: Never,
+        size: int = 100,
+        wait: Duration = "1s",
+        name: str | None = None,
+        kind: ExecutorKind = "auto",
+        aliases: Sequence[str] = (),
+        **options: Unpack[TaskOptions],
+    ) -> BatchDecorator:
+        """Register a function that takes a list of items, each of which is sent as a task of its own.
+
+        The function returns one value or exception per item, or None if all are done. Raising fails them all.
+
+        size: the most items in one call, up to 10,000.
+        wait: how long a worker holds the first item while it collects more, up to an hour.
+
+        Other arguments are as for `task`, and apply to each item. Raises BadRequest at decoration time if an
+        option or the function's signature is invalid.
+        """
+        if misplaced:
+            raise BadRequest(f"app.batch takes only keywords, and needs its parentheses:{BATCH_EXAMPLE}")
+        policy = batch_policy(size, wait)
+        return cast("BatchDecorator", self._decorator(name, kind, aliases, options, batch=policy))
+
     def cron(
         self,
         expression: str,
@@ -243,6 +272,7 @@ class App(AppConnection):
         *,
         is_raw: bool = False,
         cron: Cron | Interval | None = None,
+        batch: BatchPolicy | None = None,
     ) -> Callable[[Callable[..., object]], TaskFunction[..., Any, Any]]:
         if cron is not None:
             from tq.schedules.rules import check_policies  # deferred, as in `cron`
@@ -266,10 +296,12 @@ class App(AppConnection):
                 retry_on=retry_on,
                 no_retry_on=no_retry_on,
             )
-            definition = replace(definition, overlap=policies[0], missed=policies[1])
+            definition = replace(definition, overlap=policies[0], missed=policies[1], batch=batch)
+            if batch is not None:
+                check_handler(definition.name, function)
             self._add(definition)
             self._functions.append(function)
-            return TaskFunction(self, definition)
+            return (TaskFunction if batch is None else BatchFunction)(self, definition)
 
         return decorate
 

@@ -15,7 +15,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, cast, overload
 
 from tq import ids
-from tq.app.control import Stopped, Suspended
+from tq.app.control import Fatal, Stopped, Suspended
 from tq.app.running import RUNNING
 from tq.clock import Clock, SystemClock
 from tq.limits import PROGRESS_CHARS_MAX
@@ -75,6 +75,7 @@ class TaskContext:
         "_step_ends_ms",
         "_stop_reason",
         "has_progressed",
+        "is_batch",
         "is_draining",
         "steps",
     )
@@ -90,7 +91,7 @@ class TaskContext:
         self._origin: tuple[StepApp, ValueTypes] | None = None
         self._step_ends_ms = 0.0
         self.steps: Steps | None = None
-        self.is_draining = self.has_progressed = False
+        self.is_draining = self.has_progressed = self.is_batch = False
 
     @property
     def task_id(self) -> str:
@@ -305,6 +306,11 @@ class TaskContext:
     def _durable(self) -> Steps:
         if self.steps is not None:
             return self.steps
+        if self.is_batch:
+            raise Fatal(
+                f"{self.task_type} is a batch handler, so it cannot save steps, sleep, call a child or wait"
+                " for a signal; do that in an @app.task, which can pass an item to the batch with ctx.call"
+            )
         if self._origin is None:
             raise RuntimeError(
                 f"{self.task_type} was called directly, so it cannot sleep, call a child or wait for a"

@@ -10,6 +10,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, get_args
 
+from tq.app.batch_policy import BatchPolicy, item_function
 from tq.app.encryption import Encryption, decrypt, encrypt
 from tq.app.hints import warn_once
 from tq.app.key_templates import key_templates
@@ -48,6 +49,7 @@ class Definition:
     cron, overlap, missed: the due times and policies of a periodic task.
     types: the application classes that its arguments and result may contain.
     encryption: the keys of its App.
+    batch: set if the function takes a list, with one item from each task.
     is_fallback: it receives the task types that have no definition, from `fallback_queues` by default.
     """
 
@@ -68,6 +70,7 @@ class Definition:
     overlap: Overlap = "allow"
     missed: Missed = "once"
     encryption: Encryption | None = None
+    batch: BatchPolicy | None = None
 
     @cached_property
     def signature(self) -> inspect.Signature:
@@ -150,17 +153,21 @@ class Definition:
     def _call_problems(self) -> dict[tuple[object, ...], str]:
         return {}
 
+    @property
+    def _sent_function(self) -> Callable[..., object]:
+        return self.function if self.batch is None else item_function(self.function)
+
     @cached_property
     def _json_arguments(self) -> JsonArguments:
         from tq.app.json_arguments import JsonArguments  # deferred: loads pydantic
 
-        return JsonArguments(self.function, self.types)
+        return JsonArguments(self._sent_function, self.types)
 
     @cached_property
     def _json_member_arguments(self) -> JsonArguments:
         from tq.app.json_arguments import JsonArguments  # deferred: loads pydantic
 
-        return JsonArguments(self.function, self.types, has_input=True)
+        return JsonArguments(self._sent_function, self.types, has_input=True)
 
 
 class Registry(dict[str, Definition]):
@@ -176,6 +183,17 @@ class Registry(dict[str, Definition]):
         """The queues that a worker serves unless it is told otherwise."""
         named = {queue for each in self.values() for queue in (each.options.queue, *each.fallback_queues)}
         return tuple(sorted(named | {DEFAULT_QUEUE}))
+
+    @property
+    def batch_types(self) -> dict[Definition, tuple[str, ...]]:
+        """Each batch handler, with its task type and aliases."""
+        batches = (each for name, each in self.items() if each.batch is not None and name == each.name)
+        return {each: tuple(sorted((each.name, *each.aliases))) for each in batches}
+
+    @property
+    def ordinary_types(self) -> tuple[str, ...]:
+        """The task types and aliases of all other handlers."""
+        return tuple(sorted(name for name, each in self.items() if each.batch is None))
 
     def find(self, task_type: str) -> Definition | None:
         """Return the definition that runs this task type, which may be the fallback."""

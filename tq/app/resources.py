@@ -93,7 +93,8 @@ class Resource(Generic[T]):
         if overrides := self._overrides[-1:]:
             return cast("T", overrides[0])
         if not self._is_async:
-            return cast("T", (self._shared or await asyncio.to_thread(self._open_shared)).value)
+            shared = self._shared
+            return cast("T", shared.value) if shared else await asyncio.to_thread(self.get)
         held = self._hold(self._own_loop())
         if not held.is_open:
             self._check_cycle()
@@ -256,7 +257,8 @@ class AppResources:
         _watch_process(self)
 
     def define(self, function: Callable[[], object]) -> Resource[Any]:
-        self._resources.append(resource := Resource(function, self))
+        resource: Resource[Any] = Resource(function, self)
+        self._resources.append(resource)
         return resource
 
     @asynccontextmanager

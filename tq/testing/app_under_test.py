@@ -14,6 +14,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 from tq import ids
 from tq.app.app import App
 from tq.app.connection import AppConnection
+from tq.app.context import NullReporter, TaskContext
 from tq.app.definition import FALLBACK_NAME, Definition, Registry
 from tq.app.handle import Handle
 from tq.app.schedules import AppSchedules, declared_spec
@@ -23,35 +24,29 @@ from tq.app.workflows import Workflow
 from tq.client.aio import AsyncClient
 from tq.client.info import TaskInfo
 from tq.client.sync import Client
-from tq.client.transport.aio_connection import ClientConnection
 from tq.clock import Clock
 from tq.errors import BadRequest
-from tq.limits import NAMES_MAX, PAGE_NODES_MAX
+from tq.limits import PAGE_NODES_MAX
 from tq.messages import (
-    Claim,
-    Claimed,
     Declared,
     DeclareSchedules,
     Delivery,
     Deregister,
-    ListQueues,
     NodeView,
-    Queues,
     Register,
     ScheduleSpec,
-    Settle,
-    SettleItem,
 )
 from tq.messages.workflows import COMPENSATION, TASK, WAITING
 from tq.parsing import Duration, duration_ms, from_epoch_ms, to_epoch_ms
 from tq.task import BLOCKED, COMPLETED, PENDING
+from tq.testing.claims import Claimer
 from tq.testing.history import PAGE as PAGE
 from tq.testing.history import Sent as Sent
 from tq.testing.history import TaskHistory
 from tq.testing.inline import AsyncDrainingClient, DrainingClient, PollingContext
 from tq.testing.memory_broker import MemoryBroker
-from tq.version import VERSION
 from tq.worker.attempt import AttemptResult
+from tq.worker.batches.envelope import pack_batch, unpack_results
 from tq.worker.invoke import invoke_async, invoke_sync
 from tq.worker.missing_limits import MissingLimits
 
@@ -172,7 +167,8 @@ class AppUnderTest:
         """Run all due tasks and the tasks they send, one at a time. Return them in the order they ran.
 
         Handlers run in this thread with their App's middleware and hooks. A retry needs `advance` first.
-        Timeouts are not enforced, because the clock does not move.
+        Timeouts are not enforced, because the clock does not move. A batch starts, however few items it has,
+        once no other task is due.
 
         Raises RuntimeError after RUNS_MAX tasks, or inside a running event loop (use `adrain` there).
         """
@@ -254,12 +250,12 @@ class AppUnderTest:
 
     async def _drain(self, call_sync: CallPlain) -> list[Sent]:
         async with AsyncExitStack() as hooks:
-            connection = await ClientConnection.open(self.address, role="worker", name="tq.testing")
+            claimer = Claimer()
+            await claimer.open(self.address)
             try:
-                return await self._run_all(connection, call_sync, hooks)
+                return await self._run_all(claimer, call_sync, hooks)
             finally:
-                connection.close()
-                await connection.wait_closed()
+                await claimer.close()
 
     # Inspecting tasks
 
@@ -320,28 +316,21 @@ class AppUnderTest:
         finally:
             await self.aclose()
 
-    async def _run_all(
-        self, connection: ClientConnection, call_sync: CallPlain, hooks: AsyncExitStack
-    ) -> list[Sent]:
+    async def _run_all(self, claimer: Claimer, call_sync: CallPlain, hooks: AsyncExitStack) -> list[Sent]:
         ran: list[Sent] = []
         for _ in range(RUNS_MAX):
-            # Start and register again for each task: the last may have used a new App or queue.
+            # Start again for each task: the last may have used a new App.
             await self._start_apps(hooks)
             registry = self._registry()
             if not registry:
                 return ran
             self._finish_ticks()
-            await connection.request(await _registration(connection, registry))
-            claimed = cast("Claimed", await connection.request(Claim(1)))
-            if claimed.tasks:
-                delivery = claimed.tasks[0]
-                entry = registry.get(delivery.task_type) or registry[FALLBACK_NAME]
-                result = await self._invoke(*entry, delivery, call_sync)
-                await connection.request(Settle((SettleItem(delivery.task_id, delivery.token, *result),)))
-            await connection.request(Deregister())
-            if not claimed.tasks:
+            served = Registry({name: definition for name, (_, definition) in registry.items()})
+            if not (deliveries := await claimer.claim(served)):
                 return ran
-            ran.append(self._history.read(ids.to_text(delivery.task_id)))
+            entry = registry.get(deliveries[0].task_type) or registry[FALLBACK_NAME]
+            await claimer.settle(deliveries, await self._invoke(*entry, deliveries, call_sync))
+            ran += [self._history.read(ids.to_text(each.task_id)) for each in deliveries]
         raise RuntimeError(f"{RUNS_MAX} tasks have run and there are more: does one send itself?")
 
     async def _start_apps(self, hooks: AsyncExitStack) -> None:
@@ -374,16 +363,24 @@ class AppUnderTest:
         }
 
     async def _invoke(
-        self, app: App, definition: Definition, delivery: Delivery, call_sync: CallPlain
-    ) -> AttemptResult:
+        self, app: App, definition: Definition, deliveries: list[Delivery], call_sync: CallPlain
+    ) -> list[AttemptResult]:
         if definition not in self._missing_limits:
             self._missing_limits[definition] = MissingLimits(app.registry())
-        self._missing_limits[definition].check((delivery,))
-        context = PollingContext(delivery, self.clock, self.client)
+        self._missing_limits[definition].check(deliveries)
+        if definition.batch is None:
+            context: TaskContext = PollingContext(deliveries[0], self.clock, self.client)
+        else:
+            context = TaskContext(
+                pack_batch(deliveries), NullReporter(), self.clock, self.clock.monotonic_ms()
+            )
+        payload = context.delivery.payload
         if definition.is_coroutine:
             # A separate asyncio task isolates the handler's context variables.
-            return await asyncio.create_task(invoke_async(app, definition, context, delivery.payload))
-        return await call_sync(partial(invoke_sync, app, definition, context, delivery.payload))
+            result = await asyncio.create_task(invoke_async(app, definition, context, payload))
+        else:
+            result = await call_sync(partial(invoke_sync, app, definition, context, payload))
+        return [result] if definition.batch is None else unpack_results(result, len(deliveries))
 
     def _find(self, task_type: str) -> Definition | None:
         registry = self._registry()
@@ -407,25 +404,6 @@ class AppUnderTest:
         what = f"no {task.name} {'is ' + status if status else 'was sent'} with {wanted or 'any arguments'}"
         others = "there are:" if all_sent else "there is no task of this type"
         raise AssertionError("\n  ".join([f"{what}; {others}", *map(_line, all_sent)]))
-
-
-async def _registration(
-    connection: ClientConnection, registry: dict[str, tuple[App, Definition]]
-) -> Register:
-    """Serve the declared queues, and any other in which a task of a known type is due."""
-    served = Registry({name: definition for name, (_, definition) in registry.items()})
-    queues, after = dict.fromkeys(served.queues), ""
-    while True:
-        page = cast("Queues", await connection.request(ListQueues(after)))
-        for stats, task_types in page.queues:
-            if any(each.pending and each.task_type in served for each in task_types):
-                queues[stats.queue] = None
-        if not page.omitted_queues:
-            break
-        after = page.queues[-1].stats.queue
-    names = tuple(queues)[:NAMES_MAX]
-    request = Register(ids.new_id(), "tq.testing", names, tuple(sorted(served)), 0, version=VERSION)
-    return request._replace(any_type=served.fallback is not None)
 
 
 def _line(sent: Sent) -> str:

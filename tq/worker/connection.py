@@ -18,7 +18,7 @@ from tq.client.routing import Address, NodeSelector, back_off_s
 from tq.client.transport.aio_connection import ClientConnection
 from tq.client.transport.send_buffer import SendBufferProbe
 from tq.errors import NamespaceNotFound, NotLeader, Outcome, OutcomeUnknown, TqError
-from tq.limits import BATCH_ITEMS_MAX
+from tq.limits import BATCH_ITEMS_MAX, CAPACITY_MAX
 from tq.messages import (
     Abort,
     Deliver,
@@ -111,6 +111,7 @@ class BrokerConnection:
         self._identity = identity
         self._connect_options = connect
         self.capacity = capacity
+        self._ceiling = CAPACITY_MAX
         self._listener = listener
         self._rng = rng
         self._rotation = NodeSelector(connect.addresses, time.monotonic)
@@ -180,7 +181,12 @@ class BrokerConnection:
         """Send the new capacity now, or with the next registration."""
         self.capacity = capacity
         if self._connection is not None:
-            self._connection.request(SetCapacity(capacity)).add_done_callback(self._note_failure)
+            self._connection.request(SetCapacity(self._offered)).add_done_callback(self._note_failure)
+
+    def set_ceiling(self, ceiling: int | None) -> None:
+        """Offer the broker at most this much of the capacity, or with None all of it again."""
+        self._ceiling = CAPACITY_MAX if ceiling is None else ceiling
+        self.set_capacity(self.capacity)
 
     def check_session(self) -> None:
         """Send a heartbeat now. If the session has moved to the lease keeper, this causes a reconnect."""
@@ -200,7 +206,7 @@ class BrokerConnection:
             for _ in range(2):
                 if connection is None:
                     return False
-                await connection.request(SetCapacity(self.capacity))
+                await connection.request(SetCapacity(self._offered))
         except TqError:
             return False
         return connection is self._connection
@@ -219,15 +225,19 @@ class BrokerConnection:
 
     # Internals
 
+    @property
+    def _offered(self) -> int:
+        return min(self.capacity, self._ceiling)
+
     async def _register(self, address: Address) -> ClientConnection:
         lost: asyncio.Future[TqError] = asyncio.get_running_loop().create_future()
         connection = await self._connect(
             address, lambda error: None if lost.done() else lost.set_result(error)
         )
-        capacity = self.capacity
+        capacity = self._offered
         reply = await self._open_session(connection, capacity)
         self._on_registered(connection, lost, reply)
-        if capacity != self.capacity:
+        if capacity != self._offered:
             self.set_capacity(self.capacity)  # it changed during registration
         return connection
 

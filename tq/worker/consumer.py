@@ -4,6 +4,7 @@
 - A started attempt leaves `_runs` exactly once, in `_end`: its handler either finished or was abandoned.
 - The broker sends an ordinary task only for a free slot. A prefetched one waits in the buffer for one.
 - With automatic concurrency, each executor also has a limit. An ordinary task above it waits in its pool.
+- A batch is one attempt. While batches hold or want slots, a SlotGranter decides who gets a free one.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import asyncio
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Protocol
 
 from tq.app.context import TaskContext
 from tq.app.definition import Registry
@@ -33,6 +35,7 @@ from tq.worker.attempt import (
     RunningAttempt,
     traceback_frames,
 )
+from tq.worker.batches.attempt import BatchAttempt
 from tq.worker.concurrency.pool import SlotPool
 from tq.worker.executors.base import ABANDON_AFTER_MS, Executor
 from tq.worker.heartbeat import HeartbeatSender
@@ -54,6 +57,14 @@ POOL_WAIT_MS_MAX = LEASE_SLACK_MS // 2
 """A task that has waited this long for its executor is requeued, because its lease is already running."""
 RELEASE_UNKNOWN_MS = 5_000
 """Requeue delay for a task whose type this worker does not serve. The broker should never send one."""
+
+
+class SlotGranter(Protocol):
+    def grant(self) -> None:
+        """Fill the free slots, then call `Consumer.share_slots`."""
+        ...
+
+    def sweep(self, now_ms: int) -> None: ...
 
 
 class Consumer:
@@ -83,6 +94,12 @@ class Consumer:
         self._loop = loop
         self._clock = clock
         self._free_slots = slots
+        self.granter: SlotGranter | None = None
+        """Set if the App has batch handlers."""
+        self.is_shared = False
+        """Whether the granter is in charge of the slots."""
+        self.batches = 0
+        """The number of running batches."""
         self.pools = {lane: SlotPool() for lane in ("async", "thread", "process")}
         self._prefetch = prefetch
         self.buffer = PrefetchBuffer(clock)
@@ -139,8 +156,8 @@ class Consumer:
         return sum(executor.abandoned for executor in self._executors.values())
 
     def keys(self) -> Iterable[LeaseKey]:
-        """Return the leases of all running attempts. Call `drop_prefetched` first."""
-        return self._runs.keys()
+        """Return the leases of all running attempts but batches. Call `drop_prefetched` first."""
+        return [key for key, run in self._runs.items() if not isinstance(run, BatchAttempt)]
 
     def attempts(self) -> list[RunningAttempt]:
         """List the running and the prefetched attempts. Thread-safe."""
@@ -158,8 +175,11 @@ class Consumer:
         if limit < pool.limit:
             pool.reduced_ms = self._clock.monotonic_ms()
         pool.limit = limit
-        self._serve_pool(lane, pool)
-        self._fill_slots()
+        if self.is_shared:
+            self.grant_slots()
+        else:
+            self._serve_pool(lane, pool)
+            self._fill_slots()
 
     def close(self) -> None:
         if self._sweeper is not None:
@@ -187,16 +207,18 @@ class Consumer:
             self._runs[key] = run
             if delivery.is_prefetched:
                 self.buffer.add(run)
-            elif (pool := self.pools[definition.lane]).running < pool.limit:
+            elif (pool := self.pools[definition.lane]).running < pool.limit and not self.is_shared:
                 self._start(run)
             else:
                 run.is_waiting = True
                 pool.waiting.append(run)
                 self.buffer.closed_lanes.add(definition.lane)
-        if self.buffer:
+        if self.is_shared:
+            self.grant_slots()
+        elif self.buffer:
             self._fill_slots()
-            if self._buffer_timer is None:
-                self._watch_buffer()
+        if self._buffer_timer is None and self.buffer:
+            self._watch_buffer()
 
     def drop_prefetched(self) -> None:
         """Forget the tasks that have not started. Call before registering, which delivers them again."""
@@ -216,6 +238,9 @@ class Consumer:
     def cancel(self, key: LeaseKey, reason: str) -> None:
         if (run := self._runs.get(key)) is not None:
             self._stop(run, CANCELLED, reason)
+
+    def stop_batch(self, run: BatchAttempt, cause: int, reason: str) -> None:
+        self._stop(run, cause, reason)
 
     def on_leases_lost(self, keys: Iterable[LeaseKey]) -> None:
         """Stop attempts whose leases were lost. The broker will ignore their results."""
@@ -242,6 +267,59 @@ class Consumer:
         for run in list(self._runs.values()):
             self._stop(run, RELEASED, reason)
 
+    # Sharing slots with batches
+
+    @property
+    def free_slots(self) -> int:
+        return self._free_slots
+
+    def has_slot(self, lane: str) -> bool:
+        """Whether this executor is below its limit."""
+        pool = self.pools[lane]
+        return pool.running < pool.limit
+
+    def grant_slots(self) -> None:
+        if self.granter is not None:
+            self.granter.grant()
+
+    def share_slots(self, *, is_wanted: bool) -> None:
+        """is_wanted: some work waits for a slot, so executors must not pass theirs on to prefetched tasks."""
+        was_shared, self.is_shared = self.is_shared, is_wanted or self.batches > 0
+        if is_wanted:
+            self.buffer.closed_lanes.update(self.pools)
+        elif was_shared:
+            for lane, pool in self.pools.items():
+                self._serve_pool(lane, pool)
+
+    def start_batch(self, run: BatchAttempt) -> None:
+        self.batches += 1
+        self._runs[run.key] = run
+        self._start(run)
+
+    def start_waiting(self) -> bool:
+        """Start the ordinary task that has waited longest, or else a prefetched one. False if none can."""
+        pools = [pool for pool in self.pools.values() if pool.waiting and pool.running < pool.limit]
+        if pools:
+            run = min(pools, key=lambda pool: pool.waiting[0].started_ms).waiting.popleft()
+            run.begin(self._clock.monotonic_ms())
+        elif (prefetched := self.buffer.take(self.has_slot)) is not None:
+            run = prefetched
+        else:
+            return False
+        self._start(run)
+        return True
+
+    def return_waiting(self) -> None:
+        """Give every ordinary task that has not started back to the broker."""
+        keys = self._clear_buffer()
+        for pool in self.pools.values():
+            while pool.waiting:
+                keys.append(key := pool.waiting.popleft().key)
+                del self._runs[key]
+        self._prefetch.give_back(keys)
+        if not self._runs:
+            self._on_idle()
+
     # Executor events
 
     def finished(self, run: RunningAttempt, result: AttemptResult) -> None:
@@ -265,12 +343,8 @@ class Consumer:
         self._executors[run.definition.lane].notify(run)
 
     def _fill_slots(self) -> None:
-        while self._free_slots > 0 and (run := self.buffer.take(self._has_slot)) is not None:
+        while self._free_slots > 0 and (run := self.buffer.take(self.has_slot)) is not None:
             self._start(run)
-
-    def _has_slot(self, lane: str) -> bool:
-        pool = self.pools[lane]
-        return pool.running < pool.limit
 
     def _serve_pool(self, lane: str, pool: SlotPool) -> None:
         """Start the tasks that wait for this executor. Until it has caught up, no slot is passed on."""
@@ -311,18 +385,21 @@ class Consumer:
         self._heartbeats.discard(run.key)
         successor, run.successor = run.successor, None
         took_ms = (successor.started_ms if successor else self._clock.monotonic_ms()) - run.started_ms
-        self._prefetch.record_task(took_ms)
         name = run.definition.name
-        self.ended[name, result.cause] += 1
         self.run_ms[name] += took_ms
         self.last_run_ms[name] = took_ms
         pool = self.pools[lane := run.definition.lane]
         pool.ended += 1
-        if result.cause != DONE or took_ms > SLOW_MS:
-            self._report(run, result, took_ms)
-        # Settle lost leases too: the broker counts a revoked task's slot as busy until then.
-        task_id, token = run.key
-        self._results.add(SettleItem(task_id, token, *result))
+        if type(run) is BatchAttempt:
+            self._settle_batch(run, result, took_ms)
+        else:
+            self._prefetch.record_task(took_ms)
+            self.ended[name, result.cause] += 1
+            if result.cause != DONE or took_ms > SLOW_MS:
+                self._report(run, result, took_ms)
+            # Settle lost leases too: the broker counts a revoked task's slot as busy until then.
+            task_id, token = run.key
+            self._results.add(SettleItem(task_id, token, *result))
         if successor is None:
             self._free_slots += 1
             pool.running -= 1
@@ -330,12 +407,25 @@ class Consumer:
         if result.cause in _FAILURE_VERBS and run.started_ms > pool.reduced_ms:
             pool.failed += 1
             self._on_failure()
-        if successor is None:
+        if self.is_shared:
+            self.grant_slots()
+        elif successor is None:
             if lane in self.buffer.closed_lanes:
                 self._serve_pool(lane, pool)
             self._fill_slots()
         if not self._runs:
             self._on_idle()
+
+    def _settle_batch(self, run: BatchAttempt, result: AttemptResult, took_ms: int) -> None:
+        """Count and log each item as a task of its own."""
+        self.batches -= 1
+        for item, own in run.settle(run, result, took_ms):
+            self.ended[run.definition.name, own.cause] += 1
+            if own.cause in _FAILURE_VERBS:
+                context = TaskContext(item, self._heartbeats, self._clock, run.started_ms)
+                self._report(RunningAttempt(item, run.definition, context, run.started_ms), own, took_ms)
+        if result.cause == DONE and took_ms > SLOW_MS:
+            self._report(run, result, took_ms)
 
     def _stop(self, run: RunningAttempt, cause: int, reason: str) -> None:
         if self._withdraw(run):
@@ -370,6 +460,8 @@ class Consumer:
         late_ms = now_ms - self._swept_ms - int(SWEEP_S * 1000)
         self._swept_ms = now_ms
         self._throttle.tick(now_ms)
+        if self.granter is not None:
+            self.granter.sweep(now_ms)
         for lane, pool in self.pools.items():
             if pool.longest_wait_ms(now_ms) > POOL_WAIT_MS_MAX:
                 pool.has_returned_tasks = True

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import islice
 
@@ -18,7 +18,7 @@ from tq.worker.result_sender import LeaseKey, Requester
 
 
 class HeartbeatSender:
-    """The worker's Reporter. Its two Reporter methods are thread-safe; the rest run on the main loop."""
+    """The worker's Reporter. The handlers' methods are thread-safe; the rest run on the main loop."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, clock: Clock, on_lost: Callable[[list[LeaseKey]], None]
@@ -39,8 +39,12 @@ class HeartbeatSender:
         self._progress[delivery.task_id] = (permille, text)
 
     def request_extension(self, delivery: Delivery, ms: int) -> None:
+        self.request_extensions((delivery,), ms)
+
+    def request_extensions(self, deliveries: Iterable[Delivery], ms: int) -> None:
+        keys = [(each.task_id, each.token) for each in deliveries]
         with suppress(RuntimeError):  # an abandoned handler outlived the loop
-            self._loop.call_soon_threadsafe(self._extend, (delivery.task_id, delivery.token), ms)
+            self._loop.call_soon_threadsafe(self._extend, keys, ms)
 
     # Called on the main loop
 
@@ -78,8 +82,8 @@ class HeartbeatSender:
             deadline,
         )
 
-    def _extend(self, key: LeaseKey, ms: int) -> None:
-        self._deadlines[key] = self._clock.monotonic_ms() + ms
+    def _extend(self, keys: list[LeaseKey], ms: int) -> None:
+        self._deadlines.update(dict.fromkeys(keys, self._clock.monotonic_ms() + ms))
         self._send_deadlines()
 
     def _send_deadlines(self) -> None:

@@ -15,6 +15,7 @@ from tq.app.encryption import MissingKey, decrypt
 from tq.app.middleware import AsyncCall, SyncCall, wrap_async, wrap_sync
 from tq.app.serialization import is_unknown_class
 from tq.errors import BadRequest
+from tq.messages import Delivery
 from tq.telemetry.tracing import run_span
 from tq.worker import sentry
 from tq.worker.attempt import (
@@ -26,6 +27,7 @@ from tq.worker.attempt import (
     result_from_value,
     truncate_error,
 )
+from tq.worker.batches.call import BatchCall
 from tq.worker.deferred import DeferredResult
 from tq.worker.output import flush_task_output
 
@@ -48,7 +50,10 @@ async def invoke_async(
     result: AttemptResult | None = None
     try:
         with sentry.scoped(run_span(context.delivery), context) as ended:
-            result = await _run_async(app, definition, context, payload)
+            if definition.batch is None:
+                result = await _run_async(app, definition, context, payload)
+            else:
+                result = await _run_batch_async(app, definition, context)
             flush_task_output(context)
             ended(result.cause)
     except BaseException as error:  # noqa: BLE001  a late stop, or an error in the tracer
@@ -92,7 +97,10 @@ def invoke_sync(
     result: AttemptResult | None = None
     try:
         with sentry.scoped(run_span(context.delivery), context) as ended:
-            result = _run_sync(app, definition, context, payload, may_defer)
+            if definition.batch is None:
+                result = _run_sync(app, definition, context, payload, may_defer)
+            else:
+                result = _run_batch_sync(app, definition, context)
             flush_task_output(context)
             ended(result.cause)
     except BaseException as error:  # noqa: BLE001  as above
@@ -117,6 +125,27 @@ def _run_sync(
         if context.steps is not None:
             context.steps.finish(error)
         return result
+
+
+async def _run_batch_async(app: App, definition: Definition, context: TaskContext) -> AttemptResult:
+    context.is_batch = True
+    batch = BatchCall(definition, context.delivery, _decode_item)
+    try:
+        call = cast("AsyncCall", partial(definition.function, batch.values))
+        value = await wrap_async(app.async_middleware, call, context)() if batch.values else None
+        return batch.returned(value)
+    except BaseException as error:  # noqa: BLE001  any exception fails only the items
+        return batch.raised(error)
+
+
+def _run_batch_sync(app: App, definition: Definition, context: TaskContext) -> AttemptResult:
+    context.is_batch = True
+    batch = BatchCall(definition, context.delivery, _decode_item)
+    try:
+        call = partial(_call_to_completion, partial(definition.function, batch.values))
+        return batch.returned(wrap_sync(app.sync_middleware, call, context)() if batch.values else None)
+    except BaseException as error:  # noqa: BLE001  as above
+        return batch.raised(error)
 
 
 def _suspended(context: TaskContext) -> AttemptResult | None:
@@ -161,10 +190,20 @@ def _bound(definition: Definition, context: TaskContext, payload: bytes) -> Call
             return partial(definition.function, decrypt(payload, definition.encryption))
         args, kwargs = definition.decode_arguments(payload, context.delivery.metadata)
     except BadRequest as error:
-        if isinstance(error, MissingKey) or is_unknown_class(error):  # another worker may have it
-            raise RetryLater(f"{definition.name}: {error.text}") from None
-        raise Fatal(f"{definition.name}: {error.text}") from None
+        raise _undecodable(definition, error) from None
     return partial(definition.function, *args, **kwargs)
+
+
+def _decode_item(definition: Definition, item: Delivery) -> tuple[list[object], dict[str, object]]:
+    try:
+        return definition.decode_arguments(item.payload, item.metadata)
+    except BadRequest as error:
+        raise _undecodable(definition, error) from None
+
+
+def _undecodable(definition: Definition, error: BadRequest) -> Exception:
+    is_temporary = isinstance(error, MissingKey) or is_unknown_class(error)  # another worker may have it
+    return (RetryLater if is_temporary else Fatal)(f"{definition.name}: {error.text}")
 
 
 def run_until_done(loop: asyncio.AbstractEventLoop, task: asyncio.Task[T]) -> T:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from tq.errors import Unsupported
 from tq.messages import Prefetch, Reply
@@ -41,7 +41,14 @@ def prefetch_for(tasks_per_s: float, run_ms: float, latency_s: float) -> int:
 class PrefetchController:
     """Runs on the main loop, and only while tasks wait for its slots. Otherwise the limit is 0."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, limit_max: int) -> None:
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        limit_max: int,
+        requeue: Callable[[Sequence[LeaseKey]], None] | None = None,
+    ) -> None:
+        """`requeue` receives the returned tasks that a broker without prefetch cannot take back."""
+        self._requeue = requeue
         self._limit_max = limit_max
         self.limit = 0
         """The limit last sent to the broker."""
@@ -156,5 +163,7 @@ class PrefetchController:
             self._retry_s = self._loop.time() + UNSUPPORTED_RETRY_S
             self.limit = 0
             self._stop_sample()
+            if self._requeue is not None:
+                self._requeue(request.returned)
         elif error is not None and (request.started or request.returned):
             connection.close()

@@ -19,7 +19,7 @@ from tq.errors import LeaseLost, Outcome, OutcomeUnknown, TqError
 from tq.limits import BATCH_ITEMS_MAX
 from tq.messages import SETTLED_OK, Extend, Reply, Request, Settle, Settled, SettleItem
 from tq.telemetry.logs import get_logger
-from tq.worker.attempt import CANCELLED, ERROR, LEASE_LOST
+from tq.worker.attempt import CANCELLED, ERROR, LEASE_LOST, RELEASED
 
 log = get_logger("worker")
 
@@ -85,6 +85,11 @@ class ResultSender:
         """Queue a result. Results added in one loop iteration are sent together."""
         self._waiting.append(item)
         self._flush_soon()
+
+    def requeue(self, keys: Iterable[LeaseKey]) -> None:
+        """Release tasks that did not start. It uses none of their retries."""
+        for key in keys:
+            self.add(SettleItem(*key, RELEASED, error="the worker had no free slot for it", delay_ms=0))
 
     def connect(self, connection: Requester) -> None:
         """Resume sending on a newly registered connection."""

@@ -22,7 +22,6 @@ import psutil
 from tq import ids
 from tq.app.app import App
 from tq.app.definition import ExecutorKind, Registry
-from tq.client.transport.send_buffer import SendBufferProbe
 from tq.clock import Clock, SystemClock
 from tq.errors import BadRequest, Outcome, TqError
 from tq.limits import CAPACITY_MAX
@@ -30,6 +29,8 @@ from tq.messages import Abort, Delivery, Drain, Reply
 from tq.telemetry.logs import get_logger
 from tq.version import VERSION
 from tq.worker.attempt import DONE, RELEASED
+from tq.worker.batches.collector import BatchCollector
+from tq.worker.batches.sharing import Claimant, OrdinaryTasks, SlotSharing
 from tq.worker.concurrency.advice import ConcurrencyAdvisor
 from tq.worker.concurrency.cgroups import usable_cores
 from tq.worker.concurrency.controller import SLOTS_MIN
@@ -51,6 +52,7 @@ from tq.worker.lease_keeper.launcher import run_lease_keeper
 from tq.worker.missing_limits import REPORTED_SINCE_VERSION, MissingLimits
 from tq.worker.prefetch import PrefetchController
 from tq.worker.result_sender import LeaseKey, Requester, ResultSender
+from tq.worker.session_group import Member, SessionGroup
 from tq.worker.startup import StartupSettings
 
 if TYPE_CHECKING:
@@ -159,8 +161,9 @@ class Worker:
         self._connect_options = connect
         self._registry = app.registry(options.kind)
         self._identity = _identity(self._registry, options)
-        self._prefetch = PrefetchController(loop, min(options.prefetch, CAPACITY_MAX - options.slots_max))
-        self._results = ResultSender(loop, rng, self._on_settled, self._prefetch.record_commit)
+        prefetch_max = min(options.prefetch, CAPACITY_MAX - options.slots_max)
+        self._prefetch = PrefetchController(loop, prefetch_max, lambda keys: self._results.requeue(keys))
+        self._results: ResultSender = ResultSender(loop, rng, self.on_settled, self._prefetch.record_commit)
         self._heartbeats = HeartbeatSender(loop, self._clock, self._on_lost)
         self._consumer = Consumer(
             self._registry,
@@ -170,7 +173,7 @@ class Worker:
             prefetch=self._prefetch,
             results=self._results,
             heartbeats=self._heartbeats,
-            on_idle=self._on_idle,
+            on_idle=self.on_idle,
             on_exhausted=self._on_exhausted,
             on_failure=self._on_failure,
             log_error_text=options.log_error_text,
@@ -186,6 +189,8 @@ class Worker:
         self._connection = BrokerConnection(self._identity, connect, capacity, self, rng)
         if self._tuner is None and options.startup is not None and not options.max_concurrency:
             self._advisor = ConcurrencyAdvisor(self._consumer, capacity, self._connection.check_session)
+        self._collectors = self._make_collectors()
+        self._sessions, self._sharing = self._group_sessions()
         self._drain_requested = asyncio.Event()
         self._stop_requested = asyncio.Event()
         self._idle = asyncio.Event()
@@ -216,7 +221,7 @@ class Worker:
             self._exit_code = _exit_code_of(working.exception())
         else:
             await self._drain()
-        await self._connection.deregister()
+        await self._sessions.deregister()
         for task in (working, asked):
             task.cancel()
         await asyncio.wait([working, asked])
@@ -242,7 +247,8 @@ class Worker:
                     "metrics_port_in_use", f"a start needs port {self._options.metrics_port}, which is in use"
                 )
             await self._open()
-            return str(await self._connection.check())
+            addresses = [await each.check() for each in self._sessions.connections]
+            return str(addresses[0])
         finally:
             await self._close()
 
@@ -263,7 +269,7 @@ class Worker:
     @property
     def is_namespace_missing(self) -> bool:
         """Whether the worker stopped because its namespace does not exist, so that a restart is useless."""
-        return self._connection.is_namespace_missing
+        return any(each.is_namespace_missing for each in self._sessions.connections)
 
     @property
     def totals(self) -> AttemptTotals:
@@ -275,18 +281,18 @@ class Worker:
             slots=self._options.slots_max if self._tuner is None else self._tuner.capacity,
             running=self._consumer.running,
             abandoned=self._consumer.abandoned,
-            settled=self._results.settled,
-            lost=self._results.lost,
-            unsettled=self._results.count,
-            reconnects=self._connection.reconnects,
-            connected=int(self._connection.is_registered),
+            settled=sum(each.settled for each in self._sessions.results),
+            lost=sum(each.lost for each in self._sessions.results),
+            unsettled=self._sessions.unsettled,
+            reconnects=sum(each.reconnects for each in self._sessions.connections),
+            connected=int(self._sessions.is_registered),
             completed=self._consumer.ended_by(DONE),
             retried=self._consumer.retried,
             dead_lettered=self._consumer.dead_lettered,
             requeued=self._consumer.ended_by(RELEASED),
             periodic_errors=self._periodic.errors if self._periodic else 0,
             prefetch_limit=self._prefetch.limit,
-            returned=self._prefetch.returned,
+            returned=self._count_returned(),
         )
 
     # ConnectionListener
@@ -309,22 +315,13 @@ class Worker:
         self._prefetch.disconnect()
 
     def on_deliver(self, deliveries: tuple[Delivery, ...]) -> None:
-        self._delivered += len(deliveries)
-        self._idle.clear()
-        self._settled.clear()
         self._consumer.deliver(deliveries)
-        if self._tuner is not None:
-            self._tuner.on_deliver()
         # With more leases than slots, a task was prefetched, or took a slot in the very entry that freed it.
         if self._consumer.held + self._results.count > self._connection.capacity:
             self._prefetch.record_backlog()
             if self._advisor is not None:
                 self._advisor.record_backlog(deliveries)
-        if self._connection.protocol_version >= REPORTED_SINCE_VERSION:
-            self._missing_limits.check(deliveries)
-        received = self._delivered - self._prefetch.returned
-        if self._options.max_tasks and received >= self._options.max_tasks:
-            self._recycle(f"it received {received} tasks")
+        self.on_received(deliveries, self._connection.protocol_version)
         if self._recycling.is_set() or self._drain_requested.is_set():
             self._consumer.return_prefetched()
 
@@ -339,7 +336,64 @@ class Worker:
         needs_slots = self._advisor is not None and self._advisor.needs_slots
         return self._heartbeats.send_heartbeat(connection, self._consumer.running, deadline, needs_slots)
 
+    # CollectorListener
+
+    def on_received(self, deliveries: tuple[Delivery, ...], protocol_version: int) -> None:
+        self._delivered += len(deliveries)
+        if self._tuner is not None:
+            self._tuner.on_deliver()
+        if protocol_version >= REPORTED_SINCE_VERSION:
+            self._missing_limits.check(deliveries)
+        if tasks_max := self._options.max_tasks:
+            received = self._delivered - self._count_returned()
+            if received >= tasks_max:
+                self._recycle(f"it received {received} tasks")
+
+    def on_session_open(self, session_id: bytes) -> None:
+        if session_id == self._sessions.identities[0].session_id:  # the one that declares schedules
+            self._registered.set()
+
+    def on_idle(self) -> None:
+        self._idle.set()
+
+    def on_settled(self) -> None:
+        self._settled.set()
+
     # Internals
+
+    @property
+    def _is_idle(self) -> bool:
+        return self._consumer.is_idle and all(each.is_idle for each in self._collectors)
+
+    def _count_returned(self) -> int:
+        return self._prefetch.returned + sum(each.returned for each in self._collectors)
+
+    def _make_collectors(self) -> list[BatchCollector]:
+        return [
+            BatchCollector(
+                definition,
+                self._identity._replace(session_id=ids.new_id(), task_types=task_types, any_type=False),
+                self._connect_options,
+                self._consumer,
+                self,
+                slots_max=self._options.slots_max,
+                items_max=self._options.max_tasks,
+                clock=self._clock,
+                rng=self._rng,
+            )
+            for definition, task_types in self._registry.batch_types.items()
+        ]
+
+    def _group_sessions(self) -> tuple[SessionGroup, SlotSharing | None]:
+        """An App that has only batch handlers opens no session for ordinary tasks."""
+        members = [Member(each.identity, each.connection, each.results) for each in self._collectors]
+        claimants: list[Claimant] = [*self._collectors]
+        if self._identity.task_types:
+            members.insert(0, Member(self._identity, self._connection, self._results))
+            claimants.append(OrdinaryTasks(self._consumer, self._connection))
+        sharing = SlotSharing(self._consumer, self._clock, claimants) if self._collectors else None
+        self._consumer.granter = sharing
+        return SessionGroup(members), sharing
 
     async def _open(self) -> None:
         if isinstance(self._app, FrameworkApp):
@@ -357,11 +411,10 @@ class Worker:
         await self._open()
         async with asyncio.TaskGroup() as group:
             if (startup := self._options.startup) is not None:
-                on_takeover = self._connection.check_session
-                group.create_task(
-                    run_lease_keeper(self._identity, self._connect_options, startup, on_takeover)
-                )
-            group.create_task(self._connection.run())
+                identities, on_takeover = self._sessions.identities, self._sessions.check_sessions
+                group.create_task(run_lease_keeper(identities, self._connect_options, startup, on_takeover))
+            for connection in self._sessions.connections:
+                group.create_task(connection.run())
             if self._tuner is not None:
                 self._tuner.start()
             if self._advisor is not None:
@@ -390,7 +443,7 @@ class Worker:
         self._periodic = PeriodicSubmitter(
             self._app.definitions, new_client, self._clock, self._app.declared_workflows
         )
-        await self._periodic.run(self._rng, self._identity.session_id, self._registered)
+        await self._periodic.run(self._rng, self._sessions.identities[0].session_id, self._registered)
 
     def _recycle(self, reason: str) -> None:
         if not self._recycling.is_set() and not self._drain_requested.is_set():
@@ -402,11 +455,13 @@ class Worker:
         if self._tuner is not None:
             self._tuner.stop()
         self._connection.set_capacity(0)
+        for collector in self._collectors:
+            collector.take_no_more()
 
     async def _exit_after_recycling(self) -> None:
         """Wait for running tasks without a grace period, or a long task might be requeued forever."""
         await self._recycling.wait()
-        await self._connection.caught_up()
+        await self._sessions.caught_up()
         await self._until_idle()
         self.drain()
 
@@ -470,22 +525,23 @@ class Worker:
             grace_s=self._options.grace_s,
         )
         self._take_no_more_tasks()
+        for collector in self._collectors:
+            collector.drain()
         self._consumer.drain()
         grace_ends = self._loop.time() + self._options.grace_s
         await self._finish_runs(grace_ends)
-        seen = SendBufferProbe()
-        while self._results.count:
+        while self._sessions.unsettled:
             self._settled.clear()
-            self._connection.is_progressing(seen)  # record the baseline for the check below
+            self._sessions.is_progressing()  # record the baseline for the check below
             try:
                 await asyncio.wait_for(self._settled.wait(), SETTLE_WAIT_S)
             except TimeoutError:
-                if self._connection.is_progressing(seen) and not self._stop_requested.is_set():
+                if self._sessions.is_progressing() and not self._stop_requested.is_set():
                     continue
                 log.error(
                     "unsettled",
                     "the broker did not acknowledge the last task results",
-                    endings=self._results.count,
+                    endings=self._sessions.unsettled,
                 )
                 self._exit_code = EXIT_RESTART
                 return
@@ -496,7 +552,7 @@ class Worker:
 
     async def _finish_runs(self, grace_ends: float) -> None:
         """Wait for running tasks until `grace_ends` (loop time), then requeue the rest."""
-        while not self._consumer.is_idle and not self._stop_requested.is_set():
+        while not self._is_idle and not self._stop_requested.is_set():
             left_s = grace_ends - self._loop.time()
             if left_s <= 0:
                 break
@@ -520,7 +576,7 @@ class Worker:
             wait.cancel()
 
     async def _until_idle(self) -> bool:
-        while not self._consumer.is_idle:
+        while not self._is_idle:
             self._idle.clear()
             await self._idle.wait()
         return True
@@ -530,17 +586,14 @@ class Worker:
         is_empty = False
         while not is_empty:
             await asyncio.sleep(BURST_POLL_S)
-            if self._connection.is_registered and self._consumer.is_idle and not self._results.count:
-                delivered = self._delivered
-                is_empty = await self._connection.caught_up() and delivered == self._delivered
+            if self._sessions.is_registered and self._consumer.is_idle and not self._sessions.unsettled:
+                delivered, was_idle = self._delivered, self._is_idle
+                if await self._sessions.caught_up() and delivered == self._delivered:
+                    is_empty = was_idle
+                    for collector in self._collectors:
+                        collector.flush()  # no more items will come
         log.info("burst_done", "the queues are empty", delivered=self._delivered)
         self.drain()
-
-    def _on_idle(self) -> None:
-        self._idle.set()
-
-    def _on_settled(self) -> None:
-        self._settled.set()
 
     def _on_lost(self, keys: list[LeaseKey]) -> None:
         self._consumer.on_leases_lost(keys)
@@ -569,6 +622,10 @@ class Worker:
             self._metrics.close()
         if self._tuner is not None:
             self._tuner.stop()
+        if self._sharing is not None:
+            self._sharing.close()
+        for collector in self._collectors:
+            collector.close()
         self._consumer.close()
         self._prefetch.disconnect()
         for executor in self._executors.values():
@@ -598,7 +655,7 @@ def _identity(registry: Registry, options: WorkerOptions) -> WorkerIdentity:
         session_id=ids.new_id(),
         worker_id=options.worker_id or f"{host}-{pid}",
         queues=queues,
-        task_types=tuple(sorted(registry)),
+        task_types=registry.ordinary_types,
         heartbeat_ms=options.heartbeat_ms,
         host=host,
         pid=pid,

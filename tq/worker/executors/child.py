@@ -28,6 +28,8 @@ from tq.worker.executors.pipe import (
     EXTEND,
     LENGTH_BYTES,
     NOTICE,
+    PART,
+    PART_BYTES,
     PROGRESS,
     READY,
     STEP,
@@ -119,6 +121,8 @@ class Child:
                 delivery = self._delivery = Delivery(*fields)
                 result = self._attempt(delivery, runner.get_loop())
                 self._delivery = self._task_context = None
+                if len(result.result) > PART_BYTES:
+                    result = self._send_parts(result)
                 self._send(ENDED, *result)
             runner.run(lifespan.__aexit__(None, None, None), context=self._context)
 
@@ -150,6 +154,12 @@ class Child:
             attempt = invoke_async(self._app, definition, context, delivery.payload)
             return run_until_done(loop, loop.create_task(attempt, context=self._context.copy()))
         return copy_context().run(invoke_sync, self._app, definition, context, delivery.payload)
+
+    def _send_parts(self, result: AttemptResult) -> AttemptResult:
+        """Send the result's bytes ahead, and return the rest of it."""
+        for start in range(0, len(result.result), PART_BYTES):
+            self._send(PART, result.result[start : start + PART_BYTES])
+        return result._replace(result=b"")
 
     def _send(self, *message: object) -> None:
         with self._sending:

@@ -23,6 +23,7 @@ from tq.worker.executors.pipe import (
     ENDED,
     EXTEND,
     NOTICE,
+    PART,
     PROGRESS,
     READY,
     STEP,
@@ -92,6 +93,7 @@ class ChildProcess:
         self._command = command
         self._loop = loop
         self._reassembly = MessageBuffer()
+        self._parts: list[bytes] = []
         self._pipe: asyncio.WriteTransport | None = None
         self._tickets: TicketIssuer | None = None
         self._process: asyncio.SubprocessTransport | None = None
@@ -215,9 +217,13 @@ class ChildProcess:
             return
         elif message_type == ENDED:
             result = AttemptResult(*fields)  # type: ignore[arg-type]
+            if self._parts:
+                result, self._parts = result._replace(result=b"".join(self._parts)), []
             self.runs.popleft()
             self.tasks_run += 1
             self._owner.on_ended(self, run, result)
+        elif message_type == PART:
+            self._parts.append(cast("bytes", fields[0]))
         elif message_type == PROGRESS:
             permille, text = fields
             run.context.progress(cast("int", permille) / 1000, cast("str", text))

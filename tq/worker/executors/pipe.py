@@ -15,9 +15,11 @@ import msgpack
 from tq.errors import PayloadTooLarge
 from tq.limits import FRAME_BYTES_MAX
 
-READY, ENDED, PROGRESS, EXTEND, STEP = 0, 1, 2, 3, 4
-"""The child's messages: [READY], [ENDED, *AttemptResult], [PROGRESS, permille, text], [EXTEND, ms] and
-[STEP, is_in_step, has_progressed]."""
+READY, ENDED, PROGRESS, EXTEND, STEP, PART = 0, 1, 2, 3, 4, 5
+"""The child's messages: [READY], [ENDED, *AttemptResult], [PROGRESS, permille, text], [EXTEND, ms],
+[STEP, is_in_step, has_progressed] and [PART, bytes], which holds leading bytes of the next result."""
+PART_BYTES = FRAME_BYTES_MAX - 1024**2
+"""Only the results of a batch can be larger."""
 NOTICE, APP_MESSAGE = 0, -1
 """No ticket has these numbers."""
 APP_MESSAGE_BYTES_MAX = 4 * 1024**2

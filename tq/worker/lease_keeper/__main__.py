@@ -21,8 +21,8 @@ def main() -> None:
     if not line.endswith(b"\n"):
         return
     settings = json.loads(line)
-    heartbeat_ms = settings["identity"]["heartbeat_ms"]
-    watch = WorkerWatch(pipe, settings["identity"]["pid"], heartbeat_ms)
+    heartbeat_ms, pid = (settings["identities"][0][name] for name in ("heartbeat_ms", "pid"))
+    watch = WorkerWatch(pipe, pid, heartbeat_ms)
     is_lazy = heartbeat_ms >= LAZY_HEARTBEAT_MS_MIN
     if is_lazy:
         watch.wait_for_stall()

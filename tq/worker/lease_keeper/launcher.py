@@ -7,7 +7,7 @@ import json
 import socket
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from tq.telemetry.logs import get_logger
@@ -21,21 +21,22 @@ RESTART_DELAY_S = 5.0
 
 
 async def run_lease_keeper(
-    identity: WorkerIdentity,
+    identities: Sequence[WorkerIdentity],
     connect: ConnectOptions,
     startup: StartupSettings,
     on_takeover: Callable[[], None],
 ) -> None:
-    """Keep a lease keeper running until cancelled. `on_takeover` is called while it has the session."""
+    """Keep a lease keeper running until cancelled. `on_takeover` is called while it has a session."""
     resolved = startup._replace(broker_addrs=connect.urls, api_key=connect.api_key)
     settings = {
-        "identity": identity._asdict() | {"session_id": identity.session_id.hex()},
+        "identities": [each._asdict() | {"session_id": each.session_id.hex()} for each in identities],
         "startup": resolved,
         "uses_tls": connect.tls is not None,
     }
+    tick_s = tick_interval_s(identities[0].heartbeat_ms)
     while True:
         try:
-            await _run_process(json.dumps(settings), tick_interval_s(identity.heartbeat_ms), on_takeover)
+            await _run_process(json.dumps(settings), tick_s, on_takeover)
         except OSError as error:
             log.warning(
                 "lease_keeper_failed", f"the lease keeper is not running and will be restarted: {error}"

@@ -1,0 +1,106 @@
+"""Takes the next task or batch from the broker for `tq_app`."""
+
+from __future__ import annotations
+
+from typing import cast
+
+from tq import ids
+from tq.app.batch_policy import BatchPolicy
+from tq.app.definition import Registry
+from tq.client.transport.aio_connection import ClientConnection
+from tq.limits import CLAIM_TASKS_MAX, NAMES_MAX
+from tq.messages import (
+    Claim,
+    Claimed,
+    Deliver,
+    Delivery,
+    Deregister,
+    ListQueues,
+    Prefetch,
+    Push,
+    Queues,
+    Register,
+    Settle,
+    SettleItem,
+)
+from tq.version import VERSION
+from tq.worker.attempt import AttemptResult
+from tq.worker.batches.backlog import Backlog
+
+NAME = "tq.testing"
+
+
+class Claimer:
+    """Registers anew for each claim, because the last task may have used a new App or queue."""
+
+    _connection: ClientConnection
+
+    def __init__(self) -> None:
+        self._received: list[Delivery] = []
+
+    async def open(self, address: str) -> None:
+        self._connection = await ClientConnection.open(
+            address, role="worker", name=NAME, on_push=self._on_push
+        )
+
+    async def close(self) -> None:
+        self._connection.close()
+        await self._connection.wait_closed()
+
+    async def claim(self, served: Registry) -> list[Delivery]:
+        """Return one task, one batch or nothing. Batches come last, so that they fill up."""
+        queues = await self._queues_to_serve(served)
+        sessions = [(task_types, each.batch) for each, task_types in served.batch_types.items()]
+        if served.ordinary_types:
+            # A fallback's session would also receive the items of batches.
+            sessions.insert(0 if served.fallback is None else len(sessions), (served.ordinary_types, None))
+        for task_types, batch in sessions:
+            any_type = batch is None and served.fallback is not None
+            await self._connection.request(
+                Register(
+                    ids.new_id(), "tq.testing", queues, task_types, 0, version=VERSION, any_type=any_type
+                )
+            )
+            if deliveries := await (self._claim(1) if batch is None else self._claim_batch(batch)):
+                return deliveries
+            await self._connection.request(Deregister())
+        return []
+
+    async def settle(self, deliveries: list[Delivery], results: list[AttemptResult]) -> None:
+        """Sends one request each, because together they may exceed a frame."""
+        for delivery, result in zip(deliveries, results, strict=True):
+            await self._connection.request(Settle((SettleItem(delivery.task_id, delivery.token, *result),)))
+        await self._connection.request(Deregister())
+
+    async def _claim(self, limit: int) -> list[Delivery]:
+        return list(cast("Claimed", await self._connection.request(Claim(limit))).tasks)
+
+    async def _claim_batch(self, policy: BatchPolicy) -> list[Delivery]:
+        received = self._received = []
+        while (missing := policy.size - len(received)) > 0:
+            if not (claimed := await self._claim(min(missing, CLAIM_TASKS_MAX))):
+                break
+            received += claimed
+        backlog = Backlog(policy)
+        backlog.add(received, 0)
+        batch = backlog.take()
+        if rest := tuple((each.task_id, each.token) for each in backlog.clear()):
+            await self._connection.request(Prefetch(0, returned=rest))
+        return batch
+
+    def _on_push(self, push: Push) -> None:
+        """What does not fit the reply to a claim is pushed."""
+        if isinstance(push, Deliver):
+            self._received += push.tasks
+
+    async def _queues_to_serve(self, served: Registry) -> tuple[str, ...]:
+        """Return the declared queues, and any other in which a task of a known type is due."""
+        queues, after = dict.fromkeys(served.queues), ""
+        while True:
+            page = cast("Queues", await self._connection.request(ListQueues(after)))
+            for stats, task_types in page.queues:
+                if any(each.pending and each.task_type in served for each in task_types):
+                    queues[stats.queue] = None
+            if not page.omitted_queues:
+                return tuple(queues)[:NAMES_MAX]
+            after = page.queues[-1].stats.queue

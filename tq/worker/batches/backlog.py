@@ -1,0 +1,77 @@
+"""The items that wait for their batch. Decides when a batch is due and what it contains."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Container, Iterable
+
+from tq.app.batch_policy import BatchPolicy
+from tq.limits import BATCH_PAYLOAD_BYTES_MAX
+from tq.messages import Delivery
+from tq.worker.result_sender import LeaseKey
+
+ITEM_OVERHEAD_BYTES = 64
+"""Covers the numbers of a packed delivery."""
+
+
+class Backlog:
+    """A FIFO, bounded by the capacity of its session. Times are on the monotonic clock."""
+
+    def __init__(self, policy: BatchPolicy) -> None:
+        self._policy = policy
+        self._entries: deque[tuple[int, int, Delivery]] = deque()
+        """(arrived_ms, bytes, item)"""
+        self._bytes = 0
+        self._flushed_ms = -1
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def add(self, items: Iterable[Delivery], now_ms: int) -> None:
+        for item in items:
+            size = len(item.payload) + len(item.task_type) + len(item.queue) + ITEM_OVERHEAD_BYTES
+            if item.metadata:
+                size += sum([len(name.encode()) + len(text.encode()) for name, text in item.metadata.items()])
+            self._entries.append((now_ms, size, item))
+            self._bytes += size
+
+    def flush(self, now_ms: int) -> None:
+        """Let the items that have arrived so far wait for no others."""
+        self._flushed_ms = now_ms
+
+    @property
+    def due_ms(self) -> int | None:
+        """When the next batch is or was due. None if there are no items."""
+        entries, (size, wait_ms) = self._entries, self._policy
+        if not entries:
+            return None
+        first_ms = entries[0][0]
+        due_ms = first_ms + wait_ms
+        if first_ms <= self._flushed_ms:
+            due_ms = min(due_ms, self._flushed_ms)
+        if len(entries) >= size or self._bytes >= BATCH_PAYLOAD_BYTES_MAX:
+            due_ms = min(due_ms, entries[min(size, len(entries)) - 1][0])
+        return due_ms
+
+    def take(self) -> list[Delivery]:
+        """Remove and return the next batch. Its first item may exceed the limit on bytes."""
+        entries, items, taken = self._entries, list[Delivery](), 0
+        for _ in range(min(self._policy.size, len(entries))):
+            if items and taken + entries[0][1] > BATCH_PAYLOAD_BYTES_MAX:
+                break
+            _, size, item = entries.popleft()
+            items.append(item)
+            taken += size
+        self._bytes -= taken
+        return items
+
+    def remove(self, keys: Container[LeaseKey]) -> None:
+        self._entries = deque(each for each in self._entries if (each[2].task_id, each[2].token) not in keys)
+        self._bytes = sum(size for _, size, _ in self._entries)
+
+    def clear(self) -> list[Delivery]:
+        """Remove and return all items."""
+        items = [item for _, _, item in self._entries]
+        self._entries.clear()
+        self._bytes = 0
+        return items

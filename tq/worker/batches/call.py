@@ -1,0 +1,84 @@
+"""One call of a batch handler: decodes the items, and gives each its own result."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from tq.app.control import Fatal
+from tq.app.definition import Definition
+from tq.messages import Delivery
+from tq.worker.attempt import DONE, AttemptResult, result_from_exception, result_from_value
+from tq.worker.batches.envelope import pack_results, unpack_batch
+
+_DONE = AttemptResult(DONE)
+
+
+class BatchCall:
+    """values: the handler's argument. An item that cannot be decoded fails alone, and is left out."""
+
+    def __init__(
+        self,
+        definition: Definition,
+        delivery: Delivery,
+        decode: Callable[[Definition, Delivery], tuple[list[object], dict[str, object]]],
+    ) -> None:
+        """`delivery` is a packed batch, or one item that reached the session of an App's fallback handler."""
+        self._definition = definition
+        items = unpack_batch(delivery.payload)
+        self._is_packed = items is not None
+        self._undecoded: dict[int, AttemptResult] = {}
+        self.values: list[object] = []
+        for position, item in enumerate(items or [delivery]):
+            try:
+                self.values.append(self._sole_argument(*decode(definition, item)))
+            except Exception as error:  # noqa: BLE001  an application's decoder may raise anything
+                self._undecoded[position] = result_from_exception(error, definition)
+        self._count = len(self.values)  # the handler may change its list
+
+    def returned(self, value: Any) -> AttemptResult:
+        if isinstance(value, BaseException):
+            return self.raised(value)
+        if value is None:
+            return self._combine(_DONE, [result_from_value(self._definition, None)] * self._count)
+        is_list = isinstance(value, Sequence) or hasattr(value, "__array__")
+        if not is_list or isinstance(value, str | bytes | bytearray):
+            return self._refuse(f"a {type(value).__name__}")
+        if len(value) != self._count:
+            return self._refuse(f"{len(value)} result{'' if len(value) == 1 else 's'}")
+        failures: dict[int, AttemptResult] = {}  # an exception that stands for many items is formatted once
+        results = []
+        for each in list(value):
+            if not isinstance(each, BaseException):
+                results.append(result_from_value(self._definition, each))
+                continue
+            if id(each) not in failures:
+                failures[id(each)] = result_from_exception(each, self._definition)
+            results.append(failures[id(each)])
+        return self._combine(_DONE, results)
+
+    def raised(self, error: BaseException) -> AttemptResult:
+        result = result_from_exception(error, self._definition)
+        return self._combine(result, [result] * self._count)
+
+    def _sole_argument(self, args: list[object], kwargs: dict[str, object]) -> object:
+        if (count := len(args) + len(kwargs)) != 1:
+            raise Fatal(
+                f"{self._definition.name} is a batch handler, so a task has one argument, not {count}"
+            )
+        return args[0] if args else next(iter(kwargs.values()))
+
+    def _refuse(self, returned: str) -> AttemptResult:
+        """Not retried, like a result that cannot be serialized: the work may have been done."""
+        items = f"{self._count} item{'' if self._count == 1 else 's'}"
+        return self.raised(
+            Fatal(
+                f"{self._definition.name} returned {returned} for {items}; a batch handler must return"
+                " a list with one value or exception per item, in order, or None"
+            )
+        )
+
+    def _combine(self, overall: AttemptResult, results: list[AttemptResult]) -> AttemptResult:
+        for position, result in self._undecoded.items():
+            results.insert(position, result)
+        return pack_results(overall, results) if self._is_packed else results[0]

@@ -1,0 +1,54 @@
+"""Packs a batch into one delivery and one result, so that every executor runs it like a single task."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import cast
+
+import msgpack
+
+from tq.messages import Delivery
+from tq.worker.attempt import AttemptResult
+
+_PREFIX = b"\xc1batch"
+"""Starts neither msgpack nor JSON."""
+
+
+def pack_batch(items: Sequence[Delivery]) -> Delivery:
+    """Return the delivery that the handler's context describes.
+
+    It has the first item's id, the shortest timeout, the highest attempt and token, and the metadata that
+    all items share.
+    """
+    first = items[0]
+    metadata = first.metadata
+    for item in items:
+        if metadata and item.metadata != metadata:
+            metadata = dict(metadata.items() & item.metadata.items())
+    return first._replace(
+        payload=_PREFIX + msgpack.packb(items),
+        token=max([item.token for item in items]),
+        attempt=max([item.attempt for item in items]),
+        timeout_ms=min([item.timeout_ms for item in items]),
+        metadata=metadata,
+        is_prefetched=False,
+    )
+
+
+def unpack_batch(payload: bytes) -> list[Delivery] | None:
+    """Return the items, or None if this is the payload of a single item."""
+    if not payload.startswith(_PREFIX):
+        return None
+    return list(map(Delivery._make, msgpack.unpackb(memoryview(payload)[len(_PREFIX) :])))
+
+
+def pack_results(overall: AttemptResult, results: Sequence[AttemptResult]) -> AttemptResult:
+    """`overall` says how the handler itself ended."""
+    return overall._replace(result=cast("bytes", msgpack.packb(results)))
+
+
+def unpack_results(result: AttemptResult, count: int) -> list[AttemptResult]:
+    """Return each item's result. A batch that was stopped or crashed has the same one for all."""
+    if not result.result:
+        return [result] * count
+    return list(map(AttemptResult._make, msgpack.unpackb(result.result, use_list=False)))
