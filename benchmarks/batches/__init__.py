@@ -1,0 +1,1 @@
+"""Inserting rows into PostgreSQL with `@app.batch`, against one task per row."""
