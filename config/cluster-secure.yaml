@@ -41,8 +41,10 @@ auth:
     - name: prometheus
       key_hash: ${KEY_HASH_PROMETHEUS}
       permissions: [read_tasks]
+      namespace: "*"
       rate_limit_per_second: 100
     - name: operator
       key_hash: ${KEY_HASH_OPERATOR}
       permissions: [admin]
+      namespace: "*"
       rate_limit_per_second: null

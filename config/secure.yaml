@@ -18,7 +18,7 @@ api:
   tls_client_ca_path: ${TLS_CLIENT_CA_PATH}
 auth:
   enabled: true
-  # tq-admin hash-key makes the hashes.
+  # `tq-admin keys create` prints such entries, and `tq-admin hash-key` hashes a key of your own.
   api_keys:
     - name: ci
       key_hash: ${KEY_HASH_CI}
@@ -33,8 +33,10 @@ auth:
     - name: prometheus
       key_hash: ${KEY_HASH_PROMETHEUS}
       permissions: [read_tasks]
+      namespace: "*"
       rate_limit_per_second: 100
     - name: operator
       key_hash: ${KEY_HASH_OPERATOR}
       permissions: [admin]
+      namespace: "*"
       rate_limit_per_second: null

@@ -23,6 +23,7 @@ data:
         - name: admin
           key_hash: ${ADMIN_HASH}
           permissions: [admin]
+          namespace: "*"
         - name: app
           key_hash: ${APP_HASH}
           permissions:
@@ -36,6 +37,7 @@ data:
         - name: metrics
           key_hash: ${METRICS_HASH}
           permissions: [read_tasks]
+          namespace: "*"
 ---
 # Gives each broker a stable name.
 apiVersion: v1

@@ -65,5 +65,10 @@ def key_entry(name: str, role: str, key_hash: str, namespace: str | None = None)
 
 def entry_text(entry: Document) -> str:
     """Return the entry as YAML, indented to go under `auth.api_keys`. Quotes keep a name like `no` text."""
-    lines = [f"{field}: {json.dumps(value)}" for field, value in entry.items()]
+    lines: list[str] = []
+    for field, value in entry.items():
+        if isinstance(value, list):  # one item per line, which no terminal wraps
+            lines += [f"{field}:", *(f"  - {item}" for item in value)]
+        else:
+            lines.append(f"{field}: {json.dumps(value)}")
     return "    - " + "\n      ".join(lines)

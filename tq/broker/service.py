@@ -52,7 +52,7 @@ class _Checks(NamedTuple):
 
 _CHECKED = (Resource.NEW_DATA, Resource.RESERVE, Resource.TASKS, Resource.LARGE_REPLY)
 _CHECKS = {
-    request: _Checks(*(resource in operation.uses for resource in _CHECKED), operation.is_audited)
+    request: _Checks._make([*(resource in operation.uses for resource in _CHECKED), operation.is_audited])
     for request, operation in OPERATIONS.items()
     if operation.is_audited or any(resource in operation.uses for resource in _CHECKED)
 }

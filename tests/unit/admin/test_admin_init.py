@@ -61,6 +61,8 @@ def test_hosts_agree_on_a_secured_cluster_with_backups(root):
         assert (config.backup.interval_seconds, config.backup.keep) == (86_400, 7)
     keys = {key.name: key for key in configs[0].auth.api_keys}
     assert {"work_tasks", "submit_tasks"} <= set(keys["worker"].permissions)
+    assert [keys[name].namespace for name in ("app", "worker", "operator")] == [None, None, "*"]
+    assert {key.rate_limit_per_second for key in keys.values()} == {None}
     for name in API_KEYS:
         assert key_hashes.matches((root / f"secrets/{name}.key").read_bytes().strip(), keys[name].key_hash)
 
