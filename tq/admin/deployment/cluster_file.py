@@ -6,16 +6,25 @@ import json
 import os
 import re
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from tq.admin import roles
 from tq.admin.deployment.errors import InitFailed
 from tq.admin.deployment.files import template
 from tq.admin.deployment.nodes import node_id_of
 from tq.config import BrokerConfig, ConfigProblems, Peer, load_broker
+from tq.namespaces import ANY_NAMESPACE
 
 NAME = "cluster.yaml"
 RAFT_PORT = 7379
+API_KEYS = {
+    "app": ("producer", None),
+    "worker": ("worker", None),
+    "prometheus": ("viewer", ANY_NAMESPACE),
+    "operator": ("operator", ANY_NAMESPACE),
+}
+"""name -> (role, namespace)"""
 _PEERS_LINE = re.compile(r"([\r\n] +peers: *)\{.*?\}")
 _PLACEHOLDERS = {
     "TQ_NODE_ID": "any_node",
@@ -27,10 +36,14 @@ _PLACEHOLDERS = {
 """Values for what differs between hosts. No host has an underscore in its name, so every peer is kept."""
 
 
-def initial_text(hosts: Sequence[str], key_entries: Sequence[str]) -> str:
+def initial_text(hosts: Sequence[str], key_hashes: Mapping[str, str]) -> str:
+    entries = [
+        roles.entry_text(roles.key_entry(name, role, key_hashes[name], namespace))
+        for name, (role, namespace) in API_KEYS.items()
+    ]
     is_cluster = json.dumps(len(hosts) > 1)
     return template(
-        NAME, is_cluster=is_cluster, peers=_as_yaml(_peers(hosts, RAFT_PORT)), api_keys="\n".join(key_entries)
+        NAME, is_cluster=is_cluster, peers=_as_yaml(_peers(hosts, RAFT_PORT)), api_keys="\n".join(entries)
     )
 
 

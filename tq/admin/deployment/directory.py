@@ -18,19 +18,12 @@ from typing import NamedTuple
 from tq.admin import key_hashes, roles
 from tq.admin.deployment import cluster_file
 from tq.admin.deployment.certificates import CA_CERTIFICATE, CA_KEY, Authority
+from tq.admin.deployment.cluster_file import API_KEYS
 from tq.admin.deployment.errors import InitFailed
 from tq.admin.deployment.files import EXECUTABLE, PRIVATE, PUBLIC, Writer, template
 from tq.admin.deployment.nodes import node_id_of, parse_hosts, parse_proxies
 from tq.config import BrokerConfig
-from tq.namespaces import ANY_NAMESPACE
 
-API_KEYS = {
-    "app": ("producer", None),
-    "worker": ("worker", None),
-    "prometheus": ("viewer", ANY_NAMESPACE),
-    "operator": ("operator", ANY_NAMESPACE),
-}
-"""name -> (role, namespace)"""
 RAFT_SECRET = "raft"
 FOUNDERS = "founders"
 """Lists the hosts that form the cluster by themselves. Later ones wait for `add-node`."""
@@ -140,11 +133,8 @@ def _create_secrets(writer: Writer, hosts: Sequence[str], now: datetime) -> None
     writer.create(".gitignore", "# This directory holds secrets.\n*\n", PUBLIC)
     Authority(writer, now)
     keys = {name: _read_secret(writer.root / "secrets" / f"{name}.key") for name in API_KEYS}
-    entries = [
-        roles.entry_text(roles.key_entry(name, role, _hash_of(keys[name]), namespace))
-        for name, (role, namespace) in API_KEYS.items()
-    ]
-    writer.create(cluster_file.NAME, cluster_file.initial_text(hosts, entries), PRIVATE)
+    hashes = {name: _hash_of(key) for name, key in keys.items()}
+    writer.create(cluster_file.NAME, cluster_file.initial_text(hosts, hashes), PRIVATE)
     writer.create("workers/demo.env", template("demo.env"), PRIVATE)
     writer.create(FOUNDERS, _lines(hosts), PUBLIC)
 
