@@ -75,7 +75,7 @@ class Bench:
 
 
 def measure(*, quick: bool) -> Row:
-    singles, items, rounds = (2_000, 10_000, 1) if quick else (10_000, 50_000, ROUNDS)
+    singles, items, rounds = (2_000, 10_000, 1) if quick else (6_000, 40_000, ROUNDS)
     with (
         PostgresServer() as postgres,
         psycopg.connect(postgres.url, autocommit=True) as database,

@@ -23,7 +23,6 @@ from contextlib import (
     AbstractContextManager,
     asynccontextmanager,
     contextmanager,
-    suppress,
 )
 from contextvars import Context, ContextVar
 from typing import Any, Generic, TypeVar, cast
@@ -177,8 +176,9 @@ class _Shared:
         self.value = manager.__enter__()
 
     def close(self) -> None:
+        if not self._resource._owner.forget(self):
+            return  # another thread is closing it
         self._resource._shared = None
-        self._resource._owner.forget(self)
         with _logging_close_errors(self._resource):
             self._manager.__exit__(None, None, None)
 
@@ -253,7 +253,7 @@ class AppResources:
         self.loops: list[asyncio.AbstractEventLoop] = []
         self._resources: list[Resource[Any]] = []
         self._opened: list[_Shared | _Held] = []
-        self._is_kept_open = False
+        self._keepers: set[object] = set()
         _watch_process(self)
 
     def define(self, function: Callable[[], object]) -> Resource[Any]:
@@ -263,7 +263,7 @@ class AppResources:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """On exit, close what this loop opened meanwhile. The last loop also closes the sync resources."""
+        """On exit, close what this loop opened meanwhile, and the sync resources unless they are kept."""
         loop = asyncio.get_running_loop()
         earlier = [each for each in self._opened if isinstance(each, _Held)]
         self.loops.append(loop)
@@ -271,7 +271,7 @@ class AppResources:
         def is_due(each: _Shared | _Held) -> bool:
             if isinstance(each, _Held):
                 return each.loop is loop and each not in earlier
-            return len(self.loops) == 1 and not self._is_kept_open
+            return not self._keepers
 
         try:
             yield
@@ -293,15 +293,12 @@ class AppResources:
                     text = f"resource {resource._name} could not be opened; its next use tries again"
                     log.error("resource_failed", f"{text}: {error!r}", exc_info=error)
 
-    @contextmanager
-    def kept_open(self) -> Iterator[None]:
-        """Keep the sync resources open until the block ends, however often the App starts and stops."""
-        self._is_kept_open = True
-        try:
-            yield
-        finally:
-            self._is_kept_open = False
-            self.close_sync()
+    def keep(self, keeper: object) -> None:
+        """Keep the sync resources open until `release`, however often the App starts and stops."""
+        self._keepers.add(keeper)
+
+    def release(self, keeper: object) -> None:
+        self._keepers.discard(keeper)
 
     def close_sync(self) -> None:
         for each in self._opened[::-1]:
@@ -312,11 +309,15 @@ class AppResources:
         self._opened.append(opened)
         _IN_USE.add(self)
 
-    def forget(self, opened: _Shared | _Held) -> None:
-        with suppress(ValueError):
+    def forget(self, opened: _Shared | _Held) -> bool:
+        """Return whether it was recorded as open."""
+        try:
             self._opened.remove(opened)
+        except ValueError:
+            return False
         if not self._opened:
             _IN_USE.discard(self)
+        return True
 
     def held_after(self, held: _Held) -> list[_Held]:
         newer = self._opened[self._opened.index(held) + 1 :]
@@ -329,7 +330,7 @@ class AppResources:
 
             # Even finalizing a generator at exit would run its cleanup, on the parent's connections.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._opened))
-        self._opened, self.loops = [], []
+        self._opened, self.loops, self._keepers = [], [], set()
         for resource in self._resources:
             resource._reset()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import warnings
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AsyncExitStack, ExitStack, suppress
+from contextlib import AsyncExitStack, suppress
 from contextvars import copy_context
 from datetime import datetime, timedelta
 from functools import partial
@@ -71,8 +71,6 @@ class AppUnderTest:
         self._broker = broker
         self._apps: dict[int, App] = {}
         self._running: set[int] = set()
-        self._started: set[int] = set()
-        self._resources = ExitStack()
         self._declared: set[tuple[int, str]] = set()
         self._missing_limits: dict[Definition, MissingLimits] = {}
         self._history = TaskHistory(lambda: self.client, self._find)
@@ -277,7 +275,9 @@ class AppUnderTest:
 
     def close(self) -> None:
         """Close the sync resources and the blocking client. Use `aclose` for a running loop's client."""
-        self._resources.close()
+        for app in self._apps.values():
+            app.resources.release(self)
+            app.resources.close_sync()
         self._broker.before_advance = lambda: None
         if self._client is not None:
             self._client.close()
@@ -338,9 +338,7 @@ class AppUnderTest:
         while app := next((app for key, app in self._apps.items() if key not in self._running), None):
             self._running.add(id(app))
             hooks.callback(self._running.remove, id(app))
-            if id(app) not in self._started:
-                self._started.add(id(app))
-                self._resources.enter_context(app.resources.kept_open())
+            app.resources.keep(self)
             await hooks.enter_async_context(app.running())
         for app in list(self._apps.values()):
             # A sync task that waits for a result drains on a loop of its own.

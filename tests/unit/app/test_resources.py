@@ -186,8 +186,10 @@ async def test_a_replacement_loop_opens_its_own_async_resources_and_shares_the_s
         async with app.running():
             return db.get(), http.get()
 
+    app.resources.keep("worker")
     async with app.running():
         assert await asyncio.to_thread(asyncio.run, replacement()) == ("db", "http")
+        app.resources.release("worker")
         assert events == ["open http", "open http", "open db", "close http"]
     assert events[4:] == ["close db", "close http"]
 

@@ -68,6 +68,7 @@ class AsyncExecutor:
         return len(self._abandoned)
 
     async def open(self) -> None:
+        self._app.resources.keep(self)  # threads go on using them while a loop is replaced
         self._active.start()
         await self._active.opened
 
@@ -91,6 +92,7 @@ class AsyncExecutor:
 
     async def close(self) -> None:
         self._is_closed = True
+        self._app.resources.release(self)
         await self._active.close()
 
     def _interrupt(self, run: RunningAttempt) -> None:
