@@ -37,7 +37,7 @@ SECTIONS = {
         OptionChanges tq.Retry""",
     "Inside a task": "tq.current TaskContext Resource tq.Snooze tq.RetryLater tq.Fatal",
     "Workflows": "tq.chain tq.group tq.Workflow tq.Signature Composition Progress",
-    "Flow control": "tq.Concurrency tq.Rate tq.Debounce",
+    "Flow control": "tq.Concurrency tq.Rate tq.Breaker tq.Debounce",
     "Encryption": "tq.Encryption tq.DecryptionFailed",
     "Periodic tasks": "AppSchedules Schedules ScheduleOptions ScheduleInfo RunInfo",
     "Clients": """tq.Client tq.AsyncClient tq.TaskQueueClient tq.TaskQueueAsyncClient tq.Task tq.TaskInfo
@@ -87,8 +87,9 @@ INTERNAL = {
     "Subscription": "deliver request",
     "AppUnderTest": "async_client_of client_of schedules_of",
     "Worker": """held_leases is_namespace_missing is_recycling on_abort on_deliver on_disconnected on_drain
-        on_idle on_received on_registered on_session_open on_settled send_heartbeat totals""",
-    "Session": "held_leases on_abort on_deliver on_disconnected on_drain on_registered send_heartbeat",
+        on_idle on_recall on_received on_registered on_session_open on_settled send_heartbeat totals""",
+    "Session": """held_leases on_abort on_deliver on_disconnected on_drain on_recall on_registered
+        send_heartbeat""",
 }
 """Members that only other parts of tq call."""
 INTRODUCTION = """\

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from tq.app.workflows import Signature, Workflow, chain, group
     from tq.client.aio import AsyncClient
     from tq.client.aio import AsyncClient as TaskQueueAsyncClient
-    from tq.client.flow import Concurrency, Debounce, Rate
+    from tq.client.flow import Breaker, Concurrency, Debounce, Rate
     from tq.client.info import TaskInfo
     from tq.client.sync import Client
     from tq.client.sync import Client as TaskQueueClient
@@ -50,6 +50,7 @@ if TYPE_CHECKING:
 _EXPORTS = {
     "App": "tq.app.app:App",
     "Retry": "tq.app.options:Retry",
+    "Breaker": "tq.client.flow:Breaker",
     "Concurrency": "tq.client.flow:Concurrency",
     "Debounce": "tq.client.flow:Debounce",
     "Rate": "tq.client.flow:Rate",
@@ -103,6 +104,7 @@ __all__ = [
     "AsyncClient",
     "AuthenticationFailed",
     "BadRequest",
+    "Breaker",
     "BrokerUnavailable",
     "Cause",
     "Client",

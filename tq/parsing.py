@@ -19,6 +19,7 @@ from tq.namespaces import name_error
 from tq.task import (
     CANCELLED,
     COMPLETED,
+    COST_MAX,
     DEAD_LETTER,
     IN_PROGRESS,
     LIMIT_SIZE_MAX,
@@ -26,6 +27,7 @@ from tq.task import (
     PRIORITY_MAX,
     RATE_PERIOD_MS_MAX,
     STATE_OF_STATUS,
+    UNIT_COST,
     Priority,
     State,
 )
@@ -149,6 +151,20 @@ def parse_rate(value: str, name: str = "rate") -> tuple[int, int]:
         f"{name} is {value!r:.80}; a rate is 1 to {LIMIT_SIZE_MAX} starts per period of up to 30 days,"
         ' such as "10/s", "100/m", "1000/h" or "5/10s"'
     )
+
+
+COST_EXAMPLE = 'Rate("90000/m", cost="{tokens}", burst=20_000)'
+
+
+def cost_permille(cost: object) -> int:
+    """Convert a rate's cost to thousandths. Only 0 is free. Raises BadRequest."""
+    is_number = isinstance(cost, (int, float, Real)) and not isinstance(cost, bool)
+    if not (is_number and 0 <= cost <= COST_MAX):  # type: ignore[operator]
+        raise BadRequest(
+            f"cost is {cost!r:.80}; it must be a number from 0 to {COST_MAX:,}, as in {COST_EXAMPLE}"
+        )
+    number = float(cost)  # type: ignore[arg-type]
+    return round(number * UNIT_COST) or math.ceil(number)
 
 
 def format_rate(count: int, period_ms: int) -> str:

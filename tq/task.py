@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import IntEnum, IntFlag
 from typing import Annotated, NamedTuple, TypeAlias
 
@@ -34,6 +35,13 @@ ATTEMPTS_SHOWN_MAX = 100
 LIMIT_SIZE_MAX = 1_000_000
 """The largest concurrency, rate count, burst and queue weight."""
 RATE_PERIOD_MS_MAX = 30 * 24 * 3600 * 1000
+LIMITS_MAX = 4
+"""The most rates, and the most concurrency limits, of one task."""
+UNIT_COST = 1_000
+"""Costs are in thousandths of a start, because the state machine has no floats."""
+COST_MAX = 1_000_000_000
+PAUSE_ALL = "*"
+"""In place of a limit's name: pause all the task's rates, or its task type if it has none."""
 
 Name: TypeAlias = Annotated[str, Bounds(1, NAME_CHARS_MAX)]
 NameOrEmpty: TypeAlias = Annotated[str, Bounds(0, NAME_CHARS_MAX)]
@@ -42,9 +50,10 @@ TimeoutMs: TypeAlias = Annotated[int, Bounds(1, TIMEOUT_MS_MAX)]
 LimitSize: TypeAlias = Annotated[int, Bounds(0, LIMIT_SIZE_MAX)]
 RatePeriodMs: TypeAlias = Annotated[int, Bounds(1, RATE_PERIOD_MS_MAX)]
 RateBurst: TypeAlias = Annotated[int, Bounds(1, LIMIT_SIZE_MAX)]
+CostPermille: TypeAlias = Annotated[int, Bounds(0, COST_MAX * UNIT_COST)]
 ErrorText: TypeAlias = Annotated[str, Bounds(0, ERROR_CHARS_MAX, multiline=True, truncate=True)]
 _Dependencies: TypeAlias = Annotated[tuple[Uuid, ...], Bounds(0, DEPENDENCIES_MAX, distinct=True)]
-_SINCE_2 = Since(2, cluster_version=2)
+_SINCE_2, _SINCE_3 = Since(2, cluster_version=2), Since(3, cluster_version=3)
 
 
 class Priority(IntEnum):
@@ -118,6 +127,42 @@ def lease_ms(timeout_ms: int) -> int:
     return timeout_ms + timeout_ms // SLACK_DIVISOR + LEASE_SLACK_MS
 
 
+class ConcurrencySpec(NamedTuple):
+    """One concurrency limit of a task; see `FlowSpec`."""
+
+    limit: Annotated[int, Bounds(1, LIMIT_SIZE_MAX)]
+    key: NameOrEmpty = ""
+    name: NameOrEmpty = ""
+    is_ordered: bool = False
+
+
+class RateSpec(NamedTuple):
+    """One rate of a task; see `FlowSpec`."""
+
+    limit: Annotated[int, Bounds(1, LIMIT_SIZE_MAX)]
+    period_ms: RatePeriodMs = 1_000
+    burst: RateBurst = 1
+    key: NameOrEmpty = ""
+    name: NameOrEmpty = ""
+    cost_permille: CostPermille = UNIT_COST
+
+    @property
+    def has_cost(self) -> bool:
+        return self.cost_permille != UNIT_COST
+
+
+class BreakerSpec(NamedTuple):
+    """After `failures` errors or timeouts in a row, the key's tasks wait, and one probes per cooldown."""
+
+    failures: Annotated[int, Bounds(1, LIMIT_SIZE_MAX)]
+    cooldown_ms: RatePeriodMs
+    key: NameOrEmpty = ""
+    name: NameOrEmpty = ""
+
+
+_MORE = Bounds(0, LIMITS_MAX - 1)
+
+
 class FlowSpec(NamedTuple):
     """A task's flow control, with its keys evaluated. Encoded as an array in field order.
 
@@ -126,6 +171,8 @@ class FlowSpec(NamedTuple):
     is_ordered: keep the concurrency key between attempts. Needs a concurrency of 1.
     fair_key: keys of one queue and priority take turns; empty for none.
     debounce_max_wait_ms: the longest postponement after the first send; 0 for no limit.
+    rate_cost_permille: what a start takes from the first rate, in thousandths.
+    more_concurrency, more_rates: the limits after the first of each kind.
     """
 
     concurrency: LimitSize = 0
@@ -141,6 +188,56 @@ class FlowSpec(NamedTuple):
     debounce_ms: DelayMs = 0
     debounce_key: NameOrEmpty = ""
     debounce_max_wait_ms: DelayMs = 0
+    rate_cost_permille: Annotated[CostPermille, Option("cost"), _SINCE_3] = UNIT_COST
+    more_concurrency: Annotated[
+        tuple[ConcurrencySpec, ...],
+        _MORE,
+        Option("concurrency", label="a second concurrency limit"),
+        _SINCE_3,
+    ] = ()
+    more_rates: Annotated[tuple[RateSpec, ...], _MORE, Option("rate", label="a second rate"), _SINCE_3] = ()
+    breaker: Annotated[BreakerSpec | None, Option("breaker", label="a breaker"), _SINCE_3] = None
+
+    @property
+    def concurrency_limits(self) -> tuple[ConcurrencySpec, ...]:
+        return (ConcurrencySpec(*self[:4]), *self.more_concurrency) if self.concurrency else ()
+
+    @property
+    def rates(self) -> tuple[RateSpec, ...]:
+        return (RateSpec(*self[4:9], self.rate_cost_permille), *self.more_rates) if self.rate_count else ()
+
+    @property
+    def only_concurrency(self) -> ConcurrencySpec | None:
+        """The concurrency limit, if there is exactly one."""
+        return self.concurrency_limits[0] if self.concurrency and not self.more_concurrency else None
+
+    @property
+    def only_rate(self) -> RateSpec | None:
+        return self.rates[0] if self.rate_count and not self.more_rates else None
+
+    def with_limits(self, concurrency: Sequence[ConcurrencySpec], rates: Sequence[RateSpec]) -> FlowSpec:
+        """Return a copy with these limits in place of its own. An ordered one becomes the first."""
+        if len(concurrency) > 1:
+            concurrency = sorted(concurrency, key=lambda limit: not limit.is_ordered)
+        first = concurrency[0] if concurrency else _NO_CONCURRENCY
+        rate = rates[0] if rates else _NO_RATE
+        more = tuple(concurrency[1:]), tuple(rates[1:])
+        return FlowSpec(*first, *rate[:5], *self[9:13], rate.cost_permille, *more, self.breaker)
+
+
+_NO_CONCURRENCY, _NO_RATE = ConcurrencySpec(0), RateSpec(0)
+
+
+def limits_problem(limits: Sequence[ConcurrencySpec] | Sequence[RateSpec]) -> str:
+    """Say why one task cannot have all these limits of one kind, or return an empty string."""
+    if len(limits) > LIMITS_MAX:
+        return f"has {len(limits)} limits; a task takes at most {LIMITS_MAX}"
+    names = [limit.name for limit in limits if limit.name]
+    if repeated := [name for name in names if names.count(name) > 1]:
+        return f"has two limits named {repeated[0]!r}; give each its own name"
+    if sum(isinstance(limit, ConcurrencySpec) and limit.is_ordered for limit in limits) > 1:
+        return "has two ordered limits; a task can keep only one key between attempts"
+    return ""
 
 
 class Limit(IntFlag):
@@ -151,6 +248,7 @@ class Limit(IntFlag):
     FAIR_BY = 4
     DEBOUNCE = 8
     UNIQUE = 16
+    BREAKER = 32
 
     @property
     def labels(self) -> list[str]:

@@ -259,6 +259,11 @@ async def _set_cap(broker: Broker) -> Trial:
     return Trial(m.SetLimit("type", "type-0", 5))
 
 
+@case(m.ReopenLimit, "of a limit with many open keys")
+async def _reopen(broker: Broker) -> Trial:
+    return Trial(m.ReopenLimit("keyed"))
+
+
 # ---------------------------------------------------------------- schedules
 
 simple(m.SetSchedule, lambda b: Trial(m.SetSchedule(b.schedule())))

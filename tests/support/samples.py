@@ -97,6 +97,12 @@ _ROWS = (
         Rpc("SetLimit", pb.LimitOverride(scope="queue", name="mail")),
         m.Done(),
     ),
+    Sample(
+        m.ReopenLimit("vendor", "acme"),
+        Http("POST", "/limits/reopen", {"name": "vendor", "key": "acme"}),
+        Rpc("ReopenLimit", pb.ReopenLimitRequest(name="vendor", key="acme")),
+        m.Reopened(1),
+    ),
     Sample(m.GetStats(), Http("GET", "/stats"), Rpc("GetStats", pb.GetStatsRequest()), STATS),
     Sample(m.ListWorkers(), Http("GET", "/workers"), None, m.Workers(())),
     Sample(m.GetCluster(), Http("GET", "/cluster"), None, m.Cluster((), "")),

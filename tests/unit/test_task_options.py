@@ -29,7 +29,7 @@ ID, OTHER_ID = bytes(range(16)), bytes(range(1, 17))
 HINTS = get_type_hints(TaskSpec, include_extras=True)
 BLANK = TaskSpec(ID, "a")
 TIME = datetime(2031, 1, 1, tzinfo=UTC)
-FLOW_FIELDS = {"concurrency", "rate", "fair_key", "debounce"}
+FLOW_FIELDS = {"concurrency", "concurrency_limits", "rate", "rates", "breaker", "fair_key", "debounce"}
 
 SAMPLES = {
     OptionKind.DURATION: (7_000, 7),

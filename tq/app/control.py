@@ -7,6 +7,7 @@ from typing import TypeVar
 from tq.errors import BadRequest
 from tq.parsing import Duration, duration_ms
 from tq.retry import DELAY_MS_MAX
+from tq.task import NAME_CHARS_MAX, PAUSE_ALL
 
 E = TypeVar("E", bound=BaseException)
 
@@ -16,22 +17,34 @@ class Snooze(Exception):
 
     Raise it or return it; raising keeps it out of the function's return type. Raises BadRequest if the delay
     exceeds a year.
+
+    pause: also start no other task under a limit's key, on any worker, until the delay has passed. A name
+    picks one of this task's limits. True picks all its rates, or its task type if it has none.
     """
 
-    def __init__(self, delay: Duration) -> None:
+    pause = ""
+    """As in `SettleItem`. The default serves subclasses that do not call this constructor."""
+
+    def __init__(self, delay: Duration, *, pause: str | bool | None = False) -> None:
         super().__init__(f"snoozed for {delay}")
         self.delay_ms = checked_delay_ms(delay, "Snooze")
+        self.pause = _checked_pause(pause, 'Snooze("30s", pause="llm")')
 
 
 class RetryLater(Exception):
     """Fail this attempt and retry after `after`, or by the retry policy if None. Uses a retry.
 
-    `text` is the error recorded in the task's history.
+    `text` is the error recorded in the task's history. For `pause`, see `Snooze`.
     """
 
-    def __init__(self, text: str = "", *, after: Duration | None = None) -> None:
+    pause = ""
+
+    def __init__(
+        self, text: str = "", *, after: Duration | None = None, pause: str | bool | None = False
+    ) -> None:
         super().__init__(text or "the handler asked for another attempt")
         self.delay_ms = -1 if after is None else checked_delay_ms(after, "RetryLater")
+        self.pause = _checked_pause(pause, 'RetryLater(after="30s", pause="llm")')
 
 
 class Fatal(Exception):
@@ -86,3 +99,13 @@ def checked_delay_ms(delay: Duration, what: str) -> int:
     if ms > DELAY_MS_MAX:
         raise BadRequest(f"{what}: {delay!r} is longer than a year")
     return ms
+
+
+def _checked_pause(pause: object, example: str) -> str:
+    if pause is None or isinstance(pause, bool):
+        return PAUSE_ALL if pause else ""
+    if not isinstance(pause, str) or not 0 < len(pause) <= NAME_CHARS_MAX or not pause.isprintable():
+        raise BadRequest(
+            f"pause is {pause!r:.80}; it must be True or the name of a limit of the task, as in {example}"
+        )
+    return str(pause)

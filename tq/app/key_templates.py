@@ -1,4 +1,4 @@
-"""Key templates: format strings over a task's parameters, evaluated for each call."""
+"""Key and cost templates: format strings over a task's parameters, evaluated for each call."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from typing import Any
 from tq.app.encryption import Encryption, digest
 from tq.app.options import SubmitOptions
 from tq.app.value_types import signature_of
-from tq.client.flow import fit_key, flow_spec
+from tq.client.flow import Rate, fit_key, flow_spec, listed
 from tq.errors import BadRequest
-from tq.task import FlowSpec, TaskSpec
+from tq.parsing import COST_EXAMPLE, cost_permille
+from tq.task import COST_MAX, ConcurrencySpec, FlowSpec, RateSpec, TaskSpec
 
 _KEY_FIELDS = ("concurrency_key", "rate_key", "fair_key", "debounce_key")
 _DEFAULT_REPR = re.compile(r" object at 0x[0-9a-fA-F]+>")
@@ -32,11 +33,20 @@ class KeyTemplates:
         self._encryption = encryption
         self._unique = None if options.unique_key else options.unique
         self._flow = flow_spec(
-            options.concurrency, options.rate, options.fair_by, options.debounce, key_of=str
+            options.concurrency,
+            options.rate,
+            options.fair_by,
+            options.debounce,
+            options.breaker,
+            has_templates=True,
         )
         self._templates = {field: text for field in _KEY_FIELDS if (text := getattr(self._flow, field, ""))}
         for field, template in self._templates.items():
             self._check("fair_by" if field == "fair_key" else field.replace("_", " "), template)
+        self._costs = [one.cost if isinstance(one.cost, str) else "" for one in listed(options.rate, Rate)]
+        self._others = [] if self._flow is None else _other_templates(self._flow, self._costs)
+        for option, template in self._others:
+            self._check(option, template)
         if options.unique is not None:
             self._check("unique", options.unique)
             _check_unique(options)
@@ -53,22 +63,55 @@ class KeyTemplates:
             flow = flow._replace(**keys)  # type: ignore[arg-type]  # all are string fields
             if self._encryption is not None and (debounce := self._templates.get("debounce_key")):
                 flow = flow._replace(debounce_key=fit_key(self._identity(debounce, values)))
+        if flow is not None and self._others:
+            flow = self._apply_others(flow, values)
         if self._unique is None:
             return spec._replace(flow=flow)
         return spec._replace(
             flow=flow, unique_key=fit_key(f"{self._name}({self._identity(self._unique, values)})")
         )
 
+    def _apply_others(self, flow: FlowSpec, values: Mapping[str, object]) -> FlowSpec:
+        def key_of(template: str) -> str:
+            return template and fit_key(self._format(template, values))
+
+        def cost_of(position: int, constant: int) -> int:
+            return self._cost(self._costs[position], values) if self._costs[position] else constant
+
+        return FlowSpec(
+            *flow[:13],
+            cost_of(0, flow.rate_cost_permille) if self._costs else flow.rate_cost_permille,
+            tuple([ConcurrencySpec(one.limit, key_of(one.key), one.name) for one in flow.more_concurrency]),
+            tuple(
+                [
+                    RateSpec(*one[:3], key_of(one.key), one.name, cost_of(position, one.cost_permille))
+                    for position, one in enumerate(flow.more_rates, 1)
+                ]
+            ),
+            flow.breaker and flow.breaker._replace(key=key_of(flow.breaker.key)),
+        )
+
+    def _cost(self, template: str, values: Mapping[str, object]) -> int:
+        text = self._format(template, values, "cost")
+        try:
+            return cost_permille(float(text))
+        except (ValueError, BadRequest):
+            raise BadRequest(
+                f"{self._name}: the cost {template!r} gives {text!r:.80}; it must give a number from 0 to"
+                f" {COST_MAX:,}, as in {COST_EXAMPLE} with tokens=500"
+            ) from None
+
     @cached_property
     def input_problem(self) -> str:
         """Why the first argument cannot be a previous result, which the sender does not know; or empty."""
         first = next(iter(self._signature.parameters), "")
-        for template in (*self._templates.values(), self._unique or ""):
+        keys = [("key", template) for template in (*self._templates.values(), self._unique or "")]
+        for option, template in (*keys, *self._others):
             if first in _field_names(template):
                 return (
-                    f"{self._name}: the key {template!r} uses {first!r}, which is the previous task's result"
-                    " and so unknown when the workflow is sent; pass the key's value as another argument,"
-                    " or send this task with ctx.call"
+                    f"{self._name}: the {option} {template!r} uses {first!r}, which is the previous task's"
+                    f" result and so unknown when the workflow is sent; pass the {option}'s value as another"
+                    " argument, or send this task with ctx.call"
                 )
         return ""
 
@@ -85,20 +128,20 @@ class KeyTemplates:
         key = self._format(template, values)
         return key if self._encryption is None or "{" not in template else digest(key, self._encryption)
 
-    def _format(self, template: str, values: Mapping[str, object]) -> str:
+    def _format(self, template: str, values: Mapping[str, object], what: str = "key") -> str:
         try:
             key = template.format_map(values)
             if "{" in key:  # it may show a set or a dict
                 key = _OrderedFormatter().vformat(template, (), values)
         except (LookupError, AttributeError, TypeError, ValueError) as error:
             raise BadRequest(
-                f"{self._name}: the key {template!r} does not fit this call: {error!r}"
+                f"{self._name}: the {what} {template!r} does not fit this call: {error!r}"
             ) from None
         if _DEFAULT_REPR.search(key) and not any(
             isinstance(one, str) and _DEFAULT_REPR.search(one) for one in values.values()
         ):
             raise BadRequest(
-                f"{self._name}: the key {template!r} gives {key!r:.80}, which differs for equal objects;"
+                f"{self._name}: the {what} {template!r} gives {key!r:.80}, which differs for equal objects;"
                 ' name an attribute, as in "{order.id}"'
             )
         return key
@@ -106,6 +149,8 @@ class KeyTemplates:
     def _check(self, option: str, template: object) -> None:
         parameters = self._signature.parameters
         example = f'"{{{next(iter(parameters))}}}"' if parameters else '"all"'
+        if option == "cost":
+            example = COST_EXAMPLE
         if not isinstance(template, str):
             raise BadRequest(f"{option} is {template!r:.80}; it must be a format string such as {example}")
         try:
@@ -148,6 +193,15 @@ def _ordered(value: object) -> object:
     return value
 
 
+def _other_templates(flow: FlowSpec, costs: list[str]) -> list[tuple[str, str]]:
+    """Return the option and text of each template that is not in one of _KEY_FIELDS."""
+    found = [("concurrency key", one.key) for one in flow.more_concurrency]
+    found += [("rate key", one.key) for one in flow.more_rates]
+    found += [("breaker key", flow.breaker.key)] if flow.breaker else []
+    found += [("cost", cost) for cost in costs]
+    return [(option, template) for option, template in found if template]
+
+
 def _check_unique(options: SubmitOptions) -> None:
     """Reject the uses of `unique` that would discard sends by surprise."""
     if not options.unique:
@@ -173,8 +227,8 @@ def key_templates(
     name: str, function: Callable[..., object], options: SubmitOptions, encryption: Encryption | None = None
 ) -> KeyTemplates | None:
     """Return None if the options use neither flow control nor `unique`. Raises BadRequest."""
-    given = options.concurrency, options.rate, options.debounce, options.unique, options.fair_by or None
-    if all(one is None for one in given):
+    given = options.concurrency, options.rate, options.debounce, options.breaker, options.unique
+    if all(one is None for one in given) and not options.fair_by:
         return None
     signature = signature_of(function, follow_wrapped=False)
     # A decorator that forwards (*args, **kwargs) hides the names of the parameters.

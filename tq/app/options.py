@@ -9,7 +9,7 @@ from typing import Any, Literal, Protocol, TypeAlias, TypedDict
 from uuid import UUID
 
 from tq.app.hints import CELERY_OPTIONS, warn_once
-from tq.client.flow import ConcurrencyLike, DebounceLike, RateLike
+from tq.client.flow import Breaker, ConcurrencyLike, DebounceLike, RateLike
 from tq.client.task import PriorityLike, RetryLike, Task
 from tq.clock import Clock
 from tq.errors import BadRequest
@@ -77,6 +77,7 @@ class _SharedOptions(TypedDict, total=False):
     rate: RateLike | None
     fair_by: str
     debounce: DebounceLike | None
+    breaker: Breaker | None
     unique: str | None
 
 
@@ -120,7 +121,7 @@ class SubmitOptions:
     dependencies: ids or handles of tasks that must complete first.
     task_id: a UUID string. Sending the same id again returns the existing task.
     result_ttl: how long the task and its result are kept after it completes.
-    concurrency, rate, fair_by, debounce: flow control. Keys are format strings over the parameters.
+    concurrency, rate, fair_by, debounce, breaker: flow control. Keys are format strings over the parameters.
     unique: like `unique_key`, but a format string, and separate for each task type.
     """
 
@@ -143,6 +144,7 @@ class SubmitOptions:
     fair_by: str = ""
     debounce: DebounceLike | None = None
     unique: str | None = None
+    breaker: Breaker | None = None
 
     def merged(self, changes: OptionChanges) -> SubmitOptions:
         """Return a copy with `changes` applied. Raises BadRequest for an unknown option."""
@@ -158,11 +160,12 @@ class SubmitOptions:
     def limits(self) -> Limit:
         """The limits that these options turn on."""
         given = {
-            Limit.CONCURRENCY: self.concurrency is not None,
-            Limit.RATE: self.rate is not None,
+            Limit.CONCURRENCY: self.concurrency,
+            Limit.RATE: self.rate,
             Limit.FAIR_BY: self.fair_by,
             Limit.DEBOUNCE: self.debounce is not None,
             Limit.UNIQUE: self.unique is not None or self.unique_key,
+            Limit.BREAKER: self.breaker,
         }
         return Limit(sum(limit for limit, is_on in given.items() if is_on))
 

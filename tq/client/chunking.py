@@ -90,7 +90,7 @@ def packed_bytes_max(spec: TaskSpec) -> int:
     """Return an upper bound on the encoded size, at 4 bytes per character."""
     size = _FIELDS_BYTES_MAX + len(spec.payload) + 4 * (len(spec.task_type) + len(spec.queue))
     if spec.flow is not None:
-        size += sum(4 * len(field) + 3 if isinstance(field, str) else 9 for field in spec.flow)
+        size += _row_bytes_max(spec.flow)
     if spec.unique_key or spec.dependencies or spec.metadata or spec.retry:
         size += 4 * len(spec.unique_key) + _DEPENDENCY_BYTES * len(spec.dependencies)
         size += _extras_bytes_max(spec)
@@ -145,3 +145,9 @@ def validation_problem(task: TaskSpec | EndedTask) -> str:
     except (BadRequest, PayloadTooLarge) as error:
         return error.text.replace("tasks[0].", "")
     return ""
+
+
+def _row_bytes_max(value: object) -> int:
+    if isinstance(value, tuple):
+        return 3 + sum(map(_row_bytes_max, value))
+    return 4 * len(value) + 3 if isinstance(value, str) else 9

@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
 from hashlib import blake2b
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 from tq.errors import BadRequest
 from tq.messages.flow import SetLimit
-from tq.parsing import Duration, duration_ms, parse_rate
+from tq.parsing import COST_EXAMPLE, Duration, cost_permille, duration_ms, parse_rate
 from tq.retry import DELAY_MS_MAX
-from tq.task import LIMIT_SIZE_MAX, NAME_CHARS_MAX, FlowSpec
+from tq.task import (
+    LIMIT_SIZE_MAX,
+    NAME_CHARS_MAX,
+    RATE_PERIOD_MS_MAX,
+    UNIT_COST,
+    BreakerSpec,
+    ConcurrencySpec,
+    FlowSpec,
+    RateSpec,
+    limits_problem,
+)
 
 _READABLE_CHARS = 200
 
@@ -47,7 +57,9 @@ class Rate:
     """Limits the starts per key across all workers, to a rate such as "10/s", "100/m" or "5/10s".
 
     key, name: see `Concurrency`.
-    burst: how many tasks may start together after a pause.
+    burst: how much an unused key saves up. At the default cost, that many tasks may start together.
+    cost: how much of the rate a start takes. In a decorator it may be a parameter, as in "{tokens}". A cost
+    above `burst` waits for a full bucket and leaves it in debt.
     """
 
     rate: str
@@ -55,12 +67,43 @@ class Rate:
     _: KW_ONLY
     name: str = ""
     burst: int = 1
+    cost: float | str = 1
 
     def __post_init__(self) -> None:
         example = 'Rate("100/m", key="{tenant}", burst=10)'
         parse_rate(self.rate)
         _check_size(self.burst, "burst", example)
         _check_texts(self.key, self.name, example)
+        if not isinstance(self.cost, str):
+            cost_permille(self.cost)
+        elif not (self.cost.startswith("{") and self.cost.endswith("}") and self.cost.count("{") == 1):
+            raise BadRequest(
+                f"cost is {self.cost!r:.80}; write a number or one parameter in braces, as in {COST_EXAMPLE}"
+            )
+
+
+@dataclass(frozen=True)
+class Breaker:
+    """Holds a key's tasks after `failures` errors or timeouts in a row, counted across all workers.
+
+    After each `cooldown` one task probes, and its success reopens the key. Until then no retry is used.
+    key, name: see `Concurrency`.
+    """
+
+    failures: int
+    cooldown: Duration
+    key: str = ""
+    _: KW_ONLY
+    name: str = ""
+
+    def __post_init__(self) -> None:
+        example = 'Breaker(failures=5, cooldown="30s")'
+        _check_size(self.failures, "failures", example)
+        _check_texts(self.key, self.name, example)
+        if not 0 < duration_ms(self.cooldown, "cooldown") <= RATE_PERIOD_MS_MAX:
+            raise BadRequest(
+                f"cooldown is {self.cooldown!r}; it must be from 1 ms to 30 days, as in {example}"
+            )
 
 
 @dataclass(frozen=True)
@@ -84,9 +127,10 @@ class Debounce:
                 raise BadRequest(f"{name} is {value!r}; it must be from 1 ms to a year, as in {example}")
 
 
-ConcurrencyLike: TypeAlias = Concurrency | int
-RateLike: TypeAlias = Rate | str
+ConcurrencyLike: TypeAlias = Concurrency | int | Sequence[Concurrency | int]
+RateLike: TypeAlias = Rate | str | Sequence[Rate | str]
 DebounceLike: TypeAlias = Debounce | Duration
+_Limit = TypeVar("_Limit", Concurrency, Rate)
 
 
 def flow_spec(
@@ -94,28 +138,70 @@ def flow_spec(
     rate: RateLike | None = None,
     fair_by: str = "",
     debounce: DebounceLike | None = None,
+    breaker: Breaker | None = None,
     *,
-    key_of: Callable[[str], str] | None = None,
+    has_templates: bool = False,
 ) -> FlowSpec | None:
-    """Validate the options, or return None if none is set. `key_of` replaces `fit_key`. Raises BadRequest."""
-    if concurrency is None and rate is None and debounce is None and fair_by in ("", None):
+    """Validate the options, or return None if none is set. Raises BadRequest.
+
+    has_templates: leave the keys as they are, and accept a cost that the caller evaluates.
+    """
+    if (
+        concurrency is None
+        and rate is None
+        and debounce is None
+        and breaker is None
+        and fair_by in ("", None)
+    ):
         return None
-    key_of = key_of or fit_key
+    key_of: Callable[[str], str] = str if has_templates else fit_key
     _check_texts(fair_by or "", "", 'fair_by="{tenant}"')
     fields: dict[str, Any] = {"fair_key": key_of(fair_by or "")}
-    if concurrency is not None:
-        one = concurrency if isinstance(concurrency, Concurrency) else Concurrency(concurrency)
-        fields.update(concurrency=one.limit, concurrency_key=key_of(one.key), concurrency_name=one.name)
-        fields.update(is_ordered=bool(one.ordered))
-    if rate is not None:
-        rate = rate if isinstance(rate, Rate) else Rate(rate)
-        fields["rate_count"], fields["rate_period_ms"] = parse_rate(rate.rate)
-        fields.update(rate_burst=rate.burst, rate_key=key_of(rate.key), rate_name=rate.name)
     if debounce is not None:
         debounce = debounce if isinstance(debounce, Debounce) else Debounce(debounce)
         fields.update(debounce_ms=_ms(debounce.period, "debounce"), debounce_key=key_of(debounce.key))
         fields.update(debounce_max_wait_ms=_ms(debounce.max_wait, "max_wait"))
-    return FlowSpec(**fields)
+    if breaker is not None:
+        if not isinstance(breaker, Breaker):
+            raise BadRequest(f'breaker is {breaker!r:.80}; write Breaker(failures=5, cooldown="30s")')
+        cooldown_ms = _ms(breaker.cooldown, "cooldown")
+        fields["breaker"] = BreakerSpec(breaker.failures, cooldown_ms, key_of(breaker.key), breaker.name)
+    places = [
+        ConcurrencySpec(one.limit, key_of(one.key), one.name, bool(one.ordered))
+        for one in listed(concurrency, Concurrency)
+    ]
+    rates = [
+        RateSpec(*parse_rate(one.rate), one.burst, key_of(one.key), one.name, _known_cost(one, has_templates))
+        for one in listed(rate, Rate)
+    ]
+    for option, limits in (("concurrency", places), ("rate", rates)):
+        if len(limits) > 1 and (problem := limits_problem(limits)):
+            raise BadRequest(f"{option} {problem}, as in {_LIST_EXAMPLES[option]}")
+    flow = FlowSpec(**fields).with_limits(places, rates)
+    return None if flow == _NO_FLOW else flow
+
+
+_NO_FLOW = FlowSpec()
+_LIST_EXAMPLES = {
+    "concurrency": '[Concurrency(50, name="llm"), Concurrency(2, key="{tenant}")]',
+    "rate": '[Rate("15/s", name="llm"), Rate("500/m", name="llm-minute")]',
+}
+
+
+def listed(option: Any, cls: type[_Limit]) -> list[_Limit]:
+    """Return the limits of a `concurrency` or `rate` option, in any of its forms. Raises BadRequest."""
+    given: Sequence[Any] = () if option is None else option if isinstance(option, list | tuple) else (option,)
+    return [one if isinstance(one, cls) else cls(one) for one in given]
+
+
+def _known_cost(rate: Rate, has_templates: bool) -> int:
+    if not isinstance(rate.cost, str):
+        return cost_permille(rate.cost)
+    if not has_templates:
+        raise BadRequest(
+            f"cost is {rate.cost!r:.80}, but only a task function has parameters; write cost=500"
+        )
+    return UNIT_COST
 
 
 def fit_key(key: str) -> str:

@@ -16,7 +16,15 @@ from uuid import UUID
 
 from tq import ids, messages
 from tq.client.chunking import chunk_submits, submit_error, submitted_ids, to_specs
-from tq.client.flow import ConcurrencyLike, DebounceLike, RateLike, clear_request, flow_spec, set_request
+from tq.client.flow import (
+    Breaker,
+    ConcurrencyLike,
+    DebounceLike,
+    RateLike,
+    clear_request,
+    flow_spec,
+    set_request,
+)
 from tq.client.info import SearchResult, TaskInfo, TaskList, state_of
 from tq.client.sync_kv import KeyValue
 from tq.client.sync_schedules import Schedules
@@ -168,6 +176,7 @@ class Client:
         rate: RateLike | None = None,
         fair_by: str = "",
         debounce: DebounceLike | None = None,
+        breaker: Breaker | None = None,
         call_timeout: Duration | None = None,
     ) -> str:
         """Submit a task and return its id once it is durable (on a quorum, in a cluster).
@@ -184,7 +193,7 @@ class Client:
         expires_at: the task expires if it has not started by then.
         unique_key: return the id of the task with this key if it is unfinished or within its `unique_ttl`.
         result_ttl: how long to keep the task after it completes, instead of the broker's retention.
-        concurrency, rate, fair_by, debounce: flow control, with literal keys; see `tq.Concurrency`.
+        concurrency, rate, fair_by, debounce, breaker: flow control, with literal keys; see `tq.Concurrency`.
 
         Raises BadRequest, PayloadTooLarge or PermissionDenied immediately, and QueueFull, RateLimited or
         BrokerUnavailable after retrying until the deadline. OutcomeUnknown names the id to resubmit with.
@@ -206,7 +215,7 @@ class Client:
             unique_ttl=unique_ttl,
             metadata=metadata,
             result_ttl=result_ttl,
-            flow=flow_spec(concurrency, rate, fair_by, debounce),
+            flow=flow_spec(concurrency, rate, fair_by, debounce, breaker),
         )
         if isinstance(task_type, Task):
             if task_id is not None or spec != TaskSpec(spec.task_id, spec.task_type):
@@ -494,7 +503,7 @@ class Client:
         self._call(messages.ResumeQueue(queue), messages.Done, call_timeout)
 
     def limits(self, limit: int = 100, *, call_timeout: Duration | None = None) -> messages.Limits:
-        """List the flow-control keys with the most waiting tasks, and every override."""
+        """List the closed and the busiest flow-control keys, and every override."""
         return self._call(messages.ListLimits(limit), messages.Limits, call_timeout)
 
     def set_limit(
@@ -522,6 +531,16 @@ class Client:
     ) -> None:
         """Clear an override. A missing one is not an error."""
         self._call(clear_request(queue, task_type, name), messages.Done, call_timeout)
+
+    def reopen_limit(self, name: str, key: str | None = None, *, call_timeout: Duration | None = None) -> int:
+        """Reopen a limit's paused or broken key, or all its keys. Return how many were closed."""
+        request = check_request(messages.ReopenLimit(name, key))
+        count = 0
+        while True:
+            reply = self._call(request, messages.Reopened, call_timeout)
+            count += reply.keys
+            if not reply.has_more:
+                return count
 
     # ------------------------------------------------------------ administration
 

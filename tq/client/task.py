@@ -7,7 +7,7 @@ from typing import Protocol, TypeAlias
 from uuid import UUID
 
 from tq import ids
-from tq.client.flow import ConcurrencyLike, DebounceLike, RateLike, flow_spec
+from tq.client.flow import Breaker, ConcurrencyLike, DebounceLike, RateLike, flow_spec
 from tq.errors import BadRequest, PayloadTooLarge
 from tq.parsing import Duration, Timestamp, duration_ms, parse_priority, to_epoch_ms
 from tq.retry import CUSTOM, CUSTOM_DELAYS_MAX, DELAY_MS_MAX, RetryPolicy
@@ -78,6 +78,7 @@ class Task:
         rate: RateLike | None = None,
         fair_by: str = "",
         debounce: DebounceLike | None = None,
+        breaker: Breaker | None = None,
     ) -> None:
         """The arguments are those of `Client.submit_task`. Raises BadRequest or PayloadTooLarge."""
         self._spec = task_spec(
@@ -97,7 +98,7 @@ class Task:
             unique_ttl=unique_ttl,
             metadata=metadata,
             result_ttl=result_ttl,
-            flow=flow_spec(concurrency, rate, fair_by, debounce),
+            flow=flow_spec(concurrency, rate, fair_by, debounce, breaker),
         )
 
     @classmethod

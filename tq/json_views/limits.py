@@ -2,30 +2,44 @@
 
 from __future__ import annotations
 
-from tq.json_views.values import BOOLEAN, INTEGER, SECONDS, TEXT, one_of
+from tq.json_views.values import BOOLEAN, INTEGER, NUMBER, SECONDS, TEXT, TIME, one_of
 from tq.json_views.view import Field, View, array, nullable, or_null
-from tq.messages.flow import SCOPES, LimitKey, LimitOverride, Limits
+from tq.messages.flow import BROKEN, PAUSED, SCOPES, LimitKey, LimitOverride, Limits, Reopened
 from tq.parsing import format_rate
-from tq.task import FlowSpec
+from tq.task import UNIT_COST, BreakerSpec, ConcurrencySpec, FlowSpec, RateSpec
 
 
-def _rate(limit: FlowSpec | LimitKey | LimitOverride) -> str | None:
+def _rate(limit: LimitKey | LimitOverride) -> str | None:
     return format_rate(limit.rate_count, limit.rate_period_ms) if limit.rate_count else None
 
 
-CONCURRENCY = View[FlowSpec](
+def _cost(rate: RateSpec) -> float:
+    return (
+        rate.cost_permille / UNIT_COST if rate.cost_permille % UNIT_COST else rate.cost_permille // UNIT_COST
+    )
+
+
+CONCURRENCY = View[ConcurrencySpec](
     "ConcurrencyShown",
-    Field("limit", INTEGER, "concurrency"),
-    Field("key", TEXT, "concurrency_key"),
-    Field("name", TEXT, "concurrency_name"),
+    Field("limit", INTEGER),
+    Field("key", TEXT),
+    Field("name", TEXT),
     Field("ordered", BOOLEAN, "is_ordered"),
 )
-RATE = View[FlowSpec](
+RATE = View[RateSpec](
     "RateShown",
-    Field("limit", TEXT, _rate),
-    Field("key", TEXT, "rate_key"),
-    Field("name", TEXT, "rate_name"),
-    Field("burst", INTEGER, "rate_burst"),
+    Field("limit", TEXT, lambda rate: format_rate(rate.limit, rate.period_ms)),
+    Field("key", TEXT),
+    Field("name", TEXT),
+    Field("burst", INTEGER),
+    Field("cost", NUMBER, _cost, default=1, only_if="has_cost"),
+)
+BREAKER = View[BreakerSpec](
+    "BreakerShown",
+    Field("failures", INTEGER),
+    Field("cooldown_seconds", SECONDS, "cooldown_ms"),
+    Field("key", TEXT),
+    Field("name", TEXT),
 )
 DEBOUNCE = View[FlowSpec](
     "DebounceShown",
@@ -41,17 +55,36 @@ _SIZE = (
 OVERRIDE = View[LimitOverride]("OverrideShown", Field("scope", one_of(SCOPES)), Field("name", TEXT), *_SIZE)
 KEY = View[LimitKey](
     "KeyShown",
-    Field("role", one_of(("concurrency", "rate", "fairness", "queue", "type"))),
+    Field("role", one_of(("concurrency", "rate", "breaker", "fairness", "queue", "type"))),
     Field("name", TEXT),
     Field("key", TEXT),
     *_SIZE,
     Field("running", INTEGER),
     Field("waiting", INTEGER),
     Field("holding", BOOLEAN, "is_holding"),
+    Field(
+        "closed", one_of((PAUSED, BROKEN)), description="Absent unless it is.", default=None, only_if="closed"
+    ),
+    Field(
+        "closed_until",
+        TIME,
+        "closed_until_ms",
+        "Absent once a broken key may be probed.",
+        default=None,
+        only_if="closed_until_ms",
+    ),
+    Field(
+        "failures", INTEGER, description="A breaker's, since its last success.", default=0, only_if="failures"
+    ),
 )
 LIMITS = View[Limits](
     "LimitList",
     Field("keys", array(KEY)),
     Field("overrides", array(OVERRIDE)),
     Field("total_keys", INTEGER),
+)
+REOPENED = View[Reopened](
+    "Reopened",
+    Field("keys", INTEGER, description="How many were closed."),
+    Field("has_more", BOOLEAN, description="More keys are closed; send the request again."),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from operator import itemgetter
 from types import SimpleNamespace
 
-from tq.json_views.limits import CONCURRENCY, DEBOUNCE, RATE
+from tq.json_views.limits import BREAKER, CONCURRENCY, DEBOUNCE, RATE
 from tq.json_views.values import (
     ANY,
     BOOLEAN,
@@ -73,6 +73,7 @@ def _result_bytes(task: TaskView) -> int:
     return task.result_bytes if task.result is None else len(task.result)
 
 
+_SEVERAL = "In place of the single limit, if the task has several."
 _FLOW = "Absent if unset, or if the task completed before cluster version 3."
 _RUN = "The top-level task, chain or group that it is part of. Absent if it has no parent."
 _CAUSE = "The root cause, if it is a dead letter that only passed on a failure from below."
@@ -107,8 +108,25 @@ TASK = View[TaskView](
     Field("unique_key", or_null(TEXT)),
     Field("metadata", TEXT_MAP),
     Field("result_ttl", or_null(SECONDS), "result_ttl_ms", default=None),
-    Field("concurrency", CONCURRENCY, "flow", _FLOW, default=None, only_if="flow.concurrency"),
-    Field("rate", RATE, "flow", _FLOW, default=None, only_if="flow.rate_count"),
+    Field(
+        "concurrency",
+        CONCURRENCY,
+        "flow.only_concurrency",
+        _FLOW,
+        default=None,
+        only_if="flow.only_concurrency",
+    ),
+    Field(
+        "concurrency_limits",
+        array(CONCURRENCY),
+        "flow.concurrency_limits",
+        _SEVERAL,
+        default=None,
+        only_if="flow.more_concurrency",
+    ),
+    Field("rate", RATE, "flow.only_rate", _FLOW, default=None, only_if="flow.only_rate"),
+    Field("rates", array(RATE), "flow.rates", _SEVERAL, default=None, only_if="flow.more_rates"),
+    Field("breaker", BREAKER, "flow.breaker", _FLOW, default=None, only_if="flow.breaker"),
     Field("fair_key", TEXT, "flow.fair_key", _FLOW, default=None, only_if="flow.fair_key"),
     Field("debounce", DEBOUNCE, "flow", _FLOW, default=None, only_if="flow.debounce_ms"),
     Field("run_id", ID, description=_RUN, default=None, only_if="run_id"),

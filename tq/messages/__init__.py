@@ -39,6 +39,8 @@ from tq.messages.flow import (
     LimitOverride as LimitOverride,
     Limits as Limits,
     ListLimits as ListLimits,
+    Reopened as Reopened,
+    ReopenLimit as ReopenLimit,
     SetLimit as SetLimit,
 )
 from tq.messages.kv import (
@@ -71,11 +73,13 @@ from tq.messages.pushes import (
     Deliver as Deliver,
     Drain as Drain,
     Draining as Draining,
+    Recall as Recall,
     TaskEnded as TaskEnded,
 )
 from tq.messages.replies import (
     SETTLED_LEASE_LOST as SETTLED_LEASE_LOST,
     SETTLED_OK as SETTLED_OK,
+    SETTLED_UNKNOWN_LIMIT as SETTLED_UNKNOWN_LIMIT,
     BackedUp as BackedUp,
     Claimed as Claimed,
     Cluster as Cluster,
@@ -190,6 +194,7 @@ Request: TypeAlias = (
     | ResumeQueue
     | ListLimits
     | SetLimit
+    | ReopenLimit
     | GetStats
     | ListWorkers
     | GetCluster
@@ -265,6 +270,7 @@ Reply: TypeAlias = (
     | Series
     | Queues
     | Limits
+    | Reopened
     | Failures
     | DeadLetters
     | Changed
@@ -282,6 +288,6 @@ Reply: TypeAlias = (
     | NamespaceView
     | Namespaces
 )
-Push: TypeAlias = Deliver | Abort | TaskEnded | Draining | Drain | KvChanged | TopicMessage
+Push: TypeAlias = Deliver | Abort | Recall | TaskEnded | Draining | Drain | KvChanged | TopicMessage
 
 __all__ = sorted(name for name in dir() if name[0].isupper() and name not in ("TaskView", "TypeAlias"))

@@ -1,18 +1,20 @@
-"""Messages that list flow-control keys and set operator overrides."""
+"""Messages that list flow-control keys, reopen them and set operator overrides."""
 
 from __future__ import annotations
 
 from typing import Annotated, NamedTuple
 
-from tq.bounds import Bounds
-from tq.task import LimitSize, Name, RateBurst, RatePeriodMs
+from tq.bounds import Bounds, Since
+from tq.task import LimitSize, Name, NameOrEmpty, RateBurst, RatePeriodMs
 
 SCOPES = ("queue", "type", "limit")
 KEYS_SHOWN_MAX = 1_000
+PAUSED, BROKEN = "paused", "broken"
+"""Why a key is closed: a task asked for a pause, or its breaker has tripped."""
 
 
 class ListLimits(NamedTuple):
-    """List every override and up to `limit` keys, those with the most waiting tasks first."""
+    """List every override and up to `limit` keys: closed ones first, then by their waiting tasks."""
 
     limit: Annotated[int, Bounds(0, KEYS_SHOWN_MAX)] = 100
 
@@ -31,6 +33,23 @@ class SetLimit(NamedTuple):
     rate_burst: RateBurst = 1
 
 
+class ReopenLimit(NamedTuple):
+    """End the pause and reset the breaker of a limit's key or, with None, of all its keys.
+
+    name: the limit's name, or a paused task type.
+    """
+
+    name: Name
+    key: NameOrEmpty | None = None
+
+
+class Reopened(NamedTuple):
+    """keys: how many were closed. has_more: the request stopped at its bound, so send it again."""
+
+    keys: int
+    has_more: bool = False
+
+
 class LimitOverride(NamedTuple):
     """An override; see `SetLimit`."""
 
@@ -45,9 +64,12 @@ class LimitOverride(NamedTuple):
 class LimitKey(NamedTuple):
     """A key in use, with its size after overrides.
 
-    role: `concurrency`, `rate` or `fairness`; or `queue` or `type` for the total that an override limits.
+    role: `concurrency`, `rate`, `breaker` or `fairness`; or `queue` or `type` for all tasks of one.
     name: the limit's name, which defaults to the task type. For a fairness key, the queue.
     waiting: pending tasks. is_holding: it admits none of them now.
+    closed: PAUSED, BROKEN or empty.
+    closed_until_ms: when the pause or cooldown ends. For a broken key, 0 means that a task may probe.
+    failures: a breaker's errors and timeouts since its last success.
     """
 
     role: str
@@ -60,6 +82,9 @@ class LimitKey(NamedTuple):
     running: int
     waiting: int
     is_holding: bool
+    closed: Annotated[str, Since(3)] = ""
+    closed_until_ms: Annotated[int, Since(3)] = 0
+    failures: Annotated[int, Since(3)] = 0
 
 
 class Limits(NamedTuple):

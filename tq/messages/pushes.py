@@ -21,6 +21,12 @@ class Abort(NamedTuple):
     items: tuple[Annotated[tuple[Uuid, int, LongText], Columns("task_id", "token", "reason")], ...]
 
 
+class Recall(NamedTuple):
+    """A key of these leased tasks has closed. Return those that have not started, with `Prefetch`."""
+
+    leases: tuple[Annotated[tuple[Uuid, int], Columns("task_id", "token")], ...]
+
+
 class TaskEnded(NamedTuple):
     """Watched tasks that have finished, with their results."""
 

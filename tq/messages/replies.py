@@ -238,12 +238,15 @@ class Registered(NamedTuple):
 
 
 class Settled(NamedTuple):
-    """codes: one byte per item, in order: SETTLED_OK or SETTLED_LEASE_LOST."""
+    """codes: one byte per item, in order: SETTLED_OK, SETTLED_LEASE_LOST or SETTLED_UNKNOWN_LIMIT.
+
+    The last is a success, but the task has no limit with the name in `pause`, so PAUSE_ALL was applied.
+    """
 
     codes: Annotated[bytes, Bounds(0, limits.BATCH_ITEMS_MAX)]
 
 
-SETTLED_OK, SETTLED_LEASE_LOST = 0, 1
+SETTLED_OK, SETTLED_LEASE_LOST, SETTLED_UNKNOWN_LIMIT = 0, 1, 2
 
 
 class Delivery(NamedTuple):

@@ -290,6 +290,8 @@ class SettleItem(NamedTuple):
     cause: a `tq.task.Cause`. DONE carries `result`; the others carry `error`, including any traceback.
     delay_ms: for ERROR, RELEASED and SNOOZED, the delay before the next attempt. -1 uses the retry policy, or
     no delay for RELEASED.
+    pause: for ERROR and SNOOZED, the name of one of the task's limits, or `tq.task.PAUSE_ALL`. No task of its
+    key starts until the delay has passed.
     """
 
     task_id: Uuid
@@ -298,6 +300,7 @@ class SettleItem(NamedTuple):
     result: bytes = b""
     error: ErrorText = ""
     delay_ms: Annotated[int, Bounds(-1, DELAY_MS_MAX)] = -1
+    pause: Annotated[NameOrEmpty, Since(3, cluster_version=3)] = ""
 
 
 class Settle(NamedTuple):

@@ -43,7 +43,7 @@ CONSISTENCY_LOCAL: Consistency
 CONSISTENCY_LINEARIZABLE: Consistency
 
 class TaskSpec(_message.Message):
-    __slots__ = ("task_id", "task_type", "queue", "payload", "priority", "schedule_at", "delay_seconds", "timeout_seconds", "max_retries", "retry", "dependencies", "expires_at", "unique_key", "unique_ttl_seconds", "metadata", "result_ttl_seconds", "concurrency", "rate", "fair_key", "debounce")
+    __slots__ = ("task_id", "task_type", "queue", "payload", "priority", "schedule_at", "delay_seconds", "timeout_seconds", "max_retries", "retry", "dependencies", "expires_at", "unique_key", "unique_ttl_seconds", "metadata", "result_ttl_seconds", "concurrency", "rate", "fair_key", "debounce", "concurrency_limits", "rates", "breaker")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -71,6 +71,9 @@ class TaskSpec(_message.Message):
     RATE_FIELD_NUMBER: _ClassVar[int]
     FAIR_KEY_FIELD_NUMBER: _ClassVar[int]
     DEBOUNCE_FIELD_NUMBER: _ClassVar[int]
+    CONCURRENCY_LIMITS_FIELD_NUMBER: _ClassVar[int]
+    RATES_FIELD_NUMBER: _ClassVar[int]
+    BREAKER_FIELD_NUMBER: _ClassVar[int]
     task_id: str
     task_type: str
     queue: str
@@ -91,7 +94,10 @@ class TaskSpec(_message.Message):
     rate: RateLimit
     fair_key: str
     debounce: Debounce
-    def __init__(self, task_id: _Optional[str] = ..., task_type: _Optional[str] = ..., queue: _Optional[str] = ..., payload: _Optional[bytes] = ..., priority: _Optional[int] = ..., schedule_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., delay_seconds: _Optional[float] = ..., timeout_seconds: _Optional[float] = ..., max_retries: _Optional[int] = ..., retry: _Optional[_Union[RetryPolicy, _Mapping]] = ..., dependencies: _Optional[_Iterable[str]] = ..., expires_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., unique_key: _Optional[str] = ..., unique_ttl_seconds: _Optional[float] = ..., metadata: _Optional[_Mapping[str, str]] = ..., result_ttl_seconds: _Optional[float] = ..., concurrency: _Optional[_Union[ConcurrencyLimit, _Mapping]] = ..., rate: _Optional[_Union[RateLimit, _Mapping]] = ..., fair_key: _Optional[str] = ..., debounce: _Optional[_Union[Debounce, _Mapping]] = ...) -> None: ...
+    concurrency_limits: _containers.RepeatedCompositeFieldContainer[ConcurrencyLimit]
+    rates: _containers.RepeatedCompositeFieldContainer[RateLimit]
+    breaker: Breaker
+    def __init__(self, task_id: _Optional[str] = ..., task_type: _Optional[str] = ..., queue: _Optional[str] = ..., payload: _Optional[bytes] = ..., priority: _Optional[int] = ..., schedule_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., delay_seconds: _Optional[float] = ..., timeout_seconds: _Optional[float] = ..., max_retries: _Optional[int] = ..., retry: _Optional[_Union[RetryPolicy, _Mapping]] = ..., dependencies: _Optional[_Iterable[str]] = ..., expires_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., unique_key: _Optional[str] = ..., unique_ttl_seconds: _Optional[float] = ..., metadata: _Optional[_Mapping[str, str]] = ..., result_ttl_seconds: _Optional[float] = ..., concurrency: _Optional[_Union[ConcurrencyLimit, _Mapping]] = ..., rate: _Optional[_Union[RateLimit, _Mapping]] = ..., fair_key: _Optional[str] = ..., debounce: _Optional[_Union[Debounce, _Mapping]] = ..., concurrency_limits: _Optional[_Iterable[_Union[ConcurrencyLimit, _Mapping]]] = ..., rates: _Optional[_Iterable[_Union[RateLimit, _Mapping]]] = ..., breaker: _Optional[_Union[Breaker, _Mapping]] = ...) -> None: ...
 
 class ConcurrencyLimit(_message.Message):
     __slots__ = ("limit", "key", "name", "ordered")
@@ -106,16 +112,30 @@ class ConcurrencyLimit(_message.Message):
     def __init__(self, limit: _Optional[int] = ..., key: _Optional[str] = ..., name: _Optional[str] = ..., ordered: _Optional[bool] = ...) -> None: ...
 
 class RateLimit(_message.Message):
-    __slots__ = ("limit", "key", "name", "burst")
+    __slots__ = ("limit", "key", "name", "burst", "cost")
     LIMIT_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     BURST_FIELD_NUMBER: _ClassVar[int]
+    COST_FIELD_NUMBER: _ClassVar[int]
     limit: str
     key: str
     name: str
     burst: int
-    def __init__(self, limit: _Optional[str] = ..., key: _Optional[str] = ..., name: _Optional[str] = ..., burst: _Optional[int] = ...) -> None: ...
+    cost: float
+    def __init__(self, limit: _Optional[str] = ..., key: _Optional[str] = ..., name: _Optional[str] = ..., burst: _Optional[int] = ..., cost: _Optional[float] = ...) -> None: ...
+
+class Breaker(_message.Message):
+    __slots__ = ("failures", "cooldown_seconds", "key", "name")
+    FAILURES_FIELD_NUMBER: _ClassVar[int]
+    COOLDOWN_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    failures: int
+    cooldown_seconds: float
+    key: str
+    name: str
+    def __init__(self, failures: _Optional[int] = ..., cooldown_seconds: _Optional[float] = ..., key: _Optional[str] = ..., name: _Optional[str] = ...) -> None: ...
 
 class Debounce(_message.Message):
     __slots__ = ("period_seconds", "key", "max_wait_seconds")
@@ -144,7 +164,7 @@ class ListLimitsResponse(_message.Message):
     def __init__(self, keys: _Optional[_Iterable[_Union[LimitKey, _Mapping]]] = ..., overrides: _Optional[_Iterable[_Union[LimitOverride, _Mapping]]] = ..., total_keys: _Optional[int] = ...) -> None: ...
 
 class LimitKey(_message.Message):
-    __slots__ = ("role", "name", "key", "concurrency", "rate", "burst", "running", "waiting", "holding")
+    __slots__ = ("role", "name", "key", "concurrency", "rate", "burst", "running", "waiting", "holding", "closed", "closed_until", "failures")
     ROLE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
@@ -154,6 +174,9 @@ class LimitKey(_message.Message):
     RUNNING_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
     HOLDING_FIELD_NUMBER: _ClassVar[int]
+    CLOSED_FIELD_NUMBER: _ClassVar[int]
+    CLOSED_UNTIL_FIELD_NUMBER: _ClassVar[int]
+    FAILURES_FIELD_NUMBER: _ClassVar[int]
     role: str
     name: str
     key: str
@@ -163,7 +186,10 @@ class LimitKey(_message.Message):
     running: int
     waiting: int
     holding: bool
-    def __init__(self, role: _Optional[str] = ..., name: _Optional[str] = ..., key: _Optional[str] = ..., concurrency: _Optional[int] = ..., rate: _Optional[str] = ..., burst: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., holding: _Optional[bool] = ...) -> None: ...
+    closed: str
+    closed_until: _timestamp_pb2.Timestamp
+    failures: int
+    def __init__(self, role: _Optional[str] = ..., name: _Optional[str] = ..., key: _Optional[str] = ..., concurrency: _Optional[int] = ..., rate: _Optional[str] = ..., burst: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., holding: _Optional[bool] = ..., closed: _Optional[str] = ..., closed_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., failures: _Optional[int] = ...) -> None: ...
 
 class LimitOverride(_message.Message):
     __slots__ = ("scope", "name", "concurrency", "rate", "burst")
@@ -182,6 +208,22 @@ class LimitOverride(_message.Message):
 class SetLimitResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class ReopenLimitRequest(_message.Message):
+    __slots__ = ("name", "key")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    key: str
+    def __init__(self, name: _Optional[str] = ..., key: _Optional[str] = ...) -> None: ...
+
+class ReopenLimitResponse(_message.Message):
+    __slots__ = ("keys", "has_more")
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    HAS_MORE_FIELD_NUMBER: _ClassVar[int]
+    keys: int
+    has_more: bool
+    def __init__(self, keys: _Optional[int] = ..., has_more: _Optional[bool] = ...) -> None: ...
 
 class RetryPolicy(_message.Message):
     __slots__ = ("strategy", "base_seconds", "factor", "cap_seconds", "jitter", "delays_seconds")
@@ -587,7 +629,7 @@ class Lease(_message.Message):
     def __init__(self, task_id: _Optional[str] = ..., token: _Optional[int] = ...) -> None: ...
 
 class Settlement(_message.Message):
-    __slots__ = ("task_id", "token", "cause", "result", "error", "delay_seconds")
+    __slots__ = ("task_id", "token", "cause", "result", "error", "delay_seconds", "pause")
     class Cause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         DONE: _ClassVar[Settlement.Cause]
@@ -614,13 +656,15 @@ class Settlement(_message.Message):
     RESULT_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     DELAY_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    PAUSE_FIELD_NUMBER: _ClassVar[int]
     task_id: str
     token: int
     cause: Settlement.Cause
     result: bytes
     error: str
     delay_seconds: float
-    def __init__(self, task_id: _Optional[str] = ..., token: _Optional[int] = ..., cause: _Optional[_Union[Settlement.Cause, str]] = ..., result: _Optional[bytes] = ..., error: _Optional[str] = ..., delay_seconds: _Optional[float] = ...) -> None: ...
+    pause: str
+    def __init__(self, task_id: _Optional[str] = ..., token: _Optional[int] = ..., cause: _Optional[_Union[Settlement.Cause, str]] = ..., result: _Optional[bytes] = ..., error: _Optional[str] = ..., delay_seconds: _Optional[float] = ..., pause: _Optional[str] = ...) -> None: ...
 
 class Extension(_message.Message):
     __slots__ = ("task_id", "token", "seconds")

@@ -76,6 +76,11 @@ class TaskQueueStub:
                 request_serializer=tq_dot_proto_dot_taskqueue__pb2.LimitOverride.SerializeToString,
                 response_deserializer=tq_dot_proto_dot_taskqueue__pb2.SetLimitResponse.FromString,
                 _registered_method=True)
+        self.ReopenLimit = channel.unary_unary(
+                '/taskqueue.v1.TaskQueue/ReopenLimit',
+                request_serializer=tq_dot_proto_dot_taskqueue__pb2.ReopenLimitRequest.SerializeToString,
+                response_deserializer=tq_dot_proto_dot_taskqueue__pb2.ReopenLimitResponse.FromString,
+                _registered_method=True)
         self.StreamTaskUpdates = channel.unary_stream(
                 '/taskqueue.v1.TaskQueue/StreamTaskUpdates',
                 request_serializer=tq_dot_proto_dot_taskqueue__pb2.StreamTaskUpdatesRequest.SerializeToString,
@@ -149,7 +154,7 @@ class TaskQueueServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListLimits(self, request, context):
-        """The flow-control keys with the most waiting tasks, and every override.
+        """The closed flow-control keys, those with the most waiting tasks, and every override.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -157,6 +162,13 @@ class TaskQueueServicer:
 
     def SetLimit(self, request, context):
         """Sets or replaces an override. With no concurrency and no rate, clears it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReopenLimit(self, request, context):
+        """Ends a pause and resets a breaker. A key that is not closed is not an error.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -228,6 +240,11 @@ def add_TaskQueueServicer_to_server(servicer, server):
                     servicer.SetLimit,
                     request_deserializer=tq_dot_proto_dot_taskqueue__pb2.LimitOverride.FromString,
                     response_serializer=tq_dot_proto_dot_taskqueue__pb2.SetLimitResponse.SerializeToString,
+            ),
+            'ReopenLimit': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReopenLimit,
+                    request_deserializer=tq_dot_proto_dot_taskqueue__pb2.ReopenLimitRequest.FromString,
+                    response_serializer=tq_dot_proto_dot_taskqueue__pb2.ReopenLimitResponse.SerializeToString,
             ),
             'StreamTaskUpdates': grpc.unary_stream_rpc_method_handler(
                     servicer.StreamTaskUpdates,
@@ -510,6 +527,33 @@ class TaskQueue:
             '/taskqueue.v1.TaskQueue/SetLimit',
             tq_dot_proto_dot_taskqueue__pb2.LimitOverride.SerializeToString,
             tq_dot_proto_dot_taskqueue__pb2.SetLimitResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReopenLimit(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/taskqueue.v1.TaskQueue/ReopenLimit',
+            tq_dot_proto_dot_taskqueue__pb2.ReopenLimitRequest.SerializeToString,
+            tq_dot_proto_dot_taskqueue__pb2.ReopenLimitResponse.FromString,
             options,
             channel_credentials,
             insecure,

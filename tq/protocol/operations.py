@@ -78,6 +78,8 @@ class FrameType(IntEnum):
     PREFETCH = 65
     LIST_LIMITS = 66
     SET_LIMIT = 67
+    REOPEN_LIMIT = 68
+    RECALL = 69
     SET_SCHEDULE = 73
     DECLARE_SCHEDULES = 74
     LIST_SCHEDULES = 75
@@ -247,6 +249,7 @@ _TABLE = (
     _Op(m.ResumeQueue, m.Done, F.RESUME_QUEUE, ADMIN, SAFE, LEADER, UPKEEP),
     _Op(m.ListLimits, m.Limits, F.LIST_LIMITS, VIEW, READ, LEADER, LARGE, since=2),
     _Op(m.SetLimit, m.Done, F.SET_LIMIT, ADMIN, SAFE, LEADER, RESERVE, since=2),
+    _Op(m.ReopenLimit, m.Reopened, F.REOPEN_LIMIT, ADMIN, SAFE, LEADER, UPKEEP, since=3),
     _Op(m.GetStats, m.Stats, F.STATS, VIEW, READ, CHOSEN, LARGE),
     _Op(m.ListWorkers, m.Workers, F.LIST_WORKERS, VIEW, READ, LEADER, LARGE),
     _Op(m.GetCluster, m.Cluster, F.GET_CLUSTER, VIEW, READ, LOCAL, NONE),
@@ -325,6 +328,7 @@ _TABLE = (
 _PUSH_FRAMES: dict[type[Push], FrameType] = {
     m.Deliver: FrameType.DELIVER,
     m.Abort: FrameType.ABORT,
+    m.Recall: FrameType.RECALL,
     m.TaskEnded: FrameType.TASK_ENDED,
     m.Draining: FrameType.DRAINING,
     m.Drain: FrameType.DRAIN,

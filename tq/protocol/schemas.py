@@ -14,11 +14,11 @@ from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
 from tq import limits
 from tq.bounds import UUID_BOUNDS, Bounds, Columns, marker_of
-from tq.messages import Push, Reply
+from tq.messages import Push, Reply, SettleItem
 from tq.protocol.fields import Blob, Field, FieldError, Flag, Id, Int, Line, ListOf, Metadata, Nullable, Text
 from tq.protocol.records import Constrained, Record
 from tq.retry import CUSTOM, CUSTOM_DELAYS_MAX, RetryPolicy
-from tq.task import FlowSpec, TaskSpec
+from tq.task import Cause, FlowSpec, TaskSpec, limits_problem
 from tq.task_options import RULES, Rule
 
 
@@ -37,6 +37,26 @@ def _check_ordered(flow: FlowSpec) -> None:
         raise FieldError(f"needs a concurrency of 1, not {flow.concurrency}").within(".is_ordered")
 
 
+def _check_more_concurrency(flow: FlowSpec) -> None:
+    problem = (
+        limits_problem(flow.concurrency_limits) if flow.concurrency else "needs a first concurrency limit"
+    )
+    if not problem and any(limit.is_ordered for limit in flow.more_concurrency):
+        problem = "has an ordered limit, which must be the task's first"
+    if problem:
+        raise FieldError(problem).within(".more_concurrency")
+
+
+def _check_more_rates(flow: FlowSpec) -> None:
+    if problem := limits_problem(flow.rates) if flow.rate_count else "needs a first rate":
+        raise FieldError(problem).within(".more_rates")
+
+
+def _check_pause(item: SettleItem) -> None:
+    if item.cause not in (Cause.ERROR, Cause.SNOOZED):
+        raise FieldError("needs the cause ERROR or SNOOZED").within(".pause")
+
+
 def _check_total_dependencies(tasks: tuple[TaskSpec, ...]) -> None:
     count = sum([len(task.dependencies) for task in tasks])
     if count > limits.BATCH_DEPENDENCIES_MAX:
@@ -44,7 +64,12 @@ def _check_total_dependencies(tasks: tuple[TaskSpec, ...]) -> None:
 
 
 _ROW_RULES: dict[type, list[tuple[str, Callable[[Any], None]]]] = {
-    FlowSpec: [("is_ordered", _check_ordered)],
+    FlowSpec: [
+        ("is_ordered", _check_ordered),
+        ("more_concurrency", _check_more_concurrency),
+        ("more_rates", _check_more_rates),
+    ],
+    SettleItem: [("pause", _check_pause)],
     RetryPolicy: [("strategy", _check_custom_delays)],
     TaskSpec: [(rule.option.field, partial(_check_option_rule, rule)) for rule in RULES],
 }

@@ -5,7 +5,7 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import Any
 
-from tq.messages import Abort, Claimed, Deliver, Push, Reply, TaskEnded, Watching
+from tq.messages import Abort, Claimed, Deliver, Push, Recall, Reply, TaskEnded, Watching
 
 _LONG_FIELD = {
     Deliver: attrgetter("payload"),
@@ -39,6 +39,9 @@ def split_push(push: Push) -> tuple[Push, Push] | None:
     if isinstance(push, Abort) and len(push.items) > 1:
         middle = len(push.items) // 2
         return Abort(push.items[:middle]), Abort(push.items[middle:])
+    if isinstance(push, Recall) and len(push.leases) > 1:
+        middle = len(push.leases) // 2
+        return Recall(push.leases[:middle]), Recall(push.leases[middle:])
     return None
 
 

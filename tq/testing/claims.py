@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from typing import cast
 
 from tq import ids
@@ -10,6 +11,7 @@ from tq.app.definition import Registry
 from tq.client.transport.aio_connection import ClientConnection
 from tq.limits import CLAIM_TASKS_MAX, NAMES_MAX
 from tq.messages import (
+    SETTLED_UNKNOWN_LIMIT,
     Claim,
     Claimed,
     Deliver,
@@ -21,11 +23,13 @@ from tq.messages import (
     Queues,
     Register,
     Settle,
+    Settled,
     SettleItem,
 )
 from tq.version import VERSION
 from tq.worker.attempt import AttemptResult
 from tq.worker.batches.backlog import Backlog
+from tq.worker.result_sender import describe_unknown_limit
 
 NAME = "tq.testing"
 
@@ -69,7 +73,9 @@ class Claimer:
     async def settle(self, deliveries: list[Delivery], results: list[AttemptResult]) -> None:
         """Sends one request each, because together they may exceed a frame."""
         for delivery, result in zip(deliveries, results, strict=True):
-            await self._connection.request(Settle((SettleItem(delivery.task_id, delivery.token, *result),)))
+            item = SettleItem(delivery.task_id, delivery.token, *result)
+            if await self._connection.request(Settle((item,))) == Settled(bytes([SETTLED_UNKNOWN_LIMIT])):
+                warnings.warn(f"{delivery.task_type}: {describe_unknown_limit(item.pause)}", stacklevel=1)
         await self._connection.request(Deregister())
 
     async def _claim(self, limit: int) -> list[Delivery]:

@@ -22,12 +22,16 @@ DONE, ERROR, TIMEOUT, CRASH, LEASE_LOST, RELEASED, CANCELLED, SNOOZED, FATAL = (
 
 
 class AttemptResult(NamedTuple):
-    """The outcome to settle. `cause` is a `tq.task.Cause`; a `delay_ms` of -1 uses the retry policy."""
+    """The outcome to settle. `cause` is a `tq.task.Cause`; a `delay_ms` of -1 uses the retry policy.
+
+    Its fields are those of a `SettleItem` after the token.
+    """
 
     cause: int
     result: bytes = b""
     error: str = ""
     delay_ms: int = -1
+    pause: str = ""
 
 
 def result_from_value(definition: Definition, value: object) -> AttemptResult:
@@ -35,7 +39,7 @@ def result_from_value(definition: Definition, value: object) -> AttemptResult:
     if definition.is_raw and isinstance(value, AttemptResult):  # from a framework adapter
         return value
     if isinstance(value, Snooze):
-        return AttemptResult(SNOOZED, delay_ms=value.delay_ms)
+        return AttemptResult(SNOOZED, delay_ms=value.delay_ms, pause=value.pause)
     try:
         result = checked_result(value) if definition.is_raw else pack_result(value, definition.types)
         if definition.encryption is not None:
@@ -51,7 +55,7 @@ def result_from_value(definition: Definition, value: object) -> AttemptResult:
 def result_from_exception(error: BaseException, definition: Definition | None = None) -> AttemptResult:
     """Convert a handler's exception. Even SystemExit and KeyboardInterrupt fail only the attempt."""
     if isinstance(error, Snooze):
-        return AttemptResult(SNOOZED, delay_ms=error.delay_ms)
+        return AttemptResult(SNOOZED, delay_ms=error.delay_ms, pause=error.pause)
     if isinstance(error, Stopped):
         # If this attempt was the target, the consumer replaces the cause. If the stop was meant for another
         # task on the same loop, this one is requeued without using a retry.
@@ -62,7 +66,7 @@ def result_from_exception(error: BaseException, definition: Definition | None = 
         return AttemptResult(ERROR, error="GeneratorExit")
     text = error_text(error)
     if isinstance(error, RetryLater):
-        return AttemptResult(ERROR, error=text, delay_ms=error.delay_ms)
+        return AttemptResult(ERROR, error=text, delay_ms=error.delay_ms, pause=error.pause)
     sentry.report_exception(error)
     is_retryable = definition is None or definition.is_retryable(error)
     is_fatal = isinstance(error, Fatal) or is_final(error) or not is_retryable

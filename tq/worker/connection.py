@@ -28,6 +28,7 @@ from tq.messages import (
     Draining,
     Ping,
     Push,
+    Recall,
     Register,
     Registered,
     Reply,
@@ -93,6 +94,8 @@ class ConnectionListener(Protocol):
     def on_deliver(self, deliveries: tuple[Delivery, ...]) -> None: ...
 
     def on_abort(self, push: Abort) -> None: ...
+
+    def on_recall(self, push: Recall) -> None: ...
 
     def on_drain(self, push: Drain) -> None: ...
 
@@ -366,6 +369,8 @@ class BrokerConnection:
                 self._listener.on_deliver(push.tasks)
         elif isinstance(push, Abort):
             self._listener.on_abort(push)
+        elif isinstance(push, Recall):
+            self._listener.on_recall(push)
         elif isinstance(push, Drain):
             self._listener.on_drain(push)
         elif isinstance(push, Draining):

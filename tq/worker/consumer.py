@@ -55,6 +55,8 @@ STEP_GRACE_MS = 5_000
 """How long a cancelled attempt may take to finish its step. An interrupted step cannot be compensated."""
 POOL_WAIT_MS_MAX = LEASE_SLACK_MS // 2
 """A task that has waited this long for its executor is requeued, because its lease is already running."""
+HOLD_POLL_S = 0.01
+"""How often a worker that has asked for a pause checks whether the broker has acknowledged it."""
 RELEASE_UNKNOWN_MS = 5_000
 """Requeue delay for a task whose type this worker does not serve. The broker should never send one."""
 
@@ -230,6 +232,16 @@ class Consumer:
         if keys := self._clear_buffer():
             self._prefetch.give_back(keys)
 
+    def recall(self, keys: Iterable[LeaseKey]) -> None:
+        """Give back those of these tasks that have not started."""
+        returned = [key for key in keys if (run := self._runs.get(key)) is not None and self._withdraw(run)]
+        for key in returned:
+            del self._runs[key]
+        if returned:
+            self._prefetch.give_back(returned)
+            if not self._runs:
+                self._on_idle()
+
     def abort(self, push: Abort) -> None:
         """Stop cancelled tasks."""
         for task_id, token, reason in push.items:
@@ -370,6 +382,14 @@ class Consumer:
             self._on_idle()
         return keys
 
+    def _end_hold(self) -> None:
+        """Once the broker has the pause, return the buffer. It leases again what the pause does not cover."""
+        if self._results.has_pause:
+            self._loop.call_later(HOLD_POLL_S, self._end_hold)
+        else:
+            self.return_prefetched()
+            self.buffer.is_held = False
+
     def _watch_buffer(self) -> None:
         self._buffer_timer = None
         if (left_ms := self.buffer.overdue_in_ms()) is None:
@@ -397,6 +417,9 @@ class Consumer:
             self.ended[name, result.cause] += 1
             if result.cause != DONE or took_ms > SLOW_MS:
                 self._report(run, result, took_ms)
+                if result.pause and not self.buffer.is_held:
+                    self.buffer.hold()
+                    self._loop.call_later(HOLD_POLL_S, self._end_hold)
             # Settle lost leases too: the broker counts a revoked task's slot as busy until then.
             task_id, token = run.key
             self._results.add(SettleItem(task_id, token, *result))

@@ -29,6 +29,8 @@ class PrefetchBuffer:
         self._lock = threading.Lock()
         self.closed_lanes: set[str] = set()
         """Executors that must give their slots back to the consumer, instead of passing them on."""
+        self.is_held = False
+        """No task starts, because one of them may be under a key that this worker is pausing."""
 
     def __len__(self) -> int:
         return len(self._waiting) + len(self._lent)
@@ -51,7 +53,7 @@ class PrefetchBuffer:
     def _take_oldest(self, is_wanted: Callable[[str], bool]) -> RunningAttempt | None:
         now_ms = self._clock.monotonic_ms()
         with self._lock:
-            if not self._waiting:
+            if not self._waiting or self.is_held:
                 return None
             run = self._waiting[0]
             if now_ms - run.started_ms > PREFETCH_WAIT_MS_MAX or not is_wanted(run.definition.lane):
@@ -64,6 +66,7 @@ class PrefetchBuffer:
         """Pass a finished attempt's slot to the next task, without a round trip to the main loop.
 
         Executors call this before they post the result, and must run the task that it returns.
+        They must not call it after a result with a pause.
         """
         lane = finished.definition.lane
         if not self._waiting or finished.stop_cause >= 0 or lane in self.closed_lanes:
@@ -79,6 +82,10 @@ class PrefetchBuffer:
             if run.is_waiting:
                 self._waiting.remove(run)
             return run.is_waiting
+
+    def hold(self) -> None:
+        self.is_held = True
+        self._recall()
 
     def clear(self) -> list[RunningAttempt]:
         """Remove and return all tasks."""
@@ -108,7 +115,7 @@ class PrefetchBuffer:
         oldest_ms = self._clock.monotonic_ms() - PREFETCH_WAIT_MS_MAX
         runs: list[RunningAttempt] = []
         with self._lock:
-            while self._waiting and len(runs) < count and lane not in self.closed_lanes:
+            while self._waiting and len(runs) < count and lane not in self.closed_lanes and not self.is_held:
                 run = self._waiting[0]
                 is_small = len(run.delivery.payload) <= payload_bytes_max
                 if run.started_ms < oldest_ms or run.definition.lane != lane or not is_small:

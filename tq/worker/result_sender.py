@@ -15,9 +15,9 @@ from typing import Protocol
 
 from tq import ids
 from tq.client.routing import back_off_s
-from tq.errors import LeaseLost, Outcome, OutcomeUnknown, TqError
+from tq.errors import LeaseLost, Outcome, OutcomeUnknown, TqError, Unsupported
 from tq.limits import BATCH_ITEMS_MAX
-from tq.messages import SETTLED_OK, Extend, Reply, Request, Settle, Settled, SettleItem
+from tq.messages import SETTLED_OK, SETTLED_UNKNOWN_LIMIT, Extend, Reply, Request, Settle, Settled, SettleItem
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import CANCELLED, ERROR, LEASE_LOST, RELEASED
 
@@ -69,6 +69,7 @@ class ResultSender:
         self._send_singly = 0
         self._unconfirmed: set[LeaseKey] = set()
         """Results sent without a reply, which the broker may already have applied."""
+        self._logged_pause = "", ""
         self.settled = 0
         self.lost = 0
 
@@ -76,6 +77,11 @@ class ResultSender:
     def count(self) -> int:
         """The number of unacknowledged results."""
         return len(self._waiting) + len(self._in_flight)
+
+    @property
+    def has_pause(self) -> bool:
+        """Whether an unacknowledged result asks for a pause."""
+        return any(item.pause for item in (*self._in_flight, *self._waiting))
 
     def keys(self) -> Iterable[LeaseKey]:
         """Return the leases of all unacknowledged results."""
@@ -161,7 +167,9 @@ class ResultSender:
         lost = 0
         if codes.count(SETTLED_OK) != len(batch):
             for item, code in zip(batch, codes, strict=True):
-                if code != SETTLED_OK:
+                if code == SETTLED_UNKNOWN_LIMIT:
+                    self._log_pause(item, "unknown_limit", describe_unknown_limit(item.pause))
+                elif code != SETTLED_OK:
                     lost += 1
                     self._log_lost(item)
         if self._unconfirmed:
@@ -191,6 +199,9 @@ class ResultSender:
             connection, self._connection = self._connection, None
             if connection is not None:
                 connection.close()
+        elif isinstance(error, Unsupported) and (pausing := [item for item in batch if item.pause]):
+            self._log_pause(pausing[0], "pause_unsupported", f"only this task waits, because {error.text}")
+            self._waiting.extendleft(item._replace(pause="") for item in reversed(batch))
         elif len(batch) > 1:
             self._send_singly = len(batch)
             self._waiting.extendleft(reversed(batch))
@@ -205,6 +216,12 @@ class ResultSender:
                 task_id=ids.to_text(batch[0].task_id),
                 code=error.code,
             )
+
+    def _log_pause(self, item: SettleItem, event: str, text: str) -> None:
+        """A rate-limited service answers many tasks alike, so a repeat is not logged."""
+        if self._logged_pause != (event, item.pause):
+            self._logged_pause = event, item.pause
+            log.error(event, text, task_id=ids.to_text(item.task_id))
 
     def _log_lost(self, item: SettleItem) -> None:
         if item.cause in (CANCELLED, LEASE_LOST) or (item.task_id, item.token) in self._unconfirmed:
@@ -222,6 +239,13 @@ class ResultSender:
             self._on_empty()
 
 
+def describe_unknown_limit(name: str) -> str:
+    return (
+        f"pause={name!r} names none of the task's limits, so it acted like pause=True;"
+        f" the task's error lists the names, and Rate('10/s', name={name!r}) would declare this one"
+    )
+
+
 def _bytes_max(item: SettleItem) -> int:
     """Return an upper bound on the item's size, assuming four bytes per character."""
-    return len(item.result) + 4 * len(item.error)
+    return len(item.result) + 4 * (len(item.error) + len(item.pause))

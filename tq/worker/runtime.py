@@ -25,7 +25,7 @@ from tq.app.definition import ExecutorKind, Registry
 from tq.clock import Clock, SystemClock
 from tq.errors import BadRequest, Outcome, TqError
 from tq.limits import CAPACITY_MAX
-from tq.messages import Abort, Delivery, Drain, Reply
+from tq.messages import Abort, Delivery, Drain, Recall, Reply
 from tq.telemetry.logs import get_logger
 from tq.version import VERSION
 from tq.worker.attempt import DONE, RELEASED
@@ -327,6 +327,9 @@ class Worker:
 
     def on_abort(self, push: Abort) -> None:
         self._consumer.abort(push)
+
+    def on_recall(self, push: Recall) -> None:
+        self._consumer.recall(push.leases)
 
     def on_drain(self, push: Drain) -> None:
         log.info("drain_asked", push.reason or "the broker requested a drain")

@@ -19,7 +19,7 @@ from tq import ids
 from tq.app.connection import ConnectionSettings
 from tq.clock import SystemClock
 from tq.limits import CAPACITY_MAX, HEARTBEAT_MS_ADVISED
-from tq.messages import Abort, Delivery, Drain, Reply, SettleItem
+from tq.messages import Abort, Delivery, Drain, Recall, Reply, SettleItem
 from tq.task import Cause
 from tq.version import VERSION
 from tq.worker.connection import BrokerConnection, WorkerIdentity
@@ -175,6 +175,9 @@ class Session:
         for task_id, token, _ in push.items:
             if (task_id, token) in self._held:
                 self._listener.on_cancelled((task_id, token))
+
+    def on_recall(self, push: Recall) -> None:
+        """The framework owns its deliveries, so they count as running."""
 
     def on_drain(self, push: Drain) -> None:
         self._listener.on_drain()

@@ -41,6 +41,7 @@ CASES = {
     m.UpdateTask: lambda s: m.UpdateTask(s.waiting, priority=1),
     m.PauseQueue: lambda s: m.PauseQueue("default"),
     m.ResumeQueue: lambda s: m.ResumeQueue("default"),
+    m.ReopenLimit: lambda s: m.ReopenLimit("vendor"),
     m.SetLimit: lambda s: m.SetLimit("queue", "default", 1),
     m.DrainWorker: lambda s: m.DrainWorker("w"),
     m.SetSchedule: lambda s: m.SetSchedule(m.ScheduleSpec("other", s.new, "@daily")),

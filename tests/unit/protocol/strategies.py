@@ -55,8 +55,10 @@ from tq.messages import (
     Purge,
     QueueStats,
     QueueView,
+    Recall,
     Register,
     RemoveNode,
+    ReopenLimit,
     Reply,
     ResumeQueue,
     Retry,
@@ -221,6 +223,7 @@ deliveries = st.builds(
 )
 pushes = st.one_of(
     st.builds(Deliver, batches(deliveries)),
+    st.builds(Recall, listed(st.tuples(ids, tokens))),
     st.builds(Abort, listed(st.tuples(ids, tokens, texts))),
     st.builds(TaskEnded, batches(views)),
     st.builds(Draining, numbers, texts),
@@ -282,7 +285,9 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "Latency": latencies,
     "tuple[int, ...]": listed(numbers),
     "tuple[KvItem, ...]": listed(st.builds(KvItem, lines, lines, blobs, numbers, numbers, flags)),
-    "tuple[LimitKey, ...]": listed(st.builds(LimitKey, *[lines] * 3, *[numbers] * 6, flags)),
+    "tuple[LimitKey, ...]": listed(
+        st.builds(LimitKey, *[lines] * 3, *[numbers] * 6, flags, lines, numbers, numbers)
+    ),
     "tuple[LimitOverride, ...]": listed(st.builds(LimitOverride, lines, lines, *[numbers] * 4)),
     "tuple[ScheduleRun, ...]": schedule_runs,
     "tuple[ScheduleView, ...]": listed(
@@ -379,7 +384,10 @@ likely_values = st.one_of(
 rows = st.lists(likely_values, min_size=1, max_size=8).map(tuple)
 
 
-settled = st.builds(SettleItem, ids, tokens, st.integers(0, 8), blobs, texts, st.integers(-1, DELAY_MS_MAX))
+delays_ms = st.integers(-1, DELAY_MS_MAX)
+settled = st.builds(
+    SettleItem, ids, tokens, st.integers(0, 8), blobs, texts, delays_ms, st.just("")
+) | st.builds(SettleItem, ids, tokens, st.sampled_from([1, 7]), blobs, texts, delays_ms, names)
 different_ids = st.lists(ids, max_size=4, unique=True).map(tuple)
 held = listed(st.tuples(ids, tokens), distinct=lambda pair: pair[0])
 many = (different_ids, st.integers(0, 9), lines, lines, st.integers(1, 1000), numbers)
@@ -458,6 +466,7 @@ requests = st.one_of(
     st.builds(PauseQueue, names, lines),
     st.builds(ResumeQueue, names),
     st.builds(ListLimits, st.integers(0, 1000)),
+    st.builds(ReopenLimit, names, st.none() | names),
     st.builds(SetLimit, names, names, *[st.integers(0, 1000)] * 2, *[st.integers(1, 1000)] * 2),
     st.sampled_from([ListWorkers(), GetHealth(), GetSeries(), ListQueues(), Deregister(), Ping()]),
     st.builds(Backup, names),

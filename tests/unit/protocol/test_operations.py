@@ -78,6 +78,8 @@ GOLDEN = {
     65: "PREFETCH",
     66: "LIST_LIMITS",
     67: "SET_LIMIT",
+    68: "REOPEN_LIMIT",
+    69: "RECALL",
     73: "SET_SCHEDULE",
     74: "DECLARE_SCHEDULES",
     75: "LIST_SCHEDULES",

@@ -1,4 +1,4 @@
-"""Commands that list flow-control keys and set operator overrides."""
+"""Commands that list flow-control keys, reopen them and set operator overrides."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from tq.admin.output.humanize import number
 from tq.admin.output.model import Grid, Part, Styled
 from tq.admin.output.printer import Result, run_query, show
 from tq.admin.session import call, connected_for_write, options_of
-from tq.json_views.limits import LIMITS, OVERRIDE
-from tq.messages import Done, LimitKey, LimitOverride, Limits, SetLimit
-from tq.messages.flow import KEYS_SHOWN_MAX
+from tq.json_views.limits import LIMITS, OVERRIDE, REOPENED
+from tq.json_views.values import iso_timestamp
+from tq.messages import Done, LimitKey, LimitOverride, Limits, Reopened, SetLimit
+from tq.messages.flow import BROKEN, KEYS_SHOWN_MAX
 from tq.parsing import format_rate
 
 Queue = Annotated[str | None, typer.Option("--queue", metavar="QUEUE", help="All tasks of this queue.")]
@@ -28,7 +29,7 @@ def list_limits(
         int, typer.Option(min=0, max=KEYS_SHOWN_MAX, metavar="N", help="Most keys to list.")
     ] = 20,
 ) -> None:
-    """List the keys with the most waiting tasks, and every override."""
+    """List the paused and broken keys, those with the most waiting tasks, and every override."""
     run_query(options_of(context), lambda client: _listing(client.limits(limit)))
 
 
@@ -63,6 +64,22 @@ def clear_limit(
     _send(context, request)
 
 
+def reopen_limit(
+    context: typer.Context,
+    name: Annotated[str, typer.Option("--name", metavar="NAME", help="The limit, or a paused task type.")],
+    key: Annotated[str | None, typer.Option("--key", metavar="KEY", help="Only this key of it.")] = None,
+) -> None:
+    """End a pause and reset a breaker, so that the waiting tasks start."""
+    options = options_of(context)
+    with connected_for_write(options) as client:
+        count = client.reopen_limit(name, key)
+    if count:
+        outcome = Styled(f"reopened {number(count)} {'key' if count == 1 else 'keys'}")
+    else:
+        outcome = Styled("no such key is paused or broken; see `tq-admin limits list`", "yellow")
+    show(Result(REOPENED.encode(Reopened(count)), [outcome]), options)
+
+
 def _send(context: typer.Context, request: SetLimit) -> None:
     options = options_of(context)
     with connected_for_write(options) as client:
@@ -88,6 +105,11 @@ def _overrides(overrides: tuple[LimitOverride, ...]) -> Grid:
 
 
 def _state(key: LimitKey) -> Styled:
+    until = f"until {iso_timestamp(key.closed_until_ms)}" if key.closed_until_ms else ""
+    if key.closed == BROKEN:
+        return Styled(f"broken {until}" if until else "broken, probing", "red")
+    if key.closed:
+        return Styled(f"{key.closed} {until}", "yellow")
     return Styled("at limit", "yellow") if key.is_holding else Styled("open")
 
 
@@ -96,6 +118,8 @@ def _size(limit: LimitKey | LimitOverride) -> str:
     if limit.rate_count:
         burst = f" (burst {limit.rate_burst})" if limit.rate_burst > 1 else ""
         parts.append(format_rate(limit.rate_count, limit.rate_period_ms) + burst)
+    if isinstance(limit, LimitKey) and limit.role == "breaker":
+        parts.append(f"{number(limit.failures)} failed in a row")
     return ", ".join(parts) or "none"
 
 
@@ -103,4 +127,5 @@ COMMANDS = (
     Command("list", list_limits),
     Command("set", set_limit, ("--queue mail --concurrency 5", "--name vendor --rate 10/s --burst 5")),
     Command("clear", clear_limit, ("--queue mail",)),
+    Command("reopen", reopen_limit, ("--name vendor", "--name vendor --key acme")),
 )

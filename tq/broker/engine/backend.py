@@ -257,7 +257,7 @@ class NativeBackend:
             self._workers,
             stager,
             TaskHandlers(self._loop, proposer, self._limits, state, stager),
-            FlowHandlers(state, proposer),
+            FlowHandlers(state, proposer, self._dispatcher),
             LimitChanges(state),
             self._limits,
             self._lease_limiter,

@@ -16,7 +16,7 @@ from tq.broker.engine.applier import WriteBuffer
 from tq.broker.engine.component import Component
 from tq.broker.engine.workflows.inputs import delivered_payload
 from tq.broker.machine.commands import ClaimTasks, Command, ExtendLeases, SettleTasks, UpdatePrefetch
-from tq.broker.machine.effects import ApplyResult, DeliverTasks, RevokeLease
+from tq.broker.machine.effects import ApplyResult, DeliverTasks, NotifyDrain, RevokeLease
 from tq.broker.machine.handlers.prefetch import is_near_crash_limit
 from tq.broker.machine.records import ISOLATED, PREFETCHED, LiveTask, TaskExtras
 from tq.broker.machine.workflows.rows import WorkflowRows
@@ -24,7 +24,7 @@ from tq.broker.output.budget import output_of
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.clock import Clock
 from tq.limits import PREFETCH_WAIT_MS_MAX
-from tq.messages import Abort, Claimed, Deliver, Delivery, Drain, SettleItem
+from tq.messages import Abort, Claimed, Deliver, Delivery, Drain, Recall, SettleItem
 from tq.task import LEASE_SLACK_MS, Cause, Limit, lease_ms
 
 CHUNK_BYTES = 2 * 1024 * 1024
@@ -41,7 +41,7 @@ LAST_ISOLATION_SECONDS = 1.0
 """The same for a task that one more crash would dead-letter. A dying process can be slow to disconnect."""
 RENEW_MS = LEASE_SLACK_MS // 2
 """An older lease is renewed before its task is sent. While sending is blocked, it is renewed at half-life."""
-_CONCURRENCY, _RATE, _FAIR_BY, _DEBOUNCE, _UNIQUE = map(int, Limit)
+_CONCURRENCY, _RATE, _FAIR_BY, _DEBOUNCE, _UNIQUE, _BREAKER = map(int, Limit)
 """Plain integers, because flag arithmetic is slow."""
 
 
@@ -80,10 +80,18 @@ class TaskDispatcher(Component):
                 if not (self._unsent and self._settle_unsent(effect)):
                     item = (effect.task_id, effect.token, effect.reason)
                     aborts.setdefault(effect.session_id, []).append(item)
-            else:
+            elif isinstance(effect, NotifyDrain):
                 self._registry.push(effect.session_id, Drain("drain requested by an operator"))
         for session_id, items in aborts.items():
             self._registry.push(session_id, Abort(tuple(items)))
+
+    def recall(self, session_id: bytes, leases: Sequence[tuple[bytes, int]]) -> None:
+        """Take back the unsent ones of these tasks, and ask the worker for any that it has not started."""
+        peer = self._registry.peer_of(session_id)
+        unsent = {} if peer is None else self._unsent.get(peer, {})
+        if returned := tuple([lease for lease in leases if unsent.pop(lease, None) is not None]):
+            self._propose(UpdatePrefetch(session_id, None, returned=returned))
+        self._registry.push(session_id, Recall(tuple(leases)))
 
     def open_claim(self, session_id: bytes, on_reply: ReplyCallback, wait_ms: int) -> None:
         """Reply with the session's next leases, or empty after wait_ms. An earlier claim gets an empty reply.
@@ -294,7 +302,7 @@ def _limits_of(extras: TaskExtras) -> int:
     limits = _UNIQUE if extras.unique_key else 0
     if (flow := extras.flow) is not None:
         limits |= _DEBOUNCE | (flow.concurrency and _CONCURRENCY) | (flow.rate_count and _RATE)
-        limits |= _FAIR_BY if flow.fair_key else 0
+        limits |= (_FAIR_BY if flow.fair_key else 0) | (_BREAKER if flow.breaker else 0)
     return limits
 
 

@@ -261,6 +261,13 @@ class SetOverride(NamedTuple):
     rate_burst: int = 1
 
 
+class ReopenKeys(NamedTuple):
+    """See the ReopenLimit request. It reopens at most TICK_TASKS_MAX keys. Reply: Reopened."""
+
+    name: str
+    key: str | None
+
+
 class SetQueueWeights(NamedTuple):
     """Share a session between its queues by (queue, weight). Reply: Done or LeaseLost."""
 
@@ -369,6 +376,7 @@ Command: TypeAlias = (
     | UpdatePrefetch
     | FreeKinds
     | SetOverride
+    | ReopenKeys
     | SetQueueWeights
     | PutSchedule
     | FireSchedule
@@ -441,6 +449,7 @@ COMMANDS: dict[type[Command], CommandRow] = {
     ReleaseLeases: CommandRow(50, 3, "closing a session in steps"),
     SaveCompensation: CommandRow(55, 3, "a compensation"),
     AbandonAttempt: CommandRow(56, 3, "a compensation"),
+    ReopenKeys: CommandRow(65, 3, "ReopenLimit"),
 }
 """Codes are never reused. The log decoder of each command derives from its annotations."""
 COMMAND_CODES = {command: row.code for command, row in COMMANDS.items()}

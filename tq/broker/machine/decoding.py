@@ -19,7 +19,7 @@ def row_decoder(cls: type[T]) -> Callable[[tuple[Any, ...]], T]:
 
     def decode_row(row: tuple[Any, ...]) -> T:
         for position, decode in nested:
-            if position < len(row) and row[position] is not None:
+            if position < len(row) and row[position] not in (None, ()):
                 row = (*row[:position], decode(row[position]), *row[position + 1 :])
         return cls(*row)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, TypeAlias
 
+from tq.broker.machine.flow.keys import KeyId
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.tables import Table
@@ -38,7 +39,13 @@ class NotifyDrain(NamedTuple):
     session_id: bytes
 
 
-Effect: TypeAlias = DeliverTasks | RevokeLease | NotifyDrain
+class RecallTasks(NamedTuple):
+    """This key has closed, so ask the workers to return its leased tasks that have not started."""
+
+    key_id: KeyId
+
+
+Effect: TypeAlias = DeliverTasks | RevokeLease | NotifyDrain | RecallTasks
 
 RowValue: TypeAlias = bytes | tuple[object, ...] | dict[str, str] | None
 """A value to write: raw bytes, a tuple or map to encode, or None to delete the row."""

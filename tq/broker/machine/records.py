@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
+from tq.broker.machine.decoding import row_decoder
 from tq.retry import DEFAULT_RETRY, RetryPolicy
 from tq.task import COMPLETED, NO_COUNTERS, PRIORITY_HIGH_MIN, PRIORITY_NORMAL_MIN, Counters, FlowSpec
 
@@ -71,6 +72,10 @@ class Member(NamedTuple):
 
 _MEMBER, _IS_OWNER, _CAUSE_ID = 8, 9, 11
 """Positions in an ExtrasRecord."""
+_FLOW_WIDTH = FlowSpec._fields.index("rate_cost_permille")
+"""The fields of version 2. A row has the others only if one is set."""
+_FLOW_UNSET = FlowSpec()[_FLOW_WIDTH:]
+_decode_flow = row_decoder(FlowSpec)
 
 
 class TaskExtras:
@@ -80,6 +85,7 @@ class TaskExtras:
     has_metadata: whether delivery must read a metadata row from the store.
     is_suspect: it may have killed a worker; see "Prefetch" in `DESIGN.md`.
     keys: those that `flow` names, while the task is live; recomputed on restore.
+    costs: what a start takes from each of the keys, or empty if none of its rates has a cost.
     is_owner: it has workflow rows; see `workflows.rows`.
     is_held: it is blocked until its workflow releases it.
     cause_id: see `EndedRecord.cause_id`.
@@ -87,6 +93,7 @@ class TaskExtras:
 
     __slots__ = (
         "cause_id",
+        "costs",
         "dependencies",
         "expires_at_ms",
         "flow",
@@ -124,22 +131,26 @@ class TaskExtras:
         self.has_metadata = has_metadata
         self.result_ttl_ms = result_ttl_ms
         self.is_suspect = is_suspect
-        self.flow = flow if flow is None or isinstance(flow, FlowSpec) else FlowSpec(*flow)
+        self.flow = flow if flow is None or isinstance(flow, FlowSpec) else _decode_flow(tuple(flow))
         self.member = member if member is None or isinstance(member, Member) else Member(*member)
         self.is_owner = is_owner
         self.is_held = is_held
         self.cause_id = cause_id
         self.keys: tuple[Key, ...] = ()
+        self.costs: tuple[int, ...] = ()
         self.missing = 0
 
     def record(self) -> ExtrasRecord:
         row = (self.dependencies, self.expires_at_ms, self.unique_key, self.schedule_at_ms, self.has_metadata)
+        flow: tuple[object, ...] | None = self.flow
+        if flow is not None and flow[_FLOW_WIDTH:] == _FLOW_UNSET:
+            flow = flow[:_FLOW_WIDTH]
         if self.member is not None or self.is_owner:
             workflow = (self.member, self.is_owner, self.is_held)
             cause = (self.cause_id,) if self.cause_id else ()
-            return (*row, self.result_ttl_ms, self.is_suspect, self.flow, *workflow, *cause)
-        if self.flow is not None:
-            return row + (self.result_ttl_ms, self.is_suspect, self.flow)  # noqa: RUF005  unpacking is slower
+            return (*row, self.result_ttl_ms, self.is_suspect, flow, *workflow, *cause)
+        if flow is not None:
+            return row + (self.result_ttl_ms, self.is_suspect, flow)  # noqa: RUF005  unpacking is slower
         return (*row, self.result_ttl_ms, self.is_suspect) if self.result_ttl_ms or self.is_suspect else row
 
 

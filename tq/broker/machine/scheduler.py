@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
+
 from tq.broker.machine.candidates import PLAIN
 from tq.broker.machine.commands import TICK_TASKS_MAX
 from tq.broker.machine.effects import DeliverTasks
 from tq.broker.machine.finalize import expired_reason, finish_task
+from tq.broker.machine.flow.costs import find_reserver, find_shortfall
 from tq.broker.machine.flow.selection import Selector, has_work
 from tq.broker.machine.records import ISOLATED, PREFETCHED, STARTED, Lease, LiveTask
 from tq.broker.machine.sessions import ConsumerGroup, Session
@@ -140,7 +144,8 @@ def _serve_keyed(
 ) -> int:
     """Like `_serve`, with flow control. The session is chosen first, because its weights choose the task.
 
-    A task with a key that an override has yet to reach counts as overdue. The choice is then repeated.
+    A task counts as overdue if an override has yet to reach one of its keys, or a rate cannot pay its cost.
+    The choice is then repeated.
     """
     flow, overdue = state.flow, 0
     position = _spread(state.index, group.occupied.bit_length()) - 1
@@ -153,31 +158,43 @@ def _serve_keyed(
         source = selector.choose(session)
         if source is None:
             break
-        task = source.peek()
-        is_overdue = task.extras is not None and task.extras.expires_at_ms and _is_overdue(state, task)
-        if is_overdue or (flow.resizes and flow.has_outdated_key(task)):
+        task = chosen = source.peek()
+        if flow.reservations and mode == STARTED and task.extras is not None:
+            task, session = find_reserver(state, task, task.extras) or (task, session)
+        extras = task.extras
+        needs_check = extras is not None and (extras.expires_at_ms or extras.costs or flow.resizes)
+        if needs_check and (put_off := _find_obstacle(state, task, mode)) is not None:
             if overdue == overdue_max:
                 group.wake()
                 break
             overdue += 1
-            if is_overdue:
-                finish_task(state, task, EXPIRED, reason=expired_reason())
-            else:
-                flow.resize_keys_of(task)
+            put_off()
             continue
-        is_suspect = task.extras is not None and task.extras.is_suspect
-        if mode == PREFETCHED and (is_suspect or flow.has_rate(task)):
-            # A rate counts the lease as the start, so the task waits for a free slot like a suspect.
+        is_suspect = extras is not None and extras.is_suspect
+        if mode == PREFETCHED and (is_suspect or flow.must_start_at_once(task)):
+            # It waits for a free slot, and nothing overtakes it.
             group.wake()
             break
         if source.category == PLAIN:
             source.kind.pop()
         flow.start(task)
-        selector.record(session, source)
-        position = session.position
+        if task is chosen:
+            selector.record(session, source)
+            position = session.position
         _lease(state, task, session, ISOLATED if is_suspect else mode, leased)
     selector.close()
     return overdue
+
+
+def _find_obstacle(state: MachineState, task: LiveTask, mode: int) -> Callable[[], None] | None:
+    """If a chosen task cannot start, return what to do instead. The caller may leave it to the next entry."""
+    if _is_overdue(state, task):
+        return partial(finish_task, state, task, EXPIRED, reason=expired_reason())
+    if state.flow.resizes and state.flow.has_outdated_key(task):
+        return partial(state.flow.resize_keys_of, task)
+    if mode == STARTED and (shortfall := find_shortfall(state, task)) is not None:
+        return partial(state.flow.reserve, *shortfall)
+    return None
 
 
 def _lease(

@@ -402,7 +402,7 @@ class MachineState:
         if session.is_isolating:
             session.end_isolation(lease)
         if self.flow.keys:
-            self.flow.release(task)
+            self.flow.release(task, lease.token)
         return lease
 
     def revoke(self, task: LiveTask, reason: str) -> Lease:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
-from tq.broker.machine.flow.keys import ENDED_OWNER, Key
+from tq.broker.machine.flow.keys import BREAKER, ENDED_OWNER, NO_CLOSURE, Closure, Key
 from tq.broker.machine.records import PREFETCHED, LiveTask, TaskExtras
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.rows import RUNNING, Composite, Durable, StepRecord
@@ -12,9 +12,11 @@ from tq.broker.machine.workflows.waits import is_suspended
 from tq.ids import ID_BYTES, to_text
 from tq.messages.workflows import CALL, SLEEP
 from tq.parsing import format_rate
-from tq.task import BLOCKED, IN_PROGRESS, PENDING, RETRYING, SCHEDULED
+from tq.task import BLOCKED, IN_PROGRESS, PENDING, RETRYING, SCHEDULED, UNIT_COST
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_LAST_MS = 253_402_300_799_000
+"""The end of the year 9999. A very large cost can put a rate beyond it."""
 DEPENDENCIES_SHOWN_MAX = 3
 """Dependencies named in a reason; the rest are counted."""
 
@@ -76,9 +78,8 @@ def _why_pending(state: MachineState, task: LiveTask) -> str:
     pause = state.pauses.get(kind.queue)
     if pause is not None:
         return f"queue {kind.queue!r} is paused" + (f": {pause.reason}" if pause.reason else "")
-    for key in state.flow.keys_of(task):
-        if key.is_full or key.is_throttled or key.owner not in (b"", task.task_id):
-            return _why_held(key)
+    if holding := [key for key in state.flow.keys_of(task) if not key.admits(task.task_id)]:
+        return _why_held(max(holding, key=_closure_rank))
     workers = sum(len(group.members) for group in kind.groups)
     if not workers:
         return f"no connected worker serves type {kind.task_type!r} on queue {kind.queue!r}"
@@ -102,7 +103,27 @@ def describe_lease_limit(state: MachineState) -> str:
     return f"{allowed}, to leave disk space for results; purge finished tasks or add disk space"
 
 
+def _closure_rank(key: Key) -> tuple[bool, int]:
+    """A broken key explains most, and then the longest pause."""
+    closure = key.closure or NO_CLOSURE
+    return closure.is_broken, closure.until_ms
+
+
+def _why_closed(key: Key, closure: Closure) -> str:
+    role, name, text = key.id
+    what = "task type" if key.is_cap else role if role == BREAKER else f"{role} limit"
+    held = f"held by {what} {name!r}" + (f", key {text!r}" if text else "")
+    if not closure.is_broken:
+        return f"{held}: paused by a task until {_format_time(closure.until_ms)}"
+    broken = f"{held}: broken after {_pluralize(closure.failures, 'failure')} in a row"
+    if closure.is_probing:
+        return f"{broken}; one task is probing, and its success reopens the key"
+    return f"{broken}; one task will probe at {_format_time(closure.until_ms)}"
+
+
 def _why_held(key: Key) -> str:
+    if key.closure is not None and key.closure.is_holding:
+        return _why_closed(key, key.closure)
     role, name, text = key.id
     limit = f"the override of {role} {name!r}" if key.is_cap else f"{role} limit {name!r}"
     held = f"held by {limit}" + (f", key {text!r}" if text else "")
@@ -114,6 +135,10 @@ def _why_held(key: Key) -> str:
     if key.owner:
         return f"{held}: the key is ordered; it may start when task {to_text(key.owner)} finishes"
     rate = format_rate(key.size.rate_count, key.size.rate_period_ms)
+    if key.reservation is not None and key.reservation.cost:
+        whole, part = divmod(key.reservation.cost, UNIT_COST)
+        cost = f"{whole:,}.{part:03}".rstrip("0").rstrip(".")
+        rate += f"; saving up a cost of {cost} for task {to_text(key.reservation.task_id)}"
     return f"{held}: {rate}; the next task may start at {_format_time(key.due_ms)}"
 
 
@@ -136,4 +161,4 @@ def _pluralize(count: int, noun: str) -> str:
 
 def _format_time(ms: int) -> str:
     """Format an absolute time. A relative one would be wrong, since log time stops when the log is idle."""
-    return f"{_EPOCH + timedelta(milliseconds=ms):%Y-%m-%d %H:%M:%S} UTC"
+    return f"{_EPOCH + timedelta(milliseconds=min(ms, _LAST_MS)):%Y-%m-%d %H:%M:%S} UTC"

@@ -85,7 +85,8 @@ def of_backend(measures: BackendSamples) -> Iterator[Metric]:
     if measures.primitives is not None:
         yield from _of_primitives(measures.primitives)
     if (flow := measures.flow) is not None:
-        yield _gauge("tq_flow_keys", "Concurrency, rate and fairness keys in use.", flow.keys)
+        yield _gauge("tq_flow_keys", "Concurrency, rate, breaker and fairness keys in use.", flow.keys)
+        yield _gauges("tq_flow_closed_keys", "Keys that are paused or broken.", "reason", flow.closed)
         yield _gauge("tq_flow_pending_tasks", "Pending tasks that use flow control.", flow.pending)
         yield _gauge("tq_flow_overrides", "Limits set by operators.", flow.overrides)
         yield _counter("tq_flow_debounced", "Sends collapsed into a waiting task.", flow.collapsed)

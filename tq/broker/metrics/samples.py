@@ -86,6 +86,7 @@ class FlowSamples(NamedTuple):
     pending: int
     overrides: int
     collapsed: int
+    closed: dict[str, int]
 
 
 class BackendSamples(NamedTuple):

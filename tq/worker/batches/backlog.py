@@ -65,9 +65,12 @@ class Backlog:
         self._bytes -= taken
         return items
 
-    def remove(self, keys: Container[LeaseKey]) -> None:
+    def remove(self, keys: Container[LeaseKey]) -> list[Delivery]:
+        """Remove and return the items with these leases."""
+        removed = [item for _, _, item in self._entries if (item.task_id, item.token) in keys]
         self._entries = deque(each for each in self._entries if (each[2].task_id, each[2].token) not in keys)
         self._bytes = sum(size for _, size, _ in self._entries)
+        return removed
 
     def clear(self) -> list[Delivery]:
         """Remove and return all items."""

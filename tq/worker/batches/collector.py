@@ -11,7 +11,7 @@ from typing import Protocol
 from tq.app.definition import Definition
 from tq.clock import Clock
 from tq.limits import CAPACITY_MAX
-from tq.messages import Abort, Delivery, Drain, Reply, SettleItem
+from tq.messages import Abort, Delivery, Drain, Recall, Reply, SettleItem
 from tq.task import LEASE_SLACK_MS, TIMEOUT_MS_MAX, lease_ms
 from tq.worker.attempt import CANCELLED, CRASH, LEASE_LOST, AttemptResult
 from tq.worker.batches.attempt import BatchAttempt, Outcomes
@@ -42,6 +42,9 @@ class CollectorListener(Protocol):
 
     def on_settled(self) -> None: ...
 
+    def on_recall(self, push: Recall) -> None:
+        self._give_back(self._backlog.remove(set(push.leases)))
+
     def on_drain(self, push: Drain) -> None: ...
 
 
@@ -70,6 +73,7 @@ class BatchCollector:
         self._slots_max = slots_max
         self._items_max = min(items_max or CAPACITY_MAX, CAPACITY_MAX)
         self._clock = clock
+        self._is_pausing = False
         self._backlog = Backlog(self._policy)
         self._halves: deque[list[Delivery]] = deque()
         """Parts of batches that crashed their process. They run before the backlog, and stay here."""
@@ -173,6 +177,9 @@ class BatchCollector:
         return self._consumer.has_slot(self._definition.lane)
 
     def waited_ms(self, now_ms: int) -> int | None:
+        self._is_pausing = self._is_pausing and self.results.has_pause
+        if self._is_pausing:
+            return None  # the broker is about to recall the items that the pause covers
         due_ms = self._backlog.due_ms
         if due_ms is not None and due_ms <= now_ms:
             return now_ms - due_ms
@@ -277,6 +284,8 @@ class BatchCollector:
             self._split(crashed)
         for item, own in outcomes:
             self.results.add(SettleItem(item.task_id, item.token, *own))
+            if own.pause:
+                self._is_pausing = True
         self._forget([(item.task_id, item.token) for item, _ in outcomes])
         return outcomes
 

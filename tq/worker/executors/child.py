@@ -32,6 +32,7 @@ from tq.worker.executors.pipe import (
     PART_BYTES,
     PROGRESS,
     READY,
+    RESUME,
     STEP,
     MessageBuffer,
     length_of,
@@ -103,6 +104,7 @@ class Child:
         self._task_context: TaskContext | None = None
         self._is_draining = False
         self._has_ended = threading.Event()
+        self._resumed = threading.Semaphore(0)
         self._sending = threading.Lock()
 
     def serve(self) -> None:
@@ -124,6 +126,8 @@ class Child:
                 if len(result.result) > PART_BYTES:
                     result = self._send_parts(result)
                 self._send(ENDED, *result)
+                if result.pause:
+                    self._resumed.acquire()
             runner.run(lifespan.__aexit__(None, None, None), context=self._context)
 
     def send(self, message: bytes) -> None:
@@ -189,11 +193,14 @@ class Child:
                 for message in buffer.feed(data):
                     if message[0] == NOTICE:
                         self._on_notice(*cast("list[Any]", message[1:]))
+                    elif message[0] == RESUME:
+                        self._resumed.release()
                     elif message[0] == APP_MESSAGE:
                         cast("FrameworkApp", self._app).on_message(cast("bytes", message[1]))
                     else:
                         self._messages.put(message)
         self._is_closed = True
+        self._resumed.release()
         # The worker closed the pipe or died. An idle child runs its shutdown hooks. A busy one has lost its
         # lease and exits immediately.
         if self._delivery is None:

@@ -26,6 +26,7 @@ from tq.worker.executors.pipe import (
     PART,
     PROGRESS,
     READY,
+    RESUME,
     STEP,
     MessageBuffer,
     pack,
@@ -113,6 +114,10 @@ class ChildProcess:
     def notify(self, run: RunningAttempt) -> None:
         """Copy the state of an attempt's context to the child."""
         self.write(pack((NOTICE, run.delivery.task_id, run.stop_reason, run.context.is_draining)))
+
+    def resume(self) -> None:
+        """Let the child continue after a result with a pause."""
+        self.write(pack((RESUME,)))
 
     def write(self, frames: bytes) -> None:
         """Write packed messages, unless the pipe is closed."""

@@ -259,7 +259,7 @@ class HandlerLoop:
     async def _attempt(self, run: RunningAttempt) -> None:
         result = await invoke_async(self._app, run.definition, run.context, run.delivery.payload)
         self._tasks.pop(run, None)
-        successor = None if self._is_replaced else self._buffer.take_after(run)
+        successor = None if self._is_replaced or result.pause else self._buffer.take_after(run)
         if successor is not None:
             successor.runner = self
             self._tasks[successor] = self._loop.create_task(

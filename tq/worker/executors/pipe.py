@@ -20,8 +20,8 @@ READY, ENDED, PROGRESS, EXTEND, STEP, PART = 0, 1, 2, 3, 4, 5
 [STEP, is_in_step, has_progressed] and [PART, bytes], which holds leading bytes of the next result."""
 PART_BYTES = FRAME_BYTES_MAX - 1024**2
 """Only the results of a batch can be larger."""
-NOTICE, APP_MESSAGE = 0, -1
-"""No ticket has these numbers."""
+NOTICE, APP_MESSAGE, RESUME = 0, -1, -2
+"""No ticket has these numbers. After a result with a pause, the child starts no task until [RESUME]."""
 APP_MESSAGE_BYTES_MAX = 4 * 1024**2
 
 _LENGTH = struct.Struct(">I")

@@ -139,12 +139,18 @@ class ProcessExecutor:
         recycling = child.recycling
         was_due = recycling.is_due
         recycling.update(child.pid, child.tasks_run, self._loop.time())
+        if result.pause:
+            self._recall(child)
+            child.resume()
         if child.runs:
             self._hand_over(child, run, child.runs[0])
         if recycling.is_spent:
             self._replace(child)
         elif not child.is_killed:
-            self._refill(child, run)
+            if result.pause:
+                self._give_work(child)
+            else:
+                self._refill(child, run)
             if recycling.is_due and not was_due:
                 self._add_children()
         self._finished(run, result)

@@ -149,7 +149,7 @@ class HandlerThread(threading.Thread):
                 return
             while run is not None:
                 result = self._attempt(run)
-                finished, run = run, self._buffer.take_after(run)
+                finished, run = run, None if result.pause else self._buffer.take_after(run)
                 self._post(finished, result)
 
     @property

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, Literal, TypeAlias, TypeVar
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
@@ -36,11 +36,24 @@ from tq.messages import (
     SettleItem,
     Submit,
 )
-from tq.parsing import parse_rate
+from tq.parsing import cost_permille, parse_rate
 from tq.proto import taskqueue_pb2 as pb
 from tq.protocol.validate import ERRORS_SHOWN_MAX, check_request, check_tasks
 from tq.retry import CUSTOM_DELAYS_MAX, DEFAULT_RETRY, DELAY_MS_MAX, RetryPolicy
-from tq.task import DEFAULT_QUEUE, TIMEOUT_MS_MAX, FlowSpec, TaskSpec
+from tq.task import (
+    COST_MAX,
+    DEFAULT_QUEUE,
+    LIMITS_MAX,
+    RATE_PERIOD_MS_MAX,
+    TIMEOUT_MS_MAX,
+    UNIT_COST,
+    BreakerSpec,
+    ConcurrencySpec,
+    FlowSpec,
+    RateSpec,
+    TaskSpec,
+    limits_problem,
+)
 from tq.task_options import OPTIONS, RULES, TaskOption
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 from tq.telemetry.tracing import with_trace_headers
@@ -59,6 +72,7 @@ NUMBER_MAX = 2.0**53
 
 R = TypeVar("R", bound=Request)
 Item = TypeVar("Item")
+Limit = TypeVar("Limit", ConcurrencySpec, RateSpec)
 
 
 def bounded(items: Sequence[Item], field: str, limit: int) -> Sequence[Item]:
@@ -214,18 +228,19 @@ def _spec_of(task: pb.TaskSpec, place: str, new_id: Callable[[], bytes], problem
 
 def _flow_of(task: pb.TaskSpec, place: str, problems: FieldErrors) -> FlowSpec | None:
     flow = FlowSpec(fair_key=task.fair_key) if task.fair_key else _NO_FLOW
-    if task.HasField("concurrency"):
-        given = task.concurrency
-        if not given.limit:
-            problems.add(place + "concurrency.limit", "is 0; it must be at least 1")
-        flow = FlowSpec(given.limit, given.key, given.name, given.ordered, *flow[4:])
-    if task.HasField("rate"):
-        try:
-            count, period_ms = parse_rate(task.rate.limit, "it")
-            flow = flow._replace(rate_count=count, rate_period_ms=period_ms, rate_burst=task.rate.burst or 1)
-        except BadRequest as error:
-            problems.add(place + "rate.limit", error.text)
-        flow = flow._replace(rate_key=task.rate.key, rate_name=task.rate.name)
+    places = _limits_of(task, place, problems, ("concurrency", "concurrency_limits"), _concurrency_of)
+    rates = _limits_of(task, place, problems, ("rate", "rates"), _rate_of)
+    if places or rates:
+        flow = flow.with_limits(places, rates)
+    if task.HasField("breaker"):
+        breaker = task.breaker
+        if not breaker.failures:
+            problems.add(place + "breaker.failures", "is 0; it must be at least 1")
+        field = place + "breaker.cooldown_seconds"
+        cooldown_ms = problems.ms(breaker.cooldown_seconds, field, RATE_PERIOD_MS_MAX, low_ms=1)
+        flow = flow._replace(
+            breaker=BreakerSpec(breaker.failures or 1, cooldown_ms or 1, breaker.key, breaker.name)
+        )
     if task.HasField("debounce"):
         debounce, place = task.debounce, place + "debounce."
         flow = flow._replace(
@@ -238,6 +253,47 @@ def _flow_of(task: pb.TaskSpec, place: str, problems: FieldErrors) -> FlowSpec |
             ),
         )
     return None if flow is _NO_FLOW else flow
+
+
+def _limits_of(
+    task: pb.TaskSpec,
+    place: str,
+    problems: FieldErrors,
+    fields: tuple[Literal["concurrency", "rate"], str],
+    convert: Callable[[Any, str, FieldErrors], Limit],
+) -> list[Limit]:
+    """Convert the limits of one kind, which are in the first of `fields` or in the repeated one."""
+    single, repeated = fields
+    given = bounded(getattr(task, repeated), place + repeated, LIMITS_MAX)
+    if task.HasField(single):
+        if given:
+            problems.add(place + repeated, f"and {single} are both given; use only one")
+        return [convert(getattr(task, single), place + single, problems)]
+    limits = [convert(one, f"{place}{repeated}[{number}]", problems) for number, one in enumerate(given)]
+    if len(limits) > 1 and (problem := limits_problem(limits)):
+        problems.add(place + repeated, problem)
+        return []
+    return limits
+
+
+def _concurrency_of(given: pb.ConcurrencyLimit, field: str, problems: FieldErrors) -> ConcurrencySpec:
+    if not given.limit:
+        problems.add(f"{field}.limit", "is 0; it must be at least 1")
+    return ConcurrencySpec(given.limit or 1, given.key, given.name, given.ordered)
+
+
+def _rate_of(given: pb.RateLimit, field: str, problems: FieldErrors) -> RateSpec:
+    count, period_ms, cost = 1, 1_000, UNIT_COST
+    try:
+        count, period_ms = parse_rate(given.limit, "it")
+    except BadRequest as error:
+        problems.add(f"{field}.limit", error.text)
+    if given.HasField("cost"):
+        if 0 <= given.cost <= COST_MAX:
+            cost = cost_permille(given.cost)
+        else:
+            problems.add(f"{field}.cost", f"is {given.cost}; it must be from 0 to {COST_MAX:,}")
+    return RateSpec(count, period_ms, given.burst or 1, given.key, given.name, cost)
 
 
 def _duration_of(option: TaskOption, seconds: float, field: str, problems: FieldErrors) -> int:
@@ -395,7 +451,9 @@ def settle_of(request: pb.WorkRequest) -> Settle:
         if each.HasField("delay_seconds"):
             delay_ms = problems.ms(each.delay_seconds, f"settlements[{place}].delay_seconds", DELAY_MS_MAX)
         task_id = problems.id(each.task_id, f"settlements[{place}].task_id")
-        items.append(SettleItem(task_id, each.token, each.cause, each.result, each.error, delay_ms))
+        items.append(
+            SettleItem(task_id, each.token, each.cause, each.result, each.error, delay_ms, each.pause)
+        )
     problems.raise_if_any()
     return problems.check(Settle(tuple(items)), lambda path: path.replace("items", "settlements", 1))
 

@@ -1,4 +1,4 @@
-"""The gRPC methods that list flow-control keys and set operator overrides."""
+"""The gRPC methods that list flow-control keys, reopen them and set operator overrides."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from google.protobuf.json_format import ParseDict
 from tq.broker.api.grpc.dispatch import GrpcDispatcher, unary_handler
 from tq.broker.api.grpc.runtime.call import Handler
 from tq.json_views.limits import LIMITS
-from tq.messages import Done, Limits, ListLimits, SetLimit
+from tq.messages import Done, Limits, ListLimits, Reopened, ReopenLimit, SetLimit
 from tq.parsing import parse_rate
 from tq.proto import taskqueue_pb2 as pb
 from tq.protocol.validate import check_request
@@ -19,6 +19,7 @@ def limit_handlers(calls: GrpcDispatcher) -> dict[str, Handler]:
     return {
         "ListLimits": unary_handler(calls, pb.ListLimitsRequest, _list_of, _listed, needs=ListLimits),
         "SetLimit": unary_handler(calls, pb.LimitOverride, _set_of, _was_set, needs=SetLimit),
+        "ReopenLimit": unary_handler(calls, pb.ReopenLimitRequest, _reopen_of, _reopened, needs=ReopenLimit),
     }
 
 
@@ -38,3 +39,11 @@ def _set_of(message: pb.LimitOverride, _headers: Mapping[str, str]) -> SetLimit:
 
 def _was_set(_request: SetLimit, _reply: Done) -> pb.SetLimitResponse:
     return pb.SetLimitResponse()
+
+
+def _reopen_of(message: pb.ReopenLimitRequest, _headers: Mapping[str, str]) -> ReopenLimit:
+    return check_request(ReopenLimit(message.name, message.key if message.HasField("key") else None))
+
+
+def _reopened(_request: ReopenLimit, reply: Reopened) -> pb.ReopenLimitResponse:
+    return pb.ReopenLimitResponse(keys=reply.keys, has_more=reply.has_more)

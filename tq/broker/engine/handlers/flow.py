@@ -1,36 +1,60 @@
-"""Handles the requests that list and override limits."""
+"""Handles the requests that list, override and reopen limits, and recalls the tasks of keys that close."""
 
 from __future__ import annotations
 
 from collections import Counter
 from functools import partial
 from heapq import nlargest
-from operator import attrgetter
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
+from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.reporting import slices
 from tq.broker.engine.reporting.slices import Job, SliceRunner, visit_groups
-from tq.broker.machine.commands import SetOverride
-from tq.broker.machine.flow.keys import Key
+from tq.broker.machine.commands import TICK_TASKS_MAX, ReopenKeys, SetOverride
+from tq.broker.machine.effects import ApplyResult, RecallTasks
+from tq.broker.machine.flow.keys import NO_CLOSURE, Key
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.state import MachineState
 from tq.broker.metrics.samples import FlowSamples
 from tq.errors import BadRequest
-from tq.messages import LimitKey, LimitOverride, Limits, ListLimits, SetLimit
-from tq.messages.flow import SCOPES
+from tq.messages import LimitKey, LimitOverride, Limits, ListLimits, ReopenLimit, SetLimit
+from tq.messages.flow import BROKEN, PAUSED, SCOPES
 from tq.task import PENDING
 
 
 class FlowHandlers(Component):
-    def __init__(self, state: MachineState, proposer: Proposer) -> None:
+    def __init__(self, state: MachineState, proposer: Proposer, dispatcher: TaskDispatcher) -> None:
         self._state = state
         self._proposer = proposer
+        self._dispatcher = dispatcher
         self._slices = SliceRunner()
 
     def handlers(self) -> HandlerTable:
-        return {ListLimits: self._list, SetLimit: self._set}
+        return {ListLimits: self._list, SetLimit: self._set, ReopenLimit: self._reopen}
+
+    def on_applied(self, outcome: ApplyResult) -> None:
+        """Look through the leases once per entry that closes keys. The backlog is not visited."""
+        state = self._state
+        if not state.flow.keys:
+            return
+        closed = {state.flow.keys.get(one.key_id) for one in outcome.effects if type(one) is RecallTasks}
+        if not closed:
+            return
+        for session_id, session in state.sessions.items():
+            leases = [
+                lease
+                for lease in session.held.items()
+                if not closed.isdisjoint(state.flow.keys_of(state.live_tasks[lease[0]]))
+            ]
+            if leases:
+                self._dispatcher.recall(session_id, leases)
+
+    def _reopen(self, peer: Peer, request: ReopenLimit, on_reply: ReplyCallback) -> None:
+        self._proposer.add(
+            ReopenKeys(*request), on_reply, tasks=1 if request.key is not None else TICK_TASKS_MAX
+        )
 
     def _set(self, peer: Peer, request: SetLimit, on_reply: ReplyCallback) -> None:
         if request.scope in SCOPES:
@@ -43,7 +67,7 @@ class FlowHandlers(Component):
 
 
 def _build_limits(state: MachineState, limit: int) -> Job[Limits]:
-    """List the busiest keys and caps, and every override."""
+    """List the closed and the busiest keys and caps, and every override."""
     flow = state.flow
     busiest: list[Key] = []
     capped: Counter[Key] = Counter()
@@ -54,20 +78,28 @@ def _build_limits(state: MachineState, limit: int) -> Job[Limits]:
     start = ("", "", "")
     while key_ids := flow.key_ids.page(start, slices.SLICE_ITEMS):
         keys = [flow.keys[key_id] for key_id in key_ids]
-        busiest = nlargest(limit, busiest + keys, key=attrgetter("waiting", "running"))
+        busiest = nlargest(limit, busiest + keys, key=_prominence)
         start = (*key_ids[-1][:2], key_ids[-1][2] + "\0")
         if len(keys) == slices.SLICE_ITEMS:
             yield
     yield from visit_groups((flow.kinds_of(cap), partial(count, cap)) for cap in list(flow.caps.values()))
-    views = [
-        LimitKey(*key.id, *key.size[:4], key.running, capped.get(key, key.waiting), not key.is_open)
-        for key in dict.fromkeys((*busiest, *capped))
-    ]
-    views.sort(key=lambda view: (-view.waiting, -view.running, view[:3]))
+    views = [_view_of(key, capped.get(key, key.waiting)) for key in dict.fromkeys((*busiest, *capped))]
+    views.sort(key=lambda view: (not view.closed, -view.waiting, -view.running, view[:3]))
     overrides = [LimitOverride(*target, *size[:4]) for target, size in sorted(flow.overrides.items())]
     return Limits(tuple(views[:limit]), tuple(overrides), len(flow.keys))
 
 
+def _prominence(key: Key) -> tuple[bool, int, int]:
+    return key.closure is not None and bool(key.closure.label), key.waiting, key.running
+
+
+def _view_of(key: Key, waiting: int) -> LimitKey:
+    closure = key.closure or NO_CLOSURE
+    closed = closure.label, closure.until_ms, closure.failures
+    return LimitKey(*key.id, *key.size[:4], key.running, waiting, not key.is_open, *closed)
+
+
 def measure_flow(state: MachineState) -> FlowSamples:
     flow = state.flow
-    return FlowSamples(len(flow.keys), flow.pending, len(flow.overrides), flow.collapsed)
+    closed = {label: flow.closed_counts[label] for label in (PAUSED, BROKEN)}
+    return FlowSamples(len(flow.keys), flow.pending, len(flow.overrides), flow.collapsed, closed)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING
@@ -10,18 +11,23 @@ from tq.broker.machine.candidates import FAIR, Target
 from tq.broker.machine.commands import TICK_TASKS_MAX
 from tq.broker.machine.flow import tree
 from tq.broker.machine.flow.keys import (
+    BREAKER,
     ENDED_OWNER,
     FAIRNESS,
     LIMIT,
+    NO_CLOSURE,
     OVERRIDE_PREFIX,
     QUEUE,
     RESIZABLE_ROLES,
     RESIZE_PREFIX,
     TYPE,
+    Closure,
     Key,
     KeyId,
+    Reservation,
     Resize,
     Size,
+    declared_costs,
     declared_keys,
     effective_size,
     row_name,
@@ -30,7 +36,7 @@ from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import LiveTask, TaskExtras
 from tq.broker.machine.sorted_set import SortedSet
 from tq.broker.tables import Table
-from tq.task import COMPLETED, IN_PROGRESS, FlowSpec
+from tq.task import COMPLETED, IN_PROGRESS, UNIT_COST, FlowSpec
 
 if TYPE_CHECKING:
     from tq.broker.machine.state import MachineState
@@ -44,9 +50,11 @@ class FlowControl:
     """keys: those in use, caps included.
     key_ids: their ids in order.
     caps: by (scope, name). closed: the queues and task types that a pause or a closed cap holds.
+    closed_ids: (name, key, role) of the paused and the broken keys. closed_counts: by their label.
     resizes: by the name of the limit.
     roots: by (kind number, whether its tasks have fairness keys). ready: those with an eligible task.
     debounced: (kind number, debounce key) -> the id of the task that collects the sends.
+    reservations: how many keys have one.
     changed: keys whose rows this entry must write.
     redeclared: (task type, limit, old size, new size) of the latest change by a task, for the broker's log.
     pending, collapsed: the pending keyed tasks, and the sends collapsed by this process, for metrics.
@@ -57,6 +65,8 @@ class FlowControl:
         self.keys: dict[KeyId, Key] = {}
         self.caps: dict[tuple[str, str], Key] = {}
         self.closed: dict[Target, None] = {}
+        self.closed_ids: SortedSet[tuple[str, str, str]] = SortedSet()
+        self.closed_counts: Counter[str] = Counter()
         self.key_ids: SortedSet[KeyId] = SortedSet()
         self.resizes: dict[str, Resize] = {}
         self.overrides: dict[tuple[str, str], Size] = {}
@@ -66,7 +76,7 @@ class FlowControl:
         self.timers: SortedSet[tuple[int, KeyId]] = SortedSet()
         self.changed: dict[KeyId, None] = {}
         self.redeclared: tuple[str, str, Size, Size] | None = None
-        self.pending = self.collapsed = 0
+        self.reservations = self.pending = self.collapsed = 0
 
     # ------------------------------------------------------------ tasks
 
@@ -92,6 +102,8 @@ class FlowControl:
                 self._update(key)
             keys.append(key)
         extras.keys = tuple(keys)
+        if flow.more_rates or flow.rate_cost_permille != UNIT_COST:
+            extras.costs = declared_costs(flow, len(keys))
         if flow.debounce_ms:
             self.debounced[kind.number, flow.debounce_key] = task.task_id
 
@@ -112,7 +124,7 @@ class FlowControl:
         if len(path) > 1:
             path = sorted(path, key=_task_count, reverse=True)
         leaf = kind.keyed[task.seq] = tree.attach(root, path, task)
-        tree.set_visible(leaf, not (is_owner and keys[0].is_full))
+        tree.set_visible(leaf, not is_owner or keys[0].admits(task.task_id))
 
     def dequeue(self, task: LiveTask) -> None:
         assert task.extras is not None, "a keyed task has extras"
@@ -120,34 +132,44 @@ class FlowControl:
         self.pending -= 1
         for key in task.extras.keys:
             key.waiting -= 1
+            if key.reservation is not None and key.reservation.task_id == task.task_id:
+                self.reserve(key, None)
         if (emptied := tree.detach(kind.keyed.pop(task.seq))) is not None:
             del self.roots[kind.number, emptied.category == FAIR]
 
     def start(self, task: LiveTask) -> None:
         """Charge the keys and caps of a task that is about to be leased, and dequeue it if it is keyed."""
-        state = self._state
+        state, extras = self._state, task.extras
+        costs = iter(() if extras is None else extras.costs)
         for key in self.keys_of(task):
             key.running += 1
+            cost = next(costs, UNIT_COST)
             if key.size.rate_count:
-                key.count_start(task.updated_ms, state.clock_ms)
+                key.count_start(task.updated_ms, state.clock_ms, cost)
                 self.changed[key.id] = None
             elif key.id[0] == FAIRNESS and key.waiting > 1:
                 key.turn = state.next_sequence()
                 self.changed[key.id] = None
                 for node in key.nodes.values():
                     tree.refresh(node)
+            elif key.closure is not None and key.closure.is_broken:
+                self.set_closure(key, key.closure._replace(probe_token=state.index, is_probing=True))
             if key.is_throttled or key.running >= key.size.concurrency > 0:
                 self.reindex(key)
-        if task.extras is not None and task.extras.flow is not None:
+        if extras is not None and extras.flow is not None:
             self.dequeue(task)
-            if task.extras.flow.debounce_ms:
+            if extras.flow.debounce_ms:
                 self._end_debounce(task)
 
-    def release(self, task: LiveTask) -> None:
-        """Free the places of a lease."""
+    def release(self, task: LiveTask, token: int) -> None:
+        """Free the places of a lease. If it was a probe, another may follow, unless its outcome decides."""
         for key in self.keys_of(task):
             key.running -= 1
-            if not key.is_open:
+            if key.is_open:
+                continue
+            if key.closure is not None and key.closure.probe_token == token:
+                self.set_closure(key, key.closure._replace(is_probing=False))
+            elif not key.is_throttled or key.size.concurrency:
                 self.reindex(key)
 
     def keep_order(self, task: LiveTask) -> None:
@@ -186,7 +208,7 @@ class FlowControl:
             elif key.tasks:
                 continue
             self._update(key)
-        extras.keys = ()
+        extras.keys = extras.costs = ()
         if task.state == COMPLETED and self._state.version < 3:
             extras.flow = None  # from version 3 it is kept, so that the task can be cloned
 
@@ -201,9 +223,10 @@ class FlowControl:
         keys = () if task.extras is None else task.extras.keys
         return (*keys, *self.caps_of(task.policy.kind)) if self.caps else keys
 
-    def has_rate(self, task: LiveTask) -> bool:
+    def must_start_at_once(self, task: LiveTask) -> bool:
+        """Whether a rate or a breaker takes the task's lease for its start, so it cannot be prefetched."""
         flow = None if task.extras is None else task.extras.flow
-        if flow is not None and flow.rate_count:
+        if flow is not None and (flow.rate_count or flow.breaker):
             return True
         return bool(self.caps) and any(cap.size.rate_count for cap in self.caps_of(task.policy.kind))
 
@@ -238,20 +261,26 @@ class FlowControl:
         cap_id = (scope, name, "")
         if size is None:
             self.overrides.pop((scope, name), None)
-            if self.caps.pop((scope, name), None) is not None:
-                self._forget(self.keys[cap_id])
-                self.update_target((scope, name))
+            if (cap := self.caps.get((scope, name))) is not None:
+                self._update(cap)
         else:
             self.overrides[scope, name] = size
-            if scope != LIMIT and cap_id not in self.keys:
-                cap = self.caps[scope, name] = self.register(Key(cap_id))
-                cap.running = sum(kind.counts[IN_PROGRESS] for kind in self.kinds_of(cap)) + sum(
-                    cap_id in held for one in self._state.sessions.values() for held in one.revoked.values()
-                )
+            if scope != LIMIT:
+                self.get_or_create_cap(scope, name)
         if cap_id in self.keys and self.keys[cap_id].size != size:
             self._resize(self.keys[cap_id])
         if is_change and scope != QUEUE:
             self._begin_resize(name, before)
+
+    def get_or_create_cap(self, scope: str, name: str) -> Key:
+        """A cap lasts while it has an override or a pause, one of which the caller must give a new one."""
+        cap = self.caps.get((scope, name))
+        if cap is None:
+            cap = self.caps[scope, name] = self.register(Key((scope, name, "")))
+            cap.running = sum(kind.counts[IN_PROGRESS] for kind in self.kinds_of(cap)) + sum(
+                cap.id in held for one in self._state.sessions.values() for held in one.revoked.values()
+            )
+        return cap
 
     def kinds_of(self, cap: Key) -> Collection[ReadyQueue]:
         scope, name, _ = cap.id
@@ -331,15 +360,46 @@ class FlowControl:
     def register(self, key: Key) -> Key:
         self.keys[key.id] = key
         self.key_ids.add(key.id)
+        if key.closure is not None:
+            self._count_closed(key, 1)
+        if key.reservation is not None:
+            self.reservations += 1
         return key
+
+    def set_closure(self, key: Key, closure: Closure) -> None:
+        self._replace_closure(key, closure)
+        self._update(key)
+
+    def _replace_closure(self, key: Key, closure: Closure) -> None:
+        self._count_closed(key, -1)
+        key.closure = None if closure == NO_CLOSURE else closure
+        self._count_closed(key, 1)
+        self.changed[key.id] = None
+
+    def _count_closed(self, key: Key, change: int) -> None:
+        if key.closure is not None and (label := key.closure.label):
+            role, name, text = key.id
+            (self.closed_ids.add if change > 0 else self.closed_ids.discard)((name, text, role))
+            self.closed_counts[label] += change
+
+    def reserve(self, key: Key, reservation: Reservation | None) -> None:
+        """Make a rate save up for a task, or stop it."""
+        self.reservations += (reservation is not None) - (key.reservation is not None)
+        key.reservation = reservation
+        key.is_throttled = key.opens_us > self._state.clock_ms * 1000
+        self.changed[key.id] = None
+        self.reindex(key)
 
     def _forget(self, key: Key) -> None:
         del self.keys[key.id]
         self.key_ids.discard(key.id)
         if key.due_ms:
             self.timers.discard((key.due_ms, key.id))
-        if key.turn or key.id[0] != FAIRNESS:
+        if key.turn or key.id[0] not in (FAIRNESS, BREAKER):
             self.changed[key.id] = None
+        if key.is_cap:
+            del self.caps[key.id[:2]]
+            self.update_target(key.id[:2])
 
     def _resize(self, key: Key) -> None:
         size = effective_size(key, self.overrides) if self.overrides else key.declared
@@ -351,26 +411,25 @@ class FlowControl:
         """Call after any change to a key. Forgets it if it is idle."""
         if self.resizes:
             self._catch_up(key)
-        if (
-            key.tasks
-            or key.running
-            or key.is_cap
-            or key.owner
-            or key.arrival_us > self._state.clock_ms * 1000
-        ):
+        if key.tasks or key.closure is not None or self._is_needed(key):
             self.reindex(key)
         else:
             self._forget(key)
 
+    def _is_needed(self, key: Key) -> bool:
+        if key.is_cap:
+            return key.id[:2] in self.overrides
+        return bool(key.running or key.owner) or key.arrival_us > self._state.clock_ms * 1000
+
     def reindex(self, key: Key) -> None:
         """Derive the key's timer, and the visibility of its tasks, from its stored state."""
-        if key.arrival_us and (due_ms := key.timer_ms()) != key.due_ms:
+        if (key.arrival_us or key.due_ms or key.closure) and (due_ms := key.timer_ms()) != key.due_ms:
             if key.due_ms:
                 self.timers.discard((key.due_ms, key.id))
             key.due_ms = due_ms
             if due_ms:
                 self.timers.add((due_ms, key.id))
-        is_open = not (key.is_throttled or key.owner or key.is_full)
+        is_open = key.admits(None)
         if is_open != key.is_open:
             key.is_open = is_open
             for node in key.nodes.values():
@@ -379,7 +438,7 @@ class FlowControl:
                 self.update_target(key.id[:2])
         owner = self._state.live_tasks.get(key.owner) if key.owner else None
         if owner is not None and (leaf := owner.policy.kind.keyed.get(owner.seq)) is not None:
-            tree.set_visible(leaf, not key.is_full)
+            tree.set_visible(leaf, key.admits(key.owner))
 
     # ------------------------------------------------------------ timers and rows
 
@@ -395,6 +454,11 @@ class FlowControl:
             self.timers.discard(first)
             key = self.keys[first[1]]
             key.due_ms, key.is_throttled = 0, False
+            if key.reservation is not None:
+                key.reservation = key.reservation._replace(cost=0)
+            if (closure := key.closure) is not None:
+                # Without a time to reopen, this is the timer that forgets an unused breaker.
+                self._replace_closure(key, closure._replace(until_ms=0) if closure.until_ms else NO_CLOSURE)
             self.changed[key.id] = None
             self._update(key)
 
@@ -402,10 +466,8 @@ class FlowControl:
         """Sorted, because a restored node visits keys in a different order."""
         for key_id in sorted(self.changed):
             key = self.keys.get(key_id)
-            row = None if key is None else key.record()
             # A row that has a size keeps it right, since every change of size rewrites the row.
-            if key is not None and row is not None and key_id[1] in self.resizes:
-                row = (*row, key.size)
+            row = None if key is None else key.record(with_size=key_id[1] in self.resizes)
             self._state.write(Table.META, row_name(key_id), row)
         self.changed.clear()
 

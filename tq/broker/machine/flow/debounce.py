@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tq.broker.machine.flow.control import flow_of
+from tq.broker.machine.flow.keys import declared_costs
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.timers import EXPIRY
@@ -26,7 +27,9 @@ def collapse(state: MachineState, spec: TaskSpec, flow: FlowSpec) -> LiveTask | 
     state.flow.collapsed += 1
     state.payloads[task.seq] = spec.payload
     state.write(Table.PAYLOAD, task.seq, spec.payload)
-    extras, _ = flow_of(task)
+    extras, first = flow_of(task)
+    if flow.rate_cost_permille != first.rate_cost_permille or flow.more_rates != first.more_rates:
+        _take_costs(state, task, flow)
     # The task stands for all its sends, so it expires only when they all have.
     if extras.expires_at_ms and not 0 < spec.expires_at_ms <= extras.expires_at_ms:
         state.timers.cancel(extras.expires_at_ms, EXPIRY, task)
@@ -43,3 +46,15 @@ def collapse(state: MachineState, spec: TaskSpec, flow: FlowSpec) -> LiveTask | 
         if task.state != BLOCKED:
             state.wait_until(task, SCHEDULED, due_ms)
     return task
+
+
+def _take_costs(state: MachineState, task: LiveTask, latest: FlowSpec) -> None:
+    """Costs depend on the arguments, so the latest send sets them too."""
+    extras, flow = flow_of(task)
+    rates = list(flow.rates)
+    for position, (old, new) in enumerate(zip(flow.rates, latest.rates, strict=False)):
+        if old.name == new.name:
+            rates[position] = old._replace(cost_permille=new.cost_permille)
+    extras.flow = flow.with_limits(flow.concurrency_limits, rates)
+    extras.costs = declared_costs(extras.flow, len(extras.keys))
+    state.touched[task.seq] = task

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from tq.broker.machine.flow.control import flow_of
-from tq.broker.machine.flow.keys import QUEUE, Key, KeyId, effective_size
+from tq.broker.machine.flow.keys import NO_CLOSURE, QUEUE, Key, KeyId, effective_size
 from tq.broker.machine.flow.tree import not_before
 from tq.broker.machine.ready_queue import rank_of
 from tq.broker.machine.records import LiveTask
@@ -16,6 +16,7 @@ from tq.task import PENDING
 def check_flow(state: MachineState) -> None:
     keyed = [task for task in state.live_tasks.values() if task.extras and task.extras.flow]
     _check_keys(state, keyed)
+    _check_closures(state)
     pending = [task for task in keyed if task.state == PENDING]
     _check_roots(state, pending)
     leaves = [leaf.task for kind in state.kinds.values() for leaf in kind.keyed.values()]
@@ -54,6 +55,31 @@ def _check_keys(state: MachineState, keyed: list[LiveTask]) -> None:
         assert key.is_open == _admits(key, None), f"{name} is open if and only if it admits a task"
 
 
+def _check_closures(state: MachineState) -> None:
+    flow = state.flow
+    labels = {key.id: key.closure.label for key in flow.keys.values() if key.closure and key.closure.label}
+    assert list(flow.closed_ids) == sorted((*key_id[1:], key_id[0]) for key_id in labels), (
+        "closed keys are listed"
+    )
+    assert +flow.closed_counts == Counter(labels.values()), "closed keys are counted"
+    leases = {
+        (key, task.lease.token)
+        for task in state.live_tasks.values()
+        if task.lease
+        for key in flow.keys_of(task)
+    }
+    reserved = [(key, key.reservation) for key in flow.keys.values() if key.reservation]
+    assert flow.reservations == len(reserved), "reservations are counted"
+    for key, reservation in reserved:
+        task = state.live_tasks[reservation.task_id]
+        assert task.state == PENDING and key in flow.keys_of(task), f"a pending task has reserved {key.id}"
+        assert key.is_throttled or not reservation.cost, f"{key.id} is closed while it saves up"
+    for key in flow.keys.values():
+        closure = key.closure or NO_CLOSURE
+        assert closure.is_probing == ((key, closure.probe_token) in leases), f"the probe of {key.id} runs"
+        assert not key.is_cap or key.closure or key.id[:2] in flow.overrides, f"{key.id} has no purpose"
+
+
 def _check_roots(state: MachineState, pending: list[LiveTask]) -> None:
     flow = state.flow
     ranks: dict[tuple[int, bool], list[int]] = {}
@@ -69,4 +95,6 @@ def _check_roots(state: MachineState, pending: list[LiveTask]) -> None:
 
 
 def _admits(key: Key, task_id: bytes | None) -> bool:
-    return not key.is_full and not key.is_throttled and key.owner in (b"", task_id)
+    closure = key.closure or NO_CLOSURE
+    is_closed = key.is_full or key.is_throttled or closure.until_ms or closure.is_probing
+    return not is_closed and key.owner in (b"", task_id)

@@ -5,12 +5,13 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from tq.task import FlowSpec
+from tq.messages.flow import BROKEN, PAUSED
+from tq.task import NAME_CHARS_MAX, UNIT_COST, FlowSpec
 
 if TYPE_CHECKING:
     from tq.broker.machine.flow.tree import Node
 
-CONCURRENCY, RATE, FAIRNESS = "concurrency", "rate", "fairness"
+CONCURRENCY, RATE, BREAKER, FAIRNESS = "concurrency", "rate", "breaker", "fairness"
 """The roles of keys that tasks declare."""
 RESIZABLE_ROLES = CONCURRENCY, RATE
 """The roles of the keys that an override resizes, in sorted order."""
@@ -28,6 +29,8 @@ CATCH_UP_US = 10_000
 """How late a start may be without lowering a fast rate. Ticks are a few milliseconds apart."""
 FAST_INTERVAL_US = 100_000
 """Rates with a shorter interval catch up."""
+DEBT_US_MAX = 2**62
+"""Keeps times within 64 bits, whatever the cost. Without costs, no rate gets this far ahead."""
 
 
 class Size(NamedTuple):
@@ -65,6 +68,46 @@ class Resize(NamedTuple):
     before: tuple[tuple[str, Size], ...]
 
 
+class Closure(NamedTuple):
+    """What pauses and a breaker have left on a key; see `closures`.
+
+    until_ms: no task starts before this time. Its timer resets it to 0.
+    failures: a breaker's errors and timeouts since its last success.
+    is_broken: after `until_ms` it admits only one task at a time, the probe.
+    probe_token: the lease token of the latest probe, which `is_probing` while it holds the lease.
+    forget_ms: until when an unused breaker keeps its state.
+    """
+
+    until_ms: int = 0
+    failures: int = 0
+    is_broken: bool = False
+    probe_token: int = 0
+    is_probing: bool = False
+    forget_ms: int = 0
+
+    @property
+    def is_holding(self) -> bool:
+        return bool(self.until_ms) or self.is_probing
+
+    @property
+    def label(self) -> str:
+        """BROKEN, PAUSED, or empty if it only counts failures."""
+        return BROKEN if self.is_broken else PAUSED if self.until_ms else ""
+
+
+NO_CLOSURE = Closure()
+
+
+class Reservation(NamedTuple):
+    """The pending task that a rate saves up for. It goes before the key's other tasks whenever it can start.
+
+    cost: the key is throttled until it can pay this much. Its timer resets it to 0.
+    """
+
+    task_id: bytes
+    cost: int
+
+
 class Key:
     """One key of a limit, one fairness key, or one cap.
 
@@ -77,10 +120,12 @@ class Key:
     is_throttled: the rate admits no start. It is stored, because an entry runs a bounded number of timers.
     turn: the sequence number at which a fairness key was last served.
     nodes: its tree nodes, by parent.
+    closure: None unless it is paused or its breaker has counted a failure.
     """
 
     __slots__ = (
         "arrival_us",
+        "closure",
         "declared",
         "due_ms",
         "id",
@@ -88,6 +133,7 @@ class Key:
         "is_throttled",
         "nodes",
         "owner",
+        "reservation",
         "running",
         "size",
         "tasks",
@@ -103,6 +149,8 @@ class Key:
         self.arrival_us = self.due_ms = self.turn = 0
         self.is_throttled = False
         self.is_open = True
+        self.closure: Closure | None = None
+        self.reservation: Reservation | None = None
         self.nodes: dict[Node, Node] = {}
 
     @property
@@ -113,47 +161,74 @@ class Key:
     def is_full(self) -> bool:
         return 0 < self.size.concurrency <= self.running
 
+    def admits(self, task_id: bytes | None) -> bool:
+        """Whether this task may start now, if it can pay its cost. An ordered key admits only its owner."""
+        if self.is_throttled or 0 < self.size.concurrency <= self.running:
+            return False
+        return (not self.owner or self.owner == task_id) and not (self.closure and self.closure.is_holding)
+
     @property
     def opens_us(self) -> int:
         """When the rate next admits a start."""
-        return self.arrival_us - (self.size.rate_burst - 1) * self.size.interval_us
+        opens_us = self.arrival_us - (self.size.rate_burst - 1) * self.size.interval_us
+        if self.reservation is not None and self.reservation.cost and self.size.rate_count:
+            return max(opens_us, self.affords_ms(self.reservation.cost) * 1000)
+        return opens_us
+
+    def affords_ms(self, cost: int) -> int:
+        """When the bucket holds this cost, or is full. Rounding down makes up for rounding up each charge."""
+        _, count, period_ms, burst, _ = self.size
+        spare = max(0, burst * UNIT_COST - cost)
+        return (self.arrival_us - spare * period_ms // count) // 1000
 
     def timer_ms(self) -> int:
         """When to reopen the key or, if it is unused, to forget it; 0 for neither."""
+        closure = self.closure or NO_CLOSURE
         if self.is_throttled:
-            return -(-self.opens_us // 1000)
-        return 0 if self.tasks or self.is_cap else -(-self.arrival_us // 1000)
+            return max(-(-self.opens_us // 1000), closure.until_ms)
+        if closure.until_ms or self.tasks or self.is_cap:
+            return closure.until_ms
+        return max(-(-self.arrival_us // 1000), closure.forget_ms)
 
-    def count_start(self, ready_ms: int, now_ms: int) -> None:
+    def count_start(self, ready_ms: int, now_ms: int, cost: int) -> None:
         """Charge the rate for a task that has been pending since `ready_ms`."""
-        interval_us, now_us = self.size.interval_us, now_ms * 1000
-        start_us = now_us
-        if self.arrival_us and interval_us < FAST_INTERVAL_US:
+        _, count, period_ms, burst, _ = self.size
+        charge_us = -(-cost * period_ms // count)
+        start_us = now_us = now_ms * 1000
+        if self.arrival_us and charge_us < FAST_INTERVAL_US:
             start_us = max(ready_ms * 1000, now_us - CATCH_UP_US)
-        self.arrival_us = max(self.arrival_us, start_us) + interval_us
-        self.is_throttled = self.opens_us > now_us
+        self.arrival_us = max(self.arrival_us, start_us) + min(charge_us, DEBT_US_MAX)
+        self.is_throttled = self.arrival_us - (burst - 1) * -(-period_ms * 1000 // count) > now_us
 
     def resize(self, size: Size, since_ms: int, now_ms: int) -> None:
         """Change the size. Starts that the old rate still counted at `since_ms` are repaid at the new one."""
         old_us, since_us = self.size.interval_us, since_ms * 1000
         self.size = size
         if self.arrival_us > since_us:
-            self.arrival_us = since_us + (self.arrival_us - since_us) * size.interval_us // old_us
+            debt_us = (self.arrival_us - since_us) * size.interval_us // old_us
+            self.arrival_us = since_us + min(debt_us, DEBT_US_MAX)
         self.is_throttled = self.opens_us > now_ms * 1000
+        if self.reservation is not None and not self.is_throttled:
+            self.reservation = self.reservation._replace(cost=0)
 
-    def record(self) -> tuple[object, ...] | None:
-        """Return its row. A fairness key has none until it is served."""
-        if self.id[0] == FAIRNESS and not self.turn:
+    def record(self, *, with_size: bool = False) -> tuple[object, ...] | None:
+        """Return its row. A fairness key has none until it is served, and a breaker none until a failure."""
+        if self.closure is None and (self.id[0] == BREAKER or (self.id[0] == FAIRNESS and not self.turn)):
             return None
-        return *self.id, self.declared, self.owner, self.arrival_us, self.is_throttled, self.turn
+        row = *self.id, self.declared, self.owner, self.arrival_us, self.is_throttled, self.turn
+        if self.closure is None and self.reservation is None:
+            return (*row, self.size) if with_size else row
+        return *row, self.size if with_size else None, self.closure, self.reservation
 
 
 def key_from_record(record: Any) -> Key:
     key = Key((record[0], record[1], record[2]))
     key.declared = Size(*record[3])
     key.owner, key.arrival_us, key.is_throttled, key.turn = record[4:8]
-    if len(record) > 8:
-        key.size = Size(*record[8])
+    size, closure, reservation = (*record[8:], None, None, None)[:3]
+    key.size = Size(*size) if size else UNLIMITED
+    key.closure = Closure(*closure) if closure else None
+    key.reservation = Reservation(*reservation) if reservation else None
     return key
 
 
@@ -163,24 +238,50 @@ def row_name(key_id: KeyId) -> str:
 
 
 def declared_keys(flow: FlowSpec, queue: str, task_type: str) -> list[tuple[KeyId, Size]]:
-    """Return the keys that a task names. Concurrency is first and fairness is last."""
+    """Return the keys that a task names, in this order: concurrency limits, rates, breaker, fairness."""
     found: list[tuple[KeyId, Size]] = []
     if flow.concurrency:
         size = _shared_size(flow.concurrency, 0, 0, 0, flow.is_ordered)
         found.append(((CONCURRENCY, flow.concurrency_name or task_type, flow.concurrency_key), size))
+        for limit, key, name, _ in flow.more_concurrency:
+            found.append((_unused_id(found, CONCURRENCY, name or task_type, key), _shared_size(limit)))
     if flow.rate_count:
         size = _shared_size(0, flow.rate_count, flow.rate_period_ms, flow.rate_burst)
         found.append(((RATE, flow.rate_name or task_type, flow.rate_key), size))
+        for limit, period_ms, burst, key, name, _ in flow.more_rates:
+            size = _shared_size(0, limit, period_ms, burst)
+            found.append((_unused_id(found, RATE, name or task_type, key), size))
+    if flow.breaker is not None:
+        found.append(((BREAKER, flow.breaker.name or task_type, flow.breaker.key), UNLIMITED))
     if flow.fair_key:
         found.append(((FAIRNESS, queue, flow.fair_key), UNLIMITED))
     return found
+
+
+def _unused_id(found: list[tuple[KeyId, Size]], role: str, name: str, key: str) -> KeyId:
+    """A task's second limit without a name is `TYPE#2`, so that its keys are not those of the first."""
+    taken = [key_id[1] for key_id, _ in found if key_id[0] == role]
+    unused, number = name, 1
+    while unused in taken:
+        number += 1
+        unused = f"{name[: NAME_CHARS_MAX - 2]}#{number}"
+    return role, unused, key
+
+
+def declared_costs(flow: FlowSpec, count: int) -> tuple[int, ...]:
+    """Return the cost for each of a task's `count` keys, or nothing if all are UNIT_COST."""
+    costs = [flow.rate_cost_permille, *[rate.cost_permille for rate in flow.more_rates]]
+    if not flow.rate_count or costs.count(UNIT_COST) == len(costs):
+        return ()
+    before = len(flow.concurrency_limits)
+    return (*[UNIT_COST] * before, *costs, *[UNIT_COST] * (count - before - len(costs)))
 
 
 def effective_size(key: Key, overrides: dict[tuple[str, str], Size]) -> Size:
     """Apply overrides. That of a task type also replaces the type's own limit if that has no key."""
     role, name, text = key.id
     if key.is_cap:
-        return overrides[role, name]
+        return overrides.get((role, name), UNLIMITED)
     for scope in (LIMIT,) if text else (LIMIT, TYPE):
         override = overrides.get((scope, name), UNLIMITED)
         if role == CONCURRENCY and override.concurrency and not key.declared.is_ordered:

@@ -1,13 +1,14 @@
-"""Commands that set operator overrides and a session's queue weights."""
+"""Commands that set operator overrides, reopen keys and set a session's queue weights."""
 
 from __future__ import annotations
 
-from tq.broker.machine.commands import SetOverride, SetQueueWeights
+from tq.broker.machine.commands import ReopenKeys, SetOverride, SetQueueWeights
+from tq.broker.machine.flow.closures import reopen
 from tq.broker.machine.flow.keys import Size
 from tq.broker.machine.sessions import NO_SESSION
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.errors import BadRequest, LeaseLost
-from tq.messages import Done
+from tq.messages import Done, Reopened
 
 OVERRIDES_MAX = 1_000
 
@@ -24,6 +25,10 @@ def set_override(state: MachineState, command: SetOverride) -> Done | BadRequest
     return Done()
 
 
+def reopen_keys(state: MachineState, command: ReopenKeys) -> Reopened:
+    return reopen(state, command.name, command.key)
+
+
 def set_queue_weights(state: MachineState, command: SetQueueWeights) -> Done | LeaseLost:
     session = state.sessions.get(command.session_id)
     if session is None:
@@ -33,4 +38,8 @@ def set_queue_weights(state: MachineState, command: SetQueueWeights) -> Done | L
     return Done()
 
 
-HANDLERS: CommandHandlers = {SetOverride: set_override, SetQueueWeights: set_queue_weights}
+HANDLERS: CommandHandlers = {
+    SetOverride: set_override,
+    ReopenKeys: reopen_keys,
+    SetQueueWeights: set_queue_weights,
+}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tq.broker.machine.commands import ExtendLeases, SettleTasks
 from tq.broker.machine.finalize import finish_task, record_attempt
+from tq.broker.machine.flow import closures
 from tq.broker.machine.records import Lease, LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.versions import DURABLE_TASKS_VERSION
@@ -11,13 +12,15 @@ from tq.broker.machine.workflows.endings import describe_unread_signals, note_fa
 from tq.broker.machine.workflows.waits import suspend
 from tq.broker.tables import Table
 from tq.limits import PASSED_RESULT_BYTES_MAX
-from tq.messages import SETTLED_LEASE_LOST, SETTLED_OK, Settled, SettleItem
+from tq.messages import SETTLED_LEASE_LOST, SETTLED_OK, SETTLED_UNKNOWN_LIMIT, Settled, SettleItem
 from tq.retry import delay_ms
 from tq.task import (
     CANCELLED,
     COMPLETED,
     CRASH_LIMIT,
     DEAD_LETTER,
+    ERROR_CHARS_MAX,
+    PAUSE_ALL,
     RETRYING,
     SCHEDULED,
     Cause,
@@ -36,13 +39,32 @@ def settle_tasks(state: MachineState, command: SettleTasks) -> Settled:
     held, tasks = session.held, state.live_tasks
     for item in command.items:
         if held.get(item[0]) == item[1]:
-            _settle(state, tasks[item[0]], item)
-            codes.append(SETTLED_OK)
+            if item[6]:
+                codes.append(_settle_with_pause(state, tasks[item[0]], item))
+            else:
+                _settle(state, tasks[item[0]], item)
+                codes.append(SETTLED_OK)
             continue
         codes.append(SETTLED_LEASE_LOST)
         state.end_revoked(session, (item[0], item[1]))
     session.update_availability()
     return Settled(bytes(codes))
+
+
+def _settle_with_pause(state: MachineState, task: LiveTask, item: SettleItem) -> int:
+    """An unknown name pauses what PAUSE_ALL would, since the service still needs its pause."""
+    is_known = closures.can_pause(task, item.pause)
+    if not is_known:
+        error = f"{closures.describe_unknown_limit(task, item.pause)}\n\n{item.error}"
+        item = item._replace(error=error[:ERROR_CHARS_MAX].rstrip(), pause=PAUSE_ALL)
+    if item.delay_ms < 0:
+        counters = task.counters
+        count = counters.snoozes if item.cause == SNOOZED else counters.errors + counters.timeouts
+        item = item._replace(delay_ms=delay_ms(task.policy.retry_policy, count + 1, task.task_id))
+    closures.pause(state, task, item.pause, item.delay_ms)
+    lease = state.release(task)
+    resolve_attempt(state, task, lease, cause=item.cause, error=item.error, delay=item.delay_ms)
+    return SETTLED_OK if is_known else SETTLED_UNKNOWN_LIMIT
 
 
 def _settle(state: MachineState, task: LiveTask, item: SettleItem) -> None:
@@ -51,6 +73,8 @@ def _settle(state: MachineState, task: LiveTask, item: SettleItem) -> None:
         if not (item.cause == SNOOZED and item.delay_ms == 0 and suspend(state, task, lease)):
             resolve_attempt(state, task, lease, cause=item.cause, error=item.error, delay=item.delay_ms)
         return
+    if task.extras is not None and task.extras.flow is not None and task.extras.flow.breaker is not None:
+        closures.count_success(state, task, lease)
     if task.extras is not None and (member := task.extras.member) is not None:
         if member.is_result_used and len(item.result) > PASSED_RESULT_BYTES_MAX:
             error = (
@@ -77,9 +101,16 @@ def resolve_attempt(
     crash but cannot keep killing workers. Releasing a task counts against neither.
     """
     record_attempt(state, task, lease, cause=cause, error=error)
-    task.counters = increment_counter(task.counters, cause)
-    if task.extras is not None and task.extras.flow is not None:
+    if task.extras is not None and (flow := task.extras.flow) is not None:
         state.flow.keep_order(task)
+        if (
+            flow.breaker is not None
+            and cause in (ERROR, TIMEOUT)
+            and closures.count_failure(state, task, lease)
+        ):
+            _wait_for_breaker(state, task, delay)
+            return
+    task.counters = increment_counter(task.counters, cause)
     if cause in (ERROR, TIMEOUT):
         _retry_or_dead_letter(state, task, lease, error, delay)
     elif cause in (CRASH, LEASE_LOST):
@@ -110,6 +141,15 @@ def resolve_attempt(
         if task.extras is not None and task.extras.is_owner:
             note_failed_call(state, task, task.extras)
         finish_task(state, task, DEAD_LETTER, reason=f"fatal: {error_summary(error)}", lease=lease)
+
+
+def _wait_for_breaker(state: MachineState, task: LiveTask, delay: int) -> None:
+    """Count the failure as a snooze, and queue the task behind the others so that they probe in turn."""
+    task.counters = increment_counter(task.counters, SNOOZED)
+    if (delay := max(delay, closures.probe_backoff_ms(task))) > 0:
+        state.wait_until(task, SCHEDULED, state.clock_ms + delay)
+    else:
+        state.make_ready(task)
 
 
 def _retry_or_dead_letter(state: MachineState, task: LiveTask, lease: Lease, error: str, delay: int) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from tq.broker.machine.flow.keys import CONCURRENCY
+from tq.broker.machine.flow.keys import CONCURRENCY, declared_keys
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.versions import DURABLE_TASKS_VERSION
@@ -61,8 +61,11 @@ def _under(holders: dict[tuple[str, str], bytes], node: WorkflowNode) -> Workflo
     flow = node.task.flow
     if flow is None or not flow.concurrency:
         return node
-    name, key = flow.concurrency_name or node.task.task_type, flow.concurrency_key
-    for holder_key, holder_id in reversed(holders.items()):
-        if holder_key == (name, key):
-            key = f"{flow.concurrency_key[:KEY_CHARS_KEPT]} under {to_text(holder_id)}".lstrip()
-    return node._replace(task=node.task._replace(flow=flow._replace(concurrency_key=key)))
+    limits = list(flow.concurrency_limits)
+    key_ids = [key_id for key_id, _ in declared_keys(flow, "", node.task.task_type)]
+    for position, (limit, (_, name, key)) in enumerate(zip(flow.concurrency_limits, key_ids, strict=False)):
+        for holder_key, holder_id in reversed(holders.items()):
+            if holder_key == (name, key):
+                key = f"{limit.key[:KEY_CHARS_KEPT]} under {to_text(holder_id)}".lstrip()
+        limits[position] = limit._replace(key=key)
+    return node._replace(task=node.task._replace(flow=flow.with_limits(limits, flow.rates)))

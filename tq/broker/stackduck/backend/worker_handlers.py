@@ -295,6 +295,8 @@ class WorkerHandlers:
         session = self._context.sessions.get(self._context.registry.session_of(peer))
         if session is None and any(item.token for item in request.items):
             on_reply(not_registered_error())
+        elif any(item.pause for item in request.items):
+            on_reply(Unsupported("pause is not supported by the StackDuck backend; use the native backend"))
         else:
             self._settle_items(session, request.items, on_reply)
 

@@ -44,6 +44,23 @@ def before_call(context: object, case: Any, kwargs: object) -> None:
     for task in [case.body, *(tasks if isinstance(tasks, list) else [])]:
         if isinstance(task, dict) and _is_well_formed(task.get("dependencies")):
             del task["dependencies"]
+        if isinstance(task, dict):
+            _separate_limits(task.get("concurrency_limits"))
+            _separate_limits(task.get("rates"))
+
+
+def _separate_limits(limits: object) -> None:
+    """The limits of a task have different names, and only one is ordered."""
+    names, has_ordered = [], False
+    for limit in limits if isinstance(limits, list) else ():
+        if not isinstance(limit, dict):
+            continue
+        if limit.get("name") in names:
+            del limit["name"]
+        elif limit.get("name"):
+            names.append(limit["name"])
+        if limit.get("ordered") is True and limit.get("limit") == 1:
+            limit["ordered"], has_ordered = not has_ordered, True
 
 
 def _make_possible(chosen: dict[str, object], action: str) -> None:

@@ -21,6 +21,14 @@
  */
 
 /**
+ * @typedef {object} BreakerShown
+ * @property {number} failures
+ * @property {number} cooldown_seconds
+ * @property {string} key
+ * @property {string} name
+ */
+
+/**
  * `skipped` counts missing or ineligible tasks. `next_cursor` is null after the last step.
  * @typedef {object} ChangedTasks
  * @property {number} done
@@ -157,7 +165,7 @@
 
 /**
  * @typedef {object} KeyShown
- * @property {'concurrency'|'rate'|'fairness'|'queue'|'type'} role
+ * @property {'concurrency'|'rate'|'breaker'|'fairness'|'queue'|'type'} role
  * @property {string} name
  * @property {string} key
  * @property {number|null} concurrency
@@ -166,6 +174,9 @@
  * @property {number} running
  * @property {number} waiting
  * @property {boolean} holding
+ * @property {'paused'|'broken'} [closed] Absent unless it is.
+ * @property {string} [closed_until] Absent once a broken key may be probed.
+ * @property {number} [failures] A breaker's, since its last success. Default: `0`.
  */
 
 /**
@@ -301,6 +312,13 @@
  * @property {string} key
  * @property {string} name
  * @property {number} burst
+ * @property {number} [cost] Default: `1`.
+ */
+
+/**
+ * @typedef {object} Reopened
+ * @property {number} keys How many were closed.
+ * @property {boolean} has_more More keys are closed; send the request again.
  */
 
 /**
@@ -486,7 +504,11 @@
  * @property {number|null} [result_ttl]
  * @property {ConcurrencyShown} [concurrency] Absent if unset, or if the task completed before cluster version
  * 3.
+ * @property {Array<ConcurrencyShown>} [concurrency_limits] In place of the single limit, if the task has
+ * several.
  * @property {RateShown} [rate] Absent if unset, or if the task completed before cluster version 3.
+ * @property {Array<RateShown>} [rates] In place of the single limit, if the task has several.
+ * @property {BreakerShown} [breaker] Absent if unset, or if the task completed before cluster version 3.
  * @property {string} [fair_key] Absent if unset, or if the task completed before cluster version 3.
  * @property {DebounceShown} [debounce] Absent if unset, or if the task completed before cluster version 3.
  * @property {string} [run_id] The top-level task, chain or group that it is part of. Absent if it has no

@@ -25,4 +25,7 @@ export const SUBMIT_FIELDS = /** @type {const} */ ([
   'rate',
   'fair_key',
   'debounce',
+  'concurrency_limits',
+  'rates',
+  'breaker',
 ]);

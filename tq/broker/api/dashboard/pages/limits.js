@@ -1,4 +1,4 @@
-/** @file Limits page: the busiest flow-control keys, and operator overrides. */
+/** @file Limits page: the closed and the busiest flow-control keys, and operator overrides. */
 
 import { call } from '../app/api.js';
 import { h } from '../app/dom.js';
@@ -6,6 +6,7 @@ import { count, escapeName, pluralize } from '../app/format.js';
 import { showDialog } from '../components/dialog.js';
 import { emptyState } from '../components/notice.js';
 import { dataTable } from '../components/table.js';
+import { timestamp } from '../components/time.js';
 import { toast } from '../components/toast.js';
 
 /** @typedef {import('../app/types.js').View} View */
@@ -43,7 +44,7 @@ function draw(view, data) {
     h('h2', { key: 'overrides-title' }, 'Overrides'),
     overrideTable(view, data.overrides),
     h('h2', { key: 'keys-title' }, 'Busiest keys'),
-    keyTable(data.keys),
+    keyTable(view, data.keys),
   ];
 }
 
@@ -69,8 +70,8 @@ function overrideTable(view, rows) {
   });
 }
 
-/** @param {Key[]} rows */
-function keyTable(rows) {
+/** @param {View} view @param {Key[]} rows */
+function keyTable(view, rows) {
   return dataTable({
     name: 'keys',
     caption: 'Busiest keys',
@@ -84,13 +85,29 @@ function keyTable(rows) {
       { title: 'Name', isHead: true, cell: (row) => escapeName(row.name) },
       { title: 'Key', cell: (row) => (row.key === '' ? '–' : escapeName(row.key)) },
       { title: 'Role', minScreen: 'wide', cell: (row) => row.role },
-      { title: 'Limit', cell: size },
-      { title: 'State', cell: (row) => (row.holding ? h('b', null, 'at limit') : 'open') },
+      { title: 'Limit', cell: (row) => (row.role === 'breaker' ? failures(row) : size(row)) },
+      { title: 'State', cell: keyState },
       { title: 'Running', number: true, cell: (row) => count(row.running) },
       { title: 'Waiting', number: true, cell: (row) => count(row.waiting) },
+      {
+        title: 'Actions',
+        isSticky: true,
+        isHidden: !view.may('admin') || !rows.some((row) => row.closed),
+        cell: (row) => (row.closed ? button('reopen-key', 'Reopen', () => reopenKey(view, row)) : ''),
+      },
     ],
   });
 }
+
+/** @param {Key} key */
+function keyState({ closed, closed_until, holding }) {
+  if (!closed) return holding ? h('b', null, 'at limit') : 'open';
+  if (!closed_until) return h('span', null, h('b', null, closed), ', probing');
+  return h('span', null, h('b', null, closed), ' until ', timestamp(closed_until));
+}
+
+/** @param {Key} key */
+const failures = (key) => `${count(key.failures ?? 0)} failed in a row`;
 
 /** @param {Key|Override} limit */
 function size({ concurrency, rate, burst }) {
@@ -127,6 +144,19 @@ async function setOverride(view) {
   });
   if (values === null) return;
   toast('The override is set');
+  void view.reload();
+}
+
+/** @param {View} view @param {Key} key */
+async function reopenKey(view, { name, key }) {
+  const values = await showDialog({
+    title: `Reopen ${escapeName(name)}${key === '' ? '' : `, key ${escapeName(key)}`}?`,
+    confirm: 'Reopen the key',
+    body: h('p', null, 'Its tasks start at once. If the service still fails, they use their retries.'),
+    act: async () => void (await call('POST', `${LIMITS}/reopen`, { body: { name, key } })),
+  });
+  if (values === null) return;
+  toast('The key is open');
   void view.reload();
 }
 

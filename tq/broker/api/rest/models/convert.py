@@ -92,6 +92,10 @@ def _problems(task: NewTask, payload: bytes | None) -> list[str]:
     for name, other, needs_other in _RULES:
         if sent[name] and bool(sent[other]) != needs_other:
             problems.append(f"{name}: {'requires a' if needs_other else 'cannot be combined with'} {other}")
+    if sent["concurrency_limits"] and sent["concurrency"] is not None:
+        problems.append("concurrency_limits: cannot be combined with concurrency")
+    if sent["rates"] and sent["rate"] is not None:
+        problems.append("rates: cannot be combined with rate")
     policy = sent["retry"]
     if policy is not None and policy.strategy == "custom" and not policy.delays_seconds:
         problems.append("retry.delays_seconds: the custom strategy requires at least one")
@@ -123,7 +127,7 @@ def _unchecked(model: type[M], sent: dict[str, Any]) -> M:
 def _spec(task: NewTask, payload: bytes, new_id: Callable[[], bytes]) -> TaskSpec:
     sent = task.__dict__
     fields = [sent["task_id"] or new_id(), sent["task_type"], payload, *_read_options(sent)]
-    fields.insert(_FLOW, flow_of(sent["concurrency"], sent["rate"], sent["fair_key"], sent["debounce"]))
+    fields.insert(_FLOW, flow_of(sent))
     for position, convert in _CONVERTED:
         if fields[position] is not None:
             fields[position] = convert(fields[position])

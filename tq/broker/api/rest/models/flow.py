@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, Self, TypeAlias
+from collections.abc import Mapping
+from operator import itemgetter
+from typing import Annotated, Any, Literal, Self, TypeAlias
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
 
-from tq.broker.api.rest.models.types import OR_NULL, LimitSize, NameOrEmpty, Timeout
+from tq.broker.api.rest.models.types import OR_NULL, LimitSize, Name, NameOrEmpty, Timeout
 from tq.errors import BadRequest
-from tq.parsing import parse_rate
-from tq.task import FlowSpec
+from tq.parsing import cost_permille, parse_rate
+from tq.task import COST_MAX, LIMITS_MAX, BreakerSpec, ConcurrencySpec, FlowSpec, RateSpec, limits_problem
 
 
 def _check_rate(text: str) -> str:
@@ -59,14 +61,48 @@ class ConcurrencyBody(_Body):
             raise ValueError("an ordered key needs a limit of 1")
         return self
 
+    def spec(self) -> ConcurrencySpec:
+        return ConcurrencySpec(self.limit, self.key, self.name, self.ordered)
+
 
 class RateBody(_Body):
-    """Limits the starts per key. `burst` tasks may start together after a pause."""
+    """Limits the starts per key. A start takes `cost` from a bucket that holds up to `burst`."""
 
     limit: RateText
     key: _Key = ""
     name: _Name = ""
     burst: Annotated[LimitSize, OR_NULL] = 1
+    cost: Annotated[float, Field(ge=0, le=COST_MAX), OR_NULL] = 1
+
+    def spec(self) -> RateSpec:
+        return RateSpec(*parse_rate(self.limit), self.burst, self.key, self.name, cost_permille(self.cost))
+
+
+def _check_together(limits: Any) -> Any:
+    if problem := limits_problem([limit.spec() for limit in limits]):
+        raise ValueError(problem)
+    return limits
+
+
+_SEVERAL = Field(max_length=LIMITS_MAX, description="In place of the single one. Names must differ.")
+ConcurrencyBodies: TypeAlias = Annotated[list[ConcurrencyBody], _SEVERAL, AfterValidator(_check_together)]
+RateBodies: TypeAlias = Annotated[list[RateBody], _SEVERAL, AfterValidator(_check_together)]
+
+
+class BreakerBody(_Body):
+    """After `failures` errors or timeouts in a row, the key's tasks wait, and one probes per cooldown."""
+
+    failures: LimitSize
+    cooldown_seconds: Timeout
+    key: _Key = ""
+    name: _Name = ""
+
+
+class ReopenBody(_Body):
+    """Names a limit, or a paused task type. Without `key`, all its keys are reopened."""
+
+    name: Name
+    key: NameOrEmpty | None = None
 
 
 class DebounceBody(_Body):
@@ -94,22 +130,23 @@ class OverrideBody(_Body):
     burst: Annotated[LimitSize, OR_NULL] = 1
 
 
-def flow_of(
-    concurrency: ConcurrencyBody | None, rate: RateBody | None, fair_key: str, debounce: DebounceBody | None
-) -> FlowSpec | None:
-    if concurrency is None and rate is None and not fair_key and debounce is None:
+_read_flow = itemgetter(
+    "concurrency", "concurrency_limits", "rate", "rates", "breaker", "fair_key", "debounce"
+)
+
+
+def flow_of(sent: Mapping[str, Any]) -> FlowSpec | None:
+    """Combine the fields of a NewTask."""
+    concurrency, concurrency_limits, rate, rates, breaker, fair_key, debounce = given = _read_flow(sent)
+    if not any(given):
         return None
-    flow = FlowSpec(fair_key=fair_key)
-    if concurrency is not None:
-        flow = FlowSpec(concurrency.limit, concurrency.key, concurrency.name, concurrency.ordered, *flow[4:])
-    if rate is not None:
-        count, period_ms = parse_rate(rate.limit)
+    flow = FlowSpec(fair_key=fair_key).with_limits(
+        [limit.spec() for limit in ([concurrency] if concurrency else concurrency_limits or ())],
+        [limit.spec() for limit in ([rate] if rate else rates or ())],
+    )
+    if breaker is not None:
         flow = flow._replace(
-            rate_count=count,
-            rate_period_ms=period_ms,
-            rate_burst=rate.burst,
-            rate_key=rate.key,
-            rate_name=rate.name,
+            breaker=BreakerSpec(breaker.failures, breaker.cooldown_seconds, breaker.key, breaker.name)
         )
     if debounce is not None:
         flow = flow._replace(

@@ -14,7 +14,7 @@ from pydantic import BaseModel
 from pydantic_core import from_json
 
 from tq.broker.api.rest.errors import FIELD_ERRORS_MAX, validation_error
-from tq.broker.api.rest.models.flow import ConcurrencyBody, DebounceBody, RateBody
+from tq.broker.api.rest.models.flow import BreakerBody, ConcurrencyBody, DebounceBody, RateBody
 from tq.broker.api.rest.models.members import scan_members
 from tq.broker.api.rest.models.requests import (
     BATCH_TASKS_MAX,
@@ -25,13 +25,15 @@ from tq.broker.api.rest.models.requests import (
 )
 from tq.errors import BadRequest
 from tq.retry import CUSTOM_DELAYS_MAX
-from tq.task import DEPENDENCIES_MAX
+from tq.task import DEPENDENCIES_MAX, LIMITS_MAX
 
 _LENGTHS_MAX = {
     "tasks": BATCH_TASKS_MAX,
     "dependencies": DEPENDENCIES_MAX,
     "delays_seconds": CUSTOM_DELAYS_MAX,
     "metadata": METADATA_MAX,
+    "concurrency_limits": LIMITS_MAX,
+    "rates": LIMITS_MAX,
 }
 """Length limits by field name. Pydantic would validate every item of an oversized collection."""
 PARSED_TASKS_MAX = 20 * BATCH_TASKS_MAX
@@ -78,6 +80,11 @@ def _errors(model: type[BaseModel], found: Any, place: tuple[str | int, ...]) ->
         yield from _errors(ConcurrencyBody, found.get("concurrency"), (*place, "concurrency"))
         yield from _errors(RateBody, found.get("rate"), (*place, "rate"))
         yield from _errors(DebounceBody, found.get("debounce"), (*place, "debounce"))
+        yield from _errors(BreakerBody, found.get("breaker"), (*place, "breaker"))
+        for name, row in (("concurrency_limits", ConcurrencyBody), ("rates", RateBody)):
+            if isinstance(limits := found.get(name), list):
+                for number, limit in enumerate(limits):
+                    yield from _errors(row, limit, (*place, name, number))
         if isinstance(metadata := found.get("metadata"), dict):
             for name, value in metadata.items():
                 if not isinstance(value, str):

@@ -9,7 +9,14 @@ from typing import Annotated, Any, Literal, TypeAlias, get_args
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, FailFast, Field
 
-from tq.broker.api.rest.models.flow import ConcurrencyBody, DebounceBody, RateBody
+from tq.broker.api.rest.models.flow import (
+    BreakerBody,
+    ConcurrencyBodies,
+    ConcurrencyBody,
+    DebounceBody,
+    RateBodies,
+    RateBody,
+)
 from tq.broker.api.rest.models.types import (
     NO_ID,
     OR_NULL,
@@ -112,6 +119,13 @@ def _task_rules(schema: dict[str, Any]) -> None:
                 "required": ["schedule_at", "delay_seconds"],
                 "properties": {"schedule_at": {"type": "string"}, "delay_seconds": delay},
             },
+            *(
+                {
+                    "required": [one, several],
+                    "properties": {one: {"type": "object"}, several: {"type": "array", "minItems": 1}},
+                }
+                for one, several in (("concurrency", "concurrency_limits"), ("rate", "rates"))
+            ),
         ]
     }
     schema["anyOf"] = [
@@ -195,6 +209,9 @@ class NewTask(StrictBody):
     rate: RateBody | None = None
     fair_key: Annotated[NameOrEmpty, OR_NULL, Field(description="Keys of one priority take turns.")] = ""
     debounce: DebounceBody | None = None
+    concurrency_limits: ConcurrencyBodies | None = None
+    rates: RateBodies | None = None
+    breaker: BreakerBody | None = None
 
 
 class NewTasks(StrictBody):

@@ -1,4 +1,4 @@
-"""Endpoints that list flow-control keys and set operator overrides."""
+"""Endpoints that list flow-control keys, reopen them and set operator overrides."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from typing import Annotated
 from fastapi import Path
 from pydantic import Field
 
-from tq.broker.api.rest.models.flow import OverrideBody, Scope
+from tq.broker.api.rest.models.flow import OverrideBody, ReopenBody, Scope
 from tq.broker.api.rest.models.parameters import NoQuery
 from tq.broker.api.rest.models.types import Name
 from tq.broker.api.rest.router import Router, request_only
 from tq.errors import BadRequest
-from tq.json_views.limits import LIMITS, OVERRIDE
-from tq.messages import ListLimits, SetLimit
+from tq.json_views.limits import LIMITS, OVERRIDE, REOPENED
+from tq.messages import ListLimits, ReopenLimit, SetLimit
 from tq.messages.flow import KEYS_SHOWN_MAX
 from tq.parsing import parse_rate
 from tq.protocol.validate import check_request
@@ -30,8 +30,13 @@ def add_limit_routes(api: Router) -> None:
 
     @api.translate("GET /limits", LIMITS, "Keys and overrides")
     def list_limits(query: LimitsQuery) -> ListLimits:
-        """List the keys with the most waiting tasks, and every override."""
+        """List the closed keys, those with the most waiting tasks, and every override."""
         return ListLimits(query.limit)
+
+    @api.translate("POST /limits/reopen", REOPENED, "How many keys were closed")
+    def reopen_limit(body: ReopenBody) -> ReopenLimit:
+        """End a pause and reset a breaker. A key that is not closed is not an error."""
+        return check_request(ReopenLimit(body.name, body.key))
 
     @api.translate("PUT /limits/{scope}/{name:path}", OVERRIDE, "The override", source=request_only)
     def set_limit(scope: ScopePath, name: NamePath, body: OverrideBody) -> SetLimit:

@@ -1,0 +1,104 @@
+"""Pauses and breakers. Both close a key until a time; a broken key then admits one probe at a time."""
+
+from __future__ import annotations
+
+from tq.broker.machine.commands import TICK_TASKS_MAX
+from tq.broker.machine.effects import RecallTasks
+from tq.broker.machine.flow.control import flow_of
+from tq.broker.machine.flow.keys import BREAKER, CONCURRENCY, FAIRNESS, NO_CLOSURE, RATE, TYPE, Closure, Key
+from tq.broker.machine.records import Lease, LiveTask
+from tq.broker.machine.state import MachineState
+from tq.messages import Reopened
+from tq.task import PAUSE_ALL, BreakerSpec
+
+BREAKER_IDLE_MS = 3_600_000
+"""How long after its last failure and cooldown a breaker without tasks is forgotten."""
+PROBES_IN_TURN, COOLDOWNS_SKIPPED_MAX = 3, 10
+"""After this many failed probes a task skips more and more cooldowns, up to the second number."""
+
+
+def pause(state: MachineState, task: LiveTask, name: str, delay_ms: int) -> None:
+    """Close the keys that a known name picks. Call before the lease is released. The longest pause wins."""
+    if not delay_ms:
+        return
+    keys = _named(task, name) if name != PAUSE_ALL else [key for key in _limits(task) if key.id[0] == RATE]
+    for key in keys or [state.flow.get_or_create_cap(TYPE, task.policy.kind.task_type)]:
+        _close(state, key, key.closure or NO_CLOSURE, delay_ms, leases=key.running - 1)
+
+
+def can_pause(task: LiveTask, name: str) -> bool:
+    return name == PAUSE_ALL or bool(_named(task, name))
+
+
+def describe_unknown_limit(task: LiveTask, name: str) -> str:
+    names = list(dict.fromkeys(key.id[1] for key in _limits(task)))
+    paused = "all its rates were" if any(key.id[0] == RATE for key in _limits(task)) else "its task type was"
+    advice = f"write pause=True or name one of {', '.join(map(repr, names))}" if names else "write pause=True"
+    return (
+        f"pause={name!r} names none of this task's limits, so {paused} paused instead;"
+        f" {advice}, or send it with a limit such as Rate('10/s', name={name!r})"
+    )
+
+
+def _limits(task: LiveTask) -> list[Key]:
+    return [] if task.extras is None else [key for key in task.extras.keys if key.id[0] != FAIRNESS]
+
+
+def _named(task: LiveTask, name: str) -> list[Key]:
+    """Limits of different roles may share a name. The rate is picked, and the others if their key is its."""
+    keys = [key for key in _limits(task) if key.id[1] == name]
+    keys.sort(key=lambda key: (RATE, CONCURRENCY, BREAKER).index(key.id[0]))
+    return [key for key in keys if key.id[2] == keys[0].id[2]]
+
+
+def _close(state: MachineState, key: Key, closure: Closure, delay_ms: int, *, leases: int) -> None:
+    """leases: those of other tasks, which may not have started."""
+    if leases and not closure.until_ms:
+        state.effects.append(RecallTasks(key.id))
+    state.flow.set_closure(key, closure._replace(until_ms=max(closure.until_ms, state.clock_ms + delay_ms)))
+
+
+def count_success(state: MachineState, task: LiveTask, lease: Lease) -> None:
+    """Only the probe reopens a broken key. Any other attempt began before the breaker tripped."""
+    key, _ = _breaker_of(task)
+    closure = key.closure
+    if closure is not None and (not closure.is_broken or closure.probe_token == lease.token):
+        state.flow.set_closure(key, Closure(closure.until_ms))
+
+
+def count_failure(state: MachineState, task: LiveTask, lease: Lease) -> bool:
+    """Count an error or timeout. Return whether the key was broken already, so that it uses no retry."""
+    key, breaker = _breaker_of(task)
+    before = key.closure or NO_CLOSURE
+    forget_ms = state.clock_ms + breaker.cooldown_ms + BREAKER_IDLE_MS
+    closure = before._replace(failures=before.failures + 1, forget_ms=forget_ms)
+    if before.probe_token == lease.token if before.is_broken else closure.failures >= breaker.failures:
+        _close(state, key, closure._replace(is_broken=True), breaker.cooldown_ms, leases=key.running)
+    else:
+        state.flow.set_closure(key, closure)
+    return before.is_broken
+
+
+def probe_backoff_ms(task: LiveTask) -> int:
+    """How long a task that failed under a broken key stands aside.
+
+    Otherwise a task that always fails, and outranks the others, would be every probe.
+    """
+    key, breaker = _breaker_of(task)
+    skipped = min(task.counters.snoozes - PROBES_IN_TURN + 1, COOLDOWNS_SKIPPED_MAX)
+    return (skipped + 1) * breaker.cooldown_ms if key.waiting and skipped > 0 else 0
+
+
+def _breaker_of(task: LiveTask) -> tuple[Key, BreakerSpec]:
+    extras, flow = flow_of(task)
+    assert flow.breaker is not None, "the task has a breaker"
+    return extras.keys[-2 if flow.fair_key else -1], flow.breaker
+
+
+def reopen(state: MachineState, name: str, text: str | None) -> Reopened:
+    """Reopen the closed keys of this name and text; with None, of any text."""
+    start, end = (name, text or "", ""), (name + "\0", "", "") if text is None else (name, text + "\0", "")
+    found = state.flow.closed_ids.page(start, TICK_TASKS_MAX + 1, end=end)
+    for _, key_text, role in found[:TICK_TASKS_MAX]:
+        state.flow.set_closure(state.flow.keys[role, name, key_text], NO_CLOSURE)
+    return Reopened(min(len(found), TICK_TASKS_MAX), len(found) > TICK_TASKS_MAX)

@@ -1,0 +1,46 @@
+"""Rates with costs. A key is open while it can pay for one start; a larger cost is checked when it is chosen.
+
+A chosen task that the bucket cannot pay for reserves the key, which closes until it can. That keeps cheaper
+tasks from draining the bucket again and again.
+"""
+
+from __future__ import annotations
+
+from operator import attrgetter
+
+from tq.broker.machine.flow.keys import QUEUE, TYPE, Key, Reservation
+from tq.broker.machine.records import LiveTask, TaskExtras
+from tq.broker.machine.sessions import Session
+from tq.broker.machine.state import MachineState
+from tq.task import UNIT_COST
+
+
+def find_shortfall(state: MachineState, task: LiveTask) -> tuple[Key, Reservation] | None:
+    """Return the rate that is last to afford the task, if any cannot now. Its other keys stay open."""
+    assert task.extras is not None, "a keyed task has extras"
+    slowest, due_ms = None, state.clock_ms
+    for key, cost in zip(task.extras.keys, task.extras.costs, strict=False):
+        if cost > UNIT_COST and (affords_ms := key.affords_ms(cost)) > due_ms:
+            slowest, due_ms = (key, Reservation(task.task_id, cost)), affords_ms
+    return slowest
+
+
+def find_reserver(state: MachineState, task: LiveTask, extras: TaskExtras) -> tuple[LiveTask, Session] | None:
+    """Return another task that has reserved one of this task's keys and can start now, and a free session.
+
+    It goes first, even if it has a lower priority or other workers serve it.
+    """
+    for key in extras.keys:
+        if key.reservation is not None and key.reservation.task_id != task.task_id:
+            reserver = state.live_tasks[key.reservation.task_id]
+            groups = [group for group in reserver.policy.kind.groups if group.free]
+            if groups and _is_eligible(state, reserver):
+                group = min(groups, key=attrgetter("key"))
+                return reserver, group.next_of(group.free, -1)
+    return None
+
+
+def _is_eligible(state: MachineState, task: LiveTask) -> bool:
+    kind, flow = task.policy.kind, state.flow
+    is_closed = (QUEUE, kind.queue) in flow.closed or (TYPE, kind.task_type) in flow.closed
+    return not is_closed and all(key.admits(task.task_id) for key in flow.keys_of(task))
