@@ -66,16 +66,16 @@ def project(request, servers, mariadb):
 
 def test_producers_and_the_relay_never_wait_for_each_other(project):
     log = project.run("""
-submit = relay._submit
+submit = relay.Relay._submit
 
-def submit_beside_a_producer(rows):
-    relay._submit = submit
+def submit_beside_a_producer(self, rows):
+    relay.Relay._submit = submit
     elsewhere(lambda: send(1))
-    submit(rows)
+    submit(self, rows)
 
 def commit_and_relay():
     send(5)
-    relay._submit = submit_beside_a_producer
+    relay.Relay._submit = submit_beside_a_producer
     call_command("tq_relay", "--burst")
 
 with transaction.atomic():
@@ -92,15 +92,15 @@ def test_two_relays_share_the_rows_without_a_deadlock(project):
     log = project.run("""
 send(600)
 relay.BATCH_ROWS_MAX = 250
-submit, both, first_batch = relay._submit, threading.Barrier(2), threading.local()
+submit, both, first_batch = relay.Relay._submit, threading.Barrier(2), threading.local()
 
-def submit_together(rows):
+def submit_together(self, rows):
     if not vars(first_batch):
         first_batch.is_done = True
         both.wait(90)
-    submit(rows)
+    submit(self, rows)
 
-relay._submit = submit_together
+relay.Relay._submit = submit_together
 other = threading.Thread(target=call_command, args=("tq_relay", "--burst"))
 other.start()
 call_command("tq_relay", "--burst")

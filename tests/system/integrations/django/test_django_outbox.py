@@ -19,6 +19,7 @@ from lab.ports import ReservedPort
 from lab.processes import TCP_ONLY, broker_address, start_broker
 from tests.support.waiting import wait_until
 from tq import App, BadRequest, Retry, Task, TaskNotFound, ids
+from tq.integrations.outbox import relay as shared_relay
 
 other_app = None
 """Set by the `relay_to` fixture, for TQ_APP to name."""
@@ -236,13 +237,13 @@ def test_a_full_queue_does_not_block_other_queues(tmp_path, rows, relay_to, rela
         assert set(rows().values_list("queue", "rejections")) == {("full", 0)}
 
 
-def test_rows_outlast_a_broker_outage(tmp_path, rows, relay_to, relay_module, monkeypatch):
+def test_rows_outlast_a_broker_outage(tmp_path, rows, relay_to, monkeypatch):
     with closing(ReservedPort()) as port:
         noop = relay_to(f"127.0.0.1:{port.number}")
         handle = noop.send_on_commit()
         with monkeypatch.context() as patch, pytest.raises(CommandError, match="still in the outbox: 1"):
-            patch.setattr(relay_module, "FIRST_TIMEOUT_S", 0.01)
-            patch.setattr(relay_module, "SECOND_TIMEOUT_S", 0.01)
+            patch.setattr(shared_relay, "FIRST_TIMEOUT_S", 0.01)
+            patch.setattr(shared_relay, "SECOND_TIMEOUT_S", 0.01)
             relay_all()
 
         with start_broker(tmp_path, *TCP_ONLY, port=port.number) as broker:
@@ -252,7 +253,7 @@ def test_rows_outlast_a_broker_outage(tmp_path, rows, relay_to, relay_module, mo
 
 
 def test_a_batch_is_limited_by_size(store, rows, relay_module, monkeypatch):
-    monkeypatch.setattr(relay_module, "BATCH_BYTES_MAX", 1000)
+    monkeypatch.setattr(shared_relay, "BATCH_BYTES_MAX", 1000)
     for size in (2000, 300, 300, 300):
         store.read.options(queue="unserved").send_on_commit("x" * size)
     relay, totals = relay_module.Relay(), []

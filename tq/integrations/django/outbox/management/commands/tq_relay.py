@@ -18,9 +18,8 @@ from tq.integrations.django.outbox import storage
 from tq.integrations.django.outbox.relay import PAUSE_S, Relay, log
 from tq.integrations.django.project import project_app
 from tq.integrations.django.transactions import database_alias
-from tq.parsing import duration_s
+from tq.integrations.outbox.relay import poll_interval_s
 
-INTERVAL_MIN_S, INTERVAL_MAX_S = 0.01, 3600.0
 BURST_FAILURES_MAX = 5
 """Consecutive deadlocks, lock timeouts or lost connections after which `--burst` gives up."""
 BURST_WAIT_S = 30.0
@@ -38,11 +37,9 @@ class Command(BaseCommand):
 
     def handle(self, *args: str, **options: Any) -> None:
         try:
-            interval_s = duration_s(options["interval"], "--interval")
+            interval_s = poll_interval_s(options["interval"], "--interval")
         except BadRequest as error:
             raise CommandError(error.text) from None
-        if not INTERVAL_MIN_S <= interval_s <= INTERVAL_MAX_S:
-            raise CommandError(f"--interval is {options['interval']}; it must be from 10ms to 1h")
         project_app()  # reports a wrong TQ_APP now, not at the first task
         if options["burst"]:
             relay = Relay(monotonic=lambda: 0.0)  # pauses never end, so the loop does

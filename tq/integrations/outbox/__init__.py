@@ -1,0 +1,1 @@
+"""What the transactional outboxes for Django and SQLAlchemy share."""
