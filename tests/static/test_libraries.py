@@ -51,8 +51,8 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
         "tq/broker/replication/raft/messages.py",
         "tq/broker/replication/cluster/snapshots.py",
         "tq/app/serialization.py",
-        "tq/integrations/django/outbox/storage.py",
         "tq/worker/batches/envelope.py",
+        "tq/integrations/outbox/rows.py",
         "tq/worker/executors/pipe.py",
     ),
     "opentelemetry": ("tq/telemetry/tracing.py",),
@@ -73,6 +73,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
         "tq/broker/offline/verify.py",
         "tq/broker/offline/digests.py",
     ),
+    "sqlalchemy": ("tq/integrations/sqlalchemy/",),
     "starlette": ("tq/broker/api/rest/",),
     "structlog": ("tq/telemetry/logs.py",),
     "typer": ("tq/admin/",),
@@ -112,7 +113,7 @@ LOADED = {
     "pysyncobj": "tq/broker/replication/raft/pysyncobj_adapter.py",
 }
 """library -> where its files are loaded, without an import statement"""
-EXTRAS = ("celery", "django", "encryption", "otel", "rustq", "stackduck", "testing")
+EXTRAS = ("celery", "django", "encryption", "otel", "rustq", "sqlalchemy", "stackduck", "testing")
 """Optional dependencies that tq itself imports, when they are there."""
 
 

@@ -1,0 +1,63 @@
+"""The outbox table."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any
+
+from sqlalchemy import (
+    BigInteger,
+    Boolean,
+    Column,
+    Connection,
+    DateTime,
+    Integer,
+    LargeBinary,
+    MetaData,
+    String,
+    Table,
+    Text,
+    func,
+)
+from sqlalchemy.dialects.mysql import LONGBLOB
+
+from tq.task import NAME_CHARS_MAX
+
+MYSQL_DIALECTS = ("mysql", "mariadb")
+_UUID_CHARS = 36
+
+
+def now() -> datetime:
+    return datetime.now(UTC)
+
+
+def define_table(name: str, metadata: MetaData) -> Table:
+    """Add the table of the tasks that the broker has not yet acknowledged.
+
+    is_scheduled: the broker can limit scheduled tasks apart from their queue.
+    spec: the task, as encoded by `tq.integrations.outbox.rows`.
+    rejections, error, retry_at: how often the broker rejected it, the last reason, and the next attempt.
+    """
+    return Table(
+        name,
+        metadata,
+        Column("id", BigInteger().with_variant(Integer(), "sqlite"), primary_key=True),
+        Column("task_id", String(_UUID_CHARS), nullable=False),
+        Column("task_type", String(NAME_CHARS_MAX), nullable=False),
+        Column("queue", String(NAME_CHARS_MAX), nullable=False),
+        Column("is_scheduled", Boolean(), nullable=False),
+        Column("spec", LargeBinary().with_variant(LONGBLOB(), *MYSQL_DIALECTS), nullable=False),
+        Column("created_at", DateTime(timezone=True), nullable=False, default=now),
+        Column("rejections", Integer(), nullable=False, default=0),
+        Column("error", Text(), nullable=False, default=""),
+        Column("retry_at", DateTime(timezone=True)),
+        extend_existing=True,  # the metadata may have reflected it
+        mysql_charset="utf8mb4",
+        mariadb_charset="utf8mb4",
+    )
+
+
+def adapt_to_driver(mapper: object, connection: Connection, row: Any) -> None:
+    """Prepare a row for its insert. aiomysql 0.3 cannot send bytes with PyMySQL 1.2."""
+    if connection.dialect.driver == "aiomysql":
+        row.spec = func.unhex(row.spec.hex())
