@@ -33,6 +33,7 @@ nav:
   - Integrate:
       - Run Celery applications: celery.md
       - Django: django.md
+      - SQLAlchemy: sqlalchemy.md
       - FastAPI and SQLAlchemy: fastapi.md
       - StackDuck compatibility: stackduck.md
       - rustq compatibility: rustq.md
@@ -42,6 +43,7 @@ nav:
       - Kubernetes and Docker: kubernetes.md
       - Operate a cluster: cluster.md
       - Secure a broker: security.md
+      - Encryption: encryption.md
       - Several teams and environments on one cluster: namespaces.md
       - Run behind a proxy: proxies.md
       - Sizing: sizing.md

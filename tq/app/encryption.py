@@ -204,7 +204,7 @@ def _is_one_value(data: bytes) -> bool:
 def _decrypt_items(data: bytes, keys: Mapping[str, _Key]) -> bytes:
     """Search the arrays that the broker builds: argument lists, and the results of nested groups."""
     unpacker = _unpacker(data)
-    parts = []
+    parts: list[bytes] = []
     while (start := unpacker.tell()) < len(data):
         is_encrypted = data.startswith(ENCRYPTED_PREFIX, start)
         if data[start] in _ARRAY_MARKERS and not is_encrypted:

@@ -5,6 +5,7 @@ import pytest
 
 import tq
 from tq import App, Debounce, DecryptionFailed, Encryption, PayloadTooLarge, Task, TaskFailed, group
+from tq.app.encryption import encrypt
 from tq.limits import PAYLOAD_BYTES_MAX, STEP_BYTES_MAX
 from tq.payloads import encryption_key_id
 
@@ -103,6 +104,28 @@ def test_a_tampered_call_is_dead_lettered_without_running(tq_app):
     with pytest.raises(TaskFailed, match="tampered"):
         tq_app.finish(handle)
     assert len(handle.info().attempts) == 1
+
+
+def test_a_tampered_signal_is_skipped_for_the_next(tq_app):
+    handle = deploy("k1").approve.send()
+    value = encrypt(msgpack.packb("forged"), Encryption({"k1": KEYS["k1"]}), "it")
+    tq_app.client.signal(handle.id, "go", value[:-1] + bytes([value[-1] ^ 1]))
+    handle.signal("go", "genuine")
+
+    assert tq_app.finish(handle) == ["draft", "genuine"]
+
+
+def test_a_batch_decrypts_and_encrypts_each_item(tq_app):
+    def deploy_batch(key_id):
+        return deploy(key_id).batch(name="double", size=2, wait="1s")(lambda items: [2 * x for x in items])
+
+    double = deploy_batch("k1")
+    good = double.send(1)
+    bad = tq_app.client.submit_task("double", deploy_batch("k2").prepare(2).task.payload)
+
+    assert tq_app.finish(good) == 2
+    assert encryption_key_id(stored(tq_app, good).result) == "k1"
+    assert "the key 'k2'" in tq_app.client.get_task(bad).error
 
 
 def test_raw_handlers_and_functions_pass_results_as_they_do_without_encryption(tq_app):

@@ -49,10 +49,9 @@ class Backend(BaseTaskBackend):
     def check(self, **kwargs: Any) -> list[checks.CheckMessage]:
         try:
             self.app.dialing()
-            is_left_plain = self.app.encryption is None and project_app().encryption is not None
         except (ImproperlyConfigured, BadRequest) as error:
             return [checks.Error(str(error), id="tq.E001")]
-        if is_left_plain:
+        if self.app.encryption is None and _is_project_app_encrypted():
             text = f"{app_path()} encrypts its tasks, but TASKS[{self.alias!r}] sends plain text"
             return [checks.Warning(text, hint="Set TQ_ENCRYPTION to the same keys.", id="tq.W001")]
         return []
@@ -114,6 +113,13 @@ class Backend(BaseTaskBackend):
         task = results.as_enqueued(task, spec.queue, spec.priority, spec.metadata, spec.schedule_at_ms)
         args, kwargs = results.decode_call(decrypt(spec.payload, self.app.encryption))
         return results.new_result(task, task_id, args, kwargs, row.created_at)
+
+
+def _is_project_app_encrypted() -> bool:
+    try:
+        return project_app().encryption is not None
+    except Exception:  # noqa: BLE001  a command such as collectstatic may run where the App cannot be imported
+        return False
 
 
 def _options_problem(options: dict[str, Any]) -> str:

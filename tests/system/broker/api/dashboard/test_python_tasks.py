@@ -9,7 +9,7 @@ from pydantic import SecretStr
 
 from lab.processes import start_worker
 from tests.system.broker.api.dashboard.site import eventually
-from tq import App
+from tq import App, Encryption
 
 JOBS = """
 from datetime import date
@@ -51,3 +51,21 @@ def test_extension_types_are_shown_as_values(tab, site):
 
     shown = json.loads(tab.find("payload").locator("pre").inner_text())
     assert shown == [[{"total": "1.10", "days": ["2030-01-02"]}, "90 s", "**********"], {}]
+
+
+def test_an_encrypted_payload_is_shown_as_such_and_cloned_unchanged(tab, site):
+    @App(site.address, encryption=Encryption({"k1": bytes(32)})).task(queue="encrypted")
+    def charge(card): ...
+
+    call = charge.prepare("4111")
+    (task_id,) = site.client.submit_tasks([call.task])
+    tab.open(f"/tasks/{task_id}", "task")
+    assert "Encrypted with the key k1" in tab.find("payload").inner_text()
+
+    tab.find("clone").click()
+    assert "encrypted with the key k1" in tab.find("submit-form").inner_text()
+    tab.confirm()
+
+    eventually(lambda: site.client.list_tasks(queue="encrypted").total == 2, "there is no clone")
+    clone_id = site.client.list_tasks(queue="encrypted").tasks[0].task_id
+    assert site.client.get_task(clone_id, with_payload=True).payload == call.task.payload

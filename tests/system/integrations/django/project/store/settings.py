@@ -3,11 +3,15 @@
 import json
 import os
 
+from tq import Encryption
+
 SECRET_KEY = "not a secret"
 USE_TZ = True
 TIME_ZONE = "Asia/Tokyo"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 INSTALLED_APPS = ["tq.integrations.django", "tq.integrations.django.outbox", "store", "billing"]
+if "STORE_KEY" in os.environ:
+    TQ_ENCRYPTION = Encryption({"k1": bytes.fromhex(os.environ["STORE_KEY"])})
 DATABASES = {
     "default": {
         "ENGINE": "django.db.backends.postgresql",
