@@ -48,7 +48,7 @@ def test_a_kombu_user_loads_only_the_alias():
 @pytest.mark.parametrize(
     ("url", "options", "text"),
     [
-        ("tq://b1/0", {}, "no database numbers"),
+        ("tq://b1/My_Vhost", {}, "is a namespace"),
         ("tq://b1;tq://b2", {}, "in one URL"),
         ("tq://b1?priority=up", {}, "low-first or high-first"),
         ("tq://b1", {"ssl": True}, "broker_use_ssl"),
