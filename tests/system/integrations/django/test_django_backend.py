@@ -297,7 +297,7 @@ def test_an_invalid_option_is_named(options, message):
 
 
 def test_the_system_check_reports_an_invalid_url(servers):
-    (error,) = backend_with(URL=f"tq://{servers.address}/0").check()
+    (error,) = backend_with(URL=f"tq://{servers.address}/Store").check()
 
-    assert "remove the path" in error.msg
+    assert "is a namespace" in error.msg
     assert backend_with(URL=f"tq://{servers.address}").check() == []
