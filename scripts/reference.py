@@ -111,8 +111,8 @@ POWERS = {
         schedules, limits and workers. See the cluster's members.""",
     Permission.CANCEL_TASKS: "Cancel any task. Pause, resume or delete any schedule that allows it.",
     Permission.WORK_TASKS: """Take tasks from any queue, read their arguments and steps, and complete or fail
-        them. Take over a session whose id it knows. With `submit_tasks`, declare, replace and retire declared
-        schedules, and add children to running tasks.""",
+        them, which can pause their limits or trip their breakers. Take over a session whose id it knows. With
+        `submit_tasks`, declare, replace and retire declared schedules, and add children to running tasks.""",
     Permission.READ_KV: "Read every [key](kv.md), including Celery's results.",
     Permission.WRITE_KV: "Write or delete every key, including Celery's results, revocations and bindings.",
     Permission.PUBLISH_TOPICS: """Publish to every [topic](kv.md#topics). That includes remote control of
