@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from functools import partial
 
 from benchmarks.harness import Lab, Row, Target, cpu_seconds_of, lab, memory_of
 from tq import AsyncClient, Concurrency, Task
@@ -53,39 +54,39 @@ async def measure(*, quick: bool) -> list[Row]:
     few, held = total // 10, total * 5
     async with AsyncExitStack() as stack:
         # The largest is filled first, so that its compactions end before the drain.
-        beside = await _fill(stack, total, keys=few, held=held)
-        plain = await _fill(stack, total, keys=0)
-        keyed = await _fill(stack, total, keys=few)
-        many = await _fill(stack, total, keys=total)
-        await _drain([plain, keyed, beside, many])
+        beside = await fill(stack, total, partial(_task, few), held=held)
+        plain = await fill(stack, total, partial(_task, 0))
+        keyed = await fill(stack, total, partial(_task, few))
+        many = await fill(stack, total, partial(_task, total))
+        await drain([plain, keyed, beside, many])
     how = f"{total:,} tasks each in {TURNS} turns, one worker with {SLOTS} slots, a concurrency of 2 per key"
     bytes_per_key = (many.resident_mb - keyed.resident_mb) * 1e6 / (total - few)
     return [
         Row(
             KEYED,
             keyed.per_second / plain.per_second,
-            f"{how}; {few:,} keys against none; {_cpu(keyed, plain)}",
+            f"{how}; {few:,} keys against none; {describe_cpu(keyed, plain)}",
         ),
         Row(SCALING, many.cpu_s / keyed.cpu_s, f"{how}; {total:,} keys against {few:,}"),
         Row(MEMORY, bytes_per_key, f"{how}; the difference in resident memory between those two"),
         Row(
             HELD,
             beside.per_second / keyed.per_second,
-            f"{how}; {few:,} keys, {held:,} tasks on another; {_cpu(beside, keyed)}",
+            f"{how}; {few:,} keys, {held:,} tasks on another; {describe_cpu(beside, keyed)}",
         ),
     ]
 
 
-def _cpu(case: Case, baseline: Case) -> str:
+def describe_cpu(case: Case, baseline: Case) -> str:
     return f"broker CPU per task {case.cpu_s * 1e6:.0f} µs against {baseline.cpu_s * 1e6:.0f} µs"
 
 
-async def _fill(stack: AsyncExitStack, total: int, *, keys: int, held: int = 0) -> Case:
+def _task(keys: int, number: int) -> Task:
+    return Task("noop", concurrency=Concurrency(2, key=f"tenant-{number % keys}") if keys else None)
+
+
+async def fill(stack: AsyncExitStack, total: int, task: Callable[[int], Task], *, held: int = 0) -> Case:
     """Start a broker with a full, paused queue and a connected worker. The held key admits one task."""
-
-    def task(number: int) -> Task:
-        return Task("noop", concurrency=Concurrency(2, key=f"tenant-{number % keys}") if keys else None)
-
     running = stack.enter_context(lab())
     client = await stack.enter_async_context(AsyncClient(running.address))
     await client.pause_queue(DEFAULT_QUEUE)
@@ -97,7 +98,7 @@ async def _fill(stack: AsyncExitStack, total: int, *, keys: int, held: int = 0) 
     return Case(running, client, total + bool(held), memory_of(running.broker).resident)
 
 
-async def _drain(cases: list[Case]) -> None:
+async def drain(cases: list[Case]) -> None:
     before = [cpu_seconds_of(case.lab.broker) for case in cases]
     for turn in range(1, TURNS + 1):
         for case in cases:

@@ -82,12 +82,14 @@ class Lab:
         self._started.append(broker)
         return broker
 
-    def start_worker(self, *, concurrency: int, name: str = "worker") -> Process:
-        """One tq-worker that serves `benchmarks.handlers` on its event loop."""
+    def start_worker(
+        self, *, concurrency: int, name: str = "worker", app: str = "benchmarks.handlers:app"
+    ) -> Process:
+        """One tq-worker that serves the App's async tasks."""
         worker = start_worker(
             self.directory,
             self.address,
-            *("benchmarks.handlers:app", "--kind", "async", "--concurrency", str(concurrency)),
+            *(app, "--kind", "async", "--concurrency", str(concurrency)),
             name=name,
             python_path=ROOT,
         )

@@ -1,7 +1,12 @@
 """Several limits, costs, pauses and breakers through the Python API, on the virtual clock."""
 
+import re
+import sys
+import types
+
 import pytest
 
+from tests.support.paths import ROOT
 from tq import App, BadRequest, Breaker, Concurrency, Debounce, Fatal, Rate, RetryLater, Snooze, Task, current
 
 
@@ -235,3 +240,14 @@ def ask(tokens: int) -> None: ...
 def test_bad_option_fails_where_it_is_written(app, write, text):
     with pytest.raises(BadRequest, match=text):
         write(app)
+
+
+def test_how_to_page_runs_as_printed(tq_app, monkeypatch):
+    monkeypatch.setenv("LLM_URL", "http://127.0.0.1:1")
+    page = (ROOT / "docs" / "rate-limited-api.md").read_text()
+    module = types.ModuleType("how_to")
+    monkeypatch.setitem(sys.modules, "how_to", module)
+    for block in re.findall(r"```python\n(.*?)```", page, re.DOTALL):
+        exec(block, vars(module))  # noqa: S102
+
+    module.test_429_holds_the_other_tenants(tq_app)

@@ -255,8 +255,7 @@ class Broker:
         for head in outcome.ended:
             is_resumable = head.extras is not None and head.extras.member and head.state != COMPLETED
             self.ended[head.task_id] += not is_resumable
-        if self.machine.state.flow.keys:
-            self._limits.check(self.machine.state)
+        self._limits.check(self.machine.state, commands, outcome)
         if index % CHECK_ENTRIES == 0:
             self.machine.check()
         return outcome

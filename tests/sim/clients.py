@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tests.sim.flow import FLOWS
+from tests.sim.flow import FLOWS, VERSION_3_FLOWS
 from tests.sim.history import FAILED, OK, UNKNOWN, History, Submitted
 from tests.sim.node import SimNode
 from tests.sim.world import World
@@ -16,6 +16,8 @@ from tq.errors import Outcome, TqError
 from tq.messages import Reply
 from tq.task import TaskSpec
 
+VERSION_3_SHARE = 0.1
+"""Of the tasks. Their rates are slow, and the backlog must drain before the run ends."""
 ANSWER_SECONDS = 3.0
 TRIES_MAX = 3
 HOP_SECONDS = (0.0005, 0.01)
@@ -64,10 +66,13 @@ class Clients:
         payload = b"x" * self._rng.randint(*PAYLOAD_BYTES)
         delay_ms = self._rng.choice((0, 0, 0, 0, 0, 500))
         spec = TaskSpec(task_id, TASK_TYPE, payload, priority=self._rng.choice((10, 150)), delay_ms=delay_ms)
-        if self._has_flow and any(
-            node.broker and node.broker.machine.state.version > 1 for node in self._nodes
-        ):
-            return spec._replace(flow=self._rng.choice(FLOWS))
+        if self._has_flow:
+            version = max(
+                (node.broker.machine.state.version for node in self._nodes if node.broker), default=1
+            )
+            if version > 1:
+                is_new = version > 2 and self._rng.random() < VERSION_3_SHARE
+                return spec._replace(flow=self._rng.choice(VERSION_3_FLOWS if is_new else FLOWS))
         return spec
 
     def _send(self, specs: tuple[TaskSpec, ...]) -> None:

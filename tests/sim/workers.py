@@ -24,7 +24,7 @@ from tq.messages import (
     Settled,
     SettleItem,
 )
-from tq.task import Cause
+from tq.task import Cause, Limit
 
 HEARTBEAT_SECONDS = 1.0
 LOOK_SECONDS = 0.3
@@ -33,6 +33,8 @@ RUN_SECONDS = (0.002, 0.2)
 CAPACITY = 2
 PREFETCH = 14
 CAUSES = (Cause.DONE,) * 9 + (Cause.ERROR,)
+VENDOR_OUTCOMES = ((Cause.DONE, ""), (Cause.ERROR, "")) * 3 + ((Cause.SNOOZED, "api"), (Cause.ERROR, "*"))
+"""The (cause, pause) of tasks with a breaker."""
 
 Lease = tuple[bytes, int]
 
@@ -71,6 +73,7 @@ class Worker:
         self._prefetched: list[Lease] = []
         self._unconfirmed: list[Lease] = []
         self._limit = 0
+        self._with_breaker: set[Lease] = set()
         self._finished: dict[Lease, SettleItem] = {}
         self._sent: set[Lease] = set()
         self.is_dead = False
@@ -182,6 +185,8 @@ class Worker:
                 if lease in self._running or lease in self._finished or lease in self._prefetched:
                     continue
                 self._history.counts["deliveries"] += 1
+                if task.limits & Limit.BREAKER:
+                    self._with_breaker.add(lease)
                 if task.is_prefetched:
                     self._prefetched.append(lease)
                     self._world.after(PREFETCH_WAIT_MS_MAX / 1000, partial(self._give_back, lease))
@@ -224,6 +229,9 @@ class Worker:
         if self.is_dead or lease not in self._running:
             return
         self._running.discard(lease)
+        if item is None and lease in self._with_breaker:
+            cause, pause = self._rng.choice(VENDOR_OUTCOMES)
+            item = SettleItem(*lease, int(cause), delay_ms=200, pause=pause)
         self._finished[lease] = item or SettleItem(*lease, int(self._rng.choice(CAUSES)), delay_ms=200)
         self._fill_slots()
         self._settle()

@@ -6,7 +6,7 @@ import grpc
 import pytest
 
 from tests.support.admin import Admin
-from tests.system.broker.api.dashboard.site import serving, working
+from tests.system.broker.api.dashboard.site import close_keys, serving, working
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
 
@@ -49,6 +49,58 @@ def test_grpc_submits_and_overrides(site):
         ]
         with pytest.raises(grpc.RpcError, match="one of queue, type, limit"):
             stub.SetLimit(pb.LimitOverride(scope="tenant", name="g"))
+
+
+def test_rest_shows_several_limits_as_it_takes_them(site):
+    limits = {
+        "concurrency_limits": [
+            {"limit": 1, "key": "a", "name": "", "ordered": True},
+            {"limit": 5, "key": "", "name": "all", "ordered": False},
+        ],
+        "rates": [
+            {"limit": "1/s", "key": "a", "name": "", "burst": 1},
+            {"limit": "9/m", "key": "", "name": "tokens", "burst": 5, "cost": 2.5},
+        ],
+        "breaker": {"failures": 2, "cooldown_seconds": 30, "key": "a", "name": "api"},
+    }
+    task_id = site.call("POST", "/tasks", {"task_type": "several", **limits})["task_id"]
+
+    assert limits.items() <= site.call("GET", f"/tasks/{task_id}").items()
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        ({"rate": {"limit": "1/s", "cost": -1}}, "rate.cost"),
+        ({"rates": [{"limit": "1/s", "name": "x"}] * 2}, "rates: has two limits named 'x'"),
+        ({"rates": [{"limit": "1/s"}] * 5}, "rates: "),
+        ({"rates": [{"limit": "1/s"}], "rate": {"limit": "1/s"}}, "rates: "),
+        ({"concurrency_limits": [{"limit": 1, "ordered": True}] * 2}, "two ordered limits"),
+        ({"breaker": {"failures": 0, "cooldown_seconds": 1}}, "breaker.failures"),
+    ],
+)
+def test_rest_and_grpc_name_a_bad_limit(site, fields, text):
+    with pytest.raises(urllib.error.HTTPError) as caught:
+        site.call("POST", "/tasks", {"task_type": "r", **fields})
+    with caught.value as response:
+        assert text in response.read().decode()
+    with (
+        grpc.insecure_channel(site.broker.wait_for_event("ready")["addresses"]["grpc"]) as channel,
+        pytest.raises(grpc.RpcError, match=text.partition(":")[0]),
+    ):
+        TaskQueueStub(channel).SubmitTask(pb.SubmitTaskRequest(task=pb.TaskSpec(task_type="g", **fields)))
+
+
+def test_tq_admin_lists_and_reopens_closed_keys(site):
+    admin = Admin(site.address)
+    close_keys(site, "closing")
+
+    listing = admin.run("limits", "list").out
+    assert "paused until" in listing
+    assert "broken until" in listing
+    assert site.call("POST", "/limits/reopen", {"name": "closing", "key": "paused"})["keys"] == 1
+    assert "reopened 1 key" in admin.run("limits", "reopen", "--name", "closing").out
+    assert "no such key" in admin.run("limits", "reopen", "--name", "closing").out
 
 
 def test_worker_follows_its_queue_weights(site):

@@ -13,7 +13,19 @@ import msgpack
 import pytest
 
 from tests.support.waiting import wait_until
-from tq import Concurrency, Fatal, InvalidStatus, Retry, TaskFailed, current, group, ids
+from tq import (
+    Breaker,
+    Concurrency,
+    Fatal,
+    InvalidStatus,
+    Rate,
+    Retry,
+    Snooze,
+    TaskFailed,
+    current,
+    group,
+    ids,
+)
 from tq.broker.api.rest.models.workflows import read_workflow
 from tq.messages import SubmitWorkflow
 from tq.messages.workflows import COMPENSATION, WAITING
@@ -304,3 +316,21 @@ def test_retrying_the_root_cause_resumes_the_run(world, task, effects):
         world.finish(handle)
     world.app.handle(page_id).retry()
     assert world.finish(handle) == ["page"]
+
+
+def test_pause_and_breaker_use_no_retries(world, task, effects):
+    @task(
+        rate=["100/s", Rate("100/s", name="api", cost=2)],
+        breaker=Breaker(1, SOON),
+        max_retries=1,
+        retry=QUICKLY,
+    )
+    def call():
+        effects("call")
+        if len(effects) == 1:
+            raise Snooze(SOON, pause="api")
+        if len(effects) < 5:
+            raise ConnectionError
+        return current().attempt
+
+    assert world.finish(call.send()) == 5

@@ -7,6 +7,7 @@ from tests.sim.run import run
 from tests.sim.schedule import from_seed
 from tests.unit.sim.test_seeds import check
 from tq.broker.machine.flow.keys import Key
+from tq.broker.machine.machine import Machine
 
 
 def schedule(seed):
@@ -19,6 +20,7 @@ def test_seeds_violate_no_invariant(seed):
 
 
 def test_checker_notices_an_exceeded_limit(monkeypatch):
-    monkeypatch.setattr(Key, "is_full", False)
+    monkeypatch.setattr(Key, "admits", lambda key, _: not key.is_throttled)
+    monkeypatch.setattr(Machine, "check", lambda _: None)
 
     assert "a limit is exceeded" in str(run(schedule(1).keep(()), HARDENED).violations)

@@ -34,6 +34,12 @@ class SortedSet(Generic[_Item]):
     def first(self) -> _Item | None:
         return self._chunks[0][0] if self._chunks else None
 
+    def pop_first(self) -> _Item | None:
+        chunks = self._chunks
+        if not chunks:
+            return None
+        return chunks[0].pop(0) if len(chunks[0]) > 1 else chunks.pop(0)[0]
+
     def page(self, start: _Item, limit: int, *, end: _Item | None = None) -> list[_Item]:
         """Return the first `limit` items from `start` up to, but excluding, `end`."""
         chunks = self._chunks

@@ -42,9 +42,6 @@ class CollectorListener(Protocol):
 
     def on_settled(self) -> None: ...
 
-    def on_recall(self, push: Recall) -> None:
-        self._give_back(self._backlog.remove(set(push.leases)))
-
     def on_drain(self, push: Drain) -> None: ...
 
 
@@ -163,6 +160,9 @@ class BatchCollector:
                 for task_id, token, reason in push.items
             }
         )
+
+    def on_recall(self, push: Recall) -> None:
+        self._give_back(self._backlog.remove(set(push.leases)))
 
     def on_drain(self, push: Drain) -> None:
         self._listener.on_drain(push)

@@ -18,7 +18,18 @@ from tq.broker.storage import keys
 from tq.broker.tables import Table
 from tq.errors import BadRequest, LeaseLost
 from tq.messages import SettleItem
-from tq.task import BLOCKED, EXPIRED, IN_PROGRESS, PENDING, SCHEDULED, Cause, FlowSpec
+from tq.task import (
+    BLOCKED,
+    EXPIRED,
+    IN_PROGRESS,
+    PENDING,
+    SCHEDULED,
+    BreakerSpec,
+    Cause,
+    ConcurrencySpec,
+    FlowSpec,
+    RateSpec,
+)
 
 ORDERED = FlowSpec(1, "a", is_ordered=True)
 
@@ -332,13 +343,17 @@ SIZES = {"a": 1, "b": 2, "": 3}
 INTERVAL_MS, BURST = 500, 2
 
 
-def random_flow(rng):
+def random_flow(rng, version):
     key = rng.choice(list(SIZES))
     flow = FlowSpec(fair_key=rng.choice(("", "a", "b")), debounce_ms=rng.choice((0, 0, 0, 0, 300)))
     if rng.random() < 0.6:
         flow = FlowSpec(SIZES[key], key, "shared", key == "a", *flow[4:])
     if rng.random() < 0.4:
         flow = flow._replace(rate_count=2, rate_burst=BURST, rate_key=rng.choice("ab"), rate_name="shared")
+    if version >= 3 and rng.random() < 0.5:
+        tokens = RateSpec(20, 1_000, 4, rng.choice("ab"), "tokens", rng.choice((0, 500, 3_000, 9_000)))
+        flow = flow.with_limits([*flow.concurrency_limits, ConcurrencySpec(3)], [*flow.rates, tokens])
+        flow = flow._replace(breaker=BreakerSpec(1, 300, key, "shared"))
     return None if rng.random() < 0.15 else flow
 
 
@@ -351,14 +366,15 @@ def random_command(rng, broker, has_overrides):
     if roll < 0.3:
         fields = {"queue": rng.choice("xy"), "task_type": rng.choice("st"), "priority": rng.choice((0, 9))}
         fields |= {"timeout_ms": 1_000, "expires_at_ms": rng.choice((0, 0, 0, broker.now_ms + 900))}
-        return SubmitTasks((spec(number, flow=random_flow(rng), **fields),))
+        return SubmitTasks((spec(number, flow=random_flow(rng, state.version), **fields),))
     if roll < 0.5 and leases:
         cause = rng.choice((0, 0, Cause.ERROR, *Cause))
-        return commands.SettleTasks(
-            name.encode(), (SettleItem(*rng.choice(leases), int(cause), delay_ms=200),)
-        )
+        may_pause = state.version >= 3 and cause in (Cause.ERROR, Cause.SNOOZED)
+        pause = rng.choice(("", "*", "shared", "unknown")) if may_pause else ""
+        item = SettleItem(*rng.choice(leases), int(cause), delay_ms=200, pause=pause)
+        return commands.SettleTasks(name.encode(), (item,))
     if roll < 0.6 and has_overrides:
-        target = rng.choice((("queue", "x"), ("type", "s"), ("limit", "shared")))
+        target = rng.choice((("queue", "x"), ("type", "s"), ("limit", "shared"), ("limit", "tokens")))
         return SetOverride(*target, rng.choice((0, 0, 1, 4)), rng.choice((0, 0, 1, 50)))
     some = tuple(lease for lease in leases if rng.random() < 0.5)
     live = rng.choice([task_id(number), *state.live_tasks])
@@ -408,11 +424,11 @@ def test_limits_hold_and_restored_nodes_agree(broker, seed, monkeypatch):
             is_new = task.state == IN_PROGRESS and task.lease.token == len(broker.log)
             if is_new and task.extras and (flow := task.extras.flow):
                 flows[task.task_id, task.lease.token] = flow
-                if flow.rate_count:
+                if flow.rate_name == "shared":
                     starts[flow.rate_key].append(broker.now_ms)
         sessions = broker.machine.state.sessions.values()
         held = [flows.get(lease) for one in sessions for lease in (*one.held.items(), *one.revoked)]
-        running = Counter(flow.concurrency_key for flow in held if flow and flow.concurrency)
+        running = Counter(flow.concurrency_key for flow in held if flow and flow.concurrency_name == "shared")
         assert has_overrides or all(count <= SIZES[key] for key, count in running.items())
 
     assert len(flows) > 20

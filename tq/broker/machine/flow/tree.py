@@ -28,21 +28,37 @@ def not_before(rank: int, turn: int) -> int:
 
 
 class Node:
-    """ranked: the children that have a rank. No two ranks are equal, since each ends with a task's order."""
+    """best: the child with the lowest rank. No two ranks are equal, since each ends with a task's order.
+    others: the other children that have a rank. It is created on demand, because a task with several keys
+    leaves a chain of nodes with one child each.
+    """
 
-    __slots__ = ("children", "rank", "ranked")
+    __slots__ = ("best", "children", "others", "rank")
 
     def __init__(self) -> None:
         self.rank: int | None = None
         self.children = 0
-        self.ranked: SortedSet[tuple[int, Branch | Leaf]] = SortedSet()
+        self.best: Branch | Leaf | None = None
+        self.others: SortedSet[tuple[int, Branch | Leaf]] | None = None
 
     def set_rank(self, child: Branch | Leaf, rank: int | None) -> None:
-        if child.rank is not None:
-            self.ranked.discard((child.rank, child))
+        best, others, old = self.best, self.others, child.rank
         child.rank = rank
-        if rank is not None:
-            self.ranked.add((rank, child))
+        if child is best:
+            first = None if others is None else others.pop_first()
+            best = self.best = None if first is None else first[1]
+        elif old is not None and others is not None:
+            others.discard((old, child))
+        if rank is None:
+            return
+        if best is None or best.rank is None:
+            self.best = child
+            return
+        if others is None:
+            others = self.others = SortedSet()
+        if rank < best.rank:
+            self.best, child, rank = child, best, best.rank
+        others.add((rank, child))
 
 
 class Root(Node):
@@ -62,11 +78,10 @@ class Root(Node):
 
     def peek(self) -> LiveTask:
         """Return the best eligible task. One must exist."""
-        node: Node | Leaf = self
-        while isinstance(node, Node):
-            first = node.ranked.first()
-            assert first is not None, "a node with a rank has a child with one"
-            node = first[1]
+        node = self.best
+        while type(node) is Branch:
+            node = node.best
+        assert isinstance(node, Leaf), "a node with a rank has a child with one"
         return node.task
 
 
@@ -123,16 +138,21 @@ def detach(leaf: Leaf) -> Root | None:
 def refresh(node: Node) -> None:
     """Recompute ranks from a node upwards, and tell the kind's groups of a better task or of none."""
     while isinstance(node, Branch):
-        key = node.key
-        first = node.ranked.first() if key.is_open else None
-        rank = None if first is None else not_before(first[0], key.turn) if key.turn else first[0]
+        key, best = node.key, node.best
+        rank = best.rank if best is not None and key.is_open else None
+        if key.turn and rank is not None:
+            rank = not_before(rank, key.turn)
         if rank == node.rank:
             return
-        node.parent.set_rank(node, rank)
-        node = node.parent
+        parent = node.parent
+        if parent.children == 1:
+            node.rank, parent.best = rank, None if rank is None else node
+        else:
+            parent.set_rank(node, rank)
+        node = parent
     assert isinstance(node, Root), "every path ends at a root"
-    old, first = node.rank, node.ranked.first()
-    node.rank = rank = None if first is None else first[0]
+    old = node.rank
+    node.rank = rank = None if node.best is None else node.best.rank
     if rank is not None and (old is None or rank < old):
         node.ready[node] = None
         for group in node.kind.groups:

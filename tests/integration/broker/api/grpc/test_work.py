@@ -69,6 +69,26 @@ async def test_many_settlements_in_one_message_are_answered_once() -> None:
         assert (stats.completed_count, stats.in_progress_count) == (50, 0)
 
 
+async def test_settlement_pauses_a_key_until_it_is_reopened() -> None:
+    async with serving() as api:
+        rates = [
+            pb.RateLimit(limit="100/s", burst=9),
+            pb.RateLimit(limit="100/s", name="api", burst=9, cost=2),
+        ]
+        breaker = pb.Breaker(failures=5, cooldown_seconds=30)
+        task = pb.TaskSpec(task_type="echo", rates=rates, breaker=breaker)
+        await api.client.ask(pb.SubmitTasksRequest(tasks=[task, task]))
+        worker = await api.client.worker("echo", capacity=1)
+        await worker.settle(
+            await worker.delivery(), cause=pb.Settlement.SNOOZED, delay_seconds=600, pause="api"
+        )
+        key = (await api.client.ask(pb.ListLimitsRequest())).keys[0]
+
+        assert (key.name, key.closed, key.waiting, key.HasField("closed_until")) == ("api", "paused", 1, True)
+        assert (await api.client.ask(pb.ReopenLimitRequest(name="api"))).keys == 1
+        await worker.delivery()
+
+
 async def test_settlement_with_an_old_token_is_lost_and_changes_nothing() -> None:
     async with serving() as api:
         task_id = await api.client.submit()

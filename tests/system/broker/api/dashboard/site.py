@@ -16,7 +16,8 @@ from urllib.parse import urlsplit
 from playwright.sync_api import Browser, ConsoleMessage, Locator, Page, sync_playwright
 
 from lab.processes import Process, start_broker, start_worker, wait_until
-from tq import Client
+from tq import Breaker, Cause, Client, Rate, ids
+from tq.messages import Claim, Deregister, Register, Settle, SettleItem
 
 WAIT_S = 60.0
 WORKER = "worker-1"
@@ -177,3 +178,13 @@ class Tab:
 
 def labels(found: Sequence[Locator]) -> list[str]:
     return [one.inner_text().strip() for one in found]
+
+
+def close_keys(site, name):
+    """Pause the key `paused` and break the key `broken` of a limit, for an hour."""
+    site.client.submit_task(name, b"", rate=Rate("9/s", "paused"), breaker=Breaker(1, "1h", "broken"))
+    with Client(site.address) as worker:
+        worker.call(Register(ids.new_id(), name, ("default",), (name,), 0))
+        (task,) = worker.call(Claim(1)).tasks
+        worker.call(Settle((SettleItem(*task[:2], Cause.ERROR, delay_ms=3_600_000, pause="*"),)))
+        worker.call(Deregister())

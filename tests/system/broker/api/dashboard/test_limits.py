@@ -1,6 +1,6 @@
 """The Limits page shows the busiest keys and edits overrides."""
 
-from tests.system.broker.api.dashboard.site import eventually
+from tests.system.broker.api.dashboard.site import close_keys, eventually
 
 
 def test_limits_page_lists_keys_and_edits_overrides(tab, site):
@@ -19,3 +19,16 @@ def test_limits_page_lists_keys_and_edits_overrides(tab, site):
     tab.find("clear-override").click()
     tab.confirm()
     eventually(lambda: not site.client.limits().overrides, "the override is still set")
+
+
+def test_limits_page_shows_and_reopens_closed_keys(tab, site):
+    close_keys(site, "closing")
+
+    tab.open("/limits", "limits")
+    rows = tab.page.locator("table[data-test=keys] tr")
+    rows.filter(has_text="paused until").wait_for()
+    rows.filter(has_text="broken until").locator("[data-test=reopen-key]").click()
+    tab.confirm()
+
+    eventually(lambda: site.client.limits(2).keys[1].closed == "", "the key is still broken")
+    assert site.client.reopen_limit("closing") == 1

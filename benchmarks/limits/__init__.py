@@ -1,0 +1,1 @@
+"""Several limits per task, and what a vendor sees during an outage."""

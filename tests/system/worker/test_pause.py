@@ -1,0 +1,78 @@
+"""A worker starts no task that it holds under a closed key, in any executor."""
+
+import pytest
+
+from tests.integration.worker.harness import running_worker
+from tests.support.logged import logged
+from tests.system.worker.test_process_pipeline import prefetch
+from tq import App, Snooze, Unsupported
+from tq.clock import ManualClock
+from tq.messages import Prefetch, Recall, Settle
+from tq.task import Cause
+from tq.worker.runtime import WorkerOptions
+
+app = App()
+
+
+def call(path):
+    with open(path, "a") as file:
+        file.write("call ")
+    raise Snooze("20s", pause="llm")
+
+
+async def call_async(path):
+    call(path)
+
+
+app.task(name="process", kind="process")(call)
+app.task(name="thread", kind="thread")(call)
+app.task(name="async")(call_async)
+
+
+@app.task(name="quick", kind="process")
+def quick():
+    """Makes the worker queue the next tasks in its child."""
+
+
+def options(kind="auto"):
+    return WorkerOptions(concurrency=1, app_path=f"{__name__}:app", kind=kind)
+
+
+def returned(it):
+    return [key for each in it.broker.of_type(Prefetch) for key in each.returned]
+
+
+@pytest.mark.parametrize("kind", ["async", "thread", "process"])
+async def test_prefetched_tasks_go_back_after_a_pause(tmp_path, kind):
+    log = tmp_path / "log"
+    async with running_worker(app, options(), clock=ManualClock()) as it:
+        before = [("quick",)] if kind == "process" else []
+        *_, first, second, third = prefetch(it, *before, *[(kind, str(log))] * 3)
+
+        assert (await it.broker.settlement(first))[2:] == (Cause.SNOOZED, b"", "", 20_000, "llm")
+        await it.broker.until(lambda: returned(it) == [second, third])
+        assert log.read_text() == "call "
+        (later,) = prefetch(it, (kind, str(log)))
+        assert (await it.broker.settlement(later)).cause == Cause.SNOOZED
+
+
+async def test_recall_returns_only_the_tasks_that_have_not_started(tmp_path):
+    async with running_worker(app, options("thread"), clock=ManualClock()) as it:
+        it.broker.settle_gate.clear()
+        running, waiting, _ = prefetch(it, *[("thread", str(tmp_path / "log"))] * 3)
+        it.worker.on_recall(Recall((running, waiting)))
+
+        await it.broker.until(lambda: returned(it) == [waiting])
+
+
+async def test_task_still_snoozes_on_a_broker_that_cannot_pause(tmp_path):
+    def refuse(request):
+        return Unsupported("version 2") if isinstance(request, Settle) and request.items[0].pause else None
+
+    with logged("error") as log:
+        async with running_worker(app, options("thread"), clock=ManualClock()) as it:
+            it.broker.refuse = refuse
+            (key,) = prefetch(it, ("thread", str(tmp_path / "log")))
+
+            assert (await it.broker.settlement(key))[2:] == (Cause.SNOOZED, b"", "", 20_000, "")
+            assert len(log.lines("pause_unsupported")) == 1
