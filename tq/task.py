@@ -222,7 +222,7 @@ class FlowSpec(NamedTuple):
         first = concurrency[0] if concurrency else _NO_CONCURRENCY
         rate = rates[0] if rates else _NO_RATE
         more = tuple(concurrency[1:]), tuple(rates[1:])
-        return FlowSpec(*first, *rate[:5], *self[9:13], rate.cost_permille, *more, self.breaker)
+        return FlowSpec._make((*first, *rate[:5], *self[9:13], rate.cost_permille, *more, self.breaker))
 
 
 _NO_CONCURRENCY, _NO_RATE = ConcurrencySpec(0), RateSpec(0)

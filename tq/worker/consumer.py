@@ -4,6 +4,7 @@
 - A started attempt leaves `_runs` exactly once, in `_end`: its handler either finished or was abandoned.
 - The broker sends an ordinary task only for a free slot. A prefetched one waits in the buffer for one.
 - With automatic concurrency, each executor also has a limit. An ordinary task above it waits in its pool.
+- After a result with a pause, no task starts until the broker has acknowledged it.
 - A batch is one attempt. While batches hold or want slots, a SlotGranter decides who gets a free one.
 """
 
@@ -195,6 +196,7 @@ class Consumer:
         """Start or buffer the tasks, skipping any that are already running or waiting to be settled."""
         now_ms = self._clock.monotonic_ms()
         unsettled = set(self._results.keys()) if self._results.count else ()
+        may_start = not (self.is_shared or self.buffer.is_held)
         for delivery in deliveries:
             key = (delivery.task_id, delivery.token)
             if key in self._runs or key in unsettled:
@@ -209,7 +211,7 @@ class Consumer:
             self._runs[key] = run
             if delivery.is_prefetched:
                 self.buffer.add(run)
-            elif (pool := self.pools[definition.lane]).running < pool.limit and not self.is_shared:
+            elif (pool := self.pools[definition.lane]).running < pool.limit and may_start:
                 self._start(run)
             else:
                 run.is_waiting = True
@@ -311,7 +313,7 @@ class Consumer:
     def start_waiting(self) -> bool:
         """Start the ordinary task that has waited longest, or else a prefetched one. False if none can."""
         pools = [pool for pool in self.pools.values() if pool.waiting and pool.running < pool.limit]
-        if pools:
+        if pools and not self.buffer.is_held:
             run = min(pools, key=lambda pool: pool.waiting[0].started_ms).waiting.popleft()
             run.begin(self._clock.monotonic_ms())
         elif (prefetched := self.buffer.take(self.has_slot)) is not None:
@@ -360,7 +362,7 @@ class Consumer:
 
     def _serve_pool(self, lane: str, pool: SlotPool) -> None:
         """Start the tasks that wait for this executor. Until it has caught up, no slot is passed on."""
-        while pool.waiting and pool.running < pool.limit:
+        while pool.waiting and pool.running < pool.limit and not self.buffer.is_held:
             run = pool.waiting.popleft()
             run.begin(self._clock.monotonic_ms())
             self._start(run)
@@ -383,12 +385,17 @@ class Consumer:
         return keys
 
     def _end_hold(self) -> None:
-        """Once the broker has the pause, return the buffer. It leases again what the pause does not cover."""
+        """Start tasks again once the broker has the pause, and so has recalled those that it covers."""
         if self._results.has_pause:
             self._loop.call_later(HOLD_POLL_S, self._end_hold)
+            return
+        self.return_prefetched()
+        self.buffer.is_held = False
+        if self.is_shared:
+            self.grant_slots()
         else:
-            self.return_prefetched()
-            self.buffer.is_held = False
+            for lane, pool in self.pools.items():
+                self._serve_pool(lane, pool)
 
     def _watch_buffer(self) -> None:
         self._buffer_timer = None

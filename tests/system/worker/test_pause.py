@@ -1,11 +1,14 @@
 """A worker starts no task that it holds under a closed key, in any executor."""
 
+from dataclasses import replace
+
 import pytest
 
-from tests.integration.worker.harness import running_worker
+from tests.integration.worker.harness import running_worker, until
 from tests.support.logged import logged
 from tests.system.worker.test_process_pipeline import prefetch
 from tq import App, Snooze, Unsupported
+from tq.app.serialization import pack_arguments
 from tq.clock import ManualClock
 from tq.messages import Prefetch, Recall, Settle
 from tq.task import Cause
@@ -54,6 +57,22 @@ async def test_prefetched_tasks_go_back_after_a_pause(tmp_path, kind):
         assert log.read_text() == "call "
         (later,) = prefetch(it, (kind, str(log)))
         assert (await it.broker.settlement(later)).cause == Cause.SNOOZED
+
+
+async def test_task_that_arrives_before_the_pause_is_acknowledged_waits_for_it(tmp_path):
+    log = tmp_path / "log"
+    async with running_worker(app, replace(options("thread"), concurrency=3), clock=ManualClock()) as it:
+        it.broker.settle_gate.clear()
+        arguments = pack_arguments((str(log),), {}, of="thread")
+        it.broker.submit("thread", arguments)
+        await it.broker.until(lambda: bool(it.broker.settle_frames))
+        covered, other = it.broker.submit("thread", arguments), it.broker.submit("thread", arguments)
+        await until(lambda: len(it.worker.held_leases()) == 3)
+        it.worker.on_recall(Recall((covered,)))
+        it.broker.settle_gate.set()
+
+        await it.broker.settlement(other)
+        assert (returned(it), log.read_text()) == ([covered], "call call ")
 
 
 async def test_recall_returns_only_the_tasks_that_have_not_started(tmp_path):

@@ -27,8 +27,11 @@ from tq.messages import (
     ListWorkers,
     LoadSteps,
     PauseQueue,
+    ReopenLimit,
     Retry,
     SaveStep,
+    Settle,
+    SettleItem,
     Signal,
     Submit,
     Submitted,
@@ -39,7 +42,7 @@ from tq.messages import (
     UpdateTask,
     Workers,
 )
-from tq.task import COMPLETED, TaskSpec, TaskView
+from tq.task import COMPLETED, BreakerSpec, Cause, FlowSpec, TaskSpec, TaskView
 
 
 async def test_consumer_at_one_broker_gets_what_comes_to_another_and_each_job_once(servers: Servers) -> None:
@@ -285,6 +288,7 @@ async def test_task_is_submitted_once_cancelled_and_retried(servers: Servers) ->
         {"metadata": {"a": "b"}},
         {"timeout_ms": 1_000},
         {"result_ttl_ms": 1_000},
+        {"flow": FlowSpec(breaker=BreakerSpec(5, 1_000))},
     ],
     ids=lambda changes: next(iter(changes)),
 )
@@ -301,8 +305,12 @@ async def test_what_has_no_place_in_the_stores_is_unsupported(
             await broker.ask(PauseQueue("stackduck"))
         with pytest.raises(Unsupported, match="UpdateTask"):
             await broker.ask(UpdateTask(spec.task_id, 200))
+        with pytest.raises(Unsupported, match="pause"):
+            await broker.ask(Settle((SettleItem(spec.task_id, 0, Cause.SNOOZED, pause="*"),)))
         workflows = (SubmitWorkflow, GetWorkflow, SaveStep, AwaitStep, LoadSteps, ListSteps, Signal)
-        for request in (SAMPLES[kind].request for kind in (KvPut, Subscribe, ListSchedules, *workflows)):
+        for request in (
+            SAMPLES[kind].request for kind in (KvPut, Subscribe, ListSchedules, ReopenLimit, *workflows)
+        ):
             with pytest.raises(Unsupported, match=type(request).__name__):
                 await broker.ask(request)
         assert not broker.backend.capabilities.dependencies

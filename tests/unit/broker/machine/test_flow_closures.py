@@ -180,6 +180,16 @@ def test_pause_outlasts_its_task_and_a_restart_and_is_never_shortened(broker):
     assert [leased(broker.wait(ms)) for ms in (4_999, 1)] == [[], [3]]
 
 
+def test_lease_that_was_never_delivered_is_not_sent_again_under_a_closed_key(broker):
+    broker.open(capacity=3)
+    submit(broker, (1, 2), limits(FAST))
+    submit(broker, (3,))
+    snooze(broker, 1, "*")
+
+    assert leased(broker.open(capacity=3)) == [3]
+    assert (broker.state(2), broker.task(2).attempts) == (PENDING, 0)
+
+
 def test_name_picks_the_rate_and_the_limits_that_share_its_key(broker):
     breaker = BreakerSpec(1, 1, "a", "api")
     broker.open()

@@ -46,6 +46,8 @@ def open_session(state: MachineState, command: OpenSession) -> Registered:
     _review_revoked(state, session, listed)
     lost = tuple(one for one in command.holds if held.get(one[0]) != one[1] and one not in session.revoked)
     missed = [task_id for task_id, token in held.items() if (task_id, token) not in listed]
+    if state.flow.closed_ids.first() is not None:
+        missed = _requeue_closed(state, missed)
     if missed:
         state.undelivered[session.session_id] = missed
     session.credit = session.prefetch = 0
@@ -55,6 +57,16 @@ def open_session(state: MachineState, command: OpenSession) -> Registered:
     if session.is_draining:
         state.effects.append(NotifyDrain(session.session_id))
     return Registered(lost, 0)
+
+
+def _requeue_closed(state: MachineState, task_ids: list[bytes]) -> list[bytes]:
+    """Undo the undelivered leases whose key has closed since, and return the others."""
+    tasks = sorted((state.live_tasks[task_id] for task_id in task_ids), key=_order)
+    for task in tasks:
+        if any(key.closure is not None and key.closure.until_ms for key in state.flow.keys_of(task)):
+            state.release(task)
+            requeue_unstarted(state, task)
+    return [task.task_id for task in tasks if task.lease is not None]
 
 
 def _review_revoked(state: MachineState, session: Session, listed: frozenset[tuple[bytes, int]]) -> None:
