@@ -27,7 +27,7 @@ from benchmarks.cluster_lab import ClusterLab, cluster_lab, spread
 from tq import AsyncClient, Task, ids
 from tq.client.routing import parse_addresses
 from tq.limits import HEARTBEAT_MS_ADVISED
-from tq.messages import Abort, Delivery, Drain, Heartbeat, Reply
+from tq.messages import Abort, Delivery, Drain, Heartbeat, Recall, Reply
 from tq.telemetry import logs
 from tq.version import VERSION
 from tq.worker.connection import BrokerConnection, ConnectOptions, WorkerIdentity
@@ -65,6 +65,9 @@ class LeaseHolder:
 
     def on_abort(self, push: Abort) -> None:
         self.has_lost_lease = True
+
+    def on_recall(self, push: Recall) -> None:
+        """Its tasks count as started."""
 
     def on_drain(self, push: Drain) -> None:
         pass

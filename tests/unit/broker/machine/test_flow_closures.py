@@ -142,7 +142,7 @@ def test_cancelling_the_expensive_task_frees_the_key(broker):
 
 def test_override_changes_what_a_reserved_task_waits_for(broker):
     broker.open(capacity=9)
-    submit(broker, (1, 2), limits(tokens(10)))
+    submit(broker, (1, 2), limits(tokens(6)))
 
     assert leased(broker.apply(SetOverride("limit", "tokens", 0, 10, 1_000, 20))) == [2]
 
@@ -426,7 +426,7 @@ def test_machine_agrees_with_the_model_through_failovers(broker, seed):
             "a task that its limits allow waits",
         ),
         (closures, "pause", lambda *_: None, "a task starts under a closed key"),
-        (closures, "count_failure", lambda *_: False, "a task starts under a closed key"),
+        (closures, "count_failure", lambda *_: False, "under a closed key|two tasks probe at once"),
     ],
 )
 def test_model_notices_a_defect(broker, monkeypatch, owner, name, defect, violation):

@@ -7,10 +7,11 @@ tasks from draining the bucket again and again.
 from __future__ import annotations
 
 from operator import attrgetter
+from typing import cast
 
 from tq.broker.machine.flow.keys import QUEUE, TYPE, Key, Reservation
 from tq.broker.machine.records import LiveTask, TaskExtras
-from tq.broker.machine.sessions import Session
+from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
 from tq.task import UNIT_COST
 
@@ -33,7 +34,9 @@ def find_reserver(state: MachineState, task: LiveTask, extras: TaskExtras) -> tu
     for key in extras.keys:
         if key.reservation is not None and key.reservation.task_id != task.task_id:
             reserver = state.live_tasks[key.reservation.task_id]
-            groups = [group for group in reserver.policy.kind.groups if group.free]
+            groups = [
+                group for group in cast("list[ConsumerGroup]", reserver.policy.kind.groups) if group.free
+            ]
             if groups and _is_eligible(state, reserver):
                 group = min(groups, key=attrgetter("key"))
                 return reserver, group.next_of(group.free, -1)
