@@ -18,7 +18,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scop
 from lab.ports import ReservedPort
 from lab.servers import MariaDbServer, PostgresServer
 from tests.support.waiting import async_wait_until, wait_until
-from tq import App, AsyncClient, BadRequest, Client, Encryption
+from tq import App, AsyncClient, BadRequest, Breaker, Client, Concurrency, Encryption, Rate
 from tq.integrations.outbox import relay as shared_relay
 from tq.integrations.sqlalchemy import Outbox, relay
 
@@ -358,6 +358,20 @@ def test_a_flush_listener_of_a_scoped_session_can_send(shop):
     session.remove()
 
     assert shop.submitted() == [1]
+
+
+@only_sqlite
+def test_a_row_keeps_flow_control(shop):
+    options = {
+        "rate": [Rate("5/s"), Rate("90/m", name="tokens", cost="{value}")],
+        "concurrency": [Concurrency(5), Concurrency(1, key="{value}", name="each")],
+        "breaker": Breaker(failures=5, cooldown="30s"),
+    }
+
+    (relayed,), direct = shop.commit(3, **options), shop.note.options(**options).send(3)
+
+    assert relayed.info().view.flow == direct.info().view.flow
+    assert relayed.info().view.flow.more_rates
 
 
 @only_sqlite
