@@ -63,6 +63,11 @@ RELEASE_UNKNOWN_MS = 5_000
 
 
 class SlotGranter(Protocol):
+    @property
+    def has_pause(self) -> bool:
+        """Whether any session has asked for a pause that the broker has yet to acknowledge."""
+        ...
+
     def grant(self) -> None:
         """Fill the free slots, then call `Consumer.share_slots`."""
         ...
@@ -313,7 +318,7 @@ class Consumer:
     def start_waiting(self) -> bool:
         """Start the ordinary task that has waited longest, or else a prefetched one. False if none can."""
         pools = [pool for pool in self.pools.values() if pool.waiting and pool.running < pool.limit]
-        if pools and not self.buffer.is_held:
+        if pools:
             run = min(pools, key=lambda pool: pool.waiting[0].started_ms).waiting.popleft()
             run.begin(self._clock.monotonic_ms())
         elif (prefetched := self.buffer.take(self.has_slot)) is not None:
@@ -386,7 +391,7 @@ class Consumer:
 
     def _end_hold(self) -> None:
         """Start tasks again once the broker has the pause, and so has recalled those that it covers."""
-        if self._results.has_pause:
+        if (self.granter or self._results).has_pause:
             self._loop.call_later(HOLD_POLL_S, self._end_hold)
             return
         self.return_prefetched()
@@ -424,12 +429,12 @@ class Consumer:
             self.ended[name, result.cause] += 1
             if result.cause != DONE or took_ms > SLOW_MS:
                 self._report(run, result, took_ms)
-                if result.pause and not self.buffer.is_held:
-                    self.buffer.hold()
-                    self._loop.call_later(HOLD_POLL_S, self._end_hold)
             # Settle lost leases too: the broker counts a revoked task's slot as busy until then.
             task_id, token = run.key
             self._results.add(SettleItem(task_id, token, *result))
+        if result.pause and not self.buffer.is_held:
+            self.buffer.hold()
+            self._loop.call_later(HOLD_POLL_S, self._end_hold)
         if successor is None:
             self._free_slots += 1
             pool.running -= 1

@@ -393,7 +393,7 @@ class Worker:
         claimants: list[Claimant] = [*self._collectors]
         if self._identity.task_types:
             members.insert(0, Member(self._identity, self._connection, self._results))
-            claimants.append(OrdinaryTasks(self._consumer, self._connection))
+            claimants.append(OrdinaryTasks(self._consumer, self._connection, self._results))
         sharing = SlotSharing(self._consumer, self._clock, claimants) if self._collectors else None
         self._consumer.granter = sharing
         return SessionGroup(members), sharing

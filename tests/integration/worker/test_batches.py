@@ -7,7 +7,7 @@ import pytest
 
 from tests.integration.worker.harness import until, worker_of_broker
 from tests.support.waiting import async_wait_until
-from tq import App, TaskFailed, current
+from tq import App, Rate, Snooze, TaskFailed, current
 from tq.testing.memory_broker import MemoryBroker
 
 WAIT_S = 60
@@ -103,8 +103,11 @@ async def test_batches_and_ordinary_tasks_take_turns_in_one_slot(app, broker, op
     async def many(numbers):
         await occupy("many")
 
+    app.client.pause_queue("default")
     handles = single.send_many(items(20)) + many.send_many(items(100))
-    async with worker_of_broker(app, broker.address, **options):
+    async with worker_of_broker(app, broker.address, **options) as worker:
+        await until(lambda: bool(worker.counts.connected))
+        app.client.resume_queue("default")
         await results(handles)
     assert (overlaps, order.count("many")) == ([], 20)
     assert order not in (sorted(order), sorted(order, reverse=True))
@@ -224,3 +227,31 @@ async def test_items_that_reach_the_session_of_a_fallback_still_run(app, broker)
     app.fallback(lambda payload: b"fallback")
     async with worker_of_broker(app, broker.address):
         assert await results(double.send_many(items(50))) == list(range(0, 100, 2))
+
+
+@pytest.mark.parametrize("is_raised", [True, False])
+async def test_a_pause_stops_the_items_that_workers_have_collected(app, broker, gate, is_raised):
+    calls, llm = [], Rate("1000/s", name="llm", burst=100)
+
+    @app.batch(size=2, wait=NEVER, rate=llm)
+    def first(numbers):
+        calls.append("first")
+        if len(calls) > 1:
+            return None
+        gate.wait()
+        if is_raised:
+            raise Snooze("1m", pause="llm")
+        return [Snooze("1m", pause="llm"), Snooze("1m")]
+
+    second = app.batch(name="second", size=2, wait=NEVER, rate=llm)(lambda _: calls.append("second"))
+    async with worker_of_broker(app, broker.address, concurrency=1, heartbeat_ms=3_600_000):
+        pausing = first.send_many(items(2))
+        await until(lambda: bool(calls))
+        collected = second.send_many(items(2))
+        await until_status(collected, "in_progress")
+        gate.set()
+        await until_status(pausing, "scheduled")
+        await until_status(collected, "pending")
+        assert calls == ["first"]
+        broker.advance("61s")
+        assert await results(pausing + collected) == [None] * 4

@@ -70,7 +70,6 @@ class BatchCollector:
         self._slots_max = slots_max
         self._items_max = min(items_max or CAPACITY_MAX, CAPACITY_MAX)
         self._clock = clock
-        self._is_pausing = False
         self._backlog = Backlog(self._policy)
         self._halves: deque[list[Delivery]] = deque()
         """Parts of batches that crashed their process. They run before the backlog, and stay here."""
@@ -173,13 +172,14 @@ class BatchCollector:
     # Claimant
 
     @property
+    def has_pause(self) -> bool:
+        return self.results.has_pause
+
+    @property
     def has_room(self) -> bool:
         return self._consumer.has_slot(self._definition.lane)
 
     def waited_ms(self, now_ms: int) -> int | None:
-        self._is_pausing = self._is_pausing and self.results.has_pause
-        if self._is_pausing:
-            return None  # the broker is about to recall the items that the pause covers
         due_ms = self._backlog.due_ms
         if due_ms is not None and due_ms <= now_ms:
             return now_ms - due_ms
@@ -284,8 +284,6 @@ class BatchCollector:
             self._split(crashed)
         for item, own in outcomes:
             self.results.add(SettleItem(item.task_id, item.token, *own))
-            if own.pause:
-                self._is_pausing = True
         self._forget([(item.task_id, item.token) for item, _ in outcomes])
         return outcomes
 

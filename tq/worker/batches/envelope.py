@@ -43,8 +43,9 @@ def unpack_batch(payload: bytes) -> list[Delivery] | None:
 
 
 def pack_results(overall: AttemptResult, results: Sequence[AttemptResult]) -> AttemptResult:
-    """`overall` says how the handler itself ended."""
-    return overall._replace(result=cast("bytes", msgpack.packb(results)))
+    """`overall` says how the handler itself ended. It also gets a pause if any item asks for one."""
+    pause = next((each.pause for each in results if each.pause), "")
+    return overall._replace(result=cast("bytes", msgpack.packb(results)), pause=pause)
 
 
 def unpack_results(result: AttemptResult, count: int) -> list[AttemptResult]:

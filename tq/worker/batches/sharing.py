@@ -14,6 +14,7 @@ from typing import Protocol
 from tq.clock import Clock
 from tq.worker.connection import BrokerConnection
 from tq.worker.consumer import Consumer
+from tq.worker.result_sender import ResultSender
 
 SLOT_WAIT_MS_MAX = 1_000
 """Work that has waited this long for a slot is returned. It is well within the slack of a lease."""
@@ -28,6 +29,11 @@ class Claimant(Protocol):
     @property
     def has_room(self) -> bool:
         """Whether the executor that it waits for is below its limit."""
+        ...
+
+    @property
+    def has_pause(self) -> bool:
+        """Whether it has asked for a pause that the broker has yet to acknowledge."""
         ...
 
     def waited_ms(self, now_ms: int) -> int | None:
@@ -60,8 +66,12 @@ class SlotSharing:
         self._suspended: set[Claimant] = set()
         self._resuming: asyncio.Task[None] | None = None
 
+    @property
+    def has_pause(self) -> bool:
+        return any(each.has_pause for each in self._turns)
+
     def grant(self) -> None:
-        while self._resuming is None and self._consumer.free_slots > 0 and self._serve_one():
+        while self._can_grant and self._serve_one():
             pass
         now_ms = self._clock.monotonic_ms()
         is_waiting = any(each.waited_ms(now_ms) is not None for each in self._turns)
@@ -70,7 +80,8 @@ class SlotSharing:
     def sweep(self, now_ms: int) -> None:
         for claimant in self._turns:
             claimant.sweep(now_ms)
-            if (claimant.waited_ms(now_ms) or 0) > SLOT_WAIT_MS_MAX and not self._can_start(claimant):
+            is_overdue = (claimant.waited_ms(now_ms) or 0) > SLOT_WAIT_MS_MAX
+            if is_overdue and not (self._can_grant and claimant.has_room):  # else this process was stalled
                 claimant.hand_back()
                 self._suspended.add(claimant)
         self.grant()
@@ -80,9 +91,10 @@ class SlotSharing:
         if self._resuming is not None:
             self._resuming.cancel()
 
-    def _can_start(self, claimant: Claimant) -> bool:
-        """True if the wait was only a stall of this process."""
-        return self._resuming is None and self._consumer.free_slots > 0 and claimant.has_room
+    @property
+    def _can_grant(self) -> bool:
+        """While the buffer is held, the broker is about to recall whatever a pause covers."""
+        return self._resuming is None and self._consumer.free_slots > 0 and not self._consumer.buffer.is_held
 
     def _serve_one(self) -> bool:
         for claimant in self._turns:
@@ -109,14 +121,19 @@ class SlotSharing:
 class OrdinaryTasks:
     """The Claimant of the session that receives every task but the items of batches."""
 
-    def __init__(self, consumer: Consumer, connection: BrokerConnection) -> None:
+    def __init__(self, consumer: Consumer, connection: BrokerConnection, results: ResultSender) -> None:
         self.connection = connection
+        self._results = results
         self._consumer = consumer
         self._returned_lanes: list[str] = []
 
     @property
     def has_room(self) -> bool:
         return any(map(self._consumer.has_slot, self._waiting_lanes() or self._returned_lanes))
+
+    @property
+    def has_pause(self) -> bool:
+        return self._results.has_pause
 
     def waited_ms(self, now_ms: int) -> int | None:
         if not self._consumer.is_shared:
