@@ -27,6 +27,11 @@ CLONED = {
     "concurrency": {"limit": 1, "key": "acme", "name": "exports", "ordered": True},
     "rate": {"limit": "7/90s", "key": "eu", "name": "provider", "burst": 3},
     "fair_key": "acme",
+    "breaker": {"failures": 5, "cooldown_seconds": 30, "key": "eu", "name": "provider"},
+}
+SEVERAL = {
+    "concurrency_limits": [CLONED["concurrency"], {"limit": 9, "key": "", "name": "", "ordered": False}],
+    "rates": [CLONED["rate"], {"limit": "9/m", "key": "", "name": "tokens", "burst": 5, "cost": 2.5}],
 }
 NOT_CLONED = {
     "schedule_at": "2090-01-01T00:00:00.000Z",
@@ -48,7 +53,9 @@ def clone(tab, site, task_id, queue):
 
 
 def test_the_samples_cover_every_field_of_a_submit():
-    assert {"task_id", "dependencies", *CLONED, *NOT_CLONED, *NOT_REPORTED} == set(NewTask.model_fields)
+    samples = {"task_id", "dependencies", *CLONED, *SEVERAL, *NOT_CLONED, *NOT_REPORTED}
+
+    assert samples == set(NewTask.model_fields)
 
 
 @pytest.mark.parametrize("status", ["blocked", "cancelled"])
@@ -63,6 +70,14 @@ def test_a_clone_keeps_the_options(tab, site, status):
 
     assert cloned["task_id"] != task_id
     assert {name: cloned.get(name) for name in options} == options
+
+
+def test_a_clone_keeps_several_limits(tab, site):
+    task_id = site.call("POST", "/tasks", {"task_type": "unserved-type", "queue": "several", **SEVERAL})[
+        "task_id"
+    ]
+
+    assert SEVERAL.items() <= clone(tab, site, task_id, "several").items()
 
 
 def test_a_clone_has_its_own_times_and_is_not_merged_into_the_original(tab, site):
