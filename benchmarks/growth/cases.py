@@ -296,6 +296,19 @@ async def _delete_schedule(broker: Broker) -> Trial:
     return Trial(m.DeleteSchedule(await scheduled(broker)))
 
 
+# ---------------------------------------------------------------- namespaces
+
+fixed(m.ListNamespaces())
+fixed(m.CreateNamespace("kept"))
+fixed(m.UpdateNamespace("default", max_connections=0))
+
+
+@case(m.DeleteNamespace)
+async def _delete_namespace(broker: Broker) -> Trial:
+    await broker.call(m.CreateNamespace("deleted"))
+    return Trial(m.DeleteNamespace("deleted"))
+
+
 # ---------------------------------------------------------------- values and topics
 
 simple(m.KvPut, lambda b: Trial(m.KvPut("key-0", b.new_name(), b"value")))

@@ -10,11 +10,13 @@ from functools import partial
 from tests.sim.consensus import Consensus, Environment
 from tests.sim.flow import LimitChecker
 from tq.broker.backend import Peer, ReplyCallback
-from tq.broker.engine.applier import Applier
+from tq.broker.engine.applier import Applier, Outcomes
+from tq.broker.engine.codec import NamedCommands
 from tq.broker.engine.component import Components
 from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.entry_clock import EntryClock
+from tq.broker.engine.group_commit import GroupCommit
 from tq.broker.engine.handlers.staging import BatchStager
 from tq.broker.engine.handlers.tasks import TaskHandlers
 from tq.broker.engine.handlers.workers import WorkerHandlers
@@ -29,8 +31,8 @@ from tq.broker.engine.workflows.handlers import WorkflowHandlers
 from tq.broker.engine.workflows.reader import WorkflowReader
 from tq.broker.engine.workflows.stopping import StoppingDeadlines
 from tq.broker.machine.commands import ChangeTask, Command, RaiseVersion, SubmitTasks, Tick
-from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.machine import Machine
+from tq.broker.machine.namespaces import DEFAULT_NUMBER
 from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.sessions.registry import WorkerRegistry
@@ -81,7 +83,7 @@ class Broker:
             on_fatal=around.on_fatal,
         )
         self._applied = self._applier.recover()
-        self._proposer = Proposer(
+        self._commit = GroupCommit(
             self._loop,
             self._raft.log,
             stamp=self._stamp,
@@ -92,10 +94,11 @@ class Broker:
             wait_ms=0,
             version=lambda: self.machine.state.version,
         )
+        self._proposer = Proposer(self._commit)
         self._registry = WorkerRegistry(around.clock, grace_ms=GRACE_MS)
         self._dispatcher = TaskDispatcher(
             self._loop,
-            self._applier.buffer,
+            self._applier.default.buffer,
             self._registry,
             around.clock,
             propose=partial(self._proposer.add, on_reply=ignore_reply),
@@ -108,7 +111,7 @@ class Broker:
             self._dispatcher,
             NullPublisher(),
             self._waiters,
-            self._applier.machine.state,
+            self._applier.default.machine.state,
             settle_by_id_queue="",
             is_leader=lambda: self._leads,
             grace_ms=GRACE_MS,
@@ -138,7 +141,7 @@ class Broker:
 
     @property
     def machine(self) -> Machine:
-        return self._applier.machine
+        return self._applier.default.machine
 
     @property
     def applied_index(self) -> int:
@@ -177,7 +180,7 @@ class Broker:
 
     def committed(self, index: int, data: bytes) -> None:
         """The log's on_commit."""
-        self._proposer.on_commit(index, data)
+        self._commit.on_commit(index, data)
 
     def hand_over(self) -> None:
         """Give what was applied to the disk thread."""
@@ -232,7 +235,7 @@ class Broker:
     def find(self, task_id: bytes) -> int | EndedRecord | None:
         """The state of a live task, the record of an ended one, or None."""
         head = self.machine.state.live_tasks.get(task_id)
-        return head.state if head is not None else self._applier.buffer.get(task_id)
+        return head.state if head is not None else self._applier.default.buffer.get(task_id)
 
     def _may_attend(self, answer: ReplyCallback) -> bool:
         """Like `LeaderCheck`. Submits skip this, so that the log's own check is tested."""
@@ -249,8 +252,9 @@ class Broker:
 
     # ------------------------------------------------------------ inside
 
-    def _apply(self, index: int, now_ms: int, commands: list[Command]) -> ApplyResult:
-        outcome = self._applier.apply(index, now_ms, commands)
+    def _apply(self, index: int, now_ms: int, commands: list[Command], named: NamedCommands) -> Outcomes:
+        outcomes = self._applier.apply(index, now_ms, commands, named)
+        outcome = outcomes[DEFAULT_NUMBER]
         self._applied = index
         for head in outcome.ended:
             is_resumable = head.extras is not None and head.extras.member and head.state != COMPLETED
@@ -258,11 +262,11 @@ class Broker:
         self._limits.check(self.machine.state, commands, outcome)
         if index % CHECK_ENTRIES == 0:
             self.machine.check()
-        return outcome
+        return outcomes
 
-    def _act(self, outcome: ApplyResult) -> None:
+    def _act(self, outcomes: Outcomes) -> None:
         for hook in self.components.on_applied:
-            hook(outcome)
+            hook(outcomes[DEFAULT_NUMBER])
         self._ticker.reschedule()
 
     def _run_periodic_jobs(self) -> None:

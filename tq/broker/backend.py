@@ -25,6 +25,16 @@ class Peer(Protocol):
         ...
 
 
+class NullPeer:
+    """A peer that cannot receive pushes, such as an HTTP request."""
+
+    def push(self, push: Push) -> None:
+        return
+
+    def dismiss(self, error: TqError) -> None:
+        return
+
+
 Handler: TypeAlias = Callable[[Peer, Any, ReplyCallback], None]
 HandlerTable: TypeAlias = dict[type[Request], Handler]
 

@@ -15,7 +15,6 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from tq.broker.backend import Backend
 from tq.broker.engine.applier import yield_cpu
 from tq.broker.engine.backend import EngineSettings, NativeBackend
 from tq.broker.engine.lease_limit import DiskSpace
@@ -29,11 +28,8 @@ from tq.broker.replication.journal.records import EntryId
 from tq.broker.replication.journal.rocks import Journal
 from tq.broker.replication.local import LocalLog
 from tq.broker.routing.catch_up import wait_until_caught_up
-from tq.broker.routing.cluster_admin import ClusterAdmin
-from tq.broker.routing.forwarding import ForwardingBackend
-from tq.broker.routing.leader_check import LeaderCheck
-from tq.broker.routing.peer_client import PeerClients
-from tq.broker.routing.stats_relay import StatsRelay
+from tq.broker.routing.connections import NamespaceConnections
+from tq.broker.routing.namespaces import ClusterRouting, NamespaceRouter, Routes
 from tq.broker.stackduck.model.names import QUEUE as STACKDUCK_QUEUE
 from tq.broker.storage import ballast
 from tq.broker.storage.data_dir import DataDir, locked
@@ -43,6 +39,7 @@ from tq.broker.storage.rocks import RocksStore
 from tq.clock import Clock
 from tq.config import BrokerConfig
 from tq.ids import new_id
+from tq.namespaces import DEFAULT_NAMESPACE
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("broker")
@@ -71,16 +68,22 @@ class MeasuredLog(Protocol):
 class BackendStack(NamedTuple):
     """The opened backend and its layers.
 
-    `backend` redirects clients to the leader, and `forwarding` forwards their requests. `member` is None on a
-    standalone broker.
+    `routes` lead to the namespace `default`. `router` is None on a backend without namespaces, and `member`
+    on a standalone broker.
     """
 
     native: Measured
-    backend: Backend
-    forwarding: Backend
+    routes: Routes
+    router: NamespaceRouter | None
     log: MeasuredLog
     member: ClusterMember | None
     stores: Callable[[], StoreSamples] | None = None
+
+    async def start(self) -> None:
+        await self.routes.forwarding.start()
+
+    async def stop(self) -> None:
+        await (self.router or self.routes.forwarding).stop()
 
 
 class BootContext(NamedTuple):
@@ -148,7 +151,8 @@ async def open_backend(context: BootContext, stack: AsyncExitStack) -> BackendSt
     log = LocalLog(journal, disk, context.fatal, relaxed_ms=relaxed_ms)
     stack.push_async_callback(log.close)
     native = _native_backend(context, directory, store, log, disk)
-    return BackendStack(native, native, native, log, None)
+    router = NamespaceRouter(native)
+    return BackendStack(native, router.default, router, log, None)
 
 
 def _open_stackduck(context: BootContext) -> BackendStack:
@@ -177,7 +181,10 @@ def _open_stackduck(context: BootContext) -> BackendStack:
     )
     with opening("StackDuck's stores"):
         backend = StackDuckBackend(settings, context.clock, context.event_bus, context.fatal, new_id=new_id)
-    return BackendStack(backend, backend, backend, backend.log, None, backend.store_measures)
+    routes = Routes(
+        DEFAULT_NAMESPACE, backend, backend, context.event_bus, NamespaceConnections(DEFAULT_NAMESPACE)
+    )
+    return BackendStack(backend, routes, None, backend.log, None, backend.store_measures)
 
 
 def _open_cluster_node(
@@ -200,7 +207,7 @@ def _open_cluster_node(
     hooks = MemberHooks(
         checkpoint=lambda copy, done: native.checkpoint(copy, done),
         on_lead=lambda leads: native.on_leadership_change(leads),
-        on_leader=lambda leader: forwarding.leader_changed(leader),
+        on_leader=lambda leader: router.leader_changed(leader),
         client_address=context.client_address,
         restart=restart_process,
         on_fatal=context.fatal,
@@ -213,16 +220,13 @@ def _open_cluster_node(
     stack.push_async_callback(member.log.close)
     native = _native_backend(context, directory, store, member.log, disk, member)
     member.attach(native.versions)
-    peers = PeerClients(member)
-    leader_check = LeaderCheck(native, member, ClusterAdmin(member, peers))
     timeout_s = FORWARD_ELECTION_TIMEOUTS * raft.election_timeout_ms / 1000
-    forwarding = ForwardingBackend(leader_check, member, peers, loop, timeout_s=timeout_s)
-    relay = StatsRelay(context.event_bus, member, peers, loop, now_ms=context.clock.now_ms)
-    stack.callback(relay.stop)
-    catch_up = loop.create_task(wait_until_caught_up(member, peers))
+    router = NamespaceRouter(native, ClusterRouting(member, timeout_s, context.clock.now_ms))
+    assert router.peers is not None
+    catch_up = loop.create_task(wait_until_caught_up(member, router.peers))
     catch_up.add_done_callback(lambda _: member.mark_caught_up())
     stack.callback(catch_up.cancel)
-    return BackendStack(native, leader_check, forwarding, member, member)
+    return BackendStack(native, router.default, router, member, member)
 
 
 def _native_backend(

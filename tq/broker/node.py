@@ -35,7 +35,9 @@ from tq.broker.metrics.exporter import Exporter
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.output.budget import OutputBudget
 from tq.broker.replication.cluster.member import ClusterMember
-from tq.broker.service import STOPPING_RETRY_MS, NullPeer, Service
+from tq.broker.routing.namespaces import Routes
+from tq.broker.service import STOPPING_RETRY_MS, FindNamespace, NullPeer, Service
+from tq.broker.service_directory import ServiceDirectory
 from tq.broker.storage import ballast
 from tq.clock import Clock
 from tq.config import BrokerConfig, ConfigProblems, Problem
@@ -101,7 +103,7 @@ class Node:
         self._force_stop = asyncio.Event()
         self._tcp: TcpServer | None = None
         self._listeners: list[Listener] = []
-        self._services_open: list[Service] = []
+        self._services_open: list[ServiceDirectory] = []
         self._member: ClusterMember | None = None
         self._client_address = ""
         self._disk: DiskReserve | None = None
@@ -138,7 +140,7 @@ class Node:
             )
             counters = RequestCounters()
             disk = self._disk = self._open_disk_reserve()
-            backups = self._create_backup_schedule(backends.backend)
+            backups = self._create_backup_schedule(backends.routes.backend)
             node_id = self._config.raft.node_id
             exporter = Exporter(
                 native.measures,
@@ -152,18 +154,19 @@ class Node:
             )
             security = self._security
             stack.callback(security.close)
-            service, forwarding_service = self._services(backends, admission, counters)
+            redirecting, forwarding = self._services(backends, admission, counters)
+            service = redirecting.default
             server = TcpServer(service, admission, counters, self._clock, node_id=self._config.raft.node_id)
             stack.push_async_callback(self._close_tcp, server)
-            self._listeners = self._create_listeners(forwarding_service, admission, counters, exporter)
-            services = [service, forwarding_service, *self._create_peer_service(stack, backends)]
+            self._listeners = self._create_listeners(forwarding.default, admission, counters, exporter)
+            services = [redirecting, forwarding, *self._create_peer_service(stack, backends)]
             for listener in self._listeners:
                 stack.push_async_callback(self._close_server, listener.server)
-            stack.push_async_callback(backends.forwarding.stop)
+            stack.push_async_callback(backends.stop)
             for each in services:
                 stack.callback(each.close)
             with opening(f"the data in {self._config.persistence.data_dir}"), _collector_off():
-                await backends.forwarding.start()
+                await backends.start()
             _tune_collector()
             addresses = {"tcp": await self._open_tcp(server)}
             for listener in self._listeners:
@@ -286,13 +289,13 @@ class Node:
 
     def _services(
         self, backends: BackendStack, admission: Admission, counters: RequestCounters
-    ) -> tuple[Service, Service]:
-        """Return the service that redirects to the leader (TCP) and the one that forwards (REST, gRPC)."""
+    ) -> tuple[ServiceDirectory, ServiceDirectory]:
+        """Return the services that redirect to the leader (TCP) and those that forward (REST, gRPC)."""
         security = self._security
 
-        def over(backend: Backend) -> Service:
+        def build(routes: Routes, find: FindNamespace, *, forwards: bool) -> Service:
             return Service(
-                backend,
+                routes.forwarding if forwards else routes.backend,
                 security.access,
                 admission,
                 counters,
@@ -301,13 +304,18 @@ class Node:
                 disk=self._disk,
                 output=self._output,
                 audit=security.audit,
+                namespace=routes.name,
+                event_bus=routes.event_bus,
+                connections=routes.connections,
+                find_namespace=find,
             )
 
-        service = over(backends.backend)
-        is_one = backends.forwarding is backends.backend
-        return service, service if is_one else over(backends.forwarding)
+        services = ServiceDirectory(backends.routes, backends.router, partial(build, forwards=False))
+        if backends.member is None:
+            return services, services
+        return services, ServiceDirectory(backends.routes, backends.router, partial(build, forwards=True))
 
-    def _create_peer_service(self, stack: AsyncExitStack, backends: BackendStack) -> list[Service]:
+    def _create_peer_service(self, stack: AsyncExitStack, backends: BackendStack) -> list[ServiceDirectory]:
         """Serve requests forwarded by peers, which have already authenticated and rate-limited them."""
         member = backends.member
         if member is None:
@@ -316,19 +324,25 @@ class Node:
         # All of a peer's clients share this connection, so a lowered per-client limit must not apply.
         limits = replace(limits, out_max_bytes=max(limits.out_max_bytes, Limits().out_max_bytes))
         admission, counters = Admission(limits), RequestCounters()
-        service = Service(
-            backends.backend,
-            OpenAccess(),
-            admission,
-            counters,
-            self._fatal,
-            disk=self._disk,
-            output=self._output,
-        )
-        server = TcpServer(service, admission, counters, self._clock, node_id=member.node_id)
+
+        def build(routes: Routes, find: FindNamespace) -> Service:
+            return Service(
+                routes.backend,
+                OpenAccess(),
+                admission,
+                counters,
+                self._fatal,
+                disk=self._disk,
+                output=self._output,
+                namespace=routes.name,
+                find_namespace=find,
+            )
+
+        services = ServiceDirectory(backends.routes, backends.router, build)
+        server = TcpServer(services.default, admission, counters, self._clock, node_id=member.node_id)
         stack.push_async_callback(self._close_tcp, server)
         member.transport.on_tunnel = lambda peer: server.create_protocol()
-        return [service]
+        return [services]
 
     async def _open_raft(self, addresses: dict[str, str]) -> None:
         """Join the cluster. This comes last, because the node may be elected at once."""

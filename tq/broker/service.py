@@ -8,24 +8,42 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from enum import Enum
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from tq.broker.admission.disk_reserve import DiskReserve
 from tq.broker.admission.limits import Admission
 from tq.broker.admission.reply_budget import ReplyBudget
 from tq.broker.auth.audit import AUDITED, Actor, AuditLog
-from tq.broker.auth.permissions import PERMISSION_OF, Access, AuthCallback, Principal, denial
+from tq.broker.auth.permissions import (
+    PERMISSION_OF,
+    Access,
+    AuthCallback,
+    Principal,
+    choose_namespace,
+    denial,
+    namespace_denial,
+)
 from tq.broker.auth.rate_limit import Quota, RateLimiter
 from tq.broker.awaiting import awaited
 from tq.broker.backend import Backend, Capabilities, Peer, ReplyCallback
+from tq.broker.backend import NullPeer as NullPeer
+from tq.broker.events import EventBus
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.output.budget import OutputBudget
-from tq.errors import AuthenticationFailed, BrokerUnavailable, RateLimited, TqError
+from tq.broker.routing.connections import NamespaceConnections
+from tq.errors import (
+    AuthenticationFailed,
+    BrokerUnavailable,
+    RateLimited,
+    TqError,
+    Unsupported,
+)
 from tq.messages import (
     AwaitStep,
     GetHealth,
     Health,
-    Push,
+    ListNamespaces,
+    Namespaces,
     Reply,
     Request,
     Submit,
@@ -79,14 +97,12 @@ class Caller(NamedTuple):
     is_worker: bool = False
 
 
-class NullPeer:
-    """A peer that cannot receive pushes, such as an HTTP request."""
+SelectCallback: TypeAlias = Callable[["Service | TqError"], None]
+FindNamespace: TypeAlias = Callable[[str, SelectCallback], None]
 
-    def push(self, push: Push) -> None:
-        return
 
-    def dismiss(self, error: TqError) -> None:
-        return
+def no_namespaces(name: str, done: SelectCallback) -> None:
+    done(Unsupported(f"this broker's backend has no namespaces, so it cannot serve {name!r}"))
 
 
 class _Stage(Enum):
@@ -96,7 +112,7 @@ class _Stage(Enum):
 
 
 class Service:
-    """Checks requests and passes them to the backend. Use it only from the event loop."""
+    """Checks one namespace's requests and passes them to its backend. Use it only from the event loop."""
 
     def __init__(
         self,
@@ -111,13 +127,21 @@ class Service:
         output: OutputBudget | None = None,
         audit: AuditLog | None = None,
         namespace: str = DEFAULT_NAMESPACE,
+        event_bus: EventBus | None = None,
+        connections: NamespaceConnections | None = None,
+        find_namespace: FindNamespace = no_namespaces,
     ) -> None:
         """`on_fatal` is called if the backend raises. Without `rates`, nothing is rate-limited.
 
         `output` is shared by the services of one broker, and by their API servers.
         `audit` is None for requests from peers, which have logged them with the caller's key.
+        `find_namespace` passes on the service of another namespace; see `ServiceDirectory`.
         """
         self.namespace = namespace
+        self.event_bus = event_bus or EventBus()
+        self._connections = connections or NamespaceConnections(namespace)
+        self._find_namespace = find_namespace
+        self._deletion: TqError | None = None
         self._backend = backend
         self._access = access
         self._admission = admission
@@ -126,7 +150,6 @@ class Service:
         self._rates = rates
         self._disk = disk
         self._audit = audit
-        self.namespace = "default"
         self.output = output or OutputBudget(admission.limits.reply_bytes_total_max)
         self._replies = ReplyBudget(self.output, self._start)
         self._stage = _Stage.OPEN
@@ -144,6 +167,27 @@ class Service:
     def authenticate(self, token: str, verdict: AuthCallback, address: str = "") -> None:
         """Resolve an API key and call `verdict` once. Concurrent key checks are limited per `address`."""
         self._access.authenticate(token, verdict, address)
+
+    def select(self, who: Principal, named: str, done: SelectCallback) -> None:
+        """Call `done` once with the service of the caller's namespace; usually inline.
+
+        named: the namespace that the caller named, or empty. The errors are BadRequest, PermissionDenied,
+        NamespaceNotFound, Unsupported and BrokerUnavailable.
+        """
+        name = choose_namespace(who, named)
+        if isinstance(name, TqError):
+            done(name)
+        elif name == self.namespace:
+            done(self)
+        else:
+            self._find_namespace(name, done)
+
+    def connect(self, peer: Peer) -> TqError | None:
+        """Count a lasting connection towards the namespace's quota, or return an error.
+
+        It lasts until `disconnected`, and is dismissed if the namespace is deleted.
+        """
+        return self._deletion or self._connections.add(peer)
 
     def is_key_valid(self, caller: Caller) -> bool:
         """False once the caller's key is revoked or changed; its connection should then be closed."""
@@ -192,6 +236,8 @@ class Service:
                 self._handle_checked(caller, request, on_reply, checks)
             elif request_type is GetHealth and self._disk is not None:
                 self._backend.handle(caller.peer, request, partial(_report_disk, self._disk, on_reply))
+            elif request_type is ListNamespaces:
+                self._backend.handle(caller.peer, request, partial(_list_reached, caller.principal, on_reply))
             else:
                 self._backend.handle(caller.peer, request, on_reply)
         except Exception as error:  # noqa: BLE001  the backend's state may now be inconsistent
@@ -238,7 +284,9 @@ class Service:
     def _start(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
         """Start a request that may have waited for the output budget."""
         if self._stage is _Stage.CLOSED:
-            on_reply(BrokerUnavailable("the broker stopped", retry_after_ms=STOPPING_RETRY_MS))
+            on_reply(
+                self._deletion or BrokerUnavailable("the broker stopped", retry_after_ms=STOPPING_RETRY_MS)
+            )
         else:
             self._backend.handle(peer, request, on_reply)
 
@@ -270,6 +318,7 @@ class Service:
     def disconnected(self, peer: Peer) -> None:
         """Report a closed connection, once."""
         self.output.drop(peer)
+        self._connections.remove(peer)
         if self._stage is not _Stage.CLOSED:
             self._backend.disconnected(peer)
 
@@ -291,11 +340,17 @@ class Service:
         self._stage = _Stage.CLOSED
         self._is_stopping = self._is_guarded = True
 
+    def on_deleted(self, error: TqError) -> None:
+        """Give this error to the namespace's connections, and to every later request."""
+        self._deletion = error
+        self._connections.dismiss_all(error)
+        self.close()
+
     def _guard(self, caller: Caller, request: Request) -> TqError | None:
         """Checks needed only during shutdown or with authentication or rate limits on."""
         request_type, principal = type(request), caller.principal
         if self._is_stopping and not self._accepts_while_stopping(request_type):
-            return BrokerUnavailable(
+            return self._deletion or BrokerUnavailable(
                 "the broker is stopping; use another node or try again", retry_after_ms=STOPPING_RETRY_MS
             )
         if PERMISSION_OF[request_type] is None:
@@ -304,6 +359,8 @@ class Service:
             return AuthenticationFailed(
                 f"API key {principal.name!r} was revoked or changed; authenticate again"
             )
+        if not principal.reaches(self.namespace):
+            return namespace_denial(principal, self.namespace)
         if self._rates is None or caller.is_charged:
             return None
         if caller.cost:
@@ -320,3 +377,9 @@ class Service:
 
 def _report_disk(disk: DiskReserve, on_reply: ReplyCallback, reply: Reply | TqError) -> None:
     on_reply(disk.add_to_health(reply) if isinstance(reply, Health) else reply)
+
+
+def _list_reached(who: Principal, on_reply: ReplyCallback, reply: Reply | TqError) -> None:
+    if isinstance(reply, Namespaces):
+        reply = Namespaces(tuple(each for each in reply.namespaces if who.reaches(each.name)))
+    on_reply(reply)

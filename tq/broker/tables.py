@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import Enum
+from typing import TypeAlias
 
 
 class Table(Enum):
@@ -43,3 +44,28 @@ class Table(Enum):
 
 KV_TABLE = Table.EXTRA
 """Holds the rows of `machine.kv_rows`, whose keys are bytes that sort after every seq."""
+
+
+class SharedTable(Enum):
+    """A second set of tables, for the rows of every namespace but `default`; see `storage.namespace`."""
+
+    __hash__ = object.__hash__
+
+    META = "ns_meta"
+    LIVE = "ns_live"
+    ENDED = "ns_ended"
+    PAYLOAD = "ns_payload"
+    EXTRA = "ns_extra"
+    RESULT = "ns_result"
+    ATTEMPT = "ns_attempt"
+    INDEX = "ns_index"
+    KIND = "ns_kind"
+    SESSION = "ns_session"
+    UNIQUE = "ns_unique"
+    QUEUE = "ns_queue"
+    METER = "ns_meter"
+    COUNT = "ns_count"
+
+
+SHARED_TABLE_OF = {table: SharedTable[table.name] for table in Table}
+AnyTable: TypeAlias = Table | SharedTable

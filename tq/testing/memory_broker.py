@@ -15,7 +15,9 @@ from tq.broker.engine.backend import EngineSettings, NativeBackend
 from tq.broker.events import EventBus
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.replication.memory import MemoryLog
-from tq.broker.service import Service
+from tq.broker.routing.namespaces import NamespaceRouter, Routes
+from tq.broker.service import FindNamespace, Service
+from tq.broker.service_directory import ServiceDirectory
 from tq.broker.storage.disk import DiskThread
 from tq.broker.storage.memory import MemoryStore
 from tq.clock import ManualClock, SystemClock
@@ -117,7 +119,21 @@ class MemoryBroker:
         )
         # Connections use real time, so that advancing the clock does not trigger idle timeouts.
         admission, counters = Admission(Limits()), RequestCounters()
-        service = Service(backend, OpenAccess(), admission, counters, self._fatal)
+
+        def build(routes: Routes, find: FindNamespace) -> Service:
+            return Service(
+                routes.backend,
+                OpenAccess(),
+                admission,
+                counters,
+                self._fatal,
+                namespace=routes.name,
+                connections=routes.connections,
+                find_namespace=find,
+            )
+
+        router = NamespaceRouter(backend)
+        service = ServiceDirectory(router.default, router, build).default
         server = TcpServer(service, admission, counters, SystemClock(), node_id="memory")
         try:
             await backend.start()
@@ -127,7 +143,7 @@ class MemoryBroker:
             await self._stop.wait()
         finally:
             server.stop_accepting()
-            await backend.stop()
+            await router.stop()
             server.close_connections(BrokerUnavailable("the test is over"))
             await server.abort()
             await disk.stop()

@@ -73,6 +73,9 @@ CASES = {
     m.Backup: lambda s: m.Backup("/no/such/directory"),
     m.AddNode: lambda s: m.AddNode("n2", "n2:7379"),
     m.RemoveNode: lambda s: m.RemoveNode("n2"),
+    m.CreateNamespace: lambda s: m.CreateNamespace("new"),
+    m.UpdateNamespace: lambda s: m.UpdateNamespace("other", max_waiting=1),
+    m.DeleteNamespace: lambda s: m.DeleteNamespace("other"),
 } | {
     # These need no arguments.
     request: lambda s, request=request: request()
@@ -119,6 +122,7 @@ class Broker:
         state.lease = running.task_id, running.token
         (state.waiting,) = await self.engine.submit(spec())
         await self.call(m.SetSchedule(m.ScheduleSpec("daily", spec(), "@daily")))
+        await self.call(m.CreateNamespace("other"))
 
     def set_free(self, mib):
         self._free_mib = mib

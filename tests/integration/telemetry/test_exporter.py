@@ -310,7 +310,7 @@ class _Unwalkable(dict[object, object]):
 
 async def test_scrape_does_not_scan_tasks(engine: Engine) -> None:
     await engine.submit(spec(), spec())
-    state = engine.backend._state
+    state = engine.backend.default._state
     state.live_tasks = _Unwalkable(state.live_tasks)
     exporter = exporter_of(engine)
     engine.store.scan = None

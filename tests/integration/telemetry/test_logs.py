@@ -168,7 +168,7 @@ async def test_worker_lifecycle_is_logged_and_loss_is_an_error() -> None:
             await lost.delivered(1)
             engine.backend.disconnected(lost)
             engine.clock.advance(6_000)
-            engine.backend._sweep()
+            engine.backend.default._sweep()
             await engine.submit(spec())
 
     matching = [(line["level"], line["event"]) for line in kept.lines() if line["event"].startswith("worker")]
@@ -195,7 +195,7 @@ async def test_ten_thousand_failures_are_a_few_lines() -> None:
             items = tuple(SettleItem(each.task_id, each.token, int(Cause.ERROR)) for each in deliveries)
             await engine.call(Settle(items), worker)
             engine.clock.advance(1_000)
-            engine.backend._task_log.flush_suppressed()
+            engine.backend.default._task_log.flush_suppressed()
 
     assert len(kept.lines("task_failed")) == LINES_MAX
     [rest] = kept.lines("lines_withheld")

@@ -9,11 +9,11 @@ Worker requests are exempt: a throttled worker would lose its leases, and its sl
 from __future__ import annotations
 
 import ipaddress
-import math
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import NamedTuple
 
+from tq.broker.token_bucket import Bucket
+from tq.broker.token_bucket import Quota as Quota
 from tq.errors import RateLimited
 from tq.messages import (
     Request,
@@ -25,53 +25,11 @@ from tq.telemetry.logs import get_logger
 
 BUCKETS_MAX = 10_000
 """Beyond this, the least recently used bucket is evicted."""
-ROUNDING = 1e-6
-"""Tolerance for float error, so that a caller who waits as advised is accepted."""
 WARNING_INTERVAL_MS = 10_000
 
 UNMETERED = requests_where(lambda operation: not operation.is_rate_limited)
 
 _log = get_logger("broker")
-
-
-class Quota(NamedTuple):
-    """A caller's limit per second, the requests that would pass now, and the time until a full bucket."""
-
-    limit: float
-    remaining: int
-    reset_ms: int
-
-
-class Bucket:
-    """One caller's allowance. Times in milliseconds of the monotonic clock."""
-
-    __slots__ = ("_at_ms", "_burst", "_tokens", "rate_per_s")
-
-    def __init__(self, rate_per_s: float, now_ms: int) -> None:
-        self.rate_per_s = rate_per_s
-        self._burst = max(1.0, rate_per_s)
-        self._tokens = self._burst
-        self._at_ms = now_ms
-
-    def take(self, cost: int, now_ms: int) -> int:
-        """Take `cost`, or nothing. Returns 0 when taken, else the milliseconds until it would be."""
-        self._fill(now_ms)
-        needed = min(float(cost), self._burst)
-        if self._tokens >= needed - ROUNDING:
-            self._tokens -= cost
-            return 0
-        return self._wait_ms(needed)
-
-    def quota(self, now_ms: int) -> Quota:
-        self._fill(now_ms)
-        return Quota(self.rate_per_s, max(0, int(self._tokens + ROUNDING)), self._wait_ms(self._burst))
-
-    def _fill(self, now_ms: int) -> None:
-        self._tokens = min(self._burst, self._tokens + (now_ms - self._at_ms) * self.rate_per_s / 1000)
-        self._at_ms = now_ms
-
-    def _wait_ms(self, tokens: float) -> int:
-        return max(0, math.ceil((tokens - ROUNDING - self._tokens) * 1000 / self.rate_per_s))
 
 
 class RateLimiter:

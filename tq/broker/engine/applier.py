@@ -1,28 +1,32 @@
-"""Applies committed entries to the machine and writes the resulting rows to the store.
+"""Applies committed entries to the machines, one per namespace, and writes their rows to the store.
 
 Rows from several entries are buffered and sent to the disk thread as one batch. Replies do not wait for them.
 Until a batch is written, look-ups of finished tasks and payloads read it from the buffer.
+
+A batch covers every namespace, and the machine of `default` applies every entry. Its META row is therefore
+the applied index of the whole store, and an idle namespace never keeps the log from being trimmed.
 """
 
 from __future__ import annotations
 
 import time
 from asyncio import AbstractEventLoop, TimerHandle
-from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import islice
-from typing import Any, NamedTuple, TypeAlias
+from typing import Generic, TypeAlias, TypeVar
 
-from tq.broker.engine.codec import pack_writes, unpack_ended, unpack_metadata, unpack_row
-from tq.broker.machine.commands import Command
+from tq.broker.engine.codec import NamedCommands, pack_writes, unpack_row
+from tq.broker.engine.write_buffer import WriteBuffer
+from tq.broker.machine.commands import Command, RaiseVersion
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.machine import Machine
-from tq.broker.machine.records import EndedRecord
+from tq.broker.machine.namespaces import DEFAULT_NUMBER
 from tq.broker.machine.restore import RESTORE_ORDER
-from tq.broker.storage import keys
 from tq.broker.storage.disk import DiskThread
-from tq.broker.storage.store import Store
-from tq.broker.tables import KV_TABLE, Table
+from tq.broker.storage.namespace import NamespaceStore
+from tq.broker.storage.store import NodeStore, Store
+from tq.broker.tables import AnyTable
 from tq.errors import StoreDamaged
 from tq.task import TaskSpec
 
@@ -39,9 +43,9 @@ RECOVERY_CHUNK_ROWS = 128
 SYNC_ENTRIES = 5_000
 """Entries applied before the store is synced and the log behind it may be trimmed."""
 
-
-Row: TypeAlias = tuple[Table, Any, Any]
-"""(table, key, value), as in `ApplyResult.writes`."""
+Outcomes: TypeAlias = dict[int, ApplyResult]
+"""What an entry did in each namespace that it reached, by number. `default` is always first."""
+_Store = TypeVar("_Store", bound=Store, covariant=True)
 
 
 def yield_cpu(seconds: float) -> None:
@@ -50,160 +54,44 @@ def yield_cpu(seconds: float) -> None:
         time.sleep(seconds)
 
 
-class _Batch(NamedTuple):
-    """The rows of consecutive entries, ending with the META row, and maps for reading them early."""
+class Partition(Generic[_Store]):
+    """One namespace's machine and rows."""
 
-    rows: list[Row]
-    payloads: dict[int, bytes]
-    metadata: dict[int, dict[str, str]]
-    archived: dict[bytes, EndedRecord | None]
-    kv_rows: dict[bytes, bytes | None]
-    member_results: dict[int, bytes]
+    def __init__(self, store: _Store) -> None:
+        self.store = store
+        self.buffer = WriteBuffer(store)
+        self.machine = Machine(self.buffer)
 
+    def recover(self, pause_s: float) -> None:
+        restore = self.machine.restore
+        for table in RESTORE_ORDER:
+            rows = self.store.scan(table)
+            while chunk := list(islice(rows, RECOVERY_CHUNK_ROWS)):
+                for key, value in chunk:
+                    restore(table, *unpack_row(table, key, value))
+                yield_cpu(pause_s)
+        self.machine.finish_restore()
+        self.buffer.begin(self.machine.state.sequence)
 
-class WriteBuffer:
-    """A view of the store that includes writes that have not reached it yet."""
+    def apply(self, index: int, now_ms: int, commands: Sequence[Command]) -> ApplyResult:
+        machine = self.machine
+        outcome = machine.apply(index, now_ms, commands)
+        self.buffer.add(outcome, machine.kv.rows | machine.state.workflows.rows)
+        return outcome
 
-    def __init__(self, store: Store) -> None:
-        self._store = store
-        # Oldest first; the last one still takes entries when _is_open.
-        self._batches: deque[_Batch] = deque()
-        self._is_open = False
-        self._is_compactable = False
-        self._flushed_seq = 0
-
-    def begin(self, sequence: int) -> None:
-        """Start buffering. The store is up to date, and `sequence` is the last number assigned."""
-        self._flushed_seq = sequence
-
-    def add(self, outcome: ApplyResult, kv_rows: dict[bytes, bytes | None]) -> None:
-        """Buffer the writes of an applied entry. `kv_rows` is a new map of those that `kv_row` must see."""
-        if not self._is_open:
-            self._is_open = True
-            # No copy is needed: nothing else mutates these containers.
-            self._batches.append(
-                _Batch(
-                    outcome.writes,
-                    outcome.payloads,
-                    outcome.metadata,
-                    outcome.archived,
-                    kv_rows,
-                    outcome.member_results,
-                )
-            )
-            return
-        rows, payloads, metadata, archived, buffered_kv_rows, member_results = self._batches[-1]
-        self._is_compactable = self._is_compactable or bool(outcome.ended)
-        rows.pop()  # the previous META row, which this entry supersedes
-        rows += outcome.writes
-        payloads.update(outcome.payloads)
-        metadata.update(outcome.metadata)
-        archived.update(outcome.archived)
-        buffered_kv_rows.update(kv_rows)
-        member_results.update(outcome.member_results)
-
-    @property
-    def buffered_rows(self) -> int:
-        return len(self._batches[-1].rows) if self._is_open else 0
-
-    def seal_batch(self) -> list[Row]:
-        """Close the open batch, which must exist, and return its rows for writing."""
-        self._is_open = False
-        rows = self._batches[-1].rows
-        if self._is_compactable:
-            self._is_compactable = False
-            rows = _compacted(rows, self._flushed_seq)
-        _, _, meta = rows[-1]
-        _, _, self._flushed_seq = meta[:3]
-        return rows
-
-    def on_batch_written(self) -> None:
-        """Drop the oldest batch, which is now in the store."""
-        self._batches.popleft()
-
-    def get(self, task_id: bytes) -> EndedRecord | None:
-        """Look up a finished task; implements `Archive.get`."""
-        for batch in reversed(self._batches):
-            if task_id in batch.archived:
-                return batch.archived[task_id]
-        value = self._store.get(Table.ENDED, task_id)
-        return None if value is None else unpack_ended(value)
-
-    def known(self, task_ids: Sequence[bytes]) -> list[bytes]:
-        """Return the ids of finished tasks, possibly including recently removed ones."""
-        if len(task_ids) == 1:
-            # The common case, for which get_many costs twice as much as get.
-            found = [] if self._store.get(Table.ENDED, task_ids[0]) is None else [task_ids[0]]
-        elif task_ids:
-            values = self._store.get_many(Table.ENDED, task_ids)
-            found = [task_id for task_id, value in zip(task_ids, values, strict=True) if value is not None]
-        else:
-            return []
-        for batch in self._batches:
-            if batch.archived:
-                found.extend(task_id for task_id in task_ids if task_id in batch.archived)
-        return found
-
-    def kv_row(self, row_key: bytes) -> bytes | None:
-        """Implements `KvRows`."""
-        for batch in reversed(self._batches):
-            if row_key in batch.kv_rows:
-                return batch.kv_rows[row_key]
-        return self._store.get(KV_TABLE, row_key)
-
-    def member_result(self, seq: int) -> bytes:
-        """Implements `Archive.member_result`."""
-        for batch in self._batches:
-            if seq in batch.member_results:
-                return batch.member_results[seq]
-        result = self._store.get(Table.RESULT, keys.seq_key(seq))
-        if result is None:
-            raise StoreDamaged(f"the result of task number {seq} is missing; run `tq-admin verify`")
-        return result
-
-    def payloads(self, seqs: list[int]) -> dict[int, bytes]:
-        """seq -> payload of live tasks."""
-        found: dict[int, bytes] = {}
-        missing: list[int] = []
-        for seq in seqs:
-            # Newest first, because a debounced send replaces the payload.
-            for batch in reversed(self._batches):
-                if seq in batch.payloads:
-                    found[seq] = batch.payloads[seq]
-                    break
-            else:
-                missing.append(seq)
-        if missing:
-            values = self._store.get_many(Table.PAYLOAD, [keys.seq_key(seq) for seq in missing])
-            for seq, value in zip(missing, values, strict=True):
-                if value is None:
-                    raise StoreDamaged(f"the payload of task number {seq} is missing; run `tq-admin verify`")
-                found[seq] = value
-        return found
-
-    def metadata(self, seq: int) -> dict[str, str]:
-        for batch in self._batches:
-            if seq in batch.metadata:
-                return batch.metadata[seq]
-        return unpack_metadata(self._store.get(Table.EXTRA, keys.seq_key(seq)))
-
-
-def _compacted(rows: list[Row], flushed_seq: int) -> list[Row]:
-    """Keep the last write per key, and drop deletes of rows that never reached the store."""
-    last = {(table, key): record for table, key, record in rows}
-    live, index = Table.LIVE, Table.INDEX
-    return [
-        (table, key, record)
-        for (table, key), record in last.items()
-        if record is not None
-        or not ((table is live and key > flushed_seq) or (table is index and key[2] > flushed_seq))
-    ]
+    def count_new(self, tasks: Sequence[TaskSpec]) -> int:
+        """Count the tasks whose id and unique key are both unused. May read the store."""
+        live, unique = self.machine.state.live_tasks, self.machine.state.unique
+        fresh = [spec.task_id for spec in tasks if spec.task_id not in live and spec.unique_key not in unique]
+        return len(fresh) - len(set(self.buffer.known(fresh)))
 
 
 class Applier:
+    """default, named: the partition of `default`, and those of the other namespaces by number."""
+
     def __init__(
         self,
-        store: Store,
+        store: NodeStore,
         disk: DiskThread,
         loop: AbstractEventLoop,
         *,
@@ -215,8 +103,15 @@ class Applier:
         on_version: receives the cluster version on recovery and when it changes, before any row of the new
         version is written.
         """
-        self.buffer = WriteBuffer(store)
-        self.machine = Machine(self.buffer)
+        self.default = Partition(store)
+        self.named: dict[int, Partition[NamespaceStore]] = {}
+        self._state = self.default.machine.state
+        self._namespaces = self.default.machine.namespaces
+        self._directory = self._namespaces.by_name
+        """The one that `named` matches."""
+        self._named_kinds = 0
+        self._unflushed: dict[int, Partition[NamespaceStore]] = {}
+        self._erased: list[bytes] = []
         self._store = store
         self._disk = disk
         self._loop = loop
@@ -227,60 +122,102 @@ class Applier:
         self._on_synced = on_synced
         self._on_fatal = on_fatal
         self._on_version = on_version
-        self._version = self.machine.state.version
+        self._version = self._state.version
         self._synced = 0
         self._is_syncing = False
         self._is_live = False
 
+    def partition(self, number: int) -> Partition[Store]:
+        return self.default if number == DEFAULT_NUMBER else self.named[number]
+
+    def history_bytes_job(self) -> Callable[[], int]:
+        """Return a job for the disk thread that estimates the size of all namespaces' history."""
+        shared_tasks = sum(sum(each.machine.state.totals) for each in self.named.values())
+        return partial(self._store.history_bytes, sum(self._state.totals), shared_tasks)
+
     def recover(self, pause_s: float = 0.0) -> int:
-        """Rebuild the machine from the store and return its applied index.
+        """Rebuild the machines from the store and return its applied index.
 
         pause_s: sleep after each millisecond of work, for other nodes that share the CPUs.
         """
-        restore = self.machine.restore
-        for table in RESTORE_ORDER:
-            rows = self._store.scan(table)
-            while chunk := list(islice(rows, RECOVERY_CHUNK_ROWS)):
-                for key, value in chunk:
-                    restore(table, *unpack_row(table, key, value))
-                yield_cpu(pause_s)
-        self.machine.finish_restore()
+        self.default.recover(pause_s)
+        self._match_directory()
+        for namespace in self._directory.values():
+            if (partition := self.named.get(namespace.number)) is None:
+                continue
+            partition.recover(pause_s)
+            if not partition.machine.state.index:
+                raise StoreDamaged(f"the namespace {namespace.name!r} has no rows; run `tq-admin verify`")
+            self._named_kinds += len(partition.machine.state.kinds)
         self._report_version()
-        self._synced = self.machine.state.index
+        self._synced = self._state.index
         return self._synced
 
     def _report_version(self) -> None:
-        self._version = self.machine.state.version
+        self._version = self._state.version
         if self._on_version is not None:
             self._on_version(self._version)
 
-    def apply(self, index: int, now_ms: int, commands: Sequence[Command]) -> ApplyResult:
-        outcome = self.machine.apply(index, now_ms, commands)
-        if self.machine.state.version != self._version:
+    def apply(self, index: int, now_ms: int, commands: Sequence[Command], named: NamedCommands) -> Outcomes:
+        """Apply `commands` in `default`, then `named`. A deleted namespace gets no outcome."""
+        self._state.kinds_elsewhere = self._named_kinds
+        outcomes = {DEFAULT_NUMBER: self.default.apply(index, now_ms, commands)}
+        if self._namespaces.by_name is not self._directory or self._state.version != self._version:
+            self._match_directory()
+            named = self._with_version(named)
             self._report_version()
+        for number, part in named.items():
+            if number in self.named:
+                outcomes[number] = self._apply_named(number, index, now_ms, part)
         if not self._is_live:
             # Write synchronously during replay, which would outrun the disk thread.
-            self._store.write(pack_writes(outcome.writes))
-            return outcome
+            write, buffers = self._seal_batch()
+            write()
+            self._on_written(buffers, None)
+            return outcomes
         if self._timer is None:
             self._timer = self._loop.call_later(FLUSH_SECONDS, self.flush)
-        self.buffer.add(outcome, self.machine.kv.rows | self.machine.state.workflows.rows)
         if index - self._synced >= SYNC_ENTRIES:
             self.sync()
+        return outcomes
+
+    def _apply_named(self, number: int, index: int, now_ms: int, commands: Sequence[Command]) -> ApplyResult:
+        partition = self._unflushed[number] = self.named[number]
+        state = partition.machine.state
+        self._named_kinds -= len(state.kinds)
+        state.kinds_elsewhere = self._named_kinds + len(self._state.kinds)
+        outcome = partition.apply(index, now_ms, commands)
+        self._named_kinds += len(state.kinds)
         return outcome
 
-    def count_new(self, tasks: Sequence[TaskSpec]) -> int:
-        """Count the tasks whose id and unique key are both unused. May read the store."""
-        live, unique = self.machine.state.live_tasks, self.machine.state.unique
-        fresh = [spec.task_id for spec in tasks if spec.task_id not in live and spec.unique_key not in unique]
-        return len(fresh) - len(set(self.buffer.known(fresh)))
+    def _match_directory(self) -> None:
+        """Drop the partitions of deleted namespaces, and add empty ones for the new."""
+        self._directory = self._namespaces.by_name
+        numbers = [each.number for each in self._directory.values() if each.number != DEFAULT_NUMBER]
+        for number in [each for each in self.named if each not in numbers]:
+            partition = self.named.pop(number)
+            self._unflushed.pop(number, None)
+            self._named_kinds -= len(partition.machine.state.kinds)
+            self._erased.append(partition.store.prefix)
+        for number in numbers:
+            if number not in self.named:
+                self.named[number] = Partition(NamespaceStore(self._store, number))
+
+    def _with_version(self, named: NamedCommands) -> NamedCommands:
+        """Add the command that takes a machine to the cluster's version, as a new one needs."""
+        version = self._state.version
+        behind = [number for number, each in self.named.items() if each.machine.state.version < version]
+        return {**named, **{number: [*named.get(number, ()), RaiseVersion(version)] for number in behind}}
 
     def count_entry(self, size: int) -> None:
         """Count the bytes of an entry that has been applied, and bring the flush forward if it is needed."""
         if self._timer is None or self._is_full:
             return
         self._buffered_bytes += size
-        if self._buffered_bytes >= FLUSH_BYTES or self.buffer.buffered_rows >= FLUSH_ROWS:
+        rows = self.default.buffer.buffered_rows
+        for partition in self._unflushed.values():
+            rows += partition.buffer.buffered_rows
+        if self._buffered_bytes >= FLUSH_BYTES or rows >= FLUSH_ROWS:
             self._is_full = True
             self._timer.cancel()
             self._timer = self._loop.call_later(FULL_FLUSH_SECONDS, self.flush)
@@ -295,18 +232,30 @@ class Applier:
         if self._timer is not None:
             self._timer.cancel()
             self._timer, self._buffered_bytes, self._is_full = None, 0, False
-            self._disk.call(self._store.prepare(pack_writes(self.buffer.seal_batch())), self._on_written)
+            write, buffers = self._seal_batch()
+            self._disk.call(write, partial(self._on_written, buffers))
 
-    def _on_written(self, result: None | Exception) -> None:
+    def _seal_batch(self) -> tuple[Callable[[], None], list[WriteBuffer]]:
+        """Return the job that writes all buffered rows, and the buffers that they come from."""
+        buffers = [self.default.buffer]
+        batch: list[tuple[AnyTable, bytes, bytes | None]] = [*pack_writes(buffers[0].seal_batch())]
+        for partition in self._unflushed.values():
+            buffers.append(partition.buffer)
+            batch += partition.store.place(pack_writes(partition.buffer.seal_batch()))
+        erased, self._erased, self._unflushed = self._erased, [], {}
+        return self._store.prepare(batch, erased), buffers
+
+    def _on_written(self, buffers: list[WriteBuffer], result: None | Exception) -> None:
         if isinstance(result, Exception):
             self._on_fatal(result)
             return
-        self.buffer.on_batch_written()
+        for buffer in buffers:
+            buffer.on_batch_written()
 
     def checkpoint(self, directory: str, done: Callable[[int | Exception], None]) -> None:
         """Copy the store to a new directory. `done` receives the copy's applied index."""
         self.flush()
-        index = self.machine.state.index
+        index = self._state.index
 
         def copied(result: None | Exception) -> None:
             done(index if result is None else result)
@@ -316,11 +265,10 @@ class Applier:
     def finish_replay(self) -> None:
         """Switch to buffered writes on the disk thread."""
         self._is_live = True
-        self.buffer.begin(self.machine.state.sequence)
 
     def sync(self) -> None:
         """Start syncing the store up to the last applied entry; `on_synced` reports completion."""
-        index = self.machine.state.index
+        index = self._state.index
         if self._is_syncing or index == self._synced:
             return
         self._is_syncing = True

@@ -1,14 +1,18 @@
 """Encodes and decodes log entries and store rows.
 
-An entry is msgpack `[format, now_ms, [[code, *fields], ...]]`. Row values are msgpack, except for payloads,
-results and ids, which are raw. Fields added since a row was written take their defaults. Unknown formats,
-commands and cluster versions are errors.
+An entry is msgpack, and its commands are `[[code, *fields], ...]`:
+
+    [1, now_ms, commands]                    for `default` alone
+    [2, now_ms, [[number, commands], ...]]   for any namespaces, from cluster version 3
+
+Row values are msgpack, except for payloads, results and ids, which are raw. Fields added since a row was
+written take their defaults. Unknown formats, commands and cluster versions are errors.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, TypeAlias
 
 import msgpack
 
@@ -16,6 +20,7 @@ from tq.broker.machine.commands import COMMAND_CODES, Command, RaiseVersion
 from tq.broker.machine.decoding import row_decoder
 from tq.broker.machine.effects import RowValue
 from tq.broker.machine.gated_fields import as_of_version
+from tq.broker.machine.namespaces import DEFAULT_NUMBER
 from tq.broker.machine.records import EndedRecord, decode_retry_policy
 from tq.broker.machine.versions import BASE_VERSION, require_supported
 from tq.broker.storage import keys
@@ -23,7 +28,10 @@ from tq.broker.tables import Table
 from tq.errors import StoreDamaged
 from tq.task import Attempt, Counters
 
-ENTRY_FORMAT = 1
+ENTRY_FORMAT, NAMESPACES_ENTRY_FORMAT = 1, 2
+
+NamedCommands: TypeAlias = Mapping[int, Sequence[Command]]
+"""An entry's commands for namespaces other than `default`, by number."""
 
 _ENDED_RETRY, _ENDED_COUNTERS = map(EndedRecord._fields.index, ("retry", "counters"))
 
@@ -33,21 +41,37 @@ _DECODER_OF_CODE: dict[int, Callable[[Any], Command]] = {
 }
 
 
-def pack_entry(now_ms: int, commands: Sequence[Command], version: int = BASE_VERSION) -> bytes:
-    """Encode an entry whose commands apply at `now_ms`, for a cluster at this version."""
-    rows = [(COMMAND_CODES[type(command)], *as_of_version(command, version)) for command in commands]
-    packed: bytes = _pack((ENTRY_FORMAT, now_ms, rows))
+def pack_entry(
+    now_ms: int, commands: Sequence[Command], version: int = BASE_VERSION, named: NamedCommands | None = None
+) -> bytes:
+    """Encode an entry for a cluster at this version. `commands` are those for `default`."""
+    packed: bytes
+    if named:
+        parts = [
+            (number, _rows(each, version)) for number, each in {DEFAULT_NUMBER: commands, **named}.items()
+        ]
+        packed = _pack((NAMESPACES_ENTRY_FORMAT, now_ms, parts))
+    else:
+        packed = _pack((ENTRY_FORMAT, now_ms, _rows(commands, version)))
     return packed
 
 
-def unpack_entry(data: bytes) -> tuple[int, list[Command]]:
-    """Return (now_ms, commands). Raises StoreDamaged if unreadable, or Unsupported for a newer version."""
-    version, now_ms, rows = _unpack(data, use_list=False)
-    if version != ENTRY_FORMAT:
+def _rows(commands: Sequence[Command], version: int) -> list[tuple[object, ...]]:
+    return [(COMMAND_CODES[type(command)], *as_of_version(command, version)) for command in commands]
+
+
+def unpack_entry(data: bytes) -> tuple[int, Sequence[Command], NamedCommands]:
+    """Return (now_ms, commands, named). Raises StoreDamaged, or Unsupported for a newer cluster version."""
+    entry_format, now_ms, rows = _unpack(data, use_list=False)
+    if entry_format == ENTRY_FORMAT:
+        return now_ms, list(map(_decode_command, rows)), {}
+    if entry_format != NAMESPACES_ENTRY_FORMAT:
         raise StoreDamaged(
-            f"a log entry has format {version}, but this release reads {ENTRY_FORMAT}; upgrade this node"
+            f"a log entry has format {entry_format}, but this release reads up to {NAMESPACES_ENTRY_FORMAT};"
+            " upgrade this node"
         )
-    return now_ms, list(map(_decode_command, rows))
+    named = {number: list(map(_decode_command, part)) for number, part in rows}
+    return now_ms, named.pop(DEFAULT_NUMBER, []), named
 
 
 def _decode_command(row: tuple[Any, ...]) -> Command:

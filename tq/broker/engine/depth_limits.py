@@ -1,7 +1,8 @@
-"""Limits on waiting tasks: in each queue, in the schedule and in the broker.
+"""Limits on waiting tasks: in each queue, in the namespace, in the schedule and in the broker.
 
 The leader checks them before it proposes any command that adds waiting tasks. The service checks the broker's
-limit for a plain submit, since every backend has that one.
+limit for a plain submit, since every backend has that one. The limits of the schedule and the broker apply to
+the sum of all namespaces.
 """
 
 from __future__ import annotations
@@ -13,19 +14,24 @@ from tq.broker.backend import ReplyCallback
 from tq.broker.engine.component import Component
 from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.queue_depths import QueueDepths
+from tq.broker.engine.usage import ClusterUsage, Usage
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.state import MachineState
 from tq.errors import BadRequest, QueueFull, TqError
 from tq.limits import INT_MAX
 from tq.messages import Reply
-from tq.task import BLOCKED, PENDING, RETRYING, SCHEDULED, TaskSpec
+from tq.namespaces import DEFAULT_NAMESPACE
+from tq.task import BLOCKED, IN_PROGRESS, PENDING, RETRYING, SCHEDULED, TaskSpec
 from tq.workflow import WORKFLOW_QUEUE
 
 RETRY_AFTER_MS = 1_000
 REPORTED_MAX = 10
 """Full queues named in a health report."""
 SCHEDULE, BROKER = "", "\n"
-"""Stand for the scheduled tasks of all queues, and for all waiting tasks. No queue has such a name."""
+"""Stand for the scheduled tasks of all queues, and for all waiting tasks. No queue has such a name.
+
+BROKER is under two limits, the broker's and the namespace's.
+"""
 
 Counts: TypeAlias = Mapping[str, int]
 """New waiting tasks by queue, SCHEDULE or BROKER."""
@@ -42,9 +48,15 @@ class DepthLimits(Component):
         scheduled_max: int = 0,
         now_ms: Callable[[], int],
         count_new: Callable[[Sequence[TaskSpec]], int],
+        cluster: ClusterUsage | None = None,
+        namespace: str = DEFAULT_NAMESPACE,
     ) -> None:
         """A limit of 0 is off. count_new: returns how many of the tasks are not duplicates."""
-        self.checks_submits = bool(queue_max or scheduled_max)
+        self.checks_submits = self._checks_queues = bool(queue_max or scheduled_max)
+        self._cluster = cluster or ClusterUsage()
+        self._usage = Usage()
+        self._namespace = namespace
+        self._quota = INT_MAX
         self.count_new = count_new
         self._state = state
         self._proposer = proposer
@@ -60,14 +72,46 @@ class DepthLimits(Component):
         self._overfull: set[str] = set()
         self._rejected: dict[str, int] = {}
 
+    def set_quota(self, max_waiting: int) -> None:
+        """Set the namespace's limit; 0 for none."""
+        self._quota = max_waiting or INT_MAX
+        self.checks_submits = self._checks_queues or bool(max_waiting)
+
     @property
     def broker_depth(self) -> int:
-        """The waiting tasks, also those in flight, without any that have the schedule's own limit."""
-        depth = self._state.waiting + self._proposer.unapplied_tasks + self._reserved.get(BROKER, 0)
-        return depth - self._depth(SCHEDULE) if self._has_schedule else depth
+        """All namespaces' waiting tasks, also those in flight, without any under the schedule's limit."""
+        elsewhere = self._cluster.waiting - self._usage.waiting
+        return elsewhere + self._own_depth() + self._proposer.unapplied_cluster_tasks
+
+    def _own_depth(self) -> int:
+        depth = self._state.waiting + self._reserved.get(BROKER, 0)
+        return depth - self._own_scheduled() if self._has_schedule else depth
+
+    def _own_scheduled(self) -> int:
+        # Tasks that became due in a full queue keep their place here, and so take none from other queues.
+        stored = self._state.totals[SCHEDULED] + sum(map(self._excess, self._overfull))
+        return stored + self._reserved.get(SCHEDULE, 0)
+
+    def _quota_depth(self) -> int:
+        return self._state.waiting + self._reserved.get(BROKER, 0) + self._proposer.unapplied_tasks
+
+    def publish_usage(self) -> None:
+        """Bring the namespace's share of the cluster's usage up to date."""
+        state, scheduled = self._state, self._own_scheduled() if self._has_schedule else 0
+        self._publish(Usage(self._own_depth(), scheduled, state.totals[IN_PROGRESS], bool(state.sessions)))
+
+    def withdraw_usage(self) -> None:
+        """Stop counting a deleted namespace, whatever it releases later."""
+        self._publish(Usage())
+        self._cluster = ClusterUsage()
+
+    def _publish(self, usage: Usage) -> None:
+        self._cluster.replace(self._usage, usage)
+        self._usage = usage
 
     def limit(self, queue: str) -> int:
-        return self._limits.get(queue, self._queue_max) or INT_MAX
+        limit = self._limits.get(queue, self._queue_max) or INT_MAX
+        return min(limit, self._quota) if queue == BROKER else limit
 
     def refuse(self, counts: Counts, subject: str = "a batch") -> TqError | None:
         """Return an error unless all the tasks fit. It is retryable unless they never can."""
@@ -83,6 +127,11 @@ class DepthLimits(Component):
         return QueueFull(self._describe(full[0]), retry_after_ms=RETRY_AFTER_MS)
 
     def too_large_error(self, queue: str, count: int, subject: str) -> BadRequest:
+        if queue == BROKER and count > self._quota:
+            return BadRequest(
+                f"{subject} of {count:,} tasks exceeds the quota of the namespace {self._namespace!r}"
+                f" ({self._quota:,} waiting tasks); split it or {self._quota_remedy()}"
+            )
         tasks, setting = {
             BROKER: ("tasks", "queue_depth_threshold"),
             SCHEDULE: ("scheduled tasks", "max_scheduled_tasks"),
@@ -96,11 +145,13 @@ class DepthLimits(Component):
         """Count tasks that have been admitted but not applied."""
         for queue, count in counts.items():
             self._reserved[queue] = self._reserved.get(queue, 0) + count
+        self.publish_usage()
 
     def release(self, counts: Counts) -> None:
         for queue, count in counts.items():
             if left := self._reserved.pop(queue, 0) - count:
                 self._reserved[queue] = left
+        self.publish_usage()
 
     def reserve_until(self, counts: Counts, on_reply: ReplyCallback) -> ReplyCallback:
         """Reserve space, and return a callback that releases it before it passes the reply on."""
@@ -114,6 +165,11 @@ class DepthLimits(Component):
 
     def admit(self, tasks: Sequence[TaskSpec], on_reply: ReplyCallback) -> ReplyCallback | TqError:
         """Reserve space for a whole submit, as `reserve_until` does, or return an error."""
+        is_over_quota = self._quota_depth() + len(tasks) > self._quota
+        if is_over_quota and (refusal := self.refuse({BROKER: self.count_new(tasks)})):
+            return refusal
+        if not self._checks_queues:
+            return on_reply
         batches: dict[str, list[TaskSpec]] = {}
         now_ms = self._now_ms()
         for spec in tasks:
@@ -150,29 +206,38 @@ class DepthLimits(Component):
         if self._has_schedule and self._queue_max:
             queues = {task.policy.kind.queue for task in outcome.changed if task.state == PENDING}
             self._overfull = set(filter(self._excess, self._overfull | queues))
+        self.publish_usage()
 
     def room(self, queue: str) -> int:
         """How many more tasks fit. It is negative if the queue is over its limit."""
-        limit = self.limit(queue)
-        return limit if limit == INT_MAX else limit - self._depth(queue)
+        limit = self._limits.get(queue, self._queue_max)
+        room = limit - self._depth(queue) if limit else INT_MAX
+        if queue == BROKER and self._quota != INT_MAX:
+            return min(room, self._quota - self._quota_depth())
+        return room
 
     def _depth(self, queue: str) -> int:
         if queue == BROKER:
             return self.broker_depth
         if queue == SCHEDULE:
-            # Tasks that became due in a full queue keep their place here, and so take none from other queues.
-            stored = self._state.totals[SCHEDULED] + sum(map(self._excess, self._overfull))
-        else:
-            stored = self._depths.of(queue)
-        return stored + self._reserved.get(queue, 0)
+            return self._cluster.scheduled - self._usage.scheduled + self._own_scheduled()
+        return self._depths.of(queue) + self._reserved.get(queue, 0)
 
     def _excess(self, queue: str) -> int:
         return max(0, self._depths.of(queue) - self.limit(queue))
 
     def _describe(self, queue: str) -> str:
-        usage = f"{self._depth(queue):,} of {self.limit(queue):,} tasks"
+        if queue == BROKER and self.room(BROKER) == self._quota - self._quota_depth():
+            return (
+                f"the namespace {self._namespace!r} is full ({self._quota_depth():,} of {self._quota:,}"
+                f" waiting tasks); add workers or {self._quota_remedy()}"
+            )
+        usage = f"{self._depth(queue):,} of {self._limits.get(queue, self._queue_max):,} tasks"
         if queue == BROKER:
             return f"too many tasks are waiting ({usage}); add workers or raise broker.queue_depth_threshold"
         if queue == SCHEDULE:
             return f"too many tasks are scheduled ({usage}); submit later or raise broker.max_scheduled_tasks"
         return f"queue {queue!r} is full ({usage}); add workers or raise broker.max_queue_depth"
+
+    def _quota_remedy(self) -> str:
+        return f"run `tq-admin namespaces set {self._namespace} --max-waiting N`"

@@ -8,6 +8,7 @@ from typing import Protocol
 
 from tq.broker.engine.component import Component
 from tq.broker.engine.proposer import Proposer
+from tq.broker.engine.usage import ClusterUsage
 from tq.broker.machine.commands import COMMANDS, NO_LEASE_LIMIT, LimitLeases
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.state import MachineState
@@ -36,7 +37,14 @@ class DiskSpace(Protocol):
 
 
 class LeaseLimiter(Component):
-    def __init__(self, state: MachineState, proposer: Proposer, disk: Callable[[], DiskSpace | None]) -> None:
+    def __init__(
+        self,
+        state: MachineState,
+        proposer: Proposer,
+        disk: Callable[[], DiskSpace | None],
+        cluster: ClusterUsage,
+    ) -> None:
+        self._cluster = cluster
         self._state = state
         self._proposer = proposer
         self._disk = disk
@@ -75,7 +83,11 @@ class LeaseLimiter(Component):
         """A power of two, which changes rarely."""
         disk = self._disk()
         room_bytes = None if disk is None else disk.result_room_bytes()
-        if room_bytes is None or (leases := int(room_bytes / self._result_bytes)) >= LEASES_MAX:
+        if room_bytes is None:
+            return NO_LEASE_LIMIT
+        # The namespaces that run tasks share the room equally.
+        leases = int(room_bytes / self._result_bytes / (self._cluster.namespaces_with_workers or 1))
+        if leases >= LEASES_MAX:
             return NO_LEASE_LIMIT
         # Only finished tasks lower the expected size, so one may run while there is any room.
         return 1 << max(0, leases.bit_length() - 1) if room_bytes else 0

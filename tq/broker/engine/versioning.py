@@ -10,6 +10,7 @@ from typing import TypeVar
 import msgpack
 
 from tq.broker.awaiting import awaited
+from tq.broker.engine.applier import Applier
 from tq.broker.engine.component import Component
 from tq.broker.engine.proposer import Proposer
 from tq.broker.machine.commands import RaiseVersion
@@ -38,7 +39,7 @@ class VersionManager(Component):
 
     def __init__(
         self,
-        state: MachineState,
+        applier: Applier,
         proposer: Proposer,
         *,
         limit: int,
@@ -50,7 +51,8 @@ class VersionManager(Component):
         self._peers = peers
         self.supported = SUPPORTED_VERSION
         self.allowed = min(limit or SUPPORTED_VERSION, SUPPORTED_VERSION)
-        self._state = state
+        self._state = applier.default.machine.state
+        self._named = applier.named
         self._proposer = proposer
         self._is_raising = False
         self._digests: dict[int, bytes] = {}
@@ -114,7 +116,9 @@ class VersionManager(Component):
         self._polled_index = index
 
     def _record_digest(self) -> None:
-        self._digests[self._state.index] = sampled_digest(self._state)
+        self._digests[self._state.index] = sampled_digest(
+            self._state, [self._named[number].machine.state for number in sorted(self._named)]
+        )
         if len(self._digests) > DIGESTS_MAX:
             del self._digests[next(iter(self._digests))]
 
@@ -130,12 +134,17 @@ def _describe_obstacle(node: str, versions: tuple[int, int] | None, wanted: int)
     return ""
 
 
-def sampled_digest(state: MachineState) -> bytes:
+def sampled_digest(state: MachineState, named: Sequence[MachineState] = ()) -> bytes:
     """Hash the global counters and a sample of the state. The cost does not depend on the backlog.
 
     Different releases compare these digests, so what is hashed may change only with the cluster version.
+
+    named: the states of the other namespaces. Each digest has the counters of all, and a sample of one.
     """
-    return blake2b(msgpack.packb(list(_digest_parts(state))), digest_size=16).digest()
+    parts = [*_digest_parts(state), *((each.record(), each.totals) for each in named)]
+    for each in _sample(named, 1, state.index):
+        parts += _digest_parts(each)
+    return blake2b(msgpack.packb(parts), digest_size=16).digest()
 
 
 def _digest_parts(state: MachineState) -> Iterator[object]:

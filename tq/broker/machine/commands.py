@@ -10,7 +10,7 @@ from typing import Annotated, NamedTuple, TypeAlias
 
 from tq.bounds import Since
 from tq.broker.machine.versions import BASE_VERSION
-from tq.messages import ScheduleSpec, SettleItem, StepRef, WorkflowNode
+from tq.messages import NamespaceSettings, ScheduleSpec, SettleItem, StepRef, WorkflowNode
 from tq.messages.workflows import DONE
 from tq.task import EndedTask, TaskSpec
 
@@ -355,6 +355,26 @@ class AddSignal(NamedTuple):
     is_forwarded: Annotated[bool, _SINCE_3] = False
 
 
+class AddNamespace(NamedTuple):
+    """See the CreateNamespace request. Reply: Done or BadRequest."""
+
+    name: str
+    settings: NamespaceSettings
+
+
+class ChangeNamespace(NamedTuple):
+    """`values` has each field of NamespaceSettings, or None to keep it. Reply: Done or NamespaceNotFound."""
+
+    name: str
+    values: tuple[int | None, ...]
+
+
+class RemoveNamespace(NamedTuple):
+    """Reply: Done, BadRequest or NamespaceNotFound."""
+
+    name: str
+
+
 Command: TypeAlias = (
     SubmitTasks
     | OpenSession
@@ -397,6 +417,9 @@ Command: TypeAlias = (
     | LimitLeases
     | StageTasks
     | AddStagedTasks
+    | AddNamespace
+    | ChangeNamespace
+    | RemoveNamespace
 )
 
 
@@ -449,6 +472,9 @@ COMMANDS: dict[type[Command], CommandRow] = {
     ReleaseLeases: CommandRow(50, 3, "closing a session in steps"),
     SaveCompensation: CommandRow(55, 3, "a compensation"),
     AbandonAttempt: CommandRow(56, 3, "a compensation"),
+    AddNamespace: CommandRow(60, 3, "a namespace"),
+    ChangeNamespace: CommandRow(61, 3, "a namespace"),
+    RemoveNamespace: CommandRow(62, 3, "a namespace"),
     ReopenKeys: CommandRow(65, 3, "ReopenLimit"),
 }
 """Codes are never reused. The log decoder of each command derives from its annotations."""

@@ -17,6 +17,7 @@ from tq.broker.machine.groups import unlink_groups
 from tq.broker.machine.handlers import control, flow, prefetch, sessions, settle, staging, submit, tick
 from tq.broker.machine.invariants import check_invariants
 from tq.broker.machine.kv import KeyValueStore
+from tq.broker.machine.namespaces import NAMESPACES_KEY, NamespaceTable
 from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.restore import digest, rebuild_indexes, restore_row
 from tq.broker.machine.scheduler import assign_tasks, has_unfilled_slots
@@ -55,7 +56,11 @@ class Machine:
         self.state = MachineState(stored)
         self.kv = KeyValueStore(stored)
         self.schedules = ScheduleTable()
-        self._handlers = _HANDLERS | self.kv.handlers() | self.schedules.handlers()
+        self.namespaces = NamespaceTable()
+        """Only that of `default` is used."""
+        self._handlers = (
+            _HANDLERS | self.kv.handlers() | self.schedules.handlers() | self.namespaces.handlers()
+        )
 
     def apply(self, index: int, now_ms: int, commands: Sequence[Command]) -> ApplyResult:
         """Apply one entry. A rejected command yields an error reply and never raises.
@@ -123,6 +128,8 @@ class Machine:
         """
         if table is Table.META and str(key).startswith(SCHEDULE_PREFIX):
             self.schedules.restore(record)
+        elif table is Table.META and key == NAMESPACES_KEY:
+            self.namespaces.restore(record)
         else:
             restore_row(self.state, table, key, record)
 

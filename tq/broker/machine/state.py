@@ -144,6 +144,8 @@ class MachineState:
         # suggests.
         self.imported_seq = 0
         self.last_kind = 0
+        # The kinds of other namespaces, which count towards KINDS_MAX. The applier sets it before an entry.
+        self.kinds_elsewhere = 0
         self.lease_limit = NO_LEASE_LIMIT
         self.live_tasks: dict[bytes, LiveTask] = {}
         self.kinds: dict[tuple[str, str], ReadyQueue] = {}

@@ -18,6 +18,7 @@ from tq.broker.tables import Table
 
 CACHE_BYTES = 16 * 1024**2
 DIGEST_BYTES = 16
+_SHARED_NAMES = frozenset(family.name for family in rocks.SHARED_FAMILIES)
 
 
 @dataclass(frozen=True)
@@ -33,16 +34,20 @@ def digest_directory(path: str | Path) -> Digest:
     directory = Path(path).absolute()
     with data_dir.locked(directory):
         store = str(directory / data_dir.STORE_NAME)
-        with open_verified(store, rocks.FAMILIES, Cache(CACHE_BYTES)) as rdict:
+        families = rocks.families_at(store)
+        with open_verified(store, families, Cache(CACHE_BYTES)) as rdict:
             tables, index = {}, 0
-            for table in Table:
-                family = rdict.get_column_family(table.value)
-                found = blake2b(digest_size=DIGEST_BYTES)
+            for name in (each.name for each in families):
+                family = rdict.get_column_family(name)
+                found, is_empty = blake2b(digest_size=DIGEST_BYTES), True
                 for key, value in rows.ascending(family, b""):
+                    is_empty = False
                     for part in (key, value):
                         found.update(len(part).to_bytes(4, "big") + part)
-                    if table is Table.META and key == name_key(MACHINE_KEY):
-                        index = unpack_row(table, key, value)[1][0]
+                    if name == Table.META.value and key == name_key(MACHINE_KEY):
+                        index = unpack_row(Table.META, key, value)[1][0]
                 family.close()
-                tables[table.value] = found.hexdigest()
+                # Whether an empty shared table exists depends on when its node flushed.
+                if not is_empty or name not in _SHARED_NAMES:
+                    tables[name] = found.hexdigest()
     return Digest(index, tables)

@@ -100,7 +100,7 @@ class _Verifier:
             row = meta.get(name_key(MACHINE_KEY))
             self._applied = 0 if row is None else unpack_row(Table.META, name_key(MACHINE_KEY), row)[1][0]
 
-        self._read(path, rocks.FAMILIES, read)
+        self._read(path, rocks.families_at(str(path)), read)
 
     def journal(self, path: Path) -> None:
         def read(rdict: Rdict) -> None:

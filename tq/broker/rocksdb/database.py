@@ -23,7 +23,7 @@ from rocksdict import Cache, Checkpoint, ColumnFamily, Rdict, WriteBatch, WriteO
 from tq.broker.rocksdb import rows
 from tq.broker.rocksdb.files import FULL_FSYNC, has_database, manifest_number, manifest_path, sync_directory
 from tq.broker.rocksdb.integrity import OnVerified, check_integrity, ignore_progress
-from tq.broker.rocksdb.opening import corruption_error, open_rdict, translate_error
+from tq.broker.rocksdb.opening import corruption_error, create_family, open_rdict, translate_error
 from tq.broker.rocksdb.options import Family
 from tq.broker.rocksdb.preallocation import preallocate_wal
 from tq.broker.rocksdb.sync_marker import SyncMarker, SyncPosition, read_sync_marker
@@ -43,8 +43,11 @@ _TABLE_COUNTS = re.compile(r"# (entries|deletions)=(\d+)")
 class Database:
     """An open database. Column families are read through `families` and written through `handles`."""
 
-    def __init__(self, path: str, rdict: Rdict, families: Sequence[Family], marker: SyncMarker) -> None:
+    def __init__(
+        self, path: str, rdict: Rdict, families: Sequence[Family], marker: SyncMarker, cache: Cache
+    ) -> None:
         self.path = path
+        self._cache = cache
         self._rdict = rdict
         self._marker = marker
         self._manifest = manifest_number(path)
@@ -97,7 +100,7 @@ class Database:
             rdict = open_rdict(path, families, cache, create=create)
         except StoreDamaged as error:
             raise corruption_error(error.text) from error
-        database = cls(path, rdict, families, marker)
+        database = cls(path, rdict, families, marker, cache)
         database.unverified = unverified
         # Opening wrote a new manifest and dropped the replayed WALs, so the old manifest is now invalid.
         database._record_sync(database.note)
@@ -113,6 +116,18 @@ class Database:
     def failure(self) -> OSError | None:
         """The error that disabled writing, if any."""
         return self._failure
+
+    def add_families(self, families: Sequence[Family]) -> None:
+        """Durably create those that do not exist, one at a time."""
+        self._check_usable()
+        for family in (each for each in families if each.name not in self.families):
+            try:
+                self.families[family.name] = create_family(self._rdict, self.path, family, self._cache)
+                self.handles[family.name] = self._rdict.get_column_family_handle(family.name)
+            except Exception as error:
+                raise self._failed(error) from error
+            if family.is_history:
+                self._history.append(family.name)
 
     def get(self, family: Rdict, key: bytes) -> bytes | None:
         try:
@@ -161,30 +176,29 @@ class Database:
                 except Exception as error:
                     raise self._failed(error) from error
 
-    def compact_below(self, name: str, end: bytes) -> None:
-        """Free the space of the deleted rows before `end`. It blocks, but releases the GIL."""
+    def compact_range(self, name: str, start: bytes | None, stop: bytes) -> None:
+        """Free the space of the deleted rows in a range. It blocks, but releases the GIL."""
         self._check_usable()
         try:
-            self.families[name].compact_range(None, end)
+            self.families[name].compact_range(start, stop)
         except Exception as error:
             raise self._failed(error) from error
 
-    def history_bytes(self, rows_max: int) -> int:
-        """Estimate the size of the history families' files, counting at most `rows_max` rows of each.
+    def estimate_bytes(self, name: str, rows_max: int) -> int:
+        """Estimate the size of a family's files, counting at most `rows_max` rows.
 
         File sizes alone would count deleted rows until they are compacted. RocksDB's own count of live rows
         is no help: deleting a row that does not exist lowers it.
         """
-        total = 0
-        for family in (self.families[name] for name in self._history):
-            counts = dict(
-                _TABLE_COUNTS.findall(family.property_value("rocksdb.aggregated-table-properties") or "")
-            )
-            flushed_rows = int(counts.get("entries", 0)) - int(counts.get("deletions", 0))
-            if flushed_rows > 0:
-                size = family.property_int_value("rocksdb.total-sst-files-size") or 0
-                total += size * min(rows_max, flushed_rows) // flushed_rows
-        return total
+        family = self.families[name]
+        counts = dict(
+            _TABLE_COUNTS.findall(family.property_value("rocksdb.aggregated-table-properties") or "")
+        )
+        flushed_rows = int(counts.get("entries", 0)) - int(counts.get("deletions", 0))
+        if flushed_rows <= 0:
+            return 0
+        size = family.property_int_value("rocksdb.total-sst-files-size") or 0
+        return size * min(rows_max, flushed_rows) // flushed_rows
 
     def batch(self) -> WriteBatch:
         return WriteBatch(raw_mode=True)

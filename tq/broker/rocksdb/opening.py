@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from rocksdict import AccessType, Cache, DbClosedError, Rdict
 
+from tq.broker.rocksdb.files import manifest_number, manifest_path
 from tq.broker.rocksdb.options import (
     Family,
     database_options,
@@ -15,6 +16,7 @@ from tq.broker.rocksdb.options import (
     fit_small_disk,
     is_on_small_disk,
 )
+from tq.broker.rocksdb.wal_reader import end_of_records
 from tq.errors import StoreDamaged
 
 _CORRUPTION_PREFIXES = ("Corruption", "Invalid argument", "Not found", "Not implemented")
@@ -50,6 +52,24 @@ def open_rdict(
             if _NO_SPACE not in str(error) or tries == NO_SPACE_TRIES_MAX:
                 raise translate_error(error, path) from error
         time.sleep(NO_SPACE_PAUSE_S)
+
+
+def create_family(rdict: Rdict, path: str, family: Family, cache: Cache) -> Rdict:
+    options = family_options(family, cache, create=False)
+    if is_on_small_disk(path):
+        fit_small_disk(options)
+    return rdict.create_column_family(family.name, options)
+
+
+def existing_families(path: str, families: Sequence[Family]) -> tuple[Family, ...]:
+    """Return those that the database has. If it is missing or corrupt, opening it will say so."""
+    try:
+        # RocksDB loops forever on some corrupt manifests.
+        end_of_records(manifest_path(path, manifest_number(path)))
+        names = Rdict.list_cf(path, database_options(create=False))
+    except Exception:  # noqa: BLE001  rocksdict's exceptions have no class of their own
+        return ()
+    return tuple(family for family in families if family.name in names)
 
 
 def translate_error(error: Exception, path: str) -> Exception:

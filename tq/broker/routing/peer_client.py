@@ -34,8 +34,10 @@ class PeerClient(asyncio.Protocol):
         *,
         on_push: Callable[[Push], None],
         on_ended: Callable[[PeerClient], None],
+        namespace: str = "",
     ) -> None:
         """name: this node's id. on_ended: called once, after all pending requests have failed."""
+        self._namespace = namespace
         self.peer = peer
         self._name = name
         self._on_push = on_push
@@ -91,7 +93,7 @@ class PeerClient(asyncio.Protocol):
         if self._is_over:
             self._transport.abort()
             return
-        self._core.start_hello("client", name=self._name, software=f"tq {VERSION}")
+        self._core.start_hello("client", name=self._name, software=f"tq {VERSION}", namespace=self._namespace)
         self._flush()
         self._ping_timer = self._loop.call_later(PING_SECONDS, self._on_timer)
 
@@ -161,7 +163,9 @@ def _ignore_reply(reply: Reply | TqError) -> None:
 
 
 class PeerClients:
-    def __init__(self, cluster: ClusterView) -> None:
+    def __init__(self, cluster: ClusterView, namespace: str = "") -> None:
+        """namespace: that of every request; empty for `default`, which older nodes serve too."""
+        self._namespace = namespace
         self._cluster = cluster
         self._shared: dict[str, PeerClient] = {}
         self._opening: set[Task[None]] = set()
@@ -204,7 +208,9 @@ class PeerClients:
         self, peer: str, *, on_push: Callable[[Push], None], on_ended: Callable[[PeerClient], None]
     ) -> PeerClient:
         """Open a dedicated connection. It queues requests until it is established."""
-        client = PeerClient(self._cluster.node_id, peer, on_push=on_push, on_ended=on_ended)
+        client = PeerClient(
+            self._cluster.node_id, peer, on_push=on_push, on_ended=on_ended, namespace=self._namespace
+        )
         if self._is_closed:
             client.close()
             return client

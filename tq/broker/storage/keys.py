@@ -11,7 +11,8 @@ value that does not fit. A kind is the number of a (queue, task type) pair. Fiel
     ENDED, SESSION                id (16 bytes)
     UNIQUE, QUEUE, META           name, UTF-8
 
-EXTRA also holds the key-value store; see `machine.kv_rows`.
+EXTRA also holds the key-value store; see `machine.kv_rows`. In a shared table, each key follows the number of
+its namespace (4).
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from struct import Struct
 
 SEQ_BYTES = 8
 KIND_BYTES = 4
+NAMESPACE_BYTES = 4
 
 _SEQ = Struct(">Q")
 _ATTEMPT = Struct(">QI")
@@ -66,6 +68,10 @@ def kind_key(kind: int) -> bytes:
 
 def kind_of(key: bytes) -> int:
     return int.from_bytes(key, "big")
+
+
+def namespace_prefix(number: int) -> bytes:
+    return number.to_bytes(NAMESPACE_BYTES, "big")
 
 
 def minute_key(minute: int) -> bytes:

@@ -10,37 +10,37 @@ from functools import partial
 from random import Random
 from typing import TypeAlias
 
-from tq.broker.storage.store import HISTORY_TABLES, Write
-from tq.broker.tables import Table
+from tq.broker.storage.store import HISTORY_TABLES, SHARED_HISTORY_TABLES
+from tq.broker.storage.store import Batch as Batch
+from tq.broker.tables import AnyTable, SharedTable, Table
 
-Batch: TypeAlias = Sequence[Write | tuple[Table, bytes, bytes | None]]
-_Content: TypeAlias = dict[Table, dict[bytes, bytes]]
+_Content: TypeAlias = dict[AnyTable, dict[bytes, bytes]]
 
 
 class MemoryStore:
-    """Implements `Store`, and adds fault injection: `crash`, `fail_next` and a size limit."""
+    """Implements `NodeStore`, and adds fault injection: `crash`, `fail_next` and a size limit."""
 
     def __init__(self, *, disk_bytes_max: int | None = None) -> None:
         """A write that would exceed `disk_bytes_max` fails with ENOSPC."""
         self._disk_bytes_max = disk_bytes_max
-        self._visible: _Content = {table: {} for table in Table}
-        self._sorted: dict[Table, list[bytes]] = {}
-        self._synced: _Content = {table: {} for table in Table}
+        self._visible: _Content = {table: {} for table in (*Table, *SharedTable)}
+        self._sorted: dict[AnyTable, list[bytes]] = {}
+        self._synced: _Content = {table: {} for table in (*Table, *SharedTable)}
         self._unsynced: list[Batch] = []
         self._size_bytes = 0
         self._failures: dict[str, OSError] = {}
         self._is_failed = False
         self._checkpoints: dict[str, _Content] = {}
 
-    def get(self, table: Table, key: bytes) -> bytes | None:
+    def get(self, table: AnyTable, key: bytes) -> bytes | None:
         return self._visible[table].get(key)
 
-    def get_many(self, table: Table, keys: Sequence[bytes]) -> list[bytes | None]:
+    def get_many(self, table: AnyTable, keys: Sequence[bytes]) -> list[bytes | None]:
         rows = self._visible[table]
         return [rows.get(key) for key in keys]
 
     def scan(
-        self, table: Table, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
+        self, table: AnyTable, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         rows = self._visible[table]
         keys = self._sorted.get(table)
@@ -63,8 +63,16 @@ class MemoryStore:
         self._show(changes)
         self._size_bytes += growth
 
-    def prepare(self, batch: Batch) -> Callable[[], None]:
-        return partial(self.write, batch)
+    def prepare(self, batch: Batch, erased: Sequence[bytes] = ()) -> Callable[[], None]:
+        if not erased:
+            return partial(self.write, batch)
+        return lambda: self.write([*batch, *self._deletions(tuple(erased))])
+
+    def _deletions(self, prefixes: tuple[bytes, ...]) -> Batch:
+        rows = self._visible
+        return [
+            (table, key, None) for table in SharedTable for key in rows[table] if key.startswith(prefixes)
+        ]
 
     def sync(self) -> None:
         self._check("sync")
@@ -86,8 +94,9 @@ class MemoryStore:
         store.sync()
         return store
 
-    def history_bytes(self, tasks: int) -> int:
-        return sum(len(k) + len(v) for table in HISTORY_TABLES for k, v in self._visible[table].items())
+    def history_bytes(self, tasks: int, shared_tasks: int = 0) -> int:
+        tables: tuple[AnyTable, ...] = (*HISTORY_TABLES, *SHARED_HISTORY_TABLES)
+        return sum(len(k) + len(v) for table in tables for k, v in self._visible[table].items())
 
     def close(self) -> None:
         if not self._is_failed:

@@ -2,6 +2,9 @@
 
 Writes become durable at `sync`. Acknowledgements depend on the journal, from which any unsynced writes are
 replayed after a crash.
+
+The families of the shared tables are created with their first row. Releases without namespaces cannot open a
+store that has them.
 """
 
 from __future__ import annotations
@@ -9,12 +12,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
+from rocksdict import WriteBatch
+
+from tq.broker.rocksdb.compactor import Compactor, KeyRange
 from tq.broker.rocksdb.database import Database
 from tq.broker.rocksdb.integrity import OnVerified, ignore_progress
+from tq.broker.rocksdb.opening import existing_families
 from tq.broker.rocksdb.options import Family
 from tq.broker.rocksdb.scrubber import Scrubber
-from tq.broker.storage.store import HISTORY_TABLES, Write
-from tq.broker.tables import KV_TABLE, Table
+from tq.broker.storage.keys import prefix_end
+from tq.broker.storage.store import HISTORY_TABLES, SHARED_HISTORY_TABLES, Batch
+from tq.broker.tables import KV_TABLE, SHARED_TABLE_OF, AnyTable, SharedTable, Table
 
 CACHE_BYTES = 48 * 1024**2
 """Block cache shared by all tables, indexes and filters included."""
@@ -28,10 +36,18 @@ FAMILIES = tuple(
     Family(t.value, has_point_lookups=t in _POINT_LOOKUPS, is_cold=t in _COLD, is_history=t in HISTORY_TABLES)
     for t in Table
 )
+SHARED_FAMILIES = tuple(
+    family._replace(name=SHARED_TABLE_OF[Table(family.name)].value) for family in FAMILIES
+)
+
+
+def families_at(path: str) -> tuple[Family, ...]:
+    """The column families to open this store with. A crash may have left only some of the shared ones."""
+    return FAMILIES + existing_families(path, SHARED_FAMILIES)
 
 
 class RocksStore:
-    """Implements `Store`."""
+    """Implements `NodeStore`."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
@@ -39,6 +55,7 @@ class RocksStore:
         self._families = database.families
         self._handles = database.handles
         self._scrubber: Scrubber | None = None
+        self._compactor = Compactor(database)
 
     @classmethod
     def open(
@@ -57,7 +74,7 @@ class RocksStore:
         defer = on_scrub_error is not None
         database = Database.open(
             path,
-            FAMILIES,
+            families_at(path),
             create=create,
             cache_bytes=CACHE_BYTES,
             on_verified=on_verified,
@@ -74,30 +91,48 @@ class RocksStore:
         """Whether every row that was present at opening has been verified."""
         return not self._database.unverified
 
-    def get(self, table: Table, key: bytes) -> bytes | None:
-        return self._database.get(self._families[table._value_], key)
+    def get(self, table: AnyTable, key: bytes) -> bytes | None:
+        family = self._families.get(table._value_)
+        return None if family is None else self._database.get(family, key)
 
-    def get_many(self, table: Table, keys: Sequence[bytes]) -> list[bytes | None]:
-        return self._database.get_many(self._families[table._value_], keys)
+    def get_many(self, table: AnyTable, keys: Sequence[bytes]) -> list[bytes | None]:
+        family = self._families.get(table._value_)
+        return [None] * len(keys) if family is None else self._database.get_many(family, keys)
 
     def scan(
-        self, table: Table, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
+        self, table: AnyTable, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        return self._database.scan(self._families[table._value_], start, stop, reverse=reverse)
+        family = self._families.get(table._value_)
+        return iter(()) if family is None else self._database.scan(family, start, stop, reverse=reverse)
 
-    def write(self, batch: Sequence[Write | tuple[Table, bytes, bytes | None]]) -> None:
+    def write(self, batch: Batch) -> None:
         self.prepare(batch)()
 
-    def prepare(self, batch: Sequence[Write | tuple[Table, bytes, bytes | None]]) -> Callable[[], None]:
+    def prepare(self, batch: Batch, erased: Sequence[bytes] = ()) -> Callable[[], None]:
         handles = self._handles
         changes = self._database.batch()
         put, delete = changes.put, changes.delete
-        for table, key, value in batch:
-            if value is None:
-                delete(key, handles[table._value_])
-            else:
-                put(key, value, handles[table._value_])
-        return partial(self._database.write, changes)
+        ranges = [(table.value, prefix, prefix_end(prefix)) for prefix in erased for table in SharedTable]
+        try:
+            for table, key, value in batch:
+                if value is None:
+                    delete(key, handles[table._value_])
+                else:
+                    put(key, value, handles[table._value_])
+            for name, start, stop in ranges:
+                changes.delete_range(start, stop, handles[name])
+        except KeyError:
+            return partial(self._add_shared_families, batch, erased)
+        return partial(self._erase, changes, ranges) if ranges else partial(self._database.write, changes)
+
+    def _add_shared_families(self, batch: Batch, erased: Sequence[bytes]) -> None:
+        """Create them on the disk thread, since each one costs several fsyncs. Then write."""
+        self._database.add_families(SHARED_FAMILIES)
+        self.prepare(batch, erased)()
+
+    def _erase(self, changes: WriteBatch, ranges: list[KeyRange]) -> None:
+        self._database.write(changes)
+        self._compactor.add(ranges)
 
     def sync(self) -> None:
         self._database.sync()
@@ -107,10 +142,17 @@ class RocksStore:
     def checkpoint(self, directory: str) -> None:
         self._database.checkpoint(directory)
 
-    def history_bytes(self, tasks: int) -> int:
-        return self._database.history_bytes(tasks)
+    def history_bytes(self, tasks: int, shared_tasks: int = 0) -> int:
+        rows_max = {table.value: tasks for table in HISTORY_TABLES}
+        rows_max |= {table.value: shared_tasks for table in SHARED_HISTORY_TABLES}
+        return sum(
+            self._database.estimate_bytes(name, rows)
+            for name, rows in rows_max.items()
+            if name in self._families
+        )
 
     def close(self) -> None:
         if self._scrubber is not None:
             self._scrubber.stop()
+        self._compactor.stop()
         self._database.close()

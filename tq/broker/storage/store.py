@@ -11,23 +11,29 @@ The contract, checked by `tests/integration/conformance`:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, TypeAlias
 
-from tq.broker.tables import Table
+from tq.broker.tables import SHARED_TABLE_OF, AnyTable, Table
 
 HISTORY_TABLES = (Table.ENDED, Table.RESULT, Table.ATTEMPT, Table.PAYLOAD, Table.EXTRA, Table.INDEX)
 """The tables that grow with the number of stored tasks."""
+SHARED_HISTORY_TABLES = tuple(SHARED_TABLE_OF[table] for table in HISTORY_TABLES)
 
 
 class Write(NamedTuple):
     """One change. value None deletes the key."""
 
-    table: Table
+    table: AnyTable
     key: bytes
     value: bytes | None
 
 
+Batch: TypeAlias = Sequence[tuple[AnyTable, bytes, bytes | None]]
+
+
 class Store(Protocol):
+    """The rows of one namespace, as the engine reads them."""
+
     def get(self, table: Table, key: bytes) -> bytes | None: ...
 
     def get_many(self, table: Table, keys: Sequence[bytes]) -> list[bytes | None]:
@@ -43,14 +49,29 @@ class Store(Protocol):
         """
         ...
 
-    def write(self, batch: Sequence[Write | tuple[Table, bytes, bytes | None]]) -> None:
+
+class NodeStore(Protocol):
+    """All of a node's rows. It is also the `Store` of the namespace `default`."""
+
+    def get(self, table: AnyTable, key: bytes) -> bytes | None: ...
+
+    def get_many(self, table: AnyTable, keys: Sequence[bytes]) -> list[bytes | None]: ...
+
+    def scan(
+        self, table: AnyTable, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]: ...
+
+    def write(self, batch: Batch) -> None:
         """Apply the batch atomically. The last write to a key wins."""
         ...
 
-    def prepare(self, batch: Sequence[Write | tuple[Table, bytes, bytes | None]]) -> Callable[[], None]:
+    def prepare(self, batch: Batch, erased: Sequence[bytes] = ()) -> Callable[[], None]:
         """Return a job, to be called once, that writes the batch.
 
         The CPU-bound encoding happens here, on any thread, so the job holds the GIL only briefly.
+
+        erased: key prefixes, whose rows the same atomic write deletes from every shared table. The batch
+        must not contain such rows.
         """
         ...
 
@@ -62,8 +83,11 @@ class Store(Protocol):
         """Write a consistent copy, which can be opened as a store, to a new directory."""
         ...
 
-    def history_bytes(self, tasks: int) -> int:
-        """Estimate the disk usage of HISTORY_TABLES with this many tasks, once deleted rows are reclaimed."""
+    def history_bytes(self, tasks: int, shared_tasks: int = 0) -> int:
+        """Estimate the disk usage of history once deleted rows are reclaimed.
+
+        tasks, shared_tasks: how many are stored in HISTORY_TABLES, and in SHARED_HISTORY_TABLES.
+        """
         ...
 
     def close(self) -> None:

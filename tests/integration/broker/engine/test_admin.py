@@ -76,7 +76,7 @@ async def test_minutes_are_separate_and_a_stall_counts_as_one() -> None:
     clock = ManualClock()
 
     async with running_engine(clock=clock) as engine:
-        turn = engine.backend._admin.sample
+        turn = engine.backend.default._admin.sample
         turn()
         await engine.submit(spec(), spec())
         clock.advance(MINUTE_MS)
@@ -107,7 +107,7 @@ async def test_queues_report_in_and_out_rates() -> None:
         assert (first.queues[0].in_per_minute, first.queues[0].out_per_minute) == (-1, -1)
         for _ in range(4):
             clock.advance(5_000)
-            engine.backend._admin.sample()
+            engine.backend.default._admin.sample()
         later = await engine.call(GetStats())
         assert isinstance(later, Stats)
         assert (later.queues[0].in_per_minute, later.queues[0].out_per_minute) == (30, 0)

@@ -27,9 +27,9 @@ class CountingStore(MemoryStore):
         super().__init__()
         self.batches: list[Sequence[Any]] = []
 
-    def prepare(self, batch: Sequence[Any]) -> Callable[[], None]:
+    def prepare(self, batch: Sequence[Any], erased=()) -> Callable[[], None]:
         self.batches.append(batch)
-        return super().prepare(batch)
+        return super().prepare(batch, erased)
 
 
 async def test_consecutive_entries_share_store_batches() -> None:

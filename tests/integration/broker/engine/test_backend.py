@@ -122,11 +122,11 @@ async def test_a_restart_from_store_and_log_recovers_everything() -> None:
         worker = await engine.worker(session_id=session_id)
         [delivery] = await worker.delivered(1)
         assert delivery.task_id == tasks[1].task_id
-        held, token, digest = delivery.task_id, delivery.token, engine.backend._applier.machine.digest()
+        held, token, digest = delivery.task_id, delivery.token, engine.backend.default._machine.digest()
 
     async with running_engine(store=store, log=log, clock=clock) as engine:
-        assert engine.backend._applier.machine.digest() == digest
-        engine.backend._applier.machine.check()
+        assert engine.backend.default._machine.digest() == digest
+        engine.backend.default._machine.check()
         assert (await engine.call(GetTask(later.task_id))).state == SCHEDULED
         again = await engine.call(Submit((spec(unique_key="once"),)))
         assert again.existing[0].task_id == keyed.task_id
@@ -150,10 +150,10 @@ async def test_a_restart_from_the_log_alone_gives_the_same_state() -> None:
         deliveries = await worker.delivered(2)
         await engine.call(Settle(tuple(SettleItem(one.task_id, one.token) for one in deliveries)), worker)
         await engine.call(Submit((spec(dependencies=(ids[0],)),)))
-        digest = engine.backend._applier.machine.digest()
+        digest = engine.backend.default._machine.digest()
 
     async with running_engine(log=log, clock=clock) as engine:
-        assert engine.backend._applier.machine.digest() == digest
+        assert engine.backend.default._machine.digest() == digest
 
 
 async def test_a_due_task_runs_when_its_time_comes(engine: Engine) -> None:
@@ -161,7 +161,7 @@ async def test_a_due_task_runs_when_its_time_comes(engine: Engine) -> None:
     [task_id] = await engine.submit(spec(delay_ms=30))
     assert (await engine.call(GetTask(task_id))).state == SCHEDULED
     engine.clock.advance(31)
-    engine.backend._ticker.reschedule()
+    engine.backend.default._ticker.reschedule()
     assert (await worker.delivered(1))[0].task_id == task_id
 
 
@@ -174,7 +174,7 @@ async def test_a_failed_attempt_is_retried_and_then_dead_lettered_with_its_histo
     view = await engine.call(GetTask(task_id))
     assert (view.state, view.status, view.error) == (RETRYING, "failed", "Traceback\nValueError: one")
     engine.clock.advance(20)
-    engine.backend._ticker.reschedule()
+    engine.backend.default._ticker.reschedule()
     [second] = await worker.delivered(1)
     waiting = engine.begin(GetTask(task_id, wait_ms=10_000))
     await engine.call(
@@ -197,7 +197,7 @@ async def test_long_poll_times_out(engine: Engine) -> None:
     [task_id] = await engine.submit(spec())
     view = await engine.call(GetTask(task_id, wait_ms=10))
     assert view.state == PENDING
-    assert not engine.backend._waiters.any()
+    assert not engine.backend.default._waiters.any()
 
 
 async def test_stop_completes_long_polls(engine: Engine) -> None:

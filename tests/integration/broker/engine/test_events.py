@@ -286,7 +286,7 @@ async def test_worker_lifecycle_is_published(engine: Engine) -> None:
     engine.backend.disconnected(lost)
     await engine.submit(spec("unserved"))
     engine.clock.advance(6_000)
-    engine.backend._sweep()
+    engine.backend.default._sweep()
 
     assert changes(listener) == [
         ("w1", "registered", "active", 2),
@@ -301,11 +301,11 @@ async def test_worker_lifecycle_is_published(engine: Engine) -> None:
 
 async def test_subscribers_receive_statistics(engine: Engine) -> None:
     heard: list[BrokerEvent] = []
-    engine.backend._publish_stats()
+    engine.backend.default._publish_stats()
     listener = engine.event_bus.subscribe(lambda event: event.type == "stats", on_ready=CallCounter())
     await engine.submit(spec(), spec())
     engine.clock.advance(100_000)
-    engine.backend._publish_stats()
+    engine.backend.default._publish_stats()
     heard = listener.take(10)
 
     assert [event.fields["pending_count"] for event in heard] == [2]
@@ -358,7 +358,7 @@ async def test_single_task_subscriber_receives_only_that_task(engine: Engine) ->
     await worker.delivered(2)
     await engine.call(Cancel(first, force=True))
     await engine.call(Cancel(second, force=True))
-    engine.backend._publish_stats()
+    engine.backend.default._publish_stats()
 
     events = listener.take(100)
     assert {event.fields["task_id"] for event in events} == {to_text(second)}

@@ -28,7 +28,7 @@ SLICE_SIZES = (
     "tq.broker.engine.admin.retention.STEP_ROWS",
     "tq.broker.engine.handlers.workers.PART_ITEMS_MAX",
     "tq.broker.engine.handlers.workers.RELEASE_TASKS_MAX",
-    "tq.broker.engine.proposer.ENTRY_TASKS_MAX",
+    "tq.broker.engine.group_commit.ENTRY_TASKS_MAX",
     "tq.broker.engine.queries.dead_letters.DISTINCT_MAX",
     "tq.broker.engine.queries.dead_letters.INDEX_ROWS",
     "tq.broker.engine.queries.dead_letters.QUICK_ROWS",

@@ -38,10 +38,10 @@ async def test_late_committed_session_is_closed_after_the_grace_period() -> None
             await engine.call(Register(new_id(), "w1", ("default",), ("echo",), 1), worker)
         engine.backend.disconnected(worker)
         log.commit_belated()
-        engine.backend._sweep()
+        engine.backend.default._sweep()
         [task_id] = await engine.submit(spec())
         assert (await engine.call(GetTask(task_id))).state == PENDING
         engine.clock.advance(5_000)
-        engine.backend._sweep()
+        engine.backend.default._sweep()
         await engine.call(ResumeQueue("default"))  # commits after the session is closed
         assert (await engine.call(ListWorkers())).workers == ()

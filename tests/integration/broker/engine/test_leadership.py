@@ -79,7 +79,7 @@ async def test_failovers_do_not_count_as_crashes_for_claim_only_sessions(capacit
             assert await worker.delivered(1) if capacity else (await engine.call(Claim(1), worker)).tasks
             leads_again(engine)
             engine.clock.advance(EngineSettings().grace_ms)
-            engine.backend._sweep()
+            engine.backend.default._sweep()
             await engine.worker(types=("other",))  # commits after the session is closed
         task = await engine.call(GetTask(task_id))
         assert isinstance(task, TaskView)

@@ -26,7 +26,7 @@ async def engine(disk):
 async def sweep(engine):
     """Return the limit after the leader's periodic job."""
     for _ in range(2):
-        engine.backend._sweep()
+        engine.backend.default._sweep()
         await engine.call(m.ResumeQueue("other"))  # follows any change in the log
     return engine.backend.measures().lease_limit
 

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from tests.integration.broker.engine.harness import Engine, FakePeer, running_engine, spec
-from tq.broker.engine import proposer
+from tq.broker.engine import group_commit
 from tq.messages import Delivery, GetTask, Prefetch, Settle, SettleItem, Submit, Watch
 from tq.task import COMPLETED, Cause
 
@@ -18,7 +18,7 @@ Test = Callable[[Engine], Awaitable[None]]
 @pytest.fixture(autouse=True)
 def _linger_forever(monkeypatch: pytest.MonkeyPatch) -> None:
     """Linger longer than any test, so that a settle that commits alone must have been urgent."""
-    monkeypatch.setattr(proposer, "LINGER_SECONDS", 3_600.0)
+    monkeypatch.setattr(group_commit, "LINGER_SECONDS", 3_600.0)
 
 
 async def _running(engine: Engine, count: int = 1) -> tuple[FakePeer, list[Delivery]]:
@@ -116,7 +116,7 @@ def _with_a_watcher_that_arrives_later() -> Test:
 
 def _with_many_of_its_kind() -> Test:
     async def run(engine: Engine) -> None:
-        worker, deliveries = await _running(engine, proposer.LINGERING_COMMANDS_MAX)
+        worker, deliveries = await _running(engine, group_commit.LINGERING_COMMANDS_MAX)
         await asyncio.gather(*(engine.begin(_done(each), worker) for each in deliveries))
 
     return run
@@ -159,7 +159,7 @@ async def test_stop_flushes_lingering_settles(engine: Engine) -> None:
 
 
 async def test_lingering_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(proposer, "LINGER_SECONDS", 0.003)
+    monkeypatch.setattr(group_commit, "LINGER_SECONDS", 0.003)
 
     async with running_engine() as engine:
         worker, [delivery] = await _running(engine)

@@ -139,7 +139,7 @@ async def test_task_pages_merge_all_queues_in_order(engine, oldest_first):
 async def test_metrics_are_surveyed_in_the_background_and_keep_the_counts_of_freed_queues(engine):
     async def survey(engine):
         await pass_time(engine, MINUTE_MS)
-        engine.backend._admin.sample()
+        engine.backend.default._admin.sample()
         await pass_time(engine, 0)
         return engine.backend.measures()
 

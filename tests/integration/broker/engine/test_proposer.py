@@ -10,7 +10,7 @@ import pytest
 from tests.integration.broker.engine.harness import Engine, running_engine, spec
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.codec import pack_entry, unpack_entry
-from tq.broker.engine.proposer import ENTRY_BYTES_MAX, ENTRY_TASKS_MAX
+from tq.broker.engine.group_commit import ENTRY_BYTES_MAX, ENTRY_TASKS_MAX
 from tq.broker.machine.commands import COMMAND_CODES, DeleteTasks, SubmitTasks, Tick
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.replication.raft import messages
@@ -148,12 +148,12 @@ def test_entry_round_trips_through_the_codec() -> None:
         {"a": "b"},
     )
     commands = [SubmitTasks((full, TaskSpec(b"j" * 16, "t"))), Tick()]
-    assert unpack_entry(pack_entry(42, commands)) == (42, commands)
+    assert unpack_entry(pack_entry(42, commands)) == (42, commands, {})
 
 
 def test_delete_command_without_a_state_decodes_as_any_state() -> None:
     data = msgpack.packb((1, 42, [(10, [b"i" * 16])]))
-    assert unpack_entry(data) == (42, [DeleteTasks((b"i" * 16,), 0)])
+    assert unpack_entry(data) == (42, [DeleteTasks((b"i" * 16,), 0)], {})
 
 
 def test_an_entry_of_another_release_is_refused_by_name() -> None:
@@ -209,6 +209,9 @@ def test_command_codes_are_never_reused() -> None:
         "ReleaseLeases": 50,
         "SaveCompensation": 55,
         "AbandonAttempt": 56,
+        "AddNamespace": 60,
+        "ChangeNamespace": 61,
+        "RemoveNamespace": 62,
     }
 
 

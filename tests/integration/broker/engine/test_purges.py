@@ -87,7 +87,7 @@ async def test_tasks_that_depend_on_each_other_are_purged_together(engine: Engin
 
     assert await engine.call(Purge(BLOCKED)) == Purged(2, False)
 
-    totals = engine.backend._state.totals
+    totals = engine.backend.default._state.totals
     assert (totals[PENDING], totals[DEAD_LETTER], totals[CANCELLED]) == (1, 0, 0)
 
 

@@ -113,10 +113,10 @@ async def test_retention_deletes_by_itself() -> None:
         [task_id] = await engine.submit(spec())
         await engine.call(Cancel(task_id))
         engine.clock.advance(1_500)
-        engine.backend._purger.enforce_retention()
+        engine.backend.default._purger.enforce_retention()
         await engine.call(ListTasks())  # behind the search for what is old
         await engine.call(ResumeQueue("default"))  # behind the forgetting, in the log
-        assert engine.backend._state.totals[State.CANCELLED] == 0
+        assert engine.backend.default._state.totals[State.CANCELLED] == 0
 
 
 async def test_a_paused_queue_says_so_and_resumes(engine: Engine) -> None:

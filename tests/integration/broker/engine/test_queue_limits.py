@@ -69,7 +69,7 @@ async def test_the_first_part_reserves_space_until_its_sender_is_silent(engine):
         await engine.submit(spec())
 
     engine.clock.advance(RESERVED_MS)
-    engine.backend._sweep()
+    engine.backend.default._sweep()
     await engine.submit(spec())
     await engine.call(first)  # a resend needs no space
     with pytest.raises(QueueFull):

@@ -55,6 +55,6 @@ async def test_an_accepted_batch_is_completed_after_a_part_fails(engine, monkeyp
     with pytest.raises(OutcomeUnknown):
         await engine.submit(*keyed(COUNT))
 
-    engine.backend._sweep()
+    engine.backend.default._sweep()
     await engine.call(ResumeQueue("other"))  # follows the missing part in the log
     assert (await engine.call(GetStats())).pending_count == COUNT

@@ -8,7 +8,8 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from tests.integration.broker.engine.harness import Engine, running_engine, spec
-from tq.broker.engine.backend import SWEEP_SECONDS, EngineSettings
+from tq.broker.engine.backend import EngineSettings
+from tq.broker.engine.namespace_backend import SWEEP_SECONDS
 from tq.ids import new_id
 from tq.limits import HEARTBEAT_MS_MAX
 from tq.messages import GetTask, Heartbeat, Settle, SettleItem
@@ -85,7 +86,7 @@ async def ran_before(engine: Engine) -> None:
     worker = await engine.worker(heartbeat_ms=HEARTBEAT_MS_MAX)
     await worker.delivered(1)
     engine.clock.advance(40_000)
-    engine.backend._sweep()
+    engine.backend.default._sweep()
     await stall(engine)
     assert (await engine.call(GetTask(task_id))).state == IN_PROGRESS
     engine.clock.advance(lease_ms(60_000) - 40_000 + 1_000)  # deadlines are looked at by the second
@@ -95,7 +96,7 @@ async def ran_before(engine: Engine) -> None:
 
 async def is_given_up(engine: Engine, task_id: bytes, after_ms: int) -> None:
     engine.clock.advance(after_ms)
-    engine.backend._sweep()
+    engine.backend.default._sweep()
     await engine.worker(types=("other",))  # commits after the session is closed
     assert (await engine.call(GetTask(task_id))).state == PENDING
 

@@ -56,7 +56,7 @@ async def test_the_window_leaves_out_earlier_attempts():
         await attempt(engine, "early", 5, Cause.DONE)
         for _ in range(3):
             engine.clock.advance(60_000)
-            engine.backend._admin.sample()
+            engine.backend.default._admin.sample()
         await attempt(engine, "late", 1, Cause.DONE)
         minute, hour = [await engine.call(GetTimings(minutes)) for minutes in (1, 60)]
 

@@ -32,7 +32,7 @@ async def idle_digests(engine: Engine) -> dict[int, bytes]:
 
 
 async def test_native_backend_handles_every_operation_and_rejects_anything_else(engine: Engine) -> None:
-    assert set(engine.backend.handlers()) == set(OPERATIONS)
+    assert set(engine.backend.default.handlers()) == set(OPERATIONS)
     with pytest.raises(Unsupported, match="Done"):
         await engine.call(Done())
 

@@ -54,10 +54,10 @@ async def test_a_worker_that_disconnects_keeps_its_lease_for_the_grace_and_no_lo
     [first] = await worker.delivered(1)
     engine.backend.disconnected(worker)
     engine.clock.advance(4_900)
-    engine.backend._sweep()
+    engine.backend.default._sweep()
     assert (await engine.call(GetTask(task_id))).state == IN_PROGRESS
     engine.clock.advance(200)
-    engine.backend._sweep()
+    engine.backend.default._sweep()
     other = await engine.worker()
     [second] = await other.delivered(1)
     assert (second.task_id, second.attempt) == (task_id, 2)
@@ -92,7 +92,7 @@ async def test_registration_committed_after_step_down_redirects_the_worker(engin
         await registering
     engine.backend.on_leadership_change(True)
     engine.clock.advance(5_000)
-    engine.backend._sweep()
+    engine.backend.default._sweep()
     with pytest.raises(LeaseLost):
         await engine.call(Heartbeat(), worker)
     await engine.submit(spec())
@@ -109,7 +109,7 @@ async def test_a_worker_that_reconnects_within_the_grace_continues(engine: Engin
     engine.clock.advance(4_000)
     again = await engine.worker(session_id=session_id, holds=((task_id, delivery.token),))
     engine.clock.advance(4_000)
-    engine.backend._sweep()
+    engine.backend.default._sweep()
     reply = await engine.call(Settle((SettleItem(task_id, delivery.token),)), again)
     assert reply.codes == b"\0"
 
@@ -147,10 +147,10 @@ async def test_worker_is_lost_after_two_missed_heartbeats(engine: Engine) -> Non
     engine.clock.advance(1_900)
     await engine.call(Heartbeat(running=1), worker)
     engine.clock.advance(2_900)
-    engine.backend._sweep()
+    engine.backend.default._sweep()
     assert (await engine.call(GetStats())).in_progress_count == 1
     engine.clock.advance(200)
-    engine.backend._sweep()
+    engine.backend.default._sweep()
     await engine.call(ResumeQueue("default"))  # commits after the session is closed
     assert (await engine.call(GetHealth())).pending_tasks == 1
     with pytest.raises(LeaseLost):
@@ -305,7 +305,7 @@ async def test_disconnect_during_registration_starts_the_grace_period(engine: En
     [task_id] = await engine.submit(spec())
     assert (await engine.call(GetTask(task_id))).state == PENDING
     engine.clock.advance(5_000)
-    engine.backend._sweep()
+    engine.backend.default._sweep()
     await engine.call(ResumeQueue("default"))  # commits after the session is closed
     assert (await engine.call(ListWorkers())).workers == ()
 
@@ -320,7 +320,7 @@ async def test_worker_that_reconnects_as_it_times_out_is_kept(engine: Engine) ->
     registered = engine.begin(Register(session_id, "w1", ("default",), ("echo",), 1, (), 15_000), new)
     await asyncio.sleep(0)
     engine.clock.advance(6_000)
-    engine.backend._sweep()
+    engine.backend.default._sweep()
     engine.log.commit_held()
     await registered
     await engine.submit(spec())

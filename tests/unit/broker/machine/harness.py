@@ -111,7 +111,7 @@ class Broker:
     def apply(self, *commands: Command) -> ApplyResult:
         """Apply the commands as one entry, as it comes back out of the log."""
         self.log.append(pack_entry(self.now_ms, commands, self.machine.state.version))
-        outcome = self.node.apply(len(self.log), *unpack_entry(self.log[-1]))
+        outcome = self.node.apply(len(self.log), *unpack_entry(self.log[-1])[:2])
         if self.node.check_each:
             check_rows(self.node)
         return outcome
@@ -120,7 +120,7 @@ class Broker:
         """A second node that applies the same log from the beginning."""
         node = Node()
         for position, data in enumerate(self.log):
-            node.apply(position + 1, *unpack_entry(data))
+            node.apply(position + 1, *unpack_entry(data)[:2])
         return node
 
 

@@ -29,7 +29,7 @@ def example_of(hint):
 def test_every_command_is_replayed_as_it_was_proposed(cls):
     command = example_of(cls)
 
-    assert repr(unpack_entry(pack_entry(7, [command], SUPPORTED_VERSION))) == repr((7, [command]))
+    assert repr(unpack_entry(pack_entry(7, [command], SUPPORTED_VERSION))) == repr((7, [command], {}))
 
 
 def test_fields_missing_from_an_older_row_take_their_defaults():

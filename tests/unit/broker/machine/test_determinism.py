@@ -126,10 +126,10 @@ def test_restart_at_any_point_gives_the_same_results(seed: int) -> None:
     first.check_each = False
     restarted: list[Node] = []
     for position, data in enumerate(scenario.log):
-        entry = unpack_entry(data)
+        entry = unpack_entry(data)[:2]
         word = describe_result(first.apply(position + 1, *entry))
         for node in restarted:
-            assert describe_result(node.apply(position + 1, *unpack_entry(data))) == word
+            assert describe_result(node.apply(position + 1, *unpack_entry(data)[:2])) == word
             assert node.machine.digest() == first.machine.digest()
         if position % 10 == 0:
             restarted = [*restarted[-3:], first.restart()]

@@ -415,7 +415,7 @@ def test_limits_hold_and_restored_nodes_agree(broker, seed, monkeypatch):
             *[random_command(rng, broker, has_overrides) for _ in range(rng.choice((1, 3)))]
         )
         for node in restored:
-            theirs = node.apply(len(broker.log), *unpack_entry(broker.log[-1]))
+            theirs = node.apply(len(broker.log), *unpack_entry(broker.log[-1])[:2])
             assert describe_result(theirs) == describe_result(outcome)
             assert node.machine.next_due_ms() == broker.machine.next_due_ms()
         if step % 15 == 0:

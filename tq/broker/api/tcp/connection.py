@@ -28,6 +28,7 @@ from tq.broker.output.budget import SMALL_BYTES
 from tq.broker.service import Caller, Service
 from tq.errors import AuthenticationFailed, BrokerUnavailable, ProtocolError, TqError
 from tq.messages import Push, Reply, Settle
+from tq.namespaces import DEFAULT_NAMESPACE
 from tq.protocol.connection import Connection, Role
 from tq.protocol.encoder import Encoder
 from tq.protocol.events import CloseReceived, Event, Failed, HelloReceived, RequestReceived, RequestRefused
@@ -93,6 +94,7 @@ class TcpConnection(asyncio.Protocol):
         "_caller",
         "_core",
         "_server",
+        "_service",
         "_received_bytes",
         "_last_frame_ms",
         "_host",
@@ -112,6 +114,7 @@ class TcpConnection(asyncio.Protocol):
 
     def __init__(self, server: ConnectionOwner) -> None:
         self._server = server
+        self._service = server.service  # after HELLO, that of the selected namespace
         self.output = server.service.output
         self._core = Connection(Role.BROKER, server.encoder)
         self._transport: asyncio.Transport  # set by connection_made
@@ -186,7 +189,7 @@ class TcpConnection(asyncio.Protocol):
             if type(event) is RequestReceived and self._caller is not None:
                 held = _Read(0) if type(event.request) in _LONG_POLLS else read
                 held.unanswered += held is read
-                server.service.handle(
+                self._service.handle(
                     self._caller, event.request, partial(self._reply, held, event.request_id)
                 )
             else:
@@ -264,22 +267,42 @@ class TcpConnection(asyncio.Protocol):
         self._name = hello.name or hello.role
         self._is_worker = hello.role == "worker"
         self._stage = _AUTHENTICATING
-        self._server.service.authenticate(hello.token, self._on_authenticated, self._host)
+        self._service.authenticate(hello.token, partial(self._on_authenticated, hello.namespace), self._host)
 
-    def _on_authenticated(self, verdict: Principal | TqError) -> None:
-        if self._stage != _AUTHENTICATING or self._core.is_closed:
-            return  # disconnected, or violated the protocol after HELLO
+    def _on_authenticated(self, named: str, verdict: Principal | TqError) -> None:
         if isinstance(verdict, TqError):
-            self._server.counters.rejections[verdict.code] += 1
-            self._warn("hello_refused", verdict)
-            self._core.refuse_hello(verdict)
+            self._refuse_hello(verdict)
+        elif self._awaits_verdict:
+            self._service.select(verdict, named, partial(self._on_selected, verdict, named))
+
+    @property
+    def _awaits_verdict(self) -> bool:
+        """False if the peer has disconnected, or violated the protocol after HELLO."""
+        return self._stage == _AUTHENTICATING and not self._core.is_closed
+
+    def _refuse_hello(self, error: TqError) -> None:
+        if self._awaits_verdict:
+            self._server.counters.rejections[error.code] += 1
+            self._warn("hello_refused", error)
+            self._core.refuse_hello(error)
             self._shutdown("hello_refused")
+
+    def _on_selected(self, who: Principal, named: str, service: Service | TqError) -> None:
+        if isinstance(service, TqError):
+            self._refuse_hello(service)
             return
+        if not self._awaits_verdict:
+            return
+        if refusal := service.connect(self):
+            self._refuse_hello(refusal)
+            return
+        self._service = service
         self._caller = Caller(
-            self, verdict, self._host, is_worker=self._is_worker and Settle in verdict.request_types
+            self, who, self._host, is_worker=self._is_worker and Settle in who.request_types
         )
         self._stage, self._since_ms = _OPEN, self._server.now_ms()
-        self._core.accept_hello(self._server.node_id)
+        is_implied = not named and service.namespace == DEFAULT_NAMESPACE
+        self._core.accept_hello(self._server.node_id, namespace="" if is_implied else service.namespace)
         self._schedule_flush()
         self.update_flow_control()
 
@@ -385,7 +408,7 @@ class TcpConnection(asyncio.Protocol):
             self._server.release_bytes(self._bytes_in_flight)
             self._server.on_closing(self, reason)
             if self._caller is not None:
-                self._server.service.disconnected(self)
+                self._service.disconnected(self)
 
     def _abort_with_warning(self, reason: str, text: str) -> None:
         self._warn("connection_cut", BrokerUnavailable(text))
@@ -394,7 +417,7 @@ class TcpConnection(asyncio.Protocol):
 
     def close_if_revoked(self) -> None:
         """Close the connection if its API key was revoked or changed."""
-        if self._caller is not None and not self._server.service.is_key_valid(self._caller):
+        if self._caller is not None and not self._service.is_key_valid(self._caller):
             self.close(AuthenticationFailed("the API key was revoked or changed; reconnect"), "key_withdrawn")
 
     def reject_partial_frame(self) -> None:

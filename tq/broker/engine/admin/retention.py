@@ -237,12 +237,12 @@ class Purger(Component):
         *,
         now_ms: Callable[[], int],
         call_later: CallLater,
-        retention_ms: int,
-        dead_letter_retention_ms: int,
         completed_max: int,
         history_bytes_max: int,
+        history_bytes_job: Callable[[], Callable[[], int]],
     ) -> None:
-        """A retention or maximum of 0 means no limit."""
+        """A maximum of 0 means no limit. history_bytes_job: see `Applier`."""
+        self._history_bytes_job = history_bytes_job
         self._history_bytes_max = history_bytes_max
         self._store = store
         self._completed_max = completed_max
@@ -254,15 +254,15 @@ class Purger(Component):
         self._proposer = proposer
         self._now_ms = now_ms
         self._call_later = call_later
-        self._retention_ms = {
-            COMPLETED: retention_ms,
-            CANCELLED: retention_ms,
-            EXPIRED: retention_ms,
-            DEAD_LETTER: dead_letter_retention_ms,
-        }
+        self._retention_ms: dict[int, int] = {}
         self._is_enforcing = False
         # By request: when the search was interrupted, and the search.
         self._interrupted: dict[Purge, tuple[int, AgeSearch]] = {}
+
+    def set_retention(self, retention_ms: int, dead_letter_retention_ms: int) -> None:
+        """A retention of 0 is for ever."""
+        self._retention_ms = dict.fromkeys((COMPLETED, CANCELLED, EXPIRED), retention_ms)
+        self._retention_ms[DEAD_LETTER] = dead_letter_retention_ms
 
     def handlers(self) -> HandlerTable:
         return {Purge: lambda peer, request, on_reply: self.purge(request, on_reply)}
@@ -285,7 +285,7 @@ class Purger(Component):
             if isinstance(reply, Purged) and reply.more and reply.purged:
                 self._delete_expired_results(now_ms)
             else:
-                self._purge_next_state([state for state, ms in self._retention_ms.items() if ms])
+                self._purge_next_state(list(self._retention_ms))
 
         def on_read(task_ids: list[bytes] | Exception) -> None:
             if isinstance(task_ids, Exception):
@@ -302,6 +302,9 @@ class Purger(Component):
         if not states:
             self._trim_history()
             return
+        if not self._retention_ms[states[0]]:
+            self._purge_next_state(states[1:])
+            return
         request = Purge(states[0], self._retention_ms[states[0]], limit=RETENTION_CHUNK)
 
         def purged(reply: Reply | TqError) -> None:
@@ -317,12 +320,13 @@ class Purger(Component):
             totals = self._state.totals
             excess = totals[COMPLETED] - self._completed_max if self._completed_max else 0
             if not isinstance(size, Exception) and size > self._history_bytes_max:
-                # This assumes tasks of average size. The next pass measures again.
+                # Every namespace deletes the same share of its tasks, assumed to be of average size. The next
+                # pass measures again.
                 excess = max(excess, math.ceil(sum(totals) * (size - self._history_bytes_max) / size))
             self._trim_completed(excess, 0)
 
-        if self._history_bytes_max:
-            self._reads.call(partial(self._store.history_bytes, sum(self._state.totals)), on_size)
+        if self._history_bytes_max and self._state.totals[COMPLETED]:
+            self._reads.call(self._history_bytes_job(), on_size)
         else:
             on_size(0)
 

@@ -6,18 +6,17 @@ from tq.broker.engine.component import Component
 from tq.broker.machine.flow.keys import Size
 from tq.broker.machine.state import MachineState
 from tq.parsing import format_rate
-from tq.telemetry.logs import get_logger
+from tq.telemetry.logs import Logger
 
 REMEMBERED_MAX = 1_000
 """Changes that are not logged again. During a deploy, a size goes back and forth."""
-
-_log = get_logger("broker")
 
 
 class LimitChanges(Component):
     """Logs the latest change of each sweep."""
 
-    def __init__(self, state: MachineState) -> None:
+    def __init__(self, state: MachineState, log: Logger) -> None:
+        self._log = log
         self._state = state
         self._logged: set[tuple[str, Size, Size]] = set()
 
@@ -36,7 +35,7 @@ class LimitChanges(Component):
             f"a task of type {task_type!r} changed the limit {name!r} from {_shown(old)} to {_shown(new)}; "
             "to hold it at one size, use `tq-admin limits set`"
         )
-        _log.warning("limit_resized", text, limit=name, task_type=task_type)
+        self._log.warning("limit_resized", text, limit=name, task_type=task_type)
 
 
 def _shown(size: Size) -> str:

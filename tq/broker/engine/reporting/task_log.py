@@ -14,9 +14,7 @@ from tq.clock import Clock
 from tq.json_views import cause_name
 from tq.messages.workflows import TASK
 from tq.task import COMPLETED, DEAD_LETTER, Attempt, Cause
-from tq.telemetry.logs import LogThrottle, get_logger
-
-_log = get_logger("broker")
+from tq.telemetry.logs import Logger, LogThrottle
 
 _INTENTIONAL = frozenset({Cause.RELEASED, Cause.SNOOZED, Cause.CANCELLED})
 """Intentional outcomes, which are not logged."""
@@ -30,9 +28,10 @@ _WORKER_MESSAGES = {
 
 
 class TaskLogger:
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, log: Logger) -> None:
+        self._log = log
         self._clock = clock
-        self._limiter = LogThrottle(_log, clock.monotonic_ms())
+        self._limiter = LogThrottle(log, clock.monotonic_ms())
 
     def log_tasks(self, outcome: ApplyResult, notable: list[LiveTask]) -> None:
         """notable: the entry's dead-lettered and slow tasks."""
@@ -62,9 +61,9 @@ class TaskLogger:
         text = f"worker {session.worker_id} {_WORKER_MESSAGES[change]}"
         if change == LOST:
             if self._limiter.allows("error", event, session.host):
-                _log.error(event, text, **fields)
+                self._log.error(event, text, **fields)
         elif self._limiter.allows("warning", event, session.host):
-            (_log.warning if change == DISCONNECTED else _log.info)(event, text, **fields)
+            (self._log.warning if change == DISCONNECTED else self._log.info)(event, text, **fields)
 
     def flush_suppressed(self) -> None:
         """Report how many lines were rate-limited. Call about once a second."""
@@ -77,7 +76,7 @@ class TaskLogger:
                 f"{kind.task_type}: attempt {attempt.number} failed ({cause_name(attempt.cause)}); retrying"
             )
             delay_ms = max(task.due_ms - attempt.ended_ms, 0)
-            _log.warning("task_retried", text, **_fields(task, attempt), delay_ms=delay_ms)
+            self._log.warning("task_retried", text, **_fields(task, attempt), delay_ms=delay_ms)
 
     def _failed(self, task: LiveTask, attempt: Attempt | None) -> None:
         kind = task.policy.kind
@@ -89,7 +88,7 @@ class TaskLogger:
             text = f"{kind.task_type}: dead-lettered because {cause} did not complete"
         else:
             text = f"{kind.task_type}: dead-lettered ({cause_name(attempt.cause)})"
-        _log.error("task_failed", text, **_fields(task, attempt))
+        self._log.error("task_failed", text, **_fields(task, attempt))
 
     def _slow(self, task: LiveTask, outcome: ApplyResult) -> None:
         record = outcome.archived.get(task.task_id)
@@ -97,7 +96,7 @@ class TaskLogger:
         if record is not None and self._limiter.allows("warning", "task_slow", kind.task_type):
             ms = record.ended_ms - record.started_ms
             fields = {**_fields(task, None), "worker_id": record.worker_id, "duration_ms": ms}
-            _log.warning("task_slow", f"{kind.task_type}: took {ms / 1000:.1f} s", **fields)
+            self._log.warning("task_slow", f"{kind.task_type}: took {ms / 1000:.1f} s", **fields)
 
 
 def _fields(task: LiveTask, attempt: Attempt | None) -> dict[str, object]:

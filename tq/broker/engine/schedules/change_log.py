@@ -5,28 +5,28 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tq.messages import ScheduleSpec
-from tq.telemetry.logs import LogThrottle, get_logger
+from tq.telemetry.logs import Logger, LogThrottle
 
-_log = get_logger("broker")
 _REMEDY = "if they are separate applications or environments, give each its own namespace"
 
 
 class ChangeLog:
-    def __init__(self, now_ms: Callable[[], int]) -> None:
+    def __init__(self, now_ms: Callable[[], int], log: Logger) -> None:
+        self._log = log
         self._now_ms = now_ms
-        self._throttle = LogThrottle(_log, now_ms())
+        self._throttle = LogThrottle(log, now_ms())
 
     def replaced(self, old: ScheduleSpec, new: ScheduleSpec, by: str) -> None:
         """Log a change of the task type, the queue or the timing. `by` names who made it."""
         before, after = _summary(old), _summary(new)
         if before != after and self._throttle.allows("warning", "schedule_replaced", new.name):
             text = f"{by} changed the schedule {new.name!r} from {before} to {after}; {_REMEDY}"
-            _log.warning("schedule_replaced", text, schedule=new.name)
+            self._log.warning("schedule_replaced", text, schedule=new.name)
 
     def retired(self, name: str) -> None:
         if self._throttle.allows("warning", "schedule_retired", name):
             text = f"the schedule {name!r} has stopped, because none of the connected workers declares it"
-            _log.warning("schedule_retired", text, schedule=name)
+            self._log.warning("schedule_retired", text, schedule=name)
 
     def sweep(self) -> None:
         self._throttle.tick(self._now_ms())

@@ -41,6 +41,7 @@ from tq.messages import (
 )
 from tq.schedules.rules import check_schedule
 from tq.schedules.templates import outline
+from tq.telemetry.logs import Logger
 
 
 class ScheduleService(Component):
@@ -54,13 +55,14 @@ class ScheduleService(Component):
         now_ms: Callable[[], int],
         limits: DepthLimits,
         is_disk_low: Callable[[], bool],
+        log: Logger,
     ) -> None:
         self._state = machine.state
         self._table = machine.schedules
         self._proposer = proposer
         self._limits = limits
         self._timers = ScheduleTimers(loop, self._table, proposer, now_ms, limits, is_disk_low)
-        self._changes = ChangeLog(now_ms)
+        self._changes = ChangeLog(now_ms, log)
         self._declarations = Declarations(machine, proposer, now_ms, self._check, self._changes)
         self.catch_up = self._timers.catch_up
 

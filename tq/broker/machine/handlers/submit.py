@@ -98,7 +98,7 @@ def check_kind_limit(
     state: MachineState, tasks: tuple[TaskSpec, ...] | tuple[EndedTask, ...]
 ) -> BadRequest | None:
     """Return an error if these tasks would exceed KINDS_MAX or KIND_NUMBER_MAX."""
-    capacity = min(KINDS_MAX - len(state.kinds), KIND_NUMBER_MAX - state.last_kind)
+    capacity = min(KINDS_MAX - len(state.kinds) - state.kinds_elsewhere, KIND_NUMBER_MAX - state.last_kind)
     if len(tasks) <= capacity:
         return None
     fresh = {
@@ -113,9 +113,10 @@ def check_kind_limit(
             f"tasks[].queue, tasks[].task_type: this cluster has created {state.last_kind} pairs of queue and"
             " task type and can create no more; use existing names"
         )
+    elsewhere = f" here and {state.kinds_elsewhere} in other namespaces" if state.kinds_elsewhere else ""
     return BadRequest(
-        f"tasks[].queue, tasks[].task_type: {len(state.kinds)} pairs of queue and task type are in use, and"
-        f" {KINDS_MAX} is the limit; put variable data in the payload, not in these names"
+        f"tasks[].queue, tasks[].task_type: {len(state.kinds)} pairs of queue and task type are in use"
+        f"{elsewhere}, and {KINDS_MAX} is the limit; put variable data in the payload, not in these names"
     )
 
 

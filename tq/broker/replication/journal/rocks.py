@@ -308,7 +308,7 @@ class Journal:
         if self._is_on_small_disk and self._compacted_index != self.first_index and not self._changes:
             # RocksDB would keep trimmed entries until more are written, which a low disk does not allow.
             self._compacted_index = self.first_index
-            self._database.compact_below(ENTRIES, entry_key(self._compacted_index))
+            self._database.compact_range(ENTRIES, None, entry_key(self._compacted_index))
         if not self._state.is_relaxed:
             self._database.preallocate_wal()
 

@@ -1,0 +1,105 @@
+"""Namespaces on a cluster of real brokers."""
+
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+
+from lab.processes import wait_until
+from tests.system.broker.replication.brokers import ANSWER_SECONDS, Brokers
+from tq import Client, NamespaceNotFound, TaskNotFound, TooManyConnections
+from tq import messages as m
+from tq.broker.offline.digests import digest_directory
+from tq.broker.offline.verify import verify_directory
+
+
+@pytest.fixture(scope="module")
+def brokers(tmp_path_factory):
+    with ExitStack() as stack:
+        cluster = Brokers(tmp_path_factory.mktemp("cluster"), stack)
+        leader = cluster.leader()
+        wait_until(
+            lambda: cluster.members(leader)[leader]["cluster_version"] >= 3 or None,
+            ANSWER_SECONDS,
+            what=lambda: "cluster version 3",
+        )
+        yield cluster
+
+
+@pytest.fixture
+def admin(brokers):
+    with Client(brokers.addresses) as client:
+        yield client
+
+
+def test_unknown_namespace_is_refused_by_every_node(brokers):
+    for name in brokers.running:
+        with (
+            pytest.raises(NamespaceNotFound, match="'typo' does not exist"),
+            Client(f"tq://{brokers.tcp(name)}/typo") as client,
+        ):
+            client.submit_task("echo", b"")
+
+
+def test_follower_that_has_not_applied_the_creation_does_not_deny_it(brokers, admin):
+    follower = brokers.followers()[0]
+    brokers.running[follower].send(signal.SIGSTOP)
+    with Client(brokers.tcp(brokers.leader())) as leader, ThreadPoolExecutor(1) as pool:
+        try:
+            leader.call(m.CreateNamespace("new"))
+            client = Client(f"tq://{brokers.tcp(follower)}/new")
+            selected = pool.submit(client.namespace)
+        finally:
+            brokers.running[follower].send(signal.SIGCONT)
+        with client:
+            assert selected.result(ANSWER_SECONDS) == "new"
+
+
+def test_connection_quota_applies_to_its_namespace_alone(brokers, admin):
+    admin.call(m.CreateNamespace("small", m.NamespaceSettings(max_connections=1)))
+    url = f"tq://{brokers.tcp(brokers.leader())}/small"
+
+    with Client(url, pool_size=1) as first, Client(url, timeout=1) as second:
+        first.ping()
+        with pytest.raises(TooManyConnections, match="'small' has reached its limit of 1 connections"):
+            second.ping()
+        admin.ping()
+
+
+def test_deleting_a_namespace_ends_its_waits(brokers, admin):
+    admin.call(m.CreateNamespace("doomed"))
+    with Client(f"tq://{brokers.addresses}/doomed") as client, ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(client.wait_for_result, client.submit_task("echo", b""), ANSWER_SECONDS)
+
+        admin.call(m.DeleteNamespace("doomed"))
+
+        with pytest.raises(NamespaceNotFound, match="doomed"):
+            waiting.result(ANSWER_SECONDS)
+
+
+def test_tasks_survive_a_failover_and_every_node_stores_the_same_rows(brokers, admin):
+    """The last test, because it stops the cluster."""
+    admin.call(m.CreateNamespace("shop"))
+    with Client(f"tq://{brokers.addresses}/shop") as shop:
+        before = shop.submit_task("echo", b"before")
+        old = brokers.leader()
+        brokers.kill(old)
+        after = shop.submit_task("echo", b"after")
+        brokers.restart(old)
+        assert [shop.get_task(each).status for each in (before, after)] == ["pending"] * 2
+    with pytest.raises(TaskNotFound):
+        admin.get_task(before)
+
+    def is_applied_everywhere():
+        return len({member["applied_index"] for member in brokers.members(old).values()}) == 1 or None
+
+    wait_until(is_applied_everywhere, ANSWER_SECONDS, what=lambda: str(brokers.members(old)))
+    for name in (*brokers.followers(), brokers.leader()):
+        assert brokers.running[name].stop() == 0
+    digests = [digest_directory(brokers.data(name)).tables for name in brokers.running]
+    assert "ns_live" in digests[0]
+    assert digests[0] == digests[1] == digests[2]
+    tables = set()
+    assert verify_directory(brokers.data(old), lambda table, _: tables.add(table)).damage == ()
+    assert "store/ns_payload" in tables

@@ -1,0 +1,254 @@
+"""Group commit: one entry is in flight, and commands that arrive meanwhile share the next.
+
+Entries grow with load and share the cost of an fsync; an idle broker proposes at once. Commands whose latency
+does not matter may linger briefly, so that they rarely need an entry of their own. Namespaces take turns to
+fill an entry, so a flood in one delays the others by at most an entry or two.
+"""
+
+from __future__ import annotations
+
+from asyncio import AbstractEventLoop, Future, TimerHandle
+from collections import defaultdict, deque
+from collections.abc import Callable, Sequence
+from itertools import islice
+from typing import NamedTuple, TypeAlias
+
+from tq.broker.backend import ReplyCallback
+from tq.broker.engine.applier import Outcomes
+from tq.broker.engine.codec import NamedCommands, pack_entry, unpack_entry
+from tq.broker.machine.commands import Command
+from tq.broker.machine.namespaces import DEFAULT_NUMBER
+from tq.broker.metrics.samples import DISK_BOUNDS_NS, Histogram, no_time
+from tq.broker.replication.log import ReplicatedLog
+from tq.broker.replication.raft import messages
+from tq.errors import NamespaceNotFound, OutcomeUnknown, TqError
+
+ENTRY_TASKS_MAX = 2_000
+"""Tasks per entry, which bounds the time to apply it. A larger submit gets an entry to itself."""
+ENTRY_BYTES_MAX = 16 * 1024 * 1024
+"""Payload bytes per entry, with the same exception."""
+ENTRY_NAMESPACES_MAX = 16
+"""Namespaces per entry. Each machine may do a bounded amount of deferred work besides its commands."""
+LINGER_SECONDS = 0.025
+"""How long after the last proposal a command may linger.
+
+From a hundred entries a second, another command usually arrives sooner. Polled status can lag by this much.
+"""
+LINGERING_COMMANDS_MAX = 64
+"""This many lingering commands are proposed at once."""
+
+Apply: TypeAlias = Callable[[int, int, Sequence[Command], NamedCommands], Outcomes]
+Waiting: TypeAlias = tuple[int, Command, ReplyCallback, int, int, int]
+"""(namespace number, command, reply callback, tasks touched, payload bytes, new tasks)"""
+
+
+class _Entry(NamedTuple):
+    """The entry in flight. `batch` is emptied once its callbacks have been called."""
+
+    data: bytes
+    now_ms: int
+    commands: Sequence[Command]
+    named: NamedCommands
+    batch: list[Waiting]
+
+
+class GroupCommit:
+    """Batches the commands of all namespaces into log entries and routes the machines' replies back."""
+
+    def __init__(
+        self,
+        loop: AbstractEventLoop,
+        log: ReplicatedLog,
+        *,
+        stamp: Callable[[], int],
+        apply: Apply,
+        proposed: Callable[[], None],
+        act: Callable[[Outcomes], None],
+        on_fatal: Callable[[BaseException], None],
+        wait_ms: int,
+        version: Callable[[], int],
+        elapsed_ns: Callable[[], int] = no_time,
+    ) -> None:
+        """Connect the log and the applier.
+
+        proposed: called while an entry is being committed, when the loop would otherwise wait.
+        act: performs an entry's effects, after its replies.
+        wait_ms: an upper bound on lingering; 0 for the default. Other commands never wait.
+        version: returns the current cluster version.
+        elapsed_ns: a monotonic clock for `commits`.
+        """
+        self._loop = loop
+        self._log = log
+        self._stamp = stamp
+        self.version = version
+        self._apply = apply
+        self._on_proposed = proposed
+        self._on_applied = act
+        self._on_fatal = on_fatal
+        self._linger_s = min(LINGER_SECONDS, wait_ms / 1000) if wait_ms else LINGER_SECONDS
+        self._waiting: dict[int, deque[Waiting]] = {}
+        """The namespaces that have commands, in the order of their turns."""
+        self._in_flight: _Entry | None = None
+        self._is_due = False
+        self._is_urgent = False
+        self._timer: TimerHandle | None = None
+        self._proposed_s = 0.0
+        self._idle: Future[None] | None = None
+        self.is_stopped = False
+        self.unapplied_tasks = 0
+        """Submitted tasks that are not applied yet. They count towards the queue depth."""
+        self.unapplied_by_namespace: defaultdict[int, int] = defaultdict(int)
+        self._elapsed_ns = elapsed_ns
+        self._proposed_ns = 0
+        self.commits = Histogram(DISK_BOUNDS_NS)
+        """Latency from proposal to commit."""
+
+    def add(self, waiting: Waiting, may_linger: bool) -> None:
+        """See `Proposer.add`. Must not be called once `is_stopped`."""
+        number, new = waiting[0], waiting[-1]
+        queue = self._waiting.get(number)
+        if queue is None:
+            queue = self._waiting[number] = deque()
+        queue.append(waiting)
+        if new:
+            self.unapplied_tasks += new
+            self.unapplied_by_namespace[number] += new
+        self._is_urgent = self._is_urgent or not may_linger or len(queue) >= LINGERING_COMMANDS_MAX
+        if self._in_flight is None and not self._is_due:
+            self._schedule()
+
+    def end_lingering(self) -> None:
+        """Propose the lingering commands now, because a client has begun to wait for a task."""
+        if self._waiting and not self._is_urgent:
+            self._is_urgent = True
+            if self._in_flight is None:
+                self._schedule()
+
+    def _schedule(self) -> None:
+        """Schedule a proposal on an idle log: for the next loop iteration, or after lingering."""
+        if self._is_urgent:
+            self._is_due = True
+            self._loop.call_soon(self._propose)
+        elif self._timer is None:
+            self._timer = self._loop.call_at(self._proposed_s + self._linger_s, self._propose)
+
+    def _propose(self) -> None:
+        self._is_due = False
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self._in_flight is not None or not self._waiting:
+            return
+        self._in_flight = entry = self._build_entry()
+        self._is_urgent = self._is_urgent and bool(self._waiting)
+        self._proposed_s = self._loop.time()
+        self._proposed_ns = self._elapsed_ns()
+        future = self._log.propose(entry.data)
+        if not future.done():
+            future.add_done_callback(self._ended)
+            self._on_proposed()
+        elif self._waiting:
+            # Let the loop write the replies and read its sockets before the next entry.
+            future.add_done_callback(self._ended)
+        else:
+            self._ended(future)
+
+    def _build_entry(self) -> _Entry:
+        now_ms, batch = self._stamp(), self._gather()
+        while True:
+            named: dict[int, list[Command]] = {}
+            for waiting in batch:
+                named.setdefault(waiting[0], []).append(waiting[1])
+            commands = named.pop(DEFAULT_NUMBER, ())
+            data = pack_entry(now_ms, commands, self.version(), named)
+            if len(data) <= messages.ENTRY_BYTES_MAX or len(batch) == 1:
+                return _Entry(data, now_ms, commands, named, batch)
+            # `size` counts only payloads. Split the batch so that a small request is not rejected for others'
+            # size.
+            half = len(batch) // 2
+            for waiting in reversed(batch[half:]):
+                self._waiting.setdefault(waiting[0], deque()).appendleft(waiting)
+            del batch[half:]
+
+    def _gather(self) -> list[Waiting]:
+        """Take the next entry's commands, at least one. Whoever had to wait first begins the next entry."""
+        batch: list[Waiting] = []
+        tasks_left, bytes_left = ENTRY_TASKS_MAX, ENTRY_BYTES_MAX
+        namespaces = iter(self._waiting.items())
+        turns = deque(islice(namespaces, ENTRY_NAMESPACES_MAX))
+        self._waiting = dict(namespaces)
+        while turns:
+            number, queue = turns[0]
+            _, _, _, tasks, size, _ = queue[0]
+            if batch and (tasks > tasks_left or size > bytes_left):
+                self._waiting[number] = turns.popleft()[1]
+                continue
+            tasks_left -= tasks
+            bytes_left -= size
+            batch.append(queue.popleft())
+            if queue:
+                turns.rotate(-1)
+            else:
+                turns.popleft()
+        return batch
+
+    def on_commit(self, index: int, data: bytes) -> None:
+        """Apply a committed entry, reply and perform its effects. Our own entries need no decoding."""
+        entry = self._in_flight
+        try:
+            if entry is not None and entry.data is data:
+                self.commits.observe(self._elapsed_ns() - self._proposed_ns)
+                outcomes = self._apply(index, entry.now_ms, entry.commands, entry.named)
+                replies = {number: iter(outcome.replies) for number, outcome in outcomes.items()}
+                for number, _, on_reply, _, _, _ in self._take_batch(entry):
+                    on_reply(next(replies[number]) if number in replies else deleted_error())
+            else:
+                outcomes = self._apply(index, *unpack_entry(data))
+            self._on_applied(outcomes)
+        except Exception as error:  # noqa: BLE001  a node that cannot apply an entry must stop
+            self._on_fatal(error)
+
+    def _take_batch(self, entry: _Entry) -> list[Waiting]:
+        """Stop counting the entry's tasks, which have been applied or lost.
+
+        An entry may both commit and time out, so only the first call returns its commands.
+        """
+        batch = entry.batch.copy()
+        entry.batch.clear()
+        for number, _, _, _, _, new in batch:
+            if new:
+                self.unapplied_tasks -= new
+                self.unapplied_by_namespace[number] -= new
+        return batch
+
+    def _ended(self, future: Future[int]) -> None:
+        assert self._in_flight is not None, "an entry ended that was not in flight"
+        entry, self._in_flight = self._in_flight, None
+        error = future.exception() if not future.cancelled() else OutcomeUnknown()
+        if entry.batch:
+            refusal = (
+                error
+                if isinstance(error, TqError)
+                else OutcomeUnknown(f"the write may or may not have committed: {error}")
+            )
+            for _, _, on_reply, _, _, _ in self._take_batch(entry):
+                on_reply(refusal)
+        if self._waiting and self._is_urgent:
+            self._propose()
+        elif self._waiting:
+            self._schedule()
+        elif self._idle is not None and not self._idle.done():
+            self._idle.set_result(None)
+
+    async def drain(self) -> None:
+        """Reject new commands and wait for the replies to accepted ones."""
+        self.is_stopped = self._is_urgent = True
+        if self._in_flight is not None or self._waiting:
+            self._idle = self._loop.create_future()
+            if self._in_flight is None and not self._is_due:
+                self._schedule()
+            await self._idle
+
+
+def deleted_error() -> NamespaceNotFound:
+    return NamespaceNotFound("the namespace was deleted")

@@ -1,0 +1,410 @@
+"""One namespace's engine: builds its components, routes requests to them and runs their periodic jobs."""
+
+from __future__ import annotations
+
+from asyncio import AbstractEventLoop, Event, Future
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from tq.broker.backend import Capabilities, HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.admin.handlers import AdminHandlers
+from tq.broker.engine.admin.retention import Purger
+from tq.broker.engine.applier import Applier
+from tq.broker.engine.component import Components
+from tq.broker.engine.depth_limits import DepthLimits
+from tq.broker.engine.dispatcher import TaskDispatcher
+from tq.broker.engine.group_commit import GroupCommit
+from tq.broker.engine.handlers.flow import FlowHandlers, measure_flow
+from tq.broker.engine.handlers.staging import BatchStager
+from tq.broker.engine.handlers.tasks import TaskHandlers
+from tq.broker.engine.handlers.workers import WorkerHandlers
+from tq.broker.engine.kv.handlers import KvHandlers
+from tq.broker.engine.leadership import Leadership, renew_leases
+from tq.broker.engine.lease_limit import DiskSpace, LeaseLimiter
+from tq.broker.engine.periodic import PeriodicJobs
+from tq.broker.engine.proposer import Proposer, ignore_reply
+from tq.broker.engine.queries.batcher import ReadBatcher
+from tq.broker.engine.queries.reader import TaskReader
+from tq.broker.engine.queries.search import TaskSearcher
+from tq.broker.engine.reporting.counters import TaskCounters
+from tq.broker.engine.reporting.health import HealthReporter
+from tq.broker.engine.reporting.limit_changes import LimitChanges
+from tq.broker.engine.reporting.publisher import EventPublisher
+from tq.broker.engine.reporting.task_log import TaskLogger
+from tq.broker.engine.schedules.service import ScheduleService
+from tq.broker.engine.settings import EngineSettings
+from tq.broker.engine.submit_rate import SubmitRate
+from tq.broker.engine.ticker import Ticker
+from tq.broker.engine.topics import Topics
+from tq.broker.engine.usage import ClusterUsage
+from tq.broker.engine.workflows.admission import WorkflowAdmission
+from tq.broker.engine.workflows.handlers import WorkflowHandlers
+from tq.broker.engine.workflows.reader import WorkflowReader
+from tq.broker.engine.workflows.stopping import StoppingDeadlines
+from tq.broker.events import EventBus
+from tq.broker.machine.commands import Tick
+from tq.broker.machine.effects import ApplyResult
+from tq.broker.machine.namespaces import DEFAULT_NUMBER, Namespace
+from tq.broker.machine.records import LiveTask
+from tq.broker.metrics.samples import BackendSamples
+from tq.broker.replication.log import ReplicatedLog
+from tq.broker.sessions.registry import WorkerRegistry
+from tq.broker.sessions.stall_detector import StallDetector
+from tq.broker.sessions.waiters import Waiters
+from tq.clock import Clock
+from tq.errors import Unsupported
+from tq.messages import BROKER_RETENTION, Health, Request
+from tq.task import PENDING, TaskSpec
+from tq.telemetry.logs import get_logger
+
+SWEEP_SECONDS = 0.25
+RETENTION_INTERVAL_SECONDS = 60.0
+STATS_SECONDS = 1.0
+"""Interval between statistics events."""
+
+
+class SharedParts(NamedTuple):
+    """What the namespaces of one node have in common.
+
+    handlers: those of requests that act beyond a namespace.
+    now_ms: the entry clock.
+    health_reporter: builds the component that adds the cluster's health to a namespace's own.
+    """
+
+    loop: AbstractEventLoop
+    clock: Clock
+    settings: EngineSettings
+    log: ReplicatedLog
+    applier: Applier
+    commit: GroupCommit
+    reads: ReadBatcher
+    usage: ClusterUsage
+    handlers: HandlerTable
+    now_ms: Callable[[], int]
+    disk_space: Callable[[], DiskSpace | None]
+    version_obstacles: Callable[[int], list[str]]
+    health_reporter: Callable[[Callable[[], Health]], HealthReporter]
+
+
+class NamespaceBackend:
+    """A `Backend` on one namespace's machine. `NativeBackend` feeds it entries, and starts and stops it."""
+
+    def __init__(self, shared: SharedParts, namespace: Namespace, event_bus: EventBus) -> None:
+        """event_bus: receives task and worker events."""
+        self.namespace = namespace
+        self.event_bus = event_bus
+        self._shared = shared
+        self._loop, self._clock, self._log = shared.loop, shared.clock, shared.log
+        self._settings = settings = shared.settings
+        self._now_ms = shared.now_ms
+        self._partition = shared.applier.partition(namespace.number)
+        self._machine = self._partition.machine
+        self._state = self._machine.state
+        self._logger = get_logger("broker")
+        if namespace.number != DEFAULT_NUMBER:
+            self._logger = self._logger.bind(namespace=namespace.name)
+        self._proposer = Proposer(shared.commit, namespace.number, shared.version_obstacles)
+        self._counters = TaskCounters(self._state)
+        self._ticker = Ticker(self._loop, next_due_ms=self.next_due_ms, now_ms=self._now_ms, tick=self._tick)
+        self._jobs = PeriodicJobs(self._loop)
+        self._is_stopped = self._is_leader = False
+        self._limits = DepthLimits(
+            self._state,
+            self._proposer,
+            broker_max=settings.queue_depth_threshold,
+            queue_max=settings.max_queue_depth,
+            scheduled_max=settings.max_scheduled_tasks,
+            now_ms=self._now_ms,
+            count_new=self._partition.count_new,
+            cluster=shared.usage,
+            namespace=namespace.name,
+        )
+        self._lease_limiter = LeaseLimiter(self._state, self._proposer, shared.disk_space, shared.usage)
+        self._build_worker_components()
+        self._build_query_components()
+        self._components = self._list_components()
+        self.configure(namespace)
+
+    def _build_worker_components(self) -> None:
+        loop, clock, settings = self._loop, self._clock, self._settings
+        self._registry = WorkerRegistry(clock, grace_ms=settings.grace_ms)
+        propose = partial(self._proposer.add, on_reply=ignore_reply)
+        self._dispatcher = TaskDispatcher(
+            loop, self._partition.buffer, self._registry, clock, propose=propose
+        )
+        self._task_log = TaskLogger(clock, self._logger)
+        self._publisher = EventPublisher(
+            self.event_bus, self._state, self._registry, log_worker=self._task_log.log_worker
+        )
+        self._waiters = Waiters(on_wait=self._proposer.end_lingering)
+        self._workers = WorkerHandlers(
+            loop,
+            self._proposer,
+            self._registry,
+            self._dispatcher,
+            self._publisher,
+            self._waiters,
+            self._state,
+            is_leader=lambda: self._is_leader,
+            grace_ms=settings.grace_ms,
+            settle_by_id_queue=settings.settle_by_id_queue,
+        )
+        self._stall_detector = StallDetector(loop, self._registry, self._now_ms)
+
+    def _build_query_components(self) -> None:
+        loop, clock, settings, store = self._loop, self._clock, self._settings, self._partition.store
+        reads = self._shared.reads
+        self._admin = AdminHandlers(
+            store,
+            reads,
+            self._state,
+            self._registry,
+            self._proposer,
+            clock,
+            loop,
+            counters=self._counters,
+            limits=self._limits,
+            now_ms=self._now_ms,
+            durability=settings.durability,
+            log_tasks=self._log_tasks,
+        )
+        dead_letters = self._admin.dead_letters
+        self._reader = TaskReader(
+            loop, store, reads, self._machine, self._waiters, self._registry, dead_letters
+        )
+        self._searcher = TaskSearcher(store, self._admin.throttle, self._machine, clock)
+        self._purger = Purger(
+            store,
+            reads,
+            self._state,
+            self._proposer,
+            now_ms=self._now_ms,
+            call_later=loop.call_later,
+            completed_max=settings.max_completed_tasks,
+            history_bytes_max=settings.max_history_bytes,
+            history_bytes_job=self._shared.applier.history_bytes_job,
+        )
+        self._kv = KvHandlers(loop, store, reads, self._machine, self._proposer, self._now_ms)
+        self._topics = Topics(loop)
+        self._schedules = ScheduleService(
+            loop, self._machine, self._proposer, self._now_ms, self._limits, self._is_disk_low, self._logger
+        )
+
+    def _list_components(self) -> Components:
+        """Hooks run in this order: deliveries precede reports, and lost workers precede schedules."""
+        state, proposer = self._state, self._proposer
+        leadership = Leadership(
+            state, proposer, self._workers, self._registry, self._dispatcher, self._waiters, self._now_ms
+        )
+        workflow_admission = WorkflowAdmission(state, proposer, self._limits, self._clock.monotonic_ms)
+        stager = BatchStager(state, proposer)
+        components = [
+            leadership,
+            self._dispatcher,
+            self._workers,
+            stager,
+            TaskHandlers(self._loop, proposer, self._limits, state, stager),
+            FlowHandlers(state, proposer, self._dispatcher),
+            LimitChanges(state, self._logger),
+            self._limits,
+            self._lease_limiter,
+            workflow_admission,
+            WorkflowHandlers(state, proposer, workflow_admission),
+            WorkflowReader(self._machine),
+            StoppingDeadlines(state, proposer, self._clock.monotonic_ms),
+            self._reader,
+            self._kv,
+            self._topics,
+            self._schedules,
+            self._searcher,
+            self._admin,
+            self._purger,
+            self._shared.health_reporter(self._health),
+            self._publisher,
+        ]
+        return Components(components, proposer)
+
+    def configure(self, namespace: Namespace) -> None:
+        """Apply the namespace's quotas and retention periods."""
+        self.namespace, own, broker = namespace, namespace.settings, self._settings
+        self._limits.set_quota(own.max_waiting)
+        self._purger.set_retention(
+            _own_or(own.retention_ms, broker.retention_ms),
+            _own_or(own.dead_letter_retention_ms, broker.dead_letter_retention_ms),
+        )
+        self._handlers = self._shared.handlers | self._components.handlers
+        if own.submit_limit:
+            self._handlers = SubmitRate(namespace.name, own, self._clock.monotonic_ms).guard(self._handlers)
+
+    def handlers(self) -> HandlerTable:
+        return self._handlers
+
+    # ------------------------------------------------------------ Backend interface
+
+    @property
+    def capabilities(self) -> Capabilities:
+        return Capabilities()
+
+    @property
+    def depth(self) -> int:
+        return self._limits.broker_depth
+
+    def measures(self) -> BackendSamples:
+        """Collect metrics; see `TaskCounters.measures`."""
+        return self._counters.measures(
+            now_ms=self._now_ms(),
+            workers=self._registry.connected_count(),
+            commits=self._shared.commit.commits,
+        )._replace(
+            primitives=self._kv.measures(self._topics),
+            schedules=self._schedules.measures(),
+            flow=measure_flow(self._state),
+            lease_limit=self._lease_limiter.limit,
+        )
+
+    def count_new(self, tasks: Sequence[TaskSpec]) -> int:
+        return self._partition.count_new(tasks)
+
+    def handle(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
+        self._handlers.get(type(request), _unsupported)(peer, request, on_reply)
+
+    def disconnected(self, peer: Peer) -> None:
+        for hook in self._components.disconnected:
+            hook(peer)
+        self._shared.reads.drop(peer)
+
+    async def start(self) -> None:
+        """Nothing to do, because `NativeBackend` starts it."""
+
+    async def stop(self) -> None:
+        """Halt, and wait for background work. Commands already proposed still get their replies."""
+        self.halt()
+        for hook in self._components.close:
+            await hook()
+
+    # ------------------------------------------------------------ life cycle
+
+    def finish_replay(self) -> None:
+        """Start reporting and the periodic jobs."""
+        self._counters.finish_replay()
+        self._admin.finish_replay()
+        self._limits.publish_usage()
+        self._jobs.every(SWEEP_SECONDS, self._sweep)
+        self._jobs.every(RETENTION_INTERVAL_SECONDS, self._enforce_retention)
+        self._jobs.every(STATS_SECONDS, self._admin.sample)
+        self._jobs.every(STATS_SECONDS, self._publish_stats)
+        self._jobs.every(STATS_SECONDS, self._task_log.flush_suppressed)
+
+    def on_leadership_change(self, is_leader: bool) -> None:
+        """Take over or give up the worker sessions."""
+        self._is_leader = is_leader
+        if not is_leader:
+            for hook in self._components.on_step_down:
+                hook()
+            return
+        self._stall_detector.reset()
+        for hook in self._components.on_elected:
+            hook()
+        self._ticker.reschedule()
+
+    def on_applied(self, outcome: ApplyResult) -> None:
+        for hook in self._components.on_applied:
+            hook(outcome)
+        self._ticker.reschedule()
+
+    async def catch_up(self) -> None:
+        """Process everything that is due now. For use with a manual clock."""
+        due_ms = self._machine.next_due_ms()
+        while due_ms is not None and due_ms <= self._now_ms() and not self._is_stopped:
+            done: Future[None] = self._loop.create_future()
+            self._tick(partial(done.set_result, None))
+            await done
+            due_ms = self._machine.next_due_ms()
+        self._schedules.sweep()
+        await self._schedules.catch_up()
+        collected = Event()
+        self._kv.collect(collected.set)
+        await collected.wait()
+        self._purger.enforce_retention()
+
+    def halt(self) -> None:
+        """Cancel timers and end waits. Idempotent."""
+        if self._is_stopped:
+            return
+        self._is_stopped = True
+        self._ticker.stop()
+        self._jobs.stop()
+        for hook in self._components.stop:
+            hook()
+
+    def on_deleted(self) -> None:
+        """Halt for good, since the namespace's machine and rows are gone."""
+        self._proposer.on_deleted()
+        self._limits.withdraw_usage()
+        self._is_leader = False
+        self.halt()
+
+    # ------------------------------------------------------------ internals
+
+    def _health(self) -> Health:
+        return Health(
+            status="healthy" if not self._is_stopped else "degraded",
+            is_leader=self._log.is_leader,
+            leader="",
+            # A follower can only count sessions, which includes briefly disconnected workers.
+            connected_workers=self._registry.connected_count()
+            if self._is_leader
+            else len(self._state.sessions),
+            pending_tasks=self._state.totals[PENDING],
+            durability=self._settings.durability,
+            problems=(*self._limits.problems(), *self._lease_limiter.problems()),
+            takes_tasks=not self._is_stopped and not self._limits.is_broker_full,
+            is_ready=not self._is_stopped,
+        )
+
+    def _publish_stats(self) -> None:
+        # Followers do not track workers; they relay the leader's statistics.
+        if self._is_leader and self._publisher.wants_stats:
+            self._admin.poll_stats(
+                lambda stats: self._publisher.publish_stats(self._now_ms(), stats, self._admin.latest())
+            )
+
+    def _log_tasks(self, outcome: ApplyResult, notable: list[LiveTask]) -> None:
+        if self._log.is_leader:
+            self._task_log.log_tasks(outcome, notable)
+
+    def _enforce_retention(self) -> None:
+        if self._is_leader:
+            self._purger.enforce_retention()
+
+    def next_due_ms(self) -> int | None:
+        """Return the time of the next tick that has work, if any. Followers wait for the leader's ticks."""
+        return self._machine.next_due_ms() if self._is_leader else None
+
+    def _sweep(self) -> None:
+        if self._is_leader:
+            self._check_for_stall()
+            for hook in self._components.sweep:
+                hook()
+
+    def _is_disk_low(self) -> bool:
+        disk = self._shared.disk_space()
+        return disk is not None and disk.refuse_new_data() is not None
+
+    def _check_for_stall(self) -> None:
+        stalled_at_ms = self._stall_detector.check()
+        if stalled_at_ms is not None:
+            renew_leases(self._state, self._proposer, stalled_at_ms)
+
+    def _tick(self, done: Callable[[], None]) -> None:
+        self._check_for_stall()
+        self._proposer.add(Tick(), lambda _: done())
+
+
+def _own_or(retention_ms: int, broker_ms: int) -> int:
+    return broker_ms if retention_ms == BROKER_RETENTION else retention_ms
+
+
+def _unsupported(peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
+    on_reply(Unsupported(f"this broker does not support {type(request).__name__}"))
