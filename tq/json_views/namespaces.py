@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tq.json_views.values import INTEGER, SECONDS, TEXT, TIME
-from tq.json_views.view import Field, View, array, nullable, or_null
+from tq.json_views.view import Field, JsonType, View, array, nullable, or_null
 from tq.messages.namespaces import BROKER_RETENTION, Namespaces, NamespaceSettings, NamespaceView
 from tq.parsing import format_rate
 
@@ -12,8 +12,8 @@ def submit_rate(settings: NamespaceSettings) -> str | None:
     return format_rate(settings.submit_limit, settings.submit_period_ms) if settings.submit_limit else None
 
 
-def _own(retention_ms: int) -> int | None:
-    return None if retention_ms == BROKER_RETENTION else retention_ms
+_RETENTION = nullable(JsonType(SECONDS.schema, lambda ms: None if ms == BROKER_RETENTION else ms / 1000))
+"""Null follows the broker's configuration, and 0 is for ever."""
 
 
 SETTINGS = View[NamespaceSettings](
@@ -21,10 +21,8 @@ SETTINGS = View[NamespaceSettings](
     Field("max_waiting", or_null(INTEGER)),
     Field("submit_rate", nullable(TEXT), submit_rate),
     Field("max_connections", or_null(INTEGER)),
-    Field("retention_seconds", nullable(SECONDS), lambda each: _own(each.retention_ms)),
-    Field(
-        "dead_letter_retention_seconds", nullable(SECONDS), lambda each: _own(each.dead_letter_retention_ms)
-    ),
+    Field("retention_seconds", _RETENTION, "retention_ms"),
+    Field("dead_letter_retention_seconds", _RETENTION, "dead_letter_retention_ms"),
 )
 NAMESPACE = View[NamespaceView](
     "NamespaceShown",

@@ -14,6 +14,7 @@ from tq import ids
 from tq.broker.backend import ReplyCallback
 from tq.errors import NotLeader, TqError
 from tq.messages import Reply, Request
+from tq.messages.namespaces import NamespaceSettings
 from tq.protocol.operations import requests_where
 from tq.task import State
 from tq.telemetry.logs import ITEMS_MAX, get_logger
@@ -25,8 +26,8 @@ SUCCESS_LINES_MAX, FAILURE_LINES_MAX = 1_000, 100
 """Lines per window for one key, namespace, request type and outcome, so that a flood hides nothing else."""
 SUCCESS = "ok"
 
-_RECORD_FIELDS = ("name", "task_type", "queue", "cron", "tz", "every_ms")
-"""What is logged of a task or schedule in a request. Its other fields may derive from arguments."""
+_RECORD_FIELDS = ("name", "task_type", "queue", "cron", "tz", "every_ms", *NamespaceSettings._fields)
+"""What is logged of a record in a request. A task's other fields may derive from arguments."""
 _EFFECT_FIELDS = ("done", "skipped", "purged", "existed")
 """The fields of replies that say how much a request changed."""
 

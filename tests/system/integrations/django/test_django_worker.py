@@ -96,17 +96,18 @@ def test_the_command_exits_with_the_code_of_tq_worker(servers, store):
         assert "concurrency" in process.log_tail()
 
 
-def test_dev_starts_its_broker_at_the_url_in_tasks(servers, store, tmp_path):
+def test_dev_starts_its_broker_with_the_address_and_namespace_in_tasks(servers, store, tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
         address, elsewhere = (f"127.0.0.1:{each.getsockname()[1]}" for each in (first, second))
     # If the URL were ignored, this file would keep the broker off the default port.
     (tmp_path / "tq.yaml").write_text(json.dumps({"worker": {"broker_addrs": [elsewhere]}}))
-    env = {"STORE_BROKER": address, "TQ_REST_PORT": "0"}
+    env = {"STORE_BROKER": f"{address}/store", "TQ_REST_PORT": "0"}
 
     with servers.manage("tq_worker", "--dev", "--config", str(tmp_path / "tq.yaml"), env=env) as process:
         wait_until(lambda: "broker at" in process.log_path.read_text(), 90, what=process.log_tail)
         assert f"broker at {address}," in process.log_path.read_text()
-        with Client(address) as client:
+        wait_until(lambda: "registered with" in process.log_path.read_text(), 90, what=process.log_tail)
+        with Client(f"{address}/store") as client:
             task_id = client.submit_task("billing.invoice")
             assert client.wait_for_tasks([task_id], 90)[0].succeeded
 

@@ -1,4 +1,4 @@
-"""Two applications that a prefix or a virtual host kept apart do not share a cluster unnoticed."""
+"""Two applications that a prefix or a virtual host kept apart do not share a namespace unnoticed."""
 
 import json
 
