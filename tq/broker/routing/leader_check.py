@@ -20,6 +20,7 @@ from tq.messages import (
     LOCAL,
     AddNode,
     GetCluster,
+    ListNamespaces,
     RemoveNode,
     Request,
     TransferLeadership,
@@ -30,13 +31,17 @@ from tq.task import TaskSpec
 NODE_LOCAL = requests_where(lambda op: op.route is Route.LOCAL)
 """Requests that any node handles itself."""
 _WITH_CONSISTENCY = requests_where(lambda op: op.route is Route.BY_CONSISTENCY)
-_SPECIALLY_ROUTED = requests_where(lambda op: op.route not in (Route.LEADER, Route.SESSION))
+_SPECIALLY_ROUTED = requests_where(lambda op: op.route not in (Route.LEADER, Route.SESSION)) | {
+    ListNamespaces
+}
 CONFIRMING_MAX = 1_000
 """Linearizable reads that wait for their confirmation."""
 
 
 def read_consistency(request: Request) -> int:
     """Return LOCAL, LEADER or LINEARIZABLE. Requests without the option need the leader."""
+    if type(request) is ListNamespaces:
+        return LINEARIZABLE  # it decides that a name is not found, which callers take as final
     return getattr(request, "consistency", LEADER) if type(request) in _WITH_CONSISTENCY else LEADER
 
 

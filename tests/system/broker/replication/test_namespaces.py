@@ -8,7 +8,7 @@ import pytest
 
 from lab.processes import wait_until
 from tests.system.broker.replication.brokers import ANSWER_SECONDS, Brokers
-from tq import Client, NamespaceNotFound, TaskNotFound, TooManyConnections
+from tq import BrokerUnavailable, Client, NamespaceNotFound, TaskNotFound, TooManyConnections
 from tq import messages as m
 from tq.broker.offline.digests import digest_directory
 from tq.broker.offline.verify import verify_directory
@@ -54,6 +54,20 @@ def test_follower_that_has_not_applied_the_creation_does_not_deny_it(brokers, ad
             brokers.running[follower].send(signal.SIGCONT)
         with client:
             assert selected.result(ANSWER_SECONDS) == "new"
+
+
+def test_leader_without_a_quorum_does_not_deny_a_namespace(brokers):
+    """Its successor may have created it, and a worker that is told otherwise exits."""
+    leader, followers = brokers.leader(), [brokers.running[name] for name in brokers.followers()]
+    with ExitStack() as stack:
+        for follower in followers:
+            follower.send(signal.SIGSTOP)
+            stack.callback(follower.send, signal.SIGCONT)
+        with (
+            pytest.raises(BrokerUnavailable),
+            Client(f"tq://{brokers.tcp(leader)}/later", timeout=1) as client,
+        ):
+            client.ping()
 
 
 def test_connection_quota_applies_to_its_namespace_alone(brokers, admin):
