@@ -6,8 +6,11 @@ from enum import StrEnum
 from typing import Any
 from uuid import UUID
 
-from sqlalchemy import JSON, DateTime, Dialect, TypeDecorator, create_engine, update
+from sqlalchemy import JSON, DateTime, Dialect, ForeignKey, TypeDecorator, create_engine, update
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
+
+from examples.document_pipeline.app import app
+from tq.integrations.sqlalchemy import Outbox
 
 engine = create_engine(os.environ.get("DATABASE_URL", "sqlite:///documents.db"), pool_pre_ping=True)
 Session = sessionmaker(engine, expire_on_commit=False)
@@ -43,8 +46,11 @@ class Base(DeclarativeBase):
     type_annotation_map = {datetime: UtcDateTime}
 
 
+outbox = Outbox(app, Base.metadata)
+
+
 class Document(Base):
-    """`receipts` are the vendor's, one for each page that it could read. `index` maps keywords to pages."""
+    """`index` maps keywords to pages."""
 
     __tablename__ = "documents"
 
@@ -53,11 +59,21 @@ class Document(Base):
     pages: Mapped[list[str]] = mapped_column(JSON)
     status: Mapped[Status] = mapped_column(default=Status.RECEIVED)
     processor: Mapped[str | None]
-    receipts: Mapped[list[int] | None] = mapped_column(JSON)
     index: Mapped[dict[str, list[int]] | None] = mapped_column(JSON)
     review_by: Mapped[datetime | None]
     reviewer: Mapped[str | None]
     closed_at: Mapped[datetime | None] = mapped_column(index=True)
+
+
+class Analysis(Base):
+    """What the vendor found on a page, and its receipt."""
+
+    __tablename__ = "analyses"
+
+    document_id: Mapped[UUID] = mapped_column(ForeignKey(Document.id), primary_key=True)
+    number: Mapped[int] = mapped_column(primary_key=True)
+    receipt: Mapped[int]
+    keywords: Mapped[list[str]] = mapped_column(JSON)
 
 
 class Digest(Base):

@@ -1,6 +1,7 @@
 """A flaky, rate-limited stand-in for the vendor. It records every request; `GET /ledger` lists them."""
 
 import json
+import math
 import random
 import re
 import threading
@@ -9,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
+from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
@@ -17,12 +19,13 @@ from examples.document_pipeline.vendor import ANALYSES_PER_SECOND, BACKUP, PRIMA
 KEYWORDS_PER_PAGE = 3
 BURST = 30
 """Analyses that may arrive together. Requests that start evenly still bunch up on their way."""
-_STATUSES = {"declined": 402, "stale": 409, "unreadable": 422, "throttled": 429, "unavailable": 503}
+EXCERPT_CHARS = 20
+_STATUSES = {"declined": 402, "stale": 409, "unreadable": 422, "unavailable": 503, "down": 503}
 
 
 @dataclass
 class Entry:
-    """One request. An analysis has a `tenant`, and a payment has a `processor` and a `key`."""
+    """One request. An analysis has a `tenant` and a text, and a payment has a `processor` and a `key`."""
 
     receipt: int
     path: str
@@ -33,6 +36,10 @@ class Entry:
     processor: str = ""
     key: str = ""
     cents: int = 0
+    client: str = ""
+    excerpt: str = ""
+    characters: int = 0
+    retry_after: int = 0
 
 
 class FakeVendor:
@@ -50,6 +57,8 @@ class FakeVendor:
         self.ledger: list[Entry] = []
         self.script: list[str] = []
         """Each is "unavailable", "declined", "reply lost" (after the request took effect) or "" for none."""
+        self.overloaded_until = self.down_until = 0.0
+        """Until these times of the clock, every analysis gets a 429 or a 503."""
         self._rng, self._flakiness, self._latency_seconds = rng, flakiness, latency_seconds
         self._clock = clock
         self._lock = threading.Lock()
@@ -70,17 +79,21 @@ class FakeVendor:
                 self._stopping.set()
                 server.shutdown()
 
-    def handle(self, path: str, body: dict[str, Any]) -> tuple[int, dict[str, object]]:
+    def handle(self, path: str, body: dict[str, Any], client: str) -> tuple[int, dict[str, object]]:
         """Return the HTTP status and the reply. The request takes effect on arrival."""
-        words = Counter(re.findall(r"[a-z]{5,}", body.get("text", "").lower()))
+        text = body.get("text", "")
+        words = Counter(re.findall(r"[a-z]{5,}", text.lower()))
         with self._lock:
             named = {name: body[name] for name in ("tenant", "processor", "key", "cents") if name in body}
-            entry = Entry(len(self.ledger), path, self._clock(), **named)
+            entry = Entry(len(self.ledger), path, self._clock(), client=client, **named)
+            entry.excerpt, entry.characters = text[:EXCERPT_CHARS], len(text)
             mishap = self.script.pop(0) if self.script else self._draw_mishap(entry.processor)
-            if mishap == "unavailable":
+            if path == "/analyses" and (refusal := self._refuse(entry)):
+                entry.outcome, mishap = refusal, ""
+            elif mishap == "unavailable":
                 entry.outcome = mishap
             elif path == "/analyses":
-                entry.outcome = self._analyze(entry.arrived, is_readable=bool(body["text"].strip()))
+                entry.outcome = "analyzed" if text.strip() else "unreadable"
             elif path == "/charges":
                 entry.outcome = self._charge(entry, body["token"], is_declined=mishap == "declined")
             else:
@@ -91,6 +104,8 @@ class FakeVendor:
         entry.replied = self._clock()
         if mishap == "reply lost":
             return 504, {}
+        if entry.retry_after:
+            return 429, {"retry_after": entry.retry_after}
         keywords = [word for word, _ in words.most_common(KEYWORDS_PER_PAGE)]
         reply = {"outcome": entry.outcome, "receipt": entry.receipt, "keywords": keywords}
         return _STATUSES.get(entry.outcome, 200), reply
@@ -100,13 +115,21 @@ class FakeVendor:
         weights = (self._flakiness, self._flakiness, decline, max(0, 1 - 2 * self._flakiness - decline))
         return self._rng.choices(("unavailable", "reply lost", "declined", ""), weights)[0]
 
-    def _analyze(self, now: float, *, is_readable: bool) -> str:
+    def _refuse(self, entry: Entry) -> str:
+        """Return why the analysis is refused, if it is."""
+        now = entry.arrived
+        if now < self.down_until:
+            return "down"
+        if now < self.overloaded_until:
+            entry.retry_after = math.ceil(self.overloaded_until - now)
+            return "overloaded"
         self._allowance = min(BURST, self._allowance + (now - self._refilled) * ANALYSES_PER_SECOND)
         self._refilled = now
         if self._allowance < 1:
+            entry.retry_after = 1
             return "throttled"
         self._allowance -= 1
-        return "analyzed" if is_readable else "unreadable"
+        return ""
 
     def _charge(self, entry: Entry, token: int, *, is_declined: bool) -> str:
         key = entry.processor, entry.key
@@ -153,7 +176,7 @@ class _Handler(BaseHTTPRequestHandler):
         except ValueError:
             self.send_error(400, "the body is not JSON")
             return
-        self._reply(*self.server.vendor.handle(self.path, body))
+        self._reply(*self.server.vendor.handle(self.path, body, self.headers.get("Client-Id", "")))
 
     def handle(self) -> None:
         with suppress(ConnectionError):  # the caller has died
@@ -162,10 +185,12 @@ class _Handler(BaseHTTPRequestHandler):
     def log_message(self, format: str, *args: object) -> None:
         """The ledger is the log."""
 
-    def _reply(self, status: int, reply: object) -> None:
+    def _reply(self, status: int, reply: Any) -> None:
         content = json.dumps(reply).encode()
         self.send_response(status)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(content)))
+        if status == HTTPStatus.TOO_MANY_REQUESTS:
+            self.send_header("Retry-After", str(reply["retry_after"]))
         self.end_headers()
         self.wfile.write(content)

@@ -3,26 +3,28 @@
 import os
 from collections import defaultdict
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from datetime import UTC, datetime, time, timedelta
 from uuid import UUID
 
 from pydantic import BaseModel, Field, ValidationError
-from sqlalchemy import func, select
+from sqlalchemy import delete, func, insert, select, tuple_
 
 import tq
 from examples.document_pipeline import database, vendor
-from examples.document_pipeline.database import Digest, Document, Session, Status
-
-app = tq.App(send_timeout="5s")
+from examples.document_pipeline.app import app
+from examples.document_pipeline.database import OPEN, Analysis, Digest, Document, Session, Status
 
 CENTS_PER_PAGE = 25
+CHARACTERS_BURST = 5_000
 REVIEW_PERIOD = timedelta(seconds=float(os.environ.get("REVIEW_SECONDS", 3 * 86_400)))
 BACKOFF = tq.Retry(base="500ms", cap="1m")
+BREAKER = tq.Breaker(failures=3, cooldown="3s")
 
 
 @dataclass
 class Page:
+    document_id: UUID
     number: int
     receipt: int
     keywords: list[str]
@@ -39,19 +41,20 @@ def process(tenant: str, document_id: UUID) -> Status:
     ctx = tq.current()
     # Register it before charging: a worker can die after the charge and before saving it.
     ctx.compensate("refund on abort", refund.si(document_id))
-    page_count = ctx.step("count pages", count_pages, document_id)
+    sizes = ctx.step("measure pages", measure_pages, document_id)
+    if not sizes:
+        return Status.ABORTED
     try:
-        processor = pay(document_id, page_count * CENTS_PER_PAGE)
+        processor = pay(document_id, len(sizes) * CENTS_PER_PAGE)
     except vendor.Declined:
         return finish(document_id, Status.DECLINED)
 
-    analyses = (analyze.s(tenant, document_id, number) for number in range(1, page_count + 1))
+    analyses = (analyze.s(tenant, document_id, n, size) | save_pages.s() for n, size in enumerate(sizes, 1))
     results = ctx.call("analyze", tq.group(analyses, return_exceptions=True), timeout="1d")
-    pages = [page for page in results if isinstance(page, Page)]
-    if not pages:
+    if all(isinstance(result, tq.TaskFailed) for result in results):
         raise tq.Fatal("no page could be analyzed")
     review_by = ctx.step("set deadline", lambda: datetime.now(UTC) + REVIEW_PERIOD)
-    ctx.step("save draft", save_draft, document_id, processor, pages, review_by)
+    ctx.step("save draft", save_draft, document_id, processor, review_by)
 
     try:
         review = wait_for_review(review_by)
@@ -85,20 +88,22 @@ def finish(document_id: UUID, outcome: Status, reviewer: str | None = None) -> S
     return status
 
 
-def count_pages(document_id: UUID) -> int:
-    return len(database.load(document_id).pages)
+def measure_pages(document_id: UUID) -> list[int]:
+    """Return nothing for a document that was cancelled while its task was in the outbox."""
+    document = database.load(document_id)
+    return [len(page) for page in document.pages] if document.status in OPEN else []
 
 
-def save_draft(document_id: UUID, processor: str, pages: list[Page], review_by: datetime) -> None:
+def save_draft(document_id: UUID, processor: str, review_by: datetime) -> None:
     index = defaultdict(list)
-    for page in pages:
-        for keyword in page.keywords:
-            index[keyword].append(page.number)
+    with Session() as session:
+        for page in session.scalars(select(Analysis).filter_by(document_id=document_id).order_by("number")):
+            for keyword in page.keywords:
+                index[keyword].append(page.number)
     database.update_if_open(
         document_id,
         status=Status.IN_REVIEW,
         processor=processor,
-        receipts=[page.receipt for page in pages],
         index=dict(sorted(index.items())),
         review_by=review_by,
     )
@@ -106,19 +111,36 @@ def save_draft(document_id: UUID, processor: str, pages: list[Page], review_by: 
 
 @app.task(
     name="documents.analyze",
-    rate=tq.Rate(f"{vendor.ANALYSES_PER_SECOND}/s", name="vendor"),
+    rate=[
+        tq.Rate(f"{vendor.ANALYSES_PER_SECOND}/s", name="vendor"),
+        tq.Rate(
+            f"{vendor.CHARACTERS_PER_SECOND}/s", name="characters", cost="{size}", burst=CHARACTERS_BURST
+        ),
+    ],
     concurrency=tq.Concurrency(vendor.ANALYSES_PER_TENANT, key="{tenant}"),
+    breaker=BREAKER,
     fair_by="{tenant}",
     max_retries=10,
     retry=BACKOFF,
-    no_retry_on=vendor.Unreadable,
 )
-def analyze(tenant: str, document_id: UUID, number: int) -> Page:
+def analyze(tenant: str, document_id: UUID, number: int, size: int) -> Page:
     """The limits are here, because on `process` every wake would count as a start."""
+    text = database.load(document_id).pages[number - 1]
     try:
-        return Page(number, *vendor.analyze(tenant, database.load(document_id).pages[number - 1]))
-    except vendor.Throttled:
-        raise tq.Snooze("1s") from None
+        return Page(document_id, number, *vendor.analyze(tenant, text))
+    except vendor.Throttled as error:
+        raise tq.Snooze(error.args[0], pause="vendor") from None
+    except vendor.Unreadable:
+        raise tq.Fatal("the page has no text") from None  # no retry, and the breaker ignores it
+
+
+@app.batch(name="documents.save_pages", size=100, wait="300ms", max_retries=10, retry=BACKOFF)
+def save_pages(pages: list[Page]) -> None:
+    """Save the pages of many documents in one transaction. A repeated page replaces its row."""
+    keys = [(page.document_id, page.number) for page in pages]
+    with Session.begin() as session:
+        session.execute(delete(Analysis).where(tuple_(Analysis.document_id, Analysis.number).in_(keys)))
+        session.execute(insert(Analysis), [asdict(page) for page in pages])
 
 
 @app.task(name="documents.refund", max_retries=1_000, retry=BACKOFF)

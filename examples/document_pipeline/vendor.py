@@ -4,16 +4,19 @@ Any other error than those defined here leaves the outcome unknown, so the calle
 """
 
 import os
+from collections.abc import Iterator
 from typing import Any
+from uuid import uuid4
 
 import httpx
 
+from examples.document_pipeline.app import app
+
 PRIMARY, BACKUP = PROCESSORS = "primary", "backup"
 ANALYSES_PER_SECOND = 10
+CHARACTERS_PER_SECOND = 10_000
 ANALYSES_PER_TENANT = 2
-"""The vendor's terms: how many analyses may start each second, and how many one tenant may run at once."""
-
-http = httpx.Client(base_url=os.environ.get("VENDOR_URL", "http://127.0.0.1:8100"), timeout=30)
+"""The vendor's terms: what may start each second, and how many analyses one tenant may run at once."""
 
 
 class Declined(Exception):
@@ -25,10 +28,18 @@ class Unreadable(Exception):
 
 
 class Throttled(Exception):
-    """The vendor's rate limit was exceeded."""
+    """The vendor wants no analysis for some seconds, which are the argument."""
 
 
-_ERRORS = {402: Declined, 422: Unreadable, 429: Throttled}
+_ERRORS = {402: Declined, 422: Unreadable}
+
+
+@app.resource
+def http() -> Iterator[httpx.Client]:
+    """One client for all the tasks of a worker. Its id is in the vendor's log."""
+    url = os.environ.get("VENDOR_URL", "http://127.0.0.1:8100")
+    with httpx.Client(base_url=url, headers={"Client-Id": uuid4().hex}, timeout=30) as client:
+        yield client
 
 
 def analyze(tenant: str, text: str) -> tuple[int, list[str]]:
@@ -53,7 +64,9 @@ def refund(processor: str, key: str) -> None:
 
 
 def _post(path: str, **body: object) -> Any:
-    response = http.post(path, json=body)
+    response = http.get().post(path, json=body)
+    if response.status_code == httpx.codes.TOO_MANY_REQUESTS:
+        raise Throttled(int(response.headers["Retry-After"]))
     if error := _ERRORS.get(response.status_code):
         raise error(response.json()["outcome"])
     return response.raise_for_status().json()

@@ -3,6 +3,7 @@
 Every request is safe to repeat. The tenant in the path is trusted, so put authentication in front of it.
 """
 
+import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from datetime import date, datetime
@@ -17,8 +18,9 @@ from sqlalchemy.exc import IntegrityError
 
 import tq
 from examples.document_pipeline import database
-from examples.document_pipeline.database import Base, Digest, Document, Session, Status
-from examples.document_pipeline.tasks import Review, app, process
+from examples.document_pipeline.app import app
+from examples.document_pipeline.database import Base, Digest, Document, Session, Status, outbox
+from examples.document_pipeline.tasks import Review, process
 
 PAGES_MAX = 1_000
 PAGE_CHARS_MAX = 100_000
@@ -38,8 +40,14 @@ class DocumentView(BaseModel):
 
 @asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
+    """The relay submits the tasks that a crash or an outage of the broker left in the outbox."""
     Base.metadata.create_all(database.engine)
+    stop = threading.Event()
+    relay = threading.Thread(target=lambda: outbox.relay(database.engine, stop=stop), daemon=True)
+    relay.start()
     yield
+    stop.set()
+    relay.join()
     app.close()
 
 
@@ -72,11 +80,10 @@ def upload(tenant: Tenant, document_id: UUID, body: Upload) -> None:
     """The document's id is also its task's id and the idempotency key of its payment."""
     with suppress(IntegrityError), Session.begin() as session:
         session.add(Document(id=document_id, tenant=tenant, pages=body.pages))
+        outbox.send(session, process.options(task_id=document_id).prepare(tenant, document_id))
     document = database.load(document_id)
     if (document.tenant, document.pages) != (tenant, body.pages):
         raise HTTPException(409, "another document has this id")
-    if document.status is Status.RECEIVED:
-        process.options(task_id=document_id).send(tenant, document_id)
 
 
 @api.get("/tenants/{tenant}/documents/{document_id}")
@@ -96,10 +103,11 @@ def review(document: OwnDocument, body: Review) -> None:
 @api.post("/tenants/{tenant}/documents/{document_id}/cancel")
 def cancel(document: OwnDocument) -> Status:
     """Return the final status, which is not `aborted` if the cancel came too late."""
+    # Close it first: a task that is still in the outbox cannot be cancelled, and then finds it closed.
+    status = database.close(document.id, Status.ABORTED)
     with suppress(tq.InvalidStatus, tq.TaskNotFound):
         app.handle(str(document.id)).cancel(force=True)
-    # A task that had not started has no compensation to close its document.
-    return database.close(document.id, Status.ABORTED)
+    return status
 
 
 @api.get("/tenants/{tenant}/digests")

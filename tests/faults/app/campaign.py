@@ -9,20 +9,28 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from dataclasses import asdict
-from datetime import datetime
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import NamedTuple
 
-from sqlalchemy import select
+from sqlalchemy import NullPool, create_engine, make_url, select, text
 from sqlalchemy.orm import Session
 
-from examples.document_pipeline.database import Digest, Document
+from examples.document_pipeline.database import Analysis, Digest, Document
 from examples.document_pipeline.tasks import digest
 from lab.processes import ProcessFailed, wait_until
-from tests.faults.app.customers import Customers
-from tests.faults.app.deployment import Deployment
+from lab.servers import PostgresServer
+from tests.faults.app.cluster import Access, Cluster
+from tests.faults.app.customers import WORD_CHARS, Customers
+from tests.faults.app.deployment import WORKERS, Deployment
 from tests.faults.app.faults import DRAIN_SECONDS_MAX, FAULTS, pause
-from tests.faults.app.judge import DIGEST_INTERVAL, History, count_evidence, find_violations
+from tests.faults.app.judge import (
+    DIGEST_INTERVAL,
+    History,
+    count_evidence,
+    count_staging_evidence,
+    find_violations,
+)
 from tests.faults.app.releases import AUDITS
 
 OVERTIME_SECONDS_MAX = 300
@@ -33,6 +41,10 @@ PROGRESS_ANALYSES = 20
 FINISH_SECONDS_MAX = 240
 DISK_MARGIN_SECONDS = 3_600
 SCHEDULE = "frequent digest"
+STAGING_DIGEST_INTERVAL = timedelta(seconds=7)
+"""Differs from production's, so that the digests show it if one schedule replaces the other."""
+TESTERS = 2
+"""The customers of staging."""
 
 
 class Verdict(NamedTuple):
@@ -57,34 +69,110 @@ def run(
     """The seed fixes the faults and the customers' choices, but not the timing."""
     rng = random.Random(seed)
     with ExitStack() as stack:
-        lifetime_s = int(seconds) + DISK_MARGIN_SECONDS
-        deployment = Deployment(
-            directory, stack, rng, lifetime_s=lifetime_s, replays_failures=replays_failures
-        )
-        customers = stack.enter_context(closing(Customers(deployment.url, rng)))
-        campaign = _Campaign(deployment, customers, rng, report)
-        problems = []
+        cluster = Cluster(directory, stack, lifetime_s=int(seconds) + DISK_MARGIN_SECONDS)
+        postgres = stack.enter_context(PostgresServer(fsync=False))
+
+        def deploy(name: str, access: Access, workers: int) -> Deployment:
+            url = _create_database(postgres, name)
+            deployment = Deployment(
+                directory / name,
+                stack,
+                rng,
+                cluster,
+                access,
+                database_url=url,
+                replays_failures=replays_failures,
+            )
+            deployment.add_workers(workers)
+            return deployment
+
+        live, copy = deploy("production", cluster.production, WORKERS), deploy("staging", cluster.staging, 1)
+        customers = stack.enter_context(closing(Customers(live.url, rng)))
+        testers = stack.enter_context(closing(Customers(copy.url, rng, TESTERS, customers.orders)))
+        production = _Environment(live, customers, DIGEST_INTERVAL)
+        staging = _Environment(copy, testers, STAGING_DIGEST_INTERVAL)
+        campaign = _Campaign(production, staging, rng, report)
+        violations = []
         try:
             campaign.inject_faults(seconds)
             campaign.finish()
         except ProcessFailed as error:
-            problems.append(str(error))
-        history = campaign.read_history()
-        _save(history, directory)
-        violations = [*problems, *customers.problems, *find_violations(history)]
-        return Verdict(violations, campaign.evidence(history))
+            violations.append(str(error))
+        violations += [*production.judge(), *(f"in staging, {each}" for each in staging.judge())]
+        words = {word for order in (*customers.orders, *testers.orders) for word in order.index}
+        if readable := words & cluster.find_words(WORD_CHARS):
+            violations.append(
+                f"a node stores {len(readable)} keywords in plain text, such as {min(readable)}"
+            )
+        return Verdict(violations, campaign.evidence())
+
+
+def _create_database(postgres: PostgresServer, name: str) -> str:
+    url = make_url(postgres.url).set(drivername="postgresql+psycopg")
+    with create_engine(url, isolation_level="AUTOCOMMIT", poolclass=NullPool).connect() as connection:
+        connection.exec_driver_sql(f"CREATE DATABASE {name}")
+    return str(url.set(database=name))
+
+
+class _Environment:
+    """A deployment with its customers and a frequent digest."""
+
+    def __init__(self, deployment: Deployment, customers: Customers, digest_interval: timedelta) -> None:
+        self.deployment, self.customers, self._digest_interval = deployment, customers, digest_interval
+        schedule = deployment.operator.schedules.set(
+            SCHEDULE, digest.s().to_template(), every=digest_interval, missed="all"
+        )
+        self._first_digest_at: datetime = schedule.next_run_at
+
+    def stop_new_work(self) -> None:
+        self.customers.leave()
+        self.deployment.operator.schedules.delete(SCHEDULE)
+
+    def wait_until_idle(self) -> None:
+        """Wait until nothing can change the ledger or the database. tq's counts only say when to judge."""
+        name, count_unfinished = self.deployment.directory.name, self.deployment.count_unfinished
+        wait_until(
+            lambda: self.customers.have_left and not count_unfinished(),
+            FINISH_SECONDS_MAX,
+            what=lambda: f"not every run in {name} has ended; {count_unfinished()} tasks are unfinished",
+            every=0.5,
+        )
+
+    def judge(self) -> list[str]:
+        history = self.read_history()
+        _save(history, self.deployment.directory)
+        return [*self.customers.problems, *find_violations(history)]
+
+    def read_history(self) -> History:
+        with Session(self.deployment.engine) as session:
+            return History(
+                documents={document.id: document for document in session.scalars(select(Document))},
+                analyses=list(session.scalars(select(Analysis))),
+                batch_sizes=list(session.scalars(text("SELECT count(*) FROM analyses GROUP BY xmin::text"))),
+                digests=set(session.scalars(select(Digest.due_at))),
+                audited=list(session.scalars(select(AUDITS.c.status))),
+                digest_interval=self._digest_interval,
+                first_digest_at=self._first_digest_at,
+                # These come last, so that they have everything that the database refers to.
+                ledger=list(self.deployment.vendor.ledger),
+                orders=list(self.customers.orders),
+                workers_started=self.deployment.workers_started,
+            )
 
 
 class _Campaign:
+    """The faults strike production and the cluster."""
+
     def __init__(
-        self, deployment: Deployment, customers: Customers, rng: random.Random, report: Callable[[str], None]
+        self,
+        production: _Environment,
+        staging: _Environment,
+        rng: random.Random,
+        report: Callable[[str], None],
     ) -> None:
-        self._deployment, self._customers, self._rng, self._report = deployment, customers, rng, report
+        self._environments = production, staging
+        self._deployment, self._rng, self._report = production.deployment, rng, report
         self._faults = Counter(dict.fromkeys(FAULTS, 0))
-        schedule = deployment.operator.schedules.set(
-            SCHEDULE, digest.s().to_template(), every=DIGEST_INTERVAL, missed="all"
-        )
-        self._first_digest_at: datetime = schedule.next_run_at
 
     def inject_faults(self, seconds: float) -> None:
         """Inject shuffled rounds of all faults until time is up and no evidence is missing."""
@@ -93,7 +181,7 @@ class _Campaign:
             self._wait_for_progress()
             if (now := time.monotonic()) >= end + OVERTIME_SECONDS_MAX:
                 return
-            if now >= end and all(self.evidence(self.read_history()).values()):
+            if now >= end and all(self.evidence().values()):
                 return
             names = names or self._rng.sample(list(FAULTS), len(FAULTS))
             self._report(name := names.pop())
@@ -101,40 +189,19 @@ class _Campaign:
             self._faults[name] += 1
 
     def finish(self) -> None:
-        """Wait until nothing can change the ledger or the database. tq's counts only say when to judge."""
         self._report("no more faults; waiting for the last documents")
-        operator = self._deployment.operator
-        self._customers.leave()
-        operator.schedules.delete(SCHEDULE)
-
-        def count_unfinished() -> int:
-            queues = operator.stats().queues
-            return sum(q.pending + q.in_progress + q.scheduled + q.blocked + q.retrying for q in queues)
-
-        wait_until(
-            lambda: self._customers.have_left and not count_unfinished(),
-            FINISH_SECONDS_MAX,
-            what=lambda: f"not every run has ended; {count_unfinished()} tasks are unfinished",
-            every=0.5,
-        )
+        for environment in self._environments:
+            environment.stop_new_work()
+        for environment in self._environments:
+            environment.wait_until_idle()
         self._check_programs()
-        for worker in self._deployment.workers:
-            worker.stop(DRAIN_SECONDS_MAX)
+        for environment in self._environments:
+            for worker in environment.deployment.workers:
+                worker.stop(DRAIN_SECONDS_MAX)
 
-    def read_history(self) -> History:
-        with Session(self._deployment.engine) as session:
-            return History(
-                documents={document.id: document for document in session.scalars(select(Document))},
-                digests=set(session.scalars(select(Digest.due_at))),
-                audited=list(session.scalars(select(AUDITS.c.status))),
-                first_digest_at=self._first_digest_at,
-                # These come last, so that they have everything that the database refers to.
-                ledger=list(self._deployment.vendor.ledger),
-                orders=list(self._customers.orders),
-            )
-
-    def evidence(self, history: History) -> dict[str, int]:
-        return {**self._faults, **count_evidence(history)}
+    def evidence(self) -> dict[str, int]:
+        production, staging = (each.read_history() for each in self._environments)
+        return {**self._faults, **count_evidence(production), **count_staging_evidence(production, staging)}
 
     def _wait_for_progress(self) -> None:
         """This also keeps one task from meeting three crashes in a row, which would dead-letter it."""
@@ -151,7 +218,7 @@ class _Campaign:
         pause(self._rng, 0, 2)
 
     def _check_programs(self) -> None:
-        if exits := self._deployment.find_exits():
+        if exits := {line for each in self._environments for line in each.deployment.find_exits()}:
             raise ProcessFailed("\n".join(exits))
 
 

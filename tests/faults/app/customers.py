@@ -5,17 +5,22 @@ from __future__ import annotations
 import random
 import string
 import threading
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from uuid import UUID
 
 import httpx
 
 from examples.document_pipeline.database import OPEN, Status
-from tests.faults.app.judge import TENANTS, Order
+from tests.faults.app.judge import Order
+from tests.faults.app.limits import PAGE_CHARS_MAX, TENANTS
 
 CUSTOMERS = 18
 """Each has one document in progress, so the load adapts to the machine. They keep the limits saturated."""
 PAGES_MAX = 6
+WORD_CHARS = 12
+PHASE_ORDERS = 30
+"""Pages are short and long in turns of so many orders, so that each of the two rates holds them back."""
 POLL_SECONDS = 0.4
 REQUEST_SECONDS_MAX = 60.0
 
@@ -25,16 +30,22 @@ class _Closed(Exception):
 
 
 class Customers:
-    """Starts at once. `problems` are the replies that the service must never give."""
+    """Starts at once. `problems` are the replies that the service must never give.
 
-    def __init__(self, url: str, rng: random.Random) -> None:
+    Each document takes its id and tenant from the newest of `originals` that has not been copied yet.
+    """
+
+    def __init__(
+        self, url: str, rng: random.Random, count: int = CUSTOMERS, originals: Sequence[Order] = ()
+    ) -> None:
+        self._originals, self._copied, self._lock = originals, set[UUID](), threading.Lock()
         self.orders: list[Order] = []
         self.problems: list[str] = []
         self._http = httpx.Client(base_url=url, timeout=REQUEST_SECONDS_MAX, trust_env=False)
         self._leaving, self._closed = threading.Event(), threading.Event()
         self._threads = [
             threading.Thread(target=self._run, args=(random.Random(rng.random()),), daemon=True)
-            for _ in range(CUSTOMERS)
+            for _ in range(count)
         ]
         for thread in self._threads:
             thread.start()
@@ -65,11 +76,12 @@ class Customers:
 
     def _order(self, rng: random.Random) -> None:
         blank_share = rng.choices((0, 0.3, 1), (6, 3, 1))[0]
+        chars_max = PAGE_CHARS_MAX if len(self.orders) // PHASE_ORDERS % 2 else WORD_CHARS
         pages = [
-            "" if rng.random() < blank_share else "".join(rng.choices(string.ascii_lowercase, k=12))
+            "" if rng.random() < blank_share else _word(rng).ljust(rng.randint(0, chars_max))
             for _ in range(rng.randint(1, PAGES_MAX))
         ]
-        order = Order(UUID(int=rng.getrandbits(128), version=4), rng.choice(TENANTS), pages)
+        order = Order(*self._choose_id_and_tenant(rng), pages)
         is_approved = rng.choices((True, False, None), (7, 1.5, 1.5))[0]
         cancels = rng.choices(("never", "at any time", "after the review"), (7, 1.5, 1.5))[0]
         path = f"/tenants/{order.tenant}/documents/{order.id}"
@@ -85,6 +97,14 @@ class Customers:
         if cancels != "never":
             order.is_cancelled = True
             order.told = Status(self._request("POST", f"{path}/cancel").raise_for_status().json())
+
+    def _choose_id_and_tenant(self, rng: random.Random) -> tuple[UUID, str]:
+        with self._lock:
+            for original in reversed(self._originals):
+                if original.id not in self._copied:
+                    self._copied.add(original.id)
+                    return original.id, original.tenant
+        return UUID(int=rng.getrandbits(128), version=4), rng.choice(TENANTS)
 
     def _wait_for_draft(self, order: Order, path: str) -> bool:
         status = Status.RECEIVED
@@ -116,3 +136,7 @@ class Customers:
     def _pause(self, seconds: float) -> None:
         if self._closed.wait(seconds):
             raise _Closed
+
+
+def _word(rng: random.Random) -> str:
+    return "".join(rng.choices(string.ascii_lowercase, k=WORD_CHARS))

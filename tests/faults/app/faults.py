@@ -5,10 +5,13 @@ from __future__ import annotations
 import random
 import signal
 import threading
+import time
 from collections.abc import Callable
+from functools import partial
 
 from lab.processes import wait_until
-from tests.faults.app.deployment import RESERVE_BYTES, WORKERS, Deployment
+from tests.faults.app.cluster import RESERVE_BYTES
+from tests.faults.app.deployment import WORKERS, Deployment
 from tq import Client
 from tq.errors import TqError
 
@@ -18,6 +21,10 @@ DRAIN_SECONDS_MAX = 120.0
 PROBE_SECONDS = 2.0
 RESERVE_SHARES = (0.9, 0.65)
 """Free space at which new work waits, and at which no task starts either."""
+OVERLOAD_SECONDS = 4
+OUTAGE_SECONDS = 8
+FAILOVER_SECONDS = 4
+"""Added to a vendor's fault that has a failover, which stops all calls by itself for about as long."""
 
 
 def pause(rng: random.Random, least: float, most: float) -> None:
@@ -25,7 +32,7 @@ def pause(rng: random.Random, least: float, most: float) -> None:
 
 
 def kill_leader(deployment: Deployment, rng: random.Random) -> None:
-    brokers = deployment.brokers
+    brokers = deployment.cluster.brokers
     leader = brokers.wait_for_leader()
     brokers.kill(leader)
     brokers.wait_for_leader()
@@ -55,6 +62,39 @@ def kill_workers_during_a_charge(deployment: Deployment, rng: random.Random) -> 
     deployment.add_workers(WORKERS)
 
 
+def kill_web_after_a_commit(deployment: Deployment, rng: random.Random) -> None:
+    """Strike while a task is in the outbox. A repeated upload does not send it, so the relay must."""
+
+    def has_stopped_with_a_row() -> bool:
+        if not deployment.count_outbox_rows():
+            return False
+        deployment.web.send(signal.SIGSTOP)
+        if deployment.count_outbox_rows():
+            return True
+        deployment.web.send(signal.SIGCONT)
+        return False
+
+    wait_until(has_stopped_with_a_row, EFFECT_SECONDS_MAX, what=lambda: "no upload is seen", every=0.005)
+    deployment.web.kill()
+    deployment.start_web()
+
+
+def refuse_analyses(deployment: Deployment, rng: random.Random, *, outcome: str, seconds: float) -> None:
+    """Make the vendor "overloaded" or "down". Half of the time, kill the leader once it has said so."""
+    vendor, has_failover = deployment.vendor, rng.random() < 0.5
+    start, end = len(vendor.ledger), time.monotonic() + seconds + has_failover * FAILOVER_SECONDS
+    setattr(vendor, f"{outcome}_until", end)
+    if has_failover:
+        wait_until(
+            lambda: time.monotonic() >= end or any(each.outcome == outcome for each in vendor.ledger[start:]),
+            EFFECT_SECONDS_MAX,
+            what=lambda: "the clock has stopped",
+        )
+        pause(rng, 0, 1.5)
+        kill_leader(deployment, rng)
+    threading.Event().wait(end - time.monotonic())
+
+
 def deploy(deployment: Deployment, rng: random.Random) -> None:
     """Replace the workers one at a time, so that both releases run the same tasks for a while."""
     deployment.release()
@@ -67,7 +107,7 @@ def deploy(deployment: Deployment, rng: random.Random) -> None:
 
 def fill_disks(deployment: Deployment, rng: random.Random) -> None:
     left_bytes = int(RESERVE_BYTES * rng.choice(RESERVE_SHARES))
-    fillers = [disk.fill(left_bytes) for disk in deployment.disks.values()]
+    fillers = [disk.fill(left_bytes) for disk in deployment.cluster.disks.values()]
     wait_until(
         lambda: _lacks_disk_space(deployment.operator),
         EFFECT_SECONDS_MAX,
@@ -94,4 +134,7 @@ FAULTS: dict[str, Callable[[Deployment, random.Random], None]] = {
     "all workers killed during a charge": kill_workers_during_a_charge,
     "release deployed": deploy,
     "disks low": fill_disks,
+    "web service killed after a commit": kill_web_after_a_commit,
+    "vendor overloaded": partial(refuse_analyses, outcome="overloaded", seconds=OVERLOAD_SECONDS),
+    "vendor down": partial(refuse_analyses, outcome="down", seconds=OUTAGE_SECONDS),
 }

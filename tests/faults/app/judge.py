@@ -5,29 +5,23 @@ No rule assumes that a request is fast, so a slow machine cannot make a correct 
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, time, timedelta
 from uuid import UUID
 
-from examples.document_pipeline.database import OPEN, Document, Status
+from examples.document_pipeline.database import OPEN, Analysis, Document, Status
 from examples.document_pipeline.fake_vendor import Entry
 from examples.document_pipeline.tasks import CENTS_PER_PAGE
-from examples.document_pipeline.vendor import ANALYSES_PER_SECOND, ANALYSES_PER_TENANT, BACKUP, PROCESSORS
+from examples.document_pipeline.vendor import BACKUP, PROCESSORS
+from tests.faults.app import limits
 
-TENANTS = ("acme", "globex", "initech")
 DIGEST_INTERVAL = timedelta(seconds=2)
 NIGHTLY_DIGEST = time(2)
 CLOCK_TOLERANCE = timedelta(milliseconds=100)
 """All processes share one clock, but tq rounds it and reads it once per batch."""
-BUNCHED_MAX = len(TENANTS) * ANALYSES_PER_TENANT + 2
-"""How far the arrivals in a window may exceed the rate.
-
-An analysis that arrives in a window started in it, or was running when it began, which the tenants' limits
-bound. Add the start that opens the window, and one for a rate that makes up for a late timer.
-"""
-BUSY_SECONDS = 3.0
 
 
 @dataclass
@@ -47,17 +41,24 @@ class Order:
 
     @property
     def index(self) -> dict[str, list[int]]:
-        """Each page is blank or one word that no other page has."""
-        return {word: [number] for number, word in enumerate(self.pages, 1) if word}
+        """Each page is blank or one word that no other page has, padded with spaces."""
+        return {page.strip(): [number] for number, page in enumerate(self.pages, 1) if page}
 
 
 @dataclass
 class History:
-    """`audited` has each document's status when the step that a deploy added ran for it."""
+    """`audited` has each document's status when the step that a deploy added ran for it.
+
+    `batch_sizes` has the number of `analyses` that each transaction wrote.
+    """
 
     orders: list[Order] = field(default_factory=list)
     ledger: list[Entry] = field(default_factory=list)
     documents: dict[UUID, Document] = field(default_factory=dict)
+    analyses: list[Analysis] = field(default_factory=list)
+    batch_sizes: list[int] = field(default_factory=list)
+    workers_started: int = 1
+    digest_interval: timedelta = DIGEST_INTERVAL
     first_digest_at: datetime | None = None
     digests: set[datetime] = field(default_factory=set)
     audited: list[Status] = field(default_factory=list)
@@ -74,7 +75,7 @@ def find_violations(history: History) -> list[str]:
         elif order.is_accepted or entries:
             found.append(f"document {order.id} is not in the database")
     found += [f"the ledger has payments for {key}, which nobody uploaded" for key in payments]
-    return [*found, *_check_limits(history), *_check_digests(history)]
+    return [*found, *_check_saved_pages(history), *_check_vendor(history), *_check_digests(history)]
 
 
 def count_evidence(history: History) -> dict[str, int]:
@@ -90,8 +91,7 @@ def count_evidence(history: History) -> dict[str, int]:
             seen["partial"] += not all(order.pages)
         elif document.status == Status.ABORTED and _having("refunded", payments[str(order.id)]):
             seen["cancelled" if order.is_cancelled else "failed"] += 1
-    analyses = _accepted_analyses(history)
-    busy = _busiest_window(analyses, BUSY_SECONDS)
+    largest_batch = max(history.batch_sizes, default=0)
     return {
         "documents published": seen[Status.PUBLISHED],
         "published after a fallback to the backup processor": seen["fallback"],
@@ -103,13 +103,30 @@ def count_evidence(history: History) -> dict[str, int]:
         "refunded after a failure": seen["failed"],
         "charges that were repeated with their key": len(_having("already charged", history.ledger)),
         "drafts that a newer release resumed": history.audited.count(Status.IN_REVIEW),
-        "tenants that reached their concurrency limit": sum(
-            peak >= ANALYSES_PER_TENANT for peak in _peak_concurrency(analyses).values()
-        ),
-        f"most analyses in {BUSY_SECONDS:g} s, if half the rate or more": (
-            busy if busy >= BUSY_SECONDS * ANALYSES_PER_SECOND / 2 else 0
-        ),
+        **limits.count_evidence(_accepted_analyses(history), _uncancelled_analyses(history)),
+        "most pages saved by one transaction, if several": largest_batch if largest_batch > 1 else 0,
         "digests": len(history.digests),
+    }
+
+
+def count_staging_evidence(production: History, staging: History) -> dict[str, int]:
+    """The other rules judge each side, and fail if one has taken or replaced the other's tasks."""
+    twins = [staging.documents[each] for each in staging.documents.keys() & production.documents.keys()]
+    pauses = [
+        (each.replied or math.inf, each.arrived + each.retry_after)
+        for each in production.ledger
+        if each.retry_after
+    ]
+    return {
+        "documents published in staging under an id that production has": sum(
+            document.status == Status.PUBLISHED for document in twins
+        ),
+        "analyses in staging while production was paused": sum(
+            any(start < entry.arrived < end for start, end in pauses)
+            for entry in staging.ledger
+            if entry.tenant
+        ),
+        "digests in staging": len(staging.digests),
     }
 
 
@@ -151,30 +168,35 @@ def _check_outcome(order: Order, document: Document, entries: Sequence[Entry]) -
             yield "was reviewed in time"
 
 
-def _check_limits(history: History) -> Iterator[str]:
+def _check_vendor(history: History) -> Iterator[str]:
     if throttled := _having("throttled", history.ledger):
         yield f"the vendor throttled {len(throttled)} requests"
-    analyses = _accepted_analyses(history)
-    for tenant, peak in _peak_concurrency(analyses).items():
-        if peak > ANALYSES_PER_TENANT:
-            yield f"{tenant} ran {peak} analyses at once; its limit is {ANALYSES_PER_TENANT}"
-    # A leaky bucket's level is the greatest excess over the rate of any window that ends now.
-    level, previous = 0.0, 0.0
-    for entry in analyses:
-        level = max(0.0, level - (entry.arrived - previous) * ANALYSES_PER_SECOND) + 1
-        previous = entry.arrived
-        if level > BUNCHED_MAX:
-            yield f"analyses exceeded the rate of {ANALYSES_PER_SECOND}/s at receipt {entry.receipt}"
-            return
+    if (clients := len({entry.client for entry in history.ledger})) > history.workers_started:
+        yield f"{history.workers_started} workers opened {clients} clients"
+    yield from limits.check_limits(_accepted_analyses(history))
+    calls = _uncancelled_analyses(history)
+    yield from limits.check_pauses(calls)
+    yield from limits.check_outages(calls)
+
+
+def _check_saved_pages(history: History) -> Iterator[str]:
+    """A batch must not mix up its items."""
+    orders = {order.id: order for order in history.orders}
+    analyzed = {entry.receipt: entry.excerpt.strip() for entry in _having("analyzed", history.ledger)}
+    for row in history.analyses:
+        word = orders[row.document_id].pages[row.number - 1].strip()
+        if (analyzed.get(row.receipt), row.keywords) != (word, [word]):
+            yield f"page {row.number} of {row.document_id} has another's receipt or keywords"
 
 
 def _check_digests(history: History) -> Iterator[str]:
     if (first := history.first_digest_at) is None:
         return
-    due = {each for each in history.digests if each >= first and not (each - first) % DIGEST_INTERVAL}
+    interval = history.digest_interval
+    due = {each for each in history.digests if each >= first and not (each - first) % interval}
     if strays := [each for each in history.digests - due if each.time() != NIGHTLY_DIGEST]:
         yield f"{len(strays)} digests have a time at which none was due, such as {min(strays)}"
-    if due and (missing := (max(due) - first) // DIGEST_INTERVAL + 1 - len(due)):
+    if due and (missing := (max(due) - first) // interval + 1 - len(due)):
         yield f"{missing} due times have no digest"
 
 
@@ -184,27 +206,14 @@ def _accepted_analyses(history: History) -> list[Entry]:
     Their attempts held a lease throughout. The request of a killed or cancelled attempt can still be running
     at the vendor when tq rightly gives its place to another.
     """
-    receipts = {receipt for document in history.documents.values() for receipt in document.receipts or ()}
+    receipts = {row.receipt for row in history.analyses}
     return [entry for entry in history.ledger if entry.receipt in receipts]
 
 
-def _peak_concurrency(analyses: Sequence[Entry]) -> Counter[str]:
-    changes = [(entry.arrived, 1, entry.tenant) for entry in analyses]
-    changes += [(entry.replied, -1, entry.tenant) for entry in analyses]
-    running, peaks = Counter[str](), Counter[str]()
-    for _, change, tenant in sorted(changes):
-        running[tenant] += change
-        peaks[tenant] = max(peaks[tenant], running[tenant])
-    return peaks
-
-
-def _busiest_window(analyses: Sequence[Entry], seconds: float) -> int:
-    most = first = 0
-    for last, entry in enumerate(analyses):
-        while analyses[first].arrived < entry.arrived - seconds:
-            first += 1
-        most = max(most, last - first + 1)
-    return most
+def _uncancelled_analyses(history: History) -> list[Entry]:
+    """Calls for readable pages of documents that nobody cancelled: their outcomes reach the broker."""
+    words = {word for order in history.orders if not order.is_cancelled for word in order.index}
+    return [entry for entry in history.ledger if entry.excerpt.strip() in words]
 
 
 def _payments(history: History) -> defaultdict[str, list[Entry]]:

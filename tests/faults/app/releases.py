@@ -23,7 +23,7 @@ def write_release(directory: Path, number: int, *, replays_failures: bool) -> st
     source = _SOURCE.read_text()
     if number > 1:
         step = f'    ctx.step("audit {number}", audit, document_id)\n'
-        source = _insert_before(source, "    page_count = ctx.step(", step)
+        source = _insert_before(source, "    sizes = ctx.step(", step)
         source = _insert_before(source, "\n\nclass Review(", '    language: str = "en"\n')
         source += f"\nfrom {__name__} import audit\n"
     if not replays_failures:

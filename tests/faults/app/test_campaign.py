@@ -1,4 +1,4 @@
-"""The one-minute form of `make chaos-app`."""
+"""The short form of `make chaos-app`: about one round of the faults."""
 
 import pytest
 

@@ -5,9 +5,10 @@ from uuid import UUID
 
 import pytest
 
-from examples.document_pipeline.database import Document, Status
+from examples.document_pipeline.database import Analysis, Document, Status
 from examples.document_pipeline.fake_vendor import Entry
-from tests.faults.app.judge import DIGEST_INTERVAL, TENANTS, History, Order, count_evidence, find_violations
+from tests.faults.app.judge import DIGEST_INTERVAL, History, Order, count_evidence, find_violations
+from tests.faults.app.limits import TENANTS
 
 ID = UUID(int=1)
 DEADLINE = datetime(2030, 1, 1, 12, tzinfo=UTC)
@@ -29,16 +30,49 @@ def history_of(status, *payments, document=(), **order):
     )
 
 
-def with_analyses(intervals, tenants=TENANTS, accepted=None):
+def with_analyses(intervals, tenants=TENANTS, accepted=None, characters=5):
     """A correct history, plus an analysis for each (arrived, replied). The tenants take turns."""
     history = history_of("published", CHARGE, is_approved=True)
     analyses = [
-        Entry(100 + number, "/analyses", arrived, "analyzed", replied, tenants[number % len(tenants)])
+        Entry(
+            100 + number,
+            "/analyses",
+            arrived,
+            "analyzed",
+            replied,
+            tenants[number % len(tenants)],
+            excerpt="alpha",
+            characters=characters,
+        )
         for number, (arrived, replied) in enumerate(intervals)
     ]
     history.ledger += analyses
-    history.documents[ID].receipts = [entry.receipt for entry in analyses[:accepted]]
+    history.analyses = [saved(entry.receipt) for entry in analyses[:accepted]]
     return history
+
+
+def saved(receipt):
+    return Analysis(document_id=ID, number=1, receipt=receipt, keywords=["alpha"])
+
+
+def with_calls(*calls):
+    """A call is its arrival, its page and its outcome. A 429 asks for five seconds."""
+    return History(
+        orders=[Order(ID, "acme", ["alpha", "omega"])],
+        ledger=[
+            Entry(n, "/analyses", arrived, outcome, excerpt=page, retry_after=5 * (outcome == "overloaded"))
+            for n, (arrived, page, outcome) in enumerate(calls)
+        ],
+    )
+
+
+def with_a_429(*others, repeated):
+    calls = [(arrived, "omega", "analyzed") for arrived in others]
+    return with_calls((0, "alpha", "overloaded"), *calls, (repeated, "alpha", "analyzed"))
+
+
+def with_an_outage(*arrivals):
+    return with_calls(*((arrived, "alpha", "down") for arrived in arrivals))
 
 
 def with_digests(*times):
@@ -63,6 +97,10 @@ CORRECT = {
     "at the rate": with_analyses(evenly(10, 1_000)),
     "six delayed requests arrive together": with_analyses([(5, 5.001)] * 6 + evenly(10, 100, start=5.002)),
     "the request of a killed worker overlaps": with_analyses([(0, 1)] * 3, ["acme"], accepted=2),
+    "at the rate of characters": with_analyses(evenly(2.5, 100), characters=4_000),
+    "running calls arrive during a pause": with_a_429(1, 2, 3, 4, 4.5, repeated=5),
+    "a pause begins late": with_a_429(*range(1, 20), repeated=24),
+    "probes": with_an_outage(*[0] * 8, *range(3, 300, 3)),
     "the nightly digest is among the others": with_digests(DEADLINE, DEADLINE.replace(hour=2)),
 }
 WRONG = {
@@ -91,6 +129,12 @@ WRONG = {
     "acme ran 3 analyses at once": with_analyses([(0, 1), (0.2, 1), (0.9, 2)], ["acme"]),
     "exceeded the rate": with_analyses(evenly(11, 100)),
     "analyses exceeded the rate": with_analyses(evenly(1, 60) + evenly(50, 12, start=60)),
+    "characters exceeded the rate": with_analyses(evenly(3, 100), characters=4_000),
+    "paused 4.0 of 5 s": with_a_429(repeated=4),
+    "paused 3.0 of 5 s": with_a_429(*(n / 2 for n in range(1, 20)), repeated=10),
+    "an outage got 100 calls": with_an_outage(*range(0, 200, 2)),
+    "1 workers opened 2 clients": History(ledger=[Entry(0, "/analyses", 0, client=name) for name in "ab"]),
+    "has another's receipt": History(orders=[Order(ID, "acme", ["alpha"])], analyses=[saved(7)]),
     "1 due times have no digest": with_digests(DEADLINE, DEADLINE + 2 * DIGEST_INTERVAL),
     "at which none was due": with_digests(DEADLINE, DEADLINE + DIGEST_INTERVAL / 2),
 }

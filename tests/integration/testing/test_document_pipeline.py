@@ -6,12 +6,12 @@ from uuid import uuid4
 
 import httpx
 import pytest
-from sqlalchemy import create_engine
+from sqlalchemy import create_engine, select
 
 from examples.document_pipeline import database, vendor
-from examples.document_pipeline.database import Base, Document, Session, Status
+from examples.document_pipeline.database import Analysis, Base, Document, Session, Status, outbox
 from examples.document_pipeline.fake_vendor import BURST, FakeVendor
-from examples.document_pipeline.tasks import Review, analyze, app, process
+from examples.document_pipeline.tasks import Page, Review, analyze, app, process, save_pages
 from examples.document_pipeline.web import api
 from tq import TaskFailed
 
@@ -36,12 +36,11 @@ def sqlite(tmp_path):
 
 
 @pytest.fixture(autouse=True)
-def fake(tq_app, monkeypatch):
+def fake(tq_app):
     fake = FakeVendor(
         random.Random(1), flakiness=0, latency_seconds=0, clock=lambda: tq_app.clock.now_ms() / 1000
     )
-    with fake.serve() as url, httpx.Client(base_url=url, timeout=60) as http:
-        monkeypatch.setattr(vendor, "http", http)
+    with fake.serve() as url, httpx.Client(base_url=url, timeout=60) as http, vendor.http.override(http):
         yield fake
 
 
@@ -96,6 +95,51 @@ def test_a_throttled_page_is_analyzed_later(tq_app, fake):
 
     assert [entry.outcome for entry in fake.ledger[-2:]] == ["throttled", "analyzed"]
     assert database.load(document_id).index == {"broker": [1]}
+
+
+def arrivals(fake):
+    """The seconds from the first analysis to each."""
+    times = [entry.arrived for entry in fake.ledger if entry.path == "/analyses"]
+    return [round(time - times[0], 1) for time in times]
+
+
+def test_long_pages_wait_for_the_vendors_character_limit(tq_app, fake):
+    tq_app.finish(start(["broker".ljust(vendor.CHARACTERS_PER_SECOND // 2)] * 3, APPROVAL)[1])
+
+    assert arrivals(fake) == [0, 0.5, 1]
+
+
+def test_one_429_pauses_every_page(tq_app, fake):
+    fake.overloaded_until = tq_app.clock.now_ms() / 1000 + 19.5
+
+    assert tq_app.finish(start(["broker"] * 3, APPROVAL)[1]) == Status.PUBLISHED
+    assert arrivals(fake) == [0, 20, 20.1, 20.2]
+
+
+def test_a_long_outage_gets_only_probes_and_loses_no_page(tq_app, fake):
+    fake.down_until = tq_app.clock.now_ms() / 1000 + 120
+    document_id, handle = start(["broker"] * 5, APPROVAL)
+
+    tq_app.finish(handle)
+
+    assert database.load(document_id).index == {"broker": [1, 2, 3, 4, 5]}
+    assert sum(entry.outcome == "down" for entry in fake.ledger) <= 3 + 120 / 3
+
+
+def test_a_page_that_is_saved_again_has_one_row():
+    document_id = store()
+    save_pages([Page(document_id, 1, 10, ["broker"])])
+    save_pages([Page(document_id, 1, 10, ["broker"]), Page(document_id, 2, 11, ["worker"])])
+
+    with Session() as session:
+        assert sorted(session.scalars(select(Analysis.receipt))) == [10, 11]
+
+
+def test_a_document_that_is_cancelled_before_its_task_exists_is_not_charged(tq_app, fake):
+    document_id = store(status=Status.ABORTED)
+
+    assert tq_app.finish(process.send("acme", document_id)) == Status.ABORTED
+    assert fake.ledger == []
 
 
 def test_an_unreadable_page_is_left_out(tq_app):
@@ -219,6 +263,8 @@ async def test_a_repeated_upload_is_processed_once(tq_app, fake, web):
     assert (await web.post(f"{path}/cancel")).json() == "published"
     assert (await web.post(f"{path}/review", json=APPROVAL.model_dump())).status_code == 409
     assert payments(fake) == [CHARGE]
+    with Session() as session:
+        assert session.execute(select(outbox.table)).all() == []
     await tq_app.aclose()
 
 
