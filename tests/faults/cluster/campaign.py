@@ -5,19 +5,23 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import NamedTuple
 
 from lab.cluster import Brokers
 from lab.network import Network
+from tests.faults.cluster import tenants
 from tests.faults.cluster.checker import check_history
 from tests.faults.cluster.clocks import Clocks
 from tests.faults.cluster.convergence import check_equal
 from tests.faults.cluster.faults import Fault
 from tests.faults.cluster.history import History
+from tests.faults.cluster.log_faults import OUTRUN, outrun
 from tests.faults.cluster.register import Register
+from tests.faults.cluster.restore import Backup, back_up, check_restore
+from tests.faults.cluster.tenants import BUSY
 from tests.faults.cluster.testbed import ClusterTestbed, Disks, Workers
 from tests.faults.cluster.workloads import RECOVERY_SECONDS_MAX, Workloads
 from tq import AsyncClient
@@ -53,33 +57,89 @@ class Stage(NamedTuple):
     disks: Disks | None = None
 
 
+class _Tenant(NamedTuple):
+    """A namespace that has load and workers, and is judged by itself."""
+
+    address: str
+    history: History
+    register: Register
+    workers: Workers
+    load: Workloads
+
+
 async def run(
     stage: Stage, options: Options, faults: Mapping[str, Fault], report: Callable[[str], None]
 ) -> History:
     """Inject shuffled rounds of all faults until time is up, then verify."""
-    history, rng = History(report), random.Random(options.seed)
-    register, socket = Register(history), stage.directory / "register"
-    with ExitStack() as stack:
-        brokers = stage.brokers
+    history, rng, brokers = History(report), random.Random(options.seed), stage.brokers
+    async with AsyncExitStack() as stack:
         stack.callback(brokers.close)
         await asyncio.to_thread(_start, brokers)
-        async with register.open(socket), AsyncClient(brokers.addresses) as operator:
-            workers = Workers(stage.directory, brokers.addresses, socket, WORKERS)
+        await tenants.create(brokers.addresses)
+        operator = await stack.enter_async_context(AsyncClient(brokers.addresses))
+
+        async def serve(name: str, address: str, history: History, count: int, load: Workloads) -> _Tenant:
+            register, socket = Register(history), stage.directory / f"{name}.s"
+            await stack.enter_async_context(register.open(socket))
+            (stage.directory / name).mkdir()
+            workers = Workers(stage.directory / name, address, socket, count)
             stack.callback(workers.close)
-            load = Workloads(
-                brokers.addresses, history, random.Random(rng.random()), pause=options.submit_pause
-            )
-            testbed = ClusterTestbed(
-                *(brokers, stage.network, workers, history, rng, stage.clocks, operator, load.submit_bytes),
-                stage.disks,
-            )
-            node_addresses = [stage.network.address_of(name) for name in brokers.names]
-            loading = asyncio.create_task(load.run(node_addresses, submitters=options.submitters))
-            await _inject_until_done(testbed, load, faults, options)
-            load.stop()
-            await loading
-            await _verify(testbed, register)
+            return _Tenant(address, history, register, workers, load)
+
+        shared, pause = tenants.SharedIds(), options.submit_pause
+        load = Workloads(
+            brokers.addresses, history, random.Random(rng.random()), pause=pause, new_id=shared.new
+        )
+        default = await serve("default", brokers.addresses, history, WORKERS, load)
+        address, own = (
+            tenants.url_of(brokers.addresses, BUSY),
+            History(lambda text: report(f"{BUSY}: {text}")),
+        )
+        twin = Workloads(
+            address, own, random.Random(f"{BUSY} {options.seed}"), pause=pause, new_id=shared.reuse
+        )
+        busy = await serve(BUSY, address, own, 1, twin)
+        testbed = ClusterTestbed(
+            *(
+                brokers,
+                stage.network,
+                default.workers,
+                history,
+                rng,
+                stage.clocks,
+                operator,
+                load.submit_bytes,
+            ),
+            stage.disks,
+        )
+        backup = await _strike(stage, options, faults, testbed, (default, busy))
+        await _verify(testbed, (default, busy), backup)
+        history.include(busy.history, BUSY)
     return history
+
+
+async def _strike(
+    stage: Stage,
+    options: Options,
+    faults: Mapping[str, Fault],
+    testbed: ClusterTestbed,
+    served: tuple[_Tenant, _Tenant],
+) -> Backup:
+    """Inject the faults and take a backup, all under load."""
+    (default, busy), stop = served, asyncio.Event()
+    node_addresses = [stage.network.address_of(name) for name in testbed.names]
+    async with asyncio.TaskGroup() as group:
+        group.create_task(default.load.run(node_addresses, submitters=options.submitters))
+        group.create_task(busy.load.run((), submitters=1))
+        group.create_task(tenants.Churn(default.address, default.history).run(stop))
+        await _inject_until_done(testbed, default.load, faults, options)
+        backup = await back_up(
+            testbed, stage.directory / "backup", {each.address: each.history for each in served}
+        )
+        stop.set()
+        for tenant in served:
+            tenant.load.stop()
+    return backup
 
 
 def _start(brokers: Brokers) -> None:
@@ -97,9 +157,11 @@ async def _inject_until_done(
     async with load.client() as client:
         for struck, name in enumerate(_rounds(list(faults), testbed.rng)):
             if struck >= options.faults_least and time.monotonic() >= end:
-                return
+                break
             await testbed.pause(CALM_SECONDS_MAX)
             await _inject(name, faults[name], testbed, load, client)
+        if OUTRUN not in testbed.history.faults:  # every run must show that the log is trimmed
+            await _inject(OUTRUN, outrun, testbed, load, client)
 
 
 def _rounds(names: list[str], rng: random.Random) -> Iterator[str]:
@@ -128,14 +190,17 @@ async def _inject(
         history.report(f"{name}: recovered in {found:.2f} s, ended after {time.monotonic() - start:.1f} s")
 
 
-async def _verify(testbed: ClusterTestbed, register: Register) -> None:
+async def _verify(testbed: ClusterTestbed, served: Sequence[_Tenant], backup: Backup) -> None:
     history, brokers = testbed.history, testbed.brokers
     history.report("no more faults; verifying")
     try:
-        await check_history(brokers.addresses, history, register)
+        for tenant in served:
+            await check_history(tenant.address, tenant.history, tenant.register)
+        await tenants.check_idle(brokers.addresses, history)
     except TqError as error:
         history.violated(f"verification got no reply: {error}")
-    testbed.workers.close()
+    for tenant in served:
+        tenant.workers.close()
     await testbed.revive()
     for name in brokers.names:
         if not brokers.is_running(name):
@@ -145,3 +210,5 @@ async def _verify(testbed: ClusterTestbed, register: Register) -> None:
     for term, leaders in brokers.roles.split_terms.items():
         history.violated(f"term {term} had {len(leaders)} leaders: {', '.join(sorted(leaders))}")
     history.counts["terms with a leader"] = len(brokers.roles.leaders)
+    history.report("restoring the backup")
+    await check_restore(testbed, backup)

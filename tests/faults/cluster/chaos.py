@@ -23,6 +23,7 @@ from tests.faults.cluster.disk_faults import DISK_FAULTS, FILE_FAULTS
 from tests.faults.cluster.disks import LoopDisks
 from tests.faults.cluster.faults import FAULTS, Fault
 from tests.faults.cluster.history import History
+from tests.faults.cluster.log_faults import LOG_FAULTS
 from tests.faults.cluster.member_faults import MEMBER_FAULTS
 from tests.faults.cluster.namespaces import Namespaces
 from tests.support.paths import ROOT
@@ -106,7 +107,7 @@ def _stage(
 ) -> tuple[Stage, dict[str, Fault]]:
     """Set up the cluster, with every fault that this machine supports."""
     names = [f"n{number}" for number in range(1, nodes + 1)]
-    faults = FAULTS | FILE_FAULTS | MEMBER_FAULTS
+    faults = FAULTS | FILE_FAULTS | MEMBER_FAULTS | LOG_FAULTS
     network: ProxyNetwork | Namespaces
     disks = None
     if has_namespaces:

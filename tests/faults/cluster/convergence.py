@@ -56,8 +56,8 @@ def differences(one: str, a: Mapping[str, object], other: str, b: Mapping[str, o
     assert isinstance(tables_b, dict)
     return [
         f"table {table} of {one} and {other} differ at entry {a['index']}"
-        for table in tables_a
-        if tables_a[table] != tables_b[table]
+        for table in tables_a | tables_b
+        if tables_a.get(table) != tables_b.get(table)
     ]
 
 

@@ -34,3 +34,10 @@ class History:
         self.report(f"violated: {text}")
         if len(self.violations) < VIOLATIONS_KEPT:
             self.violations.append(text)
+
+    def include(self, other: History, namespace: str) -> None:
+        """Add the verdict on another namespace."""
+        self.violations += [f"in {namespace}, {text}" for text in other.violations]
+        self.counts["violations"] += other.counts["violations"]
+        self.counts[f"tasks acknowledged in {namespace}"] = len(other.acknowledged)
+        self.counts[f"ids that {namespace} has too"] = len(self.acknowledged & other.acknowledged)

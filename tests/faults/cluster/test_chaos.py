@@ -16,9 +16,9 @@ from tests.faults.cluster.faults import FAULTS
 
 SEED = 245
 """There is no time for every fault; this seed runs `follower_deaf` and a leader loss early."""
-STRIKING_SECONDS = 150
-SECONDS_MAX = 480
-"""Allows for start-up, the last fault and verification on a heavily loaded machine."""
+STRIKING_SECONDS = 120
+SECONDS_MAX = 600
+"""Allows for start-up, the last faults, verification and the restore on a heavily loaded machine."""
 NODES = ("n1", "n2", "n3")
 FAULTS_LEAST = 10
 """Of different kinds."""
@@ -39,5 +39,9 @@ async def test_a_cluster_under_faults_keeps_all_it_acknowledged(tmp_path: Path) 
     assert all(history.counts[f"submits by {api}: acknowledged"] for api in APIS)
     assert history.counts["status reads"] > 20
     assert history.counts["terms with a leader"] > 1
-    assert len(history.faults) >= FAULTS_LEAST
+    assert history.counts["ids that busy has too"] > 20
+    assert history.counts["namespaces deleted"] > 0
+    assert history.counts["snapshots installed after the log was trimmed"] == 1
+    assert history.counts["tasks found after a restore"] > 200
+    assert len(history.faults) > FAULTS_LEAST
     assert "a follower deaf for long" in history.faults, "choose a seed with which it comes early"

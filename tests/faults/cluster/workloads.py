@@ -6,7 +6,7 @@ import asyncio
 import random
 import time
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from lab.network import NodeAddress
@@ -35,9 +35,18 @@ WATCHED_MAX = 2_000
 
 
 class Workloads:
-    """All client activity. `pause` is the seconds between one submitter's requests."""
+    """The client activity in one namespace. `pause` is the seconds between one submitter's requests."""
 
-    def __init__(self, addresses: str, history: History, rng: random.Random, *, pause: float) -> None:
+    def __init__(
+        self,
+        addresses: str,
+        history: History,
+        rng: random.Random,
+        *,
+        pause: float,
+        new_id: Callable[[], bytes],
+    ) -> None:
+        self._new_id = new_id
         self._addresses = addresses
         self._history = history
         self._rng = rng
@@ -49,13 +58,13 @@ class Workloads:
         return AsyncClient(self._addresses, timeout=CALL_SECONDS, keepalive=KEEPALIVE_SECONDS)
 
     async def run(self, node_addresses: Sequence[NodeAddress], *, submitters: int) -> None:
-        """Run until `stop`, then finish the requests in flight."""
+        """Run until `stop`, then finish the requests in flight. REST and gRPC go to `node_addresses`."""
         rngs = [random.Random(self._rng.random()) for _ in range(submitters + 1)]
         async with asyncio.TaskGroup() as group:
             group.create_task(self._read_on(rngs.pop()))
             for rng in rngs:
                 group.create_task(self._submit_on(rng))
-            for api in [*APIS] * API_SUBMITTERS:
+            for api in [*APIS] * API_SUBMITTERS if node_addresses else ():
                 group.create_task(
                     self._submit_through(api, node_addresses, random.Random(self._rng.random()))
                 )
@@ -67,7 +76,7 @@ class Workloads:
         """Seconds until a new submit is acknowledged, or None on timeout."""
         start = time.perf_counter()
         while (waited := time.perf_counter() - start) < RECOVERY_SECONDS_MAX:
-            if await self._submit(client, (_task(self._rng),)):
+            if await self._submit(client, (self._task(self._rng),)):
                 return time.perf_counter() - start
             if time.perf_counter() - start - waited < 0.01:
                 await asyncio.sleep(0.01)
@@ -78,7 +87,7 @@ class Workloads:
         async with self.client() as client:
             for _ in range(total_bytes // HEAVY_BATCH_BYTES):
                 tasks = tuple(
-                    _task(self._rng, size=HEAVY_BATCH_BYTES // HEAVY_TASKS) for _ in range(HEAVY_TASKS)
+                    self._task(self._rng, size=HEAVY_BATCH_BYTES // HEAVY_TASKS) for _ in range(HEAVY_TASKS)
                 )
                 await self._submit(client, tasks)
 
@@ -88,7 +97,7 @@ class Workloads:
         async with self.client() as client:
             while not self._stop.is_set():
                 size = rng.randint(2, BATCH_TASKS_MAX) if rng.random() < 0.2 else 1
-                await self._submit(client, tuple(_task(rng) for _ in range(size)))
+                await self._submit(client, tuple(self._task(rng) for _ in range(size)))
                 await asyncio.sleep(self._pause)
 
     async def _submit_through(
@@ -98,7 +107,7 @@ class Workloads:
         loop = asyncio.get_running_loop()
         with ThreadPoolExecutor(1) as thread:  # healing a fault needs the loop's default executor
             while not self._stop.is_set():
-                task = _task(rng)
+                task = self._task(rng)
                 failure = await loop.run_in_executor(thread, APIS[api], rng.choice(node_addresses), task)
                 self._history.counts[f"submits by {api}: {failure or 'acknowledged'}"] += 1
                 if failure is None:
@@ -121,6 +130,11 @@ class Workloads:
             self._history.violated(f"a submit of {task_ids} was answered with {answered}")
         self._acknowledged(task_ids)
         return True
+
+    def _task(self, rng: random.Random, *, size: int = 0) -> TaskSpec:
+        """`size` is the approximate minimum payload size."""
+        payload = b"%d " % rng.randint(0, WORK_MS_MAX) + bytes(size)
+        return TaskSpec(self._new_id(), TASK_TYPE, payload, queue=QUEUE, max_retries=MAX_RETRIES)
 
     def _acknowledged(self, task_ids: list[bytes]) -> None:
         self._history.acknowledged.update(task_ids)
@@ -173,9 +187,3 @@ def _goes_back(before: TaskView, after: TaskView) -> bool:
     if before.has_ended:
         return after.state != before.state or after.result != before.result
     return len(after.attempts) < len(before.attempts)
-
-
-def _task(rng: random.Random, *, size: int = 0) -> TaskSpec:
-    """`size` is the approximate minimum payload size."""
-    payload = b"%d " % rng.randint(0, WORK_MS_MAX) + bytes(size)
-    return TaskSpec(ids.new_id(), TASK_TYPE, payload, queue=QUEUE, max_retries=MAX_RETRIES)
