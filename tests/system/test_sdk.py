@@ -71,14 +71,22 @@ ONLINE = [
         "limits list",
         "limits set --type t --concurrency 1",
         "limits clear --type t",
+        "limits reopen --name t",
         "kv list",
         "kv delete k",
     ),
     *("schedules set s --type t --every 1h", "schedules list"),
     *(f"schedules {name} s" for name in ("pause", "resume", "trigger", "delete")),
+    *(f"namespaces {line}" for line in ("create n", "list", "set n --max-waiting 1", "delete n --yes")),
 ]
 """The broker rejects some of these, which also shows that they reach it."""
-OFFLINE = ["hash-key secret", "init cluster --nodes a,b,c", "verify .", "restore . --data-dir restored"]
+OFFLINE = [
+    "hash-key secret",
+    "keys create ci --role viewer",
+    "init cluster --nodes a,b,c",
+    "verify .",
+    "restore . --data-dir restored",
+]
 RUN_COMMANDS = """
 import contextlib, io, json, sys
 from tq.admin.main import main
