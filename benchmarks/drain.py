@@ -50,8 +50,8 @@ async def _drain(total: int, *, workers: int) -> float:
             for _ in range(total // BATCH):
                 await client.submit_tasks([Task("noop", PAYLOAD) for _ in range(BATCH)])
             _start_workers(running, workers)
-            first_count, first_at = await _completed_at_least(client, 1)
-            last_count, last_at = await _completed_at_least(client, total)
+            first_count, first_at = await completed_at_least(client, 1)
+            last_count, last_at = await completed_at_least(client, total)
             return (last_count - first_count) / (last_at - first_at)
 
 
@@ -60,7 +60,7 @@ def _start_workers(running: Lab, workers: int) -> None:
         running.start_worker(concurrency=CONCURRENCY, name=f"worker-{number}")
 
 
-async def _completed_at_least(client: AsyncClient, least: int) -> tuple[int, float]:
+async def completed_at_least(client: AsyncClient, least: int) -> tuple[int, float]:
     """Poll until `least` tasks have completed; return (count, timestamp)."""
     deadline = time.perf_counter() + DRAIN_SECONDS_MAX
     while time.perf_counter() < deadline:

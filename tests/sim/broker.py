@@ -79,10 +79,11 @@ class Broker:
             store,
             around.disk_thread,
             self._loop,
-            on_synced=self._raft.log.release,
+            on_synced=self._release,
             on_fatal=around.on_fatal,
         )
-        self._applied = self._applier.recover()
+        self._applied = self.released_index = self._applier.recover()
+        self.named = self._applier.named
         self._commit = GroupCommit(
             self._loop,
             self._raft.log,
@@ -146,6 +147,15 @@ class Broker:
     @property
     def applied_index(self) -> int:
         return self._applied
+
+    def digest(self) -> tuple[object, ...]:
+        """Covers every namespace."""
+        named = [(number, each.machine.digest()) for number, each in sorted(self.named.items())]
+        return self.machine.digest(), self.machine.namespaces.record(), *named
+
+    def check(self) -> None:
+        for partition in (self._applier.default, *self.named.values()):
+            partition.machine.check()
 
     def start(self) -> None:
         self._task = self._loop.create_task(self._start())
@@ -229,6 +239,11 @@ class Broker:
         if self._may_attend(answer):
             self.components.handlers[type(request)](peer, request, answer)
 
+    def propose_in(self, number: int, command: Command, answer: ReplyCallback) -> None:
+        """Add a command for the namespace with this number, without the engine's components."""
+        if self._may_take(answer):
+            Proposer(self._commit, number).add(command, answer)
+
     def gone(self, peer: Peer) -> None:
         self._workers.disconnected(peer)
 
@@ -261,8 +276,12 @@ class Broker:
             self.ended[head.task_id] += not is_resumable
         self._limits.check(self.machine.state, commands, outcome)
         if index % CHECK_ENTRIES == 0:
-            self.machine.check()
+            self.check()
         return outcomes
+
+    def _release(self, index: int) -> None:
+        self.released_index = index
+        self._raft.log.release(index)
 
     def _act(self, outcomes: Outcomes) -> None:
         for hook in self.components.on_applied:

@@ -11,6 +11,7 @@
 - I17-I20: see `kv`.
 
 - I21-I24: see `workflows`.
+- I25-I27: see `namespaces`.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ from __future__ import annotations
 from tests.sim.cluster import Cluster
 from tests.sim.history import FAILED, OK
 from tests.sim.invariants import Violation
+from tests.sim.kv import KvClients
+from tests.sim.namespaces import NamespaceClients
 from tests.sim.node import SimNode
 from tests.sim.workload import Workload
 from tq.broker.machine.records import EndedRecord
@@ -50,10 +53,12 @@ class Checker:
         if not self._wait(lambda: self._cluster.leader is not None, leader_s):
             self._violated("I16 no leader", "", f"{leader_s:.2f} s after everything was healed")
         self._probe()
-        self._workload.clients.is_stopped = True
+        for clients in filter(None, (self._workload.clients, self._workload.namespaces)):
+            clients.is_stopped = True
         self._look_at_workflows()
         is_drained = self._drain()
-        self._look_at_kv()
+        self._look_at(self._workload.kv)
+        self._look_at(self._workload.namespaces)
         if not self._wait(self._are_equal, EQUAL_SECONDS):
             self._violated("I16 nodes differ", "", self._applied_indexes())
         elif not is_drained:
@@ -61,7 +66,7 @@ class Checker:
         self._look_at_tasks()
         for node in self._cluster.nodes:
             if node.broker is not None:
-                node.broker.machine.check()
+                node.broker.check()
         return self._cluster.invariants.violations
 
     def _wait(self, holds: object, seconds: float) -> bool:
@@ -106,7 +111,7 @@ class Checker:
         running = [node.broker for node in self._cluster.nodes if node.broker is not None]
         if len(running) < len(self._cluster.nodes) or len({one.applied_index for one in running}) > 1:
             return False
-        return len({one.machine.digest() for one in running}) == 1
+        return len({one.digest() for one in running}) == 1
 
     def _applied_indexes(self) -> str:
         return ", ".join(
@@ -121,12 +126,11 @@ class Checker:
             if not self._wait(lambda: not workflows.unfinished, WORKFLOW_SECONDS):
                 self._violated("I21 workflow does not end", "", f"{len(workflows.unfinished)} are left")
 
-    def _look_at_kv(self) -> None:
-        kv = self._workload.kv
-        if kv is not None:
-            kv.is_stopped = True
-            if not self._wait(lambda: not kv.problems(), EQUAL_SECONDS):
-                for problem in kv.problems():
+    def _look_at(self, clients: KvClients | NamespaceClients | None) -> None:
+        if clients is not None:
+            clients.is_stopped = True
+            if not self._wait(lambda: not clients.problems(), EQUAL_SECONDS):
+                for problem in clients.problems():
                     self._violated(problem, "", f"{EQUAL_SECONDS} s after the last write")
 
     def _look_at_tasks(self) -> None:

@@ -64,6 +64,7 @@ BRISK_SECONDS = 4.5
 BRISK_RATE_MAX = 15.0
 KV_RATE = 20.0
 WORKFLOW_RATE = 0.7
+NAMESPACE_RATE = 8.0
 
 
 class Fault(NamedTuple):
@@ -86,7 +87,7 @@ class Options(NamedTuple):
     is_pipelined: the library sends an append per entry. batch_bytes: per append. compact_entries: between
     snapshots. is_late: replaced sockets stay readable. is_torn: a power loss can tear a write.
     kv_rate: key-value writes and published messages per second. has_flow: tasks use flow control.
-    workflow_rate: random workflows per second.
+    workflow_rate: random workflows per second. namespace_rate: rounds of commands for named namespaces.
     """
 
     nodes: int = 3
@@ -102,6 +103,7 @@ class Options(NamedTuple):
     kv_rate: float = 0.0
     has_flow: bool = False
     workflow_rate: float = 0.0
+    namespace_rate: float = 0.0
 
 
 class Schedule(NamedTuple):
@@ -121,8 +123,12 @@ class Schedule(NamedTuple):
         """Add random chains and groups with durable steps. Opt-in, like `with_kv`."""
         return self._replace(options=self.options._replace(workflow_rate=WORKFLOW_RATE))
 
+    def with_namespaces(self) -> Schedule:
+        """Create, use and delete named namespaces. Opt-in, like `with_kv`."""
+        return self._replace(options=self.options._replace(namespace_rate=NAMESPACE_RATE))
+
     def with_everything(self) -> Schedule:
-        return self.with_kv().with_flow().with_workflows()
+        return self.with_kv().with_flow().with_workflows().with_namespaces()
 
     def with_kv(self) -> Schedule:
         """Add key-value and topic traffic. It is opt-in, so that pinned seeds keep their timing."""

@@ -9,6 +9,7 @@ from tests.sim.clients import Clients
 from tests.sim.history import History
 from tests.sim.invariants import Invariants
 from tests.sim.kv import KvClients
+from tests.sim.namespaces import NamespaceClients
 from tests.sim.node import SimNode
 from tests.sim.readers import Readers
 from tests.sim.schedule import Options
@@ -36,6 +37,8 @@ class Workload:
             if options.workflow_rate
             else None
         )
+        rate = options.namespace_rate
+        self.namespaces = NamespaceClients(world, nodes, self.history, rate) if rate else None
         self._workers: list[Worker] = []
         self._hired = 0
         self._count = options.workers
@@ -43,7 +46,7 @@ class Workload:
     def start(self) -> None:
         self._world.after(BEGIN_SECONDS, self.clients.start)
         self._readers.start()
-        for clients in filter(None, (self.kv, self.workflows)):
+        for clients in filter(None, (self.kv, self.workflows, self.namespaces)):
             self._world.after(BEGIN_SECONDS, clients.start)
         for _ in range(self._count):
             self._hire()
