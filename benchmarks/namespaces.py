@@ -55,6 +55,7 @@ async def measure(side: Side, tasks: int) -> Figures:
         async with AsyncClient(running.address) as client:
             for number in range(side.created):
                 await client.call(CreateNamespace(f"n{number}", NamespaceSettings(max_waiting=tasks)))
+            await client.list_tasks(limit=1)  # a read waits for the store's writes
         cpu_s = cpu_seconds_of(running.broker)
         await asyncio.sleep(IDLE_SECONDS)
         idle_percent = 100 * (cpu_seconds_of(running.broker) - cpu_s) / IDLE_SECONDS

@@ -157,8 +157,8 @@ class PersistenceSection:
     max_completed_tasks: int = setting(
         0,
         Integer(0, 10**12),
-        "Completed tasks to keep; 0 is no limit. Once a minute, the earliest submitted beyond this are "
-        "deleted, even within their retention. Native backend only.",
+        "Completed tasks to keep in each namespace; 0 is no limit. Once a minute, the earliest submitted "
+        "beyond this are deleted, even within their retention. Native backend only.",
     )
     max_history_bytes: int = setting(
         0,

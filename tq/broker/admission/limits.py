@@ -89,8 +89,9 @@ class Admission:
             # Not QueueFull, because a retry could never succeed.
             return BadRequest(f"a batch of {tasks} tasks exceeds the queue depth limit of {limit}; split it")
         return QueueFull(
-            f"{depth} tasks are waiting and {tasks} more would exceed the limit of {limit}; "
-            "add workers, submit later, or raise broker.queue_depth_threshold (--queue-depth-threshold)",
+            f"{depth} tasks are waiting and {tasks} more would exceed the limit of {limit}, which all "
+            "namespaces share; add workers, submit later, or raise broker.queue_depth_threshold "
+            "(--queue-depth-threshold)",
             retry_after_ms=QUEUE_FULL_RETRY_MS,
         )
 

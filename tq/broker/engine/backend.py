@@ -30,7 +30,7 @@ from tq.broker.storage.store import NodeStore
 from tq.clock import Clock
 from tq.messages import Request
 from tq.namespaces import DEFAULT_NAMESPACE
-from tq.task import IN_PROGRESS, TaskSpec
+from tq.task import TaskSpec
 
 SYNC_SECONDS = 5.0
 """The longest interval between store syncs while entries are being applied."""
@@ -115,7 +115,7 @@ class NativeBackend:
             peers=lambda: status.peer_versions,
         )
         components = [
-            NamespaceHandlers(applier, proposer),
+            NamespaceHandlers(applier, proposer, broker_depth_max=settings.queue_depth_threshold),
             BackupRunner(self._loop, self.checkpoint, lambda: self._state.version, settings.data_dir),
         ]
         self._components = Components(
@@ -219,7 +219,7 @@ class NativeBackend:
         return min((due_ms for due_ms in times if due_ms is not None), default=None)
 
     def _now_ms(self) -> int:
-        return self._entry_clock.now_ms(may_jump=not (self._usage.running or self._state.totals[IN_PROGRESS]))
+        return self._entry_clock.now_ms(may_jump=not self._usage.running)
 
     def _on_commit(self, index: int, data: bytes) -> None:
         self._commit.on_commit(index, data)

@@ -234,7 +234,9 @@ class DepthLimits(Component):
             )
         usage = f"{self._depth(queue):,} of {self._limits.get(queue, self._queue_max):,} tasks"
         if queue == BROKER:
-            return f"too many tasks are waiting ({usage}); add workers or raise broker.queue_depth_threshold"
+            where = " in all namespaces" if self._cluster.waiting > self._usage.waiting else ""
+            remedy = "add workers or raise broker.queue_depth_threshold"
+            return f"too many tasks are waiting{where} ({usage}); {remedy}"
         if queue == SCHEDULE:
             return f"too many tasks are scheduled ({usage}); submit later or raise broker.max_scheduled_tasks"
         return f"queue {queue!r} is full ({usage}); add workers or raise broker.max_queue_depth"

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from tests.integration.broker.engine.harness import FakePeer, running_engine, spec, start_request
+from tests.support.logged import logged
 from tests.support.waiting import async_wait_until
 from tq import messages as m
 from tq.broker.engine.backend import EngineSettings
@@ -324,6 +325,16 @@ async def test_limits_of_the_broker_apply_to_the_sum(settings, task):
 
         await engine.call(m.DeleteNamespace("shop"))
         await blog.begin(request)
+
+
+async def test_quotas_that_add_up_to_more_than_the_brokers_limit_are_reported():
+    async with running_engine(settings=EngineSettings(queue_depth_threshold=10)) as engine:
+        with logged() as log:
+            await create(engine, "shop", max_waiting=10)
+            await create(engine, "blog", max_waiting=1)
+
+    (warning,) = log.lines("namespace_quotas_exceed_limit")
+    assert "may have 11 waiting tasks, but the broker takes only 10" in warning["message"]
 
 
 async def test_pairs_of_queue_and_task_type_are_limited_in_the_sum(engine, monkeypatch):

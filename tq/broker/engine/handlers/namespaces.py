@@ -22,13 +22,17 @@ from tq.messages import (
 )
 from tq.namespaces import name_error
 from tq.task import DEAD_LETTER, IN_PROGRESS
+from tq.telemetry.logs import get_logger
+
+_log = get_logger("broker")
 
 
 class NamespaceHandlers(Component):
     cluster_version = COMMANDS[AddNamespace].version
 
-    def __init__(self, applier: Applier, proposer: Proposer) -> None:
-        """proposer: that of `default`, whose machine keeps the directory."""
+    def __init__(self, applier: Applier, proposer: Proposer, *, broker_depth_max: int) -> None:
+        """proposer: that of `default`, whose machine keeps the directory. broker_depth_max: 0 for none."""
+        self._broker_depth_max = broker_depth_max
         self._applier = applier
         self._table = applier.default.machine.namespaces
         self._proposer = proposer
@@ -63,9 +67,20 @@ class NamespaceHandlers(Component):
         if isinstance(reply, TqError):
             on_reply(reply)
             return
+        self._warn_if_overcommitted()
         # A later command in the same entry may have deleted it.
         namespace = self._table.by_name.get(name)
         on_reply(not_found(name) if namespace is None else self._view(namespace))
+
+    def _warn_if_overcommitted(self) -> None:
+        total = sum(each.settings.max_waiting for each in self._table.by_name.values())
+        if total > self._broker_depth_max > 0:
+            _log.warning(
+                "namespace_quotas_exceed_limit",
+                f"the namespaces may have {total:,} waiting tasks, but the broker takes only"
+                f" {self._broker_depth_max:,}, so a backlog in some can block the others; raise"
+                " broker.queue_depth_threshold or lower their --max-waiting",
+            )
 
     def _view(self, namespace: Namespace) -> NamespaceView:
         state = self._applier.partition(namespace.number).machine.state
