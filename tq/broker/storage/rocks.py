@@ -12,8 +12,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
-from rocksdict import WriteBatch
-
 from tq.broker.rocksdb.compactor import Compactor, KeyRange
 from tq.broker.rocksdb.database import Database
 from tq.broker.rocksdb.integrity import OnVerified, ignore_progress
@@ -123,15 +121,16 @@ class RocksStore:
                 changes.delete_range(start, stop, handles[name])
         except KeyError:
             return partial(self._add_shared_families, batch, erased)
-        return partial(self._erase, changes, ranges) if ranges else partial(self._database.write, changes)
+        write = partial(self._database.write, changes)
+        return partial(self._erase, write, ranges) if ranges else write
 
     def _add_shared_families(self, batch: Batch, erased: Sequence[bytes]) -> None:
         """Create them on the disk thread, since each one costs several fsyncs. Then write."""
         self._database.add_families(SHARED_FAMILIES)
         self.prepare(batch, erased)()
 
-    def _erase(self, changes: WriteBatch, ranges: list[KeyRange]) -> None:
-        self._database.write(changes)
+    def _erase(self, write: Callable[[], None], ranges: list[KeyRange]) -> None:
+        write()
         self._compactor.add(ranges)
 
     def sync(self) -> None:
