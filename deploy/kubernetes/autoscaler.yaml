@@ -15,6 +15,8 @@ spec:
           name: tq_oldest_startable_age_seconds
           selector:
             matchLabels: {queue: default}
+            # The tq namespace `default`. For workers of another, put `tq_namespace: NAME` above instead.
+            matchExpressions: [{key: tq_namespace, operator: DoesNotExist}]
         target: {type: Value, value: "30"}
   behavior:
     # The age falls only some time after workers are added, so grow in steps.

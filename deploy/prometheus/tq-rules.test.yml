@@ -60,3 +60,24 @@ tests:
           - {labels: '{setting="in 29 days", severity="warn"}', value: 1}
           - {labels: '{setting="in 6 days", severity="warn"}', value: 1}
           - {labels: '{setting="in 6 days", severity="page"}', value: 1}
+
+  - name: a healthy namespace does not hide another's trouble
+    interval: 1m
+    input_series:
+      - {series: 'tq_workers_connected{instance="a"}', values: 5x20}
+      - {series: 'tq_tasks_pending{instance="a"}', values: 3x20}
+      - {series: 'tq_tasks_total{instance="a", status="completed"}', values: 0+1000x20}
+      - {series: 'tq_tasks_total{instance="a", status="failed"}', values: 0x20}
+      - {series: 'tq_namespace_waiting_tasks{instance="a"}', values: 5000x20}
+      - {series: 'tq_workers_connected{instance="a", tq_namespace="shop"}', values: 0x20}
+      - {series: 'tq_tasks_pending{instance="a", tq_namespace="shop"}', values: 90x20}
+      - {series: 'tq_tasks_total{instance="a", tq_namespace="shop", status="failed"}', values: 0+1x20}
+      - {series: 'tq_namespace_waiting_tasks{instance="a", tq_namespace="shop"}', values: 90x20}
+      - {series: 'tq_quota_waiting_tasks{instance="a", tq_namespace="shop"}', values: 100x20}
+    promql_expr_test:
+      - expr: count by (alertname, tq_namespace) (ALERTS{alertname!="TqNoLeader", alertstate="firing"})
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{alertname="TqNoWorkers", tq_namespace="shop"}', value: 1}
+          - {labels: '{alertname="TqFailureRatio", tq_namespace="shop"}', value: 1}
+          - {labels: '{alertname="TqNamespaceAlmostFull", tq_namespace="shop"}', value: 1}

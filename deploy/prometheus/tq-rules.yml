@@ -1,13 +1,14 @@
 # Recorded rates and alerts for tq. Thresholds are starting points; docs/metrics.md says what each metric means.
+# Rules about tasks group by tq_namespace, which is absent for the namespace `default`.
 groups:
   - name: tq-rates
     rules:
       - record: tq:tasks:rate1m
-        expr: max by (status) (sum by (instance, status) (rate(tq_tasks_total[1m])))
+        expr: max by (tq_namespace, status) (sum by (instance, tq_namespace, status) (rate(tq_tasks_total[1m])))
       - record: tq:failure_ratio:rate5m
         expr: >-
-          sum(rate(tq_tasks_total{status=~"failed|dead_letter"}[5m]))
-          / sum(rate(tq_tasks_total{status=~"failed|dead_letter|completed"}[5m]))
+          sum by (tq_namespace) (rate(tq_tasks_total{status=~"failed|dead_letter"}[5m]))
+          / sum by (tq_namespace) (rate(tq_tasks_total{status=~"failed|dead_letter|completed"}[5m]))
 
   - name: tq-alerts
     rules:
@@ -24,35 +25,39 @@ groups:
         annotations:
           summary: Broker {{ $labels.instance }} is down.
       - alert: TqNoWorkers
-        expr: sum(tq_workers_connected) == 0 and max(tq_tasks_pending) > 0
+        expr: sum by (tq_namespace) (tq_workers_connected) == 0 and max by (tq_namespace) (tq_tasks_pending) > 0
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: Tasks are pending and no worker is connected.
+          summary: Tasks are pending in namespace {{ or $labels.tq_namespace "default" }} and no worker is connected.
       - alert: TqTasksWaitTooLong
-        expr: max by (queue) (tq_oldest_startable_age_seconds) > 300
+        expr: max by (tq_namespace, queue) (tq_oldest_startable_age_seconds) > 300
         for: 5m
         labels: {severity: warn}
         annotations:
-          summary: A task of queue {{ $labels.queue }} has lacked a worker for {{ $value | humanizeDuration }}.
+          summary: >-
+            A task of queue {{ $labels.queue }} in namespace {{ or $labels.tq_namespace "default" }}
+            has lacked a worker for {{ $value | humanizeDuration }}.
       - alert: TqDeadLetters
         # A series starts at 1 with the first dead letter of its type, which `increase` does not count.
         # The second branch finds such new series. It ignores a broker that was only unreachable.
         expr: >-
-          max by (task_type) (
+          max by (tq_namespace, task_type) (
             increase(tq_tasks_total{status="dead_letter"}[10m]) > 0
             or (tq_tasks_total{status="dead_letter"} > 0
                 unless last_over_time(tq_tasks_total{status="dead_letter"}[1d] offset 10m))
           )
         labels: {severity: warn}
         annotations:
-          summary: Tasks of type {{ $labels.task_type }} are being dead-lettered.
+          summary: >-
+            Tasks of type {{ $labels.task_type }} in namespace {{ or $labels.tq_namespace "default" }}
+            are being dead-lettered.
       - alert: TqFailureRatio
         expr: tq:failure_ratio:rate5m > 0.1
         for: 10m
         labels: {severity: warn}
         annotations:
-          summary: More than a tenth of all attempts fail.
+          summary: More than a tenth of all attempts in namespace {{ or $labels.tq_namespace "default" }} fail.
       - alert: TqSubmitsRefused
         expr: >-
           sum(
@@ -63,7 +68,13 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: The broker is full and refuses submits.
+          summary: The broker, a queue or a namespace is full and refuses submits.
+      - alert: TqNamespaceAlmostFull
+        expr: max by (tq_namespace) (tq_namespace_waiting_tasks / tq_quota_waiting_tasks) > 0.8
+        for: 5m
+        labels: {severity: warn}
+        annotations:
+          summary: Namespace {{ or $labels.tq_namespace "default" }} has used {{ $value | humanizePercentage }} of max_waiting.
       - alert: TqDiskFilling
         expr: predict_linear(tq_disk_free_bytes[1h], 6 * 3600) < 2 * tq_disk_reserve_bytes
         for: 15m

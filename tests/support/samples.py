@@ -238,10 +238,15 @@ _ROWS = (
         None,
         m.Changed(0, 0, 0),
     ),
-    Sample(m.CreateNamespace("sample"), None, None, NAMESPACE),
-    Sample(m.UpdateNamespace("sample"), None, None, NAMESPACE),
-    Sample(m.DeleteNamespace("sample"), None, None, m.Done()),
-    Sample(m.ListNamespaces(), None, None, m.Namespaces(())),
+    Sample(m.CreateNamespace("sample"), Http("POST", "/namespaces", {"name": "sample"}), None, NAMESPACE),
+    Sample(
+        m.UpdateNamespace("sample", max_waiting=5),
+        Http("PATCH", "/namespaces/sample", {"max_waiting": 5}),
+        None,
+        NAMESPACE,
+    ),
+    Sample(m.DeleteNamespace("sample"), Http("DELETE", "/namespaces/sample?confirm=sample"), None, m.Done()),
+    Sample(m.ListNamespaces(), Http("GET", "/namespaces"), None, m.Namespaces(())),
     Sample(m.Import((EndedTask(TASK_ID, "t", 6),)), None, None, m.Changed(0, 0, 0)),
 )
 SAMPLES = {type(row.request): row for row in _ROWS}

@@ -79,6 +79,10 @@ class BackendStack(NamedTuple):
     member: ClusterMember | None
     stores: Callable[[], StoreSamples] | None = None
 
+    def measures(self, reach: str) -> dict[str, BackendSamples]:
+        """See `NamespaceRouter.measures`."""
+        return self.router.measures(reach) if self.router else {DEFAULT_NAMESPACE: self.native.measures()}
+
     async def start(self) -> None:
         await self.routes.forwarding.start()
 

@@ -134,7 +134,6 @@ class Node:
             )
             backends = await open_backend(context, stack)
             self._member = backends.member
-            native, log = backends.native, backends.log
             admission = Admission(
                 replace(limits_of(self._config), idle_connections_max=self._raise_file_limit())
             )
@@ -143,8 +142,8 @@ class Node:
             backups = self._create_backup_schedule(backends.routes.backend)
             node_id = self._config.raft.node_id
             exporter = Exporter(
-                native.measures,
-                log.measures,
+                backends.measures,
+                backends.log.measures,
                 counters,
                 node_id=node_id,
                 stores=backends.stores,
@@ -152,8 +151,9 @@ class Node:
                 backups=None if backups is None else backups.samples,
                 certificates=lambda: self._certificate_expiry_s,
             )
-            security = self._security
-            stack.callback(security.close)
+            if backends.router is not None:
+                backends.router.on_deleted.append(exporter.forget)
+            stack.callback(self._security.close)
             redirecting, forwarding = self._services(backends, admission, counters)
             service = redirecting.default
             server = TcpServer(service, admission, counters, self._clock, node_id=self._config.raft.node_id)
@@ -171,7 +171,7 @@ class Node:
             addresses = {"tcp": await self._open_tcp(server)}
             for listener in self._listeners:
                 addresses[listener.name] = await self._open_listener(listener)
-            metrics = MetricsServer(exporter.registry, ScrapeGate(service, counters))
+            metrics = MetricsServer(ScrapeGate(forwarding.default, counters, exporter))
             await self._open_metrics(stack, metrics, addresses)
             await self._open_raft(addresses)
             if disk is not None:
@@ -381,7 +381,6 @@ class Node:
             rest_context = RestContext(
                 service,
                 counters,
-                self._event_bus,
                 self._clock,
                 new_id,
                 exporter.render_for,
@@ -395,9 +394,7 @@ class Node:
             from tq.broker.stackduck.grpc.servicer import StackDuck
 
             # One server on two ports, so that StackDuck clients can keep theirs.
-            grpc_server = GrpcServer(
-                service, admission, counters, self._event_bus, additions=(StackDuck,), clock=self._clock
-            )
+            grpc_server = GrpcServer(service, admission, counters, additions=(StackDuck,), clock=self._clock)
             if api.grpc_port is not None:
                 listeners.append(Listener("grpc", grpc_server, api.grpc_port, grpc_server.open))
             if api.stackduck_port is not None:

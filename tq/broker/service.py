@@ -161,6 +161,10 @@ class Service:
         return self._backend.capabilities
 
     @property
+    def is_deleted(self) -> bool:
+        return self._deletion is not None
+
+    @property
     def requires_auth(self) -> bool:
         return not self._access.is_open
 
@@ -188,6 +192,10 @@ class Service:
         It lasts until `disconnected`, and is dismissed if the namespace is deleted.
         """
         return self._deletion or self._connections.add(peer)
+
+    def add_long_poll(self, peer: Peer) -> None:
+        """Dismiss the peer of one waiting call if the namespace is deleted before `disconnected`."""
+        self._connections.add_long_poll(peer)
 
     def is_key_valid(self, caller: Caller) -> bool:
         """False once the caller's key is revoked or changed; its connection should then be closed."""

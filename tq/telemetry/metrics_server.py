@@ -40,8 +40,10 @@ class ScrapeRejection(NamedTuple):
     text: str
 
 
-ScrapeAuthorizer: TypeAlias = Callable[[str, str], Awaitable[ScrapeRejection | None]]
-"""Takes the Authorization header and the client's host. Returns None to allow the scrape."""
+ScrapeVerdict: TypeAlias = CollectorRegistry | ScrapeRejection
+"""The metrics that a client may see, or why it may see none."""
+ScrapeAuthorizer: TypeAlias = Callable[[str, str], Awaitable[ScrapeVerdict]]
+"""Takes the Authorization header and the client's host."""
 
 
 def render(registry: CollectorRegistry) -> bytes:
@@ -63,10 +65,9 @@ _CONNECTION_ERRORS = (OSError, TimeoutError, asyncio.IncompleteReadError, asynci
 class MetricsServer:
     """Serves `/metrics` on a dedicated port."""
 
-    def __init__(self, registry: CollectorRegistry, gate: ScrapeAuthorizer | None = None) -> None:
-        """Without an authorizer, every client may scrape."""
-        self._registry = registry
-        self._authorizer = gate
+    def __init__(self, source: CollectorRegistry | ScrapeAuthorizer) -> None:
+        """Every client may scrape a registry."""
+        self._source = source
         self._server: asyncio.Server | None = None
         self._writers: dict[asyncio.StreamWriter, None] = {}
 
@@ -127,27 +128,23 @@ class MetricsServer:
                 or bool(headers.keys() & {"content-length", "transfer-encoding"})
             )
             path = target.partition(" ")[0].partition("?")[0]
-            rejection = _check_route(method, path) or await self._authorize(headers, writer)
-            if rejection is not None:
+            found = _check_route(method, path) or await self._authorize(headers, writer)
+            if isinstance(found, ScrapeRejection):
                 # A HEAD response has no body, even for errors.
                 has_body = method != "HEAD"
-                response = _response(
-                    rejection.status, _text_page(rejection.text), is_last=is_last, has_body=has_body
-                )
+                response = _response(found.status, _text_page(found.text), is_last=is_last, has_body=has_body)
             else:
-                page = page_for(self._registry, headers.get("accept", ""))
+                page = page_for(found, headers.get("accept", ""))
                 response = _response(HTTPStatus.OK, page, is_last=is_last, has_body=method == "GET")
             writer.write(response)
             await writer.drain()
         return not is_last
 
-    async def _authorize(
-        self, headers: dict[str, str], writer: asyncio.StreamWriter
-    ) -> ScrapeRejection | None:
-        if self._authorizer is None:
-            return None
+    async def _authorize(self, headers: dict[str, str], writer: asyncio.StreamWriter) -> ScrapeVerdict:
+        if isinstance(self._source, CollectorRegistry):
+            return self._source
         address = writer.get_extra_info("peername")
-        return await self._authorizer(headers.get("authorization", ""), str(address[0]) if address else "")
+        return await self._source(headers.get("authorization", ""), str(address[0]) if address else "")
 
 
 def _check_route(method: str, path: str) -> ScrapeRejection | None:

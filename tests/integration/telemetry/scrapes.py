@@ -22,7 +22,7 @@ def exporter_of(engine: Engine, observer: RequestCounters | None = None) -> Expo
     log = LogSamples(3, True, 7, {"node2": 4}, Histogram(DISK_BOUNDS_NS))
     counters = observer or RequestCounters()
     return Exporter(
-        engine.backend.measures,
+        lambda reach: {"default": engine.backend.measures()},
         lambda: log,
         counters,
         node_id="node1",
@@ -34,8 +34,8 @@ def exporter_of(engine: Engine, observer: RequestCounters | None = None) -> Expo
 
 def families(exporter: Exporter) -> dict[str, Metric]:
     """Return metric families by name, checking that both formats have the same ones."""
-    plain = {family.name: family for family in parse_plain(exporter.render().decode())}
-    page = exporter.render_for("application/openmetrics-text")
+    plain = {family.name: family for family in parse_plain(exporter.render_for("", "").body.decode())}
+    page = exporter.render_for("application/openmetrics-text", "")
     assert {family.name for family in parse_open_metrics(page.body.decode())} == plain.keys()
     return plain
 

@@ -23,12 +23,12 @@ from tq.app.serialization import pack_arguments
 from tq.broker.metrics.exporter import Exporter
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.metrics.samples import DISK_BOUNDS_NS, Histogram, LogSamples, StoreSamples
-from tq.messages import GetTask
+from tq.messages import GetTask, UpdateNamespace
 from tq.telemetry import metrics_server
 from tq.worker.metrics import WorkerMetrics
 
 ROW = re.compile(r"^\| `(\w+)` \| (counter|gauge|histogram) \| ([^|]*)\|", re.MULTILINE)
-NAME = re.compile(r"\b(?:tq|process)_\w+")
+NAME = re.compile(r"\b(?!tq_namespace\b)(?:tq|process)_\w+")
 RULES = ROOT / "deploy" / "prometheus" / "tq-rules.yml"
 BOARD = ROOT / "deploy" / "grafana" / "tq.json"
 
@@ -57,20 +57,25 @@ def described(registry: CollectorRegistry) -> dict[str, Described]:
 
 async def exported_by_the_broker(engine: Engine) -> dict[str, Described]:
     await run_some(engine)
+    await engine.call(UpdateNamespace("default", max_waiting=9, submit_limit=9, max_connections=9))
     counters = RequestCounters()
     counters.requests[GetTask] += 1
     counters.rejections["BAD_REQUEST"] += 1
     counters.connections_closed["idle"] += 1
-    return described(exporter_of(engine, counters).registry)
+    return described(exporter_of(engine, counters).registry_for(""))
 
 
 async def exported_on_foreign_stores(engine: Engine) -> dict[str, Described]:
     log = LogSamples(0, True, 0, {}, Histogram(DISK_BOUNDS_NS))
     stores = StoreSamples({"redis": True}, {"redis": 1}, 0, 0, {"swept": 1})
-    measures = engine.backend.measures
-    exporter = Exporter(measures, lambda: log, RequestCounters(), node_id="node1", stores=lambda: stores)
+    measures = {"default": engine.backend.measures()}
+    exporter = Exporter(
+        lambda _: measures, lambda: log, RequestCounters(), node_id="node1", stores=lambda: stores
+    )
     return {
-        name: each for name, each in described(exporter.registry).items() if name.startswith("tq_stackduck_")
+        name: each
+        for name, each in described(exporter.registry_for("")).items()
+        if name.startswith("tq_stackduck_")
     }
 
 
@@ -129,9 +134,11 @@ def test_every_metric_that_a_rule_or_panel_names_is_exported(of: object) -> None
 @pytest.mark.parametrize("of", [rule_expressions, board_expressions], ids=["rules", "board"])
 def test_every_label_that_a_rule_or_panel_groups_by_is_there(of: object) -> None:
     assert callable(of)
-    labels_of = {name: each.labels | {"le", "instance", "job"} for name, each in documented().items()}
+    labels_of = {
+        name: each.labels | {"le", "instance", "job", "tq_namespace"} for name, each in documented().items()
+    }
     for title, text in of():
-        for name, selector in re.findall(r"\b((?:tq|process)_\w+)(?:\{([^}]*)\})?", text):
+        for name, selector in re.findall(rf"({NAME.pattern})(?:\{{([^}}]*)\}})?", text):
             family = name if name in labels_of else re.sub(r"_(bucket|sum|count)$", "", name)
             used = set(re.findall(r"(\w+)\s*=", selector))
             used |= {label for by in re.findall(r"by \(([^)]*)\)", text) for label in re.split(r",\s*", by)}

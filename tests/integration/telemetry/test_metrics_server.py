@@ -25,11 +25,15 @@ from tq.telemetry.metrics_server import (
 GET = b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n"
 
 
-@asynccontextmanager
-async def serving(gate: ScrapeAuthorizer | None = None) -> AsyncIterator[int]:
+def one_gauge() -> CollectorRegistry:
     registry = CollectorRegistry()
     Gauge("tq_x", "X.", registry=registry).set(1)
-    server = MetricsServer(registry, gate)
+    return registry
+
+
+@asynccontextmanager
+async def serving(gate: ScrapeAuthorizer | None = None) -> AsyncIterator[int]:
+    server = MetricsServer(gate or one_gauge())
     _, port = await server.open("127.0.0.1", 0)
     try:
         yield port
@@ -98,10 +102,10 @@ async def test_head_gets_the_headers_only(port: int) -> None:
 async def test_authorizer_can_reject_a_scrape(method: bytes) -> None:
     asked = []
 
-    async def gate(authorization: str, address: str) -> ScrapeRejection | None:
+    async def gate(authorization: str, address: str) -> CollectorRegistry | ScrapeRejection:
         asked.append((authorization, address))
         return (
-            None
+            one_gauge()
             if authorization == "Bearer right"
             else ScrapeRejection(HTTPStatus.UNAUTHORIZED, "who are you?")
         )

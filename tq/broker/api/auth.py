@@ -1,31 +1,47 @@
-"""Awaitable authentication for the REST, gRPC and metrics servers."""
+"""Awaitable authentication and namespace selection for the REST, gRPC and metrics servers."""
 
 from __future__ import annotations
 
 import asyncio
 from http import HTTPStatus
+from typing import Generic, TypeVar
 
 from tq.broker.api.errors import status_of
 from tq.broker.auth.permissions import Principal, denial
+from tq.broker.metrics.exporter import Exporter
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Service
 from tq.errors import AuthenticationFailed, BrokerUnavailable, TqError
 from tq.limits import TOKEN_CHARS_MAX
 from tq.messages import GetStats
 from tq.telemetry.logs import get_logger
-from tq.telemetry.metrics_server import REQUEST_WAIT_S, ScrapeRejection
+from tq.telemetry.metrics_server import REQUEST_WAIT_S, ScrapeRejection, ScrapeVerdict
 
 WAIT_S_MAX = 30.0
 """A key check can take seconds with many hashes and a long queue."""
+
+T = TypeVar("T")
 
 
 async def authenticate_token(
     service: Service, token: str, address: str, *, wait_s_max: float = WAIT_S_MAX
 ) -> Principal:
     """Return the token's principal. Raises AuthenticationFailed, or BrokerUnavailable under overload."""
-    verdict = _Verdict()
+    verdict: _Verdict[Principal] = _Verdict()
     service.authenticate(token, verdict, address)
-    found = verdict.found or await verdict.later(wait_s_max)
+    found = verdict.found or await verdict.later(wait_s_max, "the key")
+    if isinstance(found, TqError):
+        raise found
+    return found
+
+
+async def select_service(
+    service: Service, who: Principal, named: str, *, wait_s_max: float = WAIT_S_MAX
+) -> Service:
+    """Return the service of the caller's namespace. Raises the errors of `Service.select`."""
+    verdict: _Verdict[Service] = _Verdict()
+    service.select(who, named, verdict)
+    found = verdict.found or await verdict.later(wait_s_max, "the namespace")
     if isinstance(found, TqError):
         raise found
     return found
@@ -44,39 +60,40 @@ def bearer_of(authorization: str) -> str:
     return token
 
 
-class _Verdict:
+class _Verdict(Generic[T]):
     """Receives the result, creating a future only if it does not arrive inline."""
 
     def __init__(self) -> None:
-        self.found: Principal | TqError | None = None
-        self._waiter: asyncio.Future[Principal | TqError] | None = None
+        self.found: T | TqError | None = None
+        self._waiter: asyncio.Future[T | TqError] | None = None
 
-    def __call__(self, found: Principal | TqError) -> None:
+    def __call__(self, found: T | TqError) -> None:
         self.found = found
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(found)
 
-    async def later(self, wait_s_max: float) -> Principal | TqError:
-        """Wait for the bcrypt check of an uncached key."""
+    async def later(self, wait_s_max: float, subject: str) -> T | TqError:
+        """Wait for the bcrypt check of an uncached key, or for the leader's list of namespaces."""
         self._waiter = asyncio.get_running_loop().create_future()
         try:
             async with asyncio.timeout(wait_s_max):
                 return await self._waiter
         except TimeoutError:
-            return BrokerUnavailable("the key could not be checked in time; try again")
+            return BrokerUnavailable(f"{subject} could not be checked in time; try again")
 
 
 _log = get_logger("metrics")
 
 
 class ScrapeGate:
-    """Requires the read_tasks permission on the metrics port, as on the REST port."""
+    """Guards the metrics port as the REST port is guarded: a key with read_tasks sees what it reaches."""
 
-    def __init__(self, service: Service, counters: RequestCounters) -> None:
+    def __init__(self, service: Service, counters: RequestCounters, exporter: Exporter) -> None:
         self._service = service
         self._counters = counters
+        self._exporter = exporter
 
-    async def __call__(self, authorization: str, address: str) -> ScrapeRejection | None:
+    async def __call__(self, authorization: str, address: str) -> ScrapeVerdict:
         try:
             # Reply before the metrics server's own timeout closes the connection.
             who = await authenticate_token(
@@ -84,8 +101,9 @@ class ScrapeGate:
             )
             if GetStats not in who.request_types:
                 raise denial(who, GetStats)
+            await select_service(self._service, who, "", wait_s_max=REQUEST_WAIT_S / 4)
         except TqError as error:
             self._counters.rejections[error.code] += 1
             _log.debug("request_refused", error.text, code=error.code)
             return ScrapeRejection(HTTPStatus(status_of(error).http), error.text)
-        return None
+        return self._exporter.registry_for(who.namespace)

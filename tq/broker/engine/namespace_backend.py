@@ -47,7 +47,7 @@ from tq.broker.machine.commands import Tick
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.namespaces import DEFAULT_NUMBER, Namespace
 from tq.broker.machine.records import LiveTask
-from tq.broker.metrics.samples import BackendSamples
+from tq.broker.metrics.samples import BackendSamples, QuotaSamples
 from tq.broker.replication.log import ReplicatedLog
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.broker.sessions.stall_detector import StallDetector
@@ -252,6 +252,8 @@ class NamespaceBackend:
 
     def measures(self) -> BackendSamples:
         """Collect metrics; see `TaskCounters.measures`."""
+        own = self.namespace.settings
+        submits_per_s = own.submit_limit * 1000 / own.submit_period_ms
         return self._counters.measures(
             now_ms=self._now_ms(),
             workers=self._registry.connected_count(),
@@ -261,6 +263,7 @@ class NamespaceBackend:
             schedules=self._schedules.measures(),
             flow=measure_flow(self._state),
             lease_limit=self._lease_limiter.limit,
+            quotas=QuotaSamples(self._state.waiting, own.max_waiting, submits_per_s, own.max_connections),
         )
 
     def count_new(self, tasks: Sequence[TaskSpec]) -> int:

@@ -3,27 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 
 from prometheus_client import CollectorRegistry, ProcessCollector
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from tq.broker.metrics import families
+from tq.broker.metrics.label_budget import SharedLabels
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.metrics.samples import BackendSamples, BackupSamples, LogSamples, StoreSamples
+from tq.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE
 from tq.telemetry import metrics_server
 from tq.version import VERSION
 
-CONTENT_TYPE = metrics_server.CONTENT_TYPE
-"""What `Exporter.render` gives."""
 
-
-class Exporter(Collector):
+class Exporter:
     """Use it only from the event loop, which owns the state that it reads."""
 
     def __init__(
         self,
-        backend: Callable[[], BackendSamples],
+        namespaces: Callable[[str], Mapping[str, BackendSamples]],
         log: Callable[[], LogSamples],
         counters: RequestCounters,
         *,
@@ -35,9 +35,10 @@ class Exporter(Collector):
     ) -> None:
         """`stores` is given for the StackDuck backend, and `disk` (free and reserved bytes) otherwise.
 
+        `namespaces` takes a name or ANY_NAMESPACE.
         `certificates` returns expiry times in Unix seconds, by setting.
         """
-        self._backend = backend
+        self._namespaces = namespaces
         self._log = log
         self._counters = counters
         self._node_id = node_id
@@ -45,24 +46,37 @@ class Exporter(Collector):
         self._disk = disk
         self._backups = backups
         self._certificates = certificates
-        self.registry = CollectorRegistry(auto_describe=False)
-        self.registry.register(self)
-        ProcessCollector(registry=self.registry)
+        self._labels = SharedLabels()
+        self._process = ProcessCollector(registry=None)
 
-    def render(self) -> bytes:
-        """Everything in Prometheus' plain text format, `CONTENT_TYPE`."""
-        return metrics_server.render(self.registry)
+    def registry_for(self, reach: str) -> CollectorRegistry:
+        """Return the metrics for a key whose `namespace` setting is `reach`.
 
-    def render_for(self, accept: str) -> metrics_server.MetricsPage:
-        """The same in the format that the header `Accept` prefers, with its content type."""
-        return metrics_server.page_for(self.registry, accept)
+        A name gives only that namespace, because the node's request and log counts describe the others too.
+        """
+        registry = CollectorRegistry(auto_describe=False)
+        registry.register(_LazyCollector(partial(self._collect, reach)))
+        return registry
 
-    def describe(self) -> list[Metric]:
-        """Empty, so that registration does not collect from a broker that has not started."""
-        return []
+    def render_for(self, accept: str, reach: str) -> metrics_server.MetricsPage:
+        """Render them in the format that the header `Accept` prefers."""
+        return metrics_server.page_for(self.registry_for(reach), accept)
 
-    def collect(self) -> Iterator[Metric]:
-        yield from families.of_backend(self._backend())
+    def forget(self, namespace: str) -> None:
+        """Call it when a namespace has been deleted."""
+        self._labels.forget(namespace)
+
+    def _collect(self, reach: str) -> Iterator[Metric]:
+        by_namespace = self._labels.cap(self._namespaces(reach or DEFAULT_NAMESPACE))
+        yield from families.of_namespaces(by_namespace)
+        if reach in ("", ANY_NAMESPACE):
+            yield from families.of_engine(by_namespace[DEFAULT_NAMESPACE])
+            yield from self._collect_node()
+        else:
+            yield families.leader(self._log())
+        yield families.build(VERSION, self._node_id)
+
+    def _collect_node(self) -> Iterator[Metric]:
         yield from families.of_log(self._log())
         yield from families.of_requests(self._counters)
         if self._stores is not None:
@@ -73,4 +87,12 @@ class Exporter(Collector):
             yield from families.of_backups(self._backups())
         if expiry_s := self._certificates():
             yield from families.of_certificates(expiry_s)
-        yield families.build(VERSION, self._node_id)
+        yield from self._process.collect()
+
+
+class _LazyCollector(Collector):
+    def __init__(self, collect: Callable[[], Iterator[Metric]]) -> None:
+        self._collect = collect
+
+    def collect(self) -> Iterator[Metric]:
+        return self._collect()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -14,15 +14,41 @@ from tq.broker.metrics.samples import (
     Histogram,
     LogSamples,
     PrimitiveSamples,
+    QuotaSamples,
     StoreSamples,
 )
+from tq.namespaces import DEFAULT_NAMESPACE
 
+NAMESPACE_LABEL = "tq_namespace"
+"""Not `namespace`, which Kubernetes service discovery sets."""
 MS = 1_000
 NS = 1_000_000_000
 """Units per second."""
 
 
-def of_backend(measures: BackendSamples) -> Iterator[Metric]:
+def of_namespaces(by_namespace: Mapping[str, BackendSamples]) -> Iterable[Metric]:
+    """Return one family per metric. Series outside `default` get NAMESPACE_LABEL."""
+    merged: dict[str, Metric] = {}
+    for namespace, measures in by_namespace.items():
+        for family in _of_namespace(measures):
+            if namespace != DEFAULT_NAMESPACE:
+                for sample in family.samples:
+                    sample.labels[NAMESPACE_LABEL] = namespace
+            first = merged.setdefault(family.name, family)
+            if first is not family:
+                first.samples += family.samples
+    return merged.values()
+
+
+def of_engine(measures: BackendSamples) -> Iterator[Metric]:
+    """The metrics that every namespace of a node has in common."""
+    yield _gauge(
+        "tq_cluster_version", "The cluster version that this node has applied.", measures.cluster_version
+    )
+    yield _histogram("tq_commit_seconds", "Time from a log entry's proposal to its commit.", measures.commits)
+
+
+def _of_namespace(measures: BackendSamples) -> Iterator[Metric]:
     yield _counters(
         "tq_tasks",
         "Tasks that reached a status: submitted, failed (a retry followed), or a final one.",
@@ -36,9 +62,6 @@ def of_backend(measures: BackendSamples) -> Iterator[Metric]:
     )
     yield _gauge("tq_tasks_in_progress", "Tasks that a worker holds.", measures.stored["in_progress"])
     yield _gauges("tq_tasks_stored", "Tasks the broker keeps, by status.", "status", measures.stored)
-    yield _gauge(
-        "tq_cluster_version", "The cluster version that this node has applied.", measures.cluster_version
-    )
     yield _gauge("tq_workers_connected", "Workers with a connection.", measures.workers)
     yield _gauges(
         "tq_broker_queue_depth",
@@ -71,11 +94,8 @@ def of_backend(measures: BackendSamples) -> Iterator[Metric]:
         "queue",
         measures.waits,
     )
-    yield _histogram(
-        "tq_commit_seconds",
-        "Time from a log entry's proposal to its commit.",
-        measures.commits,
-    )
+    if measures.quotas is not None:
+        yield from _of_quotas(measures.quotas, measures.connections)
     if (schedules := measures.schedules) is not None:
         yield _gauges("tq_schedules", "Schedules by state.", "state", schedules.counts)
         yield _counter("tq_schedule_runs", "Runs that this node submitted as leader.", schedules.submitted)
@@ -90,6 +110,18 @@ def of_backend(measures: BackendSamples) -> Iterator[Metric]:
         yield _gauge("tq_flow_pending_tasks", "Pending tasks that use flow control.", flow.pending)
         yield _gauge("tq_flow_overrides", "Limits set by operators.", flow.overrides)
         yield _counter("tq_flow_debounced", "Sends collapsed into a waiting task.", flow.collapsed)
+
+
+def _of_quotas(measures: QuotaSamples, connections: int) -> Iterator[Metric]:
+    yield _gauge("tq_namespace_waiting_tasks", "Tasks that count towards max_waiting.", measures.waiting)
+    yield _gauge("tq_namespace_connections", "Connections that count towards max_connections.", connections)
+    for name, setting, quota in (
+        ("tq_quota_waiting_tasks", "max_waiting", measures.max_waiting),
+        ("tq_quota_submits_per_second", "submit_rate", measures.submits_per_s),
+        ("tq_quota_connections", "max_connections", measures.max_connections),
+    ):
+        if quota:
+            yield _gauge(name, f"The namespace's {setting}; absent if it has none.", quota)
 
 
 def _of_primitives(measures: PrimitiveSamples) -> Iterator[Metric]:
@@ -111,9 +143,13 @@ def _of_primitives(measures: PrimitiveSamples) -> Iterator[Metric]:
     )
 
 
+def leader(measures: LogSamples) -> Metric:
+    return _gauge("tq_raft_leader", "1 on the leader.", int(measures.is_leader))
+
+
 def of_log(measures: LogSamples) -> Iterator[Metric]:
     yield _gauge("tq_raft_term", "The term; 0 on a broker without a cluster.", measures.term)
-    yield _gauge("tq_raft_leader", "1 on the leader.", int(measures.is_leader))
+    yield leader(measures)
     yield _gauge("tq_raft_commit_index", "The last entry known to be committed.", measures.commit_index)
     yield _gauges(
         "tq_raft_follower_lag_entries",

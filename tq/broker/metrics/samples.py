@@ -42,6 +42,13 @@ class Histogram:
         self.counts[bisect_left(self.bounds, value)] += 1
         self.total += value
 
+    def plus(self, other: Histogram) -> Histogram:
+        """Return the sum of two histograms with the same bounds."""
+        both = Histogram(self.bounds)
+        both.counts = [mine + theirs for mine, theirs in zip(self.counts, other.counts, strict=True)]
+        both.total = self.total + other.total
+        return both
+
 
 class Labels:
     """Gives the first `LABELS_MAX` names their own label, and OTHER to the rest."""
@@ -89,13 +96,23 @@ class FlowSamples(NamedTuple):
     closed: dict[str, int]
 
 
+class QuotaSamples(NamedTuple):
+    """The tasks that count towards `max_waiting`, and the namespace's quotas, where 0 is none."""
+
+    waiting: int
+    max_waiting: int
+    submits_per_s: float
+    max_connections: int
+
+
 class BackendSamples(NamedTuple):
-    """A backend's metrics. Counters start with the process, and labels are already capped.
+    """One namespace's metrics. Counters start with the process, and labels are already capped.
 
     transitions: (REST status or `submitted`, task type) -> tasks that reached it.
     stored: status -> tasks. depths: priority tier -> pending tasks.
     pending, oldest_pending_ms, oldest_startable_ms: by queue.
     runs: attempt durations by task type (ms). waits: queue waits by queue (ms). commits: latency (ns).
+    connections: those that count towards `max_connections` on this node.
     """
 
     transitions: Mapping[tuple[str, str], int]
@@ -113,6 +130,8 @@ class BackendSamples(NamedTuple):
     schedules: ScheduleSamples | None = None
     flow: FlowSamples | None = None
     lease_limit: float | None = None
+    quotas: QuotaSamples | None = None
+    connections: int = 0
 
 
 class LogSamples(NamedTuple):

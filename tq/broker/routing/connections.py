@@ -16,6 +16,11 @@ class NamespaceConnections:
         self._namespace = namespace
         self._limit = limit
         self._peers: dict[Peer, None] = {}
+        self._long_polls: dict[Peer, None] = {}
+
+    @property
+    def count(self) -> int:
+        return len(self._peers)
 
     def add(self, peer: Peer) -> TooManyConnections | None:
         if 0 < (limit := self._limit()) <= len(self._peers):
@@ -27,10 +32,15 @@ class NamespaceConnections:
         self._peers[peer] = None
         return None
 
+    def add_long_poll(self, peer: Peer) -> None:
+        """It is dismissed with the connections, but does not count as one."""
+        self._long_polls[peer] = None
+
     def remove(self, peer: Peer) -> None:
+        self._long_polls.pop(peer, None)
         self._peers.pop(peer, None)
 
     def dismiss_all(self, error: TqError) -> None:
-        peers, self._peers = self._peers, {}
+        peers, self._peers, self._long_polls = self._peers | self._long_polls, {}, {}
         for peer in peers:
             peer.dismiss(error)

@@ -16,6 +16,7 @@ from tq.broker.engine.backend import NativeBackend
 from tq.broker.engine.namespace_backend import NamespaceBackend
 from tq.broker.events import EventBus
 from tq.broker.machine.namespaces import not_found
+from tq.broker.metrics.samples import BackendSamples
 from tq.broker.routing.cluster_admin import ClusterAdmin
 from tq.broker.routing.cluster_view import ClusterView
 from tq.broker.routing.connections import NamespaceConnections
@@ -25,7 +26,7 @@ from tq.broker.routing.peer_client import PeerClients
 from tq.broker.routing.stats_relay import StatsRelay
 from tq.errors import BrokerUnavailable, TqError
 from tq.messages import ListNamespaces, Namespaces, Reply
-from tq.namespaces import DEFAULT_NAMESPACE
+from tq.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE
 
 CATCH_UP_POLL_SECONDS, CATCH_UP_POLLS_MAX = 0.02, 100
 """How long a follower waits to apply the creation of a namespace that the leader has."""
@@ -100,6 +101,16 @@ class NamespaceRouter:
             self._loop.call_later(CATCH_UP_POLL_SECONDS, self._await_locally, name, done, polls - 1)
         else:
             done(BrokerUnavailable(f"this node has not caught up with the namespace {name!r}; try another"))
+
+    def measures(self, reach: str) -> dict[str, BackendSamples]:
+        """Collect the metrics of one namespace, if it exists, or of all for ANY_NAMESPACE."""
+        return {
+            name: engine.measures()._replace(
+                connections=self._routes[name].connections.count if name in self._routes else 0
+            )
+            for name, engine in self._native.namespaces.items()
+            if reach in (name, ANY_NAMESPACE)
+        }
 
     def leader_changed(self, leader: str) -> None:
         for forwarding, _ in self._layers.values():

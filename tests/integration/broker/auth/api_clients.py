@@ -28,7 +28,6 @@ from tq.broker.auth.permissions import Access
 from tq.broker.auth.rate_limit import RateLimiter
 from tq.broker.auth.tls import TlsContext
 from tq.broker.backend import Capabilities, Peer, ReplyCallback
-from tq.broker.events import EventBus
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Service
 from tq.clock import SystemClock
@@ -74,7 +73,6 @@ class ServerParts(NamedTuple):
     service: Service
     admission: Admission
     counters: RequestCounters
-    event_bus: EventBus
     tls: TlsContext | None = None
 
 
@@ -87,7 +85,7 @@ def server_parts(
     admission, counters = Admission(Limits()), RequestCounters()
     audit = AuditLog(SystemClock().monotonic_ms)
     service = Service(recorder, access, admission, counters, never, rates, audit=audit)
-    return ServerParts(service, admission, counters, EventBus(100), tls)
+    return ServerParts(service, admission, counters, tls)
 
 
 class ApiClient(Protocol):
@@ -167,7 +165,7 @@ class RestClient:
 
 @asynccontextmanager
 async def open_rest(parts: ServerParts) -> AsyncIterator[ApiClient]:
-    context = RestContext(parts.service, parts.counters, parts.event_bus, SystemClock(), ids.new_id)
+    context = RestContext(parts.service, parts.counters, SystemClock(), ids.new_id)
     server = RestServer(context, parts.admission)
     try:
         yield RestClient(await server.open("127.0.0.1", 0, parts.tls))
@@ -209,7 +207,7 @@ class GrpcClient:
 
 @asynccontextmanager
 async def open_grpc(parts: ServerParts) -> AsyncIterator[ApiClient]:
-    server = GrpcServer(parts.service, parts.admission, parts.counters, parts.event_bus)
+    server = GrpcServer(parts.service, parts.admission, parts.counters)
     host, port = await server.open("127.0.0.1", 0, parts.tls)
     try:
         async with grpc.aio.insecure_channel(f"{host}:{port}") as channel:

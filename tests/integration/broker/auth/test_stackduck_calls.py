@@ -61,9 +61,7 @@ async def test_a_call_takes_its_permission_and_all_others_do_not_open_it(name: s
 async def opened(recorder: Recorder, keys: dict[str, list[Permission]]) -> AsyncIterator[Any]:
     """The service over a recorder. keys: token -> its permissions."""
     parts = server_parts(keyring(*(key(token, token, held) for token, held in keys.items())), recorder)
-    server = GrpcServer(
-        parts.service, parts.admission, parts.counters, parts.event_bus, additions=(StackDuck,)
-    )
+    server = GrpcServer(parts.service, parts.admission, parts.counters, additions=(StackDuck,))
     host, port = await server.open("127.0.0.1", 0)
     try:
         async with grpc.aio.insecure_channel(f"{host}:{port}") as channel:

@@ -120,8 +120,8 @@ class Deployment:
         settings = Settings(self.redis_url, self.database_url, grace_ms=GRACE_MS, intervals=intervals)
         backend = StackDuckBackend(settings, clock or SystemClock(), event_bus, defects.append, new_id=new_id)
         admission, counters = Admission(Limits()), RequestCounters()
-        service = Service(backend, OpenAccess(), admission, counters, defects.append)
-        server = GrpcServer(service, admission, counters, event_bus, additions=(StackDuck,))
+        service = Service(backend, OpenAccess(), admission, counters, defects.append, event_bus=event_bus)
+        server = GrpcServer(service, admission, counters, additions=(StackDuck,))
         host, port = await server.open("127.0.0.1", 0, None)
         options = [("grpc.use_local_subchannel_pool", 1)]
         channel = grpc.aio.insecure_channel(f"{host}:{port}", options=options)

@@ -32,7 +32,7 @@ class Acceptor:
         """`calls_max` limits concurrent calls, and `now_s` returns wall time."""
         self.runtime = runtime
         self._shared = calls
-        self.output = calls.service.output
+        self.output = calls.default_service.output
         self.output.add_gauge(lambda: sum(call.unread_bytes for call in self._calls))
         self.admit = calls.admit
         self.refuse = calls.refuse

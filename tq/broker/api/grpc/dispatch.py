@@ -1,4 +1,4 @@
-"""Steps shared by all gRPC calls: parsing, authentication, memory accounting and error statuses.
+"""Steps shared by gRPC calls: parsing, authentication, namespaces, memory accounting and error statuses.
 
 Messages are parsed here because grpcio would report malformed bytes as INTERNAL. A TqError becomes a status
 with trailing metadata. Any other exception is logged and reported as INTERNAL.
@@ -10,8 +10,8 @@ third to the cost of a submit. Calls that wait or stream are coroutines.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 from urllib.parse import unquote
@@ -20,7 +20,7 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 
 from tq.broker.admission.limits import Admission
-from tq.broker.api.auth import authenticate_token, bearer_of
+from tq.broker.api.auth import authenticate_token, bearer_of, select_service
 from tq.broker.api.errors import status_of, with_task_ids
 from tq.broker.api.grpc.precheck import CHECKED_BYTES_MIN, check_item_counts
 from tq.broker.api.grpc.runtime.call import (
@@ -32,6 +32,7 @@ from tq.broker.api.grpc.runtime.call import (
     Handler,
     UnaryRequestHandler,
 )
+from tq.broker.api.stream_peer import StreamPeer
 from tq.broker.auth.permissions import Principal
 from tq.broker.backend import Peer
 from tq.broker.metrics.request_counters import RequestCounters
@@ -46,6 +47,7 @@ from tq.errors import (
 )
 from tq.limits import FRAME_BYTES_MAX
 from tq.messages import Push, Reply, Request
+from tq.namespaces import DEFAULT_NAMESPACE, name_error
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("grpc")
@@ -57,6 +59,7 @@ DETAILS_CHARS_MAX = 1_000
 REPORTED_IDS_MAX = 100
 """Task ids reported for an unknown outcome. Clients may drop a status with over 8 KiB of metadata."""
 OVERLOAD_RETRY_MS = 1_000
+NAMESPACE_METADATA = "tq-namespace"
 
 Context = Call
 M = TypeVar("M", bound=Message)
@@ -79,7 +82,8 @@ class GrpcDispatcher:
     """The state shared by the server's services. Use it only on the event loop."""
 
     def __init__(self, service: Service, admission: Admission, counters: RequestCounters) -> None:
-        self.service = service
+        """service: that of `default`. Handlers send requests to their call's own, `Call.service`."""
+        self.default_service = service
         self.limits = admission.limits
         self.counters = counters
         self.null_peer = NullPeer()
@@ -90,7 +94,7 @@ class GrpcDispatcher:
     # Authentication
 
     def admit(self, context: Context, then: Callable[[], None]) -> None:
-        """Authenticate a call from its metadata and call `then`, or reject it."""
+        """Authenticate a call from its metadata, select its namespace and call `then`; or reject it."""
         address = address_of(context)
 
         def known(principal: Principal | TqError) -> None:
@@ -98,32 +102,41 @@ class GrpcDispatcher:
                 self.refuse(context, principal)
             else:
                 context.caller = Caller(self.null_peer, principal, address)
+                self.default_service.select(principal, named, selected)
+
+        def selected(service: Service | TqError) -> None:
+            if isinstance(service, TqError):
+                self.refuse(context, service)
+            else:
+                _bind(context, service, named)
                 then()
 
         try:
             self.check_capacity()
             context.headers = headers_of(context)
-            token = token_of(context.headers)
+            token, named = token_of(context.headers), _namespace_of(context, context.headers)
         except TqError as error:
             self.refuse(context, error)
         else:
-            self.service.authenticate(token, known, address)
+            self.default_service.authenticate(token, known, address)
 
     async def caller(self, context: Context, peer: Peer | None = None) -> Caller:
-        """Authenticate the call. `peer` receives its pushes.
+        """Authenticate the call and select its namespace. `peer` receives its pushes.
 
-        Raises AuthenticationFailed, or BrokerUnavailable if the key check queue is full.
+        Raises AuthenticationFailed, or the errors of `Service.select`.
         """
         if context.caller is not None:
             return context.caller._replace(peer=peer or self.null_peer)
-        address = address_of(context)
-        principal = await authenticate_token(self.service, token_of(headers_of(context)), address)
+        address, headers = address_of(context), headers_of(context)
+        token, named = token_of(headers), _namespace_of(context, headers)
+        principal = await authenticate_token(self.default_service, token, address)
+        _bind(context, await select_service(self.default_service, principal, named), named)
         return Caller(peer or self.null_peer, principal, address)
 
     async def permit(self, context: Context, request: type[Request], peer: Peer | None = None) -> Caller:
         """Like `caller`, but raises PermissionDenied unless it may send this type of request."""
         caller = await self.caller(context, peer)
-        self.service.require(caller, request)
+        context.service.require(caller, request)
         return caller
 
     # Handlers
@@ -225,7 +238,7 @@ class GrpcDispatcher:
     def charged(self, caller: Caller, error: TqError) -> TqError:
         """Count a malformed request against the rate limit, and return the error to send."""
         if isinstance(error, BadRequest | PayloadTooLarge):
-            return self.service.charge(caller) or error
+            return self.default_service.charge(caller) or error
         return error
 
     # Streams and long polls
@@ -242,6 +255,22 @@ class GrpcDispatcher:
     def unregister_stream(self, open_call: LongLivedCall) -> None:
         self._open_calls.pop(open_call, None)
 
+    @contextmanager
+    def connected(self, context: Context, stream: LongLivedCall, caller: Caller) -> Iterator[None]:
+        """Register a stream, and count it as one of its namespace's connections.
+
+        Raises TooManyConnections, NamespaceNotFound or BrokerUnavailable.
+        """
+        connection = StreamPeer(stream.end)
+        if refusal := context.service.connect(connection):
+            raise refusal
+        try:
+            self.register_stream(stream, caller)
+            yield
+        finally:
+            self.unregister_stream(stream)
+            context.service.disconnected(connection)
+
     @property
     def open_stream_count(self) -> int:
         """Streams and waits that are open."""
@@ -250,7 +279,7 @@ class GrpcDispatcher:
     def sweep(self) -> None:
         """End the calls whose key has been revoked."""
         for open_call, caller in list(self._open_calls.items()):
-            if caller is not None and not self.service.is_key_valid(caller):
+            if caller is not None and not self.default_service.is_key_valid(caller):
                 name = caller.principal.name
                 open_call.end(
                     AuthenticationFailed(f"API key {name!r} was revoked or changed; call again with another")
@@ -322,6 +351,26 @@ def token_of(headers: Mapping[str, str]) -> str:
     return bearer_of(headers.get("authorization", ""))
 
 
+def _namespace_of(context: Context, headers: Mapping[str, str]) -> str:
+    """The namespace that a call names, empty when it names none. Raises BadRequest."""
+    named = headers.get(NAMESPACE_METADATA)
+    if named is None:
+        return ""
+    if any(name == NAMESPACE_METADATA and value != named for name, value in context.invocation_metadata()):
+        raise BadRequest(f"the metadata {NAMESPACE_METADATA} names several namespaces; send one")
+    # An empty value is probably an unset variable, and must not mean `default`.
+    if error := name_error(named):
+        raise BadRequest(f"{NAMESPACE_METADATA}: {error.text}")
+    return named
+
+
+def _bind(context: Context, service: Service, named: str) -> None:
+    """Repeat the namespace in the response, so that a client can tell that it was understood."""
+    context.service = service
+    if named or service.namespace != DEFAULT_NAMESPACE:
+        context.set_response_metadata(((NAMESPACE_METADATA, service.namespace),))
+
+
 def address_of(context: Context) -> str:
     """The caller's host; grpc names it `ipv4:127.0.0.1:4711` or `ipv6:%5B::1%5D:4711`."""
     peer = context.peer()
@@ -332,7 +381,7 @@ def address_of(context: Context) -> str:
 class CompoundOperation(NamedTuple):
     """A call that needs more than one request. `begin` reports the result once and must not raise."""
 
-    begin: Callable[[Caller, Callable[[Any], None]], None]
+    begin: Callable[[Service, Caller, Callable[[Any], None]], None]
 
 
 R = TypeVar("R", bound="Request | CompoundOperation")
@@ -402,7 +451,7 @@ class _UnaryCall(Generic[M, R]):
 
     def _read(self, cls: type[M], data: bytes, caller: Caller) -> DecodeResult[R]:
         if self._needs is not None and self._needs not in caller.principal.request_types:
-            self._calls.service.require(caller, self._needs, _named_in(cls, data))
+            self._call.service.require(caller, self._needs, _named_in(cls, data))
         return self._decode(parse(cls, data), self._call.headers)
 
     def _execute(self, caller: Caller, decoded: Callable[[], DecodeResult[R] | TqError]) -> None:
@@ -428,9 +477,9 @@ class _UnaryCall(Generic[M, R]):
             return
         self._request = request
         if isinstance(request, CompoundOperation):
-            request.begin(caller, self._replied)
+            request.begin(self._call.service, caller, self._replied)
         else:
-            self._calls.service.handle(caller, request, self._replied)
+            self._call.service.handle(caller, request, self._replied)
 
     def _replied(self, reply: Reply | Exception) -> None:
         """Must not raise, because the engine treats an exception here as fatal."""

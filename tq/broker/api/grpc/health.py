@@ -70,7 +70,7 @@ class Health:
                 self._notify()
             replied.set()
 
-        self._calls.service.handle(self._prober, messages.GetHealth(), on_reply)
+        self._calls.default_service.handle(self._prober, messages.GetHealth(), on_reply)
         await replied.wait()
 
     async def _poll(self) -> None:

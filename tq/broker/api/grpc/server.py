@@ -26,7 +26,6 @@ from tq.broker.api.grpc.work_stream import Work
 from tq.broker.api.grpc.workflow_service import Workflows
 from tq.broker.api.timeouts import Sweeper
 from tq.broker.auth.tls import TlsContext
-from tq.broker.events import EventBus
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Service
 from tq.clock import Clock, SystemClock
@@ -98,7 +97,6 @@ class GrpcServer:
         service: Service,
         admission: Admission,
         counters: RequestCounters,
-        event_bus: EventBus,
         *,
         additions: Sequence[Callable[[GrpcDispatcher], ExtraService]] = (),
         new_id: Callable[[], bytes] = new_id,
@@ -109,7 +107,7 @@ class GrpcServer:
         self._calls = calls = GrpcDispatcher(service, admission, counters)
         self._additions = tuple(make(calls) for make in additions)
         self._workflows = Workflows(calls, new_id=new_id)
-        task_queue = (TaskQueue(calls, new_id=new_id), Updates(calls, event_bus), Work(calls))
+        task_queue = (TaskQueue(calls, new_id=new_id), Updates(calls), Work(calls))
         services = {
             SERVICE: {name: each for part in task_queue for name, each in part.handlers().items()},
             Schedules.name: Schedules(calls, new_id=new_id).handlers(),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from functools import partial
 
 from tq import ids
 from tq.broker.api.grpc import decode, encode
@@ -18,8 +19,8 @@ from tq.broker.api.grpc.dispatch import (
 )
 from tq.broker.api.grpc.limits import limit_handlers
 from tq.broker.api.grpc.runtime.call import Handler
-from tq.broker.events import EVENTS_MAX, EventBus, Subscription
-from tq.broker.service import Caller
+from tq.broker.events import EVENTS_MAX
+from tq.broker.service import Caller, Service
 from tq.errors import TaskNotFound, TqError
 from tq.messages import (
     LOCAL,
@@ -107,15 +108,20 @@ class TaskQueue:
             wait = _Wait()
             caller = caller._replace(peer=wait)
             until_ended = self._wait_locally if level == LOCAL else self._wait
-            await until_ended(wait, caller, task_id, _seconds_to_wait(context, wait_ms))
+            await until_ended(context.service, wait, caller, task_id, _seconds_to_wait(context, wait_ms))
             caller = caller._replace(is_charged=True)
-        return encode.task(await self.view(caller, GetTask(task_id, 0, message.with_payload, level)))
+        view = await context.service.call(caller, GetTask(task_id, 0, message.with_payload, level))
+        assert isinstance(view, TaskView)
+        return encode.task(view)
 
-    async def _wait(self, wait: _Wait, caller: Caller, task_id: bytes, seconds: float) -> None:
+    async def _wait(
+        self, service: Service, wait: _Wait, caller: Caller, task_id: bytes, seconds: float
+    ) -> None:
         """Wait until the task finishes or the time is up."""
         self._calls.register_stream(wait, caller)
+        service.add_long_poll(wait)
         try:
-            watching = await self._calls.service.call(caller, Watch((task_id,)))
+            watching = await service.call(caller, Watch((task_id,)))
             assert isinstance(watching, Watching)
             if not watching.ended and not watching.unknown:
                 async with asyncio.timeout(seconds):
@@ -124,28 +130,25 @@ class TaskQueue:
             pass
         finally:
             self._calls.unregister_stream(wait)
-            self._calls.service.disconnected(wait)
+            service.disconnected(wait)
 
-    async def _wait_locally(self, wait: _Wait, caller: Caller, task_id: bytes, seconds: float) -> None:
+    async def _wait_locally(
+        self, service: Service, wait: _Wait, caller: Caller, task_id: bytes, seconds: float
+    ) -> None:
         """Wait on this node's own state, or ask the leader if the task has not been replicated here yet."""
         self._calls.register_stream(wait, caller)
         try:
             request = GetTask(task_id, round(seconds * 1000), consistency=LOCAL, with_result=False)
-            self._calls.service.handle(caller, request, wait.on_reply)
+            service.handle(caller, request, wait.on_reply)
             await wait.over.wait()
         finally:
             self._calls.unregister_stream(wait)
-            self._calls.service.disconnected(wait)
+            service.disconnected(wait)
         if isinstance(wait.reply, TaskNotFound):
             watch = _Wait()
-            await self._wait(watch, caller._replace(peer=watch, is_charged=True), task_id, seconds)
+            await self._wait(service, watch, caller._replace(peer=watch, is_charged=True), task_id, seconds)
         elif isinstance(wait.reply, TqError):
             raise wait.reply
-
-    async def view(self, caller: Caller, request: GetTask) -> TaskView:
-        reply = await self._calls.service.call(caller, request)
-        assert isinstance(reply, TaskView)
-        return reply
 
 
 def _submitted_one(request: Submit, reply: Submitted) -> pb.SubmitTaskResponse:
@@ -229,9 +232,8 @@ def _seconds_to_wait(context: Context, wait_ms: int) -> float:
 class Updates:
     """StreamTaskUpdates: one message for each observed change of a task."""
 
-    def __init__(self, calls: GrpcDispatcher, event_bus: EventBus) -> None:
+    def __init__(self, calls: GrpcDispatcher) -> None:
         self._calls = calls
-        self._event_bus = event_bus
 
     def handlers(self) -> dict[str, Handler]:
         """method name -> handler"""
@@ -246,16 +248,22 @@ class Updates:
         except TqError as error:
             raise self._calls.charged(caller, error) from None
         watched = _Watched()
+        with self._calls.connected(context, watched, caller):
+            await self._follow(context, caller, task_id, watched)
+
+    async def _follow(self, context: Context, caller: Caller, task_id: bytes, watched: _Watched) -> None:
+        subscribe = partial(
+            context.service.event_bus.subscribe, task_id=ids.to_text(task_id), on_ready=watched.changed.set
+        )
         # Subscribe before the first read, so that no change is missed.
-        subscription = self._subscribe(task_id, watched)
-        self._calls.register_stream(watched, caller)
+        subscription = subscribe()
         shown: object = None
         try:
             while True:
                 # Events only trigger a read, so changes are coalesced for a slow client.
                 watched.changed.clear()
                 subscription.take(EVENTS_MAX)
-                view = await self._calls.service.call(caller, GetTask(task_id))
+                view = await context.service.call(caller, GetTask(task_id))
                 assert isinstance(view, TaskView)
                 caller = caller._replace(is_charged=True)
                 if _fingerprint(view) != shown:
@@ -268,13 +276,9 @@ class Updates:
                     raise watched.error
                 if subscription.is_lagged:
                     subscription.close()
-                    subscription = self._subscribe(task_id, watched)
+                    subscription = subscribe()
         finally:
-            self._calls.unregister_stream(watched)
             subscription.close()
-
-    def _subscribe(self, task_id: bytes, watched: _Watched) -> Subscription:
-        return self._event_bus.subscribe(task_id=ids.to_text(task_id), on_ready=watched.changed.set)
 
 
 class _Watched:

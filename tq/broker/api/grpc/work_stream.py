@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from functools import partial
 
 from tq.broker.api.grpc import decode
@@ -218,7 +219,7 @@ class Work:
         self._calls = calls
         self._rejecting = 0
         self._streams: set[WorkStream] = set()
-        calls.service.output.add_gauge(lambda: sum(stream.waiting_bytes for stream in self._streams))
+        calls.default_service.output.add_gauge(lambda: sum(stream.waiting_bytes for stream in self._streams))
 
     def handlers(self) -> dict[str, Handler]:
         """method name -> handler"""
@@ -226,19 +227,17 @@ class Work:
 
     async def serve(self, context: Context) -> None:
         stream = WorkStream(self._calls, context)
-        try:
-            stream.caller = await self._calls.permit(context, Register, stream)
-        except TqError:
-            await self._read_first_message(context)
-            raise
-        self._calls.register_stream(stream, stream.caller)
-        self._streams.add(stream)
-        try:
+        with ExitStack() as stack:
+            try:
+                stream.caller = await self._calls.permit(context, Register, stream)
+                stack.enter_context(self._calls.connected(context, stream, stream.caller))
+            except TqError:
+                await self._read_first_message(context)
+                raise
+            self._streams.add(stream)
+            stack.callback(context.service.disconnected, stream)
+            stack.callback(self._streams.remove, stream)
             await stream.run()
-        finally:
-            self._streams.remove(stream)
-            self._calls.unregister_stream(stream)
-            self._calls.service.disconnected(stream)
 
     async def _read_first_message(self, context: Context) -> None:
         """Read one message before rejecting the stream.
@@ -265,7 +264,7 @@ class WorkStream:
     def __init__(self, calls: GrpcDispatcher, context: Context) -> None:
         self._calls = calls
         self._context = context
-        self.output = calls.service.output
+        self.output = calls.default_service.output
         self._outbox = Outbox(calls.limits.out_max_bytes)
         self._ready = asyncio.Event()
         self._can_read = asyncio.Event()
@@ -353,7 +352,7 @@ class WorkStream:
         parts = PendingAnswer(request.request_id, partial(self._answer, size))
         try:
             if request.HasField("register"):
-                reply = await self._calls.service.call(self.caller, decode.register_of(request.register))
+                reply = await self._context.service.call(self.caller, decode.register_of(request.register))
                 assert isinstance(reply, Registered)
                 parts.registered(reply)
             self._begin_parts(request, parts)
@@ -376,11 +375,11 @@ class WorkStream:
 
     def _begin_leases(self, request: Settle | Extend, parts: PendingAnswer) -> None:
         parts.begin()
-        self._calls.service.handle(self.caller, request, partial(parts.settled, request))
+        self._context.service.handle(self.caller, request, partial(parts.settled, request))
 
     def _begin(self, request: Request, parts: PendingAnswer) -> None:
         parts.begin()
-        self._calls.service.handle(self.caller, request, parts.end)
+        self._context.service.handle(self.caller, request, parts.end)
 
     def _answer(self, size: int, answer: pb.WorkAnswer | None) -> None:
         self._unanswered -= 1

@@ -61,7 +61,7 @@ class Workflows:
     async def _submit(self, context: Context, data: bytes) -> pb.SubmitWorkflowResponse:
         self._calls.check_capacity()
         caller = await self._calls.permit(context, SubmitWorkflow)
-        service = self._calls.service
+        service = context.service
         read = partial(read_workflow, data, self._new_id(), context.headers)
         is_small = len(data) <= INLINE_BYTES_MAX
         quota = None if is_small else service.quota(caller)

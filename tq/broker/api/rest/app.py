@@ -35,6 +35,7 @@ from tq.broker.api.rest.routes.docs import ApiDocs
 from tq.broker.api.rest.routes.events import KEY_CHECK_S, add_event_routes
 from tq.broker.api.rest.routes.health import RenderMetrics, add_health_routes
 from tq.broker.api.rest.routes.limits import add_limit_routes
+from tq.broker.api.rest.routes.namespaces import add_namespace_routes
 from tq.broker.api.rest.routes.schedules import add_schedule_routes
 from tq.broker.api.rest.routes.search import add_search_routes
 from tq.broker.api.rest.routes.tasks import (
@@ -46,7 +47,6 @@ from tq.broker.api.rest.routes.tasks import (
 )
 from tq.broker.api.rest.routes.workflows import add_workflow_routes
 from tq.broker.auth.permissions import PERMISSION_OF
-from tq.broker.events import EventBus
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Service
 from tq.clock import Clock
@@ -60,6 +60,7 @@ API = "/api/v1"
 class RestContext:
     """The application's dependencies.
 
+    service: that of `default`, through which the others are selected.
     stopping: set when shutdown begins.
     render_metrics: None if this port does not serve metrics.
     call_s_max: timeout for a call to the service.
@@ -68,7 +69,6 @@ class RestContext:
 
     service: Service
     counters: RequestCounters
-    events: EventBus
     clock: Clock
     new_id: Callable[[], bytes]
     render_metrics: RenderMetrics | None = None
@@ -119,13 +119,14 @@ def make_fastapi(
     add_bulk_routes(api)
     add_cluster_routes(api)
     add_limit_routes(api)
+    add_namespace_routes(api)
     add_overview_routes(api, context.node_id)
     add_schedule_routes(api, context.new_id)
     add_search_routes(api)
     add_task_routes(api, submits)
     add_read_routes(api, pages, context.stopping)
     add_workflow_routes(api, context.parser, context.new_id)
-    add_event_routes(versioned, dispatcher, context.events, responder, context.stopping, context.check_s)
+    add_event_routes(versioned, dispatcher, responder, context.stopping, context.check_s)
     app.include_router(versioned)
     root = Router(app.router, dispatcher, context.bodies)
     add_health_routes(root, context.stopping, context.render_metrics)

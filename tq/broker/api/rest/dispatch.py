@@ -1,4 +1,4 @@
-"""Sends HTTP requests to the service, with authentication, timeouts and rate-limit headers."""
+"""Sends HTTP requests to their namespace's service, with authentication, timeouts and rate limits."""
 
 from __future__ import annotations
 
@@ -7,19 +7,22 @@ from typing import TypeVar, cast
 
 from starlette.requests import HTTPConnection
 
-from tq.broker.api.auth import authenticate_token, bearer_of
+from tq.broker.api.auth import authenticate_token, bearer_of, select_service
 from tq.broker.api.errors import with_task_ids
 from tq.broker.api.rest.errors import HttpError, write_timeout
-from tq.broker.auth.permissions import PERMISSION_OF, Permission
+from tq.broker.api.rest.prefix import named_namespace
+from tq.broker.auth.permissions import PERMISSION_OF, Permission, prober
 from tq.broker.backend import Peer
 from tq.broker.service import Caller, NullPeer, Service
 from tq.errors import AuthenticationFailed, BadRequest, BrokerUnavailable, PayloadTooLarge, TqError
-from tq.messages import GetTask, Reply, Request
+from tq.messages import DeleteNamespace, GetHealth, GetTask, Health, Reply, Request
 
 CALL_S_MAX = 30.0
 """Timeout for the service's reply. Only a stalled disk or a lost quorum takes this long."""
 CALLER = "tq.caller"
 """ASGI scope key of the authenticated caller."""
+SERVICE = "tq.service"
+"""ASGI scope key of the service of the caller's namespace."""
 DISPATCHED = "tq.dispatched"
 """ASGI scope key, set once the request has reached the service."""
 NULL_PEER = NullPeer()
@@ -36,7 +39,9 @@ class RestDispatcher:
     """The route handlers' interface to the service. Methods raise TqError."""
 
     def __init__(self, service: Service, *, call_s_max: float) -> None:
-        self._service = service
+        """service: that of `default`."""
+        self._default = service
+        self._prober = Caller(NULL_PEER, prober())
         self._call_s_max = call_s_max
         self._loop = asyncio.get_running_loop()
 
@@ -59,11 +64,17 @@ class RestDispatcher:
         elif cost:
             caller = caller._replace(cost=cost)
         request.scope[DISPATCHED] = True
-        return await self.send(
-            caller if peer is NULL_PEER else caller._replace(peer=peer), message, reply_type
+        # A namespace's own service would close before it could report its deletion.
+        service = self._default if type(message) is DeleteNamespace else service_of(request)
+        return await self._send(
+            service, caller if peer is NULL_PEER else caller._replace(peer=peer), message, reply_type
         )
 
-    async def send(self, caller: Caller, message: Request, reply_type: type[R]) -> R:
+    async def probe(self) -> Health:
+        """Return the health of the node and of `default`, which needs no key."""
+        return await self._send(self._default, self._prober, GetHealth(), Health)
+
+    async def _send(self, service: Service, caller: Caller, message: Request, reply_type: type[R]) -> R:
         """Return the reply. A timeout raises OutcomeUnknown for a write and BrokerUnavailable for a read."""
         waiter: asyncio.Future[Reply | TqError] = self._loop.create_future()
 
@@ -71,7 +82,7 @@ class RestDispatcher:
             if not waiter.done():
                 waiter.set_result(reply)
 
-        self._service.handle(caller, message, on_reply)
+        service.handle(caller, message, on_reply)
         wait_s = message.wait_ms / 1000 if type(message) is GetTask else 0
         timer = self._loop.call_later(
             self._call_s_max + wait_s, lambda: on_reply(self._timeout_error(message))
@@ -91,14 +102,20 @@ class RestDispatcher:
         return write_timeout(self._call_s_max)
 
     async def caller(self, request: HTTPConnection, *, token: str | None = None) -> Caller:
-        """Authenticate by `token`, or else by the Authorization header. Raises AuthenticationFailed."""
+        """Authenticate by `token`, or else by the Authorization header, and select the namespace.
+
+        Raises AuthenticationFailed, or the errors of `Service.select`.
+        """
         known = request.scope.get(CALLER)
         if isinstance(known, Caller):
             return known
         address = request.client.host if request.client else ""
         if token is None:
             token = parse_authorization(request.headers.getlist("authorization"))
-        principal = await authenticate_token(self._service, token, address, wait_s_max=self._call_s_max)
+        principal = await authenticate_token(self._default, token, address, wait_s_max=self._call_s_max)
+        request.scope[SERVICE] = await select_service(
+            self._default, principal, named_namespace(request.scope), wait_s_max=self._call_s_max
+        )
         caller = request.scope[CALLER] = Caller(NULL_PEER, principal, address)
         return caller
 
@@ -107,27 +124,29 @@ class RestDispatcher:
     ) -> Caller:
         """Check a permission without calling the service. Raises AuthenticationFailed or PermissionDenied."""
         caller = await self.caller(request, token=token)
-        self._service.require(caller, message, request.path_params)
+        service_of(request).require(caller, message, request.path_params)
         return caller
 
     async def check_quota(self, request: HTTPConnection) -> None:
         """Raise RateLimited if the caller has no quota left. Call it before expensive parsing."""
         caller = await self.caller(request)
-        quota = self._service.quota(caller)
-        if quota is not None and quota.remaining < 1 and (refusal := self._service.charge(caller)):
+        quota = self._default.quota(caller)
+        if quota is not None and quota.remaining < 1 and (refusal := self._default.charge(caller)):
             raise refusal
 
     @property
     def asks_for_keys(self) -> bool:
-        return self._service.requires_auth
+        return self._default.requires_auth
 
     def is_key_valid(self, caller: Caller) -> bool:
         """False once the key is revoked."""
-        return self._service.is_key_valid(caller)
+        return self._default.is_key_valid(caller)
 
-    def disconnect(self, peer: Peer) -> None:
-        """Release the peer's watches."""
-        self._service.disconnected(peer)
+
+def service_of(request: HTTPConnection) -> Service:
+    """Return the service of an authenticated request's namespace."""
+    service: Service = request.scope[SERVICE]
+    return service
 
 
 def parse_authorization(authorization: list[str]) -> str:

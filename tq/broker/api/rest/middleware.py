@@ -1,4 +1,4 @@
-"""The outermost ASGI layer: origin checks, common headers, error handling and hot-path shortcuts.
+"""The outermost ASGI layer: namespaces, origin checks, common headers, errors and hot-path shortcuts.
 
 FastAPI adds about 200 microseconds to a request, and a task costs the broker about 100. The two submit
 endpoints and the task list are therefore called directly. They remain FastAPI routes, for OpenAPI and for
@@ -25,7 +25,7 @@ from tq.broker.api.rest.errors import (
     upgrade_required,
 )
 from tq.broker.api.rest.origins import check_origin
-from tq.broker.api.rest.prefix import with_prefixed_location
+from tq.broker.api.rest.prefix import strip_namespace, with_prefixed_location
 from tq.broker.api.rest.routes.dashboard import DashboardFiles
 from tq.broker.service import Service
 from tq.errors import TqError
@@ -70,7 +70,7 @@ class RootMiddleware:
             nonlocal is_started
             if message["type"] == "http.response.start":
                 is_started = True
-                headers = with_prefixed_location(message["headers"], scope["headers"])
+                headers = with_prefixed_location(message["headers"], scope)
                 message["headers"] = [*headers, _NOSNIFF, *rate_headers(self._service, scope)]
             await send(message)
 
@@ -88,13 +88,17 @@ class RootMiddleware:
                 await self._responder.response(internal_error())(scope, receive, send_with_headers)
 
     async def _open_socket(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["path"] == self._socket_path:
-            await self._app(scope, receive, send)
+        try:
+            strip_namespace(scope)
+            if scope["path"] != self._socket_path:
+                raise no_such_path(scope["path"])
+        except (TqError, HttpError) as error:
+            await WebSocket(scope, receive, send).send_denial_response(self._responder.response(error))
         else:
-            pending = self._responder.response(no_such_path(scope["path"]))
-            await WebSocket(scope, receive, send).send_denial_response(pending)
+            await self._app(scope, receive, send)
 
     async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
+        strip_namespace(scope)
         method = scope["method"]
         if method not in SAFE_METHODS:
             check_origin(scope, asks_for_keys=self._service.requires_auth)

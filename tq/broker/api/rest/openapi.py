@@ -27,6 +27,7 @@ from tq.errors import (
     AuthenticationFailed,
     BadRequest,
     BrokerUnavailable,
+    NamespaceNotFound,
     OutcomeUnknown,
     PayloadTooLarge,
     PermissionDenied,
@@ -53,7 +54,8 @@ RESERVED_PATH_ERROR = no_such_method("GET", "POST")
 
 DESCRIPTION = """\
 Manage the tasks, queues and workers of a tq broker. All errors have the same body, whose `outcome` says
-whether to retry. With authentication on, send `Authorization: Bearer KEY`.
+whether to retry. With authentication on, send `Authorization: Bearer KEY`. To select a namespace, put
+`/ns/NAME` before any path, or use a key that is bound to it.
 """
 
 
@@ -83,7 +85,7 @@ def route_spec(
     """
     common: tuple[type[TqError], ...] = (BadRequest, BrokerUnavailable, OutcomeUnknown)
     if PERMISSION_OF[request_type] is not None:
-        common += (Unsupported, AuthenticationFailed, PermissionDenied, RateLimited)
+        common += (Unsupported, AuthenticationFailed, PermissionDenied, RateLimited, NamespaceNotFound)
     if request_type is Submit:
         common += (QueueFull,)
     examples = [each if isinstance(each, HttpError) else each() for each in (*common, *errors)]
@@ -107,7 +109,14 @@ def route_spec(
 
 def any_key_route_spec(view: View[Any], text: str) -> dict[str, Any]:
     """Like `route_spec`, for a route that needs a valid key but no permission."""
-    examples = (BadRequest(), BrokerUnavailable(), AuthenticationFailed(), internal_error())
+    examples = (
+        BadRequest(),
+        BrokerUnavailable(),
+        AuthenticationFailed(),
+        PermissionDenied(),
+        NamespaceNotFound(),
+        internal_error(),
+    )
     responses: dict[int | str, dict[str, Any]] = error_responses(examples)
     responses[200] = _response(text, view)
     extra = {PERMISSION: ANY_KEY, "security": [{"key": []}, {}]}

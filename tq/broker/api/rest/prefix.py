@@ -1,6 +1,7 @@
-"""The path prefix that a reverse proxy has removed from a request, named by `X-Forwarded-Prefix`.
+"""The two prefixes that a path may have: a reverse proxy's, and then `/ns/NAME`.
 
-Any client can send the header, so it affects only the links in that client's own response.
+The proxy removes its own and names it in `X-Forwarded-Prefix`. Any client can send the header, so it affects
+only the links in that client's own response.
 """
 
 from __future__ import annotations
@@ -8,7 +9,10 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
+from starlette.types import Scope
+
 from tq.errors import BadRequest
+from tq.namespaces import name_error
 
 HEADER = b"x-forwarded-prefix"
 VARY = {"Vary": "X-Forwarded-Prefix"}
@@ -16,11 +20,35 @@ PREFIX_CHARS_MAX = 200
 _PREFIX = re.compile(r"(/[A-Za-z0-9_~-][A-Za-z0-9._~-]*)*")
 """Needs no escaping in HTML, JSON or a header, and cannot name another host or a parent directory."""
 
+NAMESPACES = "/ns/"
+_NAMESPACE = "tq.namespace"
+"""ASGI scope key of the namespace that the path named."""
+
 RawHeaders = Iterable[tuple[bytes, bytes]]
 
 
+def strip_namespace(scope: Scope) -> None:
+    """Move `/ns/NAME` out of the scope's path, so that every route matches under it. Raises BadRequest."""
+    if scope["path"].startswith(NAMESPACES):
+        name, _, rest = scope["path"].removeprefix(NAMESPACES).partition("/")
+        if error := name_error(name):
+            raise error
+        scope[_NAMESPACE], scope["path"] = name, f"/{rest}"
+
+
+def named_namespace(scope: Scope) -> str:
+    """Return the namespace that the path named, or "" if it named none."""
+    name: str = scope.get(_NAMESPACE, "")
+    return name
+
+
+def namespace_prefix(scope: Scope) -> str:
+    name = named_namespace(scope)
+    return NAMESPACES + name if name else ""
+
+
 def prefix_of(headers: RawHeaders) -> str:
-    """Return the prefix without a trailing slash, or "" if there is none. Raises BadRequest."""
+    """Return the proxy's prefix without a trailing slash, or "" if there is none. Raises BadRequest."""
     for name, value in headers:
         if name == HEADER:
             prefix = value.decode("latin-1").removesuffix("/")
@@ -33,12 +61,13 @@ def prefix_of(headers: RawHeaders) -> str:
     return ""
 
 
-def with_prefixed_location(response: RawHeaders, request: RawHeaders) -> RawHeaders:
-    """Prefix the response's Location. An invalid prefix is ignored, because the request has taken effect."""
+def with_prefixed_location(response: RawHeaders, scope: Scope) -> RawHeaders:
+    """Prefix the response's Location. An invalid header is ignored, because the request has taken effect."""
     try:
-        prefix = prefix_of(request).encode()
+        proxy = prefix_of(scope["headers"])
     except BadRequest:
-        return response
+        proxy = ""
+    prefix = (proxy + namespace_prefix(scope)).encode()
     if not prefix:
         return response
     return [(name, prefix + value if name == b"location" else value) for name, value in response]

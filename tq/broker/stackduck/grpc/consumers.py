@@ -19,7 +19,14 @@ from tq.broker.stackduck.grpc.job_views import JobViewBuilder, lease_of, message
 from tq.broker.stackduck.grpc.leases import JobLease, LeaseTable
 from tq.broker.stackduck.model.jobs import UNCHECKED, notification_of
 from tq.broker.stackduck.model.names import task_type_of, worker_name_of
-from tq.errors import AuthenticationFailed, BadRequest, BrokerUnavailable, PermissionDenied, TqError
+from tq.errors import (
+    AuthenticationFailed,
+    BadRequest,
+    BrokerUnavailable,
+    NamespaceNotFound,
+    PermissionDenied,
+    TqError,
+)
 from tq.limits import NAMES_MAX
 from tq.messages import Delivery
 from tq.proto import stackduck_pb2 as pb
@@ -27,6 +34,8 @@ from tq.telemetry.logs import get_logger
 
 _log = get_logger("grpc")
 
+DENIALS = (AuthenticationFailed, PermissionDenied, NamespaceNotFound)
+"""Reported as a gRPC status, because StackDuck has neither keys nor namespaces."""
 CLAIM_JOBS = 200
 """Maximum jobs per claim: enough to amortize a commit, few enough to release when a consumer leaves."""
 CLAIM_JOBS_FIRST = 4
@@ -39,7 +48,7 @@ POLL_S_MIN, POLL_S_MAX = 0.1, 2.0
 
 
 class Consumers:
-    """Serves ConsumeJobs streams."""
+    """Serves one namespace's ConsumeJobs streams."""
 
     def __init__(
         self,
@@ -59,22 +68,21 @@ class Consumers:
     async def consume(self, context: Context, data: bytes) -> None:
         """Stream jobs until the client disconnects."""
         request = parse(pb.ConsumeJobsRequest, data, self._calls)
-        session = ClaimSession(self._calls.service, self._leases.drop)
+        session = ClaimSession(context.service, self._leases.drop)
         caller = await self._calls.caller(context, session)
         if not request.job_types:
             raise BadRequest("job_types cannot be empty")
         bounded(request.job_types, "job_types", NAMES_MAX)
-        is_shared = self._calls.service.capabilities.ends_by_id
+        is_shared = context.service.capabilities.ends_by_id
         consumer = Consumer(session, caller, self._leases, self._views, is_store_shared=is_shared)
-        try:
-            await self._register(session, caller, request)
-            self._open.add(consumer)
-            self._calls.register_stream(consumer, caller)
-            await consumer.run(context)
-        finally:
-            self._calls.unregister_stream(consumer)
-            self._open.discard(consumer)
-            self._leave(session)
+        with self._calls.connected(context, consumer, caller):
+            try:
+                await self._register(session, caller, request)
+                self._open.add(consumer)
+                await consumer.run(context)
+            finally:
+                self._open.discard(consumer)
+                self._leave(session)
 
     async def _register(self, session: ClaimSession, caller: Caller, request: pb.ConsumeJobsRequest) -> None:
         try:
@@ -269,7 +277,7 @@ class Consumer:
 
     def _stream_error(self, error: TqError) -> TqError:
         """StackDuck has a fixed message for failures while it sends a new consumer's first jobs."""
-        if self._is_starting and not isinstance(error, (AuthenticationFailed, PermissionDenied)):
+        if self._is_starting and not isinstance(error, DENIALS):
             return TqError(UNCHECKED)
         return error
 

@@ -1,6 +1,6 @@
 """The seven methods of `stackduck.StackDuckService`.
 
-Invalid input and authentication or permission failures are gRPC statuses. Every other failure is OK with
+Invalid input and failures of the key or the namespace are gRPC statuses. Every other failure is OK with
 `success = false`, which is what StackDuck clients check.
 """
 
@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial
 from math import inf
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from tq.broker.api.grpc.decode import read_id, traced
 from tq.broker.api.grpc.dispatch import (
@@ -25,29 +25,39 @@ from tq.broker.api.grpc.dispatch import (
 )
 from tq.broker.api.grpc.runtime.call import Handler
 from tq.broker.api.parser_process import ParserProcess, is_slow_to_parse
-from tq.broker.service import Caller
+from tq.broker.service import Caller, Service
 from tq.broker.stackduck.grpc.completion import Done, JobFinisher
-from tq.broker.stackduck.grpc.consumers import Consumers
+from tq.broker.stackduck.grpc.consumers import DENIALS, Consumers
 from tq.broker.stackduck.grpc.dequeues import IDLE_S, Dequeues
 from tq.broker.stackduck.grpc.job_views import JobViewBuilder, message_of
 from tq.broker.stackduck.grpc.leases import LeaseTable
 from tq.broker.stackduck.model.enqueue import task_of
 from tq.broker.stackduck.model.jobs import REFUSAL
-from tq.errors import AuthenticationFailed, BadRequest, BrokerUnavailable, PermissionDenied, TqError
+from tq.errors import BadRequest, BrokerUnavailable, TqError
 from tq.ids import random_id, to_text
-from tq.messages import Claim, Request, Submit, Submitted
+from tq.messages import Claim, Submit, Submitted
 from tq.proto import stackduck_pb2 as pb
 from tq.protocol.validate import check_tasks
 from tq.task import ERROR_CHARS_MAX, TaskSpec
 
-FinishJob: TypeAlias = Callable[[Caller, bytes, str, Done], None]
+FinishJob: TypeAlias = Callable[[JobFinisher, Caller, bytes, str, Done], None]
 FinishRequest: TypeAlias = pb.CompleteJobRequest | pb.FailJobRequest | pb.RetryJobRequest
 FinishResponse: TypeAlias = pb.CompleteJobResponse | pb.FailJobResponse | pb.RetryJobResponse
 
-DENIALS = (AuthenticationFailed, PermissionDenied)
-"""Reported as a gRPC status: StackDuck has no API keys, so its responses have no field for these."""
 RENEW_INTERVAL_S = 300.0
 """Interval between lease renewals for open streams; well under the 30-minute lease."""
+
+
+class _Jobs(NamedTuple):
+    """One namespace's sessions and leases."""
+
+    consumers: Consumers
+    dequeues: Dequeues
+    finisher: JobFinisher
+
+    def stop(self) -> None:
+        self.consumers.stop()
+        self.dequeues.stop()
 
 
 class StackDuck:
@@ -63,14 +73,11 @@ class StackDuck:
     ) -> None:
         self._calls = calls
         self._new_id = new_id
-        self._leases = LeaseTable()
+        self._idle_s = idle_s
+        self._jobs: dict[Service, _Jobs] = {}
         self._submit_parser = ParserProcess()
         # Separate and unbounded: accepted jobs must not be refused or wait behind new submissions.
         self._delivery_parser = ParserProcess(waiting_bytes_max=inf)
-        views = JobViewBuilder(calls.service, self._delivery_parser)
-        self._consumers = Consumers(calls, self._leases, views, new_id=new_id)
-        self._dequeues = Dequeues(calls.service, self._leases, views, new_id=new_id, idle_s=idle_s)
-        self._finisher = JobFinisher(calls.service, self._leases)
         self._timer = asyncio.get_running_loop().call_later(RENEW_INTERVAL_S, self._renew)
 
     def handlers(self) -> dict[str, Handler]:
@@ -86,24 +93,37 @@ class StackDuck:
             ),
             "DequeueJob": unary(self.dequeue_job),
             "DequeueRetriedJob": unary(self.dequeue_retried_job),
-            "ConsumeJobs": streaming(self._consumers.consume),
+            "ConsumeJobs": streaming(self.consume_jobs),
             "CompleteJob": self._finish_handler(
-                pb.CompleteJobRequest, self._finisher.complete, pb.CompleteJobResponse
+                pb.CompleteJobRequest, JobFinisher.complete, pb.CompleteJobResponse
             ),
-            "FailJob": self._finish_handler(pb.FailJobRequest, self._finisher.fail, pb.FailJobResponse),
-            "RetryJob": self._finish_handler(pb.RetryJobRequest, self._finisher.retry, pb.RetryJobResponse),
+            "FailJob": self._finish_handler(pb.FailJobRequest, JobFinisher.fail, pb.FailJobResponse),
+            "RetryJob": self._finish_handler(pb.RetryJobRequest, JobFinisher.retry, pb.RetryJobResponse),
         }
 
     def stop(self) -> None:
         self._timer.cancel()
-        self._consumers.stop()
-        self._dequeues.stop()
+        for jobs in self._jobs.values():
+            jobs.stop()
         self._submit_parser.close()
         self._delivery_parser.close()
 
+    def _jobs_of(self, service: Service) -> _Jobs:
+        if service not in self._jobs:
+            leases, views = LeaseTable(), JobViewBuilder(service, self._delivery_parser)
+            self._jobs[service] = _Jobs(
+                Consumers(self._calls, leases, views, new_id=self._new_id),
+                Dequeues(service, leases, views, new_id=self._new_id, idle_s=self._idle_s),
+                JobFinisher(service, leases),
+            )
+        return self._jobs[service]
+
     def _renew(self) -> None:
-        self._consumers.renew()
-        self._dequeues.renew()
+        for service in [each for each in self._jobs if each.is_deleted]:
+            self._jobs.pop(service).stop()
+        for jobs in self._jobs.values():
+            jobs.consumers.renew()
+            jobs.dequeues.renew()
         self._timer = asyncio.get_running_loop().call_later(RENEW_INTERVAL_S, self._renew)
 
     # ------------------------------------------------------------ jobs in
@@ -135,11 +155,14 @@ class StackDuck:
 
     # ------------------------------------------------------------ jobs out
 
+    async def consume_jobs(self, context: Context, data: bytes) -> None:
+        await self._jobs_of(context.service).consumers.consume(context, data)
+
     async def dequeue_job(self, context: Context, data: bytes) -> pb.DequeueJobResponse:
         request = parse(pb.DequeueJobRequest, data, self._calls)
-        caller = await self._caller(context, Claim)
+        caller = await self._calls.permit(context, Claim)
         try:
-            job = await self._dequeues.take(caller, request.queue_name)
+            job = await self._jobs_of(context.service).dequeues.take(caller, request.queue_name)
         except TqError as error:
             _raise_denials(error)
             return pb.DequeueJobResponse(success=False, error_message=error.text)
@@ -147,7 +170,7 @@ class StackDuck:
 
     async def dequeue_retried_job(self, context: Context, data: bytes) -> pb.DequeueRetriedJobResponse:
         request = parse(pb.DequeueRetriedJobRequest, data, self._calls)
-        await self._caller(context, Claim)
+        await self._calls.permit(context, Claim)
         # In StackDuck this wakes the consumers of a retried job. tq dispatches it without prompting.
         return pb.DequeueRetriedJobResponse(success=request.HasField("job"))
 
@@ -168,7 +191,11 @@ class StackDuck:
             error = (
                 "" if isinstance(request, pb.CompleteJobRequest) else request.error_message[:ERROR_CHARS_MAX]
             )
-            return CompoundOperation(lambda caller, done: finish(caller, job_id, error, done))
+            return CompoundOperation(
+                lambda service, caller, done: finish(
+                    self._jobs_of(service).finisher, caller, job_id, error, done
+                )
+            )
 
         return unary_handler(
             self._calls,
@@ -178,12 +205,6 @@ class StackDuck:
             needs=Claim,
             map_error=lambda error: None if isinstance(error, DENIALS) else response(success=False),
         )
-
-    async def _caller(self, context: Context, request_type: type[Request]) -> Caller:
-        """Authenticate the caller and check that it may make this type of request."""
-        caller = await self._calls.caller(context)
-        self._calls.service.require(caller, request_type)
-        return caller
 
 
 def _submit(spec: TaskSpec, headers: Mapping[str, str]) -> Decoded[Submit]:

@@ -275,12 +275,16 @@ async def serving(
     unhandled: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
     service = Service(
-        backend or engine.backend, access or OpenAccess(), admission, counters, unhandled.append, rates
+        backend or engine.backend,
+        access or OpenAccess(),
+        admission,
+        counters,
+        unhandled.append,
+        rates,
+        event_bus=engine.event_bus,
     )
     additions = (partial(StackDuck, idle_s=idle_s),)
-    server = GrpcServer(
-        service, admission, counters, engine.event_bus, additions=additions, clock=_AheadClock(ahead_ms)
-    )
+    server = GrpcServer(service, admission, counters, additions=additions, clock=_AheadClock(ahead_ms))
     host, port = await server.open("127.0.0.1", 0, tls)
     api = Serving(server, engine, service, counters, f"{host}:{port}", Client(cast(Any, None)))
     api.client = api.connect()

@@ -186,15 +186,15 @@ async def scripted(
     admission = Admission(limits or Limits())
     defects: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: defects.append(context))
-    service = Service(backend, access or OpenAccess(), admission, counters, defects.append, rates)
-    event_bus = event_bus or EventBus()
+    service = Service(
+        backend, access or OpenAccess(), admission, counters, defects.append, rates, event_bus=event_bus
+    )
     parts = RestContext(
         service,
         counters,
-        event_bus,
         SystemClock(),
         new_id,
-        lambda accept: ("text/plain", b"up 1\n"),
+        lambda accept, reach: ("text/plain", b"up 1\n"),
         bodies=bodies or BodyReader(),
         call_s_max=call_s_max,
         check_s=check_s,
@@ -203,7 +203,7 @@ async def scripted(
     host, port = await server.open("127.0.0.1", 0)
     try:
         async with httpx.AsyncClient(base_url=f"http://{host}:{port}", timeout=WAIT_S, verify=False) as http:
-            api = ScriptedServer(server, backend, event_bus, parts, counters, host, port, http)
+            api = ScriptedServer(server, backend, service.event_bus, parts, counters, host, port, http)
             yield api
     finally:
         for writer in api.dialled:

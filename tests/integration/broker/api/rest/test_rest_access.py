@@ -38,7 +38,7 @@ class Keys:
     is_open = False
 
     def __init__(self) -> None:
-        self.known = {str(each): principal(str(each), (each,)) for each in Permission}
+        self.known = {str(each): principal(str(each), (each,), namespace="*") for each in Permission}
 
     def authenticate(self, token: str, verdict: AuthCallback, address: str = "") -> None:
         verdict(self.known.get(token) or AuthenticationFailed())

@@ -201,6 +201,8 @@
  * @property {boolean} keys_on
  * @property {string} version
  * @property {string} node_id
+ * @property {string} namespace The namespace of this request.
+ * @property {string|null} key_namespace The key's setting: a name, or `*` for all.
  */
 
 /**
@@ -221,6 +223,31 @@
  * @property {string} version
  * @property {number} cluster_version
  * @property {number} max_cluster_version
+ */
+
+/**
+ * @typedef {object} NamespaceList
+ * @property {Array<NamespaceShown>} namespaces
+ */
+
+/**
+ * @typedef {object} NamespaceSettingsShown
+ * @property {number|null} max_waiting
+ * @property {string|null} submit_rate
+ * @property {number|null} max_connections
+ * @property {number|null} retention_seconds
+ * @property {number|null} dead_letter_retention_seconds
+ */
+
+/**
+ * @typedef {object} NamespaceShown
+ * @property {string} name
+ * @property {NamespaceSettingsShown} settings
+ * @property {string|null} created_at
+ * @property {number} waiting
+ * @property {number} running
+ * @property {number} dead_letters
+ * @property {number} workers
  */
 
 /**

@@ -84,6 +84,8 @@ class AioStream:
         remaining = context.time_remaining()
         self.method = method.encode()
         self.metadata: Metadata = context.invocation_metadata() or ()
+        self.response_metadata: Metadata = ()
+        self._sent_headers = False
         self.deadline_s: float = math.inf if remaining is None else time.time() + remaining
         self._context = context
         self._peer: str = context.peer()
@@ -114,17 +116,29 @@ class AioStream:
         self._closed.add_done_callback(lambda closed: done(closed.result()))
 
     def send_headers(self, done: Callable[[bool], None]) -> None:
-        self._start(partial(self._context.send_initial_metadata, ()), lambda error: done(error is None))
+        self._sent_headers = True
+        send = partial(self._context.send_initial_metadata, self.response_metadata)
+        self._start(send, lambda error: done(error is None))
 
     def send(self, data: bytes, done: Callable[[bool], None], *, more_follows: bool) -> None:
-        self._start(partial(self._context.write, data), lambda error: done(error is None))
+        if self._owes_headers:
+            self.send_headers(lambda _: self.send(data, done, more_follows=more_follows))
+        else:
+            self._start(partial(self._context.write, data), lambda error: done(error is None))
 
     def finish(self, data: bytes | None, status: Status, done: Callable[[], None]) -> None:
         self.on_close(lambda _: done())
-        if data is None:
-            self._set_status(status)
-        else:
+        if data is not None:
             self.send(data, lambda _: self._set_status(status), more_follows=False)
+        elif self._owes_headers:
+            self.send_headers(lambda _: self._set_status(status))
+        else:
+            self._set_status(status)
+
+    @property
+    def _owes_headers(self) -> bool:
+        """grpcio sends empty headers by itself."""
+        return bool(self.response_metadata) and not self._sent_headers
 
     def cancel(self) -> None:
         """grpc.aio cannot reset a stream, so the status waits behind any unread message."""

@@ -18,7 +18,7 @@ import grpc
 from tq.broker.api.grpc.runtime.interfaces import Metadata, Runtime, Status, Stream
 from tq.broker.api.grpc.runtime.response_limit import LARGE_BYTES
 from tq.broker.output.budget import OutputBudget
-from tq.broker.service import Caller
+from tq.broker.service import Caller, Service
 from tq.errors import BadRequest, TqError, Unsupported
 from tq.telemetry.logs import get_logger
 
@@ -68,7 +68,7 @@ class Host(Protocol):
         ...
 
     def admit(self, call: Call, then: Callable[[], None]) -> None:
-        """Authenticate the call, set `caller` and `headers`, and call `then`; or reject it."""
+        """Authenticate the call, set `caller`, `service` and `headers`, and call `then`; or reject it."""
         ...
 
     def refuse(self, call: Call, error: TqError) -> None:
@@ -94,6 +94,9 @@ class Call:
     `caller` and `headers` are set for authenticated methods with a single request. `unread_bytes` is the
     size of the message that is being sent, and `writes` counts the streamed ones.
     """
+
+    service: Service
+    """That of the caller's namespace. Set once the call is authenticated."""
 
     def __init__(self, stream: Stream, handler: Handler | None, host: Host) -> None:
         """`handler` is None for an unknown method."""
@@ -159,6 +162,11 @@ class Call:
 
     def invocation_metadata(self) -> Metadata:
         return self._metadata
+
+    def set_response_metadata(self, metadata: Metadata) -> None:
+        """Call it before anything is sent."""
+        if self._stream is not None:
+            self._stream.response_metadata = metadata
 
     def peer(self) -> str:
         """The peer's address in gRPC's format: `ipv4:127.0.0.1:4711`."""

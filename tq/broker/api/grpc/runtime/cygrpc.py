@@ -93,11 +93,20 @@ class CoreListener:
 
 
 class CoreStream:
-    __slots__ = ("_call", "_is_watched", "_sent_headers", "deadline_s", "metadata", "method")
+    __slots__ = (
+        "_call",
+        "_is_watched",
+        "_sent_headers",
+        "deadline_s",
+        "metadata",
+        "method",
+        "response_metadata",
+    )
 
     def __init__(self, accepted: Any) -> None:
         self.method: bytes = accepted.call_details.method
         self.metadata: Metadata = accepted.invocation_metadata or ()
+        self.response_metadata: Metadata = ()
         self.deadline_s: float = accepted.call_details.deadline
         self._call = accepted.call
         self._sent_headers = self._is_watched = False
@@ -141,4 +150,4 @@ class CoreStream:
         if self._sent_headers:
             return []
         self._sent_headers = True
-        return [cygrpc.SendInitialMetadataOperation(None, NO_FLAGS)]
+        return [cygrpc.SendInitialMetadataOperation(self.response_metadata or None, NO_FLAGS)]

@@ -23,6 +23,8 @@ class Stream(Protocol):
 
     method: bytes
     metadata: Metadata
+    response_metadata: Metadata
+    """Sent with the response headers. Empty unless it is set before them."""
     deadline_s: float
     """Wall time; very large if the call has no deadline."""
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from tq.broker.auth.permissions import Permission
 from tq.errors import Outcome
 from tq.json_views.values import BOOLEAN, ID, TEXT, TIME, one_of
-from tq.json_views.view import Field, JsonType, View, array, itself, reference
+from tq.json_views.view import Field, JsonType, View, array, itself, or_null, reference
 from tq.messages import PauseQueue, ResumeQueue
 
 _PERMISSION = JsonType(
@@ -51,6 +51,8 @@ ME = View[SimpleNamespace](
     Field("keys_on", BOOLEAN),
     Field("version", TEXT),
     Field("node_id", TEXT),
+    Field("namespace", TEXT, description="The namespace of this request."),
+    Field("key_namespace", or_null(TEXT), description="The key's setting: a name, or `*` for all."),
     description="The caller. `keys_on` is true if authentication is enabled.",
 )
 PROBE = View[str]("Alive", Field("status", TEXT, itself))

@@ -26,7 +26,14 @@ from pydantic_core.core_schema import CoreSchema, no_info_before_validator_funct
 
 from tq.errors import BadRequest
 from tq.ids import from_text, to_text
-from tq.limits import CHANGE_TASKS_MAX, FINGERPRINT_CHARS_MAX, PURGE_TASKS_MAX, TIME_MS_MAX
+from tq.limits import (
+    CHANGE_TASKS_MAX,
+    FINGERPRINT_CHARS_MAX,
+    NAMESPACE_QUOTA_MAX,
+    PURGE_TASKS_MAX,
+    TIME_MS_MAX,
+)
+from tq.namespaces import NAME_PATTERN, NAME_RULE, name_error
 from tq.parsing import parse_priority, parse_status, parse_timestamp
 from tq.retry import DELAY_MS_MAX
 from tq.task import (
@@ -80,6 +87,12 @@ def _base64(value: object) -> bytes | None:
     except (binascii.Error, ValueError):
         pass
     raise ValueError("should be base64 with padding; or send payload_json")
+
+
+def _namespace(name: str) -> str:
+    if name_error(name):
+        raise ValueError(f"should be {NAME_RULE}, as in 'shop-staging'")
+    return name
 
 
 def _integral(value: object) -> object:
@@ -240,3 +253,8 @@ Fingerprint: TypeAlias = Annotated[
 Cursor: TypeAlias = Annotated[str, StringConstraints(pattern=r"^[1-9][0-9]{0,17}$")]
 PurgeLimit: TypeAlias = Annotated[int, Field(ge=1, le=PURGE_TASKS_MAX), BeforeValidator(_integral)]
 LimitSize: TypeAlias = Annotated[int, Field(ge=1, le=LIMIT_SIZE_MAX), BeforeValidator(_integral)]
+NamespaceName: TypeAlias = Annotated[
+    str, AfterValidator(_namespace), WithJsonSchema({"type": "string", "pattern": f"^{NAME_PATTERN}$"})
+]
+Quota: TypeAlias = Annotated[int, Field(ge=0, le=NAMESPACE_QUOTA_MAX), BeforeValidator(_integral)]
+Retention: TypeAlias = Annotated[int, _milliseconds(0, TIME_MS_MAX), _seconds_schema(0, TIME_MS_MAX)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from starlette.requests import Request
 from starlette.responses import Response
 
+from tq.broker.api.rest.dispatch import service_of
 from tq.broker.api.rest.errors import json_response
 from tq.broker.api.rest.models.parameters import (
     DeadLettersQuery,
@@ -92,7 +93,7 @@ def add_overview_routes(api: Router, node_id: str) -> None:
 
     @api.handle("GET /me", any_key_route_spec(ME, "The caller"))
     async def get_caller(request: Request, query: NoParameters) -> Response:
-        """Get the key's name and permissions. With authentication off, all are granted."""
+        """Get the key's name, permissions and namespace. With authentication off, all are granted."""
         who = (await api.dispatcher.caller(request)).principal
         is_admin = Permission.ADMIN in who.permissions
         document = ME.encode_values(
@@ -101,6 +102,8 @@ def add_overview_routes(api: Router, node_id: str) -> None:
             keys_on=api.dispatcher.asks_for_keys,
             version=VERSION,
             node_id=node_id,
+            namespace=service_of(request).namespace,
+            key_namespace=who.namespace,
         )
         return json_response(document)
 

@@ -14,7 +14,7 @@ from starlette.responses import HTMLResponse, Response
 
 from tq.broker.api.rest.errors import no_such_path
 from tq.broker.api.rest.openapi import build_openapi
-from tq.broker.api.rest.prefix import VARY, prefix_of
+from tq.broker.api.rest.prefix import VARY, namespace_prefix, prefix_of
 
 POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data:; "
@@ -33,7 +33,7 @@ _PAGE = """<!doctype html>
 <script src="docs/start.js"></script>
 </html>
 """
-"""Links are relative, so that the page works under a proxy's path prefix."""
+"""Links are relative, so that the page works under a proxy's or a namespace's prefix."""
 _START = b"SwaggerUIBundle({url: 'openapi.json', dom_id: '#api', validatorUrl: null, showExtensions: true});"
 
 Paths = list[tuple[re.Pattern[str], frozenset[str]]]
@@ -56,7 +56,7 @@ class ApiDocs:
         @self._app.get("/openapi.json", include_in_schema=False)
         async def document(request: Request) -> Response:
             body = (await self._content()).document
-            if prefix := prefix_of(request.headers.raw):
+            if prefix := prefix_of(request.headers.raw) + namespace_prefix(request.scope):
                 body = json.dumps({**json.loads(body), "servers": [{"url": prefix}]}).encode()
             return Response(body, media_type="application/json", headers=VARY)
 

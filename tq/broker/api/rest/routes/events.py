@@ -11,17 +11,19 @@ import binascii
 import json
 from base64 import urlsafe_b64decode
 from typing import Annotated, Any, Literal
+from weakref import WeakKeyDictionary
 
 from fastapi import APIRouter
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
 from tq import ids, json_views
-from tq.broker.api.rest.dispatch import RestDispatcher
+from tq.broker.api.rest.dispatch import RestDispatcher, service_of
 from tq.broker.api.rest.errors import ErrorResponder, validation_error
 from tq.broker.api.rest.models.requests import Status
 from tq.broker.api.rest.models.types import Name, TaskIdText
 from tq.broker.api.rest.origins import check_origin
+from tq.broker.api.stream_peer import StreamPeer
 from tq.broker.events import BrokerEvent, EventBus, Subscription
 from tq.broker.service import Caller
 from tq.errors import AuthenticationFailed, BadRequest, TqError
@@ -33,7 +35,7 @@ CACHE_CHARS_MAX = 1_000_000
 
 
 class EventEncoder:
-    """Encodes each recent event once for all subscribers. Not thread-safe."""
+    """Encodes each recent event of one bus once for all subscribers. Not thread-safe."""
 
     def __init__(self, chars_max: int = CACHE_CHARS_MAX) -> None:
         self._chars_max = chars_max
@@ -69,7 +71,7 @@ EVENTS_PER_BATCH = 100
 """Events sent before yielding to the event loop."""
 KEY_CHECK_S = 5.0
 """How often a stream checks whether its key was revoked."""
-BAD_MESSAGE, KEY_REVOKED, TOO_SLOW, RESTARTING = 4000, 4001, 4008, 1012
+BAD_MESSAGE, KEY_REVOKED, NAMESPACE_DELETED, TOO_SLOW, RESTARTING = 4000, 4001, 4004, 4008, 1012
 NAMES_MAX = 100
 REASON_BYTES_MAX = 120
 """A close frame holds 125 bytes, two of which are the code."""
@@ -199,13 +201,13 @@ class EventStream:
 def add_event_routes(
     router: APIRouter,
     dispatcher: RestDispatcher,
-    bus: EventBus,
     responder: ErrorResponder,
     stopping: asyncio.Event,
     check_s: float,
 ) -> None:
     """Streams check for a revoked key every `check_s` seconds."""
-    encoder = EventEncoder()
+    # Sequence numbers, which key the cache, repeat between namespaces.
+    encoders: WeakKeyDictionary[EventBus, EventEncoder] = WeakKeyDictionary()
 
     @router.websocket("/events")
     async def events(socket: WebSocket) -> None:
@@ -213,34 +215,48 @@ def add_event_routes(
             check_origin(socket.scope, asks_for_keys=dispatcher.asks_for_keys)
             caller = await dispatcher.authorize(socket, Watch, token=_offered_key(socket))
             event_filter, since = _parse_query(socket)
+            service, deleted = service_of(socket), asyncio.Event()
+            connection = StreamPeer(lambda _: deleted.set())
+            if refusal := service.connect(connection):
+                raise refusal
         except TqError as error:
             await socket.send_denial_response(responder.response(error))
             return
-        await socket.accept(SUBPROTOCOL if SUBPROTOCOL in socket.scope["subprotocols"] else None)
-        stream = EventStream(socket, bus, encoder, event_filter, since)
+        bus = service.event_bus
+        stream = EventStream(socket, bus, encoders.setdefault(bus, EventEncoder()), event_filter, since)
         try:
-            code, reason = await _run(stream, dispatcher, caller, stopping, check_s)
+            await socket.accept(SUBPROTOCOL if SUBPROTOCOL in socket.scope["subprotocols"] else None)
+            code, reason = await _run(stream, deleted, dispatcher, caller, stopping, check_s)
             await socket.close(code, reason.encode()[:REASON_BYTES_MAX].decode(errors="ignore"))
         except WebSocketDisconnect:
             return
         finally:
             stream.close()
+            service.disconnected(connection)
 
 
 async def _run(
-    stream: EventStream, dispatcher: RestDispatcher, caller: Caller, stopping: asyncio.Event, check_s: float
+    stream: EventStream,
+    deleted: asyncio.Event,
+    dispatcher: RestDispatcher,
+    caller: Caller,
+    stopping: asyncio.Event,
+    check_s: float,
 ) -> tuple[int, str]:
     """Run a stream and return its close code and reason. Raises WebSocketDisconnect."""
     sending = asyncio.ensure_future(stream.send())
     listening = asyncio.ensure_future(stream.listen())
     lagging = asyncio.ensure_future(stream.lagged.wait())
     ending = asyncio.ensure_future(stopping.wait())
-    tasks: set[asyncio.Future[Any]] = {sending, listening, lagging, ending}
+    deletion = asyncio.ensure_future(deleted.wait())
+    tasks: set[asyncio.Future[Any]] = {sending, listening, lagging, ending, deletion}
     try:
         while True:
             done, _ = await asyncio.wait(tasks, timeout=check_s, return_when=asyncio.FIRST_COMPLETED)
             if ending in done:
                 return RESTARTING, "the broker is stopping; connect again"
+            if deletion in done:
+                return NAMESPACE_DELETED, "the namespace was deleted"
             if lagging in done:
                 return TOO_SLOW, f"too slow: events were dropped; connect again with since={stream.last_seq}"
             if listening in done:

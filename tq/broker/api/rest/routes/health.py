@@ -4,33 +4,36 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TypeAlias
 
 from starlette.requests import Request
 from starlette.responses import Response
 
-from tq.broker.api.rest.dispatch import NULL_PEER
+from tq.broker.api.rest.dispatch import RestDispatcher
 from tq.broker.api.rest.errors import json_response
 from tq.broker.api.rest.models.parameters import NoParameters
 from tq.broker.api.rest.models.responses import PROBE
 from tq.broker.api.rest.openapi import route_spec
+from tq.broker.api.rest.prefix import named_namespace
 from tq.broker.api.rest.router import Router
-from tq.broker.auth.permissions import prober
-from tq.broker.service import Caller
+from tq.errors import AuthenticationFailed, BrokerUnavailable
 from tq.json_views.cluster import HEALTH
 from tq.messages import GetHealth, GetStats, Health, Ping
 
-RenderMetrics: TypeAlias = Callable[[str], tuple[str, bytes]]
-"""Maps an Accept header to a content type and body."""
+RenderMetrics: TypeAlias = Callable[[str, str], tuple[str, bytes]]
+"""Maps an Accept header and a key's `namespace` setting to a content type and body."""
 
 
 def add_health_routes(root: Router, stopping: asyncio.Event, render: RenderMetrics | None) -> None:
     """`/metrics` is omitted if `render` is None."""
-    probe_caller = Caller(NULL_PEER, prober())
 
     async def health(request: Request, query: NoParameters) -> Response:
-        """Get the broker's health. Returns 503 if it is degraded by more than a missing node."""
-        found = await root.dispatcher.send(probe_caller, GetHealth(), Health)
+        """Get the broker's health. Returns 503 if it is degraded by more than a missing node.
+
+        The counts are those of the caller's namespace. Only `default` needs no key.
+        """
+        found = await _health_for(root.dispatcher, request)
         if stopping.is_set():
             found = found.degraded("the broker is stopping")
         return json_response(HEALTH.encode(found), 200 if found.passes else 503)
@@ -47,7 +50,7 @@ def add_health_routes(root: Router, stopping: asyncio.Event, render: RenderMetri
     @root.handle("GET /readyz", route_spec(GetHealth, PROBE, "Ready", other_statuses={503: "Not ready"}))
     async def readyz(request: Request, query: NoParameters) -> Response:
         """Readiness probe. Returns 503 while the node cannot accept tasks."""
-        found = await root.dispatcher.send(probe_caller, GetHealth(), Health)
+        found = await root.dispatcher.probe()
         is_ready = found.is_ready and not stopping.is_set()
         return json_response(PROBE.encode("ready" if is_ready else "not ready"), 200 if is_ready else 503)
 
@@ -56,12 +59,22 @@ def add_health_routes(root: Router, stopping: asyncio.Event, render: RenderMetri
     )
     async def leaderz(request: Request, query: NoParameters) -> Response:
         """Leader probe, for TCP proxies. Returns 200 only at a node that leads and is ready."""
-        found = await root.dispatcher.send(probe_caller, GetHealth(), Health)
+        found = await root.dispatcher.probe()
         leads = found.is_leader and found.is_ready and not stopping.is_set()
         return json_response(PROBE.encode("leader" if leads else "not leader"), 200 if leads else 503)
 
     if render is not None:
         _add_metrics(root, render)
+
+
+async def _health_for(dispatcher: RestDispatcher, request: Request) -> Health:
+    if named_namespace(request.scope):
+        return await dispatcher.call(request, GetHealth(), Health)
+    if "authorization" in request.headers:
+        # A probe must not fail because it sends a stale key, or because key checks are backed up.
+        with suppress(AuthenticationFailed, BrokerUnavailable):
+            return await dispatcher.call(request, GetHealth(), Health)
+    return await dispatcher.probe()
 
 
 def _add_metrics(root: Router, render: RenderMetrics) -> None:
@@ -73,6 +86,7 @@ def _add_metrics(root: Router, render: RenderMetrics) -> None:
 
     @root.handle("GET /metrics", spec)
     async def metrics(request: Request, query: NoParameters) -> Response:
-        """Get Prometheus metrics. Requires `read_tasks` if authentication is on."""
-        content_type, page = render(request.headers.get("accept", ""))
+        """Get the Prometheus metrics of what the key reaches, or of the namespace in the path."""
+        reach = named_namespace(request.scope) or (await root.dispatcher.caller(request)).principal.namespace
+        content_type, page = render(request.headers.get("accept", ""), reach)
         return Response(page, headers={"content-type": content_type})

@@ -17,7 +17,7 @@ from tq import ids
 from tq.broker.api.errors import renamed
 from tq.broker.api.parser_process import ParserProcess, is_slow_to_parse
 from tq.broker.api.rest.bodies import SUBMIT_BODY_BYTES_MAX, BodyReader, check_media_type
-from tq.broker.api.rest.dispatch import RestDispatcher
+from tq.broker.api.rest.dispatch import RestDispatcher, service_of
 from tq.broker.api.rest.errors import json_response
 from tq.broker.api.rest.models.convert import read_task, read_tasks
 from tq.broker.api.rest.models.parameters import (
@@ -290,7 +290,8 @@ async def _wait_for_task(
 
     Raises BrokerUnavailable if the broker stops, or ClientDisconnect.
     """
-    waiter = _Waiter()
+    waiter, service = _Waiter(), service_of(request)
+    service.add_long_poll(waiter)
     try:
         if query.level == LOCAL:
             # Watch needs the leader, so use it only if the task has not replicated here yet.
@@ -304,7 +305,7 @@ async def _wait_for_task(
         if not watching.unknown and not watching.ended:
             await _wait(waiter.is_over.wait(), request, stopping, seconds=query.wait)
     finally:
-        dispatcher.disconnect(waiter)
+        service.disconnected(waiter)
 
 
 async def _wait(
