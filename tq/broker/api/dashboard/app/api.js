@@ -49,15 +49,15 @@ export function setAskForKey(prompt) {
  * Send a request and return its JSON body. Throws ApiError, or the abort reason of `signal`.
  * @param {'GET'|'POST'|'PUT'|'PATCH'|'DELETE'} method
  * @param {string} path
- * @param {{query?: Query, body?: unknown, signal?: AbortSignal|undefined, accept?: number[]}} [options] accept:
- *   error statuses to treat as success
+ * @param {{query?: Query, body?: unknown, signal?: AbortSignal|undefined, accept?: number[], neverPrompts?: boolean}} [options]
+ *   accept: error statuses to treat as success; neverPrompts: fail instead of asking for a key
  * @returns {Promise<any>}
  */
 export async function call(method, path, options = {}) {
   for (;;) {
     const used = key();
     const response = await send(method, path, options);
-    if (response.status !== 401) return parseResponse(response, options.accept ?? []);
+    if (response.status !== 401 || options.neverPrompts) return parseResponse(response, options.accept ?? []);
     // Another request may already have prompted for a newer key.
     if (key() === used) {
       pendingPrompt ??= askForKey(used !== '').finally(() => (pendingPrompt = null));

@@ -18,7 +18,10 @@ export const me = (signal) => call('GET', `${API}/me`, { signal });
  * @param {Signal} [signal]
  * @returns {Promise<import('./schemas.js').HealthShown>}
  */
-export const health = (signal) => call('GET', `${API}/health`, { signal, accept: [503] });
+export const health = (signal) => call('GET', `${API}/health`, { signal, accept: [503], neverPrompts: true });
+
+/** @returns {Promise<import('./schemas.js').NamespaceShown[]>} */
+export const namespaces = async () => (await call('GET', `${API}/namespaces`)).namespaces;
 
 /** @param {Signal} [signal] @returns {Promise<import('./types.js').Stats>} */
 export const stats = (signal) => call('GET', `${API}/stats`, { signal });

@@ -128,10 +128,19 @@ export class Live {
       if (isBack) this.connect();
     } catch (error) {
       if (this.pollTimer === 0) return;
+      if (error instanceof ApiError && error.code === 'NAMESPACE_NOT_FOUND') this.giveUp(error.message);
       // A 403 means that the broker is reachable, so the page is not stale.
-      if (error instanceof ApiError && error.status === 403) this.store.set({ live: 'polling' });
+      else if (error instanceof ApiError && error.status === 403) this.store.set({ live: 'polling' });
       else this.markStale();
     }
+  }
+
+  /** The namespace was deleted. One that reuses its name needs a reload. @param {string} reason */
+  giveUp(reason) {
+    this.close();
+    this.stopPolling();
+    clearTimeout(this.retryTimer);
+    this.store.set({ live: 'off', stats: null, unreachable: reason });
   }
 
   stopPolling() {

@@ -4,11 +4,13 @@ import { guardBulk } from '../components/bulk.js';
 import { startAges } from '../components/time.js';
 import { toastError } from '../components/toast.js';
 import { missing } from '../pages/missing.js';
+import { unreachable } from '../pages/unreachable.js';
 import { setAskForKey } from './api.js';
 import * as calls from './calls.js';
 import { byId } from './dom.js';
 import { Live } from './live.js';
-import { currentPath } from './prefix.js';
+import { isUnreachable, showNamespace } from './namespace.js';
+import { currentPath, withPrefix } from './prefix.js';
 import { Router } from './router.js';
 import { Screen } from './screen.js';
 import { setUpSearch } from './search.js';
@@ -46,7 +48,15 @@ const FETCH_OTHERS_MS = 2_000;
 function start() {
   /** @type {Store<Shared>} */
   const store = new Store(
-    /** @type {Shared} */ ({ me: null, stats: null, health: null, live: 'off', staleSinceMs: null, tick: 0 }),
+    /** @type {Shared} */ ({
+      me: null,
+      unreachable: null,
+      stats: null,
+      health: null,
+      live: 'off',
+      staleSinceMs: null,
+      tick: 0,
+    }),
   );
   const live = new Live(store);
   const screen = new Screen(byId('main'), store, (address, options) => router.go(address, options));
@@ -55,12 +65,13 @@ function start() {
   const router = new Router(PAGES, MISSING, (find, route, options) => {
     redrawShell();
     revealCurrentLink();
-    const { me } = store.value;
-    void showPage(me !== null && !may(me, 'read_tasks') ? LOCKED : find, route, options);
+    void showPage(obstacle(store.value) ?? find, route, options);
   });
   const go = (/** @type {string} */ address) => router.go(address);
   store.listen((now, before) => {
     redrawShell();
+    if (now.me !== null && now.me !== before.me) showNamespace(now.me);
+    if (now.unreachable !== before.unreachable) router.follow({ isNew: true });
     // The counts widen the links.
     if (before.stats === null && now.stats !== null) revealCurrentLink();
   });
@@ -70,6 +81,7 @@ function start() {
   setUpTheme();
   setUpSignOut();
   setUpShortcuts({ go, help, reload: () => void screen.shown?.reload() });
+  byId('brand').setAttribute('href', withPrefix('/'));
   byId('help').onclick = help;
   startAges();
   guardBulk();
@@ -78,6 +90,12 @@ function start() {
   void watchHealth(store);
   void signIn(store, live, () => router.follow({ isNew: true }));
   setTimeout(() => requestIdleCallback(fetchOthers), FETCH_OTHERS_MS);
+}
+
+/** The page to show instead of any other, if there is one. @param {Shared} shared @returns {PageLoader|null} */
+function obstacle({ me, unreachable: reason }) {
+  if (reason !== null) return async () => unreachable(reason);
+  return me !== null && !may(me, 'read_tasks') ? LOCKED : null;
 }
 
 /**
@@ -117,7 +135,11 @@ function fetchOthers() {
  * @param {() => void} remount
  */
 async function signIn(store, live, remount) {
-  const me = await calls.me().catch(() => null);
+  const me = await calls.me().catch((error) => {
+    if (isUnreachable(error)) store.set({ unreachable: error.message });
+    return null;
+  });
+  if (store.value.unreachable !== null) return;
   if (me === null) {
     // The broker is unreachable; try again when the stream connects.
     onceLive(store, () => calls.me().then((found) => store.set({ me: found }), toastError));

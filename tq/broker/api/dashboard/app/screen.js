@@ -17,6 +17,7 @@ import { isAbort } from './api.js';
 import { h, patch } from './dom.js';
 import { restorePosition } from './position.js';
 import { may } from './session.js';
+import { setTitle } from './namespace.js';
 import { lacksLeader, healthKey } from './watch.js';
 
 const BACKOFF_FACTOR = 20;
@@ -49,7 +50,7 @@ export class Screen {
    * @param {{isNew: boolean, place: import('./position.js').Position|null}} options place: restored after rendering
    */
   show(page, route, { isNew, place }) {
-    document.title = `${page.title(route)} · tq`;
+    setTitle(page.title(route));
     this.main.setAttribute('aria-label', page.title(route));
     if (!isNew && this.shown !== null) {
       this.shown.follow(route);

@@ -36,7 +36,8 @@ const LEADERLESS = ['No leader', 'This node is up, but the cluster has no leader
 /** Render the navigation and status indicators. @param {Shared} shared @param {string} path */
 export function drawShell(shared, path) {
   // Every page needs read permission.
-  const links = shared.me !== null && !may(shared.me, 'read_tasks') ? [] : LINKS;
+  const isLocked = shared.me !== null && !may(shared.me, 'read_tasks');
+  const links = isLocked || shared.unreachable !== null ? [] : LINKS;
   patch(byId('nav'), [
     h(
       'ul',
@@ -49,7 +50,7 @@ export function drawShell(shared, path) {
   document.body.dataset['live'] = isLeaderless ? 'leaderless' : shared.live;
   patch(byId('live'), [h('i', null), h('span', { title: more }, word)]);
   patch(byId('banner'), isLeaderless ? leaderlessBanner(shared) : staleBanner(shared));
-  byId('forget').hidden = !(shared.me?.keys_on && key() !== '');
+  byId('forget').hidden = !((shared.me?.keys_on || shared.unreachable !== null) && key() !== '');
   byId('who').textContent =
     shared.me === null
       ? ''

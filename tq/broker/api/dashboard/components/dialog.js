@@ -1,6 +1,7 @@
 /** @file Modal dialogs for confirmations and small forms. */
 
 import { h } from '../app/dom.js';
+import { shownNamespace } from '../app/namespace.js';
 import { escapeText, escapeName } from '../app/format.js';
 import { errorMessage } from './notice.js';
 
@@ -86,6 +87,15 @@ function build(spec, finish) {
     'form',
     { novalidate: true },
     h('h2', { id: 'dialog-title' }, spec.title),
+    // The key prompt and the help act on no namespace.
+    spec.test === 'key' || spec.test === 'help-dialog' || shownNamespace() === ''
+      ? null
+      : h(
+          'p',
+          { class: 'dialog-namespace', 'data-test': 'dialog-namespace' },
+          'In the namespace ',
+          h('b', null, shownNamespace()),
+        ),
     h('div', { class: 'dialog-body' }, spec.body ?? [], fieldset(spec)),
     problem,
     h(

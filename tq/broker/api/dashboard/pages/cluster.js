@@ -161,7 +161,8 @@ function columns(view, info, state) {
     {
       title: 'Actions',
       isSticky: true,
-      isHidden: isStandalone || !view.may('admin'),
+      isHidden:
+        isStandalone || !view.may('admin') || !['*', null].includes(view.shared.me?.key_namespace ?? null),
       cell: (member) => leadButton(view, info, member),
     },
   ];

@@ -2,6 +2,7 @@
 
 import * as calls from '../app/calls.js';
 import { h, s } from '../app/dom.js';
+import { addressOption } from '../app/namespace.js';
 import { bytes, pluralize, escapeName } from '../app/format.js';
 import { validName, oneOf } from '../components/query_validation.js';
 import { badge } from '../components/badge.js';
@@ -80,7 +81,7 @@ function draw(view, data) {
       empty: emptyState(
         'No worker is connected',
         'Start one with ',
-        h('code', null, 'tq-worker --concurrency auto'),
+        h('code', null, `tq-worker --concurrency auto${addressOption()}`),
         '.',
       ),
       columns: columns(view),
