@@ -37,6 +37,7 @@ class Brokers:
         line: Callable[[int], int] = lambda port: port,
         commands: dict[str, Sequence[str]] | None = None,
         grpc: bool = False,
+        election_ms: int | None = None,
     ) -> None:
         self._directory = directory
         self._stack = stack
@@ -45,6 +46,7 @@ class Brokers:
         self._first = first
         self._grpc_port = 0 if grpc else "null"
         self._settings = settings
+        self._election = "" if election_ms is None else f", election_timeout_ms: {election_ms}"
         self._as_list = as_list
         # Nodes name each other's ports before they start, and come back to their own.
         self._tcp = {name: stack.enter_context(ReservedPort()).number for name in names}
@@ -85,7 +87,7 @@ class Brokers:
             f"persistence: {{data_dir: {home / 'data'}}}\n"
             f"raft: {{enabled: true, node_id: {name}, bind: '127.0.0.1:{self._raft[name]}', "
             f"advertise: '{self.raft(name)}', join: {str(join).lower()}, "
-            f"peers: {peers}, secret: {SECRET}}}\n"
+            f"peers: {peers}, secret: {SECRET}{self._election}}}\n"
             f"api: {{rest_port: 0, grpc_port: {self._grpc_port}}}\n{self._settings}"
         )
         command = [*self.commands.get(name, [program("tq-broker")]), "--config", str(home / "tq.yaml")]
