@@ -330,6 +330,19 @@ def test_probe_without_a_verdict_is_followed_by_one_other(probing, end):
     assert len(leased(end(probing))) == 1
 
 
+def test_probes_use_retries_once_the_key_has_been_broken_for_a_day(broker):
+    broker.open()
+    submit(broker, (1,), FlowSpec(breaker=BreakerSpec(1, closures.OUTAGE_MS_MAX // 3)))
+    errors = []
+    for _ in range(5):
+        fail(broker, 1)
+        errors.append(broker.task(1).counters.errors)
+        restart(broker)
+        assert leased(broker.wait(closures.OUTAGE_MS_MAX // 3)) == [1]
+
+    assert errors == [1, 1, 1, 2, 3]
+
+
 def test_operator_reopens_a_key_while_it_is_probed(probing):
     assert leased(probing.apply(ReopenKeys("send", ""))) == [4]
     assert leased(fail(probing, 3)) == [5]
@@ -403,7 +416,7 @@ def follow_model(broker, seed):
         entry = [random_command(rng, broker) for _ in range(rng.choice((1, 3)))]
         outcome = broker.apply(*entry)
         model.check(broker.machine.state, entry, outcome)
-        theirs = follower.apply(len(broker.log), *unpack_entry(broker.log[-1]))
+        theirs = follower.apply(len(broker.log), *unpack_entry(broker.log[-1])[:2])
         assert describe_result(theirs) == describe_result(outcome)
     return model.seen
 

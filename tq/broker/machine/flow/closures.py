@@ -13,6 +13,8 @@ from tq.task import PAUSE_ALL, BreakerSpec
 
 BREAKER_IDLE_MS = 3_600_000
 """How long after its last failure and cooldown a breaker without tasks is forgotten."""
+OUTAGE_MS_MAX = 86_400_000
+"""How long a broken key spares its tasks' retries. Tasks with a bug look like an outage, and must end too."""
 PROBES_IN_TURN, COOLDOWNS_SKIPPED_MAX = 3, 10
 """After this many failed probes a task skips more and more cooldowns, up to the second number."""
 
@@ -67,16 +69,17 @@ def count_success(state: MachineState, task: LiveTask, lease: Lease) -> None:
 
 
 def count_failure(state: MachineState, task: LiveTask, lease: Lease) -> bool:
-    """Count an error or timeout. Return whether the key was broken already, so that it uses no retry."""
+    """Count an error or timeout. Return whether it uses no retry, because the key was broken already."""
     key, breaker = _breaker_of(task)
     before = key.closure or NO_CLOSURE
     forget_ms = state.clock_ms + breaker.cooldown_ms + BREAKER_IDLE_MS
     closure = before._replace(failures=before.failures + 1, forget_ms=forget_ms)
     if before.probe_token == lease.token if before.is_broken else closure.failures >= breaker.failures:
-        _close(state, key, closure._replace(is_broken=True), breaker.cooldown_ms, leases=key.running)
+        closure = closure._replace(is_broken=True, broken_ms=before.broken_ms or state.clock_ms)
+        _close(state, key, closure, breaker.cooldown_ms, leases=key.running)
     else:
         state.flow.set_closure(key, closure)
-    return before.is_broken
+    return before.is_broken and state.clock_ms - before.broken_ms < OUTAGE_MS_MAX
 
 
 def probe_backoff_ms(task: LiveTask) -> int:

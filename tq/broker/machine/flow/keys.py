@@ -76,6 +76,7 @@ class Closure(NamedTuple):
     is_broken: after `until_ms` it admits only one task at a time, the probe.
     probe_token: the lease token of the latest probe, which `is_probing` while it holds the lease.
     forget_ms: until when an unused breaker keeps its state.
+    broken_ms: since when it `is_broken`.
     """
 
     until_ms: int = 0
@@ -84,6 +85,7 @@ class Closure(NamedTuple):
     probe_token: int = 0
     is_probing: bool = False
     forget_ms: int = 0
+    broken_ms: int = 0
 
     @property
     def is_holding(self) -> bool:
