@@ -19,6 +19,7 @@ from typing import NamedTuple, Protocol
 
 from tq.broker.admission.disk_reserve import DiskReserve
 from tq.broker.admission.limits import Admission, Limits
+from tq.broker.admission.reply_budget import WritePacer
 from tq.broker.api.auth import ScrapeGate
 from tq.broker.api.tcp.server import TcpServer
 from tq.broker.auth.expiry import check_expiry
@@ -109,6 +110,7 @@ class Node:
         self._disk: DiskReserve | None = None
         self._certificate_expiry_s = check_expiry(config, clock.now_ms())
         self._output = OutputBudget(limits_of(config).reply_bytes_total_max)
+        self._writes = WritePacer(self._output)
         self._event_bus = EventBus(EVENTS_MAX, first_seq=clock.now_ms() * 1000)
 
     async def start(self) -> dict[str, str]:
@@ -303,6 +305,7 @@ class Node:
                 security.rates,
                 disk=self._disk,
                 output=self._output,
+                writes=self._writes,
                 audit=security.audit,
                 namespace=routes.name,
                 event_bus=routes.event_bus,
@@ -334,6 +337,7 @@ class Node:
                 self._fatal,
                 disk=self._disk,
                 output=self._output,
+                writes=self._writes,
                 namespace=routes.name,
                 find_namespace=find,
             )

@@ -12,7 +12,7 @@ from typing import NamedTuple, TypeAlias
 
 from tq.broker.admission.disk_reserve import DiskReserve
 from tq.broker.admission.limits import Admission
-from tq.broker.admission.reply_budget import ReplyBudget
+from tq.broker.admission.reply_budget import ReplyBudget, WritePacer
 from tq.broker.auth.audit import AUDITED, Actor, AuditLog
 from tq.broker.auth.permissions import (
     PERMISSION_OF,
@@ -125,6 +125,7 @@ class Service:
         *,
         disk: DiskReserve | None = None,
         output: OutputBudget | None = None,
+        writes: WritePacer | None = None,
         audit: AuditLog | None = None,
         namespace: str = DEFAULT_NAMESPACE,
         event_bus: EventBus | None = None,
@@ -133,7 +134,7 @@ class Service:
     ) -> None:
         """`on_fatal` is called if the backend raises. Without `rates`, nothing is rate-limited.
 
-        `output` is shared by the services of one broker, and by their API servers.
+        `output` and `writes` are shared by the services of one broker, and `output` by their API servers.
         `audit` is None for requests from peers, which have logged them with the caller's key.
         `find_namespace` passes on the service of another namespace; see `ServiceDirectory`.
         """
@@ -151,7 +152,7 @@ class Service:
         self._disk = disk
         self._audit = audit
         self.output = output or OutputBudget(admission.limits.reply_bytes_total_max)
-        self._replies = ReplyBudget(self.output, self._start)
+        self._replies = ReplyBudget(self.output, self._start, writes)
         self._stage = _Stage.OPEN
         self._is_stopping = False
         self._is_guarded = not access.is_open or rates is not None

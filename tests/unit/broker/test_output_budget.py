@@ -9,12 +9,13 @@ from tests.support.samples import SAMPLES
 from tests.support.waiting import async_wait_until
 from tq import messages as m
 from tq.broker.admission.limits import MIB, Limits
-from tq.broker.admission.reply_budget import ReplyBudget, reply_bytes_max
+from tq.broker.admission.reply_budget import ReplyBudget, WritePacer, reply_bytes_max
 from tq.broker.output import budget
 from tq.broker.output.budget import LARGE_BYTES, SLICE_BYTES, SMALL_BYTES, OutputBudget
 from tq.broker.output.message_size import message_bytes
 from tq.broker.service import NullPeer
 from tq.errors import BrokerUnavailable
+from tq.limits import STEP_BYTES_MAX
 from tq.protocol.operations import OPERATIONS, Idempotency, Resource
 
 BYTES_MAX = 16 * MIB
@@ -135,3 +136,22 @@ def test_every_push_has_a_size(push):
 
 def test_default_limits_are_the_shares_of_one_gibibyte():
     assert Limits().with_memory_budget(1024**3) == Limits()
+
+
+async def test_writes_of_two_namespaces_share_the_room_and_start_in_order():
+    output, started = OutputBudget(STEP_BYTES_MAX), []
+    writes = WritePacer(output)
+    shop, blog = (
+        ReplyBudget(
+            output, lambda _peer, _request, on_reply, name=name: started.append((name, on_reply)), writes
+        )
+        for name in ("shop", "blog")
+    )
+    for replies in (shop, blog, shop):
+        replies.handle(NullPeer(), m.SaveStep(m.StepRef(bytes(16), 1, "step"), b""), lambda _: None)
+    assert [name for name, _ in started] == ["shop"]
+
+    started[0][1](m.Done())
+
+    await async_wait_until(lambda: len(started) == 2)
+    assert started[1][0] == "blog"

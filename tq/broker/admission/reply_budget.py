@@ -30,6 +30,7 @@ Start: TypeAlias = Callable[[Peer, Request, ReplyCallback], None]
 
 
 class _Write(NamedTuple):
+    start: Start
     peer: Peer
     request: Request
     on_reply: ReplyCallback
@@ -40,24 +41,19 @@ class _Write(NamedTuple):
 class ReplyBudget:
     """Use it only from the event loop."""
 
-    def __init__(self, output: OutputBudget, start: Start) -> None:
-        """`start` passes a request to the backend."""
+    def __init__(self, output: OutputBudget, start: Start, writes: WritePacer | None = None) -> None:
+        """`start` passes a request to the backend. The services of one broker share `writes`."""
         self._output = output
         self._start = start
-        self._writes: deque[_Write] = deque()
-        self._writing_bytes = 0
-        self._writing_bytes_max = min(output.bytes_max, WRITING_BYTES_MAX)
-        self._resumption: Handle | None = None
+        self._writes = writes or WritePacer(output)
 
     def handle(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
         if type(request) not in _READS:
-            self._write(peer, request, on_reply)
+            self._writes.handle(self._start, peer, request, on_reply)
         elif self._output.is_slice_spent or holds_up_reads(peer):
             self._output.wait(peer, 0, lambda _: self._read(peer, request, on_reply), on_reply)
         else:
             self._read(peer, request, on_reply)
-
-    # ------------------------------------------------------------ reads
 
     def _read(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
         self._start(peer, request, partial(self._on_read, peer, request, on_reply))
@@ -77,19 +73,28 @@ class ReplyBudget:
 
         self._start(peer, request._replace(wait_ms=0) if type(request) is GetTask else request, on_repeated)
 
-    # ------------------------------------------------------------ writes
 
-    def _write(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
+class WritePacer:
+    """Starts writes in order of arrival, while their largest possible replies fit."""
+
+    def __init__(self, output: OutputBudget) -> None:
+        self._output = output
+        self._writes: deque[_Write] = deque()
+        self._writing_bytes = 0
+        self._writing_bytes_max = min(output.bytes_max, WRITING_BYTES_MAX)
+        self._resumption: Handle | None = None
+
+    def handle(self, start: Start, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
         size = reply_bytes_max(request)
         if not size:
-            self._start(peer, request, on_reply)
+            start(peer, request, on_reply)
         elif not self._writes and self._has_room(size):
-            self._start_write(peer, request, on_reply, size)
+            self._start_write(start, peer, request, on_reply, size)
         elif len(self._writes) >= WAITING_MAX:
             on_reply(exhausted_error())
         else:
             deadline = get_running_loop().time() + self._output.wait_s_max
-            self._writes.append(_Write(peer, request, on_reply, size, deadline))
+            self._writes.append(_Write(start, peer, request, on_reply, size, deadline))
             if len(self._writes) == 1:
                 self._start_writes()
 
@@ -99,7 +104,7 @@ class ReplyBudget:
             write = self._writes[0]
             if self._has_room(write.size):
                 self._writes.popleft()
-                self._start_write(write.peer, write.request, write.on_reply, write.size)
+                self._start_write(write.start, write.peer, write.request, write.on_reply, write.size)
             elif loop.time() >= write.deadline:
                 self._writes.popleft().on_reply(exhausted_error())
             else:
@@ -110,9 +115,11 @@ class ReplyBudget:
         is_busy = self._writing_bytes and self._writing_bytes + size > self._writing_bytes_max
         return not is_busy and not self._output.is_full
 
-    def _start_write(self, peer: Peer, request: Request, on_reply: ReplyCallback, size: int) -> None:
+    def _start_write(
+        self, start: Start, peer: Peer, request: Request, on_reply: ReplyCallback, size: int
+    ) -> None:
         self._writing_bytes += size
-        self._start(peer, request, partial(self._on_written, on_reply, size))
+        start(peer, request, partial(self._on_written, on_reply, size))
 
     def _on_written(self, on_reply: ReplyCallback, size: int, reply: Reply | TqError) -> None:
         self._writing_bytes -= size
