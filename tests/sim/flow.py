@@ -4,7 +4,7 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass
 from fractions import Fraction
 
-from tq.broker.machine.commands import ReopenKeys, SettleTasks, Tick
+from tq.broker.machine.commands import ReopenKeys, SettleTasks, Tick, UpdatePrefetch
 from tq.broker.machine.flow.selection import has_work
 from tq.messages import SETTLED_LEASE_LOST
 from tq.task import PENDING, UNIT_COST, BreakerSpec, Cause, ConcurrencySpec, FlowSpec, RateSpec
@@ -50,6 +50,10 @@ def limits_of(task):
     return found | {("type", task_type, ""): None}
 
 
+def charge_ms(rate):
+    return Fraction(rate.cost_permille * rate.period_ms, rate.limit * UNIT_COST)
+
+
 def wait_ms(ledger, rate, cost, now_ms):
     """How long until the bucket holds this cost, or is full."""
     spare = max(0, rate.burst * UNIT_COST - cost)
@@ -65,6 +69,7 @@ class LimitChecker:
     def __init__(self):
         self._ledgers = defaultdict(Ledger)
         self._leases = None
+        self._started_ms = {}
         self.seen = Counter()
 
     def check(self, state, commands, outcome):
@@ -88,6 +93,7 @@ class LimitChecker:
             lease: known[lease] for one in state.sessions.values() for lease in one.revoked if lease in known
         }
         self._leases = leases | revoked
+        self._started_ms = {lease: task.lease.started_ms for lease, task in held.items()}
         running = Counter(key_id for limits in self._leases.values() for key_id in limits)
         for limits in leases.values():
             for key_id, limit in limits.items():
@@ -113,18 +119,31 @@ class LimitChecker:
                     if code != SETTLED_LEASE_LOST:
                         ended[item[:2]] = position, item
         tick = next((position for position, one in enumerate(commands) if isinstance(one, Tick)), None)
+        unstarted = self._started_ms.keys() - ended.keys()
         for task, attempt in outcome.attempts:
+            unstarted.discard((task.task_id, attempt.token))
             if attempt.cause == Cause.TIMEOUT:
                 ended.setdefault((task.task_id, attempt.token), (tick, None))
         for position, command in enumerate(commands):
             for lease, (at, item) in ended.items():
                 if at == position and lease in self._leases:
                     self._end(lease, item, state.clock_ms)
+            if isinstance(command, UpdatePrefetch) and state.version >= 3:
+                returned = unstarted.intersection(command.returned)
+                unstarted -= returned
+                self._refund(returned, state.clock_ms)
             if isinstance(command, ReopenKeys):
                 for key_id, ledger in self._ledgers.items():
                     is_closed = ledger.is_broken or ledger.closed_until_ms >= state.clock_ms
                     if key_id[1] == command.name and command.key in (None, key_id[2]) and is_closed:
                         self._ledgers[key_id] = Ledger(ledger.full_ms)
+
+    def _refund(self, leases, now_ms):
+        for key_id in {key_id for lease in leases for key_id in self._leases[lease] if key_id[0] == "rate"}:
+            charged = [lease for lease in leases if key_id in self._leases[lease]]
+            held_ms = now_ms - min(map(self._started_ms.get, charged))
+            refund_ms = sum(charge_ms(self._leases[lease][key_id]) for lease in charged) - held_ms
+            self._ledgers[key_id].full_ms -= max(0, refund_ms)
 
     def _end(self, lease, item, now_ms):
         limits, cause = self._leases[lease], Cause.TIMEOUT if item is None else item.cause
@@ -160,8 +179,7 @@ class LimitChecker:
                 ledger.probe = lease
             if key_id[0] == "rate":
                 assert wait_ms(ledger, limit, limit.cost_permille, now_ms) < ROUNDING_MS, "a rate is exceeded"
-                charge_ms = Fraction(limit.cost_permille * limit.period_ms, limit.limit * UNIT_COST)
-                ledger.full_ms = max(ledger.full_ms, now_ms) + charge_ms
+                ledger.full_ms = max(ledger.full_ms, now_ms) + charge_ms(limit)
                 self.seen["debt"] += limit.cost_permille > limit.burst * UNIT_COST
 
     def _check_idle_slots(self, state, leases, running):

@@ -113,10 +113,13 @@ async def test_batches_and_ordinary_tasks_take_turns_in_one_slot(app, broker, op
     assert order not in (sorted(order), sorted(order, reverse=True))
 
 
-async def test_items_without_a_slot_are_returned_and_run_when_it_is_their_turn(app, broker, gate):
+@pytest.mark.parametrize("rate", [None, Rate("2/d", burst=2)])
+async def test_items_without_a_slot_are_returned_and_run_when_it_is_their_turn(app, broker, gate, rate):
     order = []
     block = app.task(name="block")(lambda: order.append("block") or gate.wait())
-    write = app.batch(name="write", size=2)(lambda _: order.append("write") or [current().attempt] * 2)
+    write = app.batch(name="write", size=2, rate=rate)(
+        lambda _: order.append("write") or [current().attempt] * 2
+    )
     async with worker_of_broker(app, broker.address, concurrency=1, prefetch=0) as worker:
         blockers = [block.send(), block.send()]
         await until(lambda: order == ["block"])

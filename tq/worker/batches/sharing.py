@@ -105,15 +105,17 @@ class SlotSharing:
                     return True
             elif claimant.has_room:
                 self._suspended.remove(claimant)
+                # Now, so that the broker sees it before the result that lets another session take more.
+                claimant.connection.set_ceiling(None)
                 self._resuming = asyncio.create_task(self._resume(claimant))
                 break
         return False
 
     async def _resume(self, claimant: Claimant) -> None:
         """Keep the slot free until the session's work is back. Otherwise the others would always take it."""
-        claimant.connection.set_ceiling(None)
         await claimant.connection.caught_up()
         self._resuming = None
+        self._turns.sort(key=lambda each: each is not claimant)
         claimant.on_resumed()
         self.grant()
 

@@ -403,7 +403,8 @@ def random_command(rng, broker, has_overrides):
 def test_limits_hold_and_restored_nodes_agree(broker, seed, monkeypatch):
     """The invariants, checked after every entry, show that no eligible task waits beside a free slot."""
     rng, has_overrides = random.Random(seed), seed % 2
-    restored, flows, starts = [], {}, defaultdict(list)
+    restored, flows, starts = [], {}, defaultdict(dict)
+    returned = set()
     for step in range(300):
         if seed >= 3 and step == 60:
             monkeypatch.setattr(control, "TICK_TASKS_MAX", 1)
@@ -411,9 +412,9 @@ def test_limits_hold_and_restored_nodes_agree(broker, seed, monkeypatch):
             broker.apply(commands.RaiseVersion(3))
             restored = [broker.node.restart()]
         broker.now_ms += rng.choice((0, 0, 3, 100, 400, 3_000))
-        outcome = broker.apply(
-            *[random_command(rng, broker, has_overrides) for _ in range(rng.choice((1, 3)))]
-        )
+        entry = [random_command(rng, broker, has_overrides) for _ in range(rng.choice((1, 3)))]
+        outcome = broker.apply(*entry)
+        returned.update(lease for one in entry if isinstance(one, UpdatePrefetch) for lease in one.returned)
         for node in restored:
             theirs = node.apply(len(broker.log), *unpack_entry(broker.log[-1])[:2])
             assert describe_result(theirs) == describe_result(outcome)
@@ -425,14 +426,15 @@ def test_limits_hold_and_restored_nodes_agree(broker, seed, monkeypatch):
             if is_new and task.extras and (flow := task.extras.flow):
                 flows[task.task_id, task.lease.token] = flow
                 if flow.rate_name == "shared":
-                    starts[flow.rate_key].append(broker.now_ms)
+                    starts[flow.rate_key][task.task_id, task.lease.token] = broker.now_ms
         sessions = broker.machine.state.sessions.values()
         held = [flows.get(lease) for one in sessions for lease in (*one.held.items(), *one.revoked)]
         running = Counter(flow.concurrency_key for flow in held if flow and flow.concurrency_name == "shared")
         assert has_overrides or all(count <= SIZES[key] for key, count in running.items())
 
     assert len(flows) > 20
-    for times in () if has_overrides else starts.values():
+    for leases in () if has_overrides else starts.values():
+        times = [at_ms for lease, at_ms in leases.items() if lease not in returned]
         for last, last_ms in enumerate(times):
             assert all(
                 last_ms - times[first] >= (last - first + 1 - BURST) * INTERVAL_MS for first in range(last)

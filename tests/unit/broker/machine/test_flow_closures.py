@@ -96,6 +96,38 @@ def test_held_task_takes_nothing_from_its_other_limits(broker):
     assert leased(broker.open(capacity=9)) == [1, 3]
 
 
+def give_back(broker, *numbers):
+    leases = tuple((task_id(number), broker.token(number)) for number in numbers)
+    return broker.apply(UpdatePrefetch(b"w1", 0, returned=leases))
+
+
+def test_returned_tasks_are_refunded(broker):
+    broker.open(capacity=9)
+    submit(broker, (1, 2, 3), limits(tokens(5), RateSpec(2, 3_600_000, 2)))
+    broker.wait(400)
+    restart(broker)
+
+    assert leased(give_back(broker, 1, 2)) == [1, 2]
+
+
+def test_refund_does_not_exceed_the_burst(broker):
+    broker.open(capacity=9)
+    submit(broker, (1, 2, 3), limits(RateSpec(1)))
+
+    assert leased(broker.wait(1_000)) == [2]
+    assert leased(give_back(broker, 1)) == []
+    assert leased(broker.wait(1_000)) == [1]
+
+
+def test_version_2_refunds_nothing():
+    broker = Scenario()
+    broker.apply(commands.RaiseVersion(2))
+    broker.open()
+    submit(broker, (1,), limits(RateSpec(1)))
+
+    assert leased(give_back(broker, 1)) == []
+
+
 @pytest.mark.parametrize(("queue", "priority"), [("default", 150), ("default", 255), ("other", 150)])
 def test_cheap_tasks_do_not_starve_an_expensive_one(broker, queue, priority):
     broker.open(capacity=99)

@@ -6,11 +6,12 @@ tasks from draining the bucket again and again.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from operator import attrgetter
 from typing import cast
 
 from tq.broker.machine.flow.keys import QUEUE, TYPE, Key, Reservation
-from tq.broker.machine.records import LiveTask, TaskExtras
+from tq.broker.machine.records import Lease, LiveTask, TaskExtras
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
 from tq.task import UNIT_COST
@@ -47,3 +48,19 @@ def _is_eligible(state: MachineState, task: LiveTask) -> bool:
     kind, flow = task.policy.kind, state.flow
     is_closed = (QUEUE, kind.queue) in flow.closed or (TYPE, kind.task_type) in flow.closed
     return not is_closed and all(key.admits(task.task_id) for key in flow.keys_of(task))
+
+
+def refund_rates(state: MachineState, unstarted: Iterable[tuple[LiveTask, Lease]]) -> None:
+    """Give back what these leases took from their rates, since their tasks never ran."""
+    flow = state.flow
+    charges: dict[Key, tuple[int, int]] = {}
+    for task, lease in unstarted:
+        costs = iter(() if task.extras is None else task.extras.costs)
+        for key in flow.keys_of(task):
+            total, first_ms = charges.get(key, (0, lease.started_ms))
+            charges[key] = total + next(costs, UNIT_COST), min(first_ms, lease.started_ms)
+    for key, (total, first_ms) in charges.items():
+        if key.size.rate_count:
+            key.refund(total, first_ms, state.clock_ms)
+            flow.changed[key.id] = None
+            flow.reindex(key)

@@ -209,6 +209,19 @@ class Key:
         if self.arrival_us > since_us:
             debt_us = (self.arrival_us - since_us) * size.interval_us // old_us
             self.arrival_us = since_us + min(debt_us, DEBT_US_MAX)
+        self._review_throttle(now_ms)
+
+    def refund(self, cost: int, charged_ms: int, now_ms: int) -> None:
+        """Undo charges made since `charged_ms`, less what the bucket has regained in that time.
+
+        Without the charges that much might have overflowed, so returning it could exceed the burst.
+        """
+        _, count, period_ms, _, _ = self.size
+        refund_us = cost * period_ms // count - (now_ms - charged_ms) * 1000
+        self.arrival_us -= max(0, min(refund_us, self.arrival_us - now_ms * 1000))
+        self._review_throttle(now_ms)
+
+    def _review_throttle(self, now_ms: int) -> None:
         self.is_throttled = self.opens_us > now_ms * 1000
         if self.reservation is not None and not self.is_throttled:
             self.reservation = self.reservation._replace(cost=0)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from tq.broker.machine.commands import UpdatePrefetch
+from tq.broker.machine.flow.costs import refund_rates
 from tq.broker.machine.records import PREFETCHED, STARTED, LiveTask, TaskExtras
 from tq.broker.machine.sessions import NO_SESSION, Session
 from tq.broker.machine.state import CommandHandlers, MachineState
@@ -22,13 +23,16 @@ def update_prefetch(state: MachineState, command: UpdatePrefetch) -> Done | Leas
     if state.version >= 3:
         _set_mode(state, session, command.waiting, PREFETCHED)
     confirm_started(state, session, command.started)
+    unstarted = []
     for task_id, token in command.returned:
         if session.held.get(task_id) == token:
             task = state.live_tasks[task_id]
-            state.release(task)
+            unstarted.append((task, state.release(task)))
             requeue_unstarted(state, task)
         else:
             state.end_revoked(session, (task_id, token))
+    if state.version >= 3 and state.flow.keys:
+        refund_rates(state, unstarted)
     if command.limit is not None:
         session.prefetch = command.limit
     session.update_availability()
