@@ -145,7 +145,9 @@ class Service:
         self._deletion: TqError | None = None
         self._backend = backend
         self._access = access
-        self._admission = admission
+        self._refuse_submit = admission.refuse_submit
+        if namespace != DEFAULT_NAMESPACE:
+            self._refuse_submit = partial(admission.refuse_submit, hides_depth=True)
         self._counters = counters
         self._on_fatal = on_fatal
         self._rates = rates
@@ -303,15 +305,15 @@ class Service:
         """Check the broker's limit. The engine checks each queue, and counts what only the state tells."""
         depth = self._backend.depth
         if type(request) is Submit:
-            if self._admission.refuse_submit(len(request.tasks), depth) is None:
+            if self._refuse_submit(len(request.tasks), depth) is None:
                 return None
             # Duplicates add no tasks, and a client that resends must learn that they were accepted.
-            return self._admission.refuse_submit(self._backend.count_new(request.tasks), depth)
+            return self._refuse_submit(self._backend.count_new(request.tasks), depth)
         if type(request) is not SubmitWorkflow:
-            return self._admission.refuse_submit(1, depth)
+            return self._refuse_submit(1, depth)
         if request.offset or request.caller is not None:
             return None  # the first part has reserved space for the others, and a call has an allowance
-        rejection = self._admission.refuse_submit(request.total, depth)
+        rejection = self._refuse_submit(request.total, depth)
         return None if rejection is None or self._is_resend(request) else rejection
 
     def _is_resend(self, request: Request) -> bool:

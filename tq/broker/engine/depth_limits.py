@@ -232,7 +232,10 @@ class DepthLimits(Component):
                 f"the namespace {self._namespace!r} is full ({self._quota_depth():,} of {self._quota:,}"
                 f" waiting tasks); add workers or {self._quota_remedy()}"
             )
-        usage = f"{self._depth(queue):,} of {self._limits.get(queue, self._queue_max):,} tasks"
+        limit = self._limits.get(queue, self._queue_max)
+        usage = f"{self._depth(queue):,} of {limit:,} tasks"
+        if queue in (BROKER, SCHEDULE) and self._namespace != DEFAULT_NAMESPACE:
+            usage = f"all namespaces share a limit of {limit:,}"  # the depth includes the others' tasks
         if queue == BROKER:
             where = " in all namespaces" if self._cluster.waiting > self._usage.waiting else ""
             remedy = "add workers or raise broker.queue_depth_threshold"

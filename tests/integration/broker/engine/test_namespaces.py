@@ -320,7 +320,7 @@ async def test_limits_of_the_broker_apply_to_the_sum(settings, task):
         if settings.queue_depth_threshold:  # for a plain submit, the service checks this one
             request = m.SubmitWorkflow(node.task.task_id, (node,), 0, 1)
 
-        with pytest.raises(QueueFull, match=r"\(3 of 3 tasks\).*raise broker\."):
+        with pytest.raises(QueueFull, match=r"\(all namespaces share a limit of 3\).*raise broker\."):
             await blog.begin(request)
 
         await engine.call(m.DeleteNamespace("shop"))
@@ -342,7 +342,7 @@ async def test_pairs_of_queue_and_task_type_are_limited_in_the_sum(engine, monke
     await (await create(engine, "shop")).submit(spec("a"), spec("b"))
     await engine.submit(spec("a"))
 
-    with pytest.raises(BadRequest, match="in use here and 2 in other namespaces"):
+    with pytest.raises(BadRequest, match="in use here and more in other namespaces"):
         await engine.submit(spec("b"))
 
     await engine.call(m.DeleteNamespace("shop"))

@@ -113,7 +113,7 @@ def check_kind_limit(
             f"tasks[].queue, tasks[].task_type: this cluster has created {state.last_kind} pairs of queue and"
             " task type and can create no more; use existing names"
         )
-    elsewhere = f" here and {state.kinds_elsewhere} in other namespaces" if state.kinds_elsewhere else ""
+    elsewhere = " here and more in other namespaces" if state.kinds_elsewhere else ""
     return BadRequest(
         f"tasks[].queue, tasks[].task_type: {len(state.kinds)} pairs of queue and task type are in use"
         f"{elsewhere}, and {KINDS_MAX} is the limit; put variable data in the payload, not in these names"

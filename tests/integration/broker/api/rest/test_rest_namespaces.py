@@ -92,3 +92,12 @@ async def test_namespaces_share_the_label_limit_and_deletion_frees_labels(http):
     page = (await http.get("/metrics")).text
     assert 'tq_queue_pending{queue="default",tq_namespace="next"} 1.0' in page
     assert '"shop"' not in page
+
+
+async def test_full_broker_does_not_reveal_how_many_tasks_the_others_have(tmp_path):
+    async with running(tmp_path, "broker: {queue_depth_threshold: 20}") as broker:
+        await broker.http.post(NAMESPACES, json={"name": "shop"})
+        await broker.http.post(f"{TASKS}/batch", json={"tasks": [{"task_type": "t"}] * 17})
+        refused = await broker.http.post(f"/ns/shop{TASKS}/batch", json={"tasks": [{"task_type": "t"}] * 9})
+    assert "all namespaces together" in refused.json()["error"]
+    assert "17" not in refused.json()["error"]
