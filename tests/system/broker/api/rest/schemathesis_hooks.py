@@ -35,6 +35,8 @@ def before_call(context: object, case: Any, kwargs: object) -> None:
     """
     if not isinstance(case.body, dict):
         return
+    if case.method == "PATCH" and (case.path_parameters or {}).get("name") == "default":
+        case.path_parameters["name"] = "not-default"  # its quotas would refuse the other cases' tasks
     tasks = case.body.get("tasks")
     if isinstance(tasks, list):
         _part(tasks)
