@@ -19,8 +19,8 @@ CUSTOMERS = 18
 """Each has one document in progress, so the load adapts to the machine. They keep the limits saturated."""
 PAGES_MAX = 6
 WORD_CHARS = 12
-PHASE_ORDERS = 30
-"""Pages are short and long in turns of so many orders, so that each of the two rates holds them back."""
+PHASE_ORDERS = 25
+"""Every third turn of so many orders has long pages, so that each of the two rates holds some back."""
 POLL_SECONDS = 0.4
 REQUEST_SECONDS_MAX = 60.0
 
@@ -76,9 +76,9 @@ class Customers:
 
     def _order(self, rng: random.Random) -> None:
         blank_share = rng.choices((0, 0.3, 1), (6, 3, 1))[0]
-        chars_max = PAGE_CHARS_MAX if len(self.orders) // PHASE_ORDERS % 2 else WORD_CHARS
+        size = PAGE_CHARS_MAX if len(self.orders) // PHASE_ORDERS % 3 == 1 else WORD_CHARS
         pages = [
-            "" if rng.random() < blank_share else _word(rng).ljust(rng.randint(0, chars_max))
+            "" if rng.random() < blank_share else _word(rng).ljust(rng.randint(size * 3 // 4, size))
             for _ in range(rng.randint(1, PAGES_MAX))
         ]
         order = Order(*self._choose_id_and_tenant(rng), pages)
