@@ -22,8 +22,8 @@ from tq.proto import taskqueue_pb2 as pb
 from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
 from tq.task import TaskSpec
 
-SubmitFunction: TypeAlias = Callable[[NodeAddress, TaskSpec], Outcome | None]
-"""None = acknowledged."""
+SubmitFunction: TypeAlias = Callable[[NodeAddress, str, TaskSpec], Outcome | None]
+"""Takes a namespace, or "" to name none. None = acknowledged."""
 
 CALL_SECONDS = 15.0
 """Longer than a node waits for a leader, so that its error reply arrives."""
@@ -34,7 +34,8 @@ ONCE_AND_DIRECT = (
 )
 
 
-def by_rest(node_address: NodeAddress, task: TaskSpec) -> Outcome | None:
+def by_rest(node_address: NodeAddress, namespace: str, task: TaskSpec) -> Outcome | None:
+    path = f"/ns/{namespace}/api/v1/tasks" if namespace else "/api/v1/tasks"
     body = {
         "task_id": ids.to_text(task.task_id),
         "task_type": task.task_type,
@@ -46,9 +47,7 @@ def by_rest(node_address: NodeAddress, task: TaskSpec) -> Outcome | None:
         with closing(
             HTTPConnection(node_address.advertised_host, node_address.rest_port, CALL_SECONDS)
         ) as connection:
-            connection.request(
-                "POST", "/api/v1/tasks", json.dumps(body), {"Content-Type": "application/json"}
-            )
+            connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})
             with connection.getresponse() as response:
                 answer = json.load(response)
     except (OSError, HTTPException, json.JSONDecodeError):
@@ -56,7 +55,8 @@ def by_rest(node_address: NodeAddress, task: TaskSpec) -> Outcome | None:
     return None if response.status in (HTTPStatus.OK, HTTPStatus.CREATED) else Outcome(answer["outcome"])
 
 
-def by_grpc(node_address: NodeAddress, task: TaskSpec) -> Outcome | None:
+def by_grpc(node_address: NodeAddress, namespace: str, task: TaskSpec) -> Outcome | None:
+    metadata = (("tq-namespace", namespace),) if namespace else ()
     spec = pb.TaskSpec(
         task_id=ids.to_text(task.task_id),
         task_type=task.task_type,
@@ -69,7 +69,7 @@ def by_grpc(node_address: NodeAddress, task: TaskSpec) -> Outcome | None:
     ) as channel:
         stub = TaskQueueStub(channel)  # type: ignore[no-untyped-call]
         try:
-            stub.SubmitTask(pb.SubmitTaskRequest(task=spec), timeout=CALL_SECONDS)
+            stub.SubmitTask(pb.SubmitTaskRequest(task=spec), timeout=CALL_SECONDS, metadata=metadata)
         except grpc.RpcError as error:
             response = {each.key: str(each.value) for each in error.trailing_metadata() or ()}
             return Outcome(response.get("tq-outcome", Outcome.UNKNOWN))

@@ -130,7 +130,7 @@ async def _strike(
     node_addresses = [stage.network.address_of(name) for name in testbed.names]
     async with asyncio.TaskGroup() as group:
         group.create_task(default.load.run(node_addresses, submitters=options.submitters))
-        group.create_task(busy.load.run((), submitters=1))
+        group.create_task(busy.load.run(node_addresses, submitters=1, namespace=BUSY))
         group.create_task(tenants.Churn(default.address, default.history).run(stop))
         await _inject_until_done(testbed, default.load, faults, options)
         backup = await back_up(

@@ -40,4 +40,7 @@ class History:
         self.violations += [f"in {namespace}, {text}" for text in other.violations]
         self.counts["violations"] += other.counts["violations"]
         self.counts[f"tasks acknowledged in {namespace}"] = len(other.acknowledged)
+        self.counts.update(
+            {f"in {namespace}, {name}": n for name, n in other.counts.items() if "submits" in name}
+        )
         self.counts[f"ids that {namespace} has too"] = len(self.acknowledged & other.acknowledged)

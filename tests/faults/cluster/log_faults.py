@@ -16,6 +16,7 @@ from tq.errors import TqError
 
 VALUE = bytes(1024**2)
 WRITES_MAX = (TRAILING_BYTES + 2 * TRIM_BYTES_MIN) // len(VALUE)
+WRITES_PER_CHECK = 8
 TRIM_SECONDS_MAX = 180.0
 
 
@@ -49,6 +50,8 @@ async def _write_until_trimmed(testbed: ClusterTestbed, absent: str) -> None:
                 if writes < WRITES_MAX:
                     await client.kv.put("ballast", VALUE)
                     writes += 1
+                    if writes % WRITES_PER_CHECK:
+                        continue
                 else:
                     await asyncio.sleep(POLL_SECONDS)
                 members = (await testbed.operator.cluster()).members

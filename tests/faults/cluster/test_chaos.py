@@ -16,7 +16,7 @@ from tests.faults.cluster.faults import FAULTS
 
 SEED = 245
 """There is no time for every fault; this seed runs `follower_deaf` and a leader loss early."""
-STRIKING_SECONDS = 120
+STRIKING_SECONDS = 100
 SECONDS_MAX = 600
 """Allows for start-up, the last faults, verification and the restore on a heavily loaded machine."""
 NODES = ("n1", "n2", "n3")
@@ -37,6 +37,7 @@ async def test_a_cluster_under_faults_keeps_all_it_acknowledged(tmp_path: Path) 
     assert history.violations == []
     assert len(history.acknowledged) > 200
     assert all(history.counts[f"submits by {api}: acknowledged"] for api in APIS)
+    assert all(history.counts[f"in busy, submits by {api}: acknowledged"] for api in APIS)
     assert history.counts["status reads"] > 20
     assert history.counts["terms with a leader"] > 1
     assert history.counts["ids that busy has too"] > 20

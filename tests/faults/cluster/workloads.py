@@ -25,8 +25,8 @@ MAX_RETRIES = 100
 HEAVY_BATCH_BYTES, HEAVY_TASKS = 1024**2, 8
 CALL_SECONDS = 6.0
 """Longer than an election, shorter than most faults: some calls must end unknown."""
-API_SUBMITTERS, API_PAUSE_SECONDS = 4, 0.4
-"""Per API. Several slow submitters ensure that some reach a node before it detects a fault."""
+API_PAUSE_SECONDS = 0.4
+"""Several slow submitters for each API ensure that some reach a node before it detects a fault."""
 KEEPALIVE_SECONDS = 2.0
 RECOVERY_SECONDS_MAX = 45.0
 LINEARIZABLE = 2
@@ -57,16 +57,18 @@ class Workloads:
     def client(self) -> AsyncClient:
         return AsyncClient(self._addresses, timeout=CALL_SECONDS, keepalive=KEEPALIVE_SECONDS)
 
-    async def run(self, node_addresses: Sequence[NodeAddress], *, submitters: int) -> None:
-        """Run until `stop`, then finish the requests in flight. REST and gRPC go to `node_addresses`."""
+    async def run(
+        self, node_addresses: Sequence[NodeAddress], *, submitters: int, namespace: str = ""
+    ) -> None:
+        """Run until `stop`, then finish the requests in flight. REST and gRPC calls name `namespace`."""
         rngs = [random.Random(self._rng.random()) for _ in range(submitters + 1)]
         async with asyncio.TaskGroup() as group:
             group.create_task(self._read_on(rngs.pop()))
             for rng in rngs:
                 group.create_task(self._submit_on(rng))
-            for api in [*APIS] * API_SUBMITTERS if node_addresses else ():
+            for api in [*APIS] * submitters:
                 group.create_task(
-                    self._submit_through(api, node_addresses, random.Random(self._rng.random()))
+                    self._submit_through(api, node_addresses, namespace, random.Random(self._rng.random()))
                 )
 
     def stop(self) -> None:
@@ -101,14 +103,16 @@ class Workloads:
                 await asyncio.sleep(self._pause)
 
     async def _submit_through(
-        self, api: str, node_addresses: Sequence[NodeAddress], rng: random.Random
+        self, api: str, node_addresses: Sequence[NodeAddress], namespace: str, rng: random.Random
     ) -> None:
         """To any node, which has to find the leader itself."""
         loop = asyncio.get_running_loop()
         with ThreadPoolExecutor(1) as thread:  # healing a fault needs the loop's default executor
             while not self._stop.is_set():
                 task = self._task(rng)
-                failure = await loop.run_in_executor(thread, APIS[api], rng.choice(node_addresses), task)
+                failure = await loop.run_in_executor(
+                    thread, APIS[api], rng.choice(node_addresses), namespace, task
+                )
                 self._history.counts[f"submits by {api}: {failure or 'acknowledged'}"] += 1
                 if failure is None:
                     self._acknowledged([task.task_id])
