@@ -43,6 +43,14 @@ DISK_MARGIN_SECONDS = 3_600
 SCHEDULE = "frequent digest"
 STAGING_DIGEST_INTERVAL = timedelta(seconds=7)
 """Differs from production's, so that the digests show it if one schedule replaces the other."""
+CAUSES = {
+    "drafts that a newer release resumed": "release deployed",
+    "pages repeated after a 429": "vendor overloaded",
+    "analyses in staging while production was paused": "vendor overloaded",
+    "calls during an outage": "vendor down",
+    **{name: name for name in FAULTS},
+}
+"""The fault to inject when time is up and this evidence is missing."""
 TESTERS = 2
 """The customers of staging."""
 
@@ -175,14 +183,17 @@ class _Campaign:
         self._faults = Counter(dict.fromkeys(FAULTS, 0))
 
     def inject_faults(self, seconds: float) -> None:
-        """Inject shuffled rounds of all faults until time is up and no evidence is missing."""
+        """Inject shuffled rounds of all faults until time is up, and then those whose evidence is missing."""
         end, names = time.monotonic() + seconds, []
         while True:
             self._wait_for_progress()
             if (now := time.monotonic()) >= end + OVERTIME_SECONDS_MAX:
                 return
-            if now >= end and all(self.evidence().values()):
-                return
+            if now >= end:
+                if not (missing := Verdict([], self.evidence()).missing):
+                    return
+                self._report(f"no evidence yet: {'; '.join(missing)}")
+                names = [CAUSES[each] for each in missing if each in CAUSES] or names
             names = names or self._rng.sample(list(FAULTS), len(FAULTS))
             self._report(name := names.pop())
             FAULTS[name](self._deployment, self._rng)
