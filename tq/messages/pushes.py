@@ -22,7 +22,7 @@ class Abort(NamedTuple):
 
 
 class Recall(NamedTuple):
-    """A key of these leased tasks has closed. Return those that have not started, with `Prefetch`."""
+    """The queue or a key of these leased tasks has closed. Return the unstarted ones with `Prefetch`."""
 
     leases: tuple[Annotated[tuple[Uuid, int], Columns("task_id", "token")], ...]
 

@@ -257,6 +257,9 @@ class Delivery(NamedTuple):
     failures: the errors and timeouts that count toward `max_retries` so far; -1 stands for `attempt` - 1.
     limits: the `tq.task.Limit` bits of those that it was sent with. A debounce leaves no trace once the task
     starts, so that bit is set for any flow control.
+    expires_in_ms: if not 0, a worker that has not started it by then returns it, and it expires.
+    is_blocking: a limit admits no further task until this one or another ends, so waiting for more is futile.
+    is_isolated: it may have killed a worker. The session gets no other task for a moment.
     """
 
     task_id: Uuid
@@ -274,6 +277,9 @@ class Delivery(NamedTuple):
     saved_steps: int = 0
     failures: Annotated[IntOrUnset, Since(3)] = -1
     limits: Annotated[int, Since(3)] = 0
+    expires_in_ms: Annotated[int, Since(3)] = 0
+    is_blocking: Annotated[bool, Since(3)] = False
+    is_isolated: Annotated[bool, Since(3)] = False
 
 
 class Claimed(NamedTuple):

@@ -7,7 +7,7 @@ import pytest
 
 from tests.integration.worker.harness import until, worker_of_broker
 from tests.support.waiting import async_wait_until
-from tq import App, Rate, Snooze, TaskFailed, current
+from tq import App, Breaker, Concurrency, Rate, Snooze, TaskFailed, current
 from tq.testing.memory_broker import MemoryBroker
 
 WAIT_S = 60
@@ -258,3 +258,54 @@ async def test_a_pause_stops_the_items_that_workers_have_collected(app, broker, 
         assert calls == ["first"]
         broker.advance("61s")
         assert await results(pausing + collected) == [None] * 4
+
+
+async def test_collected_items_go_back_when_their_queue_is_paused(app, broker):
+    write = app.batch(name="write", size=2, wait=NEVER)(lambda _: [current().attempt] * 2)
+    async with worker_of_broker(app, broker.address):
+        first = write.send(1)
+        await until_status([first], "in_progress")
+        app.client.pause_queue("default")
+        await until_status([first], "pending")
+        app.client.resume_queue("default")
+        assert await results([first, write.send(2)]) == [1, 1]
+
+
+async def test_a_collected_item_expires(app, broker):
+    write = app.batch(name="write", size=2, wait=NEVER)(lambda numbers: [numbers] * 2)
+    async with worker_of_broker(app, broker.address, heartbeat_ms=3_600_000) as worker:
+        late = write.options(expires=0.05).send(0)
+        await until(lambda: worker.counts.returned > 0)
+        broker.advance("10m")
+        await until_status([late], "expired")
+        assert await results(write.options(expires="1d").send_many([(1,), (2,)])) == [[1, 2]] * 2
+
+
+@pytest.mark.parametrize(("limit", "size"), [(Concurrency(3), 3), (Concurrency(1, ordered=True), 1)])
+async def test_a_batch_does_not_wait_for_items_that_a_limit_holds(app, broker, limit, size):
+    count = app.batch(name="count", wait=NEVER, concurrency=limit)(lambda all_: [len(all_)] * len(all_))
+    handles = count.send_many(items(6))
+    async with worker_of_broker(app, broker.address):
+        assert await results(handles) == [size] * 6
+
+
+async def test_a_full_key_without_a_backlog_lets_the_batch_wait_for_other_keys(app, broker):
+    @app.batch(size=2, wait=NEVER, concurrency=Concurrency(1, key="{numbers}"))
+    def count(numbers):
+        return [len(numbers)] * len(numbers)
+
+    async with worker_of_broker(app, broker.address):
+        first = count.send(1)
+        await until_status([first], "in_progress")
+        assert await results([first, count.send(2)]) == [2, 2]
+
+
+async def test_a_probe_does_not_wait_for_a_full_batch(app, broker):
+    @app.batch(size=2, wait=NEVER, max_retries=0, breaker=Breaker(2, 0.01))
+    def write(names):
+        return [OSError() if name == "down" else name for name in names]
+
+    async with worker_of_broker(app, broker.address):
+        await until_status(write.send_many([("down",)] * 2), "dead_letter")
+        broker.advance("1s")
+        assert await results([write.send("probe")]) == ["probe"]

@@ -17,8 +17,9 @@ from tq.broker.engine.workflows.inputs import delivered_payload
 from tq.broker.engine.write_buffer import WriteBuffer
 from tq.broker.machine.commands import ClaimTasks, Command, ExtendLeases, SettleTasks, UpdatePrefetch
 from tq.broker.machine.effects import ApplyResult, DeliverTasks, NotifyDrain, RevokeLease
+from tq.broker.machine.flow.keys import Key
 from tq.broker.machine.handlers.prefetch import is_near_crash_limit
-from tq.broker.machine.records import ISOLATED, PREFETCHED, LiveTask, TaskExtras
+from tq.broker.machine.records import ISOLATED, PREFETCHED, Lease, LiveTask, TaskExtras
 from tq.broker.machine.workflows.rows import WorkflowRows
 from tq.broker.output.budget import output_of
 from tq.broker.sessions.registry import WorkerRegistry
@@ -294,8 +295,22 @@ class TaskDispatcher(Component):
             lease.mode == PREFETCHED,
             self._workflows.durable(task.seq).steps if extras is not None and extras.is_owner else 0,
             task.counters.errors + task.counters.timeouts if task.attempts > 1 else -1,
-            0 if extras is None else _limits_of(extras),
+            *(() if extras is None else self._conditions(task, extras, lease)),
         )
+
+    def _conditions(self, task: LiveTask, extras: TaskExtras, lease: Lease) -> tuple[int, int, bool, bool]:
+        """Return the last fields of a Delivery. Only a first attempt can expire."""
+        expires_in_ms = 0
+        if extras.expires_at_ms and task.attempts == 1:
+            expires_in_ms = max(1, extras.expires_at_ms - self._clock.now_ms())
+        return _limits_of(extras), expires_in_ms, any(map(_is_blocked, extras.keys)), lease.mode == ISOLATED
+
+
+def _is_blocked(key: Key) -> bool:
+    """A full key counts if tasks wait for it, or if it is its limit's only key."""
+    if key.closure is not None and key.closure.is_probing:
+        return True
+    return key.is_full and (key.waiting > 0 or not key.id[2])
 
 
 def _limits_of(extras: TaskExtras) -> int:

@@ -40,7 +40,10 @@ class NotifyDrain(NamedTuple):
 
 
 class RecallTasks(NamedTuple):
-    """This key has closed, so ask the workers to return its leased tasks that have not started."""
+    """This key has closed, so ask the workers to return its leased tasks that have not started.
+
+    A paused queue has the id of its cap, which need not exist.
+    """
 
     key_id: KeyId
 

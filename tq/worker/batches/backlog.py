@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Container, Iterable
+from math import inf
 
 from tq.app.batch_policy import BatchPolicy
 from tq.limits import BATCH_PAYLOAD_BYTES_MAX
@@ -23,6 +24,8 @@ class Backlog:
         """(arrived_ms, bytes, item)"""
         self._bytes = 0
         self._flushed_ms = -1
+        self._expires_ms: int | None = None
+        """No item expires before this time."""
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -34,6 +37,8 @@ class Backlog:
                 size += sum([len(name.encode()) + len(text.encode()) for name, text in item.metadata.items()])
             self._entries.append((now_ms, size, item))
             self._bytes += size
+            if item.expires_in_ms and (self._expires_ms or inf) > now_ms + item.expires_in_ms:
+                self._expires_ms = now_ms + item.expires_in_ms
 
     def flush(self, now_ms: int) -> None:
         """Let the items that have arrived so far wait for no others."""
@@ -71,6 +76,18 @@ class Backlog:
         self._entries = deque(each for each in self._entries if (each[2].task_id, each[2].token) not in keys)
         self._bytes = sum(size for _, size, _ in self._entries)
         return removed
+
+    def remove_expired(self, now_ms: int) -> list[Delivery]:
+        """Remove and return the items that may no longer start."""
+        if self._expires_ms is None or now_ms < self._expires_ms:
+            return []
+        expiries = {
+            (item.task_id, item.token): arrived_ms + item.expires_in_ms
+            for arrived_ms, _, item in self._entries
+            if item.expires_in_ms
+        }
+        self._expires_ms = min((at_ms for at_ms in expiries.values() if at_ms > now_ms), default=None)
+        return self.remove({key for key, at_ms in expiries.items() if at_ms <= now_ms})
 
     def clear(self) -> list[Delivery]:
         """Remove and return all items."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import Protocol
 
 from tq.app.definition import Definition
@@ -72,7 +72,7 @@ class BatchCollector:
         self._clock = clock
         self._backlog = Backlog(self._policy)
         self._halves: deque[list[Delivery]] = deque()
-        """Parts of batches that crashed their process. They run before the backlog, and stay here."""
+        """Parts of crashed batches, and isolated items. They run before the backlog, and stay here."""
         self._held: dict[LeaseKey, BatchAttempt | None] = {}
         """Every item without a result, and its batch if that is running."""
         self._timer: asyncio.TimerHandle | None = None
@@ -144,10 +144,15 @@ class BatchCollector:
         if self._is_draining:
             self._give_back(items)
             return
+        if isolated := [[item] for item in items if item.is_isolated]:
+            items = [item for item in items if not item.is_isolated]
+            self._halves.extend(isolated)
+            self._renew_halves()
         if self._policy.wait_ms > COVERED_WAIT_MS:
             self._keep_leases(items, self._policy.wait_ms + SLOT_WAIT_MS_MAX)
         self._backlog.add(items, self._clock.monotonic_ms())
-        if self._is_closing:
+        # A running batch frees places when it ends, so until then more items may yet come.
+        if self._is_closing or (any(item.is_blocking for item in items) and not self._count_running()):
             self._backlog.flush(self._clock.monotonic_ms())
         self._consumer.grant_slots()
         self._set_timer()
@@ -161,7 +166,7 @@ class BatchCollector:
         )
 
     def on_recall(self, push: Recall) -> None:
-        self._give_back(self._backlog.remove(set(push.leases)))
+        self._give_back(self._remove_waiting(set(push.leases)))
 
     def on_drain(self, push: Drain) -> None:
         self._listener.on_drain(push)
@@ -186,7 +191,9 @@ class BatchCollector:
         return 0 if self._halves else None
 
     def start_next(self) -> bool:
-        if self.waited_ms(self._clock.monotonic_ms()) is None or not self.has_room:
+        now_ms = self._clock.monotonic_ms()
+        self._give_back(self._backlog.remove_expired(now_ms))
+        if self.waited_ms(now_ms) is None or not self.has_room:
             return False
         items = self._halves.popleft() if self._halves else self._backlog.take()
         run = BatchAttempt(items, self._definition, self._heartbeats, self._clock, self._settle)
@@ -204,6 +211,7 @@ class BatchCollector:
         self._backlog.flush(self._clock.monotonic_ms())  # they were due when they were returned
 
     def sweep(self, now_ms: int) -> None:
+        self._give_back(self._backlog.remove_expired(now_ms))
         if not self._is_closing and (capacity := self._wanted_capacity()) != self.connection.capacity:
             self.connection.set_capacity(capacity)
         if self._halves and now_ms - self._renewed_ms >= RENEW_MS:
@@ -269,12 +277,14 @@ class BatchCollector:
             if len(run.withdrawn) == len(run.items):
                 self._consumer.stop_batch(run, result.cause, result.error)
         if waiting:
-            self._backlog.remove(waiting)
-            halves = (
-                [one for one in half if (one.task_id, one.token) not in waiting] for half in self._halves
-            )
-            self._halves = deque(filter(None, halves))
+            self._remove_waiting(waiting)
             self._forget(waiting)
+
+    def _remove_waiting(self, keys: Container[LeaseKey]) -> list[Delivery]:
+        removed = [one for half in self._halves for one in half if (one.task_id, one.token) in keys]
+        halves = ([one for one in half if (one.task_id, one.token) not in keys] for half in self._halves)
+        self._halves = deque(filter(None, halves))
+        return removed + self._backlog.remove(keys)
 
     def _settle(self, run: BatchAttempt, result: AttemptResult, took_ms: int) -> Outcomes:
         self._is_fast = took_ms < SHORT_RUN_MS

@@ -14,8 +14,9 @@ from tq.broker.engine.reporting import slices
 from tq.broker.engine.reporting.slices import Job, SliceRunner, visit_groups
 from tq.broker.machine.commands import TICK_TASKS_MAX, ReopenKeys, SetOverride
 from tq.broker.machine.effects import ApplyResult, RecallTasks
-from tq.broker.machine.flow.keys import NO_CLOSURE, Key
+from tq.broker.machine.flow.keys import NO_CLOSURE, QUEUE, Key
 from tq.broker.machine.ready_queue import ReadyQueue
+from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.metrics.samples import FlowSamples
 from tq.errors import BadRequest
@@ -35,19 +36,20 @@ class FlowHandlers(Component):
         return {ListLimits: self._list, SetLimit: self._set, ReopenLimit: self._reopen}
 
     def on_applied(self, outcome: ApplyResult) -> None:
-        """Look through the leases once per entry that closes keys. The backlog is not visited."""
+        """Look through the leases once per entry that closes keys or queues. The backlog is not visited."""
         state = self._state
-        if not state.flow.keys:
+        if not (state.flow.keys or state.pauses):
             return
-        closed = {state.flow.keys.get(one.key_id) for one in outcome.effects if type(one) is RecallTasks}
+        closed = {one.key_id for one in outcome.effects if type(one) is RecallTasks}
         if not closed:
             return
+
+        def is_closed(task: LiveTask) -> bool:
+            key_ids = [key.id for key in state.flow.keys_of(task)]
+            return (QUEUE, task.policy.kind.queue, "") in closed or not closed.isdisjoint(key_ids)
+
         for session_id, session in state.sessions.items():
-            leases = [
-                lease
-                for lease in session.held.items()
-                if not closed.isdisjoint(state.flow.keys_of(state.live_tasks[lease[0]]))
-            ]
+            leases = [lease for lease in session.held.items() if is_closed(state.live_tasks[lease[0]])]
             if leases:
                 self._dispatcher.recall(session_id, leases)
 

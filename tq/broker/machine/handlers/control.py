@@ -13,7 +13,9 @@ from tq.broker.machine.commands import (
     RetryTask,
     SetPause,
 )
+from tq.broker.machine.effects import RecallTasks
 from tq.broker.machine.finalize import finish_task, record_attempt
+from tq.broker.machine.flow.keys import QUEUE
 from tq.broker.machine.state import CommandHandlers, MachineState, Pause
 from tq.broker.machine.versions import BASE_VERSION, DURABLE_TASKS_VERSION
 from tq.broker.machine.workflows.owners import begin_stopping
@@ -121,6 +123,8 @@ def set_pause(state: MachineState, command: SetPause) -> Done:
     if command.paused or command.queue in state.pauses:
         state.set_pause(command.queue, pause)
         state.write(Table.QUEUE, command.queue, pause)
+    if command.paused and state.version >= 3:
+        state.effects.append(RecallTasks((QUEUE, command.queue, "")))
     return Done()
 
 
