@@ -82,10 +82,7 @@ class Resource(Generic[T]):
         if (failure := self._failure) is not None and loop in self._owner.loops:
             self._hold(loop)  # so that the task's retry finds it open
             raise RuntimeError(f"resource {self._name} could not be opened: {failure!r}") from failure
-        raise RuntimeError(
-            f"the async resource {self._name} is not open, because no worker has started on this event loop;"
-            " open it with `await resource.aget()`, or replace it with `with resource.override(fake):`"
-        )
+        raise _NotOpen(self, is_starting=loop in self._owner.loops)
 
     async def aget(self) -> T:
         """`get` for async code. It also opens an async resource, and opens a sync one in another thread."""
@@ -166,6 +163,22 @@ class Resource(Generic[T]):
         return self._held[loop]
 
 
+class _NotOpen(RuntimeError):
+    """`get` cannot wait for an async resource to open."""
+
+    def __init__(self, resource: Resource[Any], *, is_starting: bool) -> None:
+        reason = (
+            "it opens after the start-up hooks, and closes at shutdown"
+            if is_starting
+            else "no worker has started on this event loop"
+        )
+        super().__init__(
+            f"the async resource {resource._name} is not open, because {reason};"
+            " open it with `await resource.aget()`, or replace it with `with resource.override(fake):`"
+        )
+        self.resource = resource
+
+
 class _Shared:
     """An open sync resource."""
 
@@ -210,14 +223,28 @@ class _Held:
         self._must_close.set()
         await asyncio.wait([self._task])
 
+    async def _open(self) -> AbstractAsyncContextManager[object]:
+        """If the generator `get`s a resource that is not open yet, open that one and start again."""
+        needed: set[Resource[Any]] = set()
+        while True:
+            made: Any = self._resource._function()
+            manager: AbstractAsyncContextManager[object] = (
+                asynccontextmanager(lambda: made)() if inspect.isasyncgen(made) else made  # noqa: B023
+            )
+            try:
+                self.value = await manager.__aenter__()
+            except _NotOpen as error:
+                if error.resource in needed:
+                    raise
+                needed.add(missing := error.resource)
+            else:
+                return manager
+            await missing.aget()
+
     async def _run(self) -> None:
         resource = self._resource
         try:
-            made: Any = resource._function()
-            manager: AbstractAsyncContextManager[object] = (
-                asynccontextmanager(lambda: made)() if inspect.isasyncgen(made) else made
-            )
-            self.value = await manager.__aenter__()
+            manager = await self._open()
         except Exception as error:  # noqa: BLE001  raised in everyone who waits for the resource
             self.failure = resource._failure = error
             return

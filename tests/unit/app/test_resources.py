@@ -290,3 +290,42 @@ def test_under_tq_app_sync_resources_outlive_a_drain_and_nested_drains_get_async
     assert events.count("open http") == events.count("close http")
     tq_app.close()
     assert events[-1] == "close db"
+
+
+async def test_an_async_resource_can_get_one_that_is_defined_later(app, events):
+    @app.resource
+    async def api():
+        yield f"api over {http.get()}"
+        events.append("close api")
+
+    @app.resource
+    async def http():
+        yield "http"
+        events.append("close http")
+
+    async with app.running():
+        assert api.get() == "api over http"
+    assert events == ["close api", "close http"]
+
+
+async def test_async_resources_that_get_each_other_name_the_cycle(app):
+    @app.resource
+    async def first():
+        yield second.get()
+
+    @app.resource
+    async def second():
+        yield first.get()
+
+    with pytest.raises(RuntimeError, match=r"need each other to open: .*first -> .*second -> .*first"):
+        await first.aget()
+
+
+async def test_get_in_a_start_up_hook_says_when_the_resource_opens(app):
+    @app.resource
+    async def http():
+        yield "http"
+
+    async with app.resources.running():
+        with pytest.raises(RuntimeError, match="it opens after the start-up hooks"):
+            http.get()
