@@ -251,3 +251,5 @@ def test_how_to_page_runs_as_printed(tq_app, monkeypatch):
         exec(block, vars(module))  # noqa: S102
 
     module.test_429_holds_the_other_tenants(tq_app)
+    for value, seconds in (("7", 7), ("1.5", 1.5), ("soon", 10), ("Wed, 21 Oct 2015 07:28:00 GMT", 1)):
+        assert module.retry_after(module.httpx.Response(429, headers={"retry-after": value})) == seconds

@@ -50,6 +50,7 @@ from tq.app.definition import FALLBACK_NAME, Definition, ExecutorKind, Registry,
 from tq.app.encryption import Encryption
 from tq.app.handle import Handle
 from tq.app.hints import warn_once
+from tq.app.limit_checks import LimitChecks
 from tq.app.middleware import AsyncMiddleware, SyncMiddleware
 from tq.app.options import SubmitOptions, TaskOptions, check_options
 from tq.app.submitter import Prepared
@@ -123,6 +124,7 @@ class App(AppConnection):
         self._types = ValueTypes(self._functions, self._converters)
         self._key_checked_ms: dict[str, int] = {}
         self._definitions: dict[str, Definition] = {}
+        self._limit_checks = LimitChecks()
         self._schedules: dict[str, ScheduleSpec] = {}
         self._lifespans: list[Lifespan] = []
         self._start_hooks: list[Callable[[], object]] = []
@@ -368,6 +370,7 @@ class App(AppConnection):
             if name in self._definitions:
                 raise BadRequest(f"task {name!r} is already registered; pass a different name=")
             self._definitions[name] = definition
+        self._limit_checks.check(definition)
         self._mark_has_tasks()
 
     @staticmethod

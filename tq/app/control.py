@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import re
+from datetime import timedelta
 from typing import TypeVar
 
+from tq.app.hints import warn_once
 from tq.errors import BadRequest
 from tq.parsing import Duration, duration_ms
 from tq.retry import DELAY_MS_MAX
 from tq.task import NAME_CHARS_MAX, PAUSE_ALL
 
 E = TypeVar("E", bound=BaseException)
+
+_DURATION = re.compile(r"([\d.]+ ?(ms|s|m|h|d|(sec|second|min|minute|hour|day)s?)? ?){1,4}")
+_DURATION_CHARS_MAX = 20
 
 
 class Snooze(Exception):
@@ -45,6 +51,11 @@ class RetryLater(Exception):
         super().__init__(text or "the handler asked for another attempt")
         self.delay_ms = -1 if after is None else checked_delay_ms(after, "RetryLater")
         self.pause = _checked_pause(pause, 'RetryLater(after="30s", pause="llm")')
+        if after is None and _looks_like_delay(text):
+            warn_once(
+                "RetryLater takes a message first, unlike Snooze, so the retry policy chose the delay;"
+                ' write RetryLater(after="30s")'
+            )
 
 
 class Fatal(Exception):
@@ -99,6 +110,12 @@ def checked_delay_ms(delay: Duration, what: str) -> int:
     if ms > DELAY_MS_MAX:
         raise BadRequest(f"{what}: {delay!r} is longer than a year")
     return ms
+
+
+def _looks_like_delay(text: object) -> bool:
+    if isinstance(text, str):
+        return len(text) <= _DURATION_CHARS_MAX and _DURATION.fullmatch(text) is not None
+    return isinstance(text, int | float | timedelta)
 
 
 def _checked_pause(pause: object, example: str) -> str:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import suppress
+from difflib import get_close_matches
 from typing import Annotated
 
 import typer
@@ -11,7 +14,8 @@ from tq.admin.commands import Command
 from tq.admin.output.humanize import number
 from tq.admin.output.model import Grid, Part, Styled
 from tq.admin.output.printer import Result, run_query, show
-from tq.admin.session import call, connected_for_write, options_of
+from tq.admin.session import call, connected_for_write, options_of, print_message
+from tq.errors import PermissionDenied
 from tq.json_views.limits import LIMITS, OVERRIDE, REOPENED
 from tq.json_views.values import iso_timestamp
 from tq.messages import Done, LimitKey, LimitOverride, Limits, Reopened, SetLimit
@@ -40,7 +44,9 @@ def set_limit(
     name: Name = None,
     concurrency: Annotated[int | None, typer.Option(metavar="N", help="Most tasks running at once.")] = None,
     rate: Annotated[str | None, typer.Option(metavar="N/PERIOD", help="Most starts, such as 10/s.")] = None,
-    burst: Annotated[int, typer.Option(metavar="N", help="Starts allowed together after a pause.")] = 1,
+    burst: Annotated[
+        int | None, typer.Option(metavar="N", help="Starts allowed together after a pause. Default: 1.")
+    ] = None,
 ) -> None:
     """Set or replace the override of a queue, a task type or a named limit.
 
@@ -49,8 +55,9 @@ def set_limit(
     from tq.client.flow import clear_request, set_request
 
     with values.usage_errors():
-        request = set_request(clear_request(queue, task_type, name), concurrency, rate, burst)
-    _send(context, request)
+        target = clear_request(queue, task_type, name)
+        request = set_request(target, concurrency, rate, 1 if burst is None else burst)
+    _send(context, request, has_burst=burst is not None)
 
 
 def clear_limit(
@@ -80,12 +87,31 @@ def reopen_limit(
     show(Result(REOPENED.encode(Reopened(count)), [outcome]), options)
 
 
-def _send(context: typer.Context, request: SetLimit) -> None:
+def _send(context: typer.Context, request: SetLimit, *, has_burst: bool = False) -> None:
     options = options_of(context)
     with connected_for_write(options) as client:
+        if request.scope != "queue" and (request.concurrency or request.rate_count):
+            with suppress(PermissionDenied):  # a key may set limits without being able to list them
+                for text in _warnings(request, client.limits(KEYS_SHOWN_MAX), has_burst=has_burst):
+                    print_message(f"warning: {text}")
         call(client, request, Done)
     override = LimitOverride(*request)
     show(Result(OVERRIDE.encode(override), [_overrides((override,))]), options)
+
+
+def _warnings(request: SetLimit, limits: Limits, *, has_burst: bool) -> Iterator[str]:
+    """The broker knows only the limits that tasks are using now."""
+    keys = [key for key in limits.keys if key.role in ("concurrency", "rate")]
+    named = [key for key in keys if key.name == request.name]
+    if request.scope == "limit" and not named and limits.total_keys <= len(limits.keys):
+        similar = get_close_matches(request.name, {key.name for key in keys}, n=1)
+        advice = f"did you mean {similar[0]!r}?" if similar else "check the name"
+        yield f"no task is using a limit named {request.name!r} now; {advice}"
+    if request.rate_count and not has_burst:
+        if (burst := max((key.rate_burst for key in named), default=0)) > 1:
+            yield f"this lowers the burst from {burst} to 1; add --burst {burst} to keep it"
+        elif not named and request.scope == "limit":
+            yield "this replaces any burst that tasks declare with 1; add --burst to keep one"
 
 
 def _listing(limits: Limits) -> Result:

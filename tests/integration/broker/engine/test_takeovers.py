@@ -5,7 +5,7 @@ from tests.integration.broker.engine.test_schedules import SPEC, advance, open_s
 from tests.support.logged import logged
 from tests.support.waiting import async_wait_until
 from tq.messages import DeclareSchedules, Deregister, SetSchedule
-from tq.task import FlowSpec
+from tq.task import FlowSpec, RateSpec
 
 
 async def test_replacing_a_run_time_schedule_is_logged_but_repeating_it_is_not(engine):
@@ -40,3 +40,23 @@ async def test_resizing_a_limit_that_is_in_use_is_logged(engine):
         await async_wait_until(lambda: log.lines("limit_resized"))
     (line,) = log.lines("limit_resized")
     assert "'theirs' changed the limit 'vendor' from 1 at a time to 1000 at a time" in line["message"]
+
+
+async def test_every_limit_that_a_scheduled_run_resizes_is_logged(engine):
+    def task(size):
+        rates = [RateSpec(size, name="first"), RateSpec(size, name="second")]
+        return spec()._replace(flow=FlowSpec().with_limits([], rates))
+
+    with logged() as log:
+        await engine.submit(task(2))
+        await engine.call(SetSchedule(SPEC._replace(task=task(20))))
+        await advance(engine, 1_000)
+        await async_wait_until(lambda: log.lines("limit_resized"))
+    assert [line["limit"] for line in log.lines("limit_resized")] == ["first", "second"]
+
+
+async def test_a_key_that_looks_like_a_template_is_logged(engine):
+    with logged() as log:
+        await engine.submit(spec("sync", flow=FlowSpec(2, "{tenant}")), spec(flow=FlowSpec(2, "{1, 2}")))
+        await async_wait_until(lambda: log.lines("limit_key_literal"))
+    assert [line["task_type"] for line in log.lines("limit_key_literal")] == ["sync"]

@@ -1,4 +1,4 @@
-"""Warns when a task changes the size of a limit that is in use, which may be another application's."""
+"""Warns when a task resizes a limit that is in use, or has a key that looks like a template."""
 
 from __future__ import annotations
 
@@ -13,29 +13,43 @@ REMEMBERED_MAX = 1_000
 
 
 class LimitChanges(Component):
-    """Logs the latest change of each sweep."""
+    """Logs the latest change of each limit in each sweep."""
 
     def __init__(self, state: MachineState, log: Logger) -> None:
         self._log = log
         self._state = state
-        self._logged: set[tuple[str, Size, Size]] = set()
+        self._logged: set[tuple[object, ...]] = set()
 
     def on_elected(self) -> None:
-        self._state.flow.redeclared = None
+        self._state.flow.redeclared.clear()
+        self._state.flow.unfilled = None
 
     def sweep(self) -> None:
-        change, self._state.flow.redeclared = self._state.flow.redeclared, None
-        if change is None or change[1:] in self._logged:
-            return
+        flow = self._state.flow
+        changes, unfilled, flow.redeclared, flow.unfilled = flow.redeclared, flow.unfilled, {}, None
+        for (_, name), (task_type, old, new) in changes.items():
+            if self._is_news(name, old, new):
+                text = (
+                    f"a task of type {task_type!r} changed the limit {name!r} from {_shown(old)} to"
+                    f" {_shown(new)}; to hold it at one size, use `tq-admin limits set`"
+                )
+                self._log.warning("limit_resized", text, limit=name, task_type=task_type)
+        if unfilled is not None:
+            task_type, (role, name, _) = unfilled
+            if self._is_news(task_type, role, name):
+                text = (
+                    f"a task of type {task_type!r} has a {role} key with a name in braces, which all such tasks"
+                    " share; only a task function fills in templates, so send the value itself"
+                )
+                self._log.warning("limit_key_literal", text, limit=name, task_type=task_type)
+
+    def _is_news(self, *event: object) -> bool:
+        if event in self._logged:
+            return False
         if len(self._logged) >= REMEMBERED_MAX:
             self._logged.clear()
-        self._logged.add(change[1:])
-        task_type, name, old, new = change
-        text = (
-            f"a task of type {task_type!r} changed the limit {name!r} from {_shown(old)} to {_shown(new)}; "
-            "to hold it at one size, use `tq-admin limits set`"
-        )
-        self._log.warning("limit_resized", text, limit=name, task_type=task_type)
+        self._logged.add(event)
+        return True
 
 
 def _shown(size: Size) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from operator import attrgetter
@@ -43,6 +44,9 @@ if TYPE_CHECKING:
 
 SLICED_RESIZE_VERSION = 3
 """From this version, an override reaches the keys of a limit over several entries."""
+REDECLARED_MAX = 32
+"""Resized limits that are remembered until the leader logs them."""
+_TEMPLATE = re.compile(r"\{[A-Za-z_][\w.]*\}")
 _task_count = attrgetter("tasks")
 
 
@@ -56,7 +60,8 @@ class FlowControl:
     debounced: (kind number, debounce key) -> the id of the task that collects the sends.
     reservations: how many keys have one.
     changed: keys whose rows this entry must write.
-    redeclared: (task type, limit, old size, new size) of the latest change by a task, for the broker's log.
+    redeclared: by (role, name), the (task type, old size, new size) of a task's latest change of a limit.
+    unfilled: the latest new key that looks like a template, and its task type. Both are for the broker's log.
     pending, collapsed: the pending keyed tasks, and the sends collapsed by this process, for metrics.
     """
 
@@ -75,7 +80,8 @@ class FlowControl:
         self.debounced: dict[tuple[int, str], bytes] = {}
         self.timers: SortedSet[tuple[int, KeyId]] = SortedSet()
         self.changed: dict[KeyId, None] = {}
-        self.redeclared: tuple[str, str, Size, Size] | None = None
+        self.redeclared: dict[tuple[str, str], tuple[str, Size, Size]] = {}
+        self.unfilled: tuple[str, KeyId] | None = None
         self.reservations = self.pending = self.collapsed = 0
 
     # ------------------------------------------------------------ tasks
@@ -90,12 +96,14 @@ class FlowControl:
             is_first = key is None
             if key is None:
                 key = self.register(Key(key_id))
+                if "{" in key_id[2] and _TEMPLATE.search(key_id[2]):
+                    self.unfilled = kind.task_type, key_id
             key.tasks += 1
             if (is_new or is_first) and key.declared != declared:
                 if self.resizes:
                     self._catch_up(key)
-                if not is_first:
-                    self.redeclared = kind.task_type, key_id[1], key.declared, declared
+                if not is_first and len(self.redeclared) < REDECLARED_MAX:
+                    self.redeclared[key_id[:2]] = kind.task_type, key.declared, declared
                 key.declared = declared
                 self._resize(key)
             elif key.due_ms:
