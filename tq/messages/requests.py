@@ -225,6 +225,7 @@ class Register(NamedTuple):
     heartbeat_ms: heartbeat interval. After two are missed, the session's tasks are requeued.
     any_type: serve every task type in the queues, not only `task_types`.
     queue_weights: share the session between its queues by weight. A queue that is not listed has weight 1.
+    runs_batches: it runs many tasks in one call, so one of them can crash all the others.
     """
 
     session_id: Uuid
@@ -239,6 +240,7 @@ class Register(NamedTuple):
     version: str = ""
     any_type: Annotated[bool, Since(2)] = False
     queue_weights: Annotated[tuple[_Weight, ...], Bounds(0, limits.NAMES_MAX, distinct=True), Since(2)] = ()
+    runs_batches: Annotated[bool, Since(3, is_hint=True)] = False
 
 
 class Heartbeat(NamedTuple):

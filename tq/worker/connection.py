@@ -66,6 +66,7 @@ class WorkerIdentity(NamedTuple):
     version: str
     any_type: bool = False
     queue_weights: tuple[tuple[str, int], ...] = ()
+    runs_batches: bool = False
 
 
 class ConnectOptions(NamedTuple):
@@ -280,6 +281,7 @@ class BrokerConnection:
                         version=identity.version,
                         any_type=identity.any_type,
                         queue_weights=identity.queue_weights,
+                        runs_batches=identity.runs_batches,
                     )
                 )
         except TimeoutError as error:

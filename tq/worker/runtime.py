@@ -375,7 +375,9 @@ class Worker:
         return [
             BatchCollector(
                 definition,
-                self._identity._replace(session_id=ids.new_id(), task_types=task_types, any_type=False),
+                self._identity._replace(
+                    session_id=ids.new_id(), task_types=task_types, any_type=False, runs_batches=True
+                ),
                 self._connect_options,
                 self._consumer,
                 self,

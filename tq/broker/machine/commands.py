@@ -38,6 +38,7 @@ class OpenSession(NamedTuple):
     host: str
     pid: int
     version: str
+    runs_batches: Annotated[bool, Since(3, cluster_version=3, is_hint=True)] = False
 
 
 class CloseSession(NamedTuple):

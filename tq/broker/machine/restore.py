@@ -123,6 +123,7 @@ def _restore_session(state: MachineState, session_id: bytes, record: Any) -> Non
     # Older rows have no draining flag.
     session.is_draining = len(record) > 10 and record[10]
     session.prefetch = record[11] if len(record) > 11 else 0
+    session.runs_batches = len(record) > 16 and record[16]
     group.join(session, position)
     session.queues, session.task_types = tuple(queues), tuple(task_types)
     session.host, session.pid, session.version = host, pid, version

@@ -140,6 +140,7 @@ class Session:
         "position",
         "prefetch",
         "queues",
+        "runs_batches",
         "session_id",
         "task_types",
         "version",
@@ -167,6 +168,7 @@ class Session:
         self.balances: dict[str, int] = {}
         self.shared_turn = 0
         self.is_draining = False
+        self.runs_batches = False
 
     @property
     def slots(self) -> int:
@@ -228,7 +230,8 @@ class Session:
             tuple(self.revoked),
             self.is_draining,
         )
-        if self.weights or self.shared_turn or any(self.revoked.values()):
+        if self.weights or self.shared_turn or self.runs_batches or any(self.revoked.values()):
             weights, balances = sorted(self.weights.items()), sorted(self.balances.items())
-            return (*row, self.prefetch, tuple(self.revoked.values()), weights, balances, self.shared_turn)
+            longer = (*row, self.prefetch, tuple(self.revoked.values()), weights, balances, self.shared_turn)
+            return (*longer, True) if self.runs_batches else longer
         return (*row, self.prefetch) if self.prefetch else row

@@ -2,7 +2,15 @@
 
 import pytest
 
-from tests.unit.broker.machine.scenario import Scenario, leased, leased_to, revoked, spec, task_id
+from tests.unit.broker.machine.scenario import (
+    Scenario,
+    leased,
+    leased_to,
+    open_command,
+    revoked,
+    spec,
+    task_id,
+)
 from tq.broker.machine.commands import ChangeCapacity, RaiseVersion, UpdatePrefetch
 from tq.broker.machine.handlers.sessions import LAST_ATTEMPT_SUSPECTS_MAX
 from tq.broker.machine.records import ISOLATED, PREFETCHED, STARTED
@@ -177,6 +185,19 @@ def test_the_last_attempt_is_isolated_without_prefetch_too(version, count, is_is
         it.close()
 
     assert len(leased(it.open(capacity=count))) == (1 if is_isolated else count)
+
+
+def test_the_last_attempt_of_batch_items_is_isolated_however_many_there_are():
+    it, count = Scenario(), LAST_ATTEMPT_SUSPECTS_MAX + 1
+    it.apply(RaiseVersion(3))
+    it.submit(*map(spec, range(1, count + 1)))
+    register = open_command("w1", count)._replace(runs_batches=True)
+    for _ in range(CRASH_LIMIT - 1):
+        assert len(leased(it.apply(register))) == count
+        it.node = it.node.restart()
+        it.close()
+
+    assert leased(it.apply(register)) == [1]
 
 
 def test_an_unconfirmed_lease_that_expires_uses_no_timeout():

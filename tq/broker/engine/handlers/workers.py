@@ -154,6 +154,7 @@ class WorkerHandlers(Component):
             request.host,
             request.pid,
             request.version,
+            request.runs_batches,
         )
 
         def open_session(reply: Reply | TqError | None = None) -> None:

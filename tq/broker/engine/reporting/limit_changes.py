@@ -38,8 +38,8 @@ class LimitChanges(Component):
             task_type, (role, name, _) = unfilled
             if self._is_news(task_type, role, name):
                 text = (
-                    f"a task of type {task_type!r} has a {role} key with a name in braces, which all such tasks"
-                    " share; only a task function fills in templates, so send the value itself"
+                    f"a task of type {task_type!r} has a {role} key with a name in braces, which all such"
+                    " tasks share; only a task function fills in templates, so send the value itself"
                 )
                 self._log.warning("limit_key_literal", text, limit=name, task_type=task_type)
 

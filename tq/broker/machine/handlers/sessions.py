@@ -32,7 +32,10 @@ from tq.messages import Done, Drained, Registered
 from tq.task import Cause
 
 LAST_ATTEMPT_SUSPECTS_MAX = 32
-"""A larger session's tasks are not isolated for their last attempt, since that would stall their queue."""
+"""A larger session's tasks are not isolated for their last attempt, since that would stall their queue.
+
+The items of batches are, because they would otherwise meet the one that crashes every time.
+"""
 
 
 def open_session(state: MachineState, command: OpenSession) -> Registered:
@@ -96,6 +99,7 @@ def _session_of(state: MachineState, command: OpenSession) -> Session:
     session.worker_id = command.worker_id
     session.queues, session.task_types = queues, task_types
     session.host, session.pid, session.version = command.host, command.pid, command.version
+    session.runs_batches = command.runs_batches and state.version >= 3
     return session
 
 
@@ -139,9 +143,8 @@ def _requeue_tasks(state: MachineState, session: Session, tasks: list[LiveTask],
     is_lost = cause != Cause.RELEASED
     text = f"worker {session.worker_id} fell silent" if is_lost else _RELEASED
     is_cause_unknown = is_lost and any(_is_unconfirmed(state.live_tasks[task_id]) for task_id in session.held)
-    isolates_last_attempt = (
-        is_lost and state.version > BASE_VERSION and len(session.held) <= LAST_ATTEMPT_SUSPECTS_MAX
-    )
+    may_isolate = session.runs_batches or len(session.held) <= LAST_ATTEMPT_SUSPECTS_MAX
+    isolates_last_attempt = is_lost and state.version > BASE_VERSION and may_isolate
     leases = [state.release(task) for task in tasks]
     for task, lease in zip(tasks, leases, strict=True):
         if is_cause_unknown or (isolates_last_attempt and is_near_crash_limit(task, within=2)):
