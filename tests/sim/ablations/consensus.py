@@ -144,7 +144,7 @@ CONSENSUS = (
             edited(
                 Broker,
                 "_apply",
-                ("(index, now_ms, commands)", "(index, self._around.clock.now_ms(), commands)"),
+                ("(index, now_ms, commands,", "(index, self._around.clock.now_ms(), commands,"),
             ),
         ),
         Seeds("I16 nodes differ", (), (1, 2, 3), seconds=4.0),

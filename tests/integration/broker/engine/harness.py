@@ -136,8 +136,8 @@ async def running_engine(
         settings or EngineSettings(),
         **options,
     )
-    await engine.backend.start()
     try:
+        await engine.backend.start()
         yield engine
     finally:
         await engine.stop()
