@@ -8,15 +8,15 @@ The servers close after the backend has stopped, so that its last replies are st
 from __future__ import annotations
 
 import asyncio
-import gc
 import resource
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import AsyncExitStack, contextmanager
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+from tq.broker import garbage
 from tq.broker.admission.disk_reserve import DiskReserve
 from tq.broker.admission.limits import Admission, Limits
 from tq.broker.admission.reply_budget import WritePacer
@@ -167,15 +167,19 @@ class Node:
             stack.push_async_callback(backends.stop)
             for each in services:
                 stack.callback(each.close)
-            with opening(f"the data in {self._config.persistence.data_dir}"), _collector_off():
+            with opening(f"the data in {self._config.persistence.data_dir}"), garbage.collector_off():
                 await backends.start()
-            _tune_collector()
+            garbage.tune_collector()
             addresses = {"tcp": await self._open_tcp(server)}
             for listener in self._listeners:
                 addresses[listener.name] = await self._open_listener(listener)
             metrics = MetricsServer(ScrapeGate(forwarding.default, counters, exporter))
             await self._open_metrics(stack, metrics, addresses)
             await self._open_raft(addresses)
+            if backends.router is not None:
+                reclaimer = garbage.Reclaimer(lambda: backends.routes.backend.depth)
+                backends.router.on_deleted.append(lambda _: reclaimer.request())
+                self._run_in_background(stack, reclaimer.run())
             if disk is not None:
                 self._run_in_background(stack, disk.monitor())
                 data_dir = Path(self._config.persistence.data_dir)
@@ -466,28 +470,6 @@ def limits_of(config: BrokerConfig) -> Limits:
 
 def _overdue() -> TimeoutError:
     return TimeoutError(f"shutdown waited more than {STOP_S_MAX} s for the disk")
-
-
-@contextmanager
-def _collector_off() -> Iterator[None]:
-    """Recovery creates no garbage, and collections took a seventh of a start with 300,000 tasks."""
-    gc.disable()
-    try:
-        yield
-    finally:
-        gc.enable()
-
-
-def _tune_collector() -> None:
-    """Keep garbage collection pauses short.
-
-    A full collection over a million waiting tasks takes most of a second and finds nothing, so recovered
-    objects are frozen. The first threshold matches the broker's allocation rate. The second stays low to keep
-    each collection small: at 20, pauses reached 236 ms.
-    """
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(50_000, 2, 1_000)
 
 
 def _address(host: str, port: int) -> str:

@@ -18,7 +18,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeAlias, cast
 
-from rocksdict import Cache, Checkpoint, ColumnFamily, Rdict, WriteBatch, WriteOptions
+from rocksdict import Cache, Checkpoint, ColumnFamily, Rdict, WriteOptions
+from rocksdict import WriteBatch as WriteBatch
 
 from tq.broker.rocksdb import rows
 from tq.broker.rocksdb.files import FULL_FSYNC, has_database, manifest_number, manifest_path, sync_directory

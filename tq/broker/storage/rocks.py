@@ -3,24 +3,25 @@
 Writes become durable at `sync`. Acknowledgements depend on the journal, from which any unsynced writes are
 replayed after a crash.
 
-The families of the shared tables are created with their first row. Releases without namespaces cannot open a
+The family of a shared table is created with its first row. Releases without namespaces cannot open a
 store that has them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 
-from tq.broker.rocksdb.compactor import Compactor, KeyRange
-from tq.broker.rocksdb.database import Database
+from tq.broker.rocksdb.compactor import Compactor
+from tq.broker.rocksdb.database import Database, WriteBatch
 from tq.broker.rocksdb.integrity import OnVerified, ignore_progress
 from tq.broker.rocksdb.opening import existing_families
 from tq.broker.rocksdb.options import Family
 from tq.broker.rocksdb.scrubber import Scrubber
 from tq.broker.storage.keys import prefix_end
 from tq.broker.storage.store import HISTORY_TABLES, SHARED_HISTORY_TABLES, Batch
-from tq.broker.tables import KV_TABLE, SHARED_TABLE_OF, AnyTable, SharedTable, Table
+from tq.broker.tables import KV_TABLE, SHARED_TABLE_OF, AnyTable, Table
 
 CACHE_BYTES = 48 * 1024**2
 """Block cache shared by all tables, indexes and filters included."""
@@ -40,7 +41,7 @@ SHARED_FAMILIES = tuple(
 
 
 def families_at(path: str) -> tuple[Family, ...]:
-    """The column families to open this store with. A crash may have left only some of the shared ones."""
+    """The column families to open this store with."""
     return FAMILIES + existing_families(path, SHARED_FAMILIES)
 
 
@@ -107,30 +108,36 @@ class RocksStore:
         self.prepare(batch)()
 
     def prepare(self, batch: Batch, erased: Sequence[bytes] = ()) -> Callable[[], None]:
+        if not erased:
+            with suppress(KeyError):
+                return partial(self._database.write, self._encode(batch))
+        return partial(self._write_with_families, batch, erased)
+
+    def _encode(self, batch: Batch) -> WriteBatch:
+        """Raises KeyError if a table's family does not exist yet."""
         handles = self._handles
         changes = self._database.batch()
         put, delete = changes.put, changes.delete
-        ranges = [(table.value, prefix, prefix_end(prefix)) for prefix in erased for table in SharedTable]
-        try:
-            for table, key, value in batch:
-                if value is None:
-                    delete(key, handles[table._value_])
-                else:
-                    put(key, value, handles[table._value_])
-            for name, start, stop in ranges:
-                changes.delete_range(start, stop, handles[name])
-        except KeyError:
-            return partial(self._add_shared_families, batch, erased)
-        write = partial(self._database.write, changes)
-        return partial(self._erase, write, ranges) if ranges else write
+        for table, key, value in batch:
+            if value is None:
+                delete(key, handles[table._value_])
+            else:
+                put(key, value, handles[table._value_])
+        return changes
 
-    def _add_shared_families(self, batch: Batch, erased: Sequence[bytes]) -> None:
-        """Create them on the disk thread, since each one costs several fsyncs. Then write."""
-        self._database.add_families(SHARED_FAMILIES)
-        self.prepare(batch, erased)()
+    def _write_with_families(self, batch: Batch, erased: Sequence[bytes]) -> None:
+        """The rare writes that depend on which families exist, which only the disk thread knows.
 
-    def _erase(self, write: Callable[[], None], ranges: list[KeyRange]) -> None:
-        write()
+        A new family costs several fsyncs, so each waits until it is needed.
+        """
+        used = {table.value for table, _, _ in batch}
+        self._database.add_families([family for family in SHARED_FAMILIES if family.name in used])
+        shared = [family.name for family in SHARED_FAMILIES if family.name in self._handles]
+        ranges = [(name, prefix, prefix_end(prefix)) for prefix in erased for name in shared]
+        changes = self._encode(batch)
+        for name, start, stop in ranges:
+            changes.delete_range(start, stop, self._handles[name])
+        self._database.write(changes)
         self._compactor.add(ranges)
 
     def sync(self) -> None:

@@ -1,6 +1,8 @@
 """Namespaces in the engine: their life cycle, their quotas, and what they share."""
 
 import asyncio
+import gc
+import weakref
 
 import pytest
 
@@ -8,6 +10,7 @@ from tests.integration.broker.engine.harness import FakePeer, running_engine, sp
 from tests.support.logged import logged
 from tests.support.waiting import async_wait_until
 from tq import messages as m
+from tq.broker import garbage
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.codec import unpack_entry
 from tq.broker.engine.group_commit import ENTRY_NAMESPACES_MAX, ENTRY_TASKS_MAX
@@ -152,6 +155,23 @@ async def test_commands_that_follow_a_deletion_reach_no_namespace_of_the_same_na
         with pytest.raises(NamespaceNotFound, match="was deleted"):
             await refused
     assert (await Namespace(engine, "shop").begin(m.GetStats())).pending_count == engine.backend.depth == 0
+
+
+async def test_memory_of_a_deleted_namespace_is_freed_even_if_it_was_frozen(engine, monkeypatch):
+    monkeypatch.setattr(garbage, "RECLAIM_INTERVAL_SECONDS", 0.01)
+    reclaimer = garbage.Reclaimer(lambda: engine.backend.depth)
+    running = asyncio.create_task(reclaimer.run())
+    await (await create(engine, "shop")).lease()
+    state = weakref.ref(engine.backend.namespaces["shop"]._state)
+    gc.freeze()
+    try:
+        await engine.call(m.DeleteNamespace("shop"))
+        await engine.call(m.ListTasks(PENDING))  # flushes
+
+        await async_wait_until(lambda: reclaimer.request() or state() is None)
+    finally:
+        running.cancel()
+        gc.unfreeze()
 
 
 async def test_creating_again_succeeds_only_with_the_same_settings(engine):

@@ -8,7 +8,7 @@ import pytest
 from tests.support.waiting import wait_until
 from tq.broker.storage import keys
 from tq.broker.storage.namespace import NamespaceStore
-from tq.broker.storage.rocks import FAMILIES, SHARED_FAMILIES, RocksStore, families_at
+from tq.broker.storage.rocks import FAMILIES, RocksStore, families_at
 from tq.broker.tables import Table
 
 ROWS, ROW_BYTES = 2_000, 10_000
@@ -56,16 +56,16 @@ def test_erased_namespace_leaves_the_disk_by_itself(tmp_path):
         wait_until(lambda: table_file_bytes(tmp_path / "store") < ROW_BYTES * 10)
 
 
-def test_shared_tables_are_created_with_their_first_row_and_completed_after_a_crash(tmp_path):
+def test_a_shared_table_is_created_with_its_first_row_and_can_be_erased_before_it_exists(tmp_path):
     path = str(tmp_path / "store")
     with closing(RocksStore.open(path, create=True)) as store:
         store.write([(Table.META, b"k", b"v")])
         assert families_at(path) == FAMILIES
-        store._database.add_families(SHARED_FAMILIES[:3])
+        kept, erased = NamespaceStore(store, 1), NamespaceStore(store, 2)
+        jobs = [store.prepare(each.place([(Table.COUNT, b"k", b"v")])) for each in (kept, erased)]
+        for job in (*jobs, store.prepare([], [erased.prefix])):
+            job()
 
+    assert [family.name for family in families_at(path)[len(FAMILIES) :]] == ["ns_count"]
     with closing(RocksStore.open(path, create=False)) as store:
-        store.write(NamespaceStore(store, 1).place([(Table.COUNT, b"k", b"v")]))
-
-    assert families_at(path) == FAMILIES + SHARED_FAMILIES
-    with closing(RocksStore.open(path, create=False)) as store:
-        assert NamespaceStore(store, 1).get(Table.COUNT, b"k") == b"v"
+        assert [NamespaceStore(store, number).get(Table.COUNT, b"k") for number in (1, 2)] == [b"v", None]

@@ -1,0 +1,55 @@
+"""Tunes the garbage collector for a process that may hold millions of long-lived objects."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+RECLAIM_INTERVAL_SECONDS = 5.0
+RECLAIM_TASKS_MAX = 100_000
+"""A full collection visits every waiting task, so it is put off while there are more than this."""
+
+
+@contextmanager
+def collector_off() -> Iterator[None]:
+    """Recovery creates no garbage, and collections took a seventh of a start with 300,000 tasks."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
+
+
+def tune_collector() -> None:
+    """Keep garbage collection pauses short.
+
+    A full collection over a million waiting tasks takes most of a second and finds nothing, so recovered
+    objects are frozen. The first threshold matches the broker's allocation rate. The second stays low to keep
+    each collection small: at 20, pauses reached 236 ms.
+    """
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(50_000, 2, 1_000)
+
+
+class Reclaimer:
+    """Frees the machines of deleted namespaces. They are cyclic, and the tuned collector would never run."""
+
+    def __init__(self, depth: Callable[[], int]) -> None:
+        """depth: returns the number of waiting tasks."""
+        self._depth = depth
+        self._is_requested = asyncio.Event()
+
+    def request(self) -> None:
+        self._is_requested.set()
+
+    async def run(self) -> None:
+        while await self._is_requested.wait():
+            await asyncio.sleep(RECLAIM_INTERVAL_SECONDS)
+            if self._depth() <= RECLAIM_TASKS_MAX:
+                self._is_requested.clear()
+                gc.unfreeze()
+                gc.collect()
+                gc.freeze()
