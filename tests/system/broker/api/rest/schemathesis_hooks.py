@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 from uuid import UUID
 
+import httpx
 import schemathesis
 
 from tq.limits import FINGERPRINT_CHARS_MAX
@@ -35,8 +36,6 @@ def before_call(context: object, case: Any, kwargs: object) -> None:
     """
     if not isinstance(case.body, dict):
         return
-    if case.method == "PATCH" and (case.path_parameters or {}).get("name") == "default":
-        case.path_parameters["name"] = "not-default"  # its quotas would refuse the other cases' tasks
     tasks = case.body.get("tasks")
     if isinstance(tasks, list):
         _part(tasks)
@@ -49,6 +48,15 @@ def before_call(context: object, case: Any, kwargs: object) -> None:
         if isinstance(task, dict):
             _separate_limits(task.get("concurrency_limits"))
             _separate_limits(task.get("rates"))
+
+
+@schemathesis.hook  # type: ignore[untyped-decorator]
+def after_call(context: object, case: Any, response: Any) -> None:
+    """Lift the quotas that a case has set on `default`, which would refuse the other cases' tasks."""
+    url = str(response.request.url)
+    if response.request.method == "PATCH" and url.endswith("/namespaces/default"):
+        lifted = {"max_waiting": None, "submit_rate": None}
+        httpx.patch(url, json=lifted, timeout=60, trust_env=False, verify=False).raise_for_status()
 
 
 def _separate_limits(limits: object) -> None:

@@ -122,7 +122,6 @@ def test_api_conforms_to_its_openapi_schema(tmp_path: Path) -> None:
         # Nor that a namespace exists already, that `confirm` repeats the name, or a rate's period.
         '[[operations]]\ninclude-path-regex = "^/api/v1/namespaces"\n'
         'checks.positive_data_acceptance.expected-statuses = ["2xx", 400, 404]\n'
-        'checks.ensure_resource_availability.enabled = false\n'  # the hooks rename `default`
         # This phase would repeat the cases of a task at every place in the tree.
         '[[operations]]\ninclude-name = "POST /api/v1/workflows"\nphases.coverage.enabled = false\n'
         '[[operations]]\ninclude-name = "PUT /api/v1/workflow-schedules/{name}"\n'
