@@ -25,8 +25,9 @@ class LimitChecks:
     def check(self, definition: Definition) -> None:
         task, options = definition.name, definition.options
         concurrency, rates = listed(options.concurrency, Concurrency), listed(options.rate, Rate)
-        limits: list[Concurrency | Rate | Breaker | None] = [*concurrency, *rates, options.breaker]
-        for limit in filter(None, limits):
+        breakers = [options.breaker] if options.breaker else []
+        limits: list[Concurrency | Rate | Breaker] = [*concurrency, *rates, *breakers]
+        for limit in limits:
             for text in (*_name_problems(limit.name), *self._size_problems(task, limit)):
                 warn_once(f"task {task!r}: {text}")
 
