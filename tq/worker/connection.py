@@ -302,9 +302,10 @@ class BrokerConnection:
         event = "reconnected" if self._has_registered else "ready"
         self.reconnects += self._has_registered
         self._has_registered = True
+        unit = "items for a batch handler" if self._identity.runs_batches else "slots"
         log.info(
             event,
-            f"registered with {connection.address}, {self.capacity} slots",
+            f"registered with {connection.address}, {self.capacity} {unit}",
             worker_id=self._identity.worker_id,
             address=str(connection.address),
             namespace=(connection.welcomed and connection.welcomed.namespace) or DEFAULT_NAMESPACE,
