@@ -31,6 +31,8 @@ def _settings():
 class Cluster:
     def __init__(self, directory, stack):
         self.brokers = Brokers(directory, stack, settings=_settings(), grpc=True, election_ms=ELECTION_MS)
+        for name in self.brokers.running:  # the last to stop would wait out the long election timeout
+            stack.callback(self.brokers.kill, name)
         self.leader, self.follower = self.brokers.leader(), self.brokers.followers()[0]
         self.rest = stack.enter_context(closing(Rest(self.brokers.api_address(self.follower, "rest"))))
         self.grpc = stack.enter_context(closing(Grpc(self.brokers.api_address(self.follower, "grpc"))))
