@@ -44,9 +44,7 @@ def set_limit(
     name: Name = None,
     concurrency: Annotated[int | None, typer.Option(metavar="N", help="Most tasks running at once.")] = None,
     rate: Annotated[str | None, typer.Option(metavar="N/PERIOD", help="Most starts, such as 10/s.")] = None,
-    burst: Annotated[
-        int | None, typer.Option(metavar="N", help="Starts allowed together after a pause. Default: 1.")
-    ] = None,
+    burst: Annotated[int, typer.Option(metavar="N", help="Starts allowed together after a pause.")] = 1,
 ) -> None:
     """Set or replace the override of a queue, a task type or a named limit.
 
@@ -55,9 +53,9 @@ def set_limit(
     from tq.client.flow import clear_request, set_request
 
     with values.usage_errors():
-        target = clear_request(queue, task_type, name)
-        request = set_request(target, concurrency, rate, 1 if burst is None else burst)
-    _send(context, request, has_burst=burst is not None)
+        request = set_request(clear_request(queue, task_type, name), concurrency, rate, burst)
+    source = context.get_parameter_source("burst")
+    _send(context, request, has_burst=source is not None and source.name != "DEFAULT")
 
 
 def clear_limit(
