@@ -220,6 +220,9 @@ deliveries = st.builds(
     numbers,
     numbers,
     numbers,
+    numbers,
+    flags,
+    flags,
 )
 pushes = st.one_of(
     st.builds(Deliver, batches(deliveries)),
