@@ -121,7 +121,7 @@ class App(AppConnection):
         self._new_id = new_id
         self._converters: dict[type, Converter | None] = {}
         self._functions: list[Callable[..., object]] = []
-        self._types = ValueTypes(self._functions, self._converters)
+        self._types = ValueTypes(self._functions, self._converters, is_confidential=encryption is not None)
         self._key_checked_ms: dict[str, int] = {}
         self._definitions: dict[str, Definition] = {}
         self._limit_checks = LimitChecks()
@@ -293,7 +293,7 @@ class App(AppConnection):
                 options=SubmitOptions(**defaults),
                 aliases=(aliases,) if isinstance(aliases, str) else tuple(aliases),
                 cron=cron,
-                types=ValueTypes([function], self._converters),
+                types=ValueTypes([function], self._converters, is_confidential=self._types.is_confidential),
                 encryption=self._encryption,
                 retry_on=retry_on,
                 no_retry_on=no_retry_on,

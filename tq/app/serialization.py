@@ -28,6 +28,7 @@ DEPTH_MAX = 64
 STANDARD_TYPES = ValueTypes((), {})
 """No application classes."""
 
+_WITHHELD = "its message is withheld, because the App encrypts values"
 _SMALL_BUFFER = buffer_option(256)
 _PLAIN = (type(None), bool, float, str, bytes, bytearray, memoryview, ExtType, msgpack.Timestamp)
 _CONTAINERS = frozenset({tuple, list, dict})
@@ -56,9 +57,9 @@ def pack_arguments(
         packed: bytes = msgpack.Packer(default=partial(_encode, types), strict_types=True).pack(
             [list(args), kwargs]
         )
-    except Exception as error:  # a registered encoder may raise anything
+    except Exception as error:  # noqa: BLE001  a registered encoder may raise anything
         named = [*((f"argument {n}", value) for n, value in enumerate(args, 1)), *kwargs.items()]
-        raise BadRequest(f"{of}: {_first_problem(named, types) or error}") from error
+        raise BadRequest(f"{of}: {_explain(error, named, types)}") from _cause(error, types)
     if len(packed) > PAYLOAD_BYTES_MAX:
         raise PayloadTooLarge(
             f"{of}: the arguments take {len(packed)} bytes, more than {PAYLOAD_BYTES_MAX}; "
@@ -90,8 +91,8 @@ def pack_result(value: object, types: ValueTypes = STANDARD_TYPES) -> bytes:
     """Encode a return value. Raises BadRequest if it is unserializable, or PayloadTooLarge above 10 MiB."""
     try:
         packed: bytes = msgpack.Packer(default=partial(_encode, types), strict_types=True).pack(value)
-    except Exception as error:  # a registered encoder may raise anything
-        raise BadRequest(f"{_first_problem([('the result', value)], types) or error}") from error
+    except Exception as error:  # noqa: BLE001  a registered encoder may raise anything
+        raise BadRequest(_explain(error, [("the result", value)], types)) from _cause(error, types)
     return packed if len(packed) <= PAYLOAD_BYTES_MAX else checked_result(packed)
 
 
@@ -105,8 +106,8 @@ def pack_step_value(
     try:
         packer = msgpack.Packer(default=partial(_encode, types), strict_types=True, **_SMALL_BUFFER)
         packed: bytes = packer.pack(_keep_tuples(value))
-    except Exception as error:  # a registered encoder may raise anything
-        raise BadRequest(f"{_first_problem([(what, value)], types) or error}") from error
+    except Exception as error:  # noqa: BLE001  a registered encoder may raise anything
+        raise BadRequest(_explain(error, [(what, value)], types)) from _cause(error, types)
     if len(packed) > STEP_BYTES_MAX:
         raise PayloadTooLarge(
             f"{what} takes {len(packed):,} bytes, and the limit is {STEP_BYTES_MAX:,}; "
@@ -152,6 +153,10 @@ def is_unknown_class(error: BadRequest) -> bool:
 # Encoding
 
 
+class _NoConverter(TypeError):
+    """Its message is a remedy, and quotes no value."""
+
+
 def _encode(types: ValueTypes, value: Any) -> Any:
     """Replace a value that msgpack cannot encode. Raises TypeError with the remedy."""
     cls = type(value)
@@ -178,8 +183,8 @@ def _encode(types: ValueTypes, value: Any) -> Any:
         if type(item) in SCALARS and type(item) is not int:
             return _encode(types, item)
     if builtin_converter(cls):
-        raise TypeError("name the class in the task's annotations, or pass it to app.register_type")
-    raise TypeError("convert it, or call app.register_type(cls, encode, decode)")
+        raise _NoConverter("name the class in the task's annotations, or pass it to app.register_type")
+    raise _NoConverter("convert it, or call app.register_type(cls, encode, decode)")
 
 
 def _keep_tuples(value: Any) -> Any:
@@ -192,10 +197,18 @@ def _keep_tuples(value: Any) -> Any:
     return [_TUPLE, _keep_tuples(list(value))] if cls is tuple else value
 
 
-def _first_problem(named: list[tuple[str, object]], types: ValueTypes) -> str:
-    return next(
-        (problem for name, value in named for problem in _problems(name, value, types, DEPTH_MAX)), ""
-    )
+def _explain(error: Exception, named: list[tuple[str, object]], types: ValueTypes) -> str:
+    problems = (problem for name, value in named for problem in _problems(name, value, types, DEPTH_MAX))
+    return next(problems, "") or _message(error, types)
+
+
+def _message(error: Exception, types: ValueTypes) -> str:
+    """A converter's message may quote the value."""
+    return _WITHHELD if _cause(error, types) is None else str(error)
+
+
+def _cause(error: Exception, types: ValueTypes) -> Exception | None:
+    return None if types.is_confidential and not isinstance(error, _NoConverter | UnknownClass) else error
 
 
 def _problems(path: str, value: Any, types: ValueTypes, depth_left: int) -> Iterator[str]:
@@ -214,13 +227,15 @@ def _problems(path: str, value: Any, types: ValueTypes, depth_left: int) -> Iter
     elif cls is dict:
         for key, item in value.items():
             yield from _problems(f"a key of {path}", key, types, depth_left - 1)
-            yield from _problems(f"{path}[{key!r}]", item, types, depth_left - 1)
+            yield from _problems(
+                f"{path}[{'...' if types.is_confidential else repr(key)}]", item, types, depth_left - 1
+            )
     else:
         try:
             encoded = _encode(types, value)
         except Exception as error:  # noqa: BLE001  a registered encoder may raise anything
             name = f"{cls.__module__}.{cls.__qualname__}".removeprefix("builtins.")
-            yield f"cannot serialize {path} ({name}); {error}"
+            yield f"cannot serialize {path} ({name}); {_message(error, types)}"
         else:
             yield from _problems(path, encoded, types, depth_left - 1)
 
@@ -274,8 +289,10 @@ def _decode_list(types: ValueTypes, items: list[Any]) -> object:
         if tag == _TUPLE:
             return tuple(contents)
         return (set if tag == _SET else frozenset)(map(_as_key, contents))
-    except Exception as error:  # a registered decoder may raise anything
-        raise BadRequest(f"cannot deserialize a value: {type(error).__name__}: {error}") from error
+    except Exception as error:  # noqa: BLE001  a registered decoder may raise anything
+        what = f" of {tag.data.decode(errors='replace'):.200}" if types.is_confidential and tag.data else ""
+        text = f"cannot deserialize a value{what}: {type(error).__name__}: {_message(error, types)}"
+        raise BadRequest(text) from _cause(error, types)
 
 
 def _as_key(key: object) -> object:

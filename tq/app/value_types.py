@@ -49,9 +49,17 @@ class ValueTypes:
     """The classes available to some task functions. Found on first use, once forward references resolve."""
 
     def __init__(
-        self, functions: Iterable[Callable[..., object]], registered: Mapping[type, Converter | None]
+        self,
+        functions: Iterable[Callable[..., object]],
+        registered: Mapping[type, Converter | None],
+        *,
+        is_confidential: bool = False,
     ) -> None:
-        """Both collections may grow later. A registered None selects the built-in converter."""
+        """Both collections may grow later. A registered None selects the built-in converter.
+
+        is_confidential: errors must not quote values, because their text is stored without encryption.
+        """
+        self.is_confidential = is_confidential
         self._functions = functions
         self.registered = registered
         self._encoders: dict[type, tuple[ExtType, Callable[[Any], Any]] | None] = {}
@@ -65,7 +73,8 @@ class ValueTypes:
             return next(iter(parts))
         registries: dict[int, Any] = {id(part.registered): part.registered for part in parts}
         functions = [function for part in parts for function in part._functions]
-        return ValueTypes(functions, ChainMap(*registries.values()))
+        is_confidential = any(part.is_confidential for part in parts)
+        return ValueTypes(functions, ChainMap(*registries.values()), is_confidential=is_confidential)
 
     def extended(self, function: Callable[..., object]) -> ValueTypes:
         """Return these classes and those of another function."""
@@ -78,7 +87,9 @@ class ValueTypes:
         # A lambda or nested function is a new object in each run, but its code is not.
         key = id(getattr(inner, "__code__", inner))  # the entry keeps it alive
         if (found := self._extensions.get(key)) is None:
-            found = ValueTypes([*self._functions, inner], self.registered)
+            found = ValueTypes(
+                [*self._functions, inner], self.registered, is_confidential=self.is_confidential
+            )
             if len(self._extensions) < EXTENSIONS_MAX:
                 self._extensions[key] = found
         return found

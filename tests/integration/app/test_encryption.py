@@ -1,5 +1,7 @@
 """Encrypted Apps against the in-memory broker: keys, rotation, plain callers and schedules."""
 
+from enum import Enum
+
 import msgpack
 import pytest
 
@@ -200,3 +202,38 @@ def test_values_that_fit_only_in_plain_text_are_refused(tq_app):
         app.upper.send(bytes(PAYLOAD_BYTES_MAX))
     with pytest.raises(PayloadTooLarge, match="the signal's value takes .* when encrypted"):
         app.approve.send().signal("go", bytes(STEP_BYTES_MAX - 5))
+
+
+class Tier(Enum):
+    GOLD = "a secret"
+
+
+def refuse(value):
+    raise ValueError(f"cannot convert {value!r}")
+
+
+@pytest.mark.parametrize(
+    ("name", "cause"),
+    [
+        ("result", "cannot serialize the result[...] (object); convert it"),
+        ("step", "cannot serialize the result[...] (object); convert it"),
+        ("encoder", "Tier); its message is withheld"),
+        ("decoder", "Tier: ValueError: its message is withheld"),
+    ],
+)
+def test_errors_of_serialization_do_not_quote_the_value(tq_app, name, cause):
+    app, secret = deploy("k1"), Tier.GOLD.value
+    app.register_type(Tier, refuse if name == "encoder" else lambda tier: tier.value, refuse)
+
+    @app.task(name="fails", max_retries=0)
+    def fails(value):
+        if name == "step":
+            tq.current().step("save", lambda: {secret: object()})
+        return Tier.GOLD if name == "encoder" else {secret: object()}
+
+    handle = fails.send(Tier.GOLD if name == "decoder" else None)
+    tq_app.drain()
+
+    task = stored(tq_app, handle)
+    assert cause in task.error
+    assert secret not in repr(task)

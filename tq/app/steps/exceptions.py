@@ -48,6 +48,8 @@ def unpack_exception(packed: bytes, types: ValueTypes) -> Exception:
     except BadRequest:
         raise
     except Exception as error:
+        if types.is_confidential:
+            raise BadRequest(f"cannot restore the exception: {type(error).__name__}") from None
         raise BadRequest(f"cannot restore the exception: {error!r:.200}") from error
 
 
