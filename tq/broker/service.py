@@ -13,7 +13,7 @@ from typing import NamedTuple, TypeAlias
 from tq.broker.admission.disk_reserve import DiskReserve
 from tq.broker.admission.limits import Admission
 from tq.broker.admission.reply_budget import ReplyBudget, WritePacer
-from tq.broker.auth.audit import AUDITED, Actor, AuditLog
+from tq.broker.auth.audit import AUDITED, SELECT_NAMESPACE, Actor, AuditLog
 from tq.broker.auth.permissions import (
     PERMISSION_OF,
     Access,
@@ -34,6 +34,7 @@ from tq.broker.routing.connections import NamespaceConnections
 from tq.errors import (
     AuthenticationFailed,
     BrokerUnavailable,
+    PermissionDenied,
     RateLimited,
     TqError,
     Unsupported,
@@ -175,7 +176,7 @@ class Service:
         """Resolve an API key and call `verdict` once. Concurrent key checks are limited per `address`."""
         self._access.authenticate(token, verdict, address)
 
-    def select(self, who: Principal, named: str, done: SelectCallback) -> None:
+    def select(self, who: Principal, named: str, done: SelectCallback, address: str = "") -> None:
         """Call `done` once with the service of the caller's namespace; usually inline.
 
         named: the namespace that the caller named, or empty. The errors are BadRequest, PermissionDenied,
@@ -183,6 +184,9 @@ class Service:
         """
         name = choose_namespace(who, named)
         if isinstance(name, TqError):
+            if self._audit is not None and isinstance(name, PermissionDenied):
+                actor = Actor(who.name, address, who.namespace or DEFAULT_NAMESPACE)
+                self._audit.record(actor, SELECT_NAMESPACE, {"namespace": named}, name)
             done(name)
         elif name == self.namespace:
             done(self)
@@ -211,7 +215,7 @@ class Service:
         if request_type not in caller.principal.request_types:
             error = denial(caller.principal, request_type)
             if self._audit is not None and request_type in AUDITED:
-                self._audit.record(self._actor(caller), request_type, target or {}, error)
+                self._audit.record(self._actor(caller), request_type.__name__, target or {}, error)
             raise error
 
     def quota(self, caller: Caller) -> Quota | None:

@@ -36,11 +36,11 @@ async def authenticate_token(
 
 
 async def select_service(
-    service: Service, who: Principal, named: str, *, wait_s_max: float = WAIT_S_MAX
+    service: Service, who: Principal, named: str, address: str, *, wait_s_max: float = WAIT_S_MAX
 ) -> Service:
     """Return the service of the caller's namespace. Raises the errors of `Service.select`."""
     verdict: _Verdict[Service] = _Verdict()
-    service.select(who, named, verdict)
+    service.select(who, named, verdict, address)
     found = verdict.found or await verdict.later(wait_s_max, "the namespace")
     if isinstance(found, TqError):
         raise found
@@ -101,7 +101,7 @@ class ScrapeGate:
             )
             if GetStats not in who.request_types:
                 raise denial(who, GetStats)
-            await select_service(self._service, who, "", wait_s_max=REQUEST_WAIT_S / 4)
+            await select_service(self._service, who, "", address, wait_s_max=REQUEST_WAIT_S / 4)
         except TqError as error:
             self._counters.rejections[error.code] += 1
             _log.debug("request_refused", error.text, code=error.code)

@@ -15,11 +15,14 @@ from tq.broker.backend import ReplyCallback
 from tq.errors import NotLeader, TqError
 from tq.messages import Reply, Request
 from tq.messages.namespaces import NamespaceSettings
-from tq.protocol.operations import requests_where
+from tq.protocol.operations import Scope, requests_where
 from tq.task import State
 from tq.telemetry.logs import ITEMS_MAX, get_logger
 
 AUDITED = requests_where(lambda operation: operation.is_audited)
+SELECT_NAMESPACE = "SelectNamespace"
+"""Logged in place of a request when a key is denied a namespace, which happens before any request is read."""
+_MANAGE_NAMESPACES = requests_where(lambda operation: operation.scope is Scope.DIRECTORY)
 
 WINDOW_MS = 1_000
 SUCCESS_LINES_MAX, FAILURE_LINES_MAX = 1_000, 100
@@ -65,17 +68,20 @@ class AuditLog:
 
         def record(reply: Reply | TqError) -> None:
             if not isinstance(reply, NotLeader):  # the caller repeats the request there
-                self.record(actor, type(request), target_of(request), reply)
+                target = target_of(request)
+                is_managed = type(request) in _MANAGE_NAMESPACES and not isinstance(reply, TqError)
+                where = actor._replace(namespace=str(target["name"])) if is_managed else actor
+                self.record(where, type(request).__name__, target, reply)
             on_reply(reply)
 
         return record
 
     def record(
-        self, actor: Actor, request_type: type[Request], target: Mapping[str, object], reply: Reply | TqError
+        self, actor: Actor, request: str, target: Mapping[str, object], reply: Reply | TqError
     ) -> None:
         self.sweep()
         outcome = reply.code if isinstance(reply, TqError) else SUCCESS
-        kind = _Kind(actor.key, actor.namespace, request_type.__name__, outcome)
+        kind = _Kind(actor.key, actor.namespace, request, outcome)
         self._counts[kind] += 1
         if self._counts[kind] <= _lines_max(kind):
             effect = {name: getattr(reply, name) for name in _EFFECT_FIELDS if hasattr(reply, name)}

@@ -21,6 +21,7 @@ from tq.broker.auth.audit import (
     AuditLog,
     target_of,
 )
+from tq.broker.auth.permissions import principal
 from tq.clock import ManualClock
 from tq.errors import NotLeader, PermissionDenied
 from tq.protocol.operations import Idempotency, Permission, requests_where
@@ -119,9 +120,9 @@ def test_a_flood_is_counted_and_hides_no_other_request() -> None:
     audit = AuditLog(clock.monotonic_ms)
     with logged() as log:
         for _ in range(SUCCESS_LINES_MAX + 5):
-            audit.record(OPS, m.Cancel, {}, m.Done())
-            audit.record(OPS, m.Cancel, {}, PermissionDenied())
-        audit.record(OPS, m.Purge, {}, m.Done())
+            audit.record(OPS, "Cancel", {}, m.Done())
+            audit.record(OPS, "Cancel", {}, PermissionDenied())
+        audit.record(OPS, "Purge", {}, m.Done())
         clock.advance(WINDOW_MS)
         audit.sweep()
     assert len(log.lines("audit")) == SUCCESS_LINES_MAX + FAILURE_LINES_MAX + 1
@@ -129,3 +130,24 @@ def test_a_flood_is_counted_and_hides_no_other_request() -> None:
         "ok": 5,
         "PERMISSION_DENIED": SUCCESS_LINES_MAX + 5 - FAILURE_LINES_MAX,
     }
+
+
+async def test_a_key_that_names_another_namespace_is_logged() -> None:
+    service, refusals = server_parts(keyring(), Recorder()).service, []
+
+    with logged() as log:
+        service.select(principal("ci", [], namespace="staging"), "shop", refusals.append, "10.0.0.1")
+
+    (line,) = log.lines("audit")
+    assert [line[field] for field in ("key", "address", "request", "target", "outcome")] == [
+        *("ci", "10.0.0.1", "SelectNamespace", {"namespace": "shop"}, refusals[0].code)
+    ]
+
+
+def test_a_deletion_is_logged_under_the_deleted_namespace() -> None:
+    with logged() as log:
+        AuditLog(ManualClock().monotonic_ms).recording(OPS, m.DeleteNamespace("blog"), lambda _: None)(
+            m.Done()
+        )
+
+    assert log.lines("audit")[0]["namespace"] == "blog"

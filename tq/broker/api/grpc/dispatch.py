@@ -102,7 +102,7 @@ class GrpcDispatcher:
                 self.refuse(context, principal)
             else:
                 context.caller = Caller(self.null_peer, principal, address)
-                self.default_service.select(principal, named, selected)
+                self.default_service.select(principal, named, selected, address)
 
         def selected(service: Service | TqError) -> None:
             if isinstance(service, TqError):
@@ -130,7 +130,7 @@ class GrpcDispatcher:
         address, headers = address_of(context), headers_of(context)
         token, named = token_of(headers), _namespace_of(context, headers)
         principal = await authenticate_token(self.default_service, token, address)
-        _bind(context, await select_service(self.default_service, principal, named), named)
+        _bind(context, await select_service(self.default_service, principal, named, address), named)
         return Caller(peer or self.null_peer, principal, address)
 
     async def permit(self, context: Context, request: type[Request], peer: Peer | None = None) -> Caller:

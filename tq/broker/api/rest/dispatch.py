@@ -114,7 +114,7 @@ class RestDispatcher:
             token = parse_authorization(request.headers.getlist("authorization"))
         principal = await authenticate_token(self._default, token, address, wait_s_max=self._call_s_max)
         request.scope[SERVICE] = await select_service(
-            self._default, principal, named_namespace(request.scope), wait_s_max=self._call_s_max
+            self._default, principal, named_namespace(request.scope), address, wait_s_max=self._call_s_max
         )
         caller = request.scope[CALLER] = Caller(NULL_PEER, principal, address)
         return caller

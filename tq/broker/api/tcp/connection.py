@@ -273,7 +273,7 @@ class TcpConnection(asyncio.Protocol):
         if isinstance(verdict, TqError):
             self._refuse_hello(verdict)
         elif self._awaits_verdict:
-            self._service.select(verdict, named, partial(self._on_selected, verdict, named))
+            self._service.select(verdict, named, partial(self._on_selected, verdict, named), self._host)
 
     @property
     def _awaits_verdict(self) -> bool:
