@@ -45,6 +45,7 @@ from tq.testing.history import Sent as Sent
 from tq.testing.history import TaskHistory
 from tq.testing.inline import AsyncDrainingClient, DrainingClient, PollingContext
 from tq.testing.memory_broker import MemoryBroker
+from tq.testing.namespaces import REFUSAL, SingleNamespace
 from tq.worker.attempt import AttemptResult
 from tq.worker.batches.envelope import pack_batch, unpack_results
 from tq.worker.invoke import invoke_async, invoke_sync
@@ -75,6 +76,8 @@ class AppUnderTest:
         self._missing_limits: dict[Definition, MissingLimits] = {}
         self._history = TaskHistory(lambda: self.client, self._find)
         broker.before_advance = self._history.catch_up
+        self._namespace = SingleNamespace()
+        broker.namespace_refusal = REFUSAL
         self._client: Client | None = None
         self._async_clients: dict[asyncio.AbstractEventLoop, AsyncClient] = {}
 
@@ -97,7 +100,7 @@ class AppUnderTest:
     def client(self) -> Client:
         """A blocking client of the broker."""
         if self._client is None:
-            self._client = DrainingClient(self.address, self.drain)
+            self._client = DrainingClient(self.address, self.drain, self._namespace.name)
         return self._client
 
     def serve(self, app: App) -> None:
@@ -105,7 +108,7 @@ class AppUnderTest:
 
         Apps whose tasks are sent are registered automatically, but their schedules are not started.
         """
-        self._apps[id(app)] = app
+        self._register(app)
         specs = app.declared_workflows
         for definition in app.definitions:
             if definition.cron is not None:
@@ -142,7 +145,7 @@ class AppUnderTest:
         self._register(app)
         loop = asyncio.get_running_loop()
         if loop not in self._async_clients:
-            self._async_clients[loop] = AsyncDrainingClient(self.address, self.adrain)
+            self._async_clients[loop] = AsyncDrainingClient(self.address, self.adrain, self._namespace.name)
         return self._async_clients[loop]
 
     def register_members(self, workflow: Workflow[R]) -> Workflow[R]:
@@ -152,7 +155,8 @@ class AppUnderTest:
         return workflow
 
     def _register(self, app: object) -> None:
-        if isinstance(app, App):  # an empty group may be sent without one
+        if isinstance(app, App) and id(app) not in self._apps:  # an empty group may be sent without an App
+            self._namespace.admit(app)
             self._apps[id(app)] = app
 
     # Running tasks
@@ -279,6 +283,7 @@ class AppUnderTest:
             app.resources.release(self)
             app.resources.close_sync()
         self._broker.before_advance = lambda: None
+        self._broker.namespace_refusal = ""
         if self._client is not None:
             self._client.close()
 
@@ -330,6 +335,7 @@ class AppUnderTest:
                 return ran
             entry = registry.get(deliveries[0].task_type) or registry[FALLBACK_NAME]
             await claimer.settle(deliveries, await self._invoke(*entry, deliveries, call_sync))
+            self._namespace.check()
             ran += [self._history.read(ids.to_text(each.task_id)) for each in deliveries]
         raise RuntimeError(f"{RUNS_MAX} tasks have run and there are more: does one send itself?")
 

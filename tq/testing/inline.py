@@ -42,9 +42,13 @@ class PollingContext(TaskContext):
 class DrainingClient(Client):
     """Runs the due tasks when a task waits for a result, as a worker's other slots would."""
 
-    def __init__(self, address: str, drain: Callable[[], object]) -> None:
+    def __init__(self, address: str, drain: Callable[[], object], namespace: Callable[[], str]) -> None:
         super().__init__(address)
         self._drain_others = drain
+        self._namespace_of_apps = namespace
+
+    def namespace(self, *, call_timeout: Duration | None = None) -> str:
+        return self._namespace_of_apps()
 
     def wait_for_tasks(
         self, task_ids: Sequence[str | UUID], timeout: Duration | None = None
@@ -59,10 +63,16 @@ class DrainingClient(Client):
 class AsyncDrainingClient(AsyncClient):
     """`DrainingClient` for async tasks. A task's concurrent waits drain one after another."""
 
-    def __init__(self, address: str, drain: Callable[[], Awaitable[object]]) -> None:
+    def __init__(
+        self, address: str, drain: Callable[[], Awaitable[object]], namespace: Callable[[], str]
+    ) -> None:
         super().__init__(address)
         self._drain_others = drain
         self._drain_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._namespace_of_apps = namespace
+
+    async def namespace(self, *, call_timeout: Duration | None = None) -> str:
+        return self._namespace_of_apps()
 
     async def wait_for_tasks(
         self, task_ids: Sequence[str | UUID], timeout: Duration | None = None

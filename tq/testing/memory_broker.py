@@ -5,23 +5,26 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine
+from functools import partial
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from tq.broker.admission.limits import Admission, Limits
 from tq.broker.api.tcp.server import TcpServer
 from tq.broker.auth.permissions import OpenAccess
+from tq.broker.backend import NullPeer
 from tq.broker.engine.backend import EngineSettings, NativeBackend
 from tq.broker.events import EventBus
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.routing.namespaces import NamespaceRouter, Routes
-from tq.broker.service import FindNamespace, Service
+from tq.broker.service import FindNamespace, SelectCallback, Service
 from tq.broker.service_directory import ServiceDirectory
 from tq.broker.storage.disk import DiskThread
 from tq.broker.storage.memory import MemoryStore
 from tq.clock import ManualClock, SystemClock
-from tq.errors import BrokerUnavailable
+from tq.errors import BadRequest, BrokerUnavailable, TqError
+from tq.messages import CreateNamespace, Reply
 from tq.parsing import Duration, duration_ms
 
 START_SECONDS = 10.0
@@ -35,7 +38,8 @@ T = TypeVar("T")
 class MemoryBroker:
     """An in-memory broker: `with MemoryBroker() as broker: Client(broker.address)`.
 
-    It persists nothing, and its clock moves only in `advance`. Thread-safe.
+    It persists nothing, and its clock moves only in `advance`. A namespace is created when a caller first
+    names it. Thread-safe.
     """
 
     def __init__(self) -> None:
@@ -45,6 +49,8 @@ class MemoryBroker:
         """host:port, once started."""
         self.before_advance: Callable[[], None] = lambda: None
         """Called in the caller's thread before the clock moves."""
+        self.namespace_refusal = ""
+        """If set, a caller who names a namespace other than `default` gets a BadRequest with this text."""
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._run, name="tq-memory-broker", daemon=True)
         self._is_ready = threading.Event()
@@ -129,7 +135,7 @@ class MemoryBroker:
                 self._fatal,
                 namespace=routes.name,
                 connections=routes.connections,
-                find_namespace=find,
+                find_namespace=partial(self._find_or_create, find),
             )
 
         router = NamespaceRouter(backend)
@@ -147,6 +153,20 @@ class MemoryBroker:
             server.close_connections(BrokerUnavailable("the test is over"))
             await server.abort()
             await disk.stop()
+
+    def _find_or_create(self, find: FindNamespace, name: str, done: SelectCallback) -> None:
+        def on_created(reply: Reply | TqError) -> None:
+            if isinstance(reply, TqError):
+                done(reply)
+            else:
+                find(name, done)
+
+        if self.namespace_refusal:
+            done(BadRequest(self.namespace_refusal))
+        elif name in self._backend.namespaces:
+            find(name, done)
+        else:
+            self._backend.handle(NullPeer(), CreateNamespace(name), on_created)
 
     def _fatal(self, error: BaseException) -> None:
         self._failure = self._failure or error
