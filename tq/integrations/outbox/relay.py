@@ -15,6 +15,7 @@ from itertools import groupby
 from typing import Any, NamedTuple
 
 from tq import (
+    App,
     BadRequest,
     BrokerUnavailable,
     OutcomeUnknown,
@@ -24,7 +25,10 @@ from tq import (
     TqError,
     Unsupported,
 )
+from tq.app.hints import warn_once
+from tq.integrations.outbox.namespaces import Selection, describe
 from tq.integrations.outbox.rows import Row, decode
+from tq.namespaces import DEFAULT_NAMESPACE
 from tq.parsing import Duration, duration_s
 
 BATCH_ROWS_MAX = 500
@@ -36,6 +40,8 @@ SECOND_TIMEOUT_S = 10.0
 """Covers an election or a slow network."""
 PAUSE_S = 1.0
 """How long rows are left alone after their queue was full or their broker unavailable."""
+FOREIGN_PAUSE_S = 60.0
+"""How long the rows of another namespace are skipped before the relay reports them again."""
 RETRY_FIRST_S, RETRY_MAX_S = 1, 600
 """A rejected row is retried with this exponential backoff: its permission or dependency may appear."""
 ERROR_CHARS_MAX = 1_000
@@ -45,7 +51,7 @@ _REJECTIONS = (BadRequest, PayloadTooLarge, PermissionDenied, Unsupported)
 
 
 class Destination(NamedTuple):
-    """A broker or, with `queue`, the tasks that count towards one of its limits."""
+    """A namespace of a broker or, with `queue`, the tasks that count towards one of its limits."""
 
     backend: str
     queue: str | None = None
@@ -60,9 +66,9 @@ class Pauses:
         self._pause_s = pause_s
         self._until_s: dict[Destination, float] = {}
 
-    def add(self, destination: Destination, error: TqError) -> float:
+    def add(self, destination: Destination, at_least_s: float) -> float:
         """Return the length of the pause in seconds."""
-        pause_s = max(self._pause_s, error.retry_after_ms / 1000)
+        pause_s = max(self._pause_s, at_least_s)
         self._until_s = {**self._running(), destination: self._monotonic() + pause_s}
         return pause_s
 
@@ -88,8 +94,8 @@ class BaseRelay(ABC):
     def run_batch(self) -> bool:
         """Handle one batch, and return whether any row was due. Raises only database errors."""
         with self._batch() as rows:
-            groups = groupby(sorted(rows, key=self._backend), self._backend)
-            submitted = sum(self._relay(list(group)) for _, group in groups)
+            groups = [list(group) for _, group in groupby(sorted(rows, key=self._backend), self._backend)]
+            submitted = sum(self._relay(group) for group in groups if self._check_namespace(group[0]))
         self.submitted += submitted  # only now, because a batch that is rolled back is submitted again
         return bool(rows)
 
@@ -108,9 +114,44 @@ class BaseRelay(ABC):
     def _postpone(self, row: Any, error: str, delay_s: int) -> None:
         """Count and record a rejection."""
 
+    @abstractmethod
     def _backend(self, row: Any) -> str:
-        """Name the row's broker, if the outbox serves several."""
-        return ""
+        """Return a text that is equal for the rows of one broker and namespace."""
+
+    @abstractmethod
+    def _route(self, row: Any) -> tuple[App, str]:
+        """Return the App that would submit the row, and the row's label. Raises BadRequest without one."""
+
+    def _ask_namespace(self, app: App, call_timeout: float) -> str:
+        return app.client.namespace(call_timeout=call_timeout)
+
+    def _check_namespace(self, row: Row) -> bool:
+        """Return whether the rows of this backend are the relay's own. If not, pause and report them.
+
+        Nothing is written to another namespace's rows, because that would delay its relay.
+        """
+        destination = Destination(self._backend(row))
+        try:
+            app, label = self._route(row)
+        except BadRequest:
+            return True  # `_submit` fails too, which records the reason in each row
+        try:
+            selection = Selection.of(app)
+            namespace = selection.namespace or self._ask_namespace(app, SECOND_TIMEOUT_S)
+        except TqError as error:
+            self._pause(destination, error)
+            return False
+        if not selection.accepts(label, namespace):
+            self._skip(destination)
+            text = "this relay serves the namespace %r and leaves %s %s and the other rows that are for %s"
+            self._log.warning(text, namespace, row.task_type, row.task_id, describe(label))
+            return False
+        if not label and namespace != DEFAULT_NAMESPACE:
+            warn_once(
+                f"outbox rows that name no namespace go to {namespace!r}, which the relay's API key selects; "
+                f"if some are for {DEFAULT_NAMESPACE!r}, add /{namespace} to the relay's address"
+            )
+        return True
 
     def _relay(self, rows: list[Row]) -> int:
         """Submit rows of one backend and return how many the broker took.
@@ -141,8 +182,12 @@ class BaseRelay(ABC):
         return Destination(self._backend(row), row.queue, row.is_scheduled)
 
     def _pause(self, destination: Destination, error: TqError) -> None:
-        pause_s = self._pauses.add(destination, error)
+        pause_s = self._pauses.add(destination, error.retry_after_ms / 1000)
         self._log.warning("tasks stay in the outbox; retrying in %.0f s: %s", pause_s, error.text)
+
+    def _skip(self, destination: Destination) -> None:
+        """Keep another namespace's rows out of the next batches."""
+        self._pauses.add(destination, FOREIGN_PAUSE_S)
 
     def _reject(self, row: Row, error: TqError) -> None:
         delay_s = min(RETRY_MAX_S, RETRY_FIRST_S << min(row.rejections, RETRY_MAX_S.bit_length()))

@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from threading import Event
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 from weakref import WeakKeyDictionary, ref
@@ -16,9 +17,10 @@ from sqlalchemy.orm import Session, object_session, registry, scoped_session
 from tq import App, BadRequest, Handle
 from tq.app.hints import warn_once
 from tq.app.submitter import Prepared
+from tq.integrations.outbox.namespaces import label_for
 from tq.integrations.outbox.relay import PAUSE_S, Pauses, poll_interval_s
 from tq.integrations.outbox.rows import columns_of
-from tq.integrations.sqlalchemy.relay import CommitRelay, Relay, log
+from tq.integrations.sqlalchemy.relay import CommitRelay, Relay, ask_namespace, log
 from tq.integrations.sqlalchemy.sessions import CommitWatcher, sync_session_of
 from tq.integrations.sqlalchemy.table import adapt_to_driver, define_table
 from tq.parsing import Duration
@@ -50,7 +52,7 @@ class Outbox:
     def __init__(self, app: App, metadata: MetaData, *, table_name: str = "tq_outbox") -> None:
         """Add the outbox table to `metadata`, as `outbox.table`. Create it like any other table.
 
-        table_name: each App that shares the database needs a table of its own.
+        table_name: Apps of different clusters that share the database need a table each.
         """
         if not isinstance(app, App) or not isinstance(metadata, MetaData):
             given = f"{type(app).__name__} and {type(metadata).__name__}"
@@ -63,14 +65,15 @@ class Outbox:
         )
         if _APP_OF_TABLE.setdefault(self.table, ref(app))() not in (app, None):
             warn_once(
-                f"two Apps share the outbox table {table_name!r}, so each relays the other's tasks; "
-                "if their brokers or namespaces differ, pass table_name="
+                f"two Apps share the outbox table {table_name!r}, and its rows name no broker; "
+                "if the Apps use different clusters, pass table_name="
             )
         self._app = app
         self._commit_pauses = Pauses(time.monotonic, COMMIT_PAUSE_S)
         self._row_class = type("OutboxTask", (), {})
         registry(metadata=metadata).map_imperatively(self._row_class, self.table)
         event.listen(self._row_class, "before_insert", adapt_to_driver)
+        event.listen(self._row_class, "before_insert", self._label)
         event.listen(self._row_class, "after_insert", self._inserted)
 
     @overload
@@ -129,6 +132,9 @@ class Outbox:
                 async with engine.connect() as connection:
                     await connection.run_sync(run.poll)
         return run.submitted
+
+    def _label(self, mapper: object, connection: Connection, row: Any) -> None:
+        row.namespace = label_for(self._app, partial(ask_namespace, self._app, connection))
 
     def _inserted(self, mapper: object, connection: Connection, row: Any) -> None:
         session = object_session(row)

@@ -11,10 +11,11 @@ from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, Table, and_, false, func, or_, select
+from sqlalchemy import ColumnElement, Connection, Table, and_, func, or_, select
 from sqlalchemy.util import await_only
 
 from tq import App, OutcomeUnknown, TqError
+from tq.integrations.outbox.namespaces import ASK_TIMEOUT_S
 from tq.integrations.outbox.relay import BATCH_ROWS_MAX, BaseRelay, Destination, Pauses, fitting, submit_rows
 from tq.integrations.sqlalchemy.table import MYSQL_DIALECTS, now
 from tq.task import TaskSpec
@@ -53,15 +54,21 @@ class Relay(BaseRelay):
         column = self._table.c
         query = select(column.id, func.length(column.spec)).order_by(column.id).limit(BATCH_ROWS_MAX)
         query = query.where(or_(column.retry_at.is_(None), column.retry_at <= now()))
-        for _, queue, is_scheduled in self._pauses.current():
-            query = query.where(
-                false()
-                if queue is None
-                else ~and_(column.queue == queue, column.is_scheduled == is_scheduled)
-            )
+        for namespace, queue, is_scheduled in self._pauses.current():
+            limit = () if queue is None else (column.queue == queue, column.is_scheduled == is_scheduled)
+            query = query.where(~and_(column.namespace == namespace, *limit))
         if self._can_lock:
             query = query.with_for_update(skip_locked=True)
         return fitting([(row_id, size) for row_id, size in self._connection.execute(query)])
+
+    def _backend(self, row: Any) -> str:
+        return str(row.namespace)
+
+    def _route(self, row: Any) -> tuple[App, str]:
+        return self._app, row.namespace
+
+    def _ask_namespace(self, app: App, call_timeout: float) -> str:
+        return ask_namespace(app, self._connection, call_timeout)
 
     def _submit(self, rows: list[Any]) -> None:
         submit_rows(self._submit_tasks, rows)
@@ -110,7 +117,7 @@ class CommitRelay(Relay):
     def run(self, row_ids: list[int]) -> None:
         """Raises only database errors."""
         self._left = sorted(row_ids)
-        while self._left and Destination("") not in self._pauses.current():
+        while self._left and all(each.queue is not None for each in self._pauses.current()):
             self.run_batch()
 
     def _claim(self) -> list[int]:
@@ -129,12 +136,27 @@ class CommitRelay(Relay):
         del self._left[: wanted.index(last_id) + 1]
         return row_ids
 
+    def _ask_namespace(self, app: App, call_timeout: float) -> str:
+        return super()._ask_namespace(
+            app, ASK_TIMEOUT_S
+        )  # the caller must not wait for a broker that is down
+
     def _submit(self, rows: list[Any]) -> None:
         submit_rows(self._submit_tasks, rows, retry_on=(OutcomeUnknown,))  # a broker that is slow, not down
 
+    def _skip(self, destination: Destination) -> None:
+        """Each row is claimed only once, and a pause would hold back the following commits."""
+
     def _pause(self, destination: Destination, error: TqError) -> None:
-        self._pauses.add(destination, error)
+        self._pauses.add(destination, error.retry_after_ms / 1000)
         log.warning("committed tasks stay in the outbox until outbox.relay(engine) runs: %s", error.text)
+
+
+def ask_namespace(app: App, connection: Connection, call_timeout: float) -> str:
+    """Ask the broker for the App's namespace, without blocking the event loop of an async connection."""
+    if connection.dialect.is_async:
+        return await_only(app.async_client.namespace(call_timeout=call_timeout))
+    return app.client.namespace(call_timeout=call_timeout)
 
 
 def _has_skip_locked(connection: Connection) -> bool:

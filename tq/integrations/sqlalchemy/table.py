@@ -21,6 +21,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects.mysql import LONGBLOB
 
+from tq.limits import NAMESPACE_CHARS_MAX
 from tq.task import NAME_CHARS_MAX
 
 MYSQL_DIALECTS = ("mysql", "mariadb")
@@ -34,6 +35,7 @@ def now() -> datetime:
 def define_table(name: str, metadata: MetaData) -> Table:
     """Add the table of the tasks that the broker has not yet acknowledged.
 
+    namespace: a label from `tq.integrations.outbox.namespaces`.
     is_scheduled: the broker can limit scheduled tasks apart from their queue.
     spec: the task, as encoded by `tq.integrations.outbox.rows`.
     rejections, error, retry_at: how often the broker rejected it, the last reason, and the next attempt.
@@ -44,6 +46,7 @@ def define_table(name: str, metadata: MetaData) -> Table:
         Column("id", BigInteger().with_variant(Integer(), "sqlite"), primary_key=True),
         Column("task_id", String(_UUID_CHARS), nullable=False),
         Column("task_type", String(NAME_CHARS_MAX), nullable=False),
+        Column("namespace", String(NAMESPACE_CHARS_MAX), nullable=False),
         Column("queue", String(NAME_CHARS_MAX), nullable=False),
         Column("is_scheduled", Boolean(), nullable=False),
         Column("spec", LargeBinary().with_variant(LONGBLOB(), *MYSQL_DIALECTS), nullable=False),

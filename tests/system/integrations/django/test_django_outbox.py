@@ -17,8 +17,10 @@ from django.utils import timezone
 
 from lab.ports import ReservedPort
 from lab.processes import TCP_ONLY, broker_address, start_broker
+from tests.support.bound_keys import broker_with_bound_keys
 from tests.support.waiting import wait_until
 from tq import App, BadRequest, Retry, Task, TaskNotFound, ids
+from tq.integrations.outbox import namespaces
 from tq.integrations.outbox import relay as shared_relay
 
 other_app = None
@@ -44,8 +46,8 @@ def relay_module(store):
 def relay_to(store, monkeypatch):
     """Make the project's App one with another broker, and return a task function of it."""
 
-    def connect(address):
-        app = App(address)
+    def connect(address, api_key=None):
+        app = App(address, api_key=api_key)
         monkeypatch.setattr(sys.modules[__name__], "other_app", app)
         return app.task(name="noop")(lambda: None)
 
@@ -308,6 +310,38 @@ def connected_relays():
             " AND pid != pg_backend_pid()"
         )
         return cursor.fetchone()[0]
+
+
+@pytest.mark.parametrize(
+    ("path", "key", "backend"), [("/prod", "*", "/ns/prod"), ("", "prod", "/ns/prod"), ("", "*", "")]
+)
+def test_a_relay_leaves_the_rows_of_another_namespace(
+    rows, relay_to, monkeypatch, caplog, path, key, backend
+):
+    monkeypatch.setattr(namespaces, "ASK_TIMEOUT_S", 90)
+    with broker_with_bound_keys() as address:
+        foreign = relay_to(address + path, key).send_on_commit()
+        writer = other_app
+        own = relay_to(f"{address}/stg", "stg").send_on_commit()
+
+        with pytest.raises(CommandError, match="still in the outbox: 1"):
+            relay_all()
+
+        assert own.status() == "pending"
+        assert f"serves the namespace 'stg' and leaves noop {foreign.id}" in caplog.text
+        assert list(rows().values_list("backend", "rejections")) == [(backend, 0)]
+        other_app.close()
+        monkeypatch.setattr(sys.modules[__name__], "other_app", writer)
+        assert (relay_all(), foreign.status()) == ("Tasks submitted: 1", "pending")
+
+
+def test_a_row_from_0_2_0_goes_where_the_relays_key_leads(rows, relay_to, caplog):
+    with broker_with_bound_keys() as address:
+        handle = relay_to(address, "legacy").send_on_commit()
+        rows().update(backend="")
+
+        assert (relay_all(), handle.status()) == ("Tasks submitted: 1", "pending")
+        assert "rows that name no namespace go to 'legacy'" in caplog.text
 
 
 def test_a_task_for_another_broker_than_the_relays_is_refused(store, rows):

@@ -15,7 +15,7 @@ from tq.task import NAME_CHARS_MAX
 class OutboxTask(models.Model):
     """A task that the broker has not yet acknowledged.
 
-    backend: the alias in TASKS, or empty for a native task.
+    backend: the alias in TASKS, or empty for a native task. `/ns/` and a namespace may follow.
     is_scheduled: the broker can limit scheduled tasks apart from their queue.
     spec: the task, as encoded by `storage.encode`.
     rejections, error, retry_at: how often the broker rejected it, the last reason, and the next attempt.

@@ -13,7 +13,7 @@ from django.db.models import Q, QuerySet
 from django.db.models.functions import Length
 from django.utils import timezone
 
-from tq import BadRequest, Client
+from tq import App, BadRequest
 from tq.integrations.django.outbox import storage
 from tq.integrations.django.outbox.locking import batch_transaction, delete_rows
 from tq.integrations.django.outbox.models import OutboxTask
@@ -76,8 +76,13 @@ class Relay(BaseRelay):
     def _backend(self, row: OutboxTask) -> str:
         return row.backend
 
+    def _route(self, row: OutboxTask) -> tuple[App, str]:
+        alias, label = storage.split_backend(row.backend)
+        return _app(alias), label
+
     def _submit(self, rows: list[OutboxTask]) -> None:
-        submit_rows(_client(rows[0].backend).submit_tasks, rows)
+        app, _ = self._route(rows[0])
+        submit_rows(app.client.submit_tasks, rows)
 
     def _delete(self, rows: list[OutboxTask]) -> None:
         delete_rows([row.id for row in rows])
@@ -88,17 +93,17 @@ class Relay(BaseRelay):
         )
 
 
-def _client(alias: str) -> Client:
+def _app(alias: str) -> App:
     """Raises BadRequest if the settings no longer have this backend."""
     if not alias:
-        return project_app().client
+        return project_app()
     try:
         from tq.integrations.django.backend import Backend  # deferred: needs the tasks framework
         from tq.integrations.django.tasks_api import task_backends
 
         backend = task_backends[alias]
         if isinstance(backend, Backend):
-            return backend.app.client
+            return backend.app
     except ImproperlyConfigured as error:
         raise BadRequest(f"TASKS[{alias!r}] cannot be used: {error}") from error
     raise BadRequest(f"TASKS[{alias!r}] is not a tq backend")

@@ -1,0 +1,94 @@
+"""Which namespace an outbox row is for, and whether a relay may submit it.
+
+A row holds one of three labels:
+
+- The name of a namespace.
+- `key:` and a digest, if only an API key selects the namespace and the broker could not be asked which.
+  It is for a relay that selects its namespace with the same key.
+- Nothing, in Django's rows from 0.2.0 and in those that a relay from 0.2.0 must be able to submit. It is for
+  `default`, or for a relay that selects its namespace by key, which is all that 0.2.0 could do.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import time
+from collections.abc import Callable
+from typing import NamedTuple
+from weakref import WeakKeyDictionary
+
+from tq import App, Client, TqError
+from tq.namespaces import DEFAULT_NAMESPACE
+from tq.parsing import namespace_in
+
+ASK_TIMEOUT_S = 0.9
+ASK_AGAIN_S = 30.0
+"""A writer that could not reach the broker does not delay another transaction for this long."""
+_KEY_PREFIX = "key:"
+_DIGEST_CHARS = 8
+
+
+class Selection(NamedTuple):
+    """How an App selects its namespace. named: the path of its address."""
+
+    named: str
+    api_key: str | None
+
+    @classmethod
+    def of(cls, app: App) -> Selection:
+        settings = app.dialing()
+        return cls(namespace_in(settings["addresses"]), settings["api_key"])
+
+    @property
+    def namespace(self) -> str:
+        """Empty if only the broker can tell."""
+        return self.named or ("" if self.api_key else DEFAULT_NAMESPACE)
+
+    @property
+    def label(self) -> str:
+        """The label that needs no broker."""
+        if self.namespace or not self.api_key:
+            return self.namespace
+        return _KEY_PREFIX + hashlib.sha256(self.api_key.encode()).hexdigest()[:_DIGEST_CHARS]
+
+    def accepts(self, label: str, namespace: str) -> bool:
+        """Whether a relay with this selection, which has led to `namespace`, may submit a row."""
+        if not label:
+            return not self.named or namespace == DEFAULT_NAMESPACE
+        return label in (namespace, self.label)
+
+
+_labels: WeakKeyDictionary[Client, tuple[str, float]] = WeakKeyDictionary()
+"""Each label, and when to ask the broker for a better one. An App whose settings change has a new client."""
+
+
+def label_for(app: App, ask: Callable[..., str]) -> str:
+    """Return the label of the App's new rows.
+
+    ask: a client's `namespace`. It is called only if a key selects the namespace, and until it has answered.
+    """
+    client = app.client
+    if client not in _labels:
+        selection = Selection.of(app)
+        _labels[client] = selection.label, math.inf if selection.namespace else -math.inf
+    label, ask_at_s = _labels[client]
+    if time.monotonic() >= ask_at_s:
+        try:
+            label, ask_at_s = ask(call_timeout=ASK_TIMEOUT_S), math.inf
+        except TqError:
+            ask_at_s = time.monotonic() + ASK_AGAIN_S
+        _labels[client] = label, ask_at_s
+    return label
+
+
+def describe(label: str) -> str:
+    """Say whose rows these are, and which relay would submit them."""
+    if label.startswith(_KEY_PREFIX):
+        return (
+            f"the namespace of another API key ({label}); run a relay with that key and no namespace in its "
+            "address"
+        )
+    if not label:
+        return f"{DEFAULT_NAMESPACE!r} or from tq 0.2.0; run a relay with no namespace in its address"
+    return f"the namespace {label!r}; run a relay there"
