@@ -237,6 +237,9 @@ DEFAULT_PORT = 6379
 ADDRESSES_MAX = 64
 """Larger than any cluster."""
 SCHEME = "tq://"
+TRAILING_SLASH = (
+    "ends with a slash but names no namespace; is a variable empty? Add the name or remove the slash"
+)
 
 
 class Address(NamedTuple):
@@ -311,6 +314,8 @@ def parse_address(part: str) -> Address:
         text = text[len(SCHEME) :].removesuffix("/")
     if not text:
         raise BadRequest("a broker address is empty; check for an extra comma")
+    if text.endswith("/") and text.count("/") == 1 and "@" not in text:
+        raise BadRequest(f"broker address {part!r} {TRAILING_SLASH}")
     if "/" in text or "@" in text or any(letter.isspace() for letter in text):
         raise BadRequest(f"broker address {part!r} is not host:port; the only allowed prefix is {SCHEME}")
     if text.startswith("["):

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from tq.errors import BadRequest
-from tq.parsing import SCHEME, duration_ms, parse_bool, split_namespace
+from tq.parsing import SCHEME, TRAILING_SLASH, duration_ms, parse_bool, split_namespace
 from tq.telemetry.logs import get_logger
 from tq.urls import ESCAPING_HINT, url_problem
 
@@ -259,6 +259,8 @@ class BrokerAddress:
             raise InvalidSetting(error.text, f"expected {self.expected}") from None
         has_scheme = text.lower().startswith(SCHEME)
         address = text[len(SCHEME) :].removesuffix("/") if has_scheme else text
+        if address.endswith("/") and address.count("/") == 1 and "@" not in address:
+            raise InvalidSetting(f"{quoted(text)} {TRAILING_SLASH}", f"expected {self.expected}")
         if not _HOST.fullmatch(address):
             Address().read(address)
         return f"{address}/{namespace}" if namespace else address
