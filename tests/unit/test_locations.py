@@ -5,7 +5,7 @@ from celery import Celery
 
 from tq import App, BadRequest
 from tq.app.connection import AppConnection
-from tq.config.values import BrokerAddress
+from tq.config.values import BrokerAddress, InvalidSetting
 from tq.integrations.celery.endpoint import endpoint_of, result_endpoint_of
 from tq.parsing import namespace_in, parse_addresses, parse_location
 from tq.worker.settings import connect_options
@@ -42,12 +42,19 @@ def test_without_a_path_the_key_decides(address):
         ("a//", "not a valid namespace name"),
         ("a/" + "x" * 64, "64 characters"),
         ("tq:///shop", "not host:port"),
+        ("tq://a:1,b:2/", "'b:2/' ends with a slash but names no namespace"),
+        ("a:1/", "ends with a slash"),
         ("redis://a/0", "only allowed prefix"),
     ],
 )
 def test_an_invalid_path_is_rejected(addresses, message):
     with pytest.raises(BadRequest, match=message):
         parse_location(addresses)
+
+
+def test_a_setting_with_a_trailing_slash_names_the_cause():
+    with pytest.raises(InvalidSetting, match="ends with a slash"):
+        BrokerAddress().read("a:1/")
 
 
 @pytest.mark.parametrize(
@@ -61,6 +68,7 @@ def test_an_invalid_path_is_rejected(addresses, message):
 )
 def test_a_workers_flag_never_drops_the_apps_namespace(flag, own, expected, monkeypatch):
     monkeypatch.setattr(AppConnection, "_worker_settings", None)
+    monkeypatch.setattr(AppConnection, "_replaced", None)
     addresses = [BrokerAddress().read(part) for part in flag.split(",") if part]
     startup = StartupSettings("", "info", "json", addresses, None, False, None, False, None, None)
 

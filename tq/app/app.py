@@ -53,7 +53,7 @@ from tq.app.hints import warn_once
 from tq.app.limit_checks import LimitChecks
 from tq.app.middleware import AsyncMiddleware, SyncMiddleware
 from tq.app.options import SubmitOptions, TaskOptions, check_options
-from tq.app.submitter import Prepared
+from tq.app.submitter import Prepared, check_calls
 from tq.app.task_function import TaskFunction
 from tq.app.value_types import Converter, ValueTypes, builtin_converter
 from tq.clock import Clock, SystemClock
@@ -517,6 +517,7 @@ class App(AppConnection):
                 "send_on_commit cannot see the database transaction; in Django, add "
                 "'tq.integrations.django' to INSTALLED_APPS, and elsewhere call send after the commit"
             )
+        check_calls(self, [call], "submit_on_commit")
         App.commit_hook(self, call)
         return self._handles([call], [cast("str", call.task.task_id)])[0]
 
@@ -539,6 +540,7 @@ class App(AppConnection):
     def _specs(self, prepared: list[Prepared[R]]) -> list[TaskSpec]:
         from tq.client.chunking import to_specs  # deferred, like the clients
 
+        check_calls(self, prepared, "submit_many")
         return to_specs([each.task for each in prepared], self.clock.now_ms(), os.urandom)
 
     def _deduplicated(self, specs: list[TaskSpec], task_ids: list[str]) -> list[tuple[str, str]]:

@@ -280,15 +280,13 @@ class TaskContext:
         """
         if self._origin is not None:
             steps = self._durable()
-            steps.perform(STEP, _FORWARD_STEP, steps.waits.forward, getattr(successor, "id", successor))
+            steps.perform(STEP, _FORWARD_STEP, steps.waits.forward, successor)
 
     async def aforward_signals(self, successor: Handle[Any] | str) -> None:
         """`forward_signals` for async code."""
         if self._origin is not None:
             steps = self._durable()
-            await steps.aperform(
-                STEP, _FORWARD_STEP, steps.waits.forward, getattr(successor, "id", successor)
-            )
+            await steps.aperform(STEP, _FORWARD_STEP, steps.waits.forward, successor)
 
     def renamed(self, old: str, *, to: str) -> None:
         """Let the step, sleep, call or compensation `to` find what earlier code saved under the name `old`.

@@ -112,6 +112,12 @@ def decrypt(data: bytes, encryption: Encryption | None) -> bytes:
     return data  # a raw payload, such as an archive, that merely contains encrypted values
 
 
+def can_decrypt(reader: Encryption, writer: Encryption) -> bool:
+    """Whether `reader` has the key with which `writer` encrypts."""
+    key = reader._keys.get(writer._current._id)
+    return key is not None and key._check == writer._current._check
+
+
 def digest(text: str, encryption: Encryption) -> str:
     """Return a keyed hash, which lets the broker compare text that it must not read."""
     message = text.encode(errors="surrogatepass")

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar, cast
 
-from tq.app.encryption import Encryption, decrypt
+from tq.app.encryption import decrypt
 from tq.app.hints import missing_attribute, warn_once
+from tq.app.mixing import Origin, check_reference
 from tq.app.running import RUNNING
 from tq.app.serialization import STANDARD_TYPES, pack_step_value, unpack_result
 from tq.app.value_types import ValueTypes
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 
-class ClientProvider(Protocol):
+class ClientProvider(Origin, Protocol):
     """The part of an App that a handle uses."""
 
     @property
@@ -28,9 +29,6 @@ class ClientProvider(Protocol):
 
     @property
     def async_client(self) -> AsyncClient: ...
-
-    @property
-    def encryption(self) -> Encryption | None: ...
 
 
 class Progress(NamedTuple):
@@ -152,6 +150,12 @@ class Handle(Generic[R]):
 
     def __repr__(self) -> str:
         return f"Handle({self._id})"
+
+
+def check_handle(sender: Origin, task: object, role: str) -> None:
+    """Raise BadRequest if `task` is a handle from another namespace. An id does not tell."""
+    if isinstance(task, Handle):
+        check_reference(sender, task._app, f"{role} {task.id}")
 
 
 def _progress(tree: WorkflowTree) -> Progress:

@@ -21,6 +21,7 @@ from tq.errors import BadRequest
 from tq.messages import ScheduleSpec, SetSchedule
 from tq.protocol.validate import check_request
 from tq.schedules.timing import Interval
+from tq.workflow import Node
 
 
 class ScheduleApp(ClientProvider, Protocol):
@@ -46,18 +47,18 @@ class AppSchedules:
             raise BadRequest(
                 f"declare needs a chain or group, not {workflow!r:.80}; use @app.cron for a task"
             )
-        spec = schedule_spec(name, workflow.to_template(), **_with_defaults(workflow, options))
+        spec = schedule_spec(name, self._template(name, workflow), **_with_defaults(workflow, options))
         self._app.add_schedule(check_request(SetSchedule(spec)).schedule)
 
     def set(self, name: str, call: Workflow[Any], **options: Unpack[ScheduleOptions]) -> ScheduleInfo:
         """Create or replace a schedule that sends `f.s(...)`, a chain or a group. See `ScheduleOptions`."""
         options = _with_defaults(call, options)
-        return self._app.client.schedules.set(name, call.to_template(), **options)
+        return self._app.client.schedules.set(name, self._template(name, call), **options)
 
     async def aset(self, name: str, call: Workflow[Any], **options: Unpack[ScheduleOptions]) -> ScheduleInfo:
         """`set` for async code."""
         options = _with_defaults(call, options)
-        return await self._app.async_client.schedules.set(name, call.to_template(), **options)
+        return await self._app.async_client.schedules.set(name, self._template(name, call), **options)
 
     def get(self, name: str) -> ScheduleInfo:
         """Return a schedule. Raises ScheduleNotFound, as do `pause`, `resume` and `trigger`."""
@@ -106,6 +107,9 @@ class AppSchedules:
     async def adelete(self, name: str) -> bool:
         """`delete` for async code."""
         return await self._app.async_client.schedules.delete(name)
+
+    def _template(self, name: str, call: Workflow[Any]) -> Task | Node:
+        return call.to_template(sender=self._app, sent_with=f"the schedule {name!r:.80}")
 
 
 def periodic_task(definition: Definition, options: SubmitOptions, task_id: str) -> Task:

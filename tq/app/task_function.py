@@ -23,7 +23,7 @@ from typing import (
 from tq import ids
 from tq.app.context import DIRECT_CALL
 from tq.app.definition import TRIAL_ID, Definition
-from tq.app.handle import Handle
+from tq.app.handle import Handle, check_handle
 from tq.app.hints import missing_attribute, warn_once
 from tq.app.key_templates import key_templates
 from tq.app.options import OptionChanges, SubmitOptions
@@ -87,7 +87,7 @@ class Sender(Generic[P, R]):
         task = self._task(self._payload(args, kwargs), self._app.new_id())
         if self._keys is not None:
             task = Task.from_spec(self._keys.apply(task.spec_with(b""), args, kwargs))
-        return Prepared(task, is_raw=self._definition.is_raw, types=self._definition.types)
+        return Prepared(task, is_raw=self._definition.is_raw, types=self._definition.types, app=self._app)
 
     @overload
     def s(self, /, *args: P.args, **kwargs: P.kwargs) -> Signature[R]: ...
@@ -164,6 +164,8 @@ class Sender(Generic[P, R]):
     def _task(self, payload: bytes, new_id: str) -> Task:
         name, queue = self._definition.name, self._options.queue
         task = self._options.task(name, payload, new_id=new_id, clock=self._app.clock)
+        for dependency in self._options.dependencies:
+            check_handle(self._app, dependency, "the dependency")
         if queue != queue.strip():
             warn_once(f"{name} is sent to the queue {queue!r}, whose name starts or ends with a space")
         declared = self._definition.limits

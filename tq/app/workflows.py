@@ -15,6 +15,7 @@ from uuid import UUID
 from tq import ids, limits
 from tq.app.connection import AppConnection, newest_with_tasks
 from tq.app.handle import ClientProvider, Handle
+from tq.app.mixing import Origin, check_task
 from tq.app.submitter import Prepared, Submitter
 from tq.app.value_types import ValueTypes
 from tq.client.task import Task
@@ -101,23 +102,34 @@ class Workflow(ABC, Generic[R_co]):
     def send(self) -> Handle[R_co]:
         """Submit the workflow, whole or not at all. Raises the same errors as a task's `send`."""
         app = self._app()
-        return self._handle(app, app.submit_workflow(self.to_node()))
+        return self._handle(app, app.submit_workflow(self.to_node(sender=app)))
 
     async def asend(self) -> Handle[R_co]:
         """`send` for async code."""
         app = self._app()
-        return self._handle(app, await app.asubmit_workflow(self.to_node()))
+        return self._handle(app, await app.asubmit_workflow(self.to_node(sender=app)))
 
-    def to_node(self, *, is_template: bool = False) -> Node:
+    def to_node(
+        self, *, is_template: bool = False, sender: Origin | None = None, sent_with: str = ""
+    ) -> Node:
         """Return the tree for `Client.submit_workflow`. Raises BadRequest if a signature does not fit.
 
         is_template: the tree is for a schedule, so equal calls are encrypted to equal bytes.
+        sender: the App that will submit the tree. A task from another namespace raises BadRequest.
+        sent_with: the task or schedule that sends it, for messages. Defaults to the sender's first task.
         """
-        return self._guarded_node(_Build(is_template=is_template), has_input=False)
+        build = _Build(is_template=is_template)
+        node = self._guarded_node(build, has_input=False)
+        if sender is not None and (others := [each for each in build.fields if each.app is not sender]):
+            own_names = (each.definition.name for each in build.fields if each.app is sender)
+            sent_with = sent_with or next(own_names, "a workflow")
+            for target in others:
+                check_task(sender, target.app, target.definition.name, sent_with)
+        return node
 
-    def to_template(self) -> Task | Node:
+    def to_template(self, *, sender: Origin | None = None, sent_with: str = "") -> Task | Node:
         """Return what a schedule submits at each due time."""
-        return self.to_node(is_template=True)
+        return self.to_node(is_template=True, sender=sender, sent_with=sent_with)
 
     def apps(self) -> list[Submitter]:
         """Return the App of each task and error handler."""
@@ -153,10 +165,15 @@ class Workflow(ABC, Generic[R_co]):
     def _result_targets(self) -> Iterator[Target]: ...
 
     def _app(self) -> Submitter | AppConnection:
-        """Return the App of the first task. An empty group has none, so it uses the newest App."""
-        if (first := next(self._targets(), None)) is not None:
+        """Return the App of the first task, unless that has no address and another names a namespace.
+
+        An empty group has no task, so it uses the newest App.
+        """
+        if (first := next(self._targets(), None)) is None:
+            return newest_with_tasks() or AppConnection()
+        if first.app.has_address:
             return first.app
-        return newest_with_tasks() or AppConnection()
+        return next((app for app in dict.fromkeys(self.apps()) if app.destination.is_explicit), first.app)
 
     def _handle(self, app: ClientProvider, task_id: str) -> Handle[R_co]:
         return Handle(app, task_id, is_raw=self.has_raw_result, types=self.result_types())
@@ -208,7 +225,7 @@ class Signature(Workflow[R_co]):
         definition = self._target.definition
         task = Task.from_spec(self._new_spec())
         return self._target.app.submit_on_commit(
-            Prepared(task, is_raw=definition.is_raw, types=definition.types)
+            Prepared(task, is_raw=definition.is_raw, types=definition.types, app=self._target.app)
         )
 
     @property
@@ -220,10 +237,12 @@ class Signature(Workflow[R_co]):
     def has_raw_result(self) -> bool:
         return self._target.definition.is_raw
 
-    def to_template(self) -> Task | Node:
+    def to_template(self, *, sender: Origin | None = None, sent_with: str = "") -> Task | Node:
         """Return the task for a schedule, without the expiry, which counts from each due time."""
         if self._handlers:
-            return super().to_template()
+            return super().to_template(sender=sender, sent_with=sent_with)
+        if sender is not None:
+            check_task(sender, self._target.app, self._target.definition.name, sent_with)
         return Task.from_spec(self._new_spec(is_template=True)._replace(expires_at_ms=0))
 
     def apps(self) -> list[Submitter]:

@@ -9,6 +9,7 @@ from typing import Any
 
 from tq import ids
 from tq.app.control import mark_final
+from tq.app.mixing import Origin
 from tq.app.running import RunningTask
 from tq.app.steps import deadlines
 from tq.app.steps.deadlines import Deadline
@@ -29,10 +30,11 @@ INHERITED_BYTES_MAX = 32 * 1024 * 1024
 
 
 class Children:
-    def __init__(self, context: RunningTask, history: History, handling: Handling) -> None:
+    def __init__(self, context: RunningTask, app: Origin, history: History, handling: Handling) -> None:
         self.failed: dict[Key, Raised] = {}
         """The calls that have failed or timed out in this run."""
         self._context = context
+        self._app = app
         self._history = history
         self._handling = handling
 
@@ -74,7 +76,7 @@ class Children:
 
     def _submit(self, key: Key, workflow: Workflow[Any], bytes_max: int, **options: object) -> Exchange[None]:
         try:
-            root = workflow.to_node()
+            root = workflow.to_node(sender=self._app, sent_with=self._context.delivery.task_type)
         except TqError as error:
             raise refusal(key, error) from None
         entries = application_entries(self._context.delivery.metadata)

@@ -46,7 +46,7 @@ class Steps:
         self.history = history = History(context, app.encryption)
         self.waits = Waits(context, app, history)
         self._handling = Handling()
-        self.children = Children(context, history, self._handling)
+        self.children = Children(context, app, history, self._handling)
         self._context = context
         self._types = types
         self._failures = Failures(context, history, self._handling)

@@ -8,6 +8,7 @@ from typing import Any
 from tq import ids
 from tq.app.control import mark_final
 from tq.app.encryption import MissingKey
+from tq.app.handle import Handle, check_handle
 from tq.app.running import RunningTask
 from tq.app.serialization import is_msgpack, unpack_result
 from tq.app.steps import deadlines
@@ -15,7 +16,7 @@ from tq.app.steps.deadlines import NO_TIMEOUT, Deadline
 from tq.app.steps.exceptions import summary
 from tq.app.steps.exchanges import Exchange, StepApp, request, waiting_for
 from tq.app.steps.history import History, unreadable
-from tq.app.steps.keys import Key
+from tq.app.steps.keys import Key, refusal
 from tq.errors import BadRequest, Unsupported
 from tq.messages.workflows import (
     DONE,
@@ -67,11 +68,16 @@ class Waits:
                 deadline = (step.due_ms - self._context.clock.now_ms()) / 1000
             key = self._history.number(SIGNAL, key.name)
 
-    def forward(self, key: Key, successor_id: str) -> Exchange[None]:
+    def forward(self, key: Key, successor: Handle[Any] | str) -> Exchange[None]:
         """Refuse further signals, and send on those that this run has not received.
 
         Every run does all of it again: a signal's id is derived from its step, so the successor gets it once.
         """
+        try:
+            check_handle(self._app, successor, "the successor")
+        except BadRequest as error:
+            raise refusal(key, error) from None
+        successor_id: Any = getattr(successor, "id", successor)
         target_id, own_id = ids.from_text(successor_id), self._context.delivery.task_id
         if target_id == own_id:
             raise mark_final(BadRequest("a task cannot forward its signals to itself"))

@@ -6,8 +6,8 @@ from functools import lru_cache
 from typing import NamedTuple
 from urllib.parse import quote
 
-from tq import App, BadRequest, Client
-from tq.app.connection import ConnectionSettings
+from tq import BadRequest, Client
+from tq.app.connection import AppConnection, ConnectionSettings
 from tq.integrations.broker_url import BrokerUrl, parse_broker_url
 from tq.parsing import Location, parse_location
 
@@ -22,6 +22,12 @@ class Endpoint(NamedTuple):
     settings: ConnectionSettings
     client: Client
     priority_order: str
+
+
+class _UrlConnection(AppConnection):
+    """Celery keeps the connections that it made before a worker started, so later ones must match them."""
+
+    keeps_address = True
 
 
 def endpoint_of(url: str, password: str | None = None) -> Endpoint:
@@ -64,7 +70,9 @@ def _resolve(url: str, location: Location | None = None) -> Endpoint:
     order = parsed.options.get("priority", "")
     if order and order not in _PRIORITY_ORDERS:
         raise BadRequest(f"the broker URL has priority={order!r}; write {' or '.join(_PRIORITY_ORDERS)}")
-    settings = App((location or _location(url)).urls, api_key=parsed.api_key, tls=parsed.tls).dialing()
+    settings = _UrlConnection(
+        (location or _location(url)).urls, api_key=parsed.api_key, tls=parsed.tls
+    ).dialing()
     return Endpoint(settings, Client(**settings, name="celery"), order)
 
 

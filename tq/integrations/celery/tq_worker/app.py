@@ -14,6 +14,8 @@ from celery.app import trace
 from celery.exceptions import ImproperlyConfigured
 
 from tq import BadRequest
+from tq.app.connection import ConnectionSettings
+from tq.app.hints import warn_once
 from tq.integrations.celery.endpoint import endpoint_of, is_tq_url
 from tq.integrations.celery.results.recorder import EndingRecorder
 from tq.integrations.celery.separation import check_app_separation
@@ -29,6 +31,7 @@ from tq.integrations.celery.tq_worker.runner import Runner, build_tracer
 from tq.integrations.celery.tq_worker.shared_state import SharedState
 from tq.integrations.celery.tq_worker.strategies import check_strategies
 from tq.integrations.celery.tq_worker.worker_settings import plan_worker, select_queues, warn_about_ignored
+from tq.parsing import namespace_in
 from tq.worker.framework import (
     AttemptResult,
     FrameworkApp,
@@ -60,6 +63,15 @@ class CeleryApp(FrameworkApp):
         self._celery = celery
         self._shutting_down: threading.Thread | None = None
         self.fallback(self._run)
+
+    def adopt_worker_connection(self, dialing: ConnectionSettings) -> None:
+        own, served = namespace_in(self.dialing()["addresses"]), namespace_in(dialing["addresses"])
+        if own != served:
+            warn_once(
+                f"this worker serves the namespace {served!r}, but Celery still sends tasks and results to "
+                "that of its URLs; name the namespace in broker_url and result_backend instead"
+            )
+        super().adopt_worker_connection(dialing)
 
     def configure(self, flags: WorkerFlags) -> WorkerPlan:
         if flags.kind == "async":
