@@ -12,6 +12,7 @@ from tq.integrations.celery.endpoint import endpoint_of
 from tq.integrations.celery.tq_worker.app import CeleryApp
 from tq.messages import CreateNamespace
 from tq.parsing import parse_location
+from tq.worker.embedded import EXIT_OK, ConnectOptions, Worker, WorkerOptions
 from tq.worker.startup import StartupSettings
 
 KEYS = {"k1": b"1" * 32, "k2": b"2" * 32}
@@ -129,12 +130,19 @@ def test_a_dependency_in_another_namespace_is_refused(make):
         lambda other: current().forward_signals(other.send(1)),
     ],
 )
-def test_a_step_that_leaves_the_namespace_fails_its_task_at_once(make, tq_app, use):
+def test_a_step_that_leaves_the_namespace_fails_its_task_at_once(make, use):
     app, other = make("own", "/prod")[0], make("other", "/stg")[1]
     handle = app.task(name="parent")(lambda: use(other)).send()
+    addresses, namespace = parse_location(app.dialing()["addresses"])
 
+    async def work():
+        return await Worker(
+            app, WorkerOptions(burst=True), ConnectOptions(addresses, "", None, namespace)
+        ).run()
+
+    assert asyncio.run(work()) == EXIT_OK
     with pytest.raises(TaskFailed, match=r"'stg'.*'prod'"):
-        tq_app.finish(handle)
+        handle.result(60)
     assert len(handle.info().attempts) == 1
 
 

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session, object_session, registry, scoped_session
 
 from tq import App, BadRequest, Handle
 from tq.app.hints import warn_once
-from tq.app.submitter import Prepared
+from tq.app.submitter import Prepared, check_calls
 from tq.integrations.outbox.namespaces import label_for
 from tq.integrations.outbox.relay import PAUSE_S, Pauses, poll_interval_s
 from tq.integrations.outbox.rows import columns_of
@@ -90,6 +90,7 @@ class Outbox:
         """
         if not isinstance(call, Prepared):
             raise BadRequest(f"outbox.send needs a call such as f.prepare(42), not a {type(call).__name__}")
+        check_calls(self._app, [call], "outbox.send")
         own, columns = sync_session_of(session), columns_of(call.task)
         if self not in own.info:
             own.info[self] = CommitWatcher(own, self._submit_committed)

@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session
 
 from lab.ports import ReservedPort
 from tests.support.bound_keys import broker_with_bound_keys
-from tq import App
+from tq import App, BadRequest
 from tq.integrations.outbox import namespaces
 from tq.integrations.sqlalchemy import Outbox, relay
 
@@ -94,3 +94,9 @@ async def test_an_async_commit_submits_to_the_namespace_of_the_key(deploy):
     await prod.app.aclose()
 
     assert (prod.submitted(), prod.rows()) == ([handle.id], [])
+
+
+def test_a_task_of_another_namespace_is_refused():
+    outbox, note = Outbox(App("a/prod"), MetaData()), App("a/stg").task(name="note")(lambda: None)
+    with Session() as session, pytest.raises(BadRequest, match=r"'stg', but outbox\.send sends it to 'prod'"):
+        outbox.send(session, note.prepare())
