@@ -12,6 +12,7 @@ from django.db.transaction import TransactionManagementError
 
 from tq import App
 from tq.app.submitter import Prepared
+from tq.integrations.outbox.namespaces import owner_of
 
 OUTBOX_APP = "tq.integrations.django.outbox"
 
@@ -30,7 +31,7 @@ def submit_on_commit(app: App, call: Prepared[Any], backend: str = "") -> None:
     if has_outbox():
         from tq.integrations.django.outbox.storage import store  # deferred: imports a model
 
-        store(app, call.task, backend)
+        store(app, call.task, backend, owner_of(call, app))
     else:
         after_commit(lambda: app.submit_many([call]))
 

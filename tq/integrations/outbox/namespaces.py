@@ -15,10 +15,11 @@ import hashlib
 import math
 import time
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from tq import App, Client, TqError
+from tq.app.submitter import Prepared
 from tq.namespaces import DEFAULT_NAMESPACE
 from tq.parsing import namespace_in
 
@@ -57,6 +58,19 @@ class Selection(NamedTuple):
         if not label:
             return not self.named or namespace == DEFAULT_NAMESPACE
         return label in (namespace, self.label)
+
+
+def owner_of(call: Prepared[Any], sender: App) -> App:
+    """Return the App whose namespace a call's row is for.
+
+    That is the sender, unless the call's own App selects a namespace by name or by a different key. Where a
+    key is involved, only the broker can tell whether the two differ.
+    """
+    other = call.app
+    if other is sender or not isinstance(other, App) or not other.destination.is_own:
+        return sender
+    selection = Selection.of(other)
+    return other if any(selection) and selection != Selection.of(sender) else sender
 
 
 _labels: WeakKeyDictionary[Client, tuple[str, float]] = WeakKeyDictionary()

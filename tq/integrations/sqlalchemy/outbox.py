@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session, object_session, registry, scoped_session
 from tq import App, BadRequest, Handle
 from tq.app.hints import warn_once
 from tq.app.submitter import Prepared, check_calls
-from tq.integrations.outbox.namespaces import label_for
+from tq.integrations.outbox.namespaces import label_for, owner_of
 from tq.integrations.outbox.relay import PAUSE_S, Pauses, poll_interval_s
 from tq.integrations.outbox.rows import columns_of
 from tq.integrations.sqlalchemy.relay import CommitRelay, Relay, ask_namespace, log
@@ -94,9 +94,11 @@ class Outbox:
         own, columns = sync_session_of(session), columns_of(call.task)
         if self not in own.info:
             own.info[self] = CommitWatcher(own, self._submit_committed)
-        own.add(self._row_class(**columns))
+        row = self._row_class(**columns)
+        row.app = owner_of(call, self._app)
+        own.add(row)
         handle_class = AwaitableHandle if hasattr(session, "aclose") else Handle
-        return handle_class(self._app, columns["task_id"], is_raw=call.is_raw, types=call.types)
+        return handle_class(row.app, columns["task_id"], is_raw=call.is_raw, types=call.types)
 
     def relay(
         self, engine: Engine, *, burst: bool = False, interval: Duration = "1s", stop: Event | None = None
@@ -135,7 +137,7 @@ class Outbox:
         return run.submitted
 
     def _label(self, mapper: object, connection: Connection, row: Any) -> None:
-        row.namespace = label_for(self._app, partial(ask_namespace, self._app, connection))
+        row.namespace = label_for(row.app, partial(ask_namespace, row.app, connection))
 
     def _inserted(self, mapper: object, connection: Connection, row: Any) -> None:
         session = object_session(row)

@@ -85,6 +85,26 @@ def test_a_row_written_by_key_during_an_outage_waits_for_a_relay_with_that_key(d
     assert "the namespace of another API key" in caplog.text
 
 
+def test_a_task_whose_app_names_another_namespace_is_refused(deploy):
+    with pytest.raises(BadRequest, match=r"'prod', but outbox\.send sends it to 'stg'"):
+        deploy("/stg", "*").outbox.send(Session(), deploy("/prod", "*").note.prepare())
+
+
+@pytest.mark.parametrize(
+    ("sender", "owner"),
+    [(("", "stg"), ("", "prod")), (("", "stg"), ("/prod", "*")), (("/stg", "*"), ("", "prod"))],
+)
+def test_a_task_of_another_app_stays_in_its_namespace_if_a_key_hides_the_difference(deploy, sender, owner):
+    staging, prod = deploy(*sender), deploy(*owner)
+    handles = []
+    for each in (prod, staging):
+        with Session(staging.engine) as session, session.begin():
+            handles.append(staging.outbox.send(session, each.note.prepare()))
+
+    assert (staging.submitted(), staging.rows()) == ([handles[1].id], [("prod", 0)])
+    assert (prod.relay(), handles[0].status()) == (1, "pending")
+
+
 async def test_an_async_commit_submits_to_the_namespace_of_the_key(deploy):
     prod = deploy("", "prod")
     engine = create_async_engine(prod.engine.url.set(drivername="sqlite+aiosqlite"))

@@ -30,12 +30,16 @@ def rows() -> QuerySet[OutboxTask]:
     return OutboxTask.objects.using(database_alias())
 
 
-def store(app: App, task: Task, backend: str) -> None:
-    """Insert a task in the current transaction. Raises BadRequest if no broker would accept it."""
+def store(app: App, task: Task, backend: str, owner: App | None = None) -> None:
+    """Insert a task in the current transaction. Raises BadRequest if no broker would accept it.
+
+    owner: the App whose namespace the task is for, if that is not `app`.
+    """
+    owner = owner or app
     if not backend:
         _check_broker(app)
-    columns, label = columns_of(task), label_for(app, app.client.namespace)
-    if label != DEFAULT_NAMESPACE or Selection.of(app).named:  # otherwise a relay from 0.2.0 may submit it
+    columns, label = columns_of(task), label_for(owner, owner.client.namespace)
+    if label != DEFAULT_NAMESPACE or Selection.of(owner).named:  # otherwise a relay from 0.2.0 may submit it
         backend += _NAMESPACE_SEPARATOR + label
     rows().create(backend=backend, **columns)
 
