@@ -62,7 +62,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
         "tq/broker/api/rest/",
     ),
     "pydantic_core": ("tq/broker/api/rest/",),
-    "pytest": ("tq/testing/__init__.py",),
+    "pytest": ("tq/testing/__init__.py", "tq/testing/namespaces.py"),
     "prometheus_client": ("tq/telemetry/metrics_server.py", "tq/broker/metrics/", "tq/worker/metrics.py"),
     "psutil": ("tq/worker/",),
     "redis": ("tq/integrations/rustq/redis_storage.py", "tq/broker/stackduck/stores/"),
