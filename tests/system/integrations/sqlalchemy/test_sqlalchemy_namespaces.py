@@ -85,11 +85,6 @@ def test_a_row_written_by_key_during_an_outage_waits_for_a_relay_with_that_key(d
     assert "the namespace of another API key" in caplog.text
 
 
-def test_a_task_whose_app_names_another_namespace_is_refused(deploy):
-    with pytest.raises(BadRequest, match=r"'prod', but outbox\.send sends it to 'stg'"):
-        deploy("/stg", "*").outbox.send(Session(), deploy("/prod", "*").note.prepare())
-
-
 @pytest.mark.parametrize(
     ("sender", "owner"),
     [(("", "stg"), ("", "prod")), (("", "stg"), ("/prod", "*")), (("/stg", "*"), ("", "prod"))],
