@@ -254,6 +254,7 @@ def test_only_these_requests_are_not_resent_when_the_outcome_is_unknown() -> Non
         messages.ForgetMany,
         messages.RemoveNode,
         messages.TransferLeadership,
+        messages.DeleteNamespace,
     }
 
 

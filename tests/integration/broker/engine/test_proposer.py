@@ -212,6 +212,7 @@ def test_command_codes_are_never_reused() -> None:
         "AddNamespace": 60,
         "ChangeNamespace": 61,
         "RemoveNamespace": 62,
+        "ReopenKeys": 65,
     }
 
 

@@ -11,8 +11,10 @@ from types import SimpleNamespace
 import pytest
 
 from tests.integration.broker.engine.harness import spec
+from tq.broker.engine.group_commit import GroupCommit
 from tq.broker.engine.proposer import Proposer
 from tq.broker.machine.commands import SubmitTasks
+from tq.broker.machine.versions import BASE_VERSION
 from tq.broker.replication.journal.rocks import Journal
 from tq.broker.replication.local import SMALL_ENTRY_BYTES_MAX, LocalLog
 from tq.broker.replication.sync_budget import SYNC_NS_MAX, TOLERANCE_NS, SyncBudget
@@ -47,16 +49,20 @@ class Node:
         self.disk = DiskThread(loop, self.errors.append)
         self.log = LocalLog(journal, self.disk, self.errors.append)
         self.on_proposed = lambda: None
-        self.proposer = Proposer(
+        self.commit = GroupCommit(
             loop,
             self.log,
             stamp=lambda: 0,
-            apply=lambda index, now_ms, commands: SimpleNamespace(replies=["stored"] * len(commands)),
+            apply=lambda index, now_ms, commands, named: {
+                0: SimpleNamespace(replies=["stored"] * len(commands))
+            },
             proposed=lambda: self.on_proposed(),
             act=lambda result: None,
             on_fatal=self.errors.append,
             wait_ms=0,
+            version=lambda: BASE_VERSION,
         )
+        self.proposer = Proposer(self.commit)
 
     def submit(self, tasks=1, payload=b""):
         future = asyncio.get_running_loop().create_future()
@@ -85,7 +91,7 @@ async def warm_node(path):
     node = Node(RecordingJournal.open(str(path / "journal"), create=True))
     node.disk.start()
     try:
-        await node.log.start(0, node.proposer.on_commit)
+        await node.log.start(0, node.commit.on_commit)
         await node.warm_up()
         yield node
     finally:
