@@ -171,7 +171,7 @@ class GroupCommit:
             del batch[half:]
 
     def _gather(self) -> list[Waiting]:
-        """Take the next entry's commands, at least one. Whoever had to wait first begins the next entry."""
+        """Take at least one command, round robin. Namespaces left out go first in the next entry."""
         batch: list[Waiting] = []
         tasks_left, bytes_left = ENTRY_TASKS_MAX, ENTRY_BYTES_MAX
         namespaces = iter(self._waiting.items())
