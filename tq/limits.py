@@ -39,6 +39,8 @@ PROGRESS_CHARS_MAX = 1_000
 """Length of a progress message."""
 TEXT_CHARS_MAX = 1_000
 """Length of single-line strings such as reasons, host names and versions."""
+RELEASE_CHARS_MAX = 100
+"""Length of a worker's release label."""
 PATH_CHARS_MAX = 4_096
 """PATH_MAX on Linux."""
 TOKEN_CHARS_MAX = 4_096

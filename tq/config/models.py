@@ -30,6 +30,7 @@ from tq.config.values import (
     Size,
     Text,
 )
+from tq.limits import RELEASE_CHARS_MAX
 from tq.namespaces import NAME_PATTERN, NAME_RULE
 from tq.telemetry.logs import FORMATS, LEVELS
 
@@ -450,6 +451,16 @@ class WorkerSection:
         Optional(Integer(1, 10_000), "unlimited"),
         "Caps `concurrency` in each worker process. `auto` never exceeds 32 threads and 500 coroutines.",
         flag="max-concurrency N",
+    )
+    release: str = setting(
+        "",
+        Text(
+            f"a label of up to {RELEASE_CHARS_MAX} characters",
+            r"[^\x00-\x1f\x7f-\x9f]*",
+            chars_max=RELEASE_CHARS_MAX,
+        ),
+        "Label of the deployed code, such as a version or a commit. Failure rates are shown per release.",
+        flag="release LABEL",
     )
 
 

@@ -30,6 +30,7 @@ StateFilter: TypeAlias = Annotated[int, Bounds(0, EXPIRED)]
 RetriesOrKeep: TypeAlias = Annotated[int, Bounds(-1, RETRIES_MAX)]
 Fingerprint: TypeAlias = Annotated[str, Bounds(0, limits.FINGERPRINT_CHARS_MAX)]
 _Consistency: TypeAlias = Annotated[int, Bounds(LOCAL, LINEARIZABLE)]
+ReleaseLabel: TypeAlias = Annotated[str, Bounds(0, limits.RELEASE_CHARS_MAX)]
 _Slots: TypeAlias = Annotated[int, Bounds(0, limits.CAPACITY_MAX)]
 _Leases: TypeAlias = Annotated[tuple[LeaseRef, ...], Bounds(0, limits.BATCH_ITEMS_MAX, distinct=True)]
 _Permille: TypeAlias = Annotated[int, Bounds(0, 1000)]
@@ -226,6 +227,7 @@ class Register(NamedTuple):
     any_type: serve every task type in the queues, not only `task_types`.
     queue_weights: share the session between its queues by weight. A queue that is not listed has weight 1.
     runs_batches: it runs many tasks in one call, so one of them can crash all the others.
+    release: a label for the code that it runs, such as a version or a commit.
     """
 
     session_id: Uuid
@@ -241,6 +243,7 @@ class Register(NamedTuple):
     any_type: Annotated[bool, Since(2)] = False
     queue_weights: Annotated[tuple[_Weight, ...], Bounds(0, limits.NAMES_MAX, distinct=True), Since(2)] = ()
     runs_batches: Annotated[bool, Since(3, is_hint=True)] = False
+    release: Annotated[ReleaseLabel, Since(3, is_hint=True)] = ""
 
 
 class Heartbeat(NamedTuple):

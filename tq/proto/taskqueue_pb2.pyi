@@ -597,7 +597,7 @@ class WorkRequest(_message.Message):
     def __init__(self, request_id: _Optional[int] = ..., register: _Optional[_Union[Register, _Mapping]] = ..., settlements: _Optional[_Iterable[_Union[Settlement, _Mapping]]] = ..., extensions: _Optional[_Iterable[_Union[Extension, _Mapping]]] = ..., capacity: _Optional[int] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., deregister: _Optional[bool] = ...) -> None: ...
 
 class Register(_message.Message):
-    __slots__ = ("session_id", "worker_id", "queues", "task_types", "capacity", "holds", "heartbeat_seconds", "host", "pid", "version")
+    __slots__ = ("session_id", "worker_id", "queues", "task_types", "capacity", "holds", "heartbeat_seconds", "host", "pid", "version", "release")
     SESSION_ID_FIELD_NUMBER: _ClassVar[int]
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     QUEUES_FIELD_NUMBER: _ClassVar[int]
@@ -608,6 +608,7 @@ class Register(_message.Message):
     HOST_FIELD_NUMBER: _ClassVar[int]
     PID_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
     session_id: str
     worker_id: str
     queues: _containers.RepeatedScalarFieldContainer[str]
@@ -618,7 +619,8 @@ class Register(_message.Message):
     host: str
     pid: int
     version: str
-    def __init__(self, session_id: _Optional[str] = ..., worker_id: _Optional[str] = ..., queues: _Optional[_Iterable[str]] = ..., task_types: _Optional[_Iterable[str]] = ..., capacity: _Optional[int] = ..., holds: _Optional[_Iterable[_Union[Lease, _Mapping]]] = ..., heartbeat_seconds: _Optional[float] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., version: _Optional[str] = ...) -> None: ...
+    release: str
+    def __init__(self, session_id: _Optional[str] = ..., worker_id: _Optional[str] = ..., queues: _Optional[_Iterable[str]] = ..., task_types: _Optional[_Iterable[str]] = ..., capacity: _Optional[int] = ..., holds: _Optional[_Iterable[_Union[Lease, _Mapping]]] = ..., heartbeat_seconds: _Optional[float] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., version: _Optional[str] = ..., release: _Optional[str] = ...) -> None: ...
 
 class Lease(_message.Message):
     __slots__ = ("task_id", "token")

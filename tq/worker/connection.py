@@ -67,6 +67,7 @@ class WorkerIdentity(NamedTuple):
     any_type: bool = False
     queue_weights: tuple[tuple[str, int], ...] = ()
     runs_batches: bool = False
+    release: str = ""
 
 
 class ConnectOptions(NamedTuple):
@@ -282,6 +283,7 @@ class BrokerConnection:
                         any_type=identity.any_type,
                         queue_weights=identity.queue_weights,
                         runs_batches=identity.runs_batches,
+                        release=identity.release,
                     )
                 )
         except TimeoutError as error:

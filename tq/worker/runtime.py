@@ -24,7 +24,7 @@ from tq.app.app import App
 from tq.app.definition import ExecutorKind, Registry
 from tq.clock import Clock, SystemClock
 from tq.errors import BadRequest, Outcome, TqError
-from tq.limits import CAPACITY_MAX
+from tq.limits import CAPACITY_MAX, RELEASE_CHARS_MAX
 from tq.messages import Abort, Delivery, Drain, Recall, Reply
 from tq.telemetry.logs import get_logger
 from tq.version import VERSION
@@ -92,6 +92,7 @@ class WorkerOptions:
     processes: how many workers share the machine's cores. It sizes the process pool for `auto`.
     queues: defaults to the queues of the App's tasks, plus `default`.
     worker_id: defaults to the host name and process id.
+    release: a label for the deployed code, by which the broker compares failure rates.
     app_path: MODULE:APP, which child processes import. Required for tasks of kind `process`.
     metrics_port: None disables metrics, and 0 picks a free port.
     max_tasks, max_memory: limits after which the worker exits to be replaced. Memory is RSS in bytes.
@@ -121,6 +122,7 @@ class WorkerOptions:
     child_limits: ChildLimits = ChildLimits()
     max_concurrency: int | None = None
     processes: int = 1
+    release: str = ""
 
     @property
     def slots_max(self) -> int:
@@ -655,6 +657,10 @@ def _identity(registry: Registry, options: WorkerOptions) -> WorkerIdentity:
     queues = options.queues or tuple(dict.fromkeys((*registry.queues, *weighted)))
     if unserved := [queue for queue in weighted if queue not in queues]:
         raise BadRequest(f"--queue-weights names {unserved[0]!r}, which is not in --queues")
+    if len(options.release) > RELEASE_CHARS_MAX:
+        raise BadRequest(
+            f"the release has {len(options.release)} characters; the limit is {RELEASE_CHARS_MAX}"
+        )
     host, pid = socket.gethostname(), os.getpid()
     return WorkerIdentity(
         session_id=ids.new_id(),
@@ -667,4 +673,5 @@ def _identity(registry: Registry, options: WorkerOptions) -> WorkerIdentity:
         version=VERSION,
         any_type=registry.fallback is not None,
         queue_weights=options.queue_weights,
+        release=options.release,
     )

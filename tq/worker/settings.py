@@ -35,6 +35,7 @@ def worker_options(section: WorkerSection, startup: StartupSettings) -> WorkerOp
         queues=section.queues,
         queue_weights=parse_queue_weights(section.queue_weights),
         worker_id=section.worker_id or "",
+        release=section.release,
         heartbeat_ms=round(section.heartbeat_interval_secs * 1000),
         grace_s=section.graceful_shutdown_timeout_secs,
         burst=section.burst,

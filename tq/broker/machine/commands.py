@@ -39,6 +39,7 @@ class OpenSession(NamedTuple):
     pid: int
     version: str
     runs_batches: Annotated[bool, Since(3, cluster_version=3, is_hint=True)] = False
+    release: Annotated[str, Since(3, cluster_version=3, is_hint=True)] = ""
 
 
 class CloseSession(NamedTuple):

@@ -124,6 +124,7 @@ def _restore_session(state: MachineState, session_id: bytes, record: Any) -> Non
     session.is_draining = len(record) > 10 and record[10]
     session.prefetch = record[11] if len(record) > 11 else 0
     session.runs_batches = len(record) > 16 and record[16]
+    session.release = record[17] if len(record) > 17 else ""
     group.join(session, position)
     session.queues, session.task_types = tuple(queues), tuple(task_types)
     session.host, session.pid, session.version = host, pid, version

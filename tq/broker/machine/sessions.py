@@ -140,6 +140,7 @@ class Session:
         "position",
         "prefetch",
         "queues",
+        "release",
         "runs_batches",
         "session_id",
         "task_types",
@@ -169,6 +170,7 @@ class Session:
         self.shared_turn = 0
         self.is_draining = False
         self.runs_batches = False
+        self.release = ""
 
     @property
     def slots(self) -> int:
@@ -230,8 +232,16 @@ class Session:
             tuple(self.revoked),
             self.is_draining,
         )
-        if self.weights or self.shared_turn or self.runs_batches or any(self.revoked.values()):
+        if (
+            self.weights
+            or self.shared_turn
+            or self.runs_batches
+            or self.release
+            or any(self.revoked.values())
+        ):
             weights, balances = sorted(self.weights.items()), sorted(self.balances.items())
             longer = (*row, self.prefetch, tuple(self.revoked.values()), weights, balances, self.shared_turn)
+            if self.release:
+                return (*longer, self.runs_batches, self.release)
             return (*longer, True) if self.runs_batches else longer
         return (*row, self.prefetch) if self.prefetch else row

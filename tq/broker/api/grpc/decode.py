@@ -438,6 +438,7 @@ def register_of(message: pb.Register) -> Register:
             message.host,
             message.pid,
             message.version,
+            release=message.release,
         ),
         lambda path: f"register.{path}",
     )

@@ -155,6 +155,7 @@ class WorkerHandlers(Component):
             request.pid,
             request.version,
             request.runs_batches,
+            request.release,
         )
 
         def open_session(reply: Reply | TqError | None = None) -> None:

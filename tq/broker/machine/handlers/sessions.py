@@ -100,6 +100,7 @@ def _session_of(state: MachineState, command: OpenSession) -> Session:
     session.queues, session.task_types = queues, task_types
     session.host, session.pid, session.version = command.host, command.pid, command.version
     session.runs_batches = command.runs_batches and state.version >= 3
+    session.release = command.release if state.version >= 3 else ""
     return session
 
 
