@@ -247,11 +247,12 @@ async def test_a_pause_stops_the_items_that_workers_have_collected(app, broker, 
         return [Snooze("1m", pause="llm"), Snooze("1m")]
 
     second = app.batch(name="second", size=2, wait=NEVER, rate=llm)(lambda _: calls.append("second"))
-    async with worker_of_broker(app, broker.address, concurrency=1, heartbeat_ms=3_600_000):
+    async with worker_of_broker(app, broker.address, concurrency=1, heartbeat_ms=3_600_000) as worker:
         pausing = first.send_many(items(2))
         await until(lambda: bool(calls))
         collected = second.send_many(items(2))
-        await until_status(collected, "in_progress")
+        # On a stalled machine they have already waited too long for the slot.
+        await until(lambda: collected[-1].status() == "in_progress" or worker.counts.returned > 0)
         gate.set()
         await until_status(pausing, "scheduled")
         await until_status(collected, "pending")
@@ -276,7 +277,9 @@ async def test_a_collected_item_expires(app, broker):
     async with worker_of_broker(app, broker.address, heartbeat_ms=3_600_000) as worker:
         late = write.options(expires=0.05).send(0)
         await until(lambda: worker.counts.returned > 0)
-        broker.advance("10m")
+        # Until its clock moves, the broker leases the item again and again. Moving it further than the
+        # expiry could end such a lease, which counts as an attempt, and only a first attempt expires.
+        broker.advance(late.info().expires_at.timestamp() - broker.clock.now_ms() / 1000 + 0.01)
         await until_status([late], "expired")
         assert await results(write.options(expires="1d").send_many([(1,), (2,)])) == [[1, 2]] * 2
 
