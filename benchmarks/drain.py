@@ -60,12 +60,14 @@ def _start_workers(running: Lab, workers: int) -> None:
         running.start_worker(concurrency=CONCURRENCY, name=f"worker-{number}")
 
 
-async def completed_at_least(client: AsyncClient, least: int) -> tuple[int, float]:
+async def completed_at_least(
+    client: AsyncClient, least: int, poll_s: float = POLL_SECONDS
+) -> tuple[int, float]:
     """Poll until `least` tasks have completed; return (count, timestamp)."""
     deadline = time.perf_counter() + DRAIN_SECONDS_MAX
     while time.perf_counter() < deadline:
         completed = (await client.stats()).completed_count
         if completed >= least:
             return completed, time.perf_counter()
-        await asyncio.sleep(POLL_SECONDS / 10 if least == 1 else POLL_SECONDS)
+        await asyncio.sleep(poll_s / 10 if least == 1 else poll_s)
     raise TimeoutError(f"fewer than {least:,} tasks completed in {DRAIN_SECONDS_MAX:.0f} s")

@@ -83,13 +83,13 @@ class Lab:
         return broker
 
     def start_worker(
-        self, *, concurrency: int, name: str = "worker", app: str = "benchmarks.handlers:app"
+        self, *flags: str, concurrency: int, name: str = "worker", app: str = "benchmarks.handlers:app"
     ) -> Process:
         """One tq-worker that serves the App's async tasks."""
         worker = start_worker(
             self.directory,
             self.address,
-            *(app, "--kind", "async", "--concurrency", str(concurrency)),
+            *(app, "--kind", "async", "--concurrency", str(concurrency), *flags),
             name=name,
             python_path=ROOT,
         )

@@ -33,6 +33,7 @@ from benchmarks import (
     start_latency,
     submit_many,
     submit_single,
+    task_log,
 )
 from benchmarks.harness import HEADER, Row
 from lab.processes import stop_on_signals
@@ -47,6 +48,7 @@ MEASURES: dict[str, Measure] = {
     "submit_many": submit_many.measure,
     "drain_one": drain.measure_one,
     "drain_best": drain.measure_best,
+    "task_log": task_log.measure,
     "start_latency": start_latency.measure,
     "broker_cpu": broker_cpu.measure,
     "memory_small": memory.measure_small,

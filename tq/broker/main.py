@@ -22,7 +22,7 @@ examples:
   tq-broker                                     one durable broker on port 6379, data in ./data
   tq-broker --data-dir /var/lib/tq --port 7000
   tq-broker --config tq.yaml --validate         list every problem in the configuration
-  tq-broker --port 0 --log-format text          use a free port and readable logs
+  tq-broker --port 0 --log-format json          use a free port, and log JSON on a terminal too
 
 Each setting's flag has an environment variable: TQ_PORT=7000 means --port 7000. Flags override the
 environment, which overrides the file. SIGTERM stops the broker within 10 seconds; a second one
@@ -52,6 +52,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         sys.stdout.write(f"tq-broker {VERSION}\n")
         return 0
     from tq.config import ConfigProblems, load_broker
+    from tq.config.load import terminal_defaults
 
     flags = vars(_parser().parse_args(arguments))
     if missing := missing_libraries(*BROKER_LIBRARIES):
@@ -61,9 +62,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if not only_validate:
         # Ignore it until the handler is installed; the files are about to be read anyway.
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    load = partial(
-        load_broker, file, os.environ, {name.replace("_", "-"): value for name, value in flags.items()}
-    )
+    named = {name.replace("_", "-"): value for name, value in flags.items()}
+    load = partial(load_broker, file, os.environ, named, defaults=terminal_defaults())
     try:
         config = load()
         tls = _tls_context(config)

@@ -12,7 +12,7 @@ from tq.config.parser import Collected, Path, read_settings
 from tq.config.problems import ConfigProblems, Place, problem_at
 from tq.config.settings import Flag, flags_of
 from tq.config.values import is_service_link
-from tq.telemetry.logs import get_logger
+from tq.telemetry.logs import default_format, get_logger
 
 _Config = TypeVar("_Config", BrokerConfig, WorkerConfig)
 
@@ -21,15 +21,20 @@ _NO_FLAGS: Mapping[str, object] = {}
 
 
 def load_broker(
-    file: str | None = None, env: Mapping[str, str] | None = None, flags: Mapping[str, object] = _NO_FLAGS
+    file: str | None = None,
+    env: Mapping[str, str] | None = None,
+    flags: Mapping[str, object] = _NO_FLAGS,
+    *,
+    defaults: Mapping[Path, object] | None = None,
 ) -> BrokerConfig:
     """Load the broker's configuration. Raises ConfigProblems with every error.
 
     `file` defaults to TQ_CONFIG in `env`. `flags` maps names without dashes to strings or typed values; None,
     or False for a switch, means not given. A `worker` section is validated too, but the variables that it
     references need not be set. The StackDuck backend also takes StackDuck's variables, from `env` and `.env`.
+    `defaults` replace those of the model.
     """
-    config = _load(BrokerConfig, file, env or {}, flags, validation.for_broker)
+    config = _load(BrokerConfig, file, env or {}, flags, validation.for_broker, defaults)
     return dataclasses.replace(config, raft=_without_itself(config.raft))
 
 
@@ -40,8 +45,13 @@ def load_worker(
     *,
     defaults: Mapping[Path, object] | None = None,
 ) -> WorkerConfig:
-    """Load the worker's configuration, like `load_broker`. `defaults` replace those of the model."""
+    """Load the worker's configuration, like `load_broker`."""
     return _load(WorkerConfig, file, env or {}, flags, validation.for_worker, defaults)
+
+
+def terminal_defaults() -> dict[Path, object]:
+    """Return the defaults that depend on whether this process writes to a terminal."""
+    return {("monitoring", "log_format"): default_format()}
 
 
 def _load(

@@ -317,7 +317,7 @@ class MonitoringSection:
     log_format: str = setting(
         "json",
         Choice(FORMATS),
-        "Log one JSON object per line, or human-readable text.",
+        "One JSON object per line, or human-readable text. On a terminal the default is text.",
         flag="log-format {json,text}",
     )
 

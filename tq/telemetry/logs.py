@@ -21,6 +21,7 @@ from collections import Counter
 from collections.abc import Mapping, MutableMapping
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
+from itertools import islice
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, Literal, TextIO
 from uuid import UUID
@@ -112,6 +113,11 @@ def level_name(number: int) -> Level:
 def get_logger(component: str) -> Logger:
     """Return a logger whose lines have this `component` field."""
     return Logger(component, {})
+
+
+def default_format() -> str:
+    """Return the format to use unless one is set: text if stdout is a terminal, and otherwise JSON."""
+    return "text" if os.isatty(1) else "json"
 
 
 def configure(level: str, format: str, stream: TextIO | None = None, *, clock: Clock | None = None) -> None:
@@ -281,14 +287,21 @@ def _as_text(_logger: object, _method: str, line: MutableMapping[str, Any]) -> s
     """Render as `12:00:00.123Z INFO    broker: broker is ready [ready] addresses={...}`."""
     timestamp, level, message, event, component = (str(line[key]) for key in STANDARD_FIELDS)
     fields = "".join(
-        f" {key}={_text_value(value)}"
+        f" {_text_value(key)}={_text_value(value)}"
         for key, value in line.items()
         if key not in (*STANDARD_FIELDS, "exception")
     )
-    # Escape line breaks so that a message cannot forge a log line.
-    message = message.replace("\r", "\\r").replace("\n", "\\n")
     text = f"{timestamp} {level.upper():<8} {component}: {message} [{event}]{fields}"
-    return f"{text}\n{line['exception']}" if line.get("exception") else text
+    # A traceback quotes messages, so it is indented: only an event starts in the first column.
+    traceback = str(line["exception"]).rstrip("\n").split("\n") if line.get("exception") else ()
+    return "\n    ".join(map(_escape, (text, *traceback)))
+
+
+def _escape(text: str) -> str:
+    """Escape line breaks and control characters, with which a text could forge a line or drive a terminal."""
+    if text.isprintable():
+        return text
+    return "".join(each if each.isprintable() or each == "\t" else ascii(each)[1:-1] for each in text)
 
 
 def _text_value(value: object) -> str:
@@ -344,21 +357,22 @@ ThrottledLevel = Literal["warning", "error"]
 
 
 class LogThrottle:
-    """Limits each event to LINES_MAX lines per window and logs a count of the rest.
+    """Limits each event to `lines_max` lines per window and logs a count of the rest.
 
-    Not thread-safe. The owner must call `tick` periodically.
+    Not thread-safe. The owner must call `tick` periodically, and `flush` at the end.
     """
 
-    def __init__(self, log: Logger, now_ms: int) -> None:
+    def __init__(self, log: Logger, now_ms: int, lines_max: int = LINES_MAX) -> None:
         """`now_ms` is monotonic time."""
         self._log = log
+        self._lines_max = lines_max
         self._since_ms = now_ms
         self._written: Counter[str] = Counter()
         self._withheld: dict[tuple[ThrottledLevel, str], Counter[str]] = {}
 
     def allows(self, level: ThrottledLevel, event: str, kind: str) -> bool:
         """Whether to log this line. If not, it is counted under `kind`, such as its task type."""
-        if self._written[event] < LINES_MAX:
+        if self._written[event] < self._lines_max:
             self._written[event] += 1
             return True
         counts = self._withheld.setdefault((level, event), Counter())
@@ -366,14 +380,24 @@ class LogThrottle:
         return False
 
     def tick(self, now_ms: int) -> None:
-        """If the window has ended, log what it suppressed and start a new one."""
-        if now_ms - self._since_ms < WINDOW_MS:
-            return
+        if now_ms - self._since_ms >= WINDOW_MS:
+            self.flush(now_ms)
+
+    def flush(self, now_ms: int) -> None:
+        """Log how many lines were withheld, and start a new window."""
         window_ms, self._since_ms = now_ms - self._since_ms, now_ms
         self._written.clear()
         withheld, self._withheld = self._withheld, {}
         for (level, event), counts in withheld.items():
-            count = counts.total()
-            text = f"{count} more lines of {event} within {window_ms / 1000:.1f} s"
-            write = self._log.error if level == "error" else self._log.warning
-            write("lines_withheld", text, withheld=event, count=count, kinds=dict(counts))
+            log_withheld(self._log, level, event, counts, window_ms)
+
+
+def log_withheld(log: Logger, level: Level, event: str, counts: Mapping[str, int], window_ms: int) -> None:
+    """Log the summary of an event's withheld lines, which are counted by kind."""
+    if not log.is_enabled(level):
+        return
+    count, kinds = sum(counts.values()), Counter(dict(islice(counts.items(), KINDS_MAX)))
+    if others := count - kinds.total():
+        kinds["other"] += others
+    text = f"{count} more lines of {event} within {window_ms / 1000:.1f} s"
+    log.emit(level, "lines_withheld", text, {"withheld": event, "count": count, "kinds": dict(kinds)})

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol
@@ -21,8 +22,8 @@ from tq.app.definition import Registry
 from tq.clock import Clock
 from tq.messages import Abort, Delivery, SettleItem
 from tq.task import LEASE_SLACK_MS, Cause
-from tq.telemetry.logs import LogThrottle, get_logger
-from tq.worker import sentry
+from tq.telemetry.logs import LINES_MAX, LogThrottle, get_logger
+from tq.worker import completion_log, sentry
 from tq.worker.attempt import (
     CANCELLED,
     CRASH,
@@ -91,6 +92,8 @@ class Consumer:
         on_failure: Callable[[], None],
         worker_id: str,
         log_error_text: bool = False,
+        logs_completions: bool = True,
+        is_log_throttled: bool = True,
     ) -> None:
         """slots: the limit for all executors together.
 
@@ -118,7 +121,12 @@ class Consumer:
         self._on_exhausted = on_exhausted
         self._on_failure = on_failure
         self._log = get_logger("worker").bind(worker_id=worker_id)
-        self._throttle = LogThrottle(self._log, clock.monotonic_ms())
+        now_ms = clock.monotonic_ms()
+        self._throttle = LogThrottle(self._log, now_ms, LINES_MAX if is_log_throttled else sys.maxsize)
+        lines_max = completion_log.LINES_MAX if is_log_throttled else sys.maxsize
+        self._completions = completion_log.CompletionLog(
+            self._log, now_ms, lines_max if logs_completions else 0
+        )
         self._executors: Mapping[str, Executor] = {}
         self._runs: dict[LeaseKey, RunningAttempt] = {}
         self._sweeper: asyncio.TimerHandle | None = None
@@ -190,6 +198,8 @@ class Consumer:
             self._fill_slots()
 
     def close(self) -> None:
+        self._throttle.flush(self._clock.monotonic_ms())
+        self._completions.flush(self._clock.monotonic_ms())
         if self._sweeper is not None:
             self._sweeper.cancel()
         if self._buffer_timer is not None:
@@ -427,6 +437,8 @@ class Consumer:
         else:
             self._prefetch.record_task(took_ms)
             self.ended[name, result.cause] += 1
+            if result.cause == DONE:
+                self._completions.add(run.delivery, took_ms)
             if result.cause != DONE or took_ms > SLOW_MS:
                 self._report(run, result, took_ms)
             # Settle lost leases too: the broker counts a revoked task's slot as busy until then.
@@ -456,7 +468,9 @@ class Consumer:
         self.batches -= 1
         for item, own in run.settle(run, result, took_ms):
             self.ended[run.definition.name, own.cause] += 1
-            if own.cause in _FAILURE_VERBS:
+            if own.cause == DONE:
+                self._completions.add(item, took_ms)
+            elif own.cause in _FAILURE_VERBS:
                 context = TaskContext(item, self._heartbeats, self._clock, run.started_ms)
                 self._report(RunningAttempt(item, run.definition, context, run.started_ms), own, took_ms)
         if result.cause == DONE and took_ms > SLOW_MS:
@@ -495,6 +509,7 @@ class Consumer:
         late_ms = now_ms - self._swept_ms - int(SWEEP_S * 1000)
         self._swept_ms = now_ms
         self._throttle.tick(now_ms)
+        self._completions.tick(now_ms)
         if self.granter is not None:
             self.granter.sweep(now_ms)
         for lane, pool in self.pools.items():

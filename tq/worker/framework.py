@@ -52,12 +52,14 @@ class WorkerPlan(NamedTuple):
 
     A child process is replaced after exactly `max_tasks_per_child` tasks, or after a task that leaves its
     resident set above `max_bytes_per_child`. Each of the two replaces the default rule of its kind.
+    A framework that logs each success itself turns off `logs_completions`, the worker's `Task completed`.
     """
 
     kind: ExecutorKind
     queues: Sequence[str]
     max_tasks_per_child: int | None = None
     max_bytes_per_child: int | None = None
+    logs_completions: bool = True
 
 
 class HeldTask(NamedTuple):

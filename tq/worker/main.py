@@ -48,6 +48,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     flags = vars(_parser().parse_args(arguments))
 
     from tq.config import ConfigProblems, load_worker
+    from tq.config.load import terminal_defaults
     from tq.telemetry.logs import configure
     from tq.worker.runtime import EXIT_USAGE
     from tq.worker.serve import serve
@@ -60,7 +61,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     env = {**DEV_DEFAULTS, **os.environ} if dev else os.environ
     try:
         named = {name.replace("_", "-"): value for name, value in flags.items()}
-        config = load_worker(file, env, named, defaults={("worker", "concurrency"): "auto"} if dev else None)
+        defaults = terminal_defaults() | ({("worker", "concurrency"): "auto"} if dev else {})
+        config = load_worker(file, env, named, defaults=defaults)
     except ConfigProblems as problems:
         sys.stderr.write(f"{problems}\n")
         return EXIT_USAGE

@@ -99,7 +99,8 @@ class WorkerOptions:
     queue_weights: (queue, weight). Unless `queues` is set, these are served as well as the app's.
     prefetch: the most tasks to hold beyond the slots. The actual number adapts.
     startup: set by `tq-worker`. A worker embedded in another program has none, and no lease keeper.
-    flags, child_limits: set by `tq-worker` for a FrameworkApp.
+    flags, child_limits, logs_completions: set by `tq-worker` for a FrameworkApp.
+    is_log_throttled: if false, as under `--dev`, every task gets its line.
     """
 
     concurrency: int | Literal["auto"] = 4
@@ -123,6 +124,8 @@ class WorkerOptions:
     max_concurrency: int | None = None
     processes: int = 1
     release: str = ""
+    logs_completions: bool = True
+    is_log_throttled: bool = True
 
     @property
     def slots_max(self) -> int:
@@ -179,6 +182,8 @@ class Worker:
             on_exhausted=self._on_exhausted,
             on_failure=self._on_failure,
             log_error_text=options.log_error_text,
+            logs_completions=options.logs_completions,
+            is_log_throttled=options.is_log_throttled,
             worker_id=self._identity.worker_id,
         )
         self._executors = self._make_executors()

@@ -58,6 +58,7 @@ def serve(app_path: str, config: WorkerConfig, link: socket.socket | None, *, ch
         if link is not None:
             options = replace(options, metrics_port=None)  # the supervisor serves them
         if dev:
+            options = replace(options, is_log_throttled=False)
             _warn_about_other_broker(app, (*startup.broker_addrs, DEFAULT_BROKER)[0])
         connect = connect_options(startup.share_connection(app))
         if dev and connect.namespace:

@@ -68,6 +68,7 @@ def configure_framework(app: FrameworkApp, options: WorkerOptions, log_level: st
         kind=plan.kind,
         queues=tuple(dict.fromkeys((*plan.queues, *weighted))),
         flags=flags,
+        logs_completions=plan.logs_completions,
         child_limits=ChildLimits(plan.max_tasks_per_child, plan.max_bytes_per_child),
     )
 

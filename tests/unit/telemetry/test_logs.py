@@ -187,6 +187,20 @@ def test_text_format_escapes_line_breaks() -> None:
     )
 
 
+@pytest.mark.parametrize("control", ["\x1b[2J", "\x9b2J", "\r", "\n", "\x08", "\x85", "\u2028", "\u202e"])
+def test_no_text_can_forge_a_line_or_drive_a_terminal(control: str) -> None:
+    stream, text = io.StringIO(), f"é{control}forged"
+    logs.configure("info", "text", stream)
+
+    logs.get_logger(text).error(text, text, **{text: text}, nested={text: [text]}, exc_info=ValueError(text))
+    logs.get_logger("task").error("failed", exception=text)
+
+    lines = stream.getvalue().removesuffix("\n").split("\n")
+    assert all(line.isprintable() for line in lines)
+    assert len([line for line in lines if not line.startswith("    ")]) == 2
+    assert "é" in lines[0]
+
+
 def test_unknown_level_or_format_is_rejected() -> None:
     with pytest.raises(ValueError, match="loud"):
         logs.configure("loud", "json")

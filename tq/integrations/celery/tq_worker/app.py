@@ -23,7 +23,11 @@ from tq.integrations.celery.settings import check_settings
 from tq.integrations.celery.tq_worker.bootsteps import run_bootsteps
 from tq.integrations.celery.tq_worker.events import EventPublisher
 from tq.integrations.celery.tq_worker.held_requests import HeldRequests
-from tq.integrations.celery.tq_worker.log_signals import set_up_logging, worker_log_handler
+from tq.integrations.celery.tq_worker.log_signals import (
+    celery_logs_successes,
+    set_up_logging,
+    worker_log_handler,
+)
 from tq.integrations.celery.tq_worker.node import Node
 from tq.integrations.celery.tq_worker.receiving import check_request_classes
 from tq.integrations.celery.tq_worker.remote_control import RemoteControl
@@ -94,7 +98,7 @@ class CeleryApp(FrameworkApp):
         self._shared = SharedState(node, is_child=flags.is_child)
         self._runner = Runner(node, self._shared, lambda: self.client)
         self.on_startup(lambda: sys.setswitchinterval(SWITCH_INTERVAL_S))
-        return plan
+        return plan._replace(logs_completions=not celery_logs_successes())
 
     def attach(self, worker: RunningWorker) -> None:
         node = self._node

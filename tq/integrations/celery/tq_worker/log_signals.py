@@ -30,6 +30,10 @@ def set_up_logging(app: Any) -> None:
             logger.setLevel(logging.WARNING)
 
 
+def celery_logs_successes() -> bool:
+    return logging.getLogger("celery.app.trace").isEnabledFor(logging.INFO)
+
+
 @contextmanager
 def worker_log_handler() -> Iterator[None]:
     """Put tq's handler on the root logger for a block. While the application loads, it is the last resort."""

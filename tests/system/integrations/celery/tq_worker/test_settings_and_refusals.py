@@ -255,3 +255,11 @@ def test_a_chord_counts_a_member_whose_worker_died_after_storing_its_result(site
     run_burst("uncounted", source, "--kind", "process", "--concurrency", "1")
 
     assert (tmp_path / "body").read_text() == "[7]"
+
+
+@pytest.mark.parametrize(("level", "logged"), [("info", "Task completed"), ("debug", "succeeded in")])
+def test_a_success_is_logged_once_by_tq_or_by_celery(start_probe, level, logged):
+    with start_probe(f"successes-{level}", "--kind", "thread", "--log-level", level) as probe:
+        probe.send("celery.accumulate", 1).get(TIMEOUT_S)
+    log = probe.worker.log_path.read_text()
+    assert [text for text in ("Task completed", "succeeded in") if text in log] == [logged]
