@@ -32,6 +32,10 @@ ERROR_CHARS_MAX = 16 * 1024
 CRASH_LIMIT = 3
 """A task is dead-lettered after crashing this many workers."""
 ATTEMPTS_SHOWN_MAX = 100
+LOG_LINES_MAX, LOG_CHARS_MAX = 50, 8_000
+"""A failed attempt keeps its last log lines, within both bounds."""
+LOGS_SHOWN_MAX = 10
+"""A task is reported with the logs of this many attempts, the latest that have any."""
 LIMIT_SIZE_MAX = 1_000_000
 """The largest concurrency, rate count, burst and queue weight."""
 RATE_PERIOD_MS_MAX = 30 * 24 * 3600 * 1000
@@ -52,6 +56,7 @@ RatePeriodMs: TypeAlias = Annotated[int, Bounds(1, RATE_PERIOD_MS_MAX)]
 RateBurst: TypeAlias = Annotated[int, Bounds(1, LIMIT_SIZE_MAX)]
 CostPermille: TypeAlias = Annotated[int, Bounds(0, COST_MAX * UNIT_COST)]
 ErrorText: TypeAlias = Annotated[str, Bounds(0, ERROR_CHARS_MAX, multiline=True, truncate=True)]
+LogText: TypeAlias = Annotated[str, Bounds(0, LOG_CHARS_MAX, multiline=True, truncate=True)]
 _Dependencies: TypeAlias = Annotated[tuple[Uuid, ...], Bounds(0, DEPENDENCIES_MAX, distinct=True)]
 _SINCE_2, _SINCE_3 = Since(2, cluster_version=2), Since(3, cluster_version=3)
 
@@ -358,7 +363,11 @@ NO_COUNTERS = Counters()
 
 
 class Attempt(NamedTuple):
-    """One run of a task, numbered from 1. `token` is the fencing token; `ended_ms` is 0 while running."""
+    """One run of a task, numbered from 1. `token` is the fencing token; `ended_ms` is 0 while running.
+
+    error: a summary line, then the traceback or the stack at which it was stopped or crashed.
+    logs: the last lines that a failed attempt logged. Empty in lists.
+    """
 
     number: int
     worker_id: str
@@ -367,6 +376,11 @@ class Attempt(NamedTuple):
     ended_ms: int = 0
     cause: int = Cause.DONE
     error: LongText = ""
+    logs: Annotated[LongText, _SINCE_3] = ""
+
+    def record(self) -> tuple[object, ...]:
+        """Return the stored row. Cluster version 2 has no logs."""
+        return self if self.logs else self[:-1]
 
 
 class TaskView(NamedTuple):

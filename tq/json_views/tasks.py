@@ -47,7 +47,8 @@ ATTEMPT = View[Attempt](
     Field("outcome", nullable(TEXT), lambda attempt: cause_name(attempt.cause) if attempt.ended_ms else None),
     Field("error", or_null(TEXT)),
     Field("fencing_token", INTEGER, "token"),
-    description="One attempt. `outcome` is null while it runs.",
+    Field("logs", or_null(TEXT)),
+    description="One attempt. `outcome` is null while it runs. `logs` has a failed one's last log lines.",
 )
 PROGRESS = View[tuple[int, str]](
     "Progress",

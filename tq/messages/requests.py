@@ -14,6 +14,7 @@ from tq.task import (
     RETRIES_MAX,
     Cause,
     ErrorText,
+    LogText,
     Name,
     NameOrEmpty,
     PriorityValue,
@@ -297,6 +298,7 @@ class SettleItem(NamedTuple):
     no delay for RELEASED.
     pause: for ERROR and SNOOZED, the name of one of the task's limits, or `tq.task.PAUSE_ALL`. No task of its
     key starts until the delay has passed.
+    logs: the last lines that a failed attempt logged.
     """
 
     task_id: Uuid
@@ -306,6 +308,7 @@ class SettleItem(NamedTuple):
     error: ErrorText = ""
     delay_ms: Annotated[int, Bounds(-1, DELAY_MS_MAX)] = -1
     pause: Annotated[NameOrEmpty, Since(3, cluster_version=3)] = ""
+    logs: Annotated[LogText, Since(3, cluster_version=3, is_hint=True)] = ""
 
 
 class Settle(NamedTuple):

@@ -325,7 +325,7 @@ class Task(_message.Message):
     def __init__(self, task_id: _Optional[str] = ..., task_type: _Optional[str] = ..., queue: _Optional[str] = ..., status: _Optional[_Union[TaskStatus, str]] = ..., state_reason: _Optional[str] = ..., priority: _Optional[int] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., updated_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., started_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ended_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., schedule_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., expires_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., timeout_seconds: _Optional[float] = ..., max_retries: _Optional[int] = ..., retry_count: _Optional[int] = ..., worker_id: _Optional[str] = ..., result: _Optional[bytes] = ..., error: _Optional[str] = ..., attempts: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ..., payload: _Optional[bytes] = ..., payload_bytes: _Optional[int] = ..., retry: _Optional[_Union[RetryPolicy, _Mapping]] = ..., dependencies: _Optional[_Iterable[str]] = ..., unique_key: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., payload_json: _Optional[str] = ..., result_json: _Optional[str] = ..., result_ttl_seconds: _Optional[float] = ..., run_id: _Optional[str] = ..., cause_id: _Optional[str] = ...) -> None: ...
 
 class Attempt(_message.Message):
-    __slots__ = ("number", "worker_id", "started_at", "ended_at", "outcome", "error", "fencing_token")
+    __slots__ = ("number", "worker_id", "started_at", "ended_at", "outcome", "error", "fencing_token", "logs")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     STARTED_AT_FIELD_NUMBER: _ClassVar[int]
@@ -333,6 +333,7 @@ class Attempt(_message.Message):
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     FENCING_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    LOGS_FIELD_NUMBER: _ClassVar[int]
     number: int
     worker_id: str
     started_at: _timestamp_pb2.Timestamp
@@ -340,7 +341,8 @@ class Attempt(_message.Message):
     outcome: str
     error: str
     fencing_token: int
-    def __init__(self, number: _Optional[int] = ..., worker_id: _Optional[str] = ..., started_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ended_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., outcome: _Optional[str] = ..., error: _Optional[str] = ..., fencing_token: _Optional[int] = ...) -> None: ...
+    logs: str
+    def __init__(self, number: _Optional[int] = ..., worker_id: _Optional[str] = ..., started_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ended_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., outcome: _Optional[str] = ..., error: _Optional[str] = ..., fencing_token: _Optional[int] = ..., logs: _Optional[str] = ...) -> None: ...
 
 class Progress(_message.Message):
     __slots__ = ("fraction", "text")
@@ -631,7 +633,7 @@ class Lease(_message.Message):
     def __init__(self, task_id: _Optional[str] = ..., token: _Optional[int] = ...) -> None: ...
 
 class Settlement(_message.Message):
-    __slots__ = ("task_id", "token", "cause", "result", "error", "delay_seconds", "pause")
+    __slots__ = ("task_id", "token", "cause", "result", "error", "delay_seconds", "pause", "logs")
     class Cause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         DONE: _ClassVar[Settlement.Cause]
@@ -659,6 +661,7 @@ class Settlement(_message.Message):
     ERROR_FIELD_NUMBER: _ClassVar[int]
     DELAY_SECONDS_FIELD_NUMBER: _ClassVar[int]
     PAUSE_FIELD_NUMBER: _ClassVar[int]
+    LOGS_FIELD_NUMBER: _ClassVar[int]
     task_id: str
     token: int
     cause: Settlement.Cause
@@ -666,7 +669,8 @@ class Settlement(_message.Message):
     error: str
     delay_seconds: float
     pause: str
-    def __init__(self, task_id: _Optional[str] = ..., token: _Optional[int] = ..., cause: _Optional[_Union[Settlement.Cause, str]] = ..., result: _Optional[bytes] = ..., error: _Optional[str] = ..., delay_seconds: _Optional[float] = ..., pause: _Optional[str] = ...) -> None: ...
+    logs: str
+    def __init__(self, task_id: _Optional[str] = ..., token: _Optional[int] = ..., cause: _Optional[_Union[Settlement.Cause, str]] = ..., result: _Optional[bytes] = ..., error: _Optional[str] = ..., delay_seconds: _Optional[float] = ..., pause: _Optional[str] = ..., logs: _Optional[str] = ...) -> None: ...
 
 class Extension(_message.Message):
     __slots__ = ("task_id", "token", "seconds")

@@ -213,7 +213,7 @@ def record_attempt(state: MachineState, task: LiveTask, lease: Lease, *, cause: 
         task.attempts, lease.worker_id, lease.token, lease.started_ms, state.clock_ms, int(cause), error
     )
     state.attempts.append((task, attempt))
-    state.write(Table.ATTEMPT, (task.seq, task.attempts), attempt)
+    state.write(Table.ATTEMPT, (task.seq, task.attempts), attempt.record())
     if task.attempts > ATTEMPTS_SHOWN_MAX:
         state.write(Table.ATTEMPT, (task.seq, task.attempts - ATTEMPTS_SHOWN_MAX), None)
 

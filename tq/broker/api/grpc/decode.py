@@ -453,7 +453,9 @@ def settle_of(request: pb.WorkRequest) -> Settle:
             delay_ms = problems.ms(each.delay_seconds, f"settlements[{place}].delay_seconds", DELAY_MS_MAX)
         task_id = problems.id(each.task_id, f"settlements[{place}].task_id")
         items.append(
-            SettleItem(task_id, each.token, each.cause, each.result, each.error, delay_ms, each.pause)
+            SettleItem(
+                task_id, each.token, each.cause, each.result, each.error, delay_ms, each.pause, each.logs
+            )
         )
     problems.raise_if_any()
     return problems.check(Settle(tuple(items)), lambda path: path.replace("items", "settlements", 1))

@@ -100,6 +100,7 @@ def _attempt(attempt: Attempt) -> pb.Attempt:
         outcome=cause_name(attempt.cause) if attempt.ended_ms else "",
         error=attempt.error,
         fencing_token=attempt.token,
+        logs=attempt.logs,
     )
 
 

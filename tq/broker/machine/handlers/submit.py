@@ -307,7 +307,7 @@ def _write_body(state: MachineState, seq: int, task: EndedTask, ended_ms: int) -
         started_ms = min(task.started_ms or ended_ms, ended_ms)
         cause = int(Cause.ERROR)
         attempt = Attempt(task.failures, task.worker_id, 0, started_ms, ended_ms, cause, task.error)
-        state.write(Table.ATTEMPT, (seq, task.failures), attempt)
+        state.write(Table.ATTEMPT, (seq, task.failures), attempt.record())
 
 
 HANDLERS: CommandHandlers = {SubmitTasks: submit_tasks, ImportTasks: import_tasks}

@@ -9,7 +9,7 @@
  */
 
 /**
- * One attempt. `outcome` is null while it runs.
+ * One attempt. `outcome` is null while it runs. `logs` has a failed one's last log lines.
  * @typedef {object} AttemptShown
  * @property {number} number
  * @property {string} worker_id
@@ -18,6 +18,7 @@
  * @property {string|null} outcome
  * @property {string|null} error
  * @property {number} fencing_token
+ * @property {string|null} logs
  */
 
 /**
