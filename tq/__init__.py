@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from tq.client.aio import AsyncClient
     from tq.client.aio import AsyncClient as TaskQueueAsyncClient
     from tq.client.flow import Breaker, Concurrency, Debounce, Rate
-    from tq.client.info import TaskInfo
+    from tq.client.info import Restarted, TaskInfo
     from tq.client.sync import Client
     from tq.client.sync import Client as TaskQueueClient
     from tq.client.task import Task
@@ -61,6 +61,7 @@ _EXPORTS = {
     "DecryptionFailed": "tq.app.encryption:DecryptionFailed",
     "current": "tq.app.context:current",
     "Handle": "tq.app.handle:Handle",
+    "Restarted": "tq.client.info:Restarted",
     "Signature": "tq.app.workflows:Signature",
     "Workflow": "tq.app.workflows:Workflow",
     "chain": "tq.app.workflows:chain",
@@ -126,6 +127,7 @@ __all__ = [
     "QueueFull",
     "Rate",
     "RateLimited",
+    "Restarted",
     "Retry",
     "RetryLater",
     "RetryPolicy",

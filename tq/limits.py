@@ -95,6 +95,15 @@ STEPS_BYTES_MAX = 64 * 1024 * 1024
 PAGE_NODES_MAX = 500
 PAGE_STEPS_MAX = 500
 
+STREAM_VALUES_MAX = 1_000_000
+"""Values that a task emits, in all its attempts. Each has at most STEP_BYTES_MAX."""
+STREAM_BYTES_MAX = 256 * 1024 * 1024
+"""Their total size."""
+EMIT_BYTES_MAX = 2 * STEP_BYTES_MAX
+"""Total size of the values in one Emit."""
+STREAM_NOTE_BYTES_MAX = 128 * 1024
+"""What a worker stores about a stream for later runs. It fits a bit for each value."""
+
 PEER_LIST_ITEMS_MAX = 100_000
 """Longest list a client or worker accepts from a broker, such as the statistics of every queue."""
 PEER_TEXT_CHARS_MAX = 1_000_000

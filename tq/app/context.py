@@ -173,11 +173,25 @@ class TaskContext:
             raise Stopped(self._stop_reason)
 
     def progress(self, fraction: float, text: str = "") -> None:
-        """Report progress from 0.0 to 1.0. Only the latest value is sent, with the next heartbeat."""
+        """Report progress from 0.0 to 1.0. Callers see the latest report within a second."""
         permille = min(1000, max(0, round(fraction * 1000)))
         # Replace lone surrogates now; they would make the heartbeat impossible to encode.
         sendable = text[:PROGRESS_CHARS_MAX].encode("utf-8", "replace").decode()
         self._reporter.report_progress(self._delivery, permille, sendable)
+
+    def emit(self, value: object) -> None:
+        """Append a value of at most 1 MiB to the task's stream; see `Handle.stream`.
+
+        It waits only if the broker has fallen behind. All values are stored before the task completes.
+        In a direct call outside a worker, this does nothing.
+        """
+        if self._origin is not None:
+            self._emitter().emit(value)
+
+    async def aemit(self, value: object) -> None:
+        """`emit` for async code."""
+        if self._origin is not None:
+            await self._emitter().aemit(value)
 
     def extend(self, duration: Duration) -> None:
         """Move the deadline and the lease to `duration` from now, at most 30 days."""
@@ -300,6 +314,14 @@ class TaskContext:
     def suspension(self) -> Suspended | None:
         """The exception with which a wait has ended this run, if any. Lets `finally` blocks tell."""
         return None if self.steps is None else self.steps.suspension
+
+    def _emitter(self) -> Steps:
+        if self.is_batch:
+            raise Fatal(
+                f"{self.task_type} is a batch handler, so it has no single stream to emit to; return a value"
+                " for each item, or use an @app.task"
+            )
+        return self._durable()
 
     def _durable(self) -> Steps:
         if self.steps is not None:

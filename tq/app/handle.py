@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Generic, NamedTuple, Protocol, TypeVar, cast
+from collections.abc import AsyncIterator, Iterator
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar, cast
 
 from tq.app.encryption import decrypt
 from tq.app.hints import missing_attribute, warn_once
@@ -11,10 +12,11 @@ from tq.app.running import RUNNING
 from tq.app.serialization import STANDARD_TYPES, pack_step_value, unpack_result
 from tq.app.value_types import ValueTypes
 from tq.parsing import Duration
+from tq.task import IN_PROGRESS
 
 if TYPE_CHECKING:
     from tq.client.aio import AsyncClient
-    from tq.client.info import TaskInfo
+    from tq.client.info import Restarted, TaskInfo
     from tq.client.sync import Client
     from tq.messages import WorkflowTree
 
@@ -31,11 +33,34 @@ class ClientProvider(Origin, Protocol):
     def async_client(self) -> AsyncClient: ...
 
 
-class Progress(NamedTuple):
-    """The completed tasks of a chain or group, and all its tasks, at any depth. A single task counts as 1."""
-
+class _Counts(NamedTuple):
     done: int
     total: int
+
+
+class Progress(_Counts):
+    """How far a task, chain or group has come. As a tuple, it is `(done, total)`.
+
+    done, total: the completed tasks and all tasks, at any depth. A single task counts as 1.
+    """
+
+    _report: tuple[float, str] | None = None
+
+    @property
+    def fraction(self) -> float:
+        """From 0.0 to 1.0: a running task's latest `ctx.progress`, or else the share of completed tasks."""
+        if self._report is not None:
+            return self._report[0]
+        return self.done / self.total if self.total else 1.0
+
+    @property
+    def text(self) -> str:
+        """The text of a running task's latest `ctx.progress`."""
+        return "" if self._report is None else self._report[1]
+
+    def __repr__(self) -> str:
+        report = "" if self._report is None else f", fraction={self.fraction}, text={self.text!r}"
+        return f"Progress(done={self.done}, total={self.total}{report})"
 
 
 class Handle(Generic[R]):
@@ -111,12 +136,32 @@ class Handle(Generic[R]):
         await self._app.async_client.retry_task(self._id, restart=restart)
 
     def progress(self) -> Progress:
-        """Count the completed tasks of a chain or group. For a task's own reports, see `info().progress`."""
-        return _progress(self._app.client.get_workflow(self._id, members_max=0))
+        """Return a running task's latest report, or count the completed tasks of a chain or group."""
+        tree = self._app.client.get_workflow(self._id, members_max=0)
+        return _progress(tree, self.info() if tree.nodes[0].state == IN_PROGRESS else None)
 
     async def aprogress(self) -> Progress:
         """`progress` for async code."""
-        return _progress(await self._app.async_client.get_workflow(self._id, members_max=0))
+        tree = await self._app.async_client.get_workflow(self._id, members_max=0)
+        return _progress(tree, await self.ainfo() if tree.nodes[0].state == IN_PROGRESS else None)
+
+    def stream(self, timeout: Duration | None = None, *, after: int = 0) -> Iterator[Any]:
+        """Yield every value that the task emits, from the first, until it ends.
+
+        After a retry, a `Restarted` precedes the new attempt's values.
+        timeout: the time that the task has to end, from the start of the iteration. By default it is unlimited.
+        after: how many items to skip, `Restarted` included, so that a reader can resume.
+        Raises TaskFailed after the last value if the task ended without a result, or TimeoutError.
+        """
+        _warn_if_in_task()
+        for item in self._app.client.streams.read(self._id, after=after, timeout=timeout):
+            yield self._emitted(item)
+
+    async def astream(self, timeout: Duration | None = None, *, after: int = 0) -> AsyncIterator[Any]:
+        """`stream` for async code."""
+        _warn_if_in_task()
+        async for item in self._app.async_client.streams.read(self._id, after=after, timeout=timeout):
+            yield self._emitted(item)
 
     def signal(self, name: str, value: object = None) -> None:
         """Send a value to the task's `ctx.wait_for_signal(name)`. It is kept until the task asks for it.
@@ -131,6 +176,11 @@ class Handle(Generic[R]):
 
     def _signal_value(self, value: object) -> bytes:
         return pack_step_value(value, self._types, "the signal's value", self._app.encryption)
+
+    def _emitted(self, item: bytes | Restarted) -> object:
+        if not isinstance(item, bytes):
+            return item
+        return unpack_result(decrypt(item, self._app.encryption), self._types)
 
     def _value(self, result: bytes) -> R:
         result = decrypt(result, self._app.encryption)
@@ -158,8 +208,12 @@ def check_handle(sender: Origin, task: object, role: str) -> None:
         check_reference(sender, task._app, f"{role} {task.id}")
 
 
-def _progress(tree: WorkflowTree) -> Progress:
-    return Progress(tree.nodes[0].done, tree.nodes[0].total)
+def _progress(tree: WorkflowTree, running: TaskInfo | None) -> Progress:
+    if running is not None and running.succeeded:  # since the tree was read
+        return Progress(1, 1)
+    progress = Progress(tree.nodes[0].done, tree.nodes[0].total)
+    progress._report = None if running is None else running.progress
+    return progress
 
 
 def _warn_if_in_task() -> None:

@@ -14,6 +14,7 @@ from uuid import UUID
 from tq import ids, messages
 from tq.client.aio_kv import AsyncKeyValue
 from tq.client.aio_schedules import AsyncSchedules
+from tq.client.aio_streams import AsyncStreams
 from tq.client.aio_topics import AsyncTopics
 from tq.client.chunking import chunk_submits, submit_error, submitted_ids, to_specs
 from tq.client.flow import (
@@ -127,6 +128,11 @@ class AsyncClient:
     def schedules(self) -> AsyncSchedules:
         """Cron and interval schedules."""
         return AsyncSchedules(self.call)
+
+    @property
+    def streams(self) -> AsyncStreams:
+        """The values that tasks emit."""
+        return AsyncStreams(self._pool)
 
     @property
     def topics(self) -> AsyncTopics:

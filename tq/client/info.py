@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import NamedTuple
 
@@ -175,6 +176,13 @@ class TaskInfo(NamedTuple):
 
     def __repr__(self) -> str:
         return f"TaskInfo({self.task_id} {self.task_type!r} {self.status})"
+
+
+@dataclass(frozen=True, slots=True)
+class Restarted:
+    """Marks a retry in a task's stream. Discard the values so far: `attempt` emits its own from the start."""
+
+    attempt: int
 
 
 class TaskList(NamedTuple):

@@ -28,6 +28,7 @@ from tq.client.flow import (
 from tq.client.info import SearchResult, TaskInfo, TaskList, state_of
 from tq.client.sync_kv import KeyValue
 from tq.client.sync_schedules import Schedules
+from tq.client.sync_streams import Streams
 from tq.client.sync_topics import Topics
 from tq.client.task import PriorityLike, RetryLike, Task, priority_number, task_spec
 from tq.client.tls import client_context
@@ -130,6 +131,11 @@ class Client:
     def schedules(self) -> Schedules:
         """Cron and interval schedules."""
         return Schedules(self.call)
+
+    @property
+    def streams(self) -> Streams:
+        """The values that tasks emit."""
+        return Streams(self._pool)
 
     @property
     def topics(self) -> Topics:

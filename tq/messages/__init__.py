@@ -154,6 +154,12 @@ from tq.messages.search import (
     Timings as Timings,
     TypeTimings as TypeTimings,
 )
+from tq.messages.streams import (
+    Emit as Emit,
+    Emitted as Emitted,
+    ReadStream as ReadStream,
+    StreamPage as StreamPage,
+)
 from tq.messages.topics import (
     Publish as Publish,
     Published as Published,
@@ -243,6 +249,8 @@ Request: TypeAlias = (
     | LoadSteps
     | ListSteps
     | Signal
+    | Emit
+    | ReadStream
     | CreateNamespace
     | UpdateNamespace
     | DeleteNamespace
@@ -285,6 +293,8 @@ Reply: TypeAlias = (
     | WorkflowTree
     | Step
     | StepPage
+    | Emitted
+    | StreamPage
     | NamespaceView
     | Namespaces
 )

@@ -7,6 +7,7 @@ from typing import Annotated, NamedTuple, TypeAlias
 from tq import limits
 from tq.bounds import Bounds, Columns, IntOrUnset, LongText, Since, Uuid
 from tq.messages.requests import LEADER, LINEARIZABLE, LOCAL
+from tq.messages.streams import StreamNote
 from tq.retry import DELAY_MS_MAX
 from tq.task import Name, NameOrEmpty, TaskSpec
 
@@ -104,6 +105,7 @@ class SaveStep(NamedTuple):
     text `error`. WAITING withdraws a saved failure, so that the step runs again.
     closes_signals: from now on the task refuses signals, so that it can hand on all that it has not read.
     successor_id: it has handed them all on to this task. It may be added to a step that has a result.
+    emitted: which items of the task's stream the step emitted. The broker does not interpret the bytes.
     """
 
     step: StepRef
@@ -113,6 +115,7 @@ class SaveStep(NamedTuple):
     error: Annotated[_Reason, _SINCE_3] = ""
     closes_signals: Annotated[bool, _SINCE_3] = False
     successor_id: Annotated[Uuid | None, _SINCE_3] = None
+    emitted: Annotated[StreamNote, _SINCE_3] = b""
 
 
 class AwaitStep(NamedTuple):
@@ -149,6 +152,7 @@ class Step(NamedTuple):
     must_yield: in reply to a save, disk space is short, so the task should snooze before its next step.
     function: in a page of steps; see `SaveStep`.
     unread_signals: in reply to `SaveStep` and `AwaitStep`, the signals that the task has not asked for yet.
+    emitted: in reply to `LoadSteps`; see `SaveStep`.
     """
 
     kind: int
@@ -166,6 +170,7 @@ class Step(NamedTuple):
     must_yield: Annotated[bool, Since(3)] = False
     function: Annotated[str, Since(3)] = ""
     unread_signals: Annotated[int, Since(3)] = 0
+    emitted: Annotated[bytes, Since(3)] = b""
 
 
 class LoadSteps(NamedTuple):

@@ -99,6 +99,8 @@ class FrameType(IntEnum):
     UPDATE_NAMESPACE = 101
     DELETE_NAMESPACE = 102
     LIST_NAMESPACES = 103
+    EMIT = 110
+    READ_STREAM = 111
 
 
 class Permission(StrEnum):
@@ -303,6 +305,9 @@ _TABLE = (
     _Op(m.ListSteps, m.StepPage, F.LIST_STEPS, VIEW, READ, CHOSEN, LARGE, since=2),
     # The client generates the signal id.
     _Op(m.Signal, m.TaskRef, F.SIGNAL, SUBMIT, SAFE, LEADER, NEW, since=2),
+    # The offset identifies the values.
+    _Op(m.Emit, m.Emitted, F.EMIT, WORK, SAFE, LEADER, RESERVE, while_draining=True, since=3),
+    _Op(m.ReadStream, m.StreamPage, F.READ_STREAM, VIEW, READ, LEADER, LARGE, long_poll=True, since=3),
     *_with_scope(
         Scope.DIRECTORY,
         _Op(m.CreateNamespace, m.NamespaceView, F.CREATE_NAMESPACE, ADMIN, SAFE, LEADER, NEW, since=3),
@@ -344,6 +349,11 @@ TYPE_OF: dict[type[Request] | type[Push], FrameType] = {op.request: op.frame for
 REQUEST_OF_TYPE: dict[int, Record] = {op.frame: REQUESTS[op.request] for op in _TABLE}
 PUSH_OF_TYPE: dict[int, Record] = {frame: PUSHES[push] for push, frame in _PUSH_FRAMES.items()}
 KNOWN_TYPES = frozenset(map(int, FrameType))
+
+
+def wait_ms_of(request: Request) -> int:
+    """Return how long a read may wait for something to happen before it is answered."""
+    return request.wait_ms if isinstance(request, m.GetTask | m.ReadStream) else 0
 
 
 def requests_where(predicate: Callable[[Operation], bool]) -> frozenset[type[Request]]:

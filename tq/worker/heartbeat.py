@@ -12,9 +12,14 @@ import psutil
 
 from tq.clock import Clock
 from tq.errors import LeaseLost
-from tq.limits import BATCH_ITEMS_MAX
+from tq.limits import BATCH_ITEMS_MAX, CAPACITY_MAX
 from tq.messages import SETTLED_OK, Delivery, Extend, Heartbeat, Reply, Settled
 from tq.worker.result_sender import LeaseKey, Requester
+
+PROGRESS_SECONDS = 0.2
+"""The shortest time between the extra heartbeats that carry progress."""
+PROGRESS_KEPT_MAX = CAPACITY_MAX
+"""Bounds the reports of abandoned handlers, which nothing else discards."""
 
 
 class HeartbeatSender:
@@ -28,7 +33,11 @@ class HeartbeatSender:
         self._clock = clock
         self._on_lost = on_lost
         self._connection: Requester | None = None
+        self._last = Heartbeat()
         self._progress: dict[bytes, tuple[int, str]] = {}
+        self._sent_progress: dict[bytes, tuple[int, str]] = {}
+        """Kept for the next leader, because progress is not replicated."""
+        self._is_progress_due = False
         self._deadlines: dict[LeaseKey, int] = {}
         self._process = psutil.Process(os.getpid())
         self._process.cpu_percent()  # the first call only sets the baseline
@@ -37,6 +46,10 @@ class HeartbeatSender:
 
     def report_progress(self, delivery: Delivery, permille: int, text: str) -> None:
         self._progress[delivery.task_id] = (permille, text)
+        if not self._is_progress_due:
+            self._is_progress_due = True
+            with suppress(RuntimeError):  # an abandoned handler outlived the loop
+                self._loop.call_soon_threadsafe(self._send_progress)
 
     def request_extension(self, delivery: Delivery, ms: int) -> None:
         self.request_extensions((delivery,), ms)
@@ -49,38 +62,52 @@ class HeartbeatSender:
     # Called on the main loop
 
     def connect(self, connection: Requester) -> None:
-        """Resend pending extensions on a newly registered connection."""
+        """Resend pending extensions and the latest progress on a newly registered connection."""
         self._connection = connection
         self._send_deadlines()
+        for task_id, report in self._sent_progress.items():
+            self._progress.setdefault(task_id, report)
+        if self._progress and not self._is_progress_due:
+            self._send_progress()
 
     def disconnect(self) -> None:
         self._connection = None
 
     def discard(self, key: LeaseKey) -> None:
         """Drop the pending progress and extension of a finished attempt."""
-        if self._progress:
+        if self._progress or self._sent_progress:
             self._progress.pop(key[0], None)
+            self._sent_progress.pop(key[0], None)
         if self._deadlines:
             self._deadlines.pop(key, None)
 
     def send_heartbeat(
         self, connection: Requester, running: int, deadline: float, needs_slots: bool = False
     ) -> asyncio.Future[Reply]:
-        """Send a heartbeat with the progress reported since the last one. `deadline` is loop time."""
+        """`deadline` is loop time."""
+        load = round(self._process.cpu_percent()), self._process.memory_info().rss
+        self._last = Heartbeat(running, *load, needs_slots=needs_slots)
+        return connection.request(self._with_progress(), deadline)
+
+    def _send_progress(self) -> None:
+        """Repeat the last heartbeat with the new reports, and keep doing so while there are more."""
+        self._is_progress_due = False  # first, so that a report that is made meanwhile is not left waiting
+        if self._connection is None or not self._progress:
+            return
+        self._is_progress_due = True
+        # The regular heartbeats notice a failed connection.
+        self._connection.request(self._with_progress()).add_done_callback(_ignore_outcome)
+        self._loop.call_later(PROGRESS_SECONDS, self._send_progress)
+
+    def _with_progress(self) -> Heartbeat:
         progress: list[tuple[bytes, int, str]] = []
         while self._progress and len(progress) < BATCH_ITEMS_MAX:
-            task_id, (permille, text) = self._progress.popitem()
-            progress.append((task_id, permille, text))
-        return connection.request(
-            Heartbeat(
-                running,
-                round(self._process.cpu_percent()),
-                self._process.memory_info().rss,
-                tuple(progress),
-                needs_slots,
-            ),
-            deadline,
-        )
+            task_id, report = self._progress.popitem()
+            progress.append((task_id, *report))
+            self._sent_progress[task_id] = report
+        while len(self._sent_progress) > PROGRESS_KEPT_MAX:
+            del self._sent_progress[next(iter(self._sent_progress))]
+        return self._last._replace(progress=tuple(progress))
 
     def _extend(self, keys: list[LeaseKey], ms: int) -> None:
         self._deadlines.update(dict.fromkeys(keys, self._clock.monotonic_ms() + ms))
@@ -112,3 +139,8 @@ class HeartbeatSender:
             if lost:
                 self._on_lost(lost)
         # After any other error the extensions stay pending until the next extension or reconnect.
+
+
+def _ignore_outcome(future: asyncio.Future[Reply]) -> None:
+    if not future.cancelled():
+        future.exception()

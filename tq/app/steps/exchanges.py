@@ -50,9 +50,10 @@ class EndRun(BaseException):
 
 @dataclass(frozen=True)
 class BestEffort:
-    """A call that is tried once, and gives None if it fails."""
+    """A call that gives None if it fails. It is tried once or, with `is_repeated`, until it is rejected."""
 
     call: ClientCall
+    is_repeated: bool = False
 
     def __call__(self, client: Any) -> Any:
         return self.call(client)
@@ -116,7 +117,7 @@ class Exchanges:
 
         An outage must not reach the handler as an Exception, which it would take for the step's own failure.
         """
-        if isinstance(call, BestEffort):
+        if isinstance(call, BestEffort) and (not call.is_repeated or error.outcome is Outcome.REJECTED):
             return exchange.send(None), 0
         if isinstance(error, LeaseLost):
             self._context.mark_stopped("its lease was lost")

@@ -27,13 +27,11 @@ class Key(NamedTuple):
         return f"{self.name}/" if self.occurrence == 1 else f"{self.name}#{self.occurrence}/"
 
     def __str__(self) -> str:
-        return (
-            f"{KIND_NAMES.get(self.kind, 'step')} {self.name!r:.80}" if self.occurrence else "the saved steps"
-        )
+        return f"{KIND_NAMES.get(self.kind, 'step')} {self.name!r:.80}" if self.occurrence else self.name
 
 
-HISTORY = Key(STEP, "", 0)
-"""Stands for the requests that concern no single step."""
+HISTORY, STREAM = Key(STEP, "the saved steps", 0), Key(STEP, "ctx.emit", 0)
+"""They stand for the requests that concern no single step."""
 
 
 def refusal(key: Key, error: TqError) -> TqError:

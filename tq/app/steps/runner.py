@@ -1,12 +1,12 @@
-"""Runs and replays the steps of one attempt, in blocking and async code."""
+"""Runs and replays the steps of one attempt and emits its values, in blocking and async code."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
 import threading
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
@@ -21,8 +21,9 @@ from tq.app.steps.exchanges import POSTPONE_MS, EndRun, Exchange, Exchanges, Ste
 from tq.app.steps.failures import Failures
 from tq.app.steps.handling import Handling, Owner, current_owner
 from tq.app.steps.history import History, listed
-from tq.app.steps.keys import HISTORY, Key, function_name, refusal
+from tq.app.steps.keys import HISTORY, STREAM, Key, function_name, refusal
 from tq.app.steps.order import ThreadOrder
+from tq.app.steps.stream import Stream
 from tq.app.steps.waits import Waits
 from tq.app.value_types import ValueTypes
 from tq.errors import BadRequest, TqError
@@ -51,6 +52,7 @@ class Steps:
         self._types = types
         self._failures = Failures(context, history, self._handling)
         self._ending = Ending(context, history)
+        self._stream = Stream(context, app, history)
         self._has_returned = False
         self._exchanges = Exchanges(context, app)
         self._must_yield = False
@@ -70,6 +72,8 @@ class Steps:
         try:
             self._enter(key, current_owner())
             self._catch_up()
+            if note := self._emitted_by(key):
+                self._exchanges.run(key, self._stream.repeat_step(note, _ENCLOSING.get()))
             if (value := self._replay(key, identity, types)) is not _NOT_SAVED:
                 return value
             self._thread_order.enter(key)
@@ -105,13 +109,22 @@ class Steps:
             self._catch_up()
             self._check_not_ended(key)
             self._thread_order.enter(key)
-            return self._exchanges.run(key, exchange(key, *args), is_save=is_save)
+            return self._exchanges.run(key, self._noting(key, exchange(key, *args)), is_save=is_save)
         except EndRun as end:
             raise self._suspend(end) from None
         finally:
             self._thread_order.leave(key)
             self._count_step(-is_save)
             self._ending.leave(key)
+
+    def emit(self, value: object) -> None:
+        packed = self._packed_for_stream(value)
+        if not self._stream.is_ready:
+            try:
+                self._exchanges.run(STREAM, self._stream.prepare())
+            except EndRun as end:
+                raise self._suspend(end) from None
+        self._stream.add(packed, _ENCLOSING.get())
 
     def finish(self, error: BaseException | None) -> None:
         """Call when the handler has returned, or has raised `error`. Waits for the steps in progress."""
@@ -121,6 +134,9 @@ class Steps:
             # If this fails, the retry replays the failure and withdraws it then.
             with suppress(EndRun, Stopped, TqError), self._catching_up:
                 self._exchanges.run(HISTORY, self._withdrawing(error, current_owner()))
+        if self._must_close_stream():
+            with self._closing_stream() as exchange:
+                self._exchanges.run(STREAM, exchange)
         self._report(error)
 
     def _catch_up(self) -> None:
@@ -141,6 +157,8 @@ class Steps:
             self._enter(key, owner)
             if not self.history.is_loaded or self._failures.unsaved:
                 await self._acatch_up(branches)
+            if note := self._emitted_by(key):
+                await self._exchanges.arun(key, self._stream.repeat_step(note, _ENCLOSING.get()))
             if (value := self._replay(key, identity, types)) is not _NOT_SAVED:
                 return value
             self._count_step(1)
@@ -180,7 +198,8 @@ class Steps:
             if not self.history.is_loaded or self._failures.unsaved:
                 await self._acatch_up(branches)
             self._check_not_ended(key)
-            return await (self._asave if is_save else self._exchanges.arun)(key, exchange(key, *args))
+            run = self._asave if is_save else self._exchanges.arun
+            return await run(key, self._noting(key, exchange(key, *args)))
         except EndRun as end:
             raise await self._asuspend(end, key, branches) from None
         finally:
@@ -188,6 +207,15 @@ class Steps:
             self._ending.leave(key)
             branches.order.leave(key)
             branches.leave(key)
+
+    async def aemit(self, value: object) -> None:
+        packed = self._packed_for_stream(value)
+        if not self._stream.is_ready:
+            try:
+                await self._exchanges.arun(STREAM, self._stream.prepare())
+            except EndRun as end:
+                raise self._suspend(end) from None
+        self._stream.add(packed, _ENCLOSING.get())
 
     async def afinish(self, error: BaseException | None) -> None:
         # After an error, a branch may be between a step and its compensation.
@@ -197,6 +225,9 @@ class Steps:
             with suppress(EndRun, Stopped, TqError):
                 async with self._loop_branches().catching_up:
                     await self._exchanges.arun(HISTORY, self._withdrawing(error, current_owner()))
+        if self._must_close_stream():
+            with self._closing_stream() as exchange:
+                await self._exchanges.arun(STREAM, exchange)
         self._report(error)
 
     async def _acatch_up(self, branches: Branches) -> None:
@@ -315,6 +346,7 @@ class Steps:
         if self._must_yield and not _ENCLOSING.get():  # the broker is short of disk space
             raise waiting_for(key, POSTPONE_MS)
         history.reach(key)
+        self._stream.has_called_step = True
         return _NOT_SAVED
 
     def _packed(self, key: Key, value: object, types: ValueTypes) -> bytes:
@@ -326,10 +358,58 @@ class Steps:
     def _save(self, key: Key, packed: bytes, function: str, types: ValueTypes) -> Exchange[Any]:
         if self._failures.unsaved:
             self._failures.forget_inside(key)
-        step = yield request(SaveStep(self.history.ref(key), packed, function))
+        emitted = yield from self._stream.store_step(key)
+        step = yield request(SaveStep(self.history.ref(key), packed, function, emitted=emitted))
         self._must_yield, self.history.unread_signals = step.must_yield, step.unread_signals
         self._context.mark_progress()
         return self.history.replay(key, step, types)  # the first run sees what a replay will
+
+    def _packed_for_stream(self, value: object) -> bytes:
+        if (suspension := self.suspension) is not None and not _ENCLOSING.get():
+            raise type(suspension)(str(suspension), suspension.delay_ms)
+        if self._stream.is_closed:
+            raise RuntimeError("ctx.emit: the task has ended; wait for the code that emits before returning")
+        try:
+            return pack_step_value(value, self._types, "the value", self.history.encryption)
+        except TqError as error:
+            raise refusal(STREAM, error) from error
+
+    def _emitted_by(self, key: Key) -> bytes:
+        step = self.history.saved.get(self.history.stored(key)) if self.history.saved else None
+        return b"" if step is None else step.emitted
+
+    def _noting(self, key: Key, wait: Exchange[T]) -> Exchange[T]:
+        """Tell the stream whether the run gets past a wait."""
+        try:
+            outcome = yield from wait
+        except EndRun:
+            self._stream.on_blocked(key, _ENCLOSING.get())
+            raise
+        except Exception:
+            self._stream.on_passed(key)
+            raise
+        self._stream.on_passed(key)
+        return outcome
+
+    def _must_close_stream(self) -> bool:
+        was_closed, self._stream.is_closed = self._stream.is_closed, True
+        return self._stream.is_used and not was_closed
+
+    @contextmanager
+    def _closing_stream(self) -> Iterator[Exchange[None]]:
+        """A task completes only once its values are stored. Any other outcome stands without them."""
+        is_waiting = self.suspension is not None and _urgency(self.suspension) == 0
+        try:
+            yield self._stream.close(is_waiting=is_waiting, has_returned=self._has_returned)
+        except EndRun as end:
+            if self._has_returned:
+                self.suspension = end.suspension
+                raise end.suspension from None
+        except (Stopped, TqError):
+            if self._has_returned:
+                raise
+        finally:
+            self._stream.discard()
 
     def _count_step(self, change: int) -> None:
         if change:

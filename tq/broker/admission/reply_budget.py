@@ -17,7 +17,7 @@ from tq.broker.output.budget import POLL_S, WAITING_MAX, OutputBudget, Release, 
 from tq.broker.output.message_size import message_bytes
 from tq.errors import TqError
 from tq.limits import PASSED_RESULT_BYTES_MAX, STEP_BYTES_MAX
-from tq.messages import AwaitStep, Claim, GetTask, Reply, Request, SaveStep, Step
+from tq.messages import AwaitStep, Claim, GetTask, ReadStream, Reply, Request, SaveStep, Step
 from tq.messages.workflows import CALL, SLEEP
 from tq.protocol.operations import Idempotency, requests_where
 
@@ -71,7 +71,9 @@ class ReplyBudget:
             release()
             on_reply(reply)
 
-        self._start(peer, request._replace(wait_ms=0) if type(request) is GetTask else request, on_repeated)
+        if isinstance(request, GetTask | ReadStream):
+            request = request._replace(wait_ms=0)
+        self._start(peer, request, on_repeated)
 
 
 class WritePacer:

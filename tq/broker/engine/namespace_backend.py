@@ -34,6 +34,7 @@ from tq.broker.engine.reporting.publisher import EventPublisher
 from tq.broker.engine.reporting.task_log import TaskLogger
 from tq.broker.engine.schedules.service import ScheduleService
 from tq.broker.engine.settings import EngineSettings
+from tq.broker.engine.streams import Streams
 from tq.broker.engine.submit_rate import SubmitRate
 from tq.broker.engine.ticker import Ticker
 from tq.broker.engine.topics import Topics
@@ -213,6 +214,7 @@ class NamespaceBackend:
             WorkflowHandlers(state, proposer, workflow_admission),
             WorkflowReader(self._machine),
             StoppingDeadlines(state, proposer, self._clock.monotonic_ms),
+            Streams(self._loop, state, proposer, self._waiters, self._registry),
             self._reader,
             self._kv,
             self._topics,

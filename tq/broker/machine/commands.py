@@ -335,6 +335,7 @@ class RecordStep(NamedTuple):
     error: Annotated[str, _SINCE_3] = ""
     closes_signals: Annotated[bool, _SINCE_3] = False
     successor_id: Annotated[bytes | None, _SINCE_3] = None
+    emitted: Annotated[bytes, _SINCE_3] = b""
 
 
 class WaitForStep(NamedTuple):
@@ -355,6 +356,16 @@ class AddSignal(NamedTuple):
     signal_id: bytes
     value: bytes
     is_forwarded: Annotated[bool, _SINCE_3] = False
+
+
+class AppendValues(NamedTuple):
+    """See the Emit request. Reply: Emitted, BadRequest, PayloadTooLarge or LeaseLost."""
+
+    task_id: bytes
+    token: int
+    offset: int
+    values: tuple[bytes, ...]
+    checkpoint: bytes
 
 
 class AddNamespace(NamedTuple):
@@ -416,6 +427,7 @@ Command: TypeAlias = (
     | RecordStep
     | WaitForStep
     | AddSignal
+    | AppendValues
     | LimitLeases
     | StageTasks
     | AddStagedTasks
@@ -478,6 +490,7 @@ COMMANDS: dict[type[Command], CommandRow] = {
     ChangeNamespace: CommandRow(61, 3, "a namespace"),
     RemoveNamespace: CommandRow(62, 3, "a namespace"),
     ReopenKeys: CommandRow(65, 3, "ReopenLimit"),
+    AppendValues: CommandRow(75, 3, "ctx.emit"),
 }
 """Codes are never reused. The log decoder of each command derives from its annotations."""
 COMMAND_CODES = {command: row.code for command, row in COMMANDS.items()}

@@ -24,7 +24,7 @@ from tq.broker.machine.scheduler import assign_tasks, has_unfilled_slots
 from tq.broker.machine.schedules import SCHEDULE_PREFIX, ScheduleTable
 from tq.broker.machine.state import INDEX_CLASS, Archive, MachineState
 from tq.broker.machine.wait_reason import wait_reason
-from tq.broker.machine.workflows import compensations, outcomes, steps
+from tq.broker.machine.workflows import compensations, outcomes, steps, streams
 from tq.broker.machine.workflows import submit as workflow_submit
 from tq.broker.machine.workflows.passes import run_agenda
 from tq.broker.tables import Table
@@ -40,6 +40,7 @@ _HANDLERS = (
     | settle.HANDLERS
     | staging.HANDLERS
     | steps.HANDLERS
+    | streams.HANDLERS
     | submit.HANDLERS
     | tick.HANDLERS
     | workflow_submit.HANDLERS

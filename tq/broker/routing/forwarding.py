@@ -24,13 +24,12 @@ from tq.broker.routing.watches import ForwardedWatches
 from tq.errors import BrokerUnavailable, NotLeader, OutcomeUnknown, TooManyConnections, TqError
 from tq.messages import (
     LOCAL,
-    GetTask,
     Register,
     Reply,
     Request,
     Watch,
 )
-from tq.protocol.operations import Idempotency, Route, requests_where
+from tq.protocol.operations import Idempotency, Route, requests_where, wait_ms_of
 from tq.task import TaskSpec
 
 IDEMPOTENT_WRITES = requests_where(
@@ -119,8 +118,7 @@ class ForwardingBackend:
         elif isinstance(request, Watch):
             self._watches.watch(peer, request, on_reply)
         else:
-            wait_s = request.wait_ms / 1000 if isinstance(request, GetTask) else 0.0
-            deadline = self._loop.time() + self._timeout_s + wait_s
+            deadline = self._loop.time() + self._timeout_s + wait_ms_of(request) / 1000
             self._try(ForwardedRequest(peer, request, on_reply, deadline))
 
     def disconnected(self, peer: Peer) -> None:

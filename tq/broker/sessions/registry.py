@@ -9,10 +9,11 @@ and while they keep returning, in proportion to how many are away.
 
 from __future__ import annotations
 
-from collections.abc import Container, KeysView
+from collections.abc import KeysView, Mapping
 from math import inf
 
 from tq.broker.backend import Peer, moving_bytes
+from tq.broker.machine.records import LiveTask
 from tq.clock import Clock
 from tq.errors import LeaseLost, NotLeader
 from tq.messages import Heartbeat, Push
@@ -52,7 +53,7 @@ class WorkerPresence:
         self.connected_ms = wall_ms
         self.disconnected_ms = None if peer is not None else now_ms
         self.heartbeat = Heartbeat()
-        self.progress: dict[bytes, tuple[int, str]] = {}
+        self.progress: dict[tuple[bytes, int], tuple[int, str]] = {}
         self.moving_bytes = 0
         self.is_closing = False
 
@@ -155,19 +156,27 @@ class WorkerRegistry:
         if presence is not None and presence.peer is not None:
             presence.peer.push(push)
 
-    def record_heartbeat(self, session_id: bytes, heartbeat: Heartbeat, held: Container[bytes]) -> None:
+    def record_heartbeat(self, session_id: bytes, heartbeat: Heartbeat, held: Mapping[bytes, int]) -> None:
         """Record a connected worker's heartbeat.
 
-        held: the session's leased tasks. Progress is kept only for these.
+        held: the tokens of the session's leased tasks. Progress is kept only for these.
         """
         presence = self._present[session_id]
         presence.heartbeat = heartbeat
         presence.last_seen_ms = self._clock.monotonic_ms()
         presence.last_seen_wall_ms = self._clock.now_ms()
-        details = presence.progress | {
-            task_id: (permille, text) for task_id, permille, text in heartbeat.progress
+        kept = {lease: each for lease, each in presence.progress.items() if held.get(lease[0]) == lease[1]}
+        presence.progress = kept | {
+            (task_id, held[task_id]): (permille, text)
+            for task_id, permille, text in heartbeat.progress
+            if task_id in held
         }
-        presence.progress = {task_id: each for task_id, each in details.items() if task_id in held}
+
+    def progress_of(self, task: LiveTask) -> tuple[int, str] | None:
+        """Return what a task's running attempt has last reported."""
+        if task.lease is None or (presence := self._present.get(task.lease.session_id)) is None:
+            return None
+        return presence.progress.get((task.task_id, task.lease.token))
 
     def is_connected(self, session_id: bytes) -> bool:
         presence = self._present.get(session_id)

@@ -184,7 +184,7 @@ class WorkerHandlers(Component):
         session_id = self._session_of(peer, on_reply)
         if session_id is not None:
             session = self._state.sessions.get(session_id)
-            self._registry.record_heartbeat(session_id, request, session.held if session is not None else ())
+            self._registry.record_heartbeat(session_id, request, session.held if session is not None else {})
             on_reply(Done())
 
     def settle(self, peer: Peer, request: Settle, on_reply: ReplyCallback) -> None:

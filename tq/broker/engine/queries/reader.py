@@ -82,7 +82,7 @@ class TaskReader(Component):
                 on_reply,
             )
             return
-        view, seq = live_view(self._machine, task, self._progress(task)), task.seq
+        view, seq = live_view(self._machine, task, self._registry.progress_of(task)), task.seq
         member = None if task.extras is None else task.extras.member
         self._read(
             lambda: self._views.complete(view, seq, whole=True, with_payload=with_payload, member=member),
@@ -113,13 +113,6 @@ class TaskReader(Component):
                 on_reply(_as_reply(result))
 
         self._reads.call(job, read, peer)
-
-    def _progress(self, task: LiveTask) -> tuple[int, str] | None:
-        """Return the progress last reported by a running task."""
-        if task.lease is None:
-            return None
-        presence = self._registry.presence(task.lease.session_id)
-        return presence.progress.get(task.task_id) if presence is not None else None
 
     # ------------------------------------------------------------ watching
 
@@ -218,7 +211,7 @@ class TaskReader(Component):
         tasks = self._state.live_tasks
         seen = PageViews(self._machine)
         live = {
-            task_id: seen.of(task, self._progress(task))
+            task_id: seen.of(task, self._registry.progress_of(task))
             for _, task_id in rows
             if (task := tasks.get(task_id)) is not None
         }

@@ -130,7 +130,7 @@ class WorkflowReader(Component):
         budget = PAGE_BYTES_MAX
         for number in islice(range(offset, owner.steps), PAGE_STEPS_MAX):
             step = self._step(owner.seq, number, value_bytes_max)
-            budget -= len(step.value or b"")
+            budget -= len(step.value or b"") + len(step.emitted)
             steps.append(step if step.value_bytes <= value_bytes_max else step._replace(value=None))
             if budget <= 0:
                 break
@@ -139,6 +139,8 @@ class WorkflowReader(Component):
     def _step(self, seq: int, number: int, value_bytes_max: int) -> Step:
         step = self._rows.step(seq, number)
         view = step_view(step) if step.value_bytes > value_bytes_max else self._with_value(seq, number, step)
+        if step.emitted and value_bytes_max == PAYLOAD_BYTES_MAX:  # only a replay needs it
+            view = view._replace(emitted=step.emitted)
         return view._replace(function=step.function) if step.function else view
 
     def _with_value(self, seq: int, number: int, step: StepRecord) -> Step:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tq.broker.machine.archive import delete_ended
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.versions import DURABLE_TASKS_VERSION
-from tq.broker.machine.workflows import members, rows
+from tq.broker.machine.workflows import members, rows, streams
 from tq.broker.machine.workflows.members import (
     cancel_member,
     continue_later,
@@ -87,6 +87,7 @@ def reset(state: MachineState, owner: Durable) -> int:
         state.workflows.add_owner(
             Durable(owner.role, owner.task_id, owner.seq, owner.parent_seq, owner.origin_seq)
         )
+        streams.drop_checkpoint(state, owner.seq)
         task = state.live_tasks[owner.task_id]
         member = None if task.extras is None else task.extras.member
         if member is None or member.is_started:
@@ -97,6 +98,11 @@ def reset(state: MachineState, owner: Durable) -> int:
 def delete(state: MachineState, owner: Owner) -> int:
     table = state.workflows
     visits, is_empty = _discard(state, owner)
+    if is_empty and isinstance(owner, Durable):
+        segments, is_empty = streams.delete_segments(state, owner.seq, members.SLICE_MEMBERS_MAX - visits)
+        visits += segments
+        if not is_empty:
+            state.continue_pass(owner)
     if is_empty:
         table.rows[rows.handler_key(owner.seq)] = None
         table.remove_owner(owner)

@@ -1,6 +1,6 @@
 """The rows of workflows. Like those of the key-value store, they are in KV_TABLE and are read on demand.
 
-Each begins with `w` and the seq of its owner: a chain, a group, or a task that has steps or signals.
+Each begins with `w` and the seq of its owner: a chain, a group, or a task with steps, signals or a stream.
 
     o                              -> Composite or Durable
     m | position                   -> Child
@@ -11,6 +11,9 @@ Each begins with `w` and the seq of its owner: a chain, a group, or a task that 
     n | kind | occurrence | name   -> the step's number
     q | name                       -> the last occurrence that received a signal
     i | signal id                  -> the step's number
+    h                              -> the Stream of the values that the task has emitted
+    d | number                     -> a Segment of them
+    p | number                     -> the number of the segment's first item
 
 One row begins with a lease token instead. It exists while a cancelled attempt may still be running.
 
@@ -182,6 +185,7 @@ class StepRecord(NamedTuple):
     failed_at: int = 0
     error: str = ""
     function: str = ""
+    emitted: bytes = b""
 
     def with_new_deadline(self, now_ms: int) -> StepRecord:
         """Begin the wait again, with the same timeout."""
@@ -191,6 +195,31 @@ class StepRecord(NamedTuple):
     def is_final_failure(self, owner: Durable) -> bool:
         """Whether the owner reached another step after this call failed. That step may have compensated."""
         return self.state in (FAILED, TIMED_OUT) and self.failed_at < owner.reached
+
+
+class Stream(NamedTuple):
+    """items, value_bytes, segments: its totals.
+    token, start: the lease that appended last, and the number of its first value.
+    checkpoint: see the Emit request.
+    """
+
+    items: int = 0
+    value_bytes: int = 0
+    segments: int = 0
+    token: int = 0
+    start: int = 0
+    checkpoint: bytes = b""
+
+    def is_restarted_by(self, token: int) -> bool:
+        """Whether the attempt with this lease replaces the values so far."""
+        return token != self.token and self.items > 0 and not self.checkpoint
+
+
+class Segment(NamedTuple):
+    """The items that one command appended; see `StreamPage`."""
+
+    restarted_attempt: int
+    values: tuple[bytes, ...]
 
 
 def _layout(cls: type[Owner]) -> tuple[Callable[[Owner], tuple[object, ...]], int, tuple[object, ...]]:
@@ -220,7 +249,10 @@ def pack_owner(owner: Owner) -> bytes:
 
 
 def pack_step(step: StepRecord) -> bytes:
-    return pack_small(step if step.function else step[:-1])
+    """Leaves out the unset fields of version 3."""
+    if step.emitted:
+        return pack(step)
+    return pack_small(step[:-1] if step.function else step[:-2])
 
 
 def unpack(row: bytes) -> Any:
@@ -263,6 +295,18 @@ def signal_id_key(seq: int, signal_id: bytes) -> bytes:
     return _KEY.pack(_PREFIX, seq, b"i") + signal_id
 
 
+def stream_key(seq: int) -> bytes:
+    return _KEY.pack(_PREFIX, seq, b"h")
+
+
+def segment_key(seq: int, number: int) -> bytes:
+    return _NUMBERED_KEY.pack(_PREFIX, seq, b"d", number)
+
+
+def segment_start_key(seq: int, number: int) -> bytes:
+    return _NUMBERED_KEY.pack(_PREFIX, seq, b"p", number)
+
+
 def stopping_key(task_id: bytes, token: int) -> bytes:
     return _KEY.pack(_PREFIX, token, b"r") + task_id
 
@@ -297,6 +341,17 @@ class WorkflowRows:
 
     def step(self, seq: int, number: int) -> StepRecord:
         return StepRecord(*unpack(self.require(step_key(seq, number))))
+
+    def stream(self, seq: int) -> Stream:
+        """Return an empty one for a task that has emitted nothing."""
+        row = self.read(stream_key(seq))
+        return Stream() if row is None else Stream(*unpack(row))
+
+    def segment(self, seq: int, number: int) -> Segment:
+        return Segment(*unpack(self.require(segment_key(seq, number))))
+
+    def segment_start(self, seq: int, number: int) -> int:
+        return int(unpack(self.require(segment_start_key(seq, number))))
 
     def is_winding_down(self, record: EndedRecord) -> bool:
         """Whether a task that did not complete is, with those below it, still stopping or compensating."""

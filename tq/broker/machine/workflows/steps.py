@@ -94,7 +94,7 @@ def store_value(state: MachineState, owner: Durable, number: int, value: bytes) 
 
 def record_step(state: MachineState, command: RecordStep) -> Step | TqError:
     """A result is final. A failure, whether saved or withdrawn, gives way to the step's next outcome."""
-    ref, value, function, outcome, error, closes_signals, successor_id = command
+    ref, value, function, outcome, error, closes_signals, successor_id, emitted = command
     owner = find_saver(state, ref)
     if isinstance(owner, TqError):
         return owner
@@ -110,6 +110,9 @@ def record_step(state: MachineState, command: RecordStep) -> Step | TqError:
     step = StepRecord(
         STEP, ref.name, ref.occurrence, now_ms, outcome, now_ms, 0, len(value), error=error, function=function
     )
+    if emitted:
+        step = step._replace(emitted=emitted)
+        owner.value_bytes += len(emitted)
     if number is None or earlier is None:
         number = add_step(state, owner, step)
     else:

@@ -1,0 +1,160 @@
+"""Holds an attempt's emitted values until the broker has them, and sends them in the background.
+
+The background thread only keeps the delay short. Whatever must not be lost is sent again by the handler
+itself, which is safe because the broker skips the values that it has.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import suppress
+
+from tq.app.handle import ClientProvider
+from tq.errors import Outcome, TqError
+from tq.limits import BATCH_ITEMS_MAX, STEP_BYTES_MAX
+from tq.messages import Delivery, Emit, Emitted
+
+BUFFER_BYTES_MAX = STEP_BYTES_MAX
+"""With this much unsent, or BATCH_ITEMS_MAX values, `emit` waits for the broker."""
+ROUND_BYTES_MAX = 8 * 1024 * 1024
+ROUND_STREAMS_MAX = 1_000
+ROUND_SECONDS = 0.015
+"""The pause between rounds, during which values collect. The first after a quiet time is sent at once."""
+RETRY_SECONDS = 0.1
+REQUEST_SECONDS = 5.0
+IDLE_SECONDS = 2.0
+"""The thread ends after this long without work."""
+
+
+class EmitBuffer:
+    """Thread-safe.
+
+    start: the number of the attempt's first value in the stream, once it is stored.
+    is_rejected: the broker has rejected a request that was sent in the background.
+    """
+
+    def __init__(self, app: ClientProvider, delivery: Delivery) -> None:
+        self.start = 0
+        self.is_rejected = False
+        self._app = app
+        self._lease = delivery.task_id, delivery.token
+        self._lock = threading.Lock()
+        self._values: list[bytes] = []
+        self._bytes = 0
+        self._stored = 0
+        self._is_queued = False
+
+    @property
+    def stored(self) -> int:
+        return self._stored
+
+    @property
+    def count(self) -> int:
+        with self._lock:
+            return self._stored + len(self._values)
+
+    @property
+    def is_full(self) -> bool:
+        return self._bytes >= BUFFER_BYTES_MAX or len(self._values) >= BATCH_ITEMS_MAX
+
+    def add(self, value: bytes) -> int:
+        """Return the value's number within the attempt."""
+        with self._lock:
+            self._values.append(value)
+            self._bytes += len(value)
+            number = self._stored + len(self._values) - 1
+            was_queued, self._is_queued = self._is_queued, True
+        if not was_queued:
+            _Sender.queue(self._app, self)
+        return number
+
+    def request(self) -> Emit:
+        """Return a request for the oldest values that are not known to be stored."""
+        with self._lock:
+            values, size = self._values[:BATCH_ITEMS_MAX], 0
+            for count, value in enumerate(values if self._bytes > BUFFER_BYTES_MAX else (), 1):
+                if (size := size + len(value)) >= BUFFER_BYTES_MAX:
+                    values = values[:count]
+                    break
+            return Emit(*self._lease, self._stored, tuple(values))
+
+    def acknowledge(self, request: Emit, reply: Emitted) -> None:
+        with self._lock:
+            count = max(0, request.offset + len(request.values) - self._stored)
+            self._bytes -= sum(map(len, self._values[:count]))
+            del self._values[:count]
+            self._stored += count
+            self.start = reply.start
+
+    def discard(self) -> None:
+        """Give up the values that are left when the attempt ends."""
+        with self._lock:
+            self._values, self._bytes = [], 0
+
+    def stays_queued(self) -> bool:
+        """Called by the sender after each round."""
+        with self._lock:
+            self._is_queued = bool(self._values) and not self.is_rejected
+            return self._is_queued
+
+
+class _Sender:
+    """One thread per App. Each round pipelines one request for each attempt that has values."""
+
+    _lock = threading.Lock()
+    _running: dict[ClientProvider, _Sender] = {}  # noqa: RUF012  shared by design
+
+    def __init__(self, app: ClientProvider) -> None:
+        self._app = app
+        self._queued: dict[EmitBuffer, None] = {}
+        self._has_work = threading.Condition(self._lock)
+
+    @classmethod
+    def queue(cls, app: ClientProvider, buffer: EmitBuffer) -> None:
+        with cls._lock:
+            if (sender := cls._running.get(app)) is None:
+                sender = cls(app)
+                threading.Thread(target=sender._run, name="tq-emit", daemon=True).start()
+                cls._running[app] = sender
+            sender._queued[buffer] = None
+            sender._has_work.notify()
+
+    def _run(self) -> None:
+        while requests := self._next_round():
+            is_available = self._send({each: request for each, request in requests.items() if request.values})
+            again = [buffer for buffer in requests if buffer.stays_queued()]
+            with self._lock:
+                self._queued.update(dict.fromkeys(again))
+            time.sleep(ROUND_SECONDS if is_available else RETRY_SECONDS)
+
+    def _next_round(self) -> dict[EmitBuffer, Emit]:
+        """Wait for work. If none comes, retire this sender and return nothing."""
+        requests: dict[EmitBuffer, Emit] = {}
+        size = 0
+        with self._lock:
+            if not self._has_work.wait_for(lambda: self._queued, IDLE_SECONDS):
+                del self._running[self._app]
+            while self._queued and size < ROUND_BYTES_MAX and len(requests) < ROUND_STREAMS_MAX:
+                buffer = next(iter(self._queued))
+                del self._queued[buffer]
+                request = requests[buffer] = buffer.request()
+                size += sum(map(len, request.values))
+        return requests
+
+    def _send(self, requests: dict[EmitBuffer, Emit]) -> bool:
+        """Return whether the broker answered every request."""
+        replies = []
+        with suppress(TqError):  # the App's client was closed meanwhile
+            if requests:
+                replies = self._app.client.streams.try_emit(list(requests.values()), REQUEST_SECONDS)
+        answered = 0
+        for (buffer, request), reply in zip(requests.items(), replies, strict=False):
+            if isinstance(reply, Emitted):
+                buffer.acknowledge(request, reply)
+            elif isinstance(reply, TqError) and reply.outcome is Outcome.REJECTED:
+                buffer.is_rejected = True
+            else:
+                continue
+            answered += 1
+        return answered == len(requests)

@@ -1,0 +1,164 @@
+"""Stores emitted values, and serves the readers of streams.
+
+Readers pull a page at a time, so a slow one costs the broker no memory. A page is a bounded number of point
+look-ups, done on the loop.
+"""
+
+from __future__ import annotations
+
+from asyncio import AbstractEventLoop, TimerHandle
+from bisect import bisect_right
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+from tq.broker.backend import HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.component import Component
+from tq.broker.engine.proposer import Proposer
+from tq.broker.machine.commands import AppendValues
+from tq.broker.machine.records import EndedRecord
+from tq.broker.machine.state import MachineState
+from tq.broker.machine.workflows.rows import Segment, Stream
+from tq.broker.sessions.registry import WorkerRegistry, stepped_down_error
+from tq.broker.sessions.waiters import Waiters
+from tq.errors import BadRequest, BrokerUnavailable, PayloadTooLarge, TaskNotFound, TqError
+from tq.ids import to_text
+from tq.limits import BATCH_ITEMS_MAX, EMIT_BYTES_MAX
+from tq.messages import Emit, ReadStream, Reply, StreamPage
+from tq.messages.workflows import TASK
+from tq.task import COMPLETED
+
+PAGE_BYTES_MAX = 256 * 1024
+PAGE_SEGMENTS_MAX = 250
+"""A page ends with the segment that reaches either of these, or BATCH_ITEMS_MAX values."""
+VALUES_PER_TASK = 100
+"""Appending this many values takes about as long as changing one task."""
+
+
+@dataclass(eq=False)
+class _Poll:
+    peer: Peer
+    request: ReadStream
+    on_reply: ReplyCallback
+    timer: TimerHandle | None = None
+    stop_waiting: Callable[[], None] | None = None
+
+
+class Streams(Component):
+    cluster_version = 3
+
+    def __init__(
+        self,
+        loop: AbstractEventLoop,
+        state: MachineState,
+        proposer: Proposer,
+        waiters: Waiters,
+        registry: WorkerRegistry,
+    ) -> None:
+        self._loop = loop
+        self._state = state
+        self._rows = state.workflows.stored
+        self._proposer = proposer
+        self._waiters = waiters
+        self._registry = registry
+        self._polls_of_task: dict[bytes, dict[_Poll, None]] = {}
+        self._polls_of_peer: dict[Peer, dict[_Poll, None]] = {}
+
+    def handlers(self) -> HandlerTable:
+        return {Emit: self._emit, ReadStream: self._read}
+
+    def disconnected(self, peer: Peer) -> None:
+        for poll in list(self._polls_of_peer.get(peer, ())):
+            self._end(poll, BrokerUnavailable("the client disconnected"))
+
+    def on_step_down(self) -> None:
+        self._end_all(stepped_down_error())
+
+    def stop(self) -> None:
+        self._end_all(BrokerUnavailable("the broker is stopping; try again"))
+
+    def _emit(self, peer: Peer, request: Emit, on_reply: ReplyCallback) -> None:
+        def on_appended(reply: Reply | TqError) -> None:
+            on_reply(reply)
+            for poll in list(self._polls_of_task.get(request.task_id, ())):
+                self._end(poll)
+
+        size = sum(map(len, request.values))
+        if size > EMIT_BYTES_MAX:
+            on_reply(PayloadTooLarge(f"values: {size:,} bytes in total; send at most {EMIT_BYTES_MAX:,}"))
+            return
+        tasks = 1 + len(request.values) // VALUES_PER_TASK
+        self._proposer.add(AppendValues(*request), on_appended, tasks=tasks, size=size)
+
+    # ------------------------------------------------------------ waiting
+
+    def _read(self, peer: Peer, request: ReadStream, on_reply: ReplyCallback) -> None:
+        page = self._page(request)
+        if isinstance(page, TqError) or page.item_count or page.state >= COMPLETED or not request.wait_ms:
+            on_reply(page)
+            return
+        poll = _Poll(peer, request, on_reply)
+        poll.timer = self._loop.call_later(request.wait_ms / 1000, self._end, poll)
+        poll.stop_waiting = self._waiters.add_callback(request.task_id, partial(self._end, poll))
+        self._polls_of_task.setdefault(request.task_id, {})[poll] = None
+        self._polls_of_peer.setdefault(peer, {})[poll] = None
+
+    def _end(self, poll: _Poll, error: TqError | None = None) -> None:
+        """Reply with the present page, or with the error."""
+        task_id = poll.request.task_id
+        if poll.timer is None or poll.stop_waiting is None:
+            return  # it ended while the finished task was being read
+        poll.timer.cancel()
+        poll.stop_waiting()
+        poll.timer = poll.stop_waiting = None
+        del self._polls_of_task[task_id][poll], self._polls_of_peer[poll.peer][poll]
+        if not self._polls_of_task[task_id]:
+            del self._polls_of_task[task_id]
+        if not self._polls_of_peer[poll.peer]:
+            del self._polls_of_peer[poll.peer]
+        poll.on_reply(error or self._page(poll.request))
+
+    def _end_all(self, error: TqError) -> None:
+        for poll in [poll for polls in self._polls_of_task.values() for poll in polls]:
+            self._end(poll, error)
+
+    # ------------------------------------------------------------ pages
+
+    def _page(self, request: ReadStream) -> StreamPage | TqError:
+        task_id, after = request.task_id, request.after
+        task = self._state.live_tasks.get(task_id) or self._state.archive.get(task_id)
+        if task is None:
+            return TaskNotFound(f"no task {to_text(task_id)}; it was never submitted, or it has been purged")
+        member = task.member if isinstance(task, EndedRecord) else task.extras and task.extras.member
+        if member and member.role != TASK:
+            return BadRequest(
+                f"{to_text(task_id)} is a chain or group, which emits nothing; read the stream of a member"
+            )
+        stream = self._rows.stream(task.seq)
+        items = self._items(task.seq, stream, after) if after < stream.items else Segment(0, ())
+        if not isinstance(task, EndedRecord):
+            return StreamPage(stream.items, task.state, *items, self._registry.progress_of(task))
+        # An attempt that completes without emitting replaces the earlier values too.
+        has_last_marker = task.state == COMPLETED and stream.is_restarted_by(task.token)
+        if has_last_marker and after == stream.items:
+            items = Segment(task.attempts, ())
+        return StreamPage(stream.items + has_last_marker, task.state, *items)
+
+    def _items(self, seq: int, stream: Stream, after: int) -> Segment:
+        """Read from the item with the number `after`, which exists, up to the next restart marker."""
+        start_of, first = partial(self._rows.segment_start, seq), stream.segments - 1
+        if start_of(first) > after:  # a reader that keeps up needs no search
+            first = bisect_right(range(first), after, key=start_of) - 1
+        attempt, found = self._rows.segment(seq, first)
+        if skipped := after - start_of(first):
+            attempt, found = 0, found[skipped - (attempt > 0) :]
+        values, size = list(found), sum(map(len, found))
+        for number in range(first + 1, min(stream.segments, first + PAGE_SEGMENTS_MAX)):
+            if size >= PAGE_BYTES_MAX or len(values) >= BATCH_ITEMS_MAX:
+                break
+            segment = self._rows.segment(seq, number)
+            if segment.restarted_attempt:
+                break
+            values += segment.values
+            size += sum(map(len, segment.values))
+        return Segment(attempt, tuple(values))

@@ -1,0 +1,71 @@
+"""Messages of streams: the values that a task emits while it runs.
+
+A stream is a sequence of *items*, numbered from 0. An item is a value or a restart marker, after which a new
+attempt emits its values from the beginning.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, NamedTuple, TypeAlias
+
+from tq import limits
+from tq.bounds import Bounds, Columns, LongText, Uuid
+from tq.task import COMPLETED
+
+StreamNote: TypeAlias = Annotated[bytes, Bounds(0, limits.STREAM_NOTE_BYTES_MAX)]
+_Value: TypeAlias = Annotated[bytes, Bounds(1, limits.STEP_BYTES_MAX)]
+
+
+class Emit(NamedTuple):
+    """Append msgpack values to a running task's stream. `token` is its lease's.
+
+    offset: how many values this attempt has sent before these. Those that are stored already are skipped.
+    checkpoint: the attempt is about to wait, and the next one will not repeat its values. That one continues
+    the stream without a restart marker. The broker does not interpret the bytes.
+    """
+
+    task_id: Uuid
+    token: int
+    offset: Annotated[int, Bounds(0, limits.STREAM_VALUES_MAX)] = 0
+    values: Annotated[tuple[_Value, ...], Bounds(0, limits.BATCH_ITEMS_MAX)] = ()
+    checkpoint: StreamNote = b""
+
+
+class Emitted(NamedTuple):
+    """start: the number of the attempt's first value, once it has one.
+    checkpoint: the latest one, unless values have been appended since.
+    """
+
+    start: int
+    checkpoint: bytes = b""
+
+
+class ReadStream(NamedTuple):
+    """Get the items after the first `after`, waiting up to `wait_ms` for one or for the task to end."""
+
+    task_id: Uuid
+    after: int = 0
+    wait_ms: Annotated[int, Bounds(0, limits.GET_WAIT_MS_MAX)] = 0
+
+
+class StreamPage(NamedTuple):
+    """Consecutive items of a stream.
+
+    total: the items in the whole stream so far.
+    state, progress: those of the task.
+    restarted_attempt: if not 0, the first item is a restart marker, and this attempt emitted the `values`.
+    """
+
+    total: int
+    state: int
+    restarted_attempt: int = 0
+    values: tuple[bytes, ...] = ()
+    progress: Annotated[tuple[int, LongText], Columns("permille", "text")] | None = None
+
+    @property
+    def item_count(self) -> int:
+        return len(self.values) + (self.restarted_attempt > 0)
+
+    def is_last(self, after: int) -> bool:
+        """Whether the task has ended, and no item follows this reply to a request with `after`."""
+        return self.state >= COMPLETED and after + self.item_count >= self.total
