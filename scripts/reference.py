@@ -36,6 +36,7 @@ SECTIONS = {
     "Defining and sending tasks": """tq.App TaskFunction BatchFunction tq.Handle SubmitOptions TaskOptions
         OptionChanges tq.Retry""",
     "Inside a task": "tq.current TaskContext Resource tq.Snooze tq.RetryLater tq.Fatal",
+    "Streams": "tq.Restarted Streams",
     "Workflows": "tq.chain tq.group tq.Workflow tq.Signature Composition Progress",
     "Flow control": "tq.Concurrency tq.Rate tq.Breaker tq.Debounce",
     "Encryption": "tq.Encryption tq.DecryptionFailed",
@@ -79,6 +80,7 @@ INTERNAL = {
     "Composition": "has_raw_result result_types to_template",
     "TaskFunction": "definition",
     "Handle": "__init__",
+    "Streams": "__init__ try_emit",
     "SubmitOptions": "at merged task",
     "TaskContext": """begin clock delivery enable_steps has_progressed is_draining is_in_step limit
         mark_in_step mark_progress mark_stopped steps""",

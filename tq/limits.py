@@ -99,6 +99,8 @@ STREAM_VALUES_MAX = 1_000_000
 """Values that a task emits, in all its attempts. Each has at most STEP_BYTES_MAX."""
 STREAM_BYTES_MAX = 256 * 1024 * 1024
 """Their total size."""
+EMIT_VALUES_MAX = 1_000
+"""Values in one Emit or StreamPage. Decoders accept no longer list of small items."""
 EMIT_BYTES_MAX = 2 * STEP_BYTES_MAX
 """Total size of the values in one Emit."""
 STREAM_NOTE_BYTES_MAX = 128 * 1024

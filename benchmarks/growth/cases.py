@@ -335,6 +335,8 @@ simple(m.GetWorkflow, lambda b: Trial(m.GetWorkflow(b.group_id, members_max=2)))
 simple(m.SaveStep, lambda b: Trial(m.SaveStep(b.step(), b"value")))
 simple(m.AwaitStep, lambda b: Trial(m.AwaitStep(b.step(), SIGNAL)))
 simple(m.LoadSteps, lambda b: Trial(m.LoadSteps(b.durable.task_id, b.durable.token, b.sizes.steps - 10)))
+simple(m.Emit, lambda b: Trial(m.Emit(b.durable.task_id, b.durable.token, 0, (b"value",), b"checkpoint")))
+simple(m.ReadStream, lambda b: Trial(m.ReadStream(b.durable.task_id)))
 simple(m.ListSteps, lambda b: Trial(m.ListSteps(b.durable.task_id, b.sizes.steps - 10)))
 simple(m.Signal, lambda b: Trial(m.Signal(b.durable.task_id, b.new_name(), b.new_id())))
 

@@ -8,7 +8,7 @@ from tq.ids import new_id, to_text
 from tq.messages.workflows import SIGNAL
 from tq.proto import schedules_pb2, workflows_pb2
 from tq.proto import taskqueue_pb2 as pb
-from tq.task import EndedTask, TaskSpec
+from tq.task import COMPLETED, EndedTask, TaskSpec
 
 TASK_ID = new_id()
 TASK = to_text(TASK_ID)
@@ -192,6 +192,8 @@ _ROWS = (
     Sample(m.SaveStep(m.StepRef(TASK_ID, 1, "s")), None, None),
     Sample(m.AwaitStep(m.StepRef(TASK_ID, 1, "s"), SIGNAL), None, None),
     Sample(m.LoadSteps(TASK_ID, 1), None, None),
+    Sample(m.Emit(TASK_ID, 1, 0, (b"\x01",)), None, None),
+    Sample(m.ReadStream(TASK_ID), Http("GET", f"/tasks/{TASK}/emitted"), None, m.StreamPage(0, COMPLETED)),
     Sample(
         m.ListSteps(TASK_ID),
         Http("GET", f"/tasks/{TASK}/steps"),

@@ -64,7 +64,12 @@ ONLINE = [
         "queue-depth",
     ),
     *(f"{name} {TASK}" for name in ("status", "cancel", "retry", "run-now")),
-    *(f"set-priority {TASK} 5", f"signal {TASK} go", "purge --status completed --older-than 1h --yes"),
+    *(
+        f"set-priority {TASK} 5",
+        f"signal {TASK} go",
+        f"stream {TASK}",
+        "purge --status completed --older-than 1h --yes",
+    ),
     *("workers", "health", "pause q", "resume q", "drain-worker w", "backup ."),
     *("cluster-status", "transfer-leadership", "add-node n 127.0.0.1:1", "remove-node n"),
     *(

@@ -26,6 +26,7 @@ from tq.admin.commands import (
     rustq,
     schedules,
     stackduck,
+    streams,
     tasks,
     workflows,
 )
@@ -46,6 +47,7 @@ Exit codes: 0 success, 1 rejected, 2 usage error, 3 broker unreachable, 4 outcom
 COMMANDS = (
     *tasks.COMMANDS,
     *workflows.COMMANDS,
+    *streams.COMMANDS,
     *investigate.COMMANDS,
     *brokers.COMMANDS,
     *backup.COMMANDS,

@@ -186,12 +186,12 @@ class TaskContext:
         In a direct call outside a worker, this does nothing.
         """
         if self._origin is not None:
-            self._emitter().emit(value)
+            self._streaming().emit(value)
 
     async def aemit(self, value: object) -> None:
         """`emit` for async code."""
         if self._origin is not None:
-            await self._emitter().aemit(value)
+            await self._streaming().aemit(value)
 
     def extend(self, duration: Duration) -> None:
         """Move the deadline and the lease to `duration` from now, at most 30 days."""
@@ -315,7 +315,7 @@ class TaskContext:
         """The exception with which a wait has ended this run, if any. Lets `finally` blocks tell."""
         return None if self.steps is None else self.steps.suspension
 
-    def _emitter(self) -> Steps:
+    def _streaming(self) -> Steps:
         if self.is_batch:
             raise Fatal(
                 f"{self.task_type} is a batch handler, so it has no single stream to emit to; return a value"

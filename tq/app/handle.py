@@ -149,7 +149,7 @@ class Handle(Generic[R]):
         """Yield every value that the task emits, from the first, until it ends.
 
         After a retry, a `Restarted` precedes the new attempt's values.
-        timeout: the time that the task has to end, from the start of the iteration. By default it is unlimited.
+        timeout: how long the task has to end, from the start of the iteration. By default there is no limit.
         after: how many items to skip, `Restarted` included, so that a reader can resume.
         Raises TaskFailed after the last value if the task ended without a result, or TimeoutError.
         """

@@ -39,7 +39,7 @@ class Streams:
         """Yield a task's values and restart markers in order, until it has ended. It survives reconnects.
 
         after: how many to skip, markers included.
-        timeout: the time that the task has to end, from the start of the iteration. By default it is unlimited.
+        timeout: how long the task has to end, from the start of the iteration. By default there is no limit.
         Raises TaskFailed after the last value of a task that did not complete, TimeoutError or TaskNotFound.
         """
         request = check_request(ReadStream(ids.from_text(task_id), after))

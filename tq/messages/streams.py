@@ -27,7 +27,7 @@ class Emit(NamedTuple):
     task_id: Uuid
     token: int
     offset: Annotated[int, Bounds(0, limits.STREAM_VALUES_MAX)] = 0
-    values: Annotated[tuple[_Value, ...], Bounds(0, limits.BATCH_ITEMS_MAX)] = ()
+    values: Annotated[tuple[_Value, ...], Bounds(0, limits.EMIT_VALUES_MAX)] = ()
     checkpoint: StreamNote = b""
 
 

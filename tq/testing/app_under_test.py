@@ -43,7 +43,7 @@ from tq.testing.claims import Claimer
 from tq.testing.history import PAGE as PAGE
 from tq.testing.history import Sent as Sent
 from tq.testing.history import TaskHistory
-from tq.testing.inline import AsyncDrainingClient, DrainingClient, PollingContext
+from tq.testing.inline import AsyncDrainingClient, DrainingClient, PollingContext, ProgressReports
 from tq.testing.memory_broker import MemoryBroker
 from tq.testing.namespaces import REFUSAL, SingleNamespace
 from tq.worker.attempt import AttemptResult
@@ -78,6 +78,7 @@ class AppUnderTest:
         broker.before_advance = self._history.catch_up
         self._namespace = SingleNamespace()
         broker.namespace_refusal = REFUSAL
+        self._progress = ProgressReports()
         self._client: Client | None = None
         self._async_clients: dict[asyncio.AbstractEventLoop, AsyncClient] = {}
 
@@ -100,7 +101,7 @@ class AppUnderTest:
     def client(self) -> Client:
         """A blocking client of the broker."""
         if self._client is None:
-            self._client = DrainingClient(self.address, self.drain, self._namespace.name)
+            self._client = DrainingClient(self.address, self.drain, self._namespace.name, self._progress)
         return self._client
 
     def serve(self, app: App) -> None:
@@ -145,7 +146,9 @@ class AppUnderTest:
         self._register(app)
         loop = asyncio.get_running_loop()
         if loop not in self._async_clients:
-            self._async_clients[loop] = AsyncDrainingClient(self.address, self.adrain, self._namespace.name)
+            self._async_clients[loop] = AsyncDrainingClient(
+                self.address, self.adrain, self._namespace.name, self._progress
+            )
         return self._async_clients[loop]
 
     def register_members(self, workflow: Workflow[R]) -> Workflow[R]:
@@ -373,7 +376,7 @@ class AppUnderTest:
             self._missing_limits[definition] = MissingLimits(app.registry())
         self._missing_limits[definition].check(deliveries)
         if definition.batch is None:
-            context: TaskContext = PollingContext(deliveries[0], self.clock, self.client)
+            context: TaskContext = PollingContext(deliveries[0], self._progress, self.clock, self.client)
         else:
             context = TaskContext(
                 pack_batch(deliveries), NullReporter(), self.clock, self.clock.monotonic_ms()

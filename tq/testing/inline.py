@@ -4,16 +4,35 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from typing import Any
 from uuid import UUID
 
-from tq.app.context import CURRENT, NullReporter, TaskContext
+from tq.app.context import CURRENT, NullReporter, Reporter, TaskContext
 from tq.client.aio import AsyncClient
-from tq.client.info import TaskInfo
+from tq.client.aio_streams import AsyncStreams
+from tq.client.info import Restarted, TaskInfo
 from tq.client.sync import Client
+from tq.client.sync_streams import Streams
 from tq.clock import Clock
 from tq.messages import Delivery
 from tq.parsing import Duration
+from tq.task import IN_PROGRESS
+
+
+class ProgressReports(NullReporter):
+    """Holds what a worker would send in its heartbeats."""
+
+    def __init__(self) -> None:
+        self._latest: dict[tuple[bytes, int], tuple[int, str]] = {}
+
+    def report_progress(self, delivery: Delivery, permille: int, text: str) -> None:
+        self._latest[delivery.task_id, delivery.token] = permille, text
+
+    def add_to(self, task: TaskInfo) -> TaskInfo:
+        view = task.view
+        report = self._latest.get((view.task_id, view.token)) if view.state == IN_PROGRESS else None
+        return task if report is None else TaskInfo(view._replace(progress=report))
 
 
 class PollingContext(TaskContext):
@@ -21,8 +40,8 @@ class PollingContext(TaskContext):
 
     __slots__ = ("_client",)
 
-    def __init__(self, delivery: Delivery, clock: Clock, client: Client) -> None:
-        super().__init__(delivery, NullReporter(), clock, clock.monotonic_ms())
+    def __init__(self, delivery: Delivery, reporter: Reporter, clock: Clock, client: Client) -> None:
+        super().__init__(delivery, reporter, clock, clock.monotonic_ms())
         self._client = client
 
     @property
@@ -40,49 +59,106 @@ class PollingContext(TaskContext):
 
 
 class DrainingClient(Client):
-    """Runs the due tasks when a task waits for a result, as a worker's other slots would."""
+    """Runs the due tasks when a task waits for a result or a stream, as a worker's other slots would."""
 
-    def __init__(self, address: str, drain: Callable[[], object], namespace: Callable[[], str]) -> None:
+    def __init__(
+        self,
+        address: str,
+        drain: Callable[[], object],
+        namespace: Callable[[], str],
+        reports: ProgressReports,
+    ) -> None:
         super().__init__(address)
         self._drain_others = drain
         self._namespace_of_apps = namespace
+        self._reports = reports
+
+    @property
+    def streams(self) -> Streams:
+        return _DrainingStreams(self)
 
     def namespace(self, *, call_timeout: Duration | None = None) -> str:
         return self._namespace_of_apps()
 
+    def get_task(self, task_id: str | UUID, **options: Any) -> TaskInfo:
+        return self._reports.add_to(super().get_task(task_id, **options))
+
     def wait_for_tasks(
         self, task_ids: Sequence[str | UUID], timeout: Duration | None = None
     ) -> list[TaskInfo]:
+        self.before_wait(task_ids, timeout)
+        return super().wait_for_tasks(task_ids, timeout)
+
+    def before_wait(self, task_ids: Sequence[str | UUID], timeout: Duration | None) -> None:
         if CURRENT.get(None) is not None:
             self._drain_others()
             if timeout is None:
                 _check_ended([self.get_task(task_id) for task_id in task_ids])
-        return super().wait_for_tasks(task_ids, timeout)
+
+
+class _DrainingStreams(Streams):
+    def __init__(self, client: DrainingClient) -> None:
+        super().__init__(client._pool)
+        self._client = client
+
+    def read(
+        self, task_id: str | UUID, *, after: int = 0, timeout: Duration | None = None
+    ) -> Iterator[bytes | Restarted]:
+        self._client.before_wait([task_id], timeout)
+        yield from super().read(task_id, after=after, timeout=timeout)
 
 
 class AsyncDrainingClient(AsyncClient):
     """`DrainingClient` for async tasks. A task's concurrent waits drain one after another."""
 
     def __init__(
-        self, address: str, drain: Callable[[], Awaitable[object]], namespace: Callable[[], str]
+        self,
+        address: str,
+        drain: Callable[[], Awaitable[object]],
+        namespace: Callable[[], str],
+        reports: ProgressReports,
     ) -> None:
         super().__init__(address)
         self._drain_others = drain
         self._drain_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._namespace_of_apps = namespace
+        self._reports = reports
+
+    @property
+    def streams(self) -> AsyncStreams:
+        return _AsyncDrainingStreams(self)
 
     async def namespace(self, *, call_timeout: Duration | None = None) -> str:
         return self._namespace_of_apps()
 
+    async def get_task(self, task_id: str | UUID, **options: Any) -> TaskInfo:
+        return self._reports.add_to(await super().get_task(task_id, **options))
+
     async def wait_for_tasks(
         self, task_ids: Sequence[str | UUID], timeout: Duration | None = None
     ) -> list[TaskInfo]:
+        await self.before_wait(task_ids, timeout)
+        return await super().wait_for_tasks(task_ids, timeout)
+
+    async def before_wait(self, task_ids: Sequence[str | UUID], timeout: Duration | None) -> None:
         if (context := CURRENT.get(None)) is not None:
             async with self._drain_locks[context.task_id]:
                 await self._drain_others()
             if timeout is None:
                 _check_ended([await self.get_task(task_id) for task_id in task_ids])
-        return await super().wait_for_tasks(task_ids, timeout)
+
+
+class _AsyncDrainingStreams(AsyncStreams):
+    def __init__(self, client: AsyncDrainingClient) -> None:
+        super().__init__(client._pool)
+        self._client = client
+
+    async def read(
+        self, task_id: str | UUID, *, after: int = 0, timeout: Duration | None = None
+    ) -> AsyncIterator[bytes | Restarted]:
+        await self._client.before_wait([task_id], timeout)
+        async for item in super().read(task_id, after=after, timeout=timeout):
+            yield item
 
 
 def _check_ended(tasks: list[TaskInfo]) -> None:

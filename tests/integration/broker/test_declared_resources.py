@@ -63,6 +63,8 @@ CASES = {
     m.SaveStep: lambda s: m.SaveStep(m.StepRef(*s.lease, "step"), b"value"),
     m.AwaitStep: lambda s: m.AwaitStep(m.StepRef(*s.lease, "signal"), SIGNAL),
     m.LoadSteps: lambda s: m.LoadSteps(*s.lease),
+    m.Emit: lambda s: m.Emit(*s.lease, 0, (b"value",)),
+    m.ReadStream: lambda s: m.ReadStream(s.waiting),
     m.ListSteps: lambda s: m.ListSteps(s.waiting),
     m.Signal: lambda s: m.Signal(s.waiting, "signal", new_id()),
     m.Register: lambda s: m.Register(s.session, "w", ("default",), ("echo",), 1, (s.lease,)),

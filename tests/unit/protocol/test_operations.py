@@ -99,6 +99,8 @@ GOLDEN = {
     101: "UPDATE_NAMESPACE",
     102: "DELETE_NAMESPACE",
     103: "LIST_NAMESPACES",
+    110: "EMIT",
+    111: "READ_STREAM",
 }
 """Append only: a released number is never reused."""
 
@@ -162,4 +164,5 @@ def test_only_worker_requests_and_probes_are_exempt_from_rate_limits() -> None:
         messages.SaveStep,
         messages.AwaitStep,
         messages.LoadSteps,
+        messages.Emit,
     }

@@ -60,6 +60,14 @@ def run_query(options: Options, query: Callable[[Client], Result]) -> Result:
         return _watch_stream(client, query, options)
 
 
+def append_line(document: Document, text: str, options: Options) -> None:
+    """Print one of many results as it arrives. `text` is its table form."""
+    if options.format == "table":
+        _write(f"{text}\n")
+    else:
+        _append(Result(document, []), options)
+
+
 def _write(text: str) -> None:
     """Write to stdout, and exit if that fails. The request has already taken effect."""
     try:

@@ -12,11 +12,12 @@ from contextlib import suppress
 
 from tq.app.handle import ClientProvider
 from tq.errors import Outcome, TqError
-from tq.limits import BATCH_ITEMS_MAX, STEP_BYTES_MAX
+from tq.limits import EMIT_VALUES_MAX, STEP_BYTES_MAX
 from tq.messages import Delivery, Emit, Emitted
 
 BUFFER_BYTES_MAX = STEP_BYTES_MAX
-"""With this much unsent, or BATCH_ITEMS_MAX values, `emit` waits for the broker."""
+BUFFER_VALUES_MAX = 10_000
+"""With this much unsent, `emit` waits for the broker."""
 ROUND_BYTES_MAX = 8 * 1024 * 1024
 ROUND_STREAMS_MAX = 1_000
 ROUND_SECONDS = 0.015
@@ -56,7 +57,7 @@ class EmitBuffer:
 
     @property
     def is_full(self) -> bool:
-        return self._bytes >= BUFFER_BYTES_MAX or len(self._values) >= BATCH_ITEMS_MAX
+        return self._bytes >= BUFFER_BYTES_MAX or len(self._values) >= BUFFER_VALUES_MAX
 
     def add(self, value: bytes) -> int:
         """Return the value's number within the attempt."""
@@ -72,7 +73,7 @@ class EmitBuffer:
     def request(self) -> Emit:
         """Return a request for the oldest values that are not known to be stored."""
         with self._lock:
-            values, size = self._values[:BATCH_ITEMS_MAX], 0
+            values, size = self._values[:EMIT_VALUES_MAX], 0
             for count, value in enumerate(values if self._bytes > BUFFER_BYTES_MAX else (), 1):
                 if (size := size + len(value)) >= BUFFER_BYTES_MAX:
                     values = values[:count]
@@ -126,7 +127,10 @@ class _Sender:
             again = [buffer for buffer in requests if buffer.stays_queued()]
             with self._lock:
                 self._queued.update(dict.fromkeys(again))
-            time.sleep(ROUND_SECONDS if is_available else RETRY_SECONDS)
+            if not is_available:
+                time.sleep(RETRY_SECONDS)
+            elif all(buffer.count - buffer.stored < EMIT_VALUES_MAX for buffer in again):
+                time.sleep(ROUND_SECONDS)
 
     def _next_round(self) -> dict[EmitBuffer, Emit]:
         """Wait for work. If none comes, retire this sender and return nothing."""

@@ -16,6 +16,7 @@ from tq.app.serialization import pack_step_value
 from tq.app.steps import timers
 from tq.app.steps.branches import Branches
 from tq.app.steps.children import Children
+from tq.app.steps.emitter import Emitter
 from tq.app.steps.ending import Ending
 from tq.app.steps.exchanges import POSTPONE_MS, EndRun, Exchange, Exchanges, StepApp, request, waiting_for
 from tq.app.steps.failures import Failures
@@ -23,7 +24,6 @@ from tq.app.steps.handling import Handling, Owner, current_owner
 from tq.app.steps.history import History, listed
 from tq.app.steps.keys import HISTORY, STREAM, Key, function_name, refusal
 from tq.app.steps.order import ThreadOrder
-from tq.app.steps.stream import Stream
 from tq.app.steps.waits import Waits
 from tq.app.value_types import ValueTypes
 from tq.errors import BadRequest, TqError
@@ -52,7 +52,7 @@ class Steps:
         self._types = types
         self._failures = Failures(context, history, self._handling)
         self._ending = Ending(context, history)
-        self._stream = Stream(context, app, history)
+        self._emitter = Emitter(context, app, history)
         self._has_returned = False
         self._exchanges = Exchanges(context, app)
         self._must_yield = False
@@ -73,7 +73,7 @@ class Steps:
             self._enter(key, current_owner())
             self._catch_up()
             if note := self._emitted_by(key):
-                self._exchanges.run(key, self._stream.repeat_step(note, _ENCLOSING.get()))
+                self._exchanges.run(key, self._emitter.repeat_step(note, _ENCLOSING.get()))
             if (value := self._replay(key, identity, types)) is not _NOT_SAVED:
                 return value
             self._thread_order.enter(key)
@@ -119,12 +119,12 @@ class Steps:
 
     def emit(self, value: object) -> None:
         packed = self._packed_for_stream(value)
-        if not self._stream.is_ready:
+        if not self._emitter.is_ready:
             try:
-                self._exchanges.run(STREAM, self._stream.prepare())
+                self._exchanges.run(STREAM, self._emitter.prepare())
             except EndRun as end:
                 raise self._suspend(end) from None
-        self._stream.add(packed, _ENCLOSING.get())
+        self._emitter.add(packed, _ENCLOSING.get())
 
     def finish(self, error: BaseException | None) -> None:
         """Call when the handler has returned, or has raised `error`. Waits for the steps in progress."""
@@ -158,7 +158,7 @@ class Steps:
             if not self.history.is_loaded or self._failures.unsaved:
                 await self._acatch_up(branches)
             if note := self._emitted_by(key):
-                await self._exchanges.arun(key, self._stream.repeat_step(note, _ENCLOSING.get()))
+                await self._exchanges.arun(key, self._emitter.repeat_step(note, _ENCLOSING.get()))
             if (value := self._replay(key, identity, types)) is not _NOT_SAVED:
                 return value
             self._count_step(1)
@@ -210,12 +210,12 @@ class Steps:
 
     async def aemit(self, value: object) -> None:
         packed = self._packed_for_stream(value)
-        if not self._stream.is_ready:
+        if not self._emitter.is_ready:
             try:
-                await self._exchanges.arun(STREAM, self._stream.prepare())
+                await self._exchanges.arun(STREAM, self._emitter.prepare())
             except EndRun as end:
                 raise self._suspend(end) from None
-        self._stream.add(packed, _ENCLOSING.get())
+        self._emitter.add(packed, _ENCLOSING.get())
 
     async def afinish(self, error: BaseException | None) -> None:
         # After an error, a branch may be between a step and its compensation.
@@ -346,7 +346,7 @@ class Steps:
         if self._must_yield and not _ENCLOSING.get():  # the broker is short of disk space
             raise waiting_for(key, POSTPONE_MS)
         history.reach(key)
-        self._stream.has_called_step = True
+        self._emitter.has_called_step = True
         return _NOT_SAVED
 
     def _packed(self, key: Key, value: object, types: ValueTypes) -> bytes:
@@ -358,7 +358,7 @@ class Steps:
     def _save(self, key: Key, packed: bytes, function: str, types: ValueTypes) -> Exchange[Any]:
         if self._failures.unsaved:
             self._failures.forget_inside(key)
-        emitted = yield from self._stream.store_step(key)
+        emitted = yield from self._emitter.store_step(key)
         step = yield request(SaveStep(self.history.ref(key), packed, function, emitted=emitted))
         self._must_yield, self.history.unread_signals = step.must_yield, step.unread_signals
         self._context.mark_progress()
@@ -367,7 +367,7 @@ class Steps:
     def _packed_for_stream(self, value: object) -> bytes:
         if (suspension := self.suspension) is not None and not _ENCLOSING.get():
             raise type(suspension)(str(suspension), suspension.delay_ms)
-        if self._stream.is_closed:
+        if self._emitter.is_closed:
             raise RuntimeError("ctx.emit: the task has ended; wait for the code that emits before returning")
         try:
             return pack_step_value(value, self._types, "the value", self.history.encryption)
@@ -383,24 +383,24 @@ class Steps:
         try:
             outcome = yield from wait
         except EndRun:
-            self._stream.on_blocked(key, _ENCLOSING.get())
+            self._emitter.on_blocked(key, _ENCLOSING.get())
             raise
         except Exception:
-            self._stream.on_passed(key)
+            self._emitter.on_passed(key)
             raise
-        self._stream.on_passed(key)
+        self._emitter.on_passed(key)
         return outcome
 
     def _must_close_stream(self) -> bool:
-        was_closed, self._stream.is_closed = self._stream.is_closed, True
-        return self._stream.is_used and not was_closed
+        was_closed, self._emitter.is_closed = self._emitter.is_closed, True
+        return self._emitter.is_used and not was_closed
 
     @contextmanager
     def _closing_stream(self) -> Iterator[Exchange[None]]:
         """A task completes only once its values are stored. Any other outcome stands without them."""
         is_waiting = self.suspension is not None and _urgency(self.suspension) == 0
         try:
-            yield self._stream.close(is_waiting=is_waiting, has_returned=self._has_returned)
+            yield self._emitter.close(is_waiting=is_waiting, has_returned=self._has_returned)
         except EndRun as end:
             if self._has_returned:
                 self.suspension = end.suspension
@@ -409,7 +409,7 @@ class Steps:
             if self._has_returned:
                 raise
         finally:
-            self._stream.discard()
+            self._emitter.discard()
 
     def _count_step(self, change: int) -> None:
         if change:

@@ -23,14 +23,14 @@ from tq.broker.sessions.registry import WorkerRegistry, stepped_down_error
 from tq.broker.sessions.waiters import Waiters
 from tq.errors import BadRequest, BrokerUnavailable, PayloadTooLarge, TaskNotFound, TqError
 from tq.ids import to_text
-from tq.limits import BATCH_ITEMS_MAX, EMIT_BYTES_MAX
+from tq.limits import EMIT_BYTES_MAX, EMIT_VALUES_MAX
 from tq.messages import Emit, ReadStream, Reply, StreamPage
 from tq.messages.workflows import TASK
 from tq.task import COMPLETED
 
 PAGE_BYTES_MAX = 256 * 1024
 PAGE_SEGMENTS_MAX = 250
-"""A page ends with the segment that reaches either of these, or BATCH_ITEMS_MAX values."""
+"""A page ends with the segment that reaches either of these."""
 VALUES_PER_TASK = 100
 """Appending this many values takes about as long as changing one task."""
 
@@ -154,10 +154,10 @@ class Streams(Component):
             attempt, found = 0, found[skipped - (attempt > 0) :]
         values, size = list(found), sum(map(len, found))
         for number in range(first + 1, min(stream.segments, first + PAGE_SEGMENTS_MAX)):
-            if size >= PAGE_BYTES_MAX or len(values) >= BATCH_ITEMS_MAX:
+            if size >= PAGE_BYTES_MAX:
                 break
             segment = self._rows.segment(seq, number)
-            if segment.restarted_attempt:
+            if segment.restarted_attempt or len(values) + len(segment.values) > EMIT_VALUES_MAX:
                 break
             values += segment.values
             size += sum(map(len, segment.values))

@@ -53,7 +53,7 @@ class WorkerPresence:
         self.connected_ms = wall_ms
         self.disconnected_ms = None if peer is not None else now_ms
         self.heartbeat = Heartbeat()
-        self.progress: dict[tuple[bytes, int], tuple[int, str]] = {}
+        self.progress: dict[tuple[bytes, object], tuple[int, str]] = {}
         self.moving_bytes = 0
         self.is_closing = False
 
@@ -156,10 +156,10 @@ class WorkerRegistry:
         if presence is not None and presence.peer is not None:
             presence.peer.push(push)
 
-    def record_heartbeat(self, session_id: bytes, heartbeat: Heartbeat, held: Mapping[bytes, int]) -> None:
+    def record_heartbeat(self, session_id: bytes, heartbeat: Heartbeat, held: Mapping[bytes, object]) -> None:
         """Record a connected worker's heartbeat.
 
-        held: the tokens of the session's leased tasks. Progress is kept only for these.
+        held: the session's leases, by task id. Progress is kept only for these.
         """
         presence = self._present[session_id]
         presence.heartbeat = heartbeat

@@ -28,6 +28,7 @@ from tq.messages import (
     DeleteSchedule,
     Deregister,
     DrainWorker,
+    Emit,
     Extend,
     ForgetMany,
     GetCluster,
@@ -61,6 +62,7 @@ from tq.messages import (
     Prefetch,
     Publish,
     Purge,
+    ReadStream,
     Register,
     RemoveNode,
     ReopenLimit,
@@ -107,6 +109,7 @@ RULES: dict[str, frozenset[RequestType]] = {
             ListSchedules,
             GetWorkflow,
             ListSteps,
+            ReadStream,
             ListFailures,
             SearchTasks,
             GetTimings,
@@ -117,7 +120,7 @@ RULES: dict[str, frozenset[RequestType]] = {
     "cancel_tasks": frozenset({Cancel, CancelMany, PauseSchedule, DeleteSchedule}),
     "work_tasks": frozenset(
         {Register, Heartbeat, SetCapacity, Prefetch, Claim, Settle, Extend, Deregister}
-        | {SaveStep, AwaitStep, LoadSteps}
+        | {SaveStep, AwaitStep, LoadSteps, Emit}
     ),
     "read_kv": frozenset({KvGet, KvList, KvWatch, KvUnwatch}),
     "write_kv": frozenset({KvPut, KvDelete}),

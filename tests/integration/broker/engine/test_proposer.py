@@ -213,6 +213,7 @@ def test_command_codes_are_never_reused() -> None:
         "ChangeNamespace": 61,
         "RemoveNamespace": 62,
         "ReopenKeys": 65,
+        "AppendValues": 75,
     }
 
 

@@ -18,6 +18,7 @@ from tq.ids import from_text, new_id
 from tq.messages import (
     AwaitStep,
     Cancel,
+    Emit,
     GetTask,
     GetWorkflow,
     KvPut,
@@ -27,6 +28,7 @@ from tq.messages import (
     ListWorkers,
     LoadSteps,
     PauseQueue,
+    ReadStream,
     ReopenLimit,
     Retry,
     SaveStep,
@@ -308,6 +310,7 @@ async def test_what_has_no_place_in_the_stores_is_unsupported(
         with pytest.raises(Unsupported, match="pause"):
             await broker.ask(Settle((SettleItem(spec.task_id, 0, Cause.SNOOZED, pause="*"),)))
         workflows = (SubmitWorkflow, GetWorkflow, SaveStep, AwaitStep, LoadSteps, ListSteps, Signal)
+        workflows += (Emit, ReadStream)
         for request in (
             SAMPLES[kind].request for kind in (KvPut, Subscribe, ListSchedules, ReopenLimit, *workflows)
         ):

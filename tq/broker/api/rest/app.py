@@ -38,6 +38,7 @@ from tq.broker.api.rest.routes.limits import add_limit_routes
 from tq.broker.api.rest.routes.namespaces import add_namespace_routes
 from tq.broker.api.rest.routes.schedules import add_schedule_routes
 from tq.broker.api.rest.routes.search import add_search_routes
+from tq.broker.api.rest.routes.streams import add_stream_routes
 from tq.broker.api.rest.routes.tasks import (
     SubmitHandlers,
     TaskListHandler,
@@ -126,6 +127,7 @@ def make_fastapi(
     add_task_routes(api, submits)
     add_read_routes(api, pages, context.stopping)
     add_workflow_routes(api, context.parser, context.new_id)
+    add_stream_routes(api, responder, context.stopping)
     add_event_routes(versioned, dispatcher, responder, context.stopping, context.check_s)
     app.include_router(versioned)
     root = Router(app.router, dispatcher, context.bodies)

@@ -32,6 +32,8 @@ _HEAD_END = re.compile(rb"\n\r?\n")
 _OTHER_UPGRADE = re.compile(rb"\n(?i:upgrade:(?![ \t]*websocket[ \t]*\r))[^\r\n]*\r(?=\n[^ \t])")
 _PROBE = re.compile(rb"(?:GET|HEAD) /(?:livez|readyz|leaderz|health|api/v1/health) ")
 _CONTINUE = b"HTTP/1.1 100 "
+_CHUNKED = b"transfer-encoding: chunked\r\n\r\n"
+"""How uvicorn ends the headers of a response without a length."""
 
 
 class Phase(Enum):
@@ -246,7 +248,7 @@ class HttpConnection(HttpToolsProtocol):
             self._owner.mark_busy(self)
 
     def on_response_complete(self) -> None:
-        self._output.flush()
+        self._output.end()
         super().on_response_complete()
         if not self._is_in_body and not self.transport.is_closing():
             self._owner.mark_idle(self)
@@ -328,17 +330,20 @@ def _body_length(headers: list[tuple[bytes, bytes]], version: str) -> int | None
 
 
 class _ResponseBuffer:
-    """Joins uvicorn's header and body writes into one system call. No route streams its response."""
+    """Joins uvicorn's header and body writes into one system call. A chunked response is not held."""
 
     def __init__(self, transport: asyncio.Transport, output: OutputBudget) -> None:
         self._transport = transport
         self._output = output
         self._parts: list[bytes] = []
+        self._is_streaming = False
         self.is_closing = transport.is_closing
 
     def write(self, data: bytes) -> None:
+        if not self._parts and data.endswith(_CHUNKED):
+            self._is_streaming = True
         self._parts.append(data)
-        if data.startswith(_CONTINUE):
+        if self._is_streaming or data.startswith(_CONTINUE):
             self.flush()
 
     def flush(self) -> None:
@@ -347,6 +352,10 @@ class _ResponseBuffer:
             data = b"".join(parts)
             self._output.charge(len(data))
             self._transport.write(data)
+
+    def end(self) -> None:
+        self.flush()
+        self._is_streaming = False
 
     def close(self) -> None:
         self.flush()

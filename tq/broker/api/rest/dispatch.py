@@ -6,6 +6,7 @@ import asyncio
 from typing import TypeVar, cast
 
 from starlette.requests import HTTPConnection
+from starlette.requests import Request as HttpRequest
 
 from tq.broker.api.auth import authenticate_token, bearer_of, select_service
 from tq.broker.api.errors import with_task_ids
@@ -15,7 +16,8 @@ from tq.broker.auth.permissions import PERMISSION_OF, Permission, prober
 from tq.broker.backend import Peer
 from tq.broker.service import Caller, NullPeer, Service
 from tq.errors import AuthenticationFailed, BadRequest, BrokerUnavailable, PayloadTooLarge, TqError
-from tq.messages import DeleteNamespace, GetHealth, GetTask, Health, Reply, Request
+from tq.messages import DeleteNamespace, GetHealth, Health, Reply, Request
+from tq.protocol.operations import wait_ms_of
 
 CALL_S_MAX = 30.0
 """Timeout for the service's reply. Only a stalled disk or a lost quorum takes this long."""
@@ -25,6 +27,8 @@ SERVICE = "tq.service"
 """ASGI scope key of the service of the caller's namespace."""
 DISPATCHED = "tq.dispatched"
 """ASGI scope key, set once the request has reached the service."""
+IS_HEAD = "tq.is_head"
+"""ASGI scope key of a HEAD request, which the routes see as GET."""
 NULL_PEER = NullPeer()
 
 _READ_PERMISSIONS = (Permission.READ_TASKS, None)
@@ -83,7 +87,7 @@ class RestDispatcher:
                 waiter.set_result(reply)
 
         service.handle(caller, message, on_reply)
-        wait_s = message.wait_ms / 1000 if type(message) is GetTask else 0
+        wait_s = wait_ms_of(message) / 1000
         timer = self._loop.call_later(
             self._call_s_max + wait_s, lambda: on_reply(self._timeout_error(message))
         )
@@ -147,6 +151,12 @@ def service_of(request: HTTPConnection) -> Service:
     """Return the service of an authenticated request's namespace."""
     service: Service = request.scope[SERVICE]
     return service
+
+
+async def disconnected(request: HttpRequest) -> None:
+    """Return when the client disconnects."""
+    while (await request.receive())["type"] != "http.disconnect":
+        continue
 
 
 def parse_authorization(authorization: list[str]) -> str:

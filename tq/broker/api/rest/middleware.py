@@ -16,7 +16,7 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from starlette.websockets import WebSocket
 
-from tq.broker.api.rest.dispatch import charge_if_malformed, rate_headers
+from tq.broker.api.rest.dispatch import IS_HEAD, charge_if_malformed, rate_headers
 from tq.broker.api.rest.errors import (
     ErrorResponder,
     HttpError,
@@ -115,7 +115,8 @@ class RootMiddleware:
             )
         else:
             # HEAD is served as GET, and uvicorn omits the body.
-            await self._app({**scope, "method": "GET"} if method == "HEAD" else scope, receive, send)
+            routed = {**scope, "method": "GET", IS_HEAD: True} if method == "HEAD" else scope
+            await self._app(routed, receive, send)
 
 
 def without_query(handler: Handler) -> Shortcut:

@@ -144,6 +144,8 @@ def _sessions(token):
         Case(CHANGES, m.SaveStep(step)),
         Case(CHANGES, m.AwaitStep(step, SIGNAL)),
         Case(SHOWS, m.LoadSteps(RUNNING, token)),
+        Case(CHANGES, m.Emit(RUNNING, token, 1, (b"\x01",))),
+        Case(SHOWS, m.ReadStream(RUNNING), Http("GET", f"/tasks/{to_text(RUNNING)}/emitted")),
     )
 
 

@@ -2,6 +2,8 @@
 
 from contextlib import suppress
 
+import msgpack
+
 from tests.support.samples import TASK_ID
 from tests.system.broker.api.namespaces.callers import Refused
 from tq import messages as m
@@ -45,6 +47,7 @@ class Tenant:
             m.SettleItem(DONE, tokens[DONE], result=marker.encode()),
         )
         self.worker.ask_all(m.Settle(ends), m.SaveStep(m.StepRef(RUNNING, tokens[RUNNING], marker)))
+        self.worker.ask(m.Emit(RUNNING, tokens[RUNNING], 0, (msgpack.packb(marker),)))
         return tokens[RUNNING]
 
     def _add_the_rest(self):
@@ -74,6 +77,7 @@ class Tenant:
             m.ListWorkers(),
             m.ListSchedules(),
             m.ListSteps(RUNNING),
+            m.ReadStream(RUNNING),
             m.ListFailures(),
             m.KvList(),
             m.KvGet(("k",)),

@@ -468,6 +468,27 @@
  */
 
 /**
+ * The `data` of a `value` is the value. A value that is encrypted or too large to decode is `binary`, with
+ * its msgpack in `data.base64`. After `restarted`, the attempt `data.attempt` emits its values from the
+ * beginning.
+ * @typedef {object} StreamItem
+ * @property {number} id
+ * @property {'value'|'binary'|'restarted'} type
+ * @property {unknown} data
+ */
+
+/**
+ * `total` counts the items so far. `next_after` is null once the task has ended and no item follows.
+ * @typedef {object} StreamItems
+ * @property {Array<StreamItem>} items
+ * @property {number} total
+ * @property
+ * {'pending'|'in_progress'|'completed'|'failed'|'dead_letter'|'scheduled'|'blocked'|'cancelled'|'expired'}
+ * status
+ * @property {number|null} next_after
+ */
+
+/**
  * @typedef {object} SubmittedTask
  * @property {string} task_id
  * @property

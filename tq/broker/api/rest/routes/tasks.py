@@ -17,7 +17,7 @@ from tq import ids
 from tq.broker.api.errors import renamed
 from tq.broker.api.parser_process import ParserProcess, is_slow_to_parse
 from tq.broker.api.rest.bodies import SUBMIT_BODY_BYTES_MAX, BodyReader, check_media_type
-from tq.broker.api.rest.dispatch import RestDispatcher, service_of
+from tq.broker.api.rest.dispatch import RestDispatcher, disconnected, service_of
 from tq.broker.api.rest.errors import json_response
 from tq.broker.api.rest.models.convert import read_task, read_tasks
 from tq.broker.api.rest.models.parameters import (
@@ -312,7 +312,7 @@ async def _wait(
     end: Awaitable[object], request: Request, stopping: asyncio.Event, *, seconds: float | None
 ) -> None:
     """Await `end`, a disconnect or shutdown. Pass `seconds=None` if `end` has its own timeout."""
-    over, gone = asyncio.ensure_future(end), asyncio.ensure_future(_disconnected(request))
+    over, gone = asyncio.ensure_future(end), asyncio.ensure_future(disconnected(request))
     waits = [over, gone, asyncio.ensure_future(stopping.wait())]
     try:
         done, _ = await asyncio.wait(waits, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
@@ -326,12 +326,6 @@ async def _wait(
         over.result()
     elif stopping.is_set():
         raise BrokerUnavailable("the broker is stopping; retry or use another node")
-
-
-async def _disconnected(request: Request) -> None:
-    """Return when the client disconnects."""
-    while (await request.receive())["type"] != "http.disconnect":
-        continue
 
 
 def add_bulk_routes(api: Router) -> None:

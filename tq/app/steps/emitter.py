@@ -22,8 +22,8 @@ from tq.app.steps.keys import Key
 from tq.messages import Emit, ReadStream
 
 
-class Stream:
-    """The stream as one run sees it. Its threads and asyncio tasks may share it.
+class Emitter:
+    """Adds one run's values to the stream. Its threads and asyncio tasks may share it.
 
     has_called_step: the run has begun a step that was not saved, so it is past all that it replays.
     is_closed: the attempt has ended.

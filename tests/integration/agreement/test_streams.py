@@ -1,0 +1,306 @@
+"""A task's stream is the same under `tq_app` as on a real broker, however often its code runs."""
+
+import asyncio
+import threading
+from dataclasses import dataclass
+from datetime import date
+
+import pytest
+
+from tq import BadRequest, Fatal, Restarted, Retry, Snooze, TaskFailed, current
+from tq.app.steps.emit_buffer import BUFFER_VALUES_MAX
+from tq.limits import STEP_BYTES_MAX
+
+SOON = 0.01
+TIMEOUT_S = 60
+
+
+@dataclass
+class Token:
+    text: str
+
+
+@pytest.fixture
+def task(world, request):
+    def register(function):
+        name = f"{request.node.name}.{function.__name__}"
+        return world.app.task(name=name, retry=Retry("fixed", base=SOON))(function)
+
+    return register
+
+
+@pytest.fixture
+def streamed(world):
+    def run(handle):
+        world.finish(handle)
+        return list(handle.stream(TIMEOUT_S))
+
+    return run
+
+
+def emit(*values):
+    for value in values:
+        current().emit(value)
+
+
+async def aemit(*values):
+    for value in values:
+        await current().aemit(value)
+        await asyncio.sleep(0)
+
+
+def fail_first(attempts=1):
+    if current().attempt <= attempts:
+        raise ConnectionError
+
+
+def test_values_keep_their_order_and_types(world, task, streamed):
+    values = ["a", None, b"", (1, 2), {"on": date(2026, 1, 1)}, Token("b")]
+    world.app.register_type(Token, lambda token: token.text, Token)
+    handle = task(lambda: emit(*values)).send()
+    assert streamed(handle) == values
+    for after in range(len(values) + 2):
+        assert list(handle.stream(after=after)) == values[after:]
+
+
+def test_more_values_than_the_buffer_holds(task, streamed):
+    values = [
+        *range(2 * BUFFER_VALUES_MAX + 5),
+        *(bytes([n]) * (STEP_BYTES_MAX - 9) for n in range(4)),
+        "end",
+    ]
+
+    @task
+    async def chatty():
+        for value in values:
+            await current().aemit(value)
+
+    handle = chatty.send()
+    assert streamed(handle) == values
+    assert next(handle.stream(after=12_345)) == 12_345
+
+
+def test_each_retry_follows_a_marker(task, streamed):
+    @task
+    def flaky():
+        emit(f"{current().attempt}a", f"{current().attempt}b")
+        fail_first(2)
+
+    items = ["1a", "1b", Restarted(2), "2a", "2b", Restarted(3), "3a", "3b"]
+    handle = flaky.send()
+    assert streamed(handle) == items
+    for after in range(len(items)):
+        assert list(handle.stream(after=after)) == items[after:]
+
+
+def test_a_retry_that_emits_nothing_still_replaces_the_values(task, streamed):
+    @task
+    def flaky():
+        if current().attempt == 1:
+            emit("partial")
+            raise Snooze(SOON)
+
+    assert streamed(flaky.send()) == ["partial", Restarted(2)]
+
+
+def test_a_failed_task_gives_its_values_and_then_its_error(world, task):
+    @task
+    def broken():
+        emit(current().attempt)
+        if current().attempt == 1:
+            raise Fatal("out of tokens")
+
+    handle = broken.send()
+    world.until(lambda: handle.status() == "dead_letter")
+    stream = handle.stream()
+    assert next(stream) == 1
+    with pytest.raises(TaskFailed, match="out of tokens"):
+        next(stream)
+    handle.retry()
+    world.finish(handle)
+    assert list(handle.stream(after=1)) == [Restarted(2), 2]
+
+
+@pytest.mark.parametrize(
+    ("value", "problem"), [(object, "cannot serialize the value"), (bytes(STEP_BYTES_MAX), "the limit is")]
+)
+def test_a_bad_value_fails_the_task_at_once(world, task, value, problem):
+    handle = task(lambda: emit(value)).send()
+    with pytest.raises(TaskFailed, match=f"ctx.emit: .*{problem}"):
+        world.finish(handle)
+    assert len(handle.info().attempts) == 1
+
+
+def test_waits_repeat_nothing(world, task, streamed):
+    child = task(lambda: emit("not the caller's"))
+
+    @task
+    def durable():
+        ctx = current()
+        emit("start")
+        ctx.step("draft", emit, "draft")
+        for number in range(2):
+            emit(f"sleeping {number}")
+            ctx.sleep("nap", 0.2)
+        ctx.call("child", child.s())
+        try:
+            emit("asking")
+            ctx.wait_for_signal("approval", 0.2)
+        except TimeoutError:
+            emit("no answer")
+        finally:
+            emit("end")
+
+    expected = ["start", "draft", "sleeping 0", "sleeping 1", "asking", "no answer", "end"]
+    assert streamed(durable.send()) == expected
+    assert not world.log.lines()
+
+
+def test_a_retry_repeats_the_values_of_saved_steps(task, streamed):
+    calls = []
+
+    def part(name):
+        calls.append(name)
+        emit(f"{name} 1", f"{name} 2")
+
+    @task
+    def durable():
+        ctx = current()
+        emit("start")
+        ctx.step("outer", lambda: (emit("outer"), ctx.step("inner", part, "inner")))
+        ctx.sleep("nap", 0.2)
+        ctx.step("last", lambda: (part("last"), fail_first()))
+
+    one_pass = ["start", "outer", "inner 1", "inner 2", "last 1", "last 2"]
+    assert streamed(durable.send()) == [*one_pass, Restarted(2), *one_pass]
+    assert calls == ["inner", "last", "last"]
+
+
+def test_concurrent_steps_get_their_own_values_back(task, streamed):
+    @task
+    async def durable():
+        ctx = current()
+        await asyncio.gather(ctx.astep("a", aemit, *"abc"), ctx.astep("x", aemit, *"xyz"), aemit(1, 2))
+        fail_first(2)
+
+    items = streamed(durable.send())
+    last = items[items.index(Restarted(3)) + 1 :]
+    assert [[each for each in last if each in kind] for kind in ([*"abc"], [*"xyz"], [1, 2])] == [
+        [*"abc"],
+        [*"xyz"],
+        [1, 2],
+    ]
+
+
+def test_a_wait_inside_a_step_that_has_emitted_restarts_the_stream(task, streamed):
+    @task
+    def durable():
+        ctx = current()
+        emit("start")
+        ctx.step("slow", lambda: (emit("before"), ctx.sleep("nap", 1), emit("after")))
+
+    assert streamed(durable.send()) == ["start", "before", Restarted(1), "start", "before", "after"]
+
+
+def test_starting_over_restarts_the_stream(world, task, streamed):
+    @task
+    def durable():
+        emit("asking")
+        emit(current().wait_for_signal("answer"))
+
+    handle = durable.send()
+    world.until(lambda: handle.status() == "blocked")
+    handle.cancel()
+    handle.retry(restart=True)
+    world.until(lambda: handle.status() == "blocked")
+    handle.signal("answer", "yes")
+    assert [each for each in streamed(handle) if not isinstance(each, Restarted)] == [
+        "asking",
+        "asking",
+        "yes",
+    ]
+    assert isinstance(next(handle.stream(after=1)), Restarted)
+
+
+def test_a_removed_wait_is_reported(world, task, streamed):
+    has_wait = [True]
+
+    @task
+    def durable():
+        emit("before")
+        if has_wait:
+            current().wait_for_signal("go")
+
+    handle = durable.send()
+    world.until(lambda: handle.status() == "blocked")
+    has_wait.clear()
+    handle.signal("go")
+    assert streamed(handle) == ["before"]
+    assert world.log.lines("values_not_emitted")
+
+
+def test_threads_share_the_stream_until_the_task_ends(task, streamed):
+    contexts = []
+
+    @task
+    def parallel():
+        contexts.append(ctx := current())
+        threads = [threading.Thread(target=lambda n=n: [ctx.emit(n) for _ in range(500)]) for n in range(3)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+
+    assert sorted(streamed(parallel.send())) == [0] * 500 + [1] * 500 + [2] * 500
+    with pytest.raises(RuntimeError, match="the task has ended"):
+        contexts[0].emit("late")
+
+
+def test_a_member_has_a_stream_and_its_chain_has_none(world, task):
+    @task
+    def member(*_):
+        emit(current().task_id)
+        return current().task_id
+
+    handle = (member.s() | member.s()).send()
+    last = world.finish(handle)
+    assert list(world.app.handle(last).stream()) == [last]
+    with pytest.raises(BadRequest, match="is a chain or group"):
+        list(handle.stream())
+
+
+def test_a_batch_handler_cannot_emit(world, request):
+    batch = world.app.batch(name=request.node.name, size=1)(lambda items: emit(*items))
+    with pytest.raises(TaskFailed, match="no single stream"):
+        world.finish(batch.send(1))
+
+
+def test_a_direct_call_discards_its_values(task):
+    assert task(lambda: emit("a"))() is None
+
+
+def test_a_reader_times_out_with_the_reason(task):
+    handle = task(lambda: None).options(delay="1h").send()
+    with pytest.raises(TimeoutError, match="has not ended in time; it is scheduled"):
+        list(handle.stream(timeout=SOON))
+    handle.cancel()
+    with pytest.raises(TaskFailed, match="cancelled"):
+        list(handle.stream())
+
+
+def test_progress_is_visible_while_the_task_runs(world, task):
+    @task
+    def slow():
+        ctx, seen = current(), []
+        handle = world.app.handle(ctx.task_id)
+        for fraction, text in ((0.25, "reading"), (0.5, "writing")):
+            ctx.progress(fraction, text)
+            while (progress := handle.progress()).text != text:
+                ctx.check_cancelled()
+            seen.append([progress.fraction, *progress, *handle.info().progress])
+        return seen
+
+    handle = slow.options(timeout=10, max_retries=0).send()  # sooner than a heartbeat
+    assert handle.progress().fraction == 0
+    assert world.finish(handle) == [[0.25, 0, 1, 0.25, "reading"], [0.5, 0, 1, 0.5, "writing"]]
+    assert (handle.progress(), handle.progress().fraction, handle.progress().text) == ((1, 1), 1, "")

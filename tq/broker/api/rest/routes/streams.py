@@ -1,0 +1,173 @@
+"""The values that a task emits: as server-sent events, and a page at a time."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Iterator
+from itertools import islice
+from typing import Annotated
+
+from fastapi import Header, Query
+from pydantic import Field
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
+
+from tq.broker.api.rest.dispatch import IS_HEAD, RestDispatcher, disconnected, service_of
+from tq.broker.api.rest.errors import ErrorResponder
+from tq.broker.api.rest.models.parameters import DIGITS, NoQuery, TaskIdPath, parse_task_id
+from tq.broker.api.rest.openapi import route_spec
+from tq.broker.api.rest.router import Router
+from tq.broker.api.stream_peer import StreamPeer
+from tq.errors import BadRequest, Outcome, TaskNotFound, TooManyConnections, TqError
+from tq.json_views.streams import STREAM_ITEMS, VALUE, first_items, items_of
+from tq.json_views.tasks import PROGRESS
+from tq.limits import INT_MAX
+from tq.messages import GetTask, ReadStream, StreamPage
+from tq.task import COMPLETED, TaskView
+
+EVENT_STREAM = "text/event-stream"
+POLL_MS = 500
+"""How soon a stream notices new progress, a client that has left, a revoked key or a shutdown."""
+KEEPALIVE_S = 15.0
+"""A comment after this much silence keeps proxies from closing the connection."""
+EVENTS_PER_WRITE = 250
+"""Events encoded before yielding to the event loop."""
+_HEADERS = [
+    (b"content-type", f"{EVENT_STREAM}; charset=utf-8".encode()),
+    (b"cache-control", b"no-store"),
+    (b"x-accel-buffering", b"no"),  # nginx would otherwise hold the events back
+]
+
+
+class StreamQuery(NoQuery):
+    after: Annotated[int, Field(ge=0, le=INT_MAX, description="Items to skip."), DIGITS] = 0
+
+
+def add_stream_routes(api: Router, responder: ErrorResponder, stopping: asyncio.Event) -> None:
+    @api.translate(
+        "GET /tasks/{task_id}/emitted",
+        STREAM_ITEMS,
+        "A page",
+        source=lambda request, page: first_items(page, request.after),
+        errors=[TaskNotFound],
+    )
+    def list_emitted(task_id: bytes, query: StreamQuery) -> ReadStream:
+        """List the items that a task has emitted so far, oldest first."""
+        return ReadStream(task_id, query.after)
+
+    spec = route_spec(ReadStream, text="The events", errors=[TaskNotFound, TooManyConnections])
+    spec["responses"][200]["content"] = {EVENT_STREAM: {"schema": {"type": "string"}}}
+
+    @api.handle("GET /tasks/{task_id}/stream", spec | {"response_class": Response})
+    async def stream_task(
+        request: Request,
+        task_id: TaskIdPath,
+        query: Annotated[StreamQuery, Query()],
+        last_event_id: Annotated[str, Header(description="Resume after this event; overrides `after`.")] = "",
+    ) -> Response:
+        """Follow a task's emitted values and progress as server-sent events, until it ends."""
+        read = ReadStream(parse_task_id(task_id), _parse_event_id(last_event_id, query.after))
+        page = await api.dispatcher.call(request, read, StreamPage)
+        return _EventResponse(api.dispatcher, responder, request, stopping, read, page)
+
+
+def _parse_event_id(text: str, default: int) -> int:
+    if not text:
+        return default
+    if not (text.isascii() and text.isdigit() and len(text) < 20 and int(text) <= INT_MAX):
+        raise BadRequest("Last-Event-ID: should be the id of an event")
+    return int(text)
+
+
+class _EventResponse(Response):
+    """Reads the next page only once the client has taken the last, so a slow one holds one page at most."""
+
+    def __init__(
+        self,
+        dispatcher: RestDispatcher,
+        responder: ErrorResponder,
+        request: Request,
+        stopping: asyncio.Event,
+        read: ReadStream,
+        first_page: StreamPage,
+    ) -> None:
+        super().__init__()
+        self._dispatcher = dispatcher
+        self._responder = responder
+        self._request = request
+        self._stopping = stopping
+        self._read = read._replace(wait_ms=POLL_MS)
+        self._page: StreamPage | None = first_page
+        self._progress: tuple[int, str] | None = None
+        self._has_ended = False
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        # The next read reports a deleted namespace.
+        service, connection = service_of(self._request), StreamPeer(lambda _: None)
+        if refusal := service.connect(connection):
+            raise refusal
+        try:
+            await send({"type": "http.response.start", "status": 200, "headers": _HEADERS})
+            if IS_HEAD not in scope:
+                await self._follow(send)
+            await send({"type": "http.response.body"})
+        finally:
+            service.disconnected(connection)
+
+    async def _follow(self, send: Send) -> None:
+        """A response that ends without an `end` or `error` event asks the client to reconnect."""
+        loop, gone = asyncio.get_running_loop(), asyncio.ensure_future(disconnected(self._request))
+        sent_s = loop.time()
+        try:
+            while not (self._has_ended or gone.done() or self._stopping.is_set()):
+                events = await self._next_events()
+                while text := "".join(islice(events, EVENTS_PER_WRITE)):
+                    await _write(send, text)
+                    sent_s = loop.time()
+                if loop.time() - sent_s >= KEEPALIVE_S:
+                    await _write(send, ":\n\n")
+                    sent_s = loop.time()
+        finally:
+            gone.cancel()
+
+    async def _next_events(self) -> Iterator[str]:
+        call, read = self._dispatcher.call, self._read
+        page, self._page = self._page, None
+        try:
+            page = page or await call(self._request, read, StreamPage)
+            if page.item_count or not page.is_last(read.after):
+                return self._events_of(page)
+            task = await call(self._request, GetTask(read.task_id, with_result=False), TaskView)
+        except TqError as error:
+            if error.outcome is not Outcome.REJECTED:  # such as an election
+                await asyncio.sleep(POLL_MS / 1000)
+                return iter(())
+            self._has_ended = True
+            return iter([_event("error", self._responder.document(error)[1])])
+        self._has_ended = task.state == page.state  # otherwise it has been retried meanwhile
+        reason = None if task.state == COMPLETED else task.state_reason
+        return iter([_event("end", {"status": task.status, "reason": reason})] * self._has_ended)
+
+    def _events_of(self, page: StreamPage) -> Iterator[str]:
+        after = self._read.after
+        self._read = self._read._replace(after=after + page.item_count)
+        for item in items_of(page, after):
+            yield f"id: {item.number}\n" + _event("" if item.type == VALUE else item.type, item.data)
+        if page.progress is not None and page.progress != self._progress:
+            yield _event("progress", PROGRESS.encode(page.progress))
+        self._progress = page.progress
+
+
+def _event(name: str, data: object) -> str:
+    """ASCII JSON contains nothing that any client takes for a line break."""
+    line = f"data: {json.dumps(data, separators=(',', ':'))}\n\n"
+    return f"event: {name}\n{line}" if name else line
+
+
+async def _write(send: Send, text: str) -> None:
+    # uvicorn waits for a slow client before it writes, so the empty message waits for this text.
+    for body in (text.encode(), b""):
+        await send({"type": "http.response.body", "body": body, "more_body": True})
+    await asyncio.sleep(0)
