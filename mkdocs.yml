@@ -24,6 +24,7 @@ nav:
       - Build workflows: workflows.md
       - Write durable tasks: durable-tasks.md
       - Flow control: flow-control.md
+      - Streaming output and progress: streams.md
       - Calling a rate-limited API: rate-limited-api.md
       - Schedules: schedules.md
       - Python clients: client.md
