@@ -136,6 +136,11 @@ PURGE_TASKS_MAX = 10_000
 CHANGE_TASKS_MAX = 1_000
 """Tasks per CancelMany, RetryMany, ForgetMany or Import. Small steps let a caller show progress and stop."""
 FAILURES_MAX = 100
+HISTORY_MINUTES_MAX = 7 * 24 * 60
+RELEASES_MAX = 50
+"""Releases that a namespace remembers."""
+DEPLOYS_MAX = 100
+"""Deploys that a namespace remembers."""
 FINGERPRINT_CHARS_MAX = 64
 HEARTBEAT_MS_MIN, HEARTBEAT_MS_MAX = 100, 3_600_000
 HEARTBEAT_MS_ADVISED = 15_000

@@ -367,6 +367,7 @@ class Attempt(NamedTuple):
 
     error: a summary line, then the traceback or the stack at which it was stopped or crashed.
     logs: the last lines that a failed attempt logged. Empty in lists.
+    release: its worker's, if the attempt has ended without completing the task.
     """
 
     number: int
@@ -377,10 +378,12 @@ class Attempt(NamedTuple):
     cause: int = Cause.DONE
     error: LongText = ""
     logs: Annotated[LongText, _SINCE_3] = ""
+    release: Annotated[str, _SINCE_3] = ""
 
     def record(self) -> tuple[object, ...]:
-        """Return the stored row. Cluster version 2 has no logs."""
-        return self if self.logs else self[:-1]
+        """Return the stored row. In cluster version 2 it ends with `error`."""
+        width = self._fields.index("error") + 1
+        return self if any(self[width:]) else self[:width]
 
 
 class TaskView(NamedTuple):

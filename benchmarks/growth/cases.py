@@ -197,7 +197,15 @@ simple(m.GroupDeadLetters, lambda b: Trial(m.GroupDeadLetters(), items=pairs(b),
 fixed(m.GroupDeadLetters(queue="queue-0"), "of a queue")
 fixed(m.ListWorkers(), items=lambda b: b.sizes.subscribers)
 fixed(m.ListLimits(10), items=lambda b: b.sizes.keys)
-for _request in (m.GetTimings(), m.GetSeries(), m.ListFailures(), m.GetCluster(), m.GetHealth(), m.Ping()):
+for _request in (
+    m.GetTimings(),
+    m.ListReleases(),
+    m.GetSeries(),
+    m.ListFailures(),
+    m.GetCluster(),
+    m.GetHealth(),
+    m.Ping(),
+):
     fixed(_request)
 
 

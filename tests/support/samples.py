@@ -220,6 +220,7 @@ _ROWS = (
     Sample(m.ListQueues(), Http("GET", "/queues"), None, m.Queues(())),
     Sample(m.ListFailures(), Http("GET", "/failures"), None, m.Failures(())),
     Sample(m.SearchTasks(), Http("GET", "/search"), None, m.SearchPage((), 0, 0)),
+    Sample(m.ListReleases(), Http("GET", "/releases"), None, m.Releases((), (), 0, 0, 0)),
     Sample(m.GetTimings(), Http("GET", "/timings"), None, m.Timings((), 0)),
     Sample(m.GroupDeadLetters(), Http("GET", "/dead-letters"), None, m.DeadLetters((), 0, 0)),
     Sample(

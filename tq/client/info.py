@@ -8,14 +8,19 @@ from typing import NamedTuple
 
 from tq import ids
 from tq.errors import TaskFailed
+from tq.messages import SearchMatch
 from tq.parsing import from_epoch_ms, parse_status
 from tq.task import COMPLETED, Attempt, Cause, Counters, State, TaskView
 
 
 class TaskInfo(NamedTuple):
-    """A snapshot of a task. `view` is the raw reply; the properties convert it to Python types."""
+    """A snapshot of a task. `view` is the raw reply; the properties convert it to Python types.
+
+    match: in the results of a search for text, where it was found.
+    """
 
     view: TaskView
+    match: SearchMatch | None = None
 
     @property
     def task_id(self) -> str:

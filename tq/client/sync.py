@@ -10,6 +10,7 @@ import random
 import ssl
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import zip_longest
 from types import TracebackType
 from typing import Self, TypeVar, cast
 from uuid import UUID
@@ -403,7 +404,7 @@ class Client:
 
         Repeat with `next_cursor` until it is 0: even an empty page need not be the last.
 
-        text: part of the type, the arguments or the metadata. Like the next two, it ignores case.
+        text: part of the type, the arguments, the metadata or an error. Like the next two, it ignores case.
         task_type, argument: part of the type, and of the arguments.
         metadata: an exact `key` or `key=value`.
         since, until: the range of creation times.
@@ -415,11 +416,22 @@ class Client:
             text, task_type, argument, metadata, state, queue, since_ms, until_ms, limit, cursor
         )
         page = self._call(request, messages.SearchPage, call_timeout)
-        return SearchResult(tuple(TaskInfo(view) for view in page.tasks), page.scanned, page.next_cursor)
+        tasks = tuple(TaskInfo(view, match) for view, match in zip_longest(page.tasks, page.matches))
+        return SearchResult(tasks, page.scanned, page.next_cursor)
 
     def timings(self, minutes: int = 60, *, call_timeout: Duration | None = None) -> messages.Timings:
-        """Get the run times and error rate of each task type over the last `minutes` (1-60)."""
+        """Get the run times and error rate of each task type over the last `minutes`, up to a week."""
         return self._call(messages.GetTimings(minutes), messages.Timings, call_timeout)
+
+    def series(
+        self, minutes: int = 60, *, task_type: str = "", call_timeout: Duration | None = None
+    ) -> messages.Series:
+        """Get throughput, run times and deploys over the last `minutes`, up to a week, in up to 60 steps."""
+        return self._call(messages.GetSeries(minutes, task_type), messages.Series, call_timeout)
+
+    def releases(self, minutes: int = 10_080, *, call_timeout: Duration | None = None) -> messages.Releases:
+        """Get the failure rate of each release, and the deploys, over the last `minutes`, up to a week."""
+        return self._call(messages.ListReleases(minutes), messages.Releases, call_timeout)
 
     # ------------------------------------------------------------ changing tasks and queues
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tq.json_views.values import BOOLEAN, ID, INTEGER, INTEGER_IF_KNOWN, TEXT, TIME, one_of
-from tq.json_views.view import Field, View, array, or_null
+from tq.json_views.values import BOOLEAN, ID, INTEGER, INTEGER_IF_KNOWN, NUMBER, TEXT, TIME, one_of
+from tq.json_views.view import Field, View, array, nullable, or_null
 from tq.messages import Cluster, Health, Member, Workers, WorkerView
 
 MEMBER = View[Member](
@@ -61,5 +61,9 @@ WORKER = View[WorkerView](
         description="Tasks wait for its fixed number of slots while its CPU is idle.",
         default=False,
     ),
+    Field("release", or_null(TEXT), default=None),
+    Field("completed", INTEGER, description="Attempts since it or the broker started.", default=0),
+    Field("failed", INTEGER, default=0),
+    Field("error_rate", nullable(NUMBER), default=None),
 )
 WORKERS = View[Workers]("WorkerList", Field("workers", array(WORKER)))

@@ -1,4 +1,4 @@
-"""Views of counts, queues, time series, timings and failures."""
+"""Views of counts, queues, time series, timings, releases and failures."""
 
 from __future__ import annotations
 
@@ -22,12 +22,16 @@ from tq.json_views.view import Document, Field, View, array, itself, nullable, o
 from tq.messages import (
     DeadLetterGroup,
     DeadLetters,
+    Deploy,
     Failure,
     Failures,
     Latency,
     Queues,
     QueueStats,
     QueueView,
+    Releases,
+    ReleaseView,
+    RunningTask,
     Series,
     Stats,
     Timings,
@@ -77,6 +81,13 @@ QUEUES = View[Queues](
     Field("queues", array(QUEUE_WITH_TYPES)),
     Field("omitted_queues", INTEGER, default=0),
 )
+RUNNING_TASK = View[RunningTask](
+    "RunningTaskShown",
+    Field("task_id", ID),
+    Field("task_type", TEXT),
+    Field("worker_id", TEXT),
+    Field("running_ms", INTEGER),
+)
 STATS = View[Stats](
     "StatsShown",
     Field("pending_count", INTEGER),
@@ -104,6 +115,10 @@ STATS = View[Stats](
     Field("durability", TEXT),
     Field("omitted_queues", INTEGER, default=0),
     Field("queue_depth_by_priority", TIERS, itself),
+    Field("longest_running", or_null(RUNNING_TASK), default=None),
+    Field("paused_keys", INTEGER, description="Keys of limits that a task has paused.", default=0),
+    Field("broken_keys", INTEGER, description="Keys whose breaker is open.", default=0),
+    Field("closed_limits", array(TEXT), description="The first few limits with such a key.", default=[]),
 )
 QUEUE_DEPTH = View[QueueStats](
     "QueueDepth", Field("queue", TEXT), Field("pending", INTEGER), Field("paused", BOOLEAN)
@@ -128,18 +143,49 @@ LATENCY = View[Latency](
     Field("run_ms", PERCENTILES, attrgetter("run_p50_ms", "run_p99_ms")),
 )
 DEPTHS = View[Series]("Depths", *(Field(tier, _POINTS) for tier in _TIERS))
+RUN_TIMES = View[Series]("RunTimes", Field("p50", _POINTS, "run_p50_ms"), Field("p99", _POINTS, "run_p99_ms"))
+DEPLOY = View[Deploy](
+    "DeployShown",
+    Field("at", TIME, "at_ms"),
+    Field("release", TEXT),
+    Field("is_rollback", BOOLEAN),
+    description="The first worker of a new release, or the return of a release that had been replaced.",
+)
 SERIES = View[Series](
     "SeriesShown",
     Field("now", TIME, "now_ms"),
     Field("start", TIME, "start_ms"),
-    Field("step_seconds", INTEGER, lambda _: 60),
+    Field("step_seconds", INTEGER, lambda series: series.step_ms // 1000),
     Field("submitted", _POINTS),
     Field("completed", _POINTS),
     Field("failed", _POINTS),
     Field("depth", DEPTHS, itself),
     Field("latency", LATENCY),
-    description="Per-minute values, null if unknown. "
-    "`failed` counts attempts; `depth` is taken at the minute's end.",
+    Field("run_ms", RUN_TIMES, itself),
+    Field("deploys", array(DEPLOY)),
+    description="One value per step, null if unknown. "
+    "`failed` counts attempts; `depth` is taken at the end of a minute, or at the peak of a longer step.",
+)
+RELEASE = View[ReleaseView](
+    "ReleaseShown",
+    Field("release", TEXT),
+    Field("workers", INTEGER),
+    Field("completed", INTEGER),
+    Field("failed", INTEGER),
+    Field("error_rate", nullable(NUMBER)),
+    Field("is_suspect", BOOLEAN, description="It fails much more often than the other workers."),
+    Field("first_seen", TIME, "first_seen_ms"),
+    Field("last_seen", TIME, "last_seen_ms"),
+    description="`failed` counts attempts, and `error_rate` is their fraction.",
+)
+RELEASES = View[Releases](
+    "ReleaseList",
+    Field("releases", array(RELEASE)),
+    Field("deploys", array(DEPLOY)),
+    Field("window_seconds", SECONDS, "window_ms"),
+    Field("completed", INTEGER),
+    Field("failed", INTEGER),
+    description="Releases, newest first, and deploys, oldest first. The counts include workers without one.",
 )
 TYPE_TIMINGS = View[TypeTimings](
     "TypeTimingsShown",
@@ -152,7 +198,7 @@ TYPE_TIMINGS = View[TypeTimings](
     Field("p50_ms", INTEGER_IF_KNOWN),
     Field("p99_ms", INTEGER_IF_KNOWN),
     Field("error_rate", nullable(NUMBER)),
-    description="`failed` counts attempts, and `error_rate` is their fraction. Percentiles are estimates.",
+    description="`failed` counts attempts, and `error_rate` is their fraction. Percentiles are within 5 %.",
 )
 TIMINGS = View[Timings](
     "TimingsShown",
@@ -171,6 +217,7 @@ FAILURE = View[Failure](
     Field("worker_id", or_null(TEXT)),
     Field("outcome", TEXT, lambda failure: cause_name(failure.cause) if failure.cause >= 0 else "dependency"),
     Field("error", or_null(TEXT)),
+    Field("release", or_null(TEXT), default=None),
     description="A failure and the status it led to. `outcome` is `dependency` if no attempt ran.",
 )
 FAILURES = View[Failures]("FailureList", Field("failures", array(FAILURE)))

@@ -24,7 +24,7 @@ from tq.json_views.values import (
     one_of,
 )
 from tq.json_views.view import Field, View, array, nullable, or_null
-from tq.messages import Changed, Purged, SearchPage, TaskPage, TaskRef
+from tq.messages import Changed, Purged, SearchMatch, SearchPage, TaskPage, TaskRef
 from tq.payloads import Readable
 from tq.retry import STRATEGIES, RetryPolicy
 from tq.task import Attempt, Counters, TaskView
@@ -48,6 +48,13 @@ ATTEMPT = View[Attempt](
     Field("error", or_null(TEXT)),
     Field("fencing_token", INTEGER, "token"),
     Field("logs", or_null(TEXT)),
+    Field(
+        "release",
+        TEXT,
+        description="Its worker's, for an unsuccessful attempt.",
+        default="",
+        only_if="release",
+    ),
     description="One attempt. `outcome` is null while it runs. `logs` has a failed one's last log lines.",
 )
 PROGRESS = View[tuple[int, str]](
@@ -156,11 +163,25 @@ TASK_PAGE = View[TaskPage](
     description="A page of tasks. `next_cursor` is null on the last page.\n\n"
     "`total_is_partial`: more tasks may match, because a filter did not examine them all.",
 )
+SEARCH_MATCH = View[SearchMatch](
+    "SearchMatchShown",
+    Field("field", one_of(("type", "metadata", "arguments", "error"))),
+    Field("excerpt", TEXT),
+    Field("attempt", or_null(INTEGER)),
+    description="Where `text` was found. `attempt` is the number of the one whose error has it.",
+)
 SEARCH_PAGE = View[SearchPage](
     "SearchResults",
     Field("tasks", array(TASK)),
     Field("scanned", INTEGER),
     Field("next_cursor", CURSOR),
+    Field(
+        "matches",
+        array(SEARCH_MATCH),
+        description="One for each task, if `text` was given.",
+        default=[],
+        only_if="matches",
+    ),
     description="The matches among `scanned` tasks. `next_cursor` is null once the scan is complete.",
 )
 TASK_REF = View[TaskRef]("TaskStatus", Field("task_id", ID), Field("status", STATUS, "state"))

@@ -43,6 +43,12 @@ from tq.messages.flow import (
     ReopenLimit as ReopenLimit,
     SetLimit as SetLimit,
 )
+from tq.messages.history import (
+    Deploy as Deploy,
+    ListReleases as ListReleases,
+    Releases as Releases,
+    ReleaseView as ReleaseView,
+)
 from tq.messages.kv import (
     KvChange as KvChange,
     KvChanged as KvChanged,
@@ -91,6 +97,7 @@ from tq.messages.replies import (
     Purged as Purged,
     QueueStats as QueueStats,
     Registered as Registered,
+    RunningTask as RunningTask,
     Settled as Settled,
     Stats as Stats,
     Submitted as Submitted,
@@ -149,6 +156,7 @@ from tq.messages.schedules import (
 )
 from tq.messages.search import (
     GetTimings as GetTimings,
+    SearchMatch as SearchMatch,
     SearchPage as SearchPage,
     SearchTasks as SearchTasks,
     Timings as Timings,
@@ -195,6 +203,7 @@ Request: TypeAlias = (
     | ListTasks
     | SearchTasks
     | GetTimings
+    | ListReleases
     | Purge
     | PauseQueue
     | ResumeQueue
@@ -265,6 +274,7 @@ Reply: TypeAlias = (
     | TaskPage
     | SearchPage
     | Timings
+    | Releases
     | Purged
     | Stats
     | Workers

@@ -6,8 +6,9 @@ from typing import Annotated, NamedTuple, TypeAlias
 
 from tq import limits
 from tq.bounds import Bounds, IntOrUnset, LongText, Since, Uuid
+from tq.messages.history import Deploy, Minutes
 from tq.messages.replies import QueueStats
-from tq.messages.requests import Fingerprint, RetriesOrKeep, StateFilter
+from tq.messages.requests import Fingerprint, ReleaseLabel, RetriesOrKeep, StateFilter
 from tq.task import EndedTask, Name, NameOrEmpty
 
 _BulkIds: TypeAlias = Annotated[tuple[Uuid, ...], Bounds(0, limits.CHANGE_TASKS_MAX, distinct=True)]
@@ -25,7 +26,13 @@ class DrainWorker(NamedTuple):
 
 
 class GetSeries(NamedTuple):
-    """Get per-minute statistics for the last hour."""
+    """Get statistics for the last `minutes`, in steps of a minute, or longer beyond an hour.
+
+    task_type: count only this type. Submissions, depths and waits are then unknown.
+    """
+
+    minutes: Annotated[Minutes, Since(3)] = 60
+    task_type: Annotated[NameOrEmpty, Since(3)] = ""
 
 
 class ListQueues(NamedTuple):
@@ -38,9 +45,10 @@ class ListQueues(NamedTuple):
 
 
 class ListFailures(NamedTuple):
-    """List the most recent failed attempts."""
+    """List the most recent failed attempts, of all workers or of one release."""
 
     limit: Annotated[int, Bounds(1, limits.FAILURES_MAX)] = 50
+    release: Annotated[ReleaseLabel, Since(3)] = ""
 
 
 class GroupDeadLetters(NamedTuple):
@@ -133,7 +141,7 @@ class Drained(NamedTuple):
 
 
 class Latency(NamedTuple):
-    """Percentiles over the window, as upper bounds of histogram buckets; -1 means no samples.
+    """Percentiles over the window, within 5 % of the exact ones; -1 means no samples.
 
     Wait time runs from ready to leased, and run time from leased to finished.
     """
@@ -146,11 +154,12 @@ class Latency(NamedTuple):
 
 
 class Series(NamedTuple):
-    """One value per minute, from the oldest to the current one; -1 means unknown.
+    """One value per step, from the oldest to the current one; -1 means unknown.
 
-    now_ms, start_ms: the broker's current time and the start of the first minute.
+    now_ms, start_ms: the broker's current time and the start of the first step.
     failed: failed attempts, including dead letters.
-    high, normal, low: pending tasks per priority tier at the end of the minute.
+    high, normal, low: pending tasks per priority tier at the end of a minute, or a longer step's peak.
+    deploys: those since `start_ms`, oldest first.
     """
 
     now_ms: int
@@ -162,6 +171,10 @@ class Series(NamedTuple):
     normal: tuple[IntOrUnset, ...]
     low: tuple[IntOrUnset, ...]
     latency: Latency
+    step_ms: Annotated[int, Since(3)] = 60_000
+    run_p50_ms: Annotated[tuple[IntOrUnset, ...], Since(3)] = ()
+    run_p99_ms: Annotated[tuple[IntOrUnset, ...], Since(3)] = ()
+    deploys: Annotated[tuple[Deploy, ...], Since(3)] = ()
 
 
 class TypeStats(NamedTuple):
@@ -203,6 +216,7 @@ class Failure(NamedTuple):
     worker_id: str
     cause: IntOrUnset
     error: LongText
+    release: Annotated[str, Since(3)] = ""
 
 
 class Failures(NamedTuple):

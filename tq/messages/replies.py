@@ -6,6 +6,7 @@ from typing import Annotated, NamedTuple, TypeAlias
 
 from tq import limits
 from tq.bounds import Bounds, Columns, IntOrUnset, LongText, Since, Uuid
+from tq.messages.history import failure_rate
 from tq.task import TaskView
 
 LeaseRef: TypeAlias = Annotated[tuple[Uuid, int], Columns("task_id", "token")]
@@ -88,12 +89,23 @@ class QueueStats(NamedTuple):
     out_per_minute: IntOrUnset = -1
 
 
+class RunningTask(NamedTuple):
+    """A task whose current attempt began `running_ms` ago."""
+
+    task_id: Uuid
+    task_type: str
+    worker_id: str
+    running_ms: int
+
+
 class Stats(NamedTuple):
     """Broker statistics. Field names are part of the REST API. Hourly figures use whole minutes.
 
     omitted_queues: how many queues come after those listed; `ListQueues` returns them in pages.
     propagated_count: the dead letters that only passed on a failure from below. The others are root causes.
     workers_needing_slots: how many workers have `WorkerView.needs_slots`.
+    paused_keys, broken_keys: the keys of limits that a task has paused, and whose breaker is open.
+    closed_limits: the names of the first few such limits.
     """
 
     pending_count: int
@@ -118,12 +130,17 @@ class Stats(NamedTuple):
     omitted_queues: Annotated[int, Since(2)] = 0
     propagated_count: Annotated[int, Since(3)] = 0
     workers_needing_slots: Annotated[int, Since(3)] = 0
+    longest_running: Annotated[RunningTask | None, Since(3)] = None
+    paused_keys: Annotated[int, Since(3)] = 0
+    broken_keys: Annotated[int, Since(3)] = 0
+    closed_limits: Annotated[tuple[str, ...], Since(3)] = ()
 
 
 class WorkerView(NamedTuple):
     """A worker session. `status` is active, draining (capacity 0) or disconnected (in its grace period).
 
     needs_slots: tasks wait for its fixed number of slots while its CPU is idle.
+    completed, failed: its attempts since it or the broker started. Snoozes and requeued tasks are neither.
     """
 
     worker_id: str
@@ -141,6 +158,14 @@ class WorkerView(NamedTuple):
     last_heartbeat_ms: int
     connected_ms: int
     needs_slots: Annotated[bool, Since(3)] = False
+    release: Annotated[str, Since(3)] = ""
+    completed: Annotated[int, Since(3)] = 0
+    failed: Annotated[int, Since(3)] = 0
+
+    @property
+    def error_rate(self) -> float | None:
+        """The fraction of attempts that failed, or None if there were none."""
+        return failure_rate(self.completed, self.failed)
 
 
 class Workers(NamedTuple):

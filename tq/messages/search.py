@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple, TypeAlias
 
-from tq.bounds import Bounds, EpochMs, IntOrUnset
+from tq.bounds import Bounds, EpochMs, IntOrUnset, LongText, Since
+from tq.messages.history import Minutes, failure_rate
 from tq.messages.requests import StateFilter
 from tq.task import NameOrEmpty, TaskView
 
 SEARCH_CHARS_MAX = 255
 SEARCH_TASKS_MAX = 100
 """Matches per page, which keeps a reply small."""
-TIMING_MINUTES_MAX = 60
 
 _SearchText: TypeAlias = Annotated[str, Bounds(0, SEARCH_CHARS_MAX)]
 
@@ -21,7 +21,8 @@ class SearchTasks(NamedTuple):
 
     One request does a bounded amount of work, so even an empty page need not be the last.
 
-    text: part of the type, the arguments or the metadata. Like the next two, it is literal and ignores case.
+    text: part of the type, the arguments, the metadata or an error. Like the next two, it is literal and
+    ignores case.
     task_type, argument: part of the type, and of the arguments.
     metadata: an exact `key` or `key=value`.
     since_ms, until_ms: created at or after the first, and before the second.
@@ -43,25 +44,40 @@ class SearchTasks(NamedTuple):
 class GetTimings(NamedTuple):
     """Get the run times and error counts of each task type over the last `minutes`."""
 
-    minutes: Annotated[int, Bounds(1, TIMING_MINUTES_MAX)] = TIMING_MINUTES_MAX
+    minutes: Minutes = 60
+
+
+class SearchMatch(NamedTuple):
+    """Where a search found its `text` in a task.
+
+    field: `type`, `metadata`, `arguments` or `error`.
+    excerpt: the text with some of its line.
+    attempt: the number of the attempt whose error it is, otherwise 0.
+    """
+
+    field: str
+    excerpt: LongText
+    attempt: int = 0
 
 
 class SearchPage(NamedTuple):
     """The matches among `scanned` tasks, with their arguments and without results and attempts.
 
     next_cursor: 0 once the scan is complete.
+    matches: one for each task, if the request has a `text`.
     """
 
     tasks: tuple[TaskView, ...]
     scanned: int
     next_cursor: int
+    matches: Annotated[tuple[SearchMatch, ...], Since(3)] = ()
 
 
 class TypeTimings(NamedTuple):
     """The attempts of one task type that ended in the window.
 
     failed: attempts that raised, timed out or lost their worker.
-    total_ms: the run time of all attempts. Percentiles are estimated from a histogram; -1 means no attempts.
+    total_ms: the run time of all attempts. Percentiles are within 5 %; -1 means no attempts.
     """
 
     task_type: str
@@ -76,7 +92,7 @@ class TypeTimings(NamedTuple):
     @property
     def error_rate(self) -> float | None:
         """The fraction of attempts that failed, or None if there were none."""
-        return self.failed / (self.completed + self.failed) if self.completed or self.failed else None
+        return failure_rate(self.completed, self.failed)
 
 
 class Timings(NamedTuple):

@@ -30,6 +30,7 @@ _ROWS_OF: dict[type[Any], Record] = {
     messages.TaskPage: _VIEW,
     messages.SearchPage: _VIEW,
     messages.DeadLetters: schema_of(messages.DeadLetterGroup),
+    messages.Failures: schema_of(messages.Failure),
     messages.Watching: _VIEW,
     messages.Workers: schema_of(messages.WorkerView),
 }

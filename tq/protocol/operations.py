@@ -101,6 +101,7 @@ class FrameType(IntEnum):
     LIST_NAMESPACES = 103
     EMIT = 110
     READ_STREAM = 111
+    LIST_RELEASES = 120
 
 
 class Permission(StrEnum):
@@ -268,6 +269,7 @@ _TABLE = (
     ),
     _Op(m.DrainWorker, m.Drained, F.DRAIN_WORKER, ADMIN, SAFE, LEADER, UPKEEP),
     _Op(m.GetSeries, m.Series, F.GET_SERIES, VIEW, READ, LEADER, NONE),
+    _Op(m.ListReleases, m.Releases, F.LIST_RELEASES, VIEW, READ, LEADER, LARGE, since=3),
     _Op(m.ListQueues, m.Queues, F.LIST_QUEUES, VIEW, READ, LEADER, LARGE),
     _Op(m.ListFailures, m.Failures, F.LIST_FAILURES, VIEW, READ, LEADER, LARGE),
     _Op(m.GroupDeadLetters, m.DeadLetters, F.GROUP_DEAD_LETTERS, VIEW, READ, LEADER, LARGE),

@@ -161,6 +161,7 @@ class BrokerConnection:
 
         Raises the broker's rejection, or the last error if no leader is found within REGISTER_TIMEOUT_S.
         """
+        self._identity = self._identity._replace(release="")  # a check is not a deploy
         loop = asyncio.get_running_loop()
         deadline = loop.time() + REGISTER_TIMEOUT_S
         while True:

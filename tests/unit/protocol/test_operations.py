@@ -101,6 +101,7 @@ GOLDEN = {
     103: "LIST_NAMESPACES",
     110: "EMIT",
     111: "READ_STREAM",
+    120: "LIST_RELEASES",
 }
 """Append only: a released number is never reused."""
 

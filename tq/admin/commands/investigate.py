@@ -1,4 +1,4 @@
-"""Commands that find tasks, compare task types, and group and retry dead letters."""
+"""Commands that find tasks, compare task types and releases, and group and retry dead letters."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tq import messages, parsing
 from tq.admin import values
 from tq.admin.commands import Command
 from tq.admin.commands.tasks import Restart, confirm
-from tq.admin.output import humanize, tables
+from tq.admin.output import history_tables, humanize, tables
 from tq.admin.output.humanize import number
 from tq.admin.output.model import KeyValues
 from tq.admin.output.printer import Result, run_query, show
@@ -19,10 +19,10 @@ from tq.admin.output.progress import progress
 from tq.admin.session import call, connected_for_write, options_of, print_message
 from tq.clock import SystemClock
 from tq.errors import BadRequest, TqError
-from tq.json_views.stats import DEAD_LETTERS, TIMINGS
+from tq.json_views.stats import DEAD_LETTERS, RELEASES, SERIES, TIMINGS
 from tq.json_views.tasks import SEARCH_PAGE
-from tq.limits import PAGE_TASKS_MAX
-from tq.messages.search import SEARCH_TASKS_MAX, TIMING_MINUTES_MAX
+from tq.limits import HISTORY_MINUTES_MAX, PAGE_TASKS_MAX
+from tq.messages.search import SEARCH_TASKS_MAX
 from tq.protocol.validate import check_request
 from tq.task import DEAD_LETTER, RETRIES_MAX
 
@@ -34,6 +34,12 @@ TIME_HELP = "a duration before now, such as 2h, or an ISO 8601 time."
 
 Queue = Annotated[str, typer.Option("--queue", metavar="QUEUE", help="Filter by queue.")]
 TaskType = Annotated[str, typer.Option("--task-type", "--type", metavar="TYPE", help="Filter by task type.")]
+Minutes = Annotated[
+    int,
+    typer.Option(
+        metavar="N", min=1, max=HISTORY_MINUTES_MAX, help="How far back to look: 1440 is a day, 10080 a week."
+    ),
+]
 
 
 def _time_ms(text: str) -> int:
@@ -47,7 +53,7 @@ def _time_ms(text: str) -> int:
 
 def search(
     context: typer.Context,
-    text: Annotated[str, typer.Argument(help="Part of the type, the arguments or the metadata.")] = "",
+    text: Annotated[str, typer.Argument(help="Part of the type, arguments, metadata or an error.")] = "",
     task_type: Annotated[
         str, typer.Option("--task-type", "--type", metavar="TEXT", help="Part of the task type.")
     ] = "",
@@ -99,22 +105,41 @@ def _scan(client: Client, request: messages.SearchTasks, limit: int, seconds: fl
     while True:
         wanted = min(limit - len(found.tasks), SEARCH_TASKS_MAX)
         page = call(client, request._replace(limit=wanted, cursor=found.next_cursor), messages.SearchPage)
-        found = messages.SearchPage(found.tasks + page.tasks, found.scanned + page.scanned, page.next_cursor)
+        found = page._replace(
+            tasks=found.tasks + page.tasks,
+            scanned=found.scanned + page.scanned,
+            matches=found.matches + page.matches,
+        )
         if not found.next_cursor or len(found.tasks) >= limit or clock.monotonic_ms() >= deadline_ms:
             return found
 
 
-def timings(
-    context: typer.Context,
-    minutes: Annotated[
-        int, typer.Option(metavar="N", min=1, max=TIMING_MINUTES_MAX, help="How far back to look.")
-    ] = TIMING_MINUTES_MAX,
-) -> None:
+def timings(context: typer.Context, minutes: Minutes = 60) -> None:
     """Show run times and error rate per task type."""
 
     def query(client: Client) -> Result:
         found = client.timings(minutes)
-        return Result(TIMINGS.encode(found), tables.of_timings(found))
+        return Result(TIMINGS.encode(found), history_tables.of_timings(found))
+
+    run_query(options_of(context), query)
+
+
+def history(context: typer.Context, minutes: Minutes = 60, task_type: TaskType = "") -> None:
+    """Chart throughput, failures and run times, with deploys."""
+
+    def query(client: Client) -> Result:
+        found = client.series(minutes, task_type=task_type)
+        return Result(SERIES.encode(found), history_tables.of_series(found))
+
+    run_query(options_of(context), query)
+
+
+def releases(context: typer.Context, minutes: Minutes = HISTORY_MINUTES_MAX) -> None:
+    """Compare the failure rates of the workers' releases."""
+
+    def query(client: Client) -> Result:
+        found = client.releases(minutes)
+        return Result(RELEASES.encode(found), history_tables.of_releases(found, SystemClock().now_ms()))
 
     run_query(options_of(context), query)
 
@@ -204,6 +229,8 @@ def _retry(client: Client, request: messages.RetryMany, count: int) -> messages.
 COMMANDS = (
     Command("search", search, ["4017", "--type receipt --since 2h", "--metadata tenant=acme"]),
     Command("timings", timings, ["--minutes 5"]),
+    Command("history", history, ["--minutes 1440 --type send_receipt"]),
+    Command("releases", releases, ["--minutes 60"]),
     Command("dead-letters", dead_letters, ["--queue mail"]),
     Command("retry-all", retry_all, ["--queue mail --yes", "--group GROUP --restart"]),
 )

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from tq import ids
+from tq.admin.output.history_tables import error_rate
 from tq.admin.output.humanize import age, bar, decoded, duration, number, size
 from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TextBlock, View
 from tq.bounds import OptionKind
@@ -16,10 +17,10 @@ from tq.messages import (
     DeadLetters,
     Health,
     QueueStats,
+    SearchMatch,
     SearchPage,
     Stats,
     TaskPage,
-    Timings,
     Workers,
 )
 from tq.payloads import readable_payload, readable_result
@@ -90,9 +91,25 @@ def of_page(page: TaskPage, now_ms: int) -> View:
 
 def of_search(page: SearchPage, now_ms: int) -> View:
     more = f"continue with --cursor {page.next_cursor}" if page.next_cursor else "the search is complete"
-    return _task_list(
-        page.tasks, now_ms, f"{len(page.tasks)} found in {number(page.scanned)} scanned; {more}"
-    )
+    summary = f"{len(page.tasks)} found in {number(page.scanned)} scanned; {more}"
+    if all(match.field in ("type", "arguments") for match in page.matches):  # the list shows both
+        return _task_list(page.tasks, now_ms, summary)
+    rows = [
+        (
+            ids.to_text(task.task_id),
+            task.task_type,
+            status(task.status),
+            age(task.created_ms, now_ms),
+            _match(match),
+        )
+        for task, match in zip(page.tasks, page.matches, strict=False)
+    ]
+    headers = ("TASK", "TYPE", "STATUS", ">AGE", "MATCH")
+    return [Grid(headers, rows, shortened=("TYPE",), optional=(">AGE",)), Styled(summary, "dim")]
+
+
+def _match(match: SearchMatch) -> str:
+    return f"{match.field}{f' of attempt {match.attempt}' if match.attempt else ''}: {match.excerpt}"
 
 
 def _task_list(tasks: Sequence[TaskView], now_ms: int, summary: str) -> View:
@@ -143,26 +160,6 @@ def error_of(reason: str) -> str:
     return reason.partition("; the last time: ")[2] or reason
 
 
-def of_timings(timings: Timings) -> View:
-    rows = [
-        (
-            one.task_type,
-            number(one.completed),
-            number(one.failed),
-            "-" if one.error_rate is None else Styled(f"{one.error_rate:.1%}", "red" if one.failed else ""),
-            number(one.dead_lettered),
-            *("-" if ms < 0 else duration(ms) for ms in (one.mean_ms, one.p50_ms, one.p99_ms, one.total_ms)),
-        )
-        for one in timings.types
-    ]
-    window = f"the last {duration(timings.window_ms)}"
-    if not rows:
-        return [Styled(f"no attempt ended in {window}")]
-    headers = ("TYPE", ">COMPLETED", ">FAILED", ">ERROR RATE", ">DEAD", ">MEAN", ">P50", ">P99", ">TOTAL")
-    grid = Grid(headers, rows, shortened=("TYPE",), optional=(">DEAD", ">P50", ">FAILED"))
-    return [grid, Styled(f"attempts of {window}; percentiles are estimates", "dim")]
-
-
 def of_dead_letters(found: DeadLetters, now_ms: int) -> View:
     has_runs = any(group.run_type for group in found.groups)
     run = ("PART OF",) if has_runs else ()
@@ -202,6 +199,8 @@ def of_workers(workers: Workers, now_ms: int) -> View:
             str(worker.pid),
             Styled("active, needs slots", "yellow") if worker.needs_slots else status(worker.status),
             f"{len(worker.task_ids)}/{worker.capacity}",
+            worker.release or "-",
+            error_rate(worker.error_rate),
             ", ".join(worker.queues),
             f"{worker.cpu_percent}%",
             size(worker.memory_bytes),
@@ -216,6 +215,8 @@ def of_workers(workers: Workers, now_ms: int) -> View:
         ">PID",
         "STATUS",
         ">BUSY",
+        "RELEASE",
+        ">ERROR RATE",
         "QUEUES",
         ">CPU",
         ">MEMORY",
@@ -224,7 +225,8 @@ def of_workers(workers: Workers, now_ms: int) -> View:
     )
     if not rows:
         return [Styled("no worker is connected")]
-    return [Grid(headers, rows), *_slots_advice(sum(worker.needs_slots for worker in workers.workers))]
+    grid = Grid(headers, rows, optional=(">CONNECTED", ">PID", "HOST", ">MEMORY", ">HEARTBEAT"))
+    return [grid, *_slots_advice(sum(worker.needs_slots for worker in workers.workers))]
 
 
 def _slots_advice(count: int) -> list[Styled]:
@@ -251,6 +253,8 @@ def of_stats(stats: Stats) -> View:
             ("cancelled", number(stats.cancelled_count)),
             ("expired", number(stats.expired_count)),
             ("oldest pending", duration(stats.oldest_pending_age_ms) if stats.pending_count else "-"),
+            ("longest running", _longest_running(stats)),
+            ("closed keys", _closed_keys(stats)),
             ("mean run time", duration(stats.avg_processing_time_ms)),
             ("workers", number(stats.worker_count)),
             ("durability", stats.durability),
@@ -258,6 +262,19 @@ def of_stats(stats: Stats) -> View:
     )
     queues: View = [_queues(stats.queues), *_omitted(stats)] if stats.queues else []
     return [facts, *queues, *_slots_advice(stats.workers_needing_slots)]
+
+
+def _longest_running(stats: Stats) -> str:
+    if (task := stats.longest_running) is None:
+        return ""
+    return f"{duration(task.running_ms)}, {task.task_type} {ids.to_text(task.task_id)} on {task.worker_id}"
+
+
+def _closed_keys(stats: Stats) -> Cell:
+    if not stats.closed_limits:
+        return ""
+    counts = f"{number(stats.broken_keys)} broken, {number(stats.paused_keys)} paused"
+    return Styled(f"{counts}, of {', '.join(stats.closed_limits)}; see `tq-admin limits list`", "yellow")
 
 
 def _omitted(stats: Stats) -> list[Styled]:

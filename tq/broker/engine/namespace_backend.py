@@ -28,7 +28,10 @@ from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.reader import TaskReader
 from tq.broker.engine.queries.search import TaskSearcher
 from tq.broker.engine.reporting.counters import TaskCounters
+from tq.broker.engine.reporting.failures import RecentFailures
 from tq.broker.engine.reporting.health import HealthReporter
+from tq.broker.engine.reporting.history.recorder import SAVE_SECONDS, HistoryRecorder
+from tq.broker.engine.reporting.history.reports import HistoryReports
 from tq.broker.engine.reporting.limit_changes import LimitChanges
 from tq.broker.engine.reporting.publisher import EventPublisher
 from tq.broker.engine.reporting.task_log import TaskLogger
@@ -123,6 +126,7 @@ class NamespaceBackend:
         )
         self._lease_limiter = LeaseLimiter(self._state, self._proposer, shared.disk_space, shared.usage)
         self._build_worker_components()
+        self._build_history_components()
         self._build_query_components()
         self._components = self._list_components()
         self.configure(namespace)
@@ -153,6 +157,18 @@ class NamespaceBackend:
         )
         self._stall_detector = StallDetector(loop, self._registry, self._now_ms)
 
+    def _build_history_components(self) -> None:
+        self._failures = RecentFailures()
+        self._history = HistoryRecorder(
+            self._state,
+            self._counters,
+            self._proposer,
+            now_ms=self._now_ms,
+            is_disk_low=self._is_disk_low,
+            on_notable=self._report_tasks,
+        )
+        self._reports = HistoryReports(self._state, self._history, self._now_ms)
+
     def _build_query_components(self) -> None:
         loop, clock, settings, store = self._loop, self._clock, self._settings, self._partition.store
         reads = self._shared.reads
@@ -168,7 +184,8 @@ class NamespaceBackend:
             limits=self._limits,
             now_ms=self._now_ms,
             durability=settings.durability,
-            log_tasks=self._log_tasks,
+            failures=self._failures,
+            outcomes_of=self._history.outcomes_of,
         )
         dead_letters = self._admin.dead_letters
         self._reader = TaskReader(
@@ -220,6 +237,8 @@ class NamespaceBackend:
             self._topics,
             self._schedules,
             self._searcher,
+            self._history,
+            self._reports,
             self._admin,
             self._purger,
             self._shared.health_reporter(self._health),
@@ -293,10 +312,12 @@ class NamespaceBackend:
     def finish_replay(self) -> None:
         """Start reporting and the periodic jobs."""
         self._counters.finish_replay()
+        self._history.finish_replay()
         self._admin.finish_replay()
         self._limits.publish_usage()
         self._jobs.every(SWEEP_SECONDS, self._sweep)
         self._jobs.every(RETENTION_INTERVAL_SECONDS, self._enforce_retention)
+        self._jobs.every(SAVE_SECONDS, self._history.save)
         self._jobs.every(STATS_SECONDS, self._admin.sample)
         self._jobs.every(STATS_SECONDS, self._publish_stats)
         self._jobs.every(STATS_SECONDS, self._task_log.flush_suppressed)
@@ -372,10 +393,11 @@ class NamespaceBackend:
         # Followers do not track workers; they relay the leader's statistics.
         if self._is_leader and self._publisher.wants_stats:
             self._admin.poll_stats(
-                lambda stats: self._publisher.publish_stats(self._now_ms(), stats, self._admin.latest())
+                lambda stats: self._publisher.publish_stats(self._now_ms(), stats, self._reports.series(1))
             )
 
-    def _log_tasks(self, outcome: ApplyResult, notable: list[LiveTask]) -> None:
+    def _report_tasks(self, outcome: ApplyResult, notable: list[LiveTask]) -> None:
+        self._failures.record(outcome, notable, self._state.clock_ms)
         if self._log.is_leader:
             self._task_log.log_tasks(outcome, notable)
 

@@ -368,6 +368,12 @@ class AppendValues(NamedTuple):
     checkpoint: bytes
 
 
+class SaveHistory(NamedTuple):
+    """Store each (name, row) of the charts' history, replacing any row of that name. Reply: Done."""
+
+    rows: tuple[tuple[str, bytes], ...]
+
+
 class AddNamespace(NamedTuple):
     """See the CreateNamespace request. Reply: Done or BadRequest."""
 
@@ -431,6 +437,7 @@ Command: TypeAlias = (
     | LimitLeases
     | StageTasks
     | AddStagedTasks
+    | SaveHistory
     | AddNamespace
     | ChangeNamespace
     | RemoveNamespace
@@ -491,6 +498,7 @@ COMMANDS: dict[type[Command], CommandRow] = {
     RemoveNamespace: CommandRow(62, 3, "a namespace"),
     ReopenKeys: CommandRow(65, 3, "ReopenLimit"),
     AppendValues: CommandRow(75, 3, "ctx.emit"),
+    SaveHistory: CommandRow(85, 3, "saved history"),
 }
 """Codes are never reused. The log decoder of each command derives from its annotations."""
 COMMAND_CODES = {command: row.code for command, row in COMMANDS.items()}

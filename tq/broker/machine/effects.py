@@ -11,6 +11,7 @@ from typing import NamedTuple, TypeAlias
 from tq.broker.machine.flow.keys import KeyId
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import EndedRecord, LiveTask
+from tq.broker.machine.sessions import Session
 from tq.broker.tables import Table
 from tq.errors import TqError
 from tq.messages import Reply
@@ -68,6 +69,9 @@ class ApplyResult(NamedTuple):
     leased: (kind, milliseconds spent ready) for each new lease.
     attempts: unsuccessful attempts, with their tasks.
     member_results: the results of tasks in workflows, by seq. They too serve reads.
+    attempt_sessions: the session that made each of `attempts`.
+    completions: (session, tasks that it completed) for each settle.
+    opened_or_closed: the sessions that registered or were closed.
     """
 
     replies: list[Reply | TqError]
@@ -81,3 +85,6 @@ class ApplyResult(NamedTuple):
     leased: list[tuple[ReadyQueue, int]]
     attempts: list[tuple[LiveTask, Attempt]]
     member_results: dict[int, bytes]
+    attempt_sessions: list[Session]
+    completions: list[tuple[Session, int]]
+    opened_or_closed: list[Session]

@@ -209,10 +209,19 @@ def record_attempt(state: MachineState, task: LiveTask, lease: Lease, *, cause: 
 
     A successful attempt is described by the task's EndedRecord instead.
     """
+    session = state.sessions[lease.session_id]
     attempt = Attempt(
-        task.attempts, lease.worker_id, lease.token, lease.started_ms, state.clock_ms, int(cause), error
+        task.attempts,
+        lease.worker_id,
+        lease.token,
+        lease.started_ms,
+        state.clock_ms,
+        int(cause),
+        error,
+        release=session.release,
     )
     state.attempts.append((task, attempt))
+    state.attempt_sessions.append(session)
     state.write(Table.ATTEMPT, (task.seq, task.attempts), attempt.record())
     if task.attempts > ATTEMPTS_SHOWN_MAX:
         state.write(Table.ATTEMPT, (task.seq, task.attempts - ATTEMPTS_SHOWN_MAX), None)

@@ -14,7 +14,17 @@ from tq.broker.machine.commands import (
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.finalize import update_meter
 from tq.broker.machine.groups import unlink_groups
-from tq.broker.machine.handlers import control, flow, prefetch, sessions, settle, staging, submit, tick
+from tq.broker.machine.handlers import (
+    control,
+    flow,
+    history,
+    prefetch,
+    sessions,
+    settle,
+    staging,
+    submit,
+    tick,
+)
 from tq.broker.machine.invariants import check_invariants
 from tq.broker.machine.kv import KeyValueStore
 from tq.broker.machine.namespaces import NAMESPACES_KEY, NamespaceTable
@@ -34,6 +44,7 @@ _HANDLERS = (
     compensations.HANDLERS
     | control.HANDLERS
     | flow.HANDLERS
+    | history.HANDLERS
     | outcomes.HANDLERS
     | prefetch.HANDLERS
     | sessions.HANDLERS
@@ -102,6 +113,9 @@ class Machine:
             state.leased,
             state.attempts,
             state.member_results,
+            state.attempt_sessions,
+            state.completions,
+            state.opened_or_closed,
         )
 
     def next_due_ms(self) -> int | None:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from hashlib import blake2b
+from operator import itemgetter
 from typing import Any
 
 from tq.broker.machine.commands import NO_LEASE_LIMIT
 from tq.broker.machine.flow.restore import FLOW_PREFIXES, rebuild_keys, restore_flow_row
 from tq.broker.machine.groups import get_or_create_group
+from tq.broker.machine.handlers.history import HISTORY_PREFIX
 from tq.broker.machine.handlers.staging import STAGED_PREFIX
 from tq.broker.machine.handlers.submit import link_dependencies
 from tq.broker.machine.records import ISOLATED, Lease, LiveTask, decode_retry_policy, extras_from_record
@@ -52,6 +54,8 @@ def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> Non
         state.workflows.restore(*record)
     elif table is Table.META and key.startswith(STAGED_PREFIX):
         state.staged[record[0]] = record[1]
+    elif table is Table.META and key.startswith(HISTORY_PREFIX):
+        state.history[record[0]] = record[1]
     elif table is Table.META:
         state.version = record[3] if len(record) > 3 else BASE_VERSION
         require_supported(state.version)
@@ -159,6 +163,7 @@ def rebuild_indexes(state: MachineState) -> None:
             timers.append((held.until_ms, 0, UNIQUE, key))
     state.timers = Timers(timers)
     for session in state.sessions.values():
+        session.held = dict(sorted(session.held.items(), key=itemgetter(1)))
         session.update_availability()
 
 
@@ -205,6 +210,7 @@ def _parts(state: MachineState) -> Iterator[object]:
     yield sorted(state.unique.items())
     yield sorted(state.pauses.items())
     yield sorted(state.meter.items())
+    yield from sorted(state.history.items())
     yield from sorted(state.flow.overrides.items())
     for key_id in sorted(state.flow.keys):
         yield key_id, state.flow.keys[key_id].record()

@@ -114,7 +114,7 @@ class Session:
     """One run of a worker process.
 
     position: its number within its group.
-    held: task id -> token, for its leases.
+    held: task id -> token, for its leases, oldest first.
     revoked: (task id, token) of cancelled or timed-out attempts -> the keys that they hold. Each uses a slot
     until settled.
     weights, balances: by queue, for smooth weighted round robin. Empty unless the worker sets weights.

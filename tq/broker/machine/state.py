@@ -14,7 +14,7 @@ from copy import copy
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
-from tq.broker.machine.commands import NO_LEASE_LIMIT, Command
+from tq.broker.machine.commands import NO_LEASE_LIMIT, Command, SaveHistory
 from tq.broker.machine.effects import Effect, RevokeLease, RowValue
 from tq.broker.machine.flow.control import FlowControl
 from tq.broker.machine.flow.keys import QUEUE
@@ -174,6 +174,9 @@ class MachineState:
         self.timers = Timers()
         self.deadlines = LeaseDeadlines()
         self.meter: dict[int, MinuteCounts] = {}
+        self.history: dict[str, bytes] = {}
+        # For the engine, and not stored: the latest such command, with its log index.
+        self.last_history_save = (0, SaveHistory(()))
         self.totals = [0] * 10
         self.tiers = [0, 0, 0]
         self._policies: dict[tuple[int, int, int, int, RetryPolicy | None], TaskPolicy] = {}
@@ -207,6 +210,9 @@ class MachineState:
         self.dependents_budget = DEPENDENTS_MAX
         self.leased: list[tuple[ReadyQueue, int]] = []
         self.attempts: list[tuple[LiveTask, Attempt]] = []
+        self.attempt_sessions: list[Session] = []
+        self.completions: list[tuple[Session, int]] = []
+        self.opened_or_closed: list[Session] = []
         self.ended_records: dict[bytes, EndedRecord] = {}
         # Many tasks in one entry may depend on the same finished tasks.
         self.archive_cache: dict[bytes, EndedRecord | None] = {}

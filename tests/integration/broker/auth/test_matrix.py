@@ -51,6 +51,7 @@ from tq.messages import (
     ListLimits,
     ListNamespaces,
     ListQueues,
+    ListReleases,
     ListSchedules,
     ListSteps,
     ListTasks,
@@ -113,6 +114,7 @@ RULES: dict[str, frozenset[RequestType]] = {
             ListFailures,
             SearchTasks,
             GetTimings,
+            ListReleases,
             GroupDeadLetters,
             ListNamespaces,
         }

@@ -7,7 +7,6 @@ import pytest
 from tests.integration.broker.engine.failing import fail
 from tests.integration.broker.engine.harness import Engine, FakePeer, running_engine, spec
 from tq.broker.engine.queries.error_text import summary_line
-from tq.broker.engine.reporting.time_series import percentile
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.clock import ManualClock
@@ -121,21 +120,6 @@ async def test_queues_report_workers_per_type(engine: Engine) -> None:
     (queue,) = found.queues
     assert [tuple(one) for one in queue.task_types] == [("nobody", 2, 0), ("echo", 0, 1)]
     assert queue.stats.unserved == ("nobody",)
-
-
-@pytest.mark.parametrize(
-    ("counts", "percent", "value"),
-    [
-        ([0] * 14, 50, -1),
-        ([10] + [0] * 13, 50, 0),
-        ([0, 10] + [0] * 12, 50, 3),
-        ([0] * 13 + [4], 99, 1_800_000),
-        ([90, 0, 10] + [0] * 11, 99, 10),
-    ],
-    ids=["nothing", "within-the-first", "half-of-a-step", "beyond-the-last", "tail"],
-)
-def test_a_percentile_lies_within_its_step(counts: list[int], percent: int, value: int) -> None:
-    assert percentile(counts, percent) == pytest.approx(value, abs=1)
 
 
 # ---------------------------------------------------------------- failures

@@ -40,7 +40,7 @@ SLICE_SIZES = (
     "tq.broker.engine.reporting.counters.KINDS_ON_DEMAND_MAX",
     "tq.broker.engine.reporting.slices.SLICE_ITEMS",
     "tq.broker.engine.reporting.statistics.QUEUES_SHOWN_MAX",
-    "tq.broker.engine.reporting.time_series.KINDS_ON_DEMAND_MAX",
+    "tq.broker.engine.reporting.queue_rates.KINDS_ON_DEMAND_MAX",
     "tq.broker.engine.topics.SLICE_PUSHES",
     "tq.broker.machine.finalize.DEPENDENTS_MAX",
     "tq.broker.machine.flow.control.TICK_TASKS_MAX",

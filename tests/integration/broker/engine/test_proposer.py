@@ -214,6 +214,7 @@ def test_command_codes_are_never_reused() -> None:
         "RemoveNamespace": 62,
         "ReopenKeys": 65,
         "AppendValues": 75,
+        "SaveHistory": 85,
     }
 
 

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 from tests.integration.broker.engine.harness import running_engine, spec
-from tests.unit.broker.machine.harness import Node
-from tq.broker.engine.reporting.counters import TaskCounters
-from tq.broker.engine.reporting.timings import TimingHistory
 from tq.broker.metrics.samples import LABELS_MAX
 from tq.messages import GetTimings, Settle, SettleItem
 from tq.task import Cause
@@ -37,7 +34,7 @@ async def test_types_are_ordered_by_total_time_and_only_real_failures_count():
         ("quick", 3, 1, 1, 40, 8, 0.25),
         ("dependent", 0, 0, 1, 0, -1, None),
     ]
-    assert 500 <= found.types[0].p50_ms <= found.types[0].p99_ms <= 1000
+    assert found.types[0].p50_ms == found.types[0].p99_ms == 700
     assert found.window_ms == 708
 
 
@@ -48,19 +45,18 @@ async def test_percentiles_do_not_contradict_the_total():
         many, one = (await engine.call(GetTimings())).types
 
     assert (one.p50_ms, one.p99_ms) == (1_100, 1_100)
-    assert 1_100 <= many.p50_ms <= 1_200
+    assert (many.p50_ms, many.p99_ms) == (1_100, 1_100)
 
 
 async def test_the_window_leaves_out_earlier_attempts():
     async with running_engine() as engine:
         await attempt(engine, "early", 5, Cause.DONE)
-        for _ in range(3):
-            engine.clock.advance(60_000)
-            engine.backend.default._admin.sample()
+        engine.clock.advance(3 * 60_000)
         await attempt(engine, "late", 1, Cause.DONE)
         minute, hour = [await engine.call(GetTimings(minutes)) for minutes in (1, 60)]
 
-    assert ([one.task_type for one in minute.types], minute.window_ms) == (["late"], 60_001)
+    assert [one.task_type for one in minute.types] == ["late"]
+    assert 60_000 <= minute.window_ms < 120_000
     assert [one.task_type for one in hour.types] == ["early", "late"]
 
 
@@ -71,13 +67,3 @@ async def test_types_beyond_the_limit_share_a_row():
         types = (await engine.call(GetTimings())).types
 
     assert (len(types), types[0].task_type, types[0].completed) == (LABELS_MAX + 1, "other", 5)
-
-
-def test_the_window_never_grows_beyond_an_hour():
-    now_ms = 0
-    history = TimingHistory(TaskCounters(Node().machine.state), lambda: now_ms)
-    for _ in range(200):
-        now_ms += 60_000
-        history.sample()
-
-    assert history.timings(1_000).window_ms == 3_600_000

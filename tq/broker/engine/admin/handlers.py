@@ -15,13 +15,12 @@ from tq.broker.engine.queries.dead_letters import DeadLetterReader
 from tq.broker.engine.queries.throttle import ReadThrottle
 from tq.broker.engine.reporting.counters import TaskCounters
 from tq.broker.engine.reporting.failures import RecentFailures
+from tq.broker.engine.reporting.history.activity import Outcomes
+from tq.broker.engine.reporting.queue_rates import QueueRates
 from tq.broker.engine.reporting.slices import Job, SliceRunner
 from tq.broker.engine.reporting.statistics import build_queue_list, build_stats, build_worker_list
-from tq.broker.engine.reporting.time_series import TimeSeries
-from tq.broker.engine.reporting.timings import TimingHistory
 from tq.broker.machine.commands import ImportTasks, SetPause
 from tq.broker.machine.effects import ApplyResult
-from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.broker.storage.store import Store
@@ -29,9 +28,7 @@ from tq.clock import Clock
 from tq.messages import (
     CancelMany,
     ForgetMany,
-    GetSeries,
     GetStats,
-    GetTimings,
     GroupDeadLetters,
     Import,
     ListFailures,
@@ -40,7 +37,6 @@ from tq.messages import (
     PauseQueue,
     ResumeQueue,
     RetryMany,
-    Series,
     Stats,
 )
 
@@ -60,10 +56,11 @@ class AdminHandlers(Component):
         limits: DepthLimits,
         now_ms: Callable[[], int],
         durability: str,
-        log_tasks: Callable[[ApplyResult, list[LiveTask]], None],
+        failures: RecentFailures,
+        outcomes_of: Callable[[bytes], Outcomes],
     ) -> None:
-        """now_ms: the entry clock. log_tasks: receives finished tasks, including all dead letters."""
-        self._log_tasks = log_tasks
+        """now_ms: the entry clock. outcomes_of: returns those of a session."""
+        self._outcomes_of = outcomes_of
         self._store = store
         self._state = state
         self._registry = registry
@@ -72,11 +69,10 @@ class AdminHandlers(Component):
         self._durability = durability
         self.dead_letters = DeadLetterReader(store, reads, state, clock.monotonic_ms, loop.call_later)
         self._bulk = BulkOperations(store, reads, state, proposer, self.dead_letters, limits)
-        self._time_series = TimeSeries(state, counters, now_ms)
-        self._timings = TimingHistory(counters, now_ms)
+        self._rates = QueueRates(state, counters)
         self.throttle = ReadThrottle(reads, clock.monotonic_ns)
         self._counted_seq = 0
-        self._failures = RecentFailures()
+        self._failures = failures
         self._counters = counters
         self._slices = SliceRunner()
         self._is_polling_stats = False
@@ -85,12 +81,10 @@ class AdminHandlers(Component):
         return {
             GetStats: lambda peer, request, on_reply: self._slices.run(self._build_stats(), on_reply),
             ListWorkers: lambda peer, request, on_reply: self._slices.run(
-                build_worker_list(self._state, self._registry), on_reply
+                build_worker_list(self._state, self._registry, self._outcomes_of), on_reply
             ),
             ListQueues: self._list_queues,
-            GetSeries: lambda peer, request, on_reply: on_reply(self._time_series.series()),
-            GetTimings: lambda peer, request, on_reply: on_reply(self._timings.timings(request.minutes)),
-            ListFailures: lambda peer, request, on_reply: on_reply(self._failures.latest(request.limit)),
+            ListFailures: lambda peer, request, on_reply: on_reply(self._failures.latest(*request)),
             GroupDeadLetters: self.dead_letters.groups,
             CancelMany: self._bulk.cancel,
             RetryMany: self._bulk.retry,
@@ -103,23 +97,17 @@ class AdminHandlers(Component):
     def finish_replay(self) -> None:
         """Start reporting. Call after `TaskCounters.finish_replay`."""
         self._failures.load(self._store, self._state)
-        self._time_series.finish_replay()
-        self._timings.sample()
+        self._rates.sample(self._now_ms())
         self._counted_seq = self._state.sequence
 
     def on_applied(self, outcome: ApplyResult) -> None:
-        notable = self._counters.record(outcome)
         # Each submitted task takes a seq. An entry that changes no task still costs a commit.
         seqs, self._counted_seq = self._state.sequence - self._counted_seq, self._state.sequence
         self.throttle.count_changes(1 + seqs + len(outcome.leased) + len(outcome.ended))
-        if notable or outcome.attempts:
-            self._failures.record(outcome, notable, self._state.clock_ms)
-            self._log_tasks(outcome, notable)
 
     def sample(self) -> None:
         """Call about once a second."""
-        self._time_series.sample()
-        self._timings.sample()
+        self._rates.sample(self._now_ms())
         self.throttle.sample()
         self._counters.refresh(self._now_ms())
 
@@ -135,7 +123,7 @@ class AdminHandlers(Component):
             self._slices.run(self._build_stats(), built)
 
     def _list_queues(self, peer: Peer, request: ListQueues, on_reply: ReplyCallback) -> None:
-        rates = self._time_series.rates()
+        rates = self._rates.rates()
         job = build_queue_list(self._state, after=request.after, now_ms=self._now_ms(), rates=rates)
         self._slices.run(job, on_reply)
 
@@ -145,12 +133,8 @@ class AdminHandlers(Component):
             self._registry,
             now_ms=self._now_ms(),
             durability=self._durability,
-            rates=self._time_series.rates(),
+            rates=self._rates.rates(),
         )
-
-    def latest(self) -> Series:
-        """Return the series for the current minute only."""
-        return self._time_series.series(1)
 
     def _import(self, peer: Peer, request: Import, on_reply: ReplyCallback) -> None:
         tasks = request.tasks

@@ -1,24 +1,25 @@
 """Searches tasks by scanning the index newest first. There is no search index, so writes cost nothing more.
 
 Status, queue and type select index buckets. A time range selects seqs, because tasks are created in seq
-order; only imported tasks, up to `MachineState.imported_seq`, break that order. Arguments and metadata are
-read task by task, in short steps that `ReadThrottle` spaces out. The cursor is the last seq examined, so the
-broker keeps nothing between requests and a search can continue on another leader.
+order; only imported tasks, up to `MachineState.imported_seq`, break that order. Arguments, metadata and
+errors are read task by task, in short steps that `ReadThrottle` spaces out. The cursor is the last seq
+examined, so the broker keeps nothing between requests and a search can continue on another leader.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import NamedTuple, TypeVar
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
-from tq.broker.engine.codec import unpack_ended, unpack_metadata
+from tq.broker.engine.codec import unpack_attempt, unpack_ended, unpack_metadata
 from tq.broker.engine.component import Component
 from tq.broker.engine.queries.arguments import read_payload, searchable_text, summarize
 from tq.broker.engine.queries.batcher import STOPPING, as_error
+from tq.broker.engine.queries.error_text import excerpt
 from tq.broker.engine.queries.pagination import IndexPage, PageSearch
 from tq.broker.engine.queries.throttle import ReadThrottle
 from tq.broker.engine.queries.views import PageViews, ViewReader
@@ -30,8 +31,8 @@ from tq.broker.tables import Table
 from tq.clock import Clock
 from tq.errors import BadRequest, BrokerUnavailable
 from tq.limits import TEXT_CHARS_MAX
-from tq.messages import ListTasks, SearchPage, SearchTasks
-from tq.task import TaskView
+from tq.messages import ListTasks, SearchMatch, SearchPage, SearchTasks
+from tq.task import COMPLETED, TaskView
 
 FIRST_INDEX_ROWS, INDEX_ROWS = 200, 1_000
 """Rows per read of the index. The first is short, because a throttled request examines few."""
@@ -43,6 +44,8 @@ REQUEST_MS_MAX = 1_000
 SEARCHES_MAX = 8
 """Requests in progress. More would only wait longer for the same share of the broker."""
 BUSY_RETRY_MS = 1_000
+ATTEMPTS_SEARCHED_MAX = 10
+"""A task's latest attempts whose errors are searched."""
 
 Result = TypeVar("Result")
 
@@ -51,6 +54,16 @@ class _Match(NamedTuple):
     seq: int
     task_id: bytes
     arguments: str
+    where: SearchMatch
+
+
+class _Facts(NamedTuple):
+    """last_error: the last attempt that may have an error. reason: why it ended, unless it completed."""
+
+    task_type: str
+    created_ms: int
+    last_error: int
+    reason: str = ""
 
 
 class TaskSearcher(Component):
@@ -107,6 +120,7 @@ class _Scan:
         """Read from the index and not yet examined."""
         self._has_more_rows = True
         self._scanned = 0
+        self._where: dict[bytes, SearchMatch] = {}
 
     async def run(self) -> SearchPage:
         request = self._request
@@ -118,10 +132,14 @@ class _Scan:
             async with self._throttle.turn():
                 found += await self._step(request.limit - len(found))
             if not self._rows and not self._has_more_rows:
-                return SearchPage(tuple(found), self._scanned, 0)
+                return self._page(found, 0)
             is_spent = self._scanned >= REQUEST_ROWS_MAX or self._clock.monotonic_ms() >= deadline_ms
             if is_spent or len(found) >= request.limit:
-                return SearchPage(tuple(found), self._scanned, self._cursor)
+                return self._page(found, self._cursor)
+
+    def _page(self, found: list[TaskView], cursor: int) -> SearchPage:
+        matches = tuple(self._where[view.task_id] for view in found) if self._text else ()
+        return SearchPage(tuple(found), self._scanned, cursor, matches)
 
     async def _step(self, wanted: int) -> list[TaskView]:
         if not self._rows:
@@ -130,6 +148,7 @@ class _Scan:
             self._rows.extend(page.rows)
             self._has_more_rows = bool(page.next_cursor)
         matches = await self._read(partial(self._examine, self._live_tasks(self._rows), wanted))
+        self._where.update((match.task_id, match.where) for match in matches)
         return await self._views(matches) if matches else []
 
     async def _skip_newer_tasks(self) -> int:
@@ -142,7 +161,7 @@ class _Scan:
                 facts = None
                 if rows and rows[0][0] > low:
                     facts = await self._read(partial(self._facts, self._live_tasks(rows), rows[0][1]))
-            if facts is not None and facts[1] >= self._request.until_ms:
+            if facts is not None and facts.created_ms >= self._request.until_ms:
                 high = rows[0][0]
             else:
                 low = middle
@@ -161,7 +180,7 @@ class _Scan:
 
         def read() -> list[TaskView]:
             views = []
-            for seq, task_id, arguments in matches:
+            for seq, task_id, arguments, _ in matches:
                 if task_id in live:
                     view: TaskView | None = stored.complete(live[task_id], seq, whole=False)
                 else:
@@ -194,43 +213,60 @@ class _Scan:
             self._scanned += 1
             facts = self._facts(live, task_id)
             if facts is not None:
-                task_type, created_ms = facts
-                if created_ms < request.since_ms:
+                if facts.created_ms < request.since_ms:
                     if seq > self._state.imported_seq:
                         self._rows.clear()
                         self._has_more_rows = False
-                elif not 0 < request.until_ms <= created_ms and self._matches(seq, task_type):
-                    matches.append(_Match(seq, task_id, summarize(read_payload(self._store, seq))))
+                elif not 0 < request.until_ms <= facts.created_ms and (where := self._match(seq, facts)):
+                    matches.append(_Match(seq, task_id, summarize(read_payload(self._store, seq)), where))
             if now_ns() >= end_ns:
                 break
         return matches
 
-    def _facts(self, live: dict[bytes, LiveTask], task_id: bytes) -> tuple[str, int] | None:
-        """Return (type, creation time), or None if the task was deleted."""
+    def _facts(self, live: dict[bytes, LiveTask], task_id: bytes) -> _Facts | None:
+        """Return None if the task was deleted."""
         task = live.get(task_id) or self._state.live_tasks.get(task_id)
         if task is not None:
-            return task.policy.kind.task_type, task.created_ms
+            return _Facts(task.policy.kind.task_type, task.created_ms, task.attempts)
         value = self._store.get(Table.ENDED, task_id)
         if value is None:
             return None
         record = unpack_ended(value)
         kind = self._state.kinds_by_number.get(record.kind)
-        return None if kind is None else (kind.task_type, record.created_ms)
+        if kind is None:
+            return None
+        if record.state == COMPLETED:
+            return _Facts(kind.task_type, record.created_ms, record.attempts - 1)
+        return _Facts(kind.task_type, record.created_ms, record.attempts, record.reason)
 
-    def _matches(self, seq: int, task_type: str) -> bool:
-        """Read only what the filters need."""
+    def _match(self, seq: int, facts: _Facts) -> SearchMatch | None:
+        """Return where the text is, if the task passes every filter. Read only what they need."""
         wanted = self._request.metadata
-        needs_text = self._text not in task_type.casefold()
-        if wanted or needs_text:
-            metadata = unpack_metadata(self._store.get(Table.EXTRA, keys.seq_key(seq)))
-            pairs = [f"{key}={value}" for key, value in metadata.items()]
-            if wanted and wanted not in metadata and wanted not in pairs:
-                return False
-            needs_text = needs_text and not any(self._text in pair.casefold() for pair in pairs)
-        if not needs_text and not self._argument:
-            return True
-        arguments = searchable_text(read_payload(self._store, seq)).casefold()
-        return self._argument in arguments and (not needs_text or self._text in arguments)
+        if wanted and not any(
+            wanted in (key, f"{key}={value}") for key, value in self._metadata(seq).items()
+        ):
+            return None
+        arguments = searchable_text(read_payload(self._store, seq)) if self._argument else None
+        if arguments is not None and self._argument not in arguments.casefold():
+            return None
+        for field, text, attempt in self._texts(seq, facts, arguments):
+            if self._text in text.casefold():
+                return SearchMatch(field, excerpt(text, self._text), attempt)
+        return None
+
+    def _texts(self, seq: int, facts: _Facts, arguments: str | None) -> Iterator[tuple[str, str, int]]:
+        """Yield (field, text, attempt number). A task that succeeded at once has no error to read."""
+        yield "type", facts.task_type, 0
+        for key, value in self._metadata(seq).items():
+            yield "metadata", f"{key}={value}", 0
+        yield "arguments", arguments or searchable_text(read_payload(self._store, seq)), 0
+        for number in range(facts.last_error, 0, -1)[:ATTEMPTS_SEARCHED_MAX]:
+            if (row := self._store.get(Table.ATTEMPT, keys.attempt_key(seq, number))) is not None:
+                yield "error", unpack_attempt(row).error, number
+        yield "error", facts.reason, 0
+
+    def _metadata(self, seq: int) -> dict[str, str]:
+        return unpack_metadata(self._store.get(Table.EXTRA, keys.seq_key(seq)))
 
 
 async def _result_of(start: Callable[[Callable[[Result | Exception], None]], None]) -> Result:

@@ -1,18 +1,19 @@
 """Task counters and histograms for metrics.
 
-Applying an entry only increments integers. Values that follow from the machine's own counts, such as
+Applying an entry only increments integers, and counts each distinct duration. Those reach the histograms and
+the history once a second, or when they are read. Values that follow from the machine's own counts, such as
 submitted and pending tasks, are derived by a survey of all kinds: on demand, or in the background if there
 are many.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable
+from operator import add
 from typing import NamedTuple
 
 from tq.broker.engine.reporting.failures import INTENTIONAL
+from tq.broker.engine.reporting.history.activity import Activity, Tally
 from tq.broker.engine.reporting.slices import Job, SliceRunner, run_now, visit
 from tq.broker.engine.reporting.statistics import oldest_age_ms, startable_age_ms
 from tq.broker.machine.effects import ApplyResult
@@ -28,6 +29,8 @@ SLOW_MS = 10_000
 KINDS_ON_DEMAND_MAX = 5_000
 """With more kinds, a survey would block the loop too long. Scrapes then use the last background one."""
 SURVEY_INTERVAL_MS = 5_000
+RECENT_KINDS_MAX = 500
+"""Kinds per flush, which bounds its time."""
 _LIVE = slice(1, COMPLETED)
 
 
@@ -35,28 +38,26 @@ class _TypeCounters:
     """The counters of one task type label.
 
     ended: tasks per final state. failed: attempts that were retried. freed: tasks submitted to freed kinds.
-    errors: attempts that failed, whatever followed.
     """
 
-    __slots__ = ("ended", "errors", "failed", "freed", "label", "runs")
+    __slots__ = ("ended", "failed", "freed", "label", "runs")
 
     def __init__(self, label: str) -> None:
         self.label = label
         self.ended = [0] * (max(ENDED_STATES) + 1)
-        self.errors = self.failed = self.freed = 0
+        self.failed = self.freed = 0
         self.runs = Histogram(TASK_BOUNDS_MS)
 
 
 class _KindCounters:
-    """ended: tasks finished since start. live_before: live tasks at start. waits: set at the first lease."""
+    """ended: tasks finished since start. live_before: live tasks at start."""
 
-    __slots__ = ("ended", "kind", "live_before", "of_type", "waits")
+    __slots__ = ("ended", "kind", "live_before", "of_type")
 
     def __init__(self, kind: ReadyQueue, of_type: _TypeCounters) -> None:
         self.kind = kind
         self.of_type = of_type
         self.ended = self.live_before = 0
-        self.waits: Histogram | None = None
 
     @property
     def submitted(self) -> int:
@@ -72,24 +73,20 @@ class _Survey(NamedTuple):
     startable_ms: dict[str, int]
 
 
-class CounterTotals(NamedTuple):
-    """Totals since start. A manual retry counts as submitted; waits and runs are histogram buckets."""
+class _Recent:
+    """What one kind has added since the last flush.
 
-    submitted: int
-    completed: int
-    failed: int
-    waits: list[int]
-    runs: list[int]
+    ended: tasks per final state. waits, runs: milliseconds -> how often. tally: its failures.
+    """
 
+    __slots__ = ("counters", "ended", "runs", "tally", "waits")
 
-class TypeTotals(NamedTuple):
-    """One task type label's totals since start. runs: histogram buckets, which sum to `run_ms`."""
-
-    completed: int
-    errors: int
-    dead_lettered: int
-    run_ms: int
-    runs: tuple[int, ...]
+    def __init__(self, counters: _KindCounters) -> None:
+        self.counters = counters
+        self.ended = [0] * (max(ENDED_STATES) + 1)
+        self.waits: dict[int, int] = {}
+        self.runs: dict[int, int] = {}
+        self.tally = Tally()
 
 
 class TaskCounters:
@@ -105,7 +102,10 @@ class TaskCounters:
         self._by_type: dict[str, _TypeCounters] = {}
         self._waits: dict[str, Histogram] = {}
         self._by_kind: dict[int, _KindCounters] = {}
-        self._live_before = sum(self._state.totals[_LIVE])
+        self._recent: dict[ReadyQueue, _Recent] = {}
+        self._activity = Activity(0)
+        self._live = sum(self._state.totals[_LIVE])
+        self._tiers = self._state.tiers.copy()
         self._last_survey = _Survey(Counter(), Counter(), {}, {})
 
     def finish_replay(self) -> None:
@@ -115,41 +115,55 @@ class TaskCounters:
             self._counters_for(kind).live_before = sum(kind.counts[_LIVE])
         self._last_survey = run_now(self._survey(self._state.clock_ms))
 
+    def count_into(self, activity: Activity) -> None:
+        """Count the entries from now on into `activity` too."""
+        self._flush()
+        self._activity = activity
+
+    def activity(self) -> Activity:
+        """Bring the one that `count_into` was given up to date, and return it."""
+        self._flush()
+        return self._activity
+
     def record(self, outcome: ApplyResult) -> list[LiveTask]:
         """Count an entry, and return its dead-lettered and slow tasks for logging."""
+        state = self._state
+        live, self._tiers = sum(state.totals[_LIVE]), state.tiers.copy()
+        self._activity.submitted += max(live - self._live + len(outcome.ended), 0)
+        self._live = live
         if outcome.leased:
             self._count_waits(outcome.leased)
         notable = self._count_ends(outcome) if outcome.ended else []
         for task, attempt in outcome.attempts:
-            counters = self._counters_for(task.policy.kind).of_type
-            counters.runs.observe(attempt.ended_ms - attempt.started_ms)
-            counters.failed += task.state == RETRYING
-            counters.errors += attempt.cause not in INTENTIONAL
+            recent, ms = self._recent_for(task.policy.kind), attempt.ended_ms - attempt.started_ms
+            recent.runs[ms] = recent.runs.get(ms, 0) + 1
+            recent.counters.of_type.failed += task.state == RETRYING
+            recent.tally.failed += attempt.cause not in INTENTIONAL
+        if notable:
+            attempted = {task.seq for task, _ in outcome.attempts}
+            for task in notable:
+                if task.state == DEAD_LETTER and task.seq not in attempted:
+                    self._recent_for(task.policy.kind).tally.passed_on += 1
         return notable
 
-    # An entry's tasks mostly share a kind and a duration, so these loops cache the last look-up.
+    # An entry's tasks mostly share a kind, so these loops cache the last look-up.
 
     def _count_waits(self, leased: list[tuple[ReadyQueue, int]]) -> None:
         last: ReadyQueue | None = None
-        last_ms = -1
         for kind, ms in leased:
             if kind is not last:
-                last, waits = kind, self._waits_of(kind)
-            if ms != last_ms:
-                last_ms, bucket = ms, bisect_left(TASK_BOUNDS_MS, ms)
-            waits.counts[bucket] += 1
-            waits.total += ms
+                last, waits = kind, self._recent_for(kind).waits
+            waits[ms] = waits.get(ms, 0) + 1
 
     def _count_ends(self, outcome: ApplyResult) -> list[LiveTask]:
         notable: list[LiveTask] = []
         archived = outcome.archived
         last: ReadyQueue | None = None
-        last_ms = -1
         for task in outcome.ended:
             kind, end = task.policy.kind, task.state
             if kind is not last:
-                last, counters = kind, self._counters_for(kind)
-                ended, runs = counters.of_type.ended, counters.of_type.runs
+                last, recent = kind, self._recent_for(kind)
+                counters, ended, runs = recent.counters, recent.ended, recent.runs
             counters.ended += 1
             ended[end] += 1
             # Successful attempts are timed from the record; the others are in `attempts`.
@@ -158,18 +172,48 @@ class TaskCounters:
                 if record is None or not record.attempts:  # a chain or group makes no attempt
                     continue
                 ms = record.ended_ms - record.started_ms
-                if ms != last_ms:
-                    last_ms, bucket = ms, bisect_left(TASK_BOUNDS_MS, ms)
-                runs.counts[bucket] += 1
-                runs.total += ms
+                runs[ms] = runs.get(ms, 0) + 1
                 if ms > SLOW_MS:
                     notable.append(task)
             elif end == DEAD_LETTER:
                 notable.append(task)
         return notable
 
+    def _recent_for(self, kind: ReadyQueue) -> _Recent:
+        found = self._recent.get(kind)
+        if found is None:
+            if len(self._recent) >= RECENT_KINDS_MAX:
+                self._flush_kinds()
+            found = self._recent[kind] = _Recent(self._counters_for(kind))
+        return found
+
+    def _flush(self) -> None:
+        self._activity.set_depths(tuple(self._tiers))
+        self._flush_kinds()
+
+    def _flush_kinds(self) -> None:
+        activity = self._activity
+        for kind, recent in self._recent.items():
+            of_type, tally = recent.counters.of_type, recent.tally
+            if recent.waits:
+                label = self._queue_labels.of(kind.queue)
+                waits = self._waits.get(label) or self._waits.setdefault(label, Histogram(TASK_BOUNDS_MS))
+                for ms, count in recent.waits.items():
+                    waits.observe(ms, count)
+                    activity.waits.observe(ms, count)
+            for ms, count in recent.runs.items():
+                of_type.runs.observe(ms, count)
+                tally.runs.observe(ms, count)
+            if recent.runs or any(recent.ended):
+                of_type.ended = list(map(add, of_type.ended, recent.ended))
+                tally.completed, tally.dead_lettered = recent.ended[COMPLETED], recent.ended[DEAD_LETTER]
+                activity.of_type(kind.task_type).merge(tally)
+                activity.total.merge(tally)
+        self._recent.clear()
+
     def measures(self, *, now_ms: int, workers: int, commits: Histogram) -> BackendSamples:
         """Collect all metrics. now_ms: the entry clock."""
+        self._flush()
         if not self._has_many_kinds and not self._is_surveying:
             self._last_survey = run_now(self._survey(now_ms))
         survey, totals = self._last_survey, self._state.totals
@@ -193,11 +237,12 @@ class TaskCounters:
         )
 
     def refresh(self, now_ms: int) -> None:
-        """Start a background survey if one is needed and due. Call about once a second."""
+        """Flush, and start a background survey if one is needed and due. Call about once a second."""
 
         def surveyed(survey: _Survey) -> None:
             self._last_survey, self._is_surveying = survey, False
 
+        self._flush()
         is_due = now_ms - self._surveyed_ms >= SURVEY_INTERVAL_MS
         if is_due and self._has_many_kinds and not self._is_surveying:
             self._is_surveying, self._surveyed_ms = True, now_ms
@@ -237,31 +282,6 @@ class TaskCounters:
         yield from visit(self._by_kind.values(), add)
         return survey
 
-    def total(self) -> CounterTotals:
-        """Sum the counters of all task types."""
-        types = self._by_type.values()
-        return CounterTotals(
-            submitted=sum(self._state.totals[_LIVE])
-            - self._live_before
-            + sum(sum(one.ended) for one in types),
-            completed=sum(one.ended[COMPLETED] for one in types),
-            failed=sum(one.failed + one.ended[DEAD_LETTER] for one in types),
-            waits=_sum(self._waits.values()),
-            runs=_sum(one.runs for one in types),
-        )
-
-    def by_type(self) -> dict[str, TypeTotals]:
-        return {
-            label: TypeTotals(
-                one.ended[COMPLETED],
-                one.errors,
-                one.ended[DEAD_LETTER],
-                one.runs.total,
-                tuple(one.runs.counts),
-            )
-            for label, one in self._by_type.items()
-        }
-
     def by_queue(self) -> dict[str, tuple[int, int]]:
         """Return queue -> (submitted, finished) since start."""
         found: dict[str, tuple[int, int]] = {}
@@ -289,16 +309,3 @@ class TaskCounters:
                 self._by_type[label] = _TypeCounters(label)
             found = self._by_kind[kind.number] = _KindCounters(kind, self._by_type[label])
         return found
-
-    def _waits_of(self, kind: ReadyQueue) -> Histogram:
-        counters = self._counters_for(kind)
-        if counters.waits is None:
-            label = self._queue_labels.of(kind.queue)
-            counters.waits = self._waits.setdefault(label, Histogram(TASK_BOUNDS_MS))
-        return counters.waits
-
-
-def _sum(histograms: Iterable[Histogram]) -> list[int]:
-    return [sum(counts) for counts in zip(*(one.counts for one in histograms), strict=True)] or [0] * (
-        len(TASK_BOUNDS_MS) + 1
-    )

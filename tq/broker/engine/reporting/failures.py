@@ -1,6 +1,7 @@
 """An in-memory list of the most recent failed attempts, seeded at start from the newest dead letters.
 
-A chain or group that only passed on the failure of a member is left out.
+Each release has its own list too, so that other failures do not crowd out its own. A chain or group that
+only passed on the failure of a member is left out.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from tq.broker.machine.state import INDEX_CLASS, MachineState
 from tq.broker.storage import keys
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
-from tq.limits import FAILURES_MAX
+from tq.limits import FAILURES_MAX, RELEASES_MAX
 from tq.messages import Failure, Failures
 from tq.task import DEAD_LETTER, Cause
 
@@ -33,6 +34,8 @@ INTENTIONAL = frozenset({Cause.RELEASED, Cause.SNOOZED, Cause.CANCELLED})
 class RecentFailures:
     def __init__(self) -> None:
         self._failures: deque[Failure] = deque(maxlen=FAILURES_MAX)
+        self._by_release: dict[str, deque[Failure]] = {}
+        """The release that failed last is last."""
 
     def record(self, outcome: ApplyResult, notable: Iterable[LiveTask], now_ms: int) -> None:
         """Record an entry's failures. notable: finished tasks, including all dead letters."""
@@ -44,6 +47,7 @@ class RecentFailures:
                     task.policy.kind,
                     task.state,
                     (attempt.number, attempt.worker_id, attempt.cause, attempt.error, attempt.ended_ms),
+                    attempt.release,
                 )
         for task in notable:
             if task.state == DEAD_LETTER and task.seq not in attempted:
@@ -58,8 +62,9 @@ class RecentFailures:
                     (task.attempts, "", NO_ATTEMPT, reason, now_ms),
                 )
 
-    def latest(self, limit: int) -> Failures:
-        return Failures(tuple(islice(reversed(self._failures), limit)))
+    def latest(self, limit: int, release: str = "") -> Failures:
+        failures = self._by_release.get(release, deque()) if release else self._failures
+        return Failures(tuple(islice(reversed(failures), limit)))
 
     def load(self, store: Store, state: MachineState) -> None:
         """Seed the list with up to FAILURES_MAX stored dead letters."""
@@ -79,30 +84,33 @@ class RecentFailures:
             if record.cause_id and not record.attempts:
                 continue
             row = store.get(Table.ATTEMPT, keys.attempt_key(record.seq, record.attempts))
-            cause, error = NO_ATTEMPT, record.reason
+            cause, error, release = NO_ATTEMPT, record.reason, ""
             if row is not None:
                 attempt = unpack_attempt(row)
-                cause, error = attempt.cause, attempt.error
+                cause, error, release = attempt.cause, attempt.error, attempt.release
             details = (record.attempts, record.worker_id, cause, error, record.ended_ms)
-            found.append((record.ended_ms, task_id, state.kinds_by_number[record.kind], details))
-        for _, task_id, kind, details in sorted(found, key=lambda one: one[0]):
-            self._add(task_id, kind, DEAD_LETTER, details)
+            found.append((record.ended_ms, task_id, state.kinds_by_number[record.kind], details, release))
+        for _, task_id, kind, details, release in sorted(found, key=lambda one: one[0]):
+            self._add(task_id, kind, DEAD_LETTER, details, release)
 
     def _add(
-        self, task_id: bytes, kind: ReadyQueue, task_state: int, details: tuple[int, str, int, str, int]
+        self,
+        task_id: bytes,
+        kind: ReadyQueue,
+        task_state: int,
+        details: tuple[int, str, int, str, int],
+        release: str = "",
     ) -> None:
         """details: (attempt number, worker id, cause, error, timestamp)"""
         number, worker_id, cause, error, at_ms = details
-        self._failures.append(
-            Failure(
-                at_ms,
-                task_id,
-                kind.task_type,
-                kind.queue,
-                task_state,
-                number,
-                worker_id,
-                cause,
-                summary_line(error),
-            )
+        line = summary_line(error)
+        failure = Failure(
+            at_ms, task_id, kind.task_type, kind.queue, task_state, number, worker_id, cause, line, release
         )
+        self._failures.append(failure)
+        if release:
+            own = self._by_release.pop(release, None) or deque(maxlen=FAILURES_MAX)
+            own.append(failure)
+            self._by_release[release] = own
+            if len(self._by_release) > RELEASES_MAX:
+                del self._by_release[next(iter(self._by_release))]

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
+from operator import attrgetter
 
+from tq.broker.engine.reporting.history.activity import Outcomes
 from tq.broker.engine.reporting.slices import Job, visit, visit_groups
 from tq.broker.machine.finalize import MINUTE_MS
 from tq.broker.machine.flow.control import FlowControl
@@ -14,7 +16,8 @@ from tq.broker.machine.records import LiveTask
 from tq.broker.machine.sessions import Session
 from tq.broker.machine.state import MachineState
 from tq.broker.sessions.registry import WorkerRegistry
-from tq.messages import Queues, QueueStats, QueueView, Stats, TypeStats, Workers, WorkerView
+from tq.messages import Queues, QueueStats, QueueView, RunningTask, Stats, TypeStats, Workers, WorkerView
+from tq.messages.flow import BROKEN, PAUSED
 from tq.task import (
     BLOCKED,
     CANCELLED,
@@ -32,6 +35,8 @@ QUEUES_SHOWN_MAX = 5_000
 """Queues per reply, which bounds the time to encode it."""
 TYPES_SHOWN_MAX = 100
 """Task types listed per queue."""
+CLOSED_KEYS_NAMED_MAX = 5
+"""Closed keys whose limits are named."""
 _UNKNOWN = (-1, -1)
 
 
@@ -63,6 +68,8 @@ def build_stats(
             state.sessions.values(),
             lambda some: needing_slots.extend(_needs_slots(state, registry, one) for one in some),
         )
+    longest = (yield from _find_longest_running(state, now_ms)) if totals[IN_PROGRESS] else None
+    closed = state.flow.closed_ids.page(("", "", ""), CLOSED_KEYS_NAMED_MAX)
     since = now_ms // MINUTE_MS - HOUR_MINUTES
     minutes = [counts for minute, counts in state.meter.items() if minute > since]
     completed = sum(counts.completed for counts in minutes)
@@ -90,7 +97,27 @@ def build_stats(
         omitted_queues=omitted,
         propagated_count=min(sum(propagated), totals[DEAD_LETTER]),
         workers_needing_slots=sum(needing_slots),
+        longest_running=longest,
+        paused_keys=state.flow.closed_counts[PAUSED],
+        broken_keys=state.flow.closed_counts[BROKEN],
+        closed_limits=tuple(dict.fromkeys(name for name, _, _ in closed)),
     )
+
+
+def _find_longest_running(state: MachineState, now_ms: int) -> Job[RunningTask | None]:
+    """A session holds its leases oldest first, so only one task per worker is compared."""
+    found: list[RunningTask] = []
+
+    def compare(sessions: list[Session]) -> None:
+        firsts = (state.live_tasks[next(iter(session.held))] for session in sessions if session.held)
+        # A running task last changed state when it was leased.
+        task = min(firsts, key=attrgetter("updated_ms", "seq"), default=None)
+        if task is not None and (lease := task.lease) is not None:
+            running_ms = max(now_ms - lease.started_ms, 0)
+            found.append(RunningTask(task.task_id, task.policy.kind.task_type, lease.worker_id, running_ms))
+
+    yield from visit(state.sessions.values(), compare)
+    return max(found, key=attrgetter("running_ms"), default=None)
 
 
 def _needs_slots(state: MachineState, registry: WorkerRegistry, session: Session) -> bool:
@@ -210,15 +237,22 @@ def _front_age_ms(kind: ReadyQueue, keyed: list[LiveTask], now_ms: int) -> int:
     return max(now_ms - min(since), 0) if since else 0
 
 
-def build_worker_list(state: MachineState, registry: WorkerRegistry) -> Job[Workers]:
+def build_worker_list(
+    state: MachineState, registry: WorkerRegistry, outcomes_of: Callable[[bytes], Outcomes]
+) -> Job[Workers]:
     views: list[WorkerView] = []
     yield from visit(
-        state.sessions.values(), lambda some: views.extend(_worker_view(state, registry, one) for one in some)
+        state.sessions.values(),
+        lambda some: views.extend(
+            _worker_view(state, registry, one, outcomes_of(one.session_id)) for one in some
+        ),
     )
     return Workers(tuple(views))
 
 
-def _worker_view(state: MachineState, registry: WorkerRegistry, session: Session) -> WorkerView:
+def _worker_view(
+    state: MachineState, registry: WorkerRegistry, session: Session, outcomes: Outcomes
+) -> WorkerView:
     presence = registry.presence(session.session_id)
     if presence is None or presence.peer is None:
         status = "disconnected"
@@ -240,4 +274,7 @@ def _worker_view(state: MachineState, registry: WorkerRegistry, session: Session
         last_heartbeat_ms=presence.last_seen_wall_ms if presence else 0,
         connected_ms=presence.connected_ms if presence else 0,
         needs_slots=_needs_slots(state, registry, session),
+        release=session.release,
+        completed=outcomes.completed,
+        failed=outcomes.failed,
     )

@@ -45,6 +45,7 @@ def open_session(state: MachineState, command: OpenSession) -> Registered:
     longer owns are returned as lost, so that it stops those tasks.
     """
     session = _session_of(state, command)
+    state.opened_or_closed.append(session)
     held, listed = session.held, frozenset(command.holds)
     _review_revoked(state, session, listed)
     lost = tuple(one for one in command.holds if held.get(one[0]) != one[1] and one not in session.revoked)
@@ -114,6 +115,7 @@ def close_session(state: MachineState, command: CloseSession) -> Done:
     for revoked in list(session.revoked):
         state.end_revoked(session, revoked)
     del state.sessions[command.session_id]
+    state.opened_or_closed.append(session)
     leave_group(state, session)
     state.changed_sessions.pop(command.session_id, None)
     state.write(Table.SESSION, session.session_id, None)

@@ -36,7 +36,7 @@ def settle_tasks(state: MachineState, command: SettleTasks) -> Settled:
     if session is None:
         return Settled(bytes([SETTLED_LEASE_LOST]) * len(command.items))
     codes = bytearray()
-    held, tasks = session.held, state.live_tasks
+    held, tasks, runs_before = session.held, state.live_tasks, len(state.runs_ms)
     for item in command.items:
         if held.get(item[0]) == item[1]:
             if item[6]:
@@ -47,6 +47,7 @@ def settle_tasks(state: MachineState, command: SettleTasks) -> Settled:
             continue
         codes.append(SETTLED_LEASE_LOST)
         state.end_revoked(session, (item[0], item[1]))
+    state.completions.append((session, len(state.runs_ms) - runs_before))
     session.update_availability()
     return Settled(bytes(codes))
 

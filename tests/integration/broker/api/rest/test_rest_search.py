@@ -17,7 +17,7 @@ INVALID = {
     "/search?since=2030-01-02&until=2030-01-01": "since must be earlier",
     "/search?limit=101": "limit",
     "/search?cursor=x": "cursor",
-    "/timings?minutes=61": "minutes",
+    "/timings?minutes=10081": "minutes",
 }
 
 

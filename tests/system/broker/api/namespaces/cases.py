@@ -48,7 +48,7 @@ def registration():
 def _samples():
     shows = (m.GetTask, m.ListTasks, m.SearchTasks, m.GetTimings, m.GetStats, m.ListWorkers, m.ListQueues)
     shows += (m.ListFailures, m.GroupDeadLetters, m.ListLimits, m.ListSchedules, m.GetWorkflow, m.KvGet)
-    shows += (m.KvList, m.Claim)
+    shows += (m.KvList, m.Claim, m.ListReleases)
     changes = (m.Cancel, m.CancelMany, m.PauseQueue, m.SetLimit, m.ReopenLimit, m.DrainWorker, m.Unsubscribe)
     changes += (m.PauseSchedule, m.DeleteSchedule, m.KvDelete, m.SetCapacity, m.Deregister)
     evidence = {

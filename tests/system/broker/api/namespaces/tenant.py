@@ -39,7 +39,9 @@ class Tenant:
             self._task(DONE, marker),
             self._task(RUNNING, marker),
         )
-        register = m.Register(SESSION, "w", ("default",), (marker,), 0, (), HEARTBEAT_MS_MAX, host=marker)
+        register = m.Register(
+            SESSION, "w", ("default",), (marker,), 0, (), HEARTBEAT_MS_MAX, host=marker, release=marker
+        )
         self.worker.ask_all(m.Submit(tasks), register)
         tokens = {task.task_id: task.token for task in self.worker.ask(m.Claim(3)).tasks}
         ends = (

@@ -26,17 +26,30 @@ export const namespaces = async () => (await call('GET', `${API}/namespaces`)).n
 /** @param {Signal} [signal] @returns {Promise<import('./types.js').Stats>} */
 export const stats = (signal) => call('GET', `${API}/stats`, { signal });
 
-/** @param {Signal} [signal] @returns {Promise<import('./schemas.js').SeriesShown>} */
-export const series = (signal) => call('GET', `${API}/series`, { signal });
+/**
+ * @param {{minutes?: string|null, task_type?: string|null}} query
+ * @param {Signal} [signal]
+ * @returns {Promise<import('./schemas.js').SeriesShown>}
+ */
+export const series = (query, signal) => call('GET', `${API}/series`, { query, signal });
+
+/**
+ * Null if the broker does not track releases.
+ * @param {string|null} minutes null is a week
+ * @param {Signal} [signal]
+ * @returns {Promise<import('./schemas.js').ReleaseList|null>}
+ */
+export const releases = (minutes, signal) =>
+  call('GET', `${API}/releases`, { query: { minutes }, signal }).catch(nullIfUnsupported);
 
 /**
  * The latest failed attempts, newest first.
- * @param {number} limit
+ * @param {{limit: number, release?: string}} query
  * @param {Signal} [signal]
  * @returns {Promise<import('./schemas.js').FailureShown[]>}
  */
-export const failures = async (limit, signal) =>
-  (await call('GET', `${API}/failures`, { query: { limit }, signal })).failures;
+export const failures = async (query, signal) =>
+  (await call('GET', `${API}/failures`, { query, signal })).failures;
 
 /** @param {Signal} [signal] @returns {Promise<import('./schemas.js').ClusterShown>} */
 export const cluster = (signal) => call('GET', `${API}/cluster`, { signal });

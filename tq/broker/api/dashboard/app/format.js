@@ -50,12 +50,13 @@ export function duration(ms) {
   return second === '' ? first : `${first} ${second}`;
 }
 
-/** A rounded estimate: `≈ 40 ms`, `≈ 1.5 s`, `≈ 3 min`. @param {number} ms */
+/** An estimate, rounded by at most 2.5 %: `< 1 ms`, `≈ 40 ms`, `≈ 1.25 s`, `≈ 3.5 min`. @param {number} ms */
 export function approximate(ms) {
-  if (ms >= 3_600_000) return `≈ ${short(Math.round(ms / 360_000) / 10)} h`;
-  if (ms >= 60_000) return `≈ ${Math.round(ms / 60_000)} min`;
-  const digits = Number(ms.toPrecision(2));
-  return digits < 1000 ? `≈ ${digits} ms` : `≈ ${short(digits / 1000)} s`;
+  if (ms < 1) return '< 1 ms';
+  const [size, unit] = UNITS.find(([each]) => ms >= each) ?? [1, 'ms'];
+  const value = ms / size;
+  const digits = String(value).startsWith('1') ? 3 : 2;
+  return `≈ ${Number(value.toPrecision(digits))} ${unit === 'm' ? 'min' : unit}`;
 }
 
 /** The two largest units. @param {number} ms @returns {[string, string]} */

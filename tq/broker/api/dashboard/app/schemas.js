@@ -19,6 +19,7 @@
  * @property {string|null} error
  * @property {number} fencing_token
  * @property {string|null} logs
+ * @property {string} [release] Its worker's, for an unsuccessful attempt. Default: `""`.
  */
 
 /**
@@ -112,6 +113,14 @@
  */
 
 /**
+ * The first worker of a new release, or the return of a release that had been replaced.
+ * @typedef {object} DeployShown
+ * @property {string} at
+ * @property {string} release
+ * @property {boolean} is_rollback
+ */
+
+/**
  * @typedef {object} Depths
  * @property {Array<number|null>} high
  * @property {Array<number|null>} normal
@@ -148,6 +157,7 @@
  * @property {string|null} worker_id
  * @property {string} outcome
  * @property {string|null} error
+ * @property {string|null} [release]
  */
 
 /**
@@ -344,6 +354,29 @@
  */
 
 /**
+ * Releases, newest first, and deploys, oldest first. The counts include workers without one.
+ * @typedef {object} ReleaseList
+ * @property {Array<ReleaseShown>} releases
+ * @property {Array<DeployShown>} deploys
+ * @property {number} window_seconds
+ * @property {number} completed
+ * @property {number} failed
+ */
+
+/**
+ * `failed` counts attempts, and `error_rate` is their fraction.
+ * @typedef {object} ReleaseShown
+ * @property {string} release
+ * @property {number} workers
+ * @property {number} completed
+ * @property {number} failed
+ * @property {number|null} error_rate
+ * @property {boolean} is_suspect It fails much more often than the other workers.
+ * @property {string} first_seen
+ * @property {string} last_seen
+ */
+
+/**
  * @typedef {object} Reopened
  * @property {number} keys How many were closed.
  * @property {boolean} has_more More keys are closed; send the request again.
@@ -357,6 +390,20 @@
  * @property {number} cap_seconds
  * @property {number} jitter
  * @property {Array<number>} delays_seconds
+ */
+
+/**
+ * @typedef {object} RunTimes
+ * @property {Array<number|null>} p50
+ * @property {Array<number|null>} p99
+ */
+
+/**
+ * @typedef {object} RunningTaskShown
+ * @property {string} task_id
+ * @property {string} task_type
+ * @property {string} worker_id
+ * @property {number} running_ms
  */
 
 /**
@@ -397,15 +444,25 @@
  */
 
 /**
+ * Where `text` was found. `attempt` is the number of the one whose error has it.
+ * @typedef {object} SearchMatchShown
+ * @property {'type'|'metadata'|'arguments'|'error'} field
+ * @property {string} excerpt
+ * @property {number|null} attempt
+ */
+
+/**
  * The matches among `scanned` tasks. `next_cursor` is null once the scan is complete.
  * @typedef {object} SearchResults
  * @property {Array<TaskShown>} tasks
  * @property {number} scanned
  * @property {string|null} next_cursor
+ * @property {Array<SearchMatchShown>} [matches] One for each task, if `text` was given. Default: `[]`.
  */
 
 /**
- * Per-minute values, null if unknown. `failed` counts attempts; `depth` is taken at the minute's end.
+ * One value per step, null if unknown. `failed` counts attempts; `depth` is taken at the end of a minute, or
+ * at the peak of a longer step.
  * @typedef {object} SeriesShown
  * @property {string} now
  * @property {string} start
@@ -415,6 +472,8 @@
  * @property {Array<number|null>} failed
  * @property {Depths} depth
  * @property {LatencyShown} latency
+ * @property {RunTimes} run_ms
+ * @property {Array<DeployShown>} deploys
  */
 
 /**
@@ -440,6 +499,10 @@
  * @property {string} durability
  * @property {number} [omitted_queues] Default: `0`.
  * @property {Tiers} queue_depth_by_priority
+ * @property {RunningTaskShown|null} [longest_running]
+ * @property {number} [paused_keys] Keys of limits that a task has paused. Default: `0`.
+ * @property {number} [broken_keys] Keys whose breaker is open. Default: `0`.
+ * @property {Array<string>} [closed_limits] The first few limits with such a key. Default: `[]`.
  */
 
 /**
@@ -601,7 +664,7 @@
  */
 
 /**
- * `failed` counts attempts, and `error_rate` is their fraction. Percentiles are estimates.
+ * `failed` counts attempts, and `error_rate` is their fraction. Percentiles are within 5 %.
  * @typedef {object} TypeTimingsShown
  * @property {string} task_type
  * @property {number} completed
@@ -644,6 +707,10 @@
  * @property {string|null} connected_at
  * @property {boolean} [needs_slots] Tasks wait for its fixed number of slots while its CPU is idle. Default:
  * `false`.
+ * @property {string|null} [release]
+ * @property {number} [completed] Attempts since it or the broker started. Default: `0`.
+ * @property {number} [failed] Default: `0`.
+ * @property {number|null} [error_rate]
  */
 
 /**

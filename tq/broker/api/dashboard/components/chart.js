@@ -1,5 +1,5 @@
 /**
- * @file Stacked bar and area charts. The SVG stretches to fit, so labels are HTML. The pointer and arrow keys
+ * @file Bar and area charts, with marks for events. The SVG stretches to fit, so labels are HTML. The pointer and arrow keys
  * select a step.
  */
 
@@ -11,6 +11,15 @@ const HEIGHT = 140;
 const GAP = 1.5;
 const FACTORS = [1, 1.5, 2, 3, 4, 5, 6, 8, 10];
 const time = new Intl.DateTimeFormat(undefined, { hour: '2-digit', minute: '2-digit' });
+const dayAndTime = new Intl.DateTimeFormat(undefined, {
+  weekday: 'short',
+  hour: '2-digit',
+  minute: '2-digit',
+});
+const day = new Intl.DateTimeFormat(undefined, { month: 'short', day: 'numeric' });
+const HOUR_MS = 3_600_000;
+/** The latest marks that are named below the chart. */
+const MARKS_NAMED_MAX = 3;
 
 /** @typedef {{label: string, kind: string, points: import('../app/types.js').Points}} Layer */
 
@@ -19,9 +28,11 @@ const time = new Intl.DateTimeFormat(undefined, { hour: '2-digit', minute: '2-di
  * @property {string} name
  * @property {string} title
  * @property {string} last label of the final step
- * @property {'bars'|'area'} shape
+ * @property {'bars'|'area'|'ranges'} shape `ranges` are bars whose layers all start at zero
  * @property {Layer[]} layers the first is at the bottom
- * @property {Layer} [line] drawn above them, not stacked
+ * @property {Layer[]} [lines] drawn above them, not stacked
+ * @property {{atMs: number, label: string}[]} marks oldest first
+ * @property {(value: number) => string} [format] for values that are not counts
  * @property {number} startMs
  * @property {number} stepMs
  * @property {{at: number|null}} cursor the selected step; mutated by the chart
@@ -31,10 +42,12 @@ const time = new Intl.DateTimeFormat(undefined, { hour: '2-digit', minute: '2-di
 /** @param {Chart} chart @returns {HTMLElement} */
 export function chart(chart) {
   const steps = chart.layers[0]?.points.length ?? 0;
+  const layers = chart.shape === 'ranges' ? differences(chart.layers) : chart.layers;
   const totals = Array.from({ length: steps }, (_, at) =>
-    chart.layers.reduce((sum, layer) => sum + (layer.points[at] ?? 0), 0),
+    layers.reduce((sum, layer) => sum + (layer.points[at] ?? 0), 0),
   );
-  const top = ceiling(Math.max(0, ...totals, ...(chart.line?.points ?? []).map((value) => value ?? 0)));
+  const lines = (chart.lines ?? []).flatMap((line) => line.points.map((value) => value ?? 0));
+  const top = ceiling(Math.max(0, ...totals, ...lines));
   const shown = chart.cursor.at ?? steps - 1;
   return h(
     'figure',
@@ -43,22 +56,56 @@ export function chart(chart) {
     h(
       'div',
       { class: 'plot' },
-      h('span', { class: 'top', 'aria-hidden': 'true' }, compactCount(top)),
-      picture(chart, totals, top, shown),
+      h('span', { class: 'top', 'aria-hidden': 'true' }, (chart.format ?? compactCount)(top)),
+      picture(chart, layers, totals, top, shown),
     ),
     h(
       'div',
       { class: 'axis', 'aria-hidden': 'true' },
       axis(chart, steps).map((label) => h('span', null, label)),
     ),
+    markList(chart, steps),
   );
 }
 
-/** @param {Chart} chart @param {number[]} totals @param {number} top @param {number} shown */
-function picture(chart, totals, top, shown) {
+/** What each layer adds to the one below it. @param {Layer[]} layers */
+function differences(layers) {
+  return layers.map((layer, place) => ({
+    ...layer,
+    points: layer.points.map((value, at) => value && value - (layers[place - 1]?.points[at] ?? 0)),
+  }));
+}
+
+/** The marks in view, each with its place in steps. @param {Chart} chart @param {number} steps */
+function placedMarks({ marks, startMs, stepMs }, steps) {
+  return marks
+    .filter((mark) => mark.atMs >= startMs)
+    .map((mark) => ({ ...mark, at: Math.min((mark.atMs - startMs) / stepMs, steps - 0.01) }));
+}
+
+/** Name the marks of the selected step, or else the latest. @param {Chart} chart @param {number} steps */
+function markList(chart, steps) {
+  const all = placedMarks(chart, steps);
+  if (all.length === 0) return null;
+  const selected = all.filter((mark) => Math.floor(mark.at) === chart.cursor.at);
+  const items = (selected.length > 0 ? selected : all)
+    .slice(-MARKS_NAMED_MAX)
+    .map((mark) =>
+      h('li', null, h('i', { 'aria-hidden': 'true' }), `${when(chart, mark.atMs)} ${mark.label}`),
+    );
+  return h('ul', { class: 'marks', 'data-test': `marks-${chart.name}` }, items);
+}
+
+/** @param {Chart} chart @param {number} ms */
+function when(chart, ms) {
+  return (chart.stepMs > 60_000 ? dayAndTime : time).format(ms);
+}
+
+/** @param {Chart} chart @param {Layer[]} layers @param {number[]} totals @param {number} top @param {number} shown */
+function picture(chart, layers, totals, top, shown) {
   const steps = totals.length;
   const width = WIDTH / Math.max(1, steps);
-  const shapes = chart.shape === 'bars' ? bars(chart, width, top) : areas(chart, width, top);
+  const shapes = chart.shape === 'area' ? areas(chart, width, top) : bars(layers, width, top);
   return s(
     'svg',
     {
@@ -87,15 +134,18 @@ function picture(chart, totals, top, shown) {
       ? null
       : s('rect', { class: 'cursor', x: shown * width, y: 0, width, height: HEIGHT }),
     shapes,
-    chart.line === undefined ? null : lineOf(chart.line, width, top),
+    (chart.lines ?? []).map((line) => lineOf(line, width, top)),
+    placedMarks(chart, steps).map(({ at }) =>
+      s('line', { class: 'mark', x1: at * width, x2: at * width, y1: 0, y2: HEIGHT }),
+    ),
   );
 }
 
-/** @param {Chart} chart @param {number} width @param {number} top */
-function bars(chart, width, top) {
-  const steps = chart.layers[0]?.points.length ?? 0;
+/** @param {Layer[]} layers @param {number} width @param {number} top */
+function bars(layers, width, top) {
+  const steps = layers[0]?.points.length ?? 0;
   const heights = Array.from({ length: steps }, () => 0);
-  return chart.layers.map((layer) =>
+  return layers.map((layer) =>
     s(
       'g',
       { class: `layer ${layer.kind}` },
@@ -164,7 +214,7 @@ function lineOf({ kind, points }, width, top) {
 
 /** All series of the chart. @param {Chart} chart */
 function named(chart) {
-  return chart.line === undefined ? chart.layers : [...chart.layers, chart.line];
+  return [...chart.layers, ...(chart.lines ?? [])];
 }
 
 /** The next round number: 1, 1.5, 2, 3 ... 10, 15 ... @param {number} value */
@@ -182,7 +232,7 @@ function legend(chart, at) {
     h(
       'li',
       { class: 'when' },
-      chart.cursor.at === null ? chart.last : time.format(chart.startMs + at * chart.stepMs),
+      chart.cursor.at === null ? chart.last : when(chart, chart.startMs + at * chart.stepMs),
     ),
     named(chart).map((layer) => {
       const value = layer.points[at];
@@ -193,7 +243,7 @@ function legend(chart, at) {
         `${layer.label} `,
         value === null || value === undefined
           ? h('span', { class: 'faint' }, 'no data')
-          : h('b', null, count(value)),
+          : h('b', null, (chart.format ?? count)(value)),
       );
     }),
   );
@@ -201,19 +251,21 @@ function legend(chart, at) {
 
 /** @param {Chart} chart @param {number} at */
 function ariaLabel(chart, at) {
-  const when = chart.cursor.at === null ? chart.last : `at ${time.format(chart.startMs + at * chart.stepMs)}`;
-  return `${when}, ${named(chart)
+  const label =
+    chart.cursor.at === null ? chart.last : `at ${when(chart, chart.startMs + at * chart.stepMs)}`;
+  return `${label}, ${named(chart)
     .map((layer) => {
       const value = layer.points[at] ?? null;
-      return `${layer.label} ${value === null ? 'no data' : count(value)}`;
+      return `${layer.label} ${value === null ? 'no data' : (chart.format ?? count)(value)}`;
     })
     .join(', ')}`;
 }
 
 /** @param {Chart} chart @param {number} steps */
 function axis(chart, steps) {
+  const format = chart.stepMs > HOUR_MS ? day : time;
   return [0, 1 / 3, 2 / 3]
-    .map((part) => time.format(chart.startMs + Math.round(part * steps) * chart.stepMs))
+    .map((part) => format.format(chart.startMs + Math.round(part * steps) * chart.stepMs))
     .concat('now');
 }
 

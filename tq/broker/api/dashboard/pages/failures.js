@@ -6,7 +6,7 @@ import { badge, outcomeBadge } from '../components/badge.js';
 import { emptyState } from '../components/notice.js';
 import { dataTable } from '../components/table.js';
 import { ago } from '../components/time.js';
-import { queueLink, taskLink, typeLink, workerLink } from './links.js';
+import { queueLink, releaseLink, taskLink, typeLink, workerLink } from './links.js';
 
 const ERROR_CHARS_MAX = 200;
 
@@ -30,6 +30,12 @@ export function failureTable(failures) {
           grows: true,
           cell: (row) =>
             h('span', { class: 'error', title: row.error }, firstLine(row.error, ERROR_CHARS_MAX) || '–'),
+        },
+        {
+          title: 'Release',
+          minScreen: 'wide',
+          isHidden: !failures.some((row) => row.release),
+          cell: (row) => releaseLink(row.release),
         },
         { title: 'Attempt', number: true, minScreen: 'wide', cell: (row) => row.attempt },
         { title: 'Next status', minScreen: 'wide', cell: (row) => badge(row.status) },

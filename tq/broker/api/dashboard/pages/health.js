@@ -3,6 +3,7 @@
 import { h } from '../app/dom.js';
 import { duration, pluralize, escapeName, rootCauses } from '../app/format.js';
 import { icon } from '../components/icon.js';
+import { releaseWarnings } from './releases.js';
 import { slotsAdvice } from './slots_advice.js';
 import { unserved } from './unserved.js';
 
@@ -10,16 +11,17 @@ import { unserved } from './unserved.js';
 /** @typedef {import('../app/schemas.js').HealthShown} Health */
 /** @typedef {import('../app/types.js').Stats} Stats */
 /** @typedef {import('../app/schemas.js').WorkerShown} Worker */
+/** @typedef {import('../app/schemas.js').ReleaseList} Releases */
 
 const OLD_MS = 60_000;
 const LINES_MAX = 8;
 
 /**
- * @param {{health: Health, cluster: Cluster, workers: Worker[]|null}} data workers: null = unknown
+ * @param {{health: Health, cluster: Cluster, workers: Worker[]|null, releases: Releases|null}} data null = unknown
  * @param {Stats|null} stats null = unknown
  * @param {boolean} isSilent the node stopped responding, so `health` is stale
  */
-export function healthLines({ health, cluster, workers }, stats, isSilent) {
+export function healthLines({ health, cluster, workers, releases }, stats, isSilent) {
   const unreachable = cluster.members.filter((member) => member.role === 'unreachable');
   const problems = [
     ...health.problems.filter(
@@ -27,7 +29,9 @@ export function healthLines({ health, cluster, workers }, stats, isSilent) {
     ),
     ...unreachable.map((member) => `Node ${member.node_id} is unreachable.`),
   ];
-  const errors = problems.map((text) => h('li', { class: 'bad' }, icon('alert'), h('span', null, text)));
+  const errors = [...problems, ...releaseWarnings(releases)].map((text) =>
+    h('li', { class: 'bad' }, icon('alert'), h('span', null, text)),
+  );
   const warningContents = stats === null || workers === null ? [] : warningsFor(stats, workers.length);
   const warnings = warningContents.map((content) => h('li', null, icon('info'), h('span', null, content)));
   const lines = [...errors, ...warnings];
@@ -108,6 +112,7 @@ function warningsFor(stats, workers) {
           `${pluralize(stats.pending_count, 'task is pending', 'tasks are pending')} and no worker is connected.`,
         ]
       : []),
+    ...closedKeys(stats),
     ...(left === null ? [] : [left]),
     ...(needingSlots > 0 ? [slotsAdvice(needingSlots, (text) => link('/workers', text))] : []),
     ...stats.queues
@@ -123,6 +128,21 @@ function warningsFor(stats, workers) {
     ...(rootCauses(stats) > 0
       ? [[link('/dlq', pluralize(rootCauses(stats), 'dead letter')), ' to review.']]
       : []),
+  ];
+}
+
+/** Open breakers and paused keys, which usually mean that an outside service is down. @param {Stats} stats */
+function closedKeys({ broken_keys: broken = 0, paused_keys: paused = 0, closed_limits: limits = [] }) {
+  const parts = [
+    ...(broken > 0 ? [pluralize(broken, 'breaker is open', 'breakers are open')] : []),
+    ...(paused > 0 ? [pluralize(paused, 'key is paused', 'keys are paused')] : []),
+  ];
+  if (parts.length === 0) return [];
+  return [
+    [
+      link('/limits', parts.join(' and ')),
+      `, holding back the tasks of ${limits.map(escapeName).join(', ')}.`,
+    ],
   ];
 }
 

@@ -64,6 +64,14 @@ export function workerLink(worker) {
   );
 }
 
+/** A link to a release's failures. @param {string|null} [release] @param {string} [text] */
+export function releaseLink(release, text) {
+  if (!release) return h('span', { class: 'faint' }, '–');
+  const name = escapeName(release);
+  const href = address('/workers', { release });
+  return h('a', { class: text ? null : 'name', href, 'data-link': true, title: name }, text ?? name);
+}
+
 const NAMES_MAX = 4;
 
 /** The first few names, the others on hover. @param {string[]} all */

@@ -7,6 +7,7 @@ import {
   compactCount,
   count,
   duration,
+  escapeName,
   rate,
   pluralize,
   rootCauses,
@@ -14,10 +15,12 @@ import {
 } from '../app/format.js';
 import { address } from '../app/router.js';
 import { lacksLeader, healthKey } from '../app/watch.js';
-import { chart } from '../components/chart.js';
 import { leaderlessNotice } from '../components/notice.js';
+import { oneOf } from '../components/query_validation.js';
 import { failureTable } from './failures.js';
 import { healthLines } from './health.js';
+import { depthChart, throughputChart, windowLinks, WINDOWS } from './history.js';
+import { releaseSection } from './releases.js';
 
 /** @typedef {import('../app/schemas.js').SeriesShown} Series */
 /** @typedef {import('../app/types.js').Stats} Stats */
@@ -25,6 +28,7 @@ import { healthLines } from './health.js';
 /** @typedef {{at: number|null}} Cursor */
 
 const FAILURES_MAX = 50;
+const RELEASES_MAX = 5;
 const REFRESH_MS = 2_000;
 /** Cache lifetime of slowly changing data. */
 const SLOW_MS = 4_000;
@@ -61,6 +65,7 @@ const STATES = /** @type {const} */ ([
  * @typedef {object} Numbers Data that requires a leader.
  * @property {import('../app/schemas.js').WorkerShown[]} workers
  * @property {import('../app/schemas.js').FailureShown[]} failures
+ * @property {import('../app/schemas.js').ReleaseList|null} releases
  * @property {Series} series
  * @property {Stats} stats
  */
@@ -69,7 +74,7 @@ const STATES = /** @type {const} */ ([
 export const overview = {
   name: 'overview',
   heading: 'Overview',
-  parameters: {},
+  parameters: { minutes: oneOf(['1440', '10080']) },
   title: () => 'Overview',
   state: () => ({ throughput: { at: null }, depth: { at: null }, cached: new Map(), numbers: null }),
   refreshMs: REFRESH_MS,
@@ -103,18 +108,20 @@ async function load(view, state) {
  * @param {State} state
  * @returns {Promise<Numbers>}
  */
-async function readNumbers({ signal, shared }, state) {
+async function readNumbers({ route, signal, shared }, state) {
+  const minutes = route.query.get('minutes');
   const { stats: live } = shared;
   // Refetch failures only when the stream's failure count changes.
   const failed = live?.minute === undefined ? performance.now() : `${live.minute.at} ${live.minute.failed}`;
-  const [workers, failures, series, stats] = await Promise.all([
+  const [workers, failures, releases, series, stats] = await Promise.all([
     cached(state, 'workers', slot(SLOW_MS), () => calls.workers(signal)),
-    cached(state, 'failures', failed, () => calls.failures(FAILURES_MAX, signal)),
-    // The stream updates the charts, so the full hour is rarely refetched.
-    cached(state, 'series', slot(SERIES_MS), () => calls.series(signal)),
+    cached(state, 'failures', failed, () => calls.failures({ limit: FAILURES_MAX }, signal)),
+    cached(state, 'releases', `${slot(SLOW_MS)} ${minutes}`, () => calls.releases(minutes ?? '60', signal)),
+    // The stream updates the charts, so the whole series is rarely refetched.
+    cached(state, 'series', `${slot(SERIES_MS)} ${minutes}`, () => calls.series({ minutes }, signal)),
     live ?? calls.stats(signal),
   ]);
-  return { workers, failures, series, stats };
+  return { workers, failures, releases, series: { ...series, deploys: releases?.deploys ?? [] }, stats };
 }
 
 /** Index of the current interval of `ms` milliseconds. @param {number} ms */
@@ -143,17 +150,32 @@ async function cached(state, name, version, read) {
 function draw(view, data, state) {
   const { numbers } = data;
   const { health, live } = view.shared;
-  const report = { health: health ?? data.health, cluster: data.cluster, workers: numbers?.workers ?? null };
+  const report = {
+    health: health ?? data.health,
+    cluster: data.cluster,
+    workers: numbers?.workers ?? null,
+    releases: numbers?.releases ?? null,
+  };
   const stats = view.shared.stats ?? numbers?.stats ?? null;
   const title = h('h1', { class: 'unseen' }, 'Overview');
   const lines = healthLines(report, stats, health === null && live === 'stale');
   if (numbers === null || stats === null) return [title, lines, ...leaderlessNotice()];
+  const window = new Map(WINDOWS).get(view.route.query.get('minutes') ?? '');
+  const isHour = numbers.series.step_seconds === 60;
+  const series = isHour ? withLiveMinute(numbers.series, stats) : numbers.series;
   return [
     title,
     lines,
     states(stats),
-    charts(view, state, withLiveMinute(numbers.series, stats)),
-    vitals(numbers, stats, stats.latency ?? numbers.series.latency),
+    h(
+      'div',
+      { class: 'charts', key: 'charts' },
+      windowLinks(view),
+      throughputChart(view, series, state.throughput),
+      depthChart(view, series, state.depth),
+    ),
+    vitals(numbers, stats, (isHour ? stats.latency : undefined) ?? series.latency),
+    releaseSection(numbers.releases, `last ${window}`, RELEASES_MAX),
     h(
       'section',
       { 'aria-labelledby': 'failures-title', key: 'failures' },
@@ -217,53 +239,9 @@ function withLiveMinute(series, stats) {
   };
 }
 
-/** Completions survive a restart, but a zero from before the start means no data. @param {Series} series */
-function sinceStart({ completed, submitted }) {
-  return completed.map((value, at) => (value === 0 && submitted[at] === null ? null : value));
-}
-
-/** @param {View} view @param {State} state @param {Series} series */
-function charts(view, state, series) {
-  const common = {
-    startMs: Date.parse(series.start),
-    stepMs: series.step_seconds * 1000,
-    redraw: view.redraw,
-  };
-  return h(
-    'div',
-    { class: 'charts', key: 'charts' },
-    chart({
-      ...common,
-      name: 'throughput',
-      title: 'Tasks per minute',
-      last: 'this minute',
-      shape: 'bars',
-      cursor: state.throughput,
-      layers: [
-        { label: 'completed', kind: 'completed', points: sinceStart(series) },
-        { label: 'failed attempts', kind: 'dead_letter', points: series.failed },
-      ],
-      line: { label: 'submitted or retried', kind: 'submitted', points: series.submitted },
-    }),
-    chart({
-      ...common,
-      name: 'depth',
-      title: 'Pending tasks by priority',
-      last: 'now',
-      shape: 'area',
-      cursor: state.depth,
-      layers: [
-        { label: 'high', kind: 'high', points: series.depth.high },
-        { label: 'normal', kind: 'normal', points: series.depth.normal },
-        { label: 'low', kind: 'low', points: series.depth.low },
-      ],
-    }),
-  );
-}
-
 /** @param {Numbers} numbers @param {Stats} stats @param {import('../app/schemas.js').LatencyShown} latency */
 function vitals(numbers, stats, latency) {
-  const over = `last ${pluralize(latency.window_seconds / 60, 'minute')}`;
+  const over = `last ${new Map(WINDOWS).get(String(latency.window_seconds / 60)) ?? pluralize(latency.window_seconds / 60, 'minute')}`;
   const active = numbers.workers.filter((worker) => worker.status === 'active');
   const slots = active.reduce((sum, worker) => sum + worker.capacity, 0);
   const busy = active.reduce((sum, worker) => sum + worker.tasks.length, 0);
@@ -275,6 +253,7 @@ function vitals(numbers, stats, latency) {
       'oldest',
       stats.pending_count === 0 ? 'none' : duration(stats.oldest_pending_age_ms),
     ),
+    vital('Longest running', 'longest-running', ...longestRunning(stats)),
     vital('Queue wait', 'queue-wait', ...percentiles(latency.queue_wait_ms), h('small', null, over)),
     vital(
       'Run time',
@@ -304,6 +283,14 @@ function vitals(numbers, stats, latency) {
       figure(rate(sum(stats, 'out_per_minute')), 'out'),
     ),
   );
+}
+
+/** @param {Stats} stats */
+function longestRunning({ longest_running: task, in_progress_count: running }) {
+  if (!task) return [running === 0 ? 'none' : '–'];
+  const name = escapeName(task.task_type);
+  const link = h('a', { href: `/tasks/${task.task_id}`, 'data-link': true, title: name }, name);
+  return [duration(task.running_ms), h('small', { class: 'wraps' }, link)];
 }
 
 /** @param {Stats} stats @param {'in_per_minute'|'out_per_minute'} field */

@@ -3,7 +3,7 @@
 import { isAbort, isUnsupported } from '../app/api.js';
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
-import { count, escapeName, pluralize } from '../app/format.js';
+import { count, escapeName, escapeText, pluralize } from '../app/format.js';
 import { address } from '../app/router.js';
 import { emptyState, errorNotice, notice } from '../components/notice.js';
 import { oneOf, validName, validTime } from '../components/query_validation.js';
@@ -20,6 +20,7 @@ const ROUND_MS = 30_000;
  * @typedef {object} Scan
  * @property {Record<string, string>} filter
  * @property {import('../app/schemas.js').TaskShown[]} tasks
+ * @property {Map<string, import('../app/schemas.js').SearchMatchShown|undefined>} matches by task id
  * @property {number} scanned
  * @property {string|null} cursor where to continue; null once the scan is complete
  * @property {AbortSignal} signal aborted when the query changes or the page is left
@@ -53,7 +54,16 @@ export const search = {
 async function load(view) {
   const filter = Object.fromEntries(SEARCH_FILTERS.map((name) => [name, view.route.query.get(name) ?? '']));
   /** @type {Scan} */
-  const scan = { filter, tasks: [], scanned: 0, cursor: '', signal: view.signal, round: null, error: null };
+  const scan = {
+    filter,
+    tasks: [],
+    matches: new Map(),
+    scanned: 0,
+    cursor: '',
+    signal: view.signal,
+    round: null,
+    error: null,
+  };
   void runRound(view, scan);
   return scan;
 }
@@ -72,6 +82,7 @@ async function runRound(view, scan) {
       const page = await calls.searchTasks({ ...scan.filter, limit, cursor: scan.cursor }, signal);
       signal.throwIfAborted();
       scan.tasks.push(...page.tasks);
+      page.tasks.forEach((task, at) => scan.matches.set(task.task_id, page.matches?.[at]));
       scan.scanned += page.scanned;
       scan.cursor = page.next_cursor;
     }
@@ -85,6 +96,7 @@ async function runRound(view, scan) {
 /** @param {View} view @param {Scan} scan */
 function draw(view, scan) {
   const title = h('h1', null, 'Search');
+  const { text } = scan.filter;
   if (isUnsupported(scan.error))
     return [h('header', { class: 'page-head', key: 'head' }, title), unsupported(scan)];
   return [
@@ -97,7 +109,10 @@ function draw(view, scan) {
       name: 'found',
       caption: 'Matching tasks',
       rows: scan.tasks,
-      without: ['Priority', 'Updated'],
+      without: ['Priority', 'Updated', ...(text ? ['Reason', 'Worker'] : [])],
+      more: text
+        ? [{ title: 'Match', grows: true, cell: (task) => match(scan.matches.get(task.task_id), text) }]
+        : [],
       empty:
         scan.cursor === null
           ? emptyState('No task matches', 'Remove a filter or shorten the text.')
@@ -105,6 +120,23 @@ function draw(view, scan) {
     }),
     progress(view, scan),
   ];
+}
+
+/**
+ * Where the text was found, with the text highlighted.
+ * @param {import('../app/schemas.js').SearchMatchShown|undefined} found
+ * @param {string} text
+ */
+function match(found, text) {
+  if (found === undefined) return '';
+  const excerpt = escapeText(found.excerpt);
+  const parts = excerpt.split(new RegExp(`(${text.replace(/[^\w\s]/g, '\\$&')})`, 'i'));
+  return h(
+    'span',
+    { class: 'match', title: excerpt, 'data-test': 'match' },
+    h('span', { class: 'faint' }, `${found.field}${found.attempt ? ` of attempt ${found.attempt}` : ''}: `),
+    parts.map((part, at) => (at % 2 === 1 ? h('mark', null, part) : part)),
+  );
 }
 
 /** @param {View} view @param {Scan} scan */

@@ -1,25 +1,24 @@
-/** @file Timings page: run times and error rate per task type. */
+/** @file Timings page: run times and error rate per task type, with charts of all types or of one. */
 
 import { nullIfUnsupported } from '../app/api.js';
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
-import { approximate, count, duration } from '../app/format.js';
+import { approximate, count, duration, escapeName } from '../app/format.js';
 import { address } from '../app/router.js';
 import { emptyState, notice } from '../components/notice.js';
-import { oneOf } from '../components/query_validation.js';
+import { oneOf, validName } from '../components/query_validation.js';
 import { dataTable, nextOrder, orderOf, ordersOf, sorted } from '../components/table.js';
-import { choice } from './filters.js';
-import { typeLink } from './links.js';
+import { errorRate } from './error_rate.js';
+import { runTimeChart, throughputChart, windowLinks, WINDOWS } from './history.js';
 
 /** @typedef {import('../app/schemas.js').TimingsShown} Timings */
 /** @typedef {Timings['task_types'][number]} Row */
+/** @typedef {import('../app/types.js').View} View */
+/** @typedef {{timings: Timings, series: import('../app/schemas.js').SeriesShown}} Data */
+/** @typedef {{at: number|null}} Cursor */
 
 const REFRESH_MS = 5_000;
-const WINDOWS = /** @type {[string, string][]} */ ([
-  ['', 'last hour'],
-  ['15', 'last 15 minutes'],
-  ['5', 'last 5 minutes'],
-]);
+const ALL_WINDOWS = /** @type {[string, string][]} */ ([['5', '5 min'], ['15', '15 min'], ...WINDOWS]);
 /** The row shared by the types beyond the broker's limit. */
 const OTHER = 'other';
 
@@ -35,53 +34,92 @@ const ORDERS = /** @type {Record<string, (row: Row) => string|number>} */ ({
   total: (row) => row.total_ms,
 });
 
-/** @type {import('../app/types.js').Page<Timings|null, null>} */
+/** @type {import('../app/types.js').Page<Data|null, Cursor>} */
 export const timings = {
   name: 'timings',
   heading: 'Timings',
-  parameters: { minutes: oneOf(['5', '15']), sort: oneOf(ordersOf(ORDERS)) },
+  parameters: {
+    minutes: oneOf(ALL_WINDOWS.map(([minutes]) => minutes).filter(Boolean)),
+    task_type: validName,
+    sort: oneOf(ordersOf(ORDERS)),
+  },
   title: () => 'Timings',
-  state: () => null,
+  state: () => ({ at: null }),
   refreshMs: (found) => (found === null ? 12 * REFRESH_MS : REFRESH_MS),
-  load: ({ route, signal }) => calls.timings(route.query.get('minutes'), signal).catch(nullIfUnsupported),
+  load: (view) => load(view).catch(nullIfUnsupported),
   draw,
 };
 
-/** @param {import('../app/types.js').View} view @param {Timings|null} found */
-function draw(view, found) {
+/** @param {View} view @returns {Promise<Data>} */
+async function load({ route: { query }, signal }) {
+  const minutes = query.get('minutes');
+  const [found, series] = await Promise.all([
+    calls.timings(minutes, signal),
+    calls.series({ minutes, task_type: query.get('task_type') }, signal),
+  ]);
+  return { timings: found, series };
+}
+
+/** @param {View} view @param {Data|null} data @param {Cursor} cursor */
+function draw(view, data, cursor) {
   const title = h('h1', null, 'Timings');
-  if (found === null)
+  if (data === null)
     return [title, notice('info', 'unsupported', 'This broker does not keep timings per task type.')];
   const order = orderOf(view.route.query.get('sort'), '-total');
+  const charted = view.route.query.get('task_type');
   return [
     h(
       'header',
       { class: 'page-head', key: 'head' },
       title,
-      h('p', { class: 'faint' }, `Attempts of the last ${duration(found.window_seconds * 1000)}`),
+      h('p', { class: 'faint' }, `Attempts of the last ${duration(data.timings.window_seconds * 1000)}`),
+      windowLinks(view, ALL_WINDOWS),
     ),
-    h('div', { class: 'filters', key: 'filters' }, choice(view, 'minutes', 'Window', WINDOWS)),
+    h(
+      'div',
+      { class: 'charts', key: 'charts' },
+      h('p', { class: 'charted', 'data-test': 'charted' }, chartedTypes(view, charted)),
+      throughputChart(view, data.series, cursor, charted === null),
+      runTimeChart(view, data.series, cursor),
+    ),
     dataTable({
       name: 'timings',
       caption: 'Run times and errors by task type',
       id: (row) => row.task_type,
-      rows: sorted(found.task_types, order, ORDERS),
+      rows: sorted(data.timings.task_types, order, ORDERS),
       order,
       onOrder: (by) => view.setQuery({ sort: nextOrder(order, by) }),
+      rowClass: (row) => (row.task_type === charted ? 'shown' : null),
       empty: emptyState('No attempt has ended', 'A task type appears here once one of its tasks has run.'),
-      columns: COLUMNS,
+      columns: [
+        { title: 'Type', sort: 'type', isHead: true, cell: (row) => chartLink(view, row.task_type) },
+        ...FIGURES,
+      ],
     }),
   ];
 }
 
+/** @param {View} view @param {string|null} type */
+function chartedTypes(view, type) {
+  if (type === null) return 'All task types. Choose one in the table to chart it.';
+  const tasks = h('a', { href: address('/tasks', { task_type: type }), 'data-link': true }, 'its tasks');
+  return [
+    h('b', null, escapeName(type)),
+    type === OTHER ? null : [' · ', tasks],
+    ' · ',
+    chartLink(view, ''),
+  ].flat();
+}
+
+/** @param {View} view @param {string} type empty for all */
+function chartLink({ route }, type) {
+  const href = address('/timings', { ...Object.fromEntries(route.query), task_type: type });
+  if (type === '') return h('a', { href, 'data-link': true }, 'all types');
+  return h('a', { class: 'name', href, 'data-link': true, title: escapeName(type) }, escapeName(type));
+}
+
 /** @type {import('../components/table.js').Column<Row>[]} */
-const COLUMNS = [
-  {
-    title: 'Type',
-    sort: 'type',
-    isHead: true,
-    cell: (row) => (row.task_type === OTHER ? OTHER : typeLink(row.task_type)),
-  },
+const FIGURES = [
   {
     title: 'Completed',
     sort: 'completed',
@@ -90,7 +128,7 @@ const COLUMNS = [
     cell: (row) => count(row.completed),
   },
   { title: 'Failed', sort: 'failed', number: true, minScreen: 'wide', cell: (row) => count(row.failed) },
-  { title: 'Error rate', sort: 'errors', number: true, cell: errorRate },
+  { title: 'Error rate', sort: 'errors', number: true, cell: (row) => errorRate(row.error_rate) },
   { title: 'Dead-lettered', sort: 'dead', number: true, minScreen: 'wide', cell: deadLetters },
   { title: 'Mean', sort: 'mean', number: true, cell: (row) => duration(row.mean_ms) },
   { title: 'p50', sort: 'p50', number: true, minScreen: 'wide', cell: (row) => estimate(row.p50_ms) },
@@ -101,13 +139,6 @@ const COLUMNS = [
 /** @param {number|null} ms */
 function estimate(ms) {
   return ms === null ? '–' : approximate(ms);
-}
-
-/** @param {Row} row */
-function errorRate({ error_rate: rate }) {
-  if (rate === null) return '–';
-  const text = rate > 0 && rate < 0.001 ? '< 0.1%' : `${(rate * 100).toFixed(1)}%`;
-  return h('span', { class: rate > 0 ? 'error' : 'faint' }, text);
 }
 
 /** @param {Row} row */

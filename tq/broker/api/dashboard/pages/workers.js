@@ -1,4 +1,4 @@
-/** @file Workers page: connected workers, their load and running tasks, with drain. */
+/** @file Workers page: connected workers, their load and running tasks, with drain; and their releases. */
 
 import * as calls from '../app/calls.js';
 import { h, s } from '../app/dom.js';
@@ -12,16 +12,27 @@ import { emptyState, notice } from '../components/notice.js';
 import { dataTable, nextOrder, orderOf, ordersOf, sorted } from '../components/table.js';
 import { ago } from '../components/time.js';
 import { toast } from '../components/toast.js';
-import { names, taskLink } from './links.js';
+import { errorRate, percent } from './error_rate.js';
+import { failureTable } from './failures.js';
+import { names, releaseLink, taskLink } from './links.js';
+import { releaseSection } from './releases.js';
 import { slotsAdvice } from './slots_advice.js';
 import { taskTable } from './task_table.js';
 
 /** @typedef {import('../app/schemas.js').WorkerShown} Worker */
 /** @typedef {import('../app/types.js').View} View */
-/** @typedef {{workers: Worker[], tasks: import('../app/schemas.js').TaskList|null}} Data */
+
+/**
+ * @typedef {object} Data
+ * @property {Worker[]} workers
+ * @property {import('../app/schemas.js').ReleaseList|null} releases
+ * @property {import('../app/schemas.js').TaskList|null} tasks those of the chosen worker
+ * @property {import('../app/schemas.js').FailureShown[]|null} failures those of the chosen release
+ */
 
 const REFRESH_MS = 2_000;
 const TASKS_MAX = 100;
+const FAILURES_MAX = 20;
 const TASKS_BESIDE = 1;
 const BAR = { width: 48, height: 6 };
 
@@ -29,6 +40,8 @@ const ORDERS = /** @type {Record<string, (worker: Worker) => string|number>} */ 
   id: (worker) => worker.worker_id,
   host: (worker) => `${worker.host} ${worker.pid}`,
   status: (worker) => worker.status,
+  release: (worker) => worker.release ?? '',
+  errors: (worker) => worker.error_rate ?? -1,
   busy: (worker) => worker.tasks.length,
   cpu: (worker) => worker.cpu_percent,
   memory: (worker) => worker.memory_bytes,
@@ -39,17 +52,20 @@ const ORDERS = /** @type {Record<string, (worker: Worker) => string|number>} */ 
 export const workers = {
   name: 'workers',
   heading: 'Workers',
-  parameters: { worker: validName, sort: oneOf(ordersOf(ORDERS)) },
-  title: ({ query }) => escapeName(query.get('worker') ?? 'Workers'),
+  parameters: { worker: validName, release: validName, sort: oneOf(ordersOf(ORDERS)) },
+  title: ({ query }) => escapeName(query.get('worker') ?? query.get('release') ?? 'Workers'),
   state: () => null,
   refreshMs: REFRESH_MS,
   load: async ({ route, signal }) => {
     const worker = route.query.get('worker');
-    const [found, tasks] = await Promise.all([
+    const release = route.query.get('release');
+    const [found, releases, failures, tasks] = await Promise.all([
       calls.workers(signal),
+      calls.releases(null, signal),
+      release === null ? null : calls.failures({ limit: FAILURES_MAX, release }, signal),
       worker === null ? null : calls.tasksWithArguments({ worker_id: worker, limit: TASKS_MAX }, signal),
     ]);
-    return { workers: found, tasks };
+    return { workers: found, releases, failures, tasks };
   },
   draw,
 };
@@ -70,6 +86,7 @@ function draw(view, data) {
       ? notice('warn', 'slots', ...slotsAdvice(needingSlots))
       : h('span', { key: 'no-advice' }),
     workerDetail(view, data),
+    releaseDetail(view, data),
     dataTable({
       name: 'workers',
       caption: 'Workers',
@@ -84,13 +101,14 @@ function draw(view, data) {
         h('code', null, `tq-worker --concurrency auto${addressOption()}`),
         '.',
       ),
-      columns: columns(view),
+      columns: columns(view, data.workers),
     }),
+    releaseSection(data.releases, 'last week'),
   ];
 }
 
-/** @param {View} view @returns {import('../components/table.js').Column<Worker>[]} */
-function columns(view) {
+/** @param {View} view @param {Worker[]} all @returns {import('../components/table.js').Column<Worker>[]} */
+function columns(view, all) {
   return [
     {
       title: 'Worker',
@@ -108,6 +126,13 @@ function columns(view) {
         ),
     },
     { title: 'Status', sort: 'status', cell: (worker) => badge(worker.status) },
+    {
+      title: 'Release',
+      sort: 'release',
+      isHidden: !all.some((worker) => worker.release),
+      cell: (worker) => releaseLink(worker.release),
+    },
+    { title: 'Error rate', sort: 'errors', number: true, cell: (worker) => errorRate(worker.error_rate) },
     { title: 'Slots', sort: 'busy', cell: slotsOf },
     { title: 'Running', minScreen: 'wider', cell: (worker) => tasksBeside(worker.tasks) },
     { title: 'Types', minScreen: 'wider', grows: true, cell: (worker) => names(worker.task_types) },
@@ -138,7 +163,7 @@ function columns(view) {
       minScreen: 'wide',
       cell: (worker) => [escapeName(worker.host), h('span', { class: 'faint' }, ` ${worker.pid}`)],
     },
-    { title: 'Version', minScreen: 'wider', cell: (worker) => worker.version },
+    { title: 'Version', minScreen: 'widest', cell: (worker) => worker.version },
     {
       title: 'Actions',
       isSticky: true,
@@ -256,5 +281,39 @@ function served(worker) {
     ' on ',
     worker.queues.length === 0 ? 'all queues' : worker.queues.map(escapeName).join(', '),
     '.',
+  );
+}
+
+/** @param {View} view @param {Data} data */
+function releaseDetail(view, { releases, failures }) {
+  const label = view.route.query.get('release');
+  if (label === null || failures === null) return h('span', { key: 'no-release', hidden: true });
+  const found = releases?.releases.find((one) => one.release === label);
+  return h(
+    'section',
+    {
+      class: 'detail',
+      key: `release-${label}`,
+      'aria-labelledby': 'release-title',
+      'data-test': 'release-detail',
+    },
+    h(
+      'header',
+      null,
+      h('h2', { id: 'release-title' }, `Failures of release ${escapeName(label)}`),
+      h('span', { class: 'space' }),
+      h('a', { href: '/workers', 'data-link': true, 'aria-label': 'Close' }, icon('close')),
+    ),
+    found === undefined
+      ? h('p', { class: 'faint' }, 'No worker has run this release in the last week.')
+      : h(
+          'p',
+          null,
+          'First seen ',
+          ago(found.first_seen),
+          `. It has ${pluralize(found.workers, 'worker')} and failed ${percent(found.error_rate ?? 0)}`,
+          ` of ${pluralize(found.completed + found.failed, 'attempt')} in the last week.`,
+        ),
+    failureTable(failures),
   );
 }

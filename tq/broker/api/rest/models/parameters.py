@@ -15,7 +15,7 @@ from tq import ids
 from tq.broker.api.rest.models.requests import Status
 from tq.broker.api.rest.models.types import Fingerprint, Name, NameOrEmpty
 from tq.errors import BadRequest
-from tq.limits import FAILURES_MAX, PAGE_OFFSET_MAX, PAGE_TASKS_MAX
+from tq.limits import FAILURES_MAX, HISTORY_MINUTES_MAX, PAGE_OFFSET_MAX, PAGE_TASKS_MAX, RELEASE_CHARS_MAX
 from tq.messages import LEADER, LINEARIZABLE, LOCAL
 from tq.parsing import parse_bool
 
@@ -138,8 +138,25 @@ class TaskListQuery(ReadQuery):
     ] = ""
 
 
+Minutes: TypeAlias = Annotated[
+    int, Field(ge=1, le=HISTORY_MINUTES_MAX, description="How far back to look."), DIGITS
+]
+
+
+class SeriesQuery(NoQuery):
+    minutes: Minutes = 60
+    task_type: Annotated[NameOrEmpty, Field(description="Count only this task type.")] = ""
+
+
+class ReleasesQuery(NoQuery):
+    minutes: Minutes = HISTORY_MINUTES_MAX
+
+
 class FailuresQuery(NoQuery):
     limit: Annotated[int, Field(ge=1, le=FAILURES_MAX), DIGITS] = 50
+    release: Annotated[
+        NameOrEmpty, Field(max_length=RELEASE_CHARS_MAX, description="Only those of this release.")
+    ] = ""
 
 
 class QueuesQuery(NoQuery):

@@ -14,6 +14,8 @@ from tq.broker.api.rest.models.parameters import (
     QueuePath,
     QueuesQuery,
     ReadQuery,
+    ReleasesQuery,
+    SeriesQuery,
     WorkerPath,
 )
 from tq.broker.api.rest.models.requests import PauseBody, PurgeBody
@@ -23,7 +25,7 @@ from tq.broker.api.rest.router import Router, request_and_reply, request_only
 from tq.broker.auth.permissions import Permission
 from tq.errors import WorkerNotFound
 from tq.json_views.cluster import WORKERS
-from tq.json_views.stats import DEAD_LETTERS, FAILURES, QUEUES, SERIES, STATS
+from tq.json_views.stats import DEAD_LETTERS, FAILURES, QUEUES, RELEASES, SERIES, STATS
 from tq.json_views.tasks import PURGED
 from tq.messages import (
     DrainWorker,
@@ -32,6 +34,7 @@ from tq.messages import (
     GroupDeadLetters,
     ListFailures,
     ListQueues,
+    ListReleases,
     ListWorkers,
     PauseQueue,
     Purge,
@@ -107,15 +110,20 @@ def add_overview_routes(api: Router, node_id: str) -> None:
         )
         return json_response(document)
 
-    @api.translate("GET /series", SERIES, "The last hour")
-    def get_series() -> GetSeries:
-        """Get per-minute counts for the last hour, and latency. The last minute is incomplete."""
-        return GetSeries()
+    @api.translate("GET /series", SERIES, "Values over time")
+    def get_series(query: SeriesQuery) -> GetSeries:
+        """Get counts, run times and deploys for up to a week, and latency. The last step is incomplete."""
+        return check_request(GetSeries(query.minutes, query.task_type))
+
+    @api.translate("GET /releases", RELEASES, "The releases")
+    def list_releases(query: ReleasesQuery) -> ListReleases:
+        """List the workers' releases with their failure rates, and the deploys."""
+        return ListReleases(query.minutes)
 
     @api.translate("GET /failures", FAILURES, "The newest failures")
     def list_failures(query: FailuresQuery) -> ListFailures:
         """List the latest failed attempts, newest first."""
-        return ListFailures(query.limit)
+        return check_request(ListFailures(query.limit, query.release))
 
     @api.translate("GET /dead-letters", DEAD_LETTERS, "Groups of dead letters")
     def group_dead_letters(query: DeadLettersQuery) -> GroupDeadLetters:

@@ -6,14 +6,14 @@ from typing import Annotated, TypeAlias
 
 from pydantic import Field
 
-from tq.broker.api.rest.models.parameters import DIGITS, NoQuery
+from tq.broker.api.rest.models.parameters import DIGITS, Minutes, NoQuery
 from tq.broker.api.rest.models.requests import Status
 from tq.broker.api.rest.models.types import Cursor, NameOrEmpty, Timestamp
 from tq.broker.api.rest.router import Router
 from tq.json_views.stats import TIMINGS
 from tq.json_views.tasks import SEARCH_PAGE
 from tq.messages import GetTimings, SearchTasks
-from tq.messages.search import SEARCH_CHARS_MAX, SEARCH_TASKS_MAX, TIMING_MINUTES_MAX
+from tq.messages.search import SEARCH_CHARS_MAX, SEARCH_TASKS_MAX
 from tq.protocol.validate import check_request
 from tq.task import STATE_OF_STATUS
 
@@ -21,7 +21,7 @@ SearchText: TypeAlias = Annotated[NameOrEmpty, Field(max_length=SEARCH_CHARS_MAX
 
 
 class SearchQuery(NoQuery):
-    text: Annotated[SearchText, Field(description="Part of the type, arguments or metadata.")] = ""
+    text: Annotated[SearchText, Field(description="Part of the type, arguments, metadata or errors.")] = ""
     task_type: Annotated[SearchText, Field(description="Part of the task type.")] = ""
     argument: Annotated[SearchText, Field(description="Part of the arguments.")] = ""
     metadata: Annotated[SearchText, Field(description="An exact `key` or `key=value`.")] = ""
@@ -34,7 +34,7 @@ class SearchQuery(NoQuery):
 
 
 class TimingsQuery(NoQuery):
-    minutes: Annotated[int, Field(ge=1, le=TIMING_MINUTES_MAX), DIGITS] = TIMING_MINUTES_MAX
+    minutes: Minutes = 60
 
 
 def add_search_routes(api: Router) -> None:

@@ -1,0 +1,201 @@
+"""Counts applied entries into the history on every node, and saves it through the log on the leader."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Container
+from itertools import islice
+
+from tq.broker.engine.component import Component
+from tq.broker.engine.proposer import Proposer
+from tq.broker.engine.reporting.counters import TaskCounters
+from tq.broker.engine.reporting.failures import INTENTIONAL
+from tq.broker.engine.reporting.history.activity import Activity, Outcomes
+from tq.broker.engine.reporting.history.deploys import DeployLog
+from tq.broker.engine.reporting.history.rings import HOUR, Ring, Rows
+from tq.broker.machine.commands import COMMANDS, SaveHistory
+from tq.broker.machine.effects import ApplyResult
+from tq.broker.machine.records import LiveTask
+from tq.broker.machine.sessions import Session
+from tq.broker.machine.state import MachineState
+from tq.errors import TqError
+from tq.messages import Reply
+
+SAVE_SECONDS = 10.0
+SAVE_ROWS_MAX = 8
+"""Rows per command. There are more only after saving was impossible for a while."""
+_DEPLOYS_ROW, _SINCE_ROW = "deploys", "since"
+
+
+class HistoryRecorder(Component):
+    """since_ms: when the history begins."""
+
+    def __init__(
+        self,
+        state: MachineState,
+        counters: TaskCounters,
+        proposer: Proposer,
+        *,
+        now_ms: Callable[[], int],
+        is_disk_low: Callable[[], bool],
+        on_notable: Callable[[ApplyResult, list[LiveTask]], None],
+    ) -> None:
+        """now_ms: the entry clock. on_notable: receives entries that have failed or slow tasks."""
+        self._state = state
+        self._counters = counters
+        self._proposer = proposer
+        self._now_ms = now_ms
+        self._is_disk_low = is_disk_low
+        self._on_notable = on_notable
+        self._is_leader = self._is_counting = False
+        self._rows = Rows(state.history)
+        self._own_save_index = self._saves_in_flight = self._minute_end_ms = self._started_ms = 0
+        self.deploys = DeployLog()
+        self.workers_by_release: Counter[str] = Counter()
+        self._sessions: dict[bytes, tuple[str, Outcomes]] = {}
+        """The release of each open session, and its outcomes since this node started."""
+
+    def finish_replay(self) -> None:
+        """Start counting. Call after `TaskCounters.finish_replay`."""
+        self._is_counting, self._started_ms = True, self._now_ms()
+        self._begin_activity(self._state.clock_ms, tuple(self._state.tiers))
+        for session in self._state.sessions.values():
+            self._track(session)
+        self._load_deploys()
+
+    # ------------------------------------------------------------ reading
+
+    @property
+    def since_ms(self) -> int:
+        row = self._rows.get(_SINCE_ROW)
+        return self._started_ms if row is None else int(row)
+
+    def read(self, ring: Ring, start_ms: int, task_types: Container[str] | None = None) -> Activity | None:
+        """Like `Rows.read`, including the latest entries."""
+        step, latest = self._rows.read(ring, start_ms, task_types), self._counters.activity()
+        if ring.step_start_ms(latest.start_ms) == start_ms and not latest.is_empty:
+            step = step or Activity(start_ms, latest.first_depths)
+            step.merge(latest)
+        return step
+
+    def outcomes_of(self, session_id: bytes) -> Outcomes:
+        return self._sessions[session_id][1] if session_id in self._sessions else Outcomes()
+
+    # ------------------------------------------------------------ counting
+
+    def on_applied(self, outcome: ApplyResult) -> None:
+        if not self._is_counting:
+            return
+        state = self._state
+        if state.last_history_save[0] == state.index:
+            self._on_saved(state.last_history_save[1])
+        if state.clock_ms >= self._minute_end_ms:
+            self._end_activity()
+        notable = self._counters.record(outcome)
+        for session, completed in outcome.completions:
+            self._count(session, completed, 0)
+        if outcome.attempts:
+            for session, (_, attempt) in zip(outcome.attempt_sessions, outcome.attempts, strict=True):
+                self._count(session, 0, attempt.cause not in INTENTIONAL)
+        if outcome.opened_or_closed:
+            self._on_sessions_changed(outcome.opened_or_closed)
+        if notable or outcome.attempts:
+            self._on_notable(outcome, notable)
+
+    def _count(self, session: Session, completed: int, failed: int) -> None:
+        if not completed and not failed:
+            return
+        if (tracked := self._sessions.get(session.session_id)) is not None:
+            tracked[1].add(completed, failed)
+        release = session.release if session.release in self.deploys.releases else ""
+        self._activity.of_release(release).add(completed, failed)
+
+    def _on_sessions_changed(self, sessions: list[Session]) -> None:
+        for session in sessions:
+            before = list(self.workers_by_release)
+            self._track(session)
+            if list(self.workers_by_release) != before:
+                self._update_deploys()
+
+    def _track(self, session: Session) -> None:
+        """Follow a session that has opened, registered again or closed."""
+        release, outcomes = self._sessions.pop(session.session_id, ("", Outcomes()))
+        if session.session_id in self._state.sessions:
+            self._sessions[session.session_id] = (session.release, outcomes)
+            if session.release:
+                self.workers_by_release[session.release] += 1
+        if release:
+            self.workers_by_release[release] -= 1
+            if not self.workers_by_release[release]:
+                del self.workers_by_release[release]
+
+    def _load_deploys(self) -> None:
+        self.deploys = DeployLog(self._rows.get(_DEPLOYS_ROW))
+        self._update_deploys()
+
+    def _update_deploys(self) -> None:
+        self.deploys.update(self.workers_by_release, self._state.clock_ms)
+        if self.deploys.releases and (row := self.deploys.pack()) != self._rows.get(_DEPLOYS_ROW):
+            self._rows.unsaved[_DEPLOYS_ROW] = row
+
+    def _begin_activity(self, at_ms: int, depths: tuple[int, ...]) -> None:
+        self._activity = Activity(HOUR.step_start_ms(at_ms), depths)
+        self._minute_end_ms = self._activity.start_ms + HOUR.step_ms
+        self._counters.count_into(self._activity)
+
+    def _end_activity(self) -> None:
+        """Move the latest counts into the rows."""
+        latest = self._counters.activity()
+        if not latest.is_empty:
+            self._rows.add(latest)
+            if self._rows.get(_SINCE_ROW) is None:
+                self._rows.unsaved[_SINCE_ROW] = b"%d" % min(self._started_ms, self._minute_end_ms - 1)
+        self._begin_activity(self._state.clock_ms, latest.last_depths)
+
+    # ------------------------------------------------------------ saving
+
+    def on_elected(self) -> None:
+        self._is_leader = True
+
+    def on_step_down(self) -> None:
+        self._is_leader = False
+
+    def save(self) -> None:
+        """Call every SAVE_SECONDS. It proposes nothing if nothing has happened."""
+        if not self._saves_in_flight:
+            self._propose()
+
+    def stop(self) -> None:
+        self._propose()
+
+    def _propose(self) -> None:
+        if not self._is_leader or self._state.version < COMMANDS[SaveHistory].version:
+            return
+        self._end_activity()
+        rows = tuple(islice(self._rows.unsaved.items(), SAVE_ROWS_MAX))
+        if rows and not self._is_disk_low():
+            self._saves_in_flight += 1
+            self._proposer.add(SaveHistory(rows), self._on_reply)
+
+    def _on_reply(self, reply: Reply | TqError) -> None:
+        """It precedes `on_applied`. After an error the rows stay unsaved, and the next save has them."""
+        self._saves_in_flight -= 1
+        if not isinstance(reply, TqError):
+            self._own_save_index = self._state.index
+
+    def _on_saved(self, command: SaveHistory) -> None:
+        """A save holds all that its leader had counted, so the other nodes drop their own counts."""
+        unsaved = self._rows.unsaved
+        if self._own_save_index == self._state.index:
+            self._rows.unsaved = {
+                name: row for name, row in unsaved.items() if row != self._rows.saved.get(name)
+            }
+            if len(command.rows) == SAVE_ROWS_MAX:
+                self.save()
+            return
+        if len(command.rows) < SAVE_ROWS_MAX:
+            unsaved.clear()
+        for name, _ in command.rows:
+            unsaved.pop(name, None)
+        self._begin_activity(self._state.clock_ms, self._counters.activity().last_depths)
+        self._load_deploys()
