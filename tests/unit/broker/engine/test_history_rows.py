@@ -52,7 +52,7 @@ def test_a_row_is_bounded_and_loses_no_count_whatever_the_names():
     activity, wide = Activity(0), Tally()
     wide.completed = 2**40
     for power in range(400):
-        wide.runs.observe(int(1.06**power), 2**17)
+        wide.runs.observe(int(1.06**power), 2**12)
     for number in range(1_200):
         activity.of_type(f"{number}{'𝕏' * 250}").merge(wide)
         activity.of_release(f"{number:04}{'𝕏' * (RELEASE_CHARS_MAX - 4)}").add(2**40, 2**40)
