@@ -49,6 +49,7 @@ nav:
       - Run behind a proxy: proxies.md
       - Sizing: sizing.md
       - Use the dashboard: dashboard.md
+      - Compare releases and history: history.md
       - Collect logs and traces: observability.md
       - Upgrade: upgrading.md
       - Troubleshooting: troubleshooting.md

@@ -20,6 +20,7 @@ export function failureTable(failures) {
       caption: 'The latest failed attempts',
       id: (row) => `${row.task_id}-${row.attempt}-${row.at}`,
       rows: failures,
+      rowClass: () => 'folds',
       empty: emptyState('No failures', 'Failed attempts appear here.'),
       columns: [
         { title: 'When', cell: (row) => ago(row.at) },

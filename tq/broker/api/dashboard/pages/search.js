@@ -109,6 +109,7 @@ function draw(view, scan) {
       name: 'found',
       caption: 'Matching tasks',
       rows: scan.tasks,
+      rowClass: () => (text ? 'folds' : null),
       without: ['Priority', 'Updated', ...(text ? ['Reason', 'Worker'] : [])],
       more: text
         ? [{ title: 'Match', grows: true, cell: (task) => match(scan.matches.get(task.task_id), text) }]

@@ -109,6 +109,7 @@ function draw(view, data) {
 
 /** @param {View} view @param {Worker[]} all @returns {import('../components/table.js').Column<Worker>[]} */
 function columns(view, all) {
+  const hasReleases = all.some((worker) => worker.release);
   return [
     {
       title: 'Worker',
@@ -129,7 +130,7 @@ function columns(view, all) {
     {
       title: 'Release',
       sort: 'release',
-      isHidden: !all.some((worker) => worker.release),
+      isHidden: !hasReleases,
       cell: (worker) => releaseLink(worker.release),
     },
     { title: 'Error rate', sort: 'errors', number: true, cell: (worker) => errorRate(worker.error_rate) },
@@ -160,10 +161,10 @@ function columns(view, all) {
     {
       title: 'Host',
       sort: 'host',
-      minScreen: 'wide',
+      minScreen: hasReleases ? 'widest' : 'wide',
       cell: (worker) => [escapeName(worker.host), h('span', { class: 'faint' }, ` ${worker.pid}`)],
     },
-    { title: 'Version', minScreen: 'widest', cell: (worker) => worker.version },
+    { title: 'Version', minScreen: 'widest', isHidden: hasReleases, cell: (worker) => worker.version },
     {
       title: 'Actions',
       isSticky: true,
