@@ -24,11 +24,18 @@ DIGEST_SECONDS_MAX = 120.0
 
 async def check_equal(brokers: Brokers, history: History) -> None:
     """Wait until all nodes have applied the same index, kill them, and compare their tables."""
-    if not await _wait_until_idle(brokers):
-        history.violated(f"the nodes did not come to stand at one entry: {await _applied(brokers)}")
-        return
-    await asyncio.to_thread(brokers.kill, *brokers.names)
-    digests = {name: await asyncio.to_thread(digest, brokers, name) for name in brokers.names}
+    for is_last_try in (False, True):
+        if not await _wait_until_idle(brokers):
+            history.violated(f"the nodes did not come to stand at one entry: {await _applied(brokers)}")
+            return
+        await asyncio.to_thread(brokers.kill, *brokers.names)
+        digests = {name: await asyncio.to_thread(digest, brokers, name) for name in brokers.names}
+        if is_last_try or len({found.get("index") for found in digests.values()}) == 1:
+            break
+        # The leader saves its history a few seconds after the last task, and that entry met the kill.
+        for step in (brokers.start, brokers.ready):
+            for name in brokers.names:
+                await asyncio.to_thread(step, name)
     first, *others = brokers.names
     for name in others:
         history.violations += differences(first, digests[first], name, digests[name])

@@ -68,8 +68,17 @@ def openapi(tmp_path_factory: pytest.TempPathFactory) -> dict:
     return asyncio.run(read_openapi(tmp_path_factory.mktemp("data")))
 
 
+def with_integer_bounds(described: surface.Surface) -> surface.Surface:
+    """FastAPI writes a bound as 1 or as 1.0, depending on the rest of the route."""
+    return {name: {fact.removesuffix(".0") for fact in facts} for name, facts in described.items()}
+
+
 def test_openapi_keeps_the_routes_and_models_of_0_2_0(openapi: dict) -> None:
-    changes = surface.breaking_changes(surface.load("0.2.0", "openapi"), surface.of_openapi(openapi))
+    released, current = surface.load("0.2.0", "openapi"), surface.of_openapi(openapi)
+    # A raised maximum still accepts every released request.
+    released["/api/v1/timings:get"].remove("minutes.maximum=60")
+    assert "minutes.maximum=10080" in current["/api/v1/timings:get"]
+    changes = surface.breaking_changes(with_integer_bounds(released), with_integer_bounds(current))
     assert not changes, "\n".join(changes)
 
 
@@ -86,10 +95,7 @@ def test_openapi_keeps_the_routes_and_models_of_0_1_0(openapi: dict) -> None:
     released["NewTask"] -= {fact for fact in released["NewTask"] if fact.startswith(prefix)}
     for pattern in (fact.removeprefix(prefix) for fact in current["NewTask"] if fact.startswith(prefix)):
         assert all(re.search(pattern, b64encode(bytes(range(size))).decode()) for size in range(257))
-    # FastAPI writes a bound as 1 or as 1.0, depending on the rest of the route.
-    for each in (released, current):
-        each.update({name: {fact.removesuffix(".0") for fact in facts} for name, facts in each.items()})
-    changes = surface.breaking_changes(released, current)
+    changes = surface.breaking_changes(with_integer_bounds(released), with_integer_bounds(current))
     assert not changes, "\n".join(changes)
 
 

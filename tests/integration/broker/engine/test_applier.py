@@ -43,9 +43,9 @@ async def test_consecutive_entries_share_store_batches() -> None:
         assert len(store.batches) < 50
         rows = [row for batch in store.batches for row in batch]
         assert len([row for row in rows if row[0] is Table.PAYLOAD]) == 100
-        # Each atomic batch ends with its only META row.
-        assert all(batch[-1][0] is Table.META for batch in store.batches)
-        assert len([row for row in rows if row[0] is Table.META]) == len(store.batches)
+        # Each atomic batch ends with its only copy of the machine's row.
+        assert all(batch[-1][:2] == (Table.META, b"machine") for batch in store.batches)
+        assert len([row for row in rows if row[:2] == (Table.META, b"machine")]) == len(store.batches)
 
 
 async def test_buffer_is_flushed_when_idle(engine: Engine) -> None:

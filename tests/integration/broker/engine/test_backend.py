@@ -122,7 +122,8 @@ async def test_a_restart_from_store_and_log_recovers_everything() -> None:
         worker = await engine.worker(session_id=session_id)
         [delivery] = await worker.delivered(1)
         assert delivery.task_id == tasks[1].task_id
-        held, token, digest = delivery.task_id, delivery.token, engine.backend.default._machine.digest()
+        held, token = delivery.task_id, delivery.token
+    digest = engine.backend.default._machine.digest()
 
     async with running_engine(store=store, log=log, clock=clock) as engine:
         assert engine.backend.default._machine.digest() == digest
@@ -150,7 +151,7 @@ async def test_a_restart_from_the_log_alone_gives_the_same_state() -> None:
         deliveries = await worker.delivered(2)
         await engine.call(Settle(tuple(SettleItem(one.task_id, one.token) for one in deliveries)), worker)
         await engine.call(Submit((spec(dependencies=(ids[0],)),)))
-        digest = engine.backend.default._machine.digest()
+    digest = engine.backend.default._machine.digest()
 
     async with running_engine(log=log, clock=clock) as engine:
         assert engine.backend.default._machine.digest() == digest

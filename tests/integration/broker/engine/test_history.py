@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import asynccontextmanager
 
 import pytest
 
 from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
+from tests.support.waiting import async_wait_until
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.reporting.history.rings import RINGS
 from tq.broker.replication.memory import MemoryLog
@@ -66,8 +66,7 @@ async def save(engine):
     before = state_of(engine).index
     history = engine.backend.default._history
     history.save()
-    while history._saves_in_flight:
-        await asyncio.sleep(0)
+    await async_wait_until(lambda: not history._saves_in_flight)
     return state_of(engine).index - before
 
 

@@ -108,7 +108,8 @@ async def test_namespaces_survive_a_restart(store, is_store_lost):
         await shop.begin(m.KvPut("key", "", b"value"))
         await shop.begin(m.SetSchedule(m.ScheduleSpec("tick", spec("tick"), every_ms=HOUR_MS)))
         await engine.call(m.DeleteNamespace("gone"))
-        before, digest = await engine.call(m.ListNamespaces()), shop.backend._machine.digest()
+        before = await engine.call(m.ListNamespaces())
+    digest = shop.backend._machine.digest()
 
     async with running_engine(store=store, log=MemoryLog(log.entries), clock=engine.clock) as engine:
         shop = Namespace(engine, "shop")

@@ -49,10 +49,10 @@ def test_a_task_type_is_charted_over_a_week(tab):
 
 
 def test_a_search_shows_the_error_that_matched(tab, site):
-    tab.open("/search?text=RuntimeError", "search")
+    tab.open("/search?text=HandlerFailed", "search")
 
     tab.find("progress").get_by_text("complete").wait_for()
-    assert tab.find("match").locator("mark").all_inner_texts() == ["RuntimeError"] * 3
+    assert tab.find("match").locator("mark").all_inner_texts() == ["HandlerFailed"] * 3
     assert tab.find("match").first.inner_text().startswith("error of attempt 1: ")
 
 

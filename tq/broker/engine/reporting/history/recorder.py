@@ -155,7 +155,9 @@ class HistoryRecorder(Component):
     # ------------------------------------------------------------ saving
 
     def on_elected(self) -> None:
+        """Save at once: the old leader may have handed over because all nodes are being stopped in turn."""
         self._is_leader = True
+        self.save()
 
     def on_step_down(self) -> None:
         self._is_leader = False
