@@ -7,7 +7,7 @@ from urllib.parse import quote
 from tests.integration.broker.api.rest.serving import running
 from tests.integration.broker.api.rest.test_rest_overview import failed, get
 from tests.support.json_schemas import conforming
-from tq.json_views.stats import TIMINGS
+from tq.json_views.stats import SERIES, TIMINGS
 from tq.json_views.tasks import SEARCH_PAGE
 
 INVALID = {
@@ -18,6 +18,9 @@ INVALID = {
     "/search?limit=101": "limit",
     "/search?cursor=x": "cursor",
     "/timings?minutes=10081": "minutes",
+    "/series?minutes=0": "minutes",
+    "/releases?minutes=10081": "minutes",
+    "/failures?release=" + "x" * 101: "release",
 }
 
 
@@ -39,6 +42,10 @@ async def test_search_and_timings(tmp_path):
         assert listed[0]["arguments"] == second["tasks"][0]["arguments"]
         (timings,) = conforming(TIMINGS, await get(broker, "/timings?minutes=5"))["task_types"]
         assert (timings["task_type"], timings["error_rate"]) == ("t", 1)
+        week = conforming(SERIES, await get(broker, "/series?minutes=10080&task_type=t"))
+        assert (week["step_seconds"], sum(filter(None, week["failed"]))) == (10_800, 1)
+        (match,) = conforming(SEARCH_PAGE, await get(broker, "/search?text=BOOM"))["matches"]
+        assert match == {"field": "error", "excerpt": "boom", "attempt": 1}
 
         for path, cause in INVALID.items():
             answer = await broker.http.get(f"/api/v1{path}")
