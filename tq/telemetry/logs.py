@@ -353,7 +353,7 @@ WINDOW_MS = 1_000
 KINDS_MAX = 20
 """Kinds named in a summary line. The rest are counted as `other`."""
 
-ThrottledLevel = Literal["warning", "error"]
+ThrottledLevel = Literal["info", "warning", "error"]
 
 
 class LogThrottle:
@@ -392,12 +392,13 @@ class LogThrottle:
             log_withheld(self._log, level, event, counts, window_ms)
 
 
-def log_withheld(log: Logger, level: Level, event: str, counts: Mapping[str, int], window_ms: int) -> None:
+def log_withheld(
+    log: Logger, level: ThrottledLevel, event: str, counts: Mapping[str, int], window_ms: int
+) -> None:
     """Log the summary of an event's withheld lines, which are counted by kind."""
-    if not log.is_enabled(level):
-        return
     count, kinds = sum(counts.values()), Counter(dict(islice(counts.items(), KINDS_MAX)))
     if others := count - kinds.total():
         kinds["other"] += others
     text = f"{count} more lines of {event} within {window_ms / 1000:.1f} s"
-    log.emit(level, "lines_withheld", text, {"withheld": event, "count": count, "kinds": dict(kinds)})
+    write = log.error if level == "error" else log.warning if level == "warning" else log.info
+    write("lines_withheld", text, withheld=event, count=count, kinds=dict(kinds))
