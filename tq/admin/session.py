@@ -30,6 +30,8 @@ _Reply = TypeVar("_Reply", bound=messages.Reply)
 
 NO_LEADER_HINT_SECONDS = 3.0
 """After this long, a command that is waiting for a leader says so."""
+ADVICE_SECONDS = 2.0
+"""Timeout of a request that only serves a warning, which is left out if the request fails."""
 CONNECT_SECONDS = 3.0
 """Total time allowed for finding a broker."""
 CONNECT_SECONDS_PER_ADDRESS = 1.0

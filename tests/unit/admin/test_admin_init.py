@@ -230,6 +230,11 @@ def test_a_replaced_key_is_used_and_its_hash_is_offered(root):
         ("/var/backups/tq", "/var/lib/tq/backups", "backups inside the data directory"),
         ("  directory: /var/backups/tq\n", "", "backups have no directory"),
         ("port: 6379", "port: 0", "need fixed ports"),
+        ("bind: 0.0.0.0:7379", "bind: ${ADVERTISE}", "takes its port from ${ADVERTISE}"),
+        ("bind: 0.0.0.0:7379", "bind: ${ADVERTISE:-0.0.0.0:7379}", "takes its port from ${ADVERTISE}"),
+        ("bind: 0.0.0.0:7379", "bind: 0.0.0.0:${RAFT_PORT}", "RAFT_PORT"),
+        ("bind: 0.0.0.0:7379", "bind: ${TQ_NODE_ID}", "raft.bind"),
+        ("port: 6379", "port: ${PORT}", "PORT"),
         ("peers: {", "peers:\n    {", 'write `peers: {"10.0.0.3": "10.0.0.3:7379", "a": "a:7379", "b.'),
     ],
 )

@@ -8,7 +8,7 @@ import pytest
 from rich.console import Console
 
 from tq.admin.output import tables
-from tq.admin.output.model import Grid, Styled, TextBlock, View
+from tq.admin.output.model import Grid, Styled, TextBlock, TypeName, View
 from tq.admin.output.rich_renderer import render
 from tq.messages import BackedUp, Cluster, Health, Member, QueueStats, Stats, TaskPage, Workers, WorkerView
 from tq.task import DEAD_LETTER, LIVE_STATES, STATUS_OF_STATE, Attempt, Cause, TaskView
@@ -172,3 +172,27 @@ def test_a_task_list_keeps_one_line_per_task_with_its_arguments_and_duration(wid
 
     assert all(part in row for part in (ID_TEXT, "42s", "4017, x", "…"))
     assert ("PRIO" in header) == (width == 200)
+
+
+@pytest.mark.parametrize(
+    ("width", "shown"),
+    [
+        (200, "docsaas.tasks.summarize_document"),
+        (36, "…tasks.summarize_document"),
+        (28, "…summarize_document"),
+    ],
+)
+def test_a_type_loses_its_modules_first(width: int, shown: str) -> None:
+    grid = Grid(("TYPE", "QUEUE"), [(TypeName("docsaas.tasks.summarize_document"), "mail")])
+    assert text_of([grid], width=width).split()[2:] == [shown, "mail"]
+
+
+@pytest.mark.parametrize("width", [80, 100])
+def test_a_narrow_list_keeps_the_function(width: int) -> None:
+    page = TaskPage((task(task_type="docsaas.tasks.summarize_document"),), 1, 100, 0, 0)
+    assert "summarize_document " in text_of(tables.of_page(page, NOW_MS), width=width)
+
+
+def test_a_function_that_is_too_long_keeps_its_start_and_its_place_in_a_tree() -> None:
+    grid = Grid(("TYPE",), [(TypeName("shop." + "ab" * 40, "└─ "),)])
+    assert text_of([grid], width=40).splitlines()[1] == "└─ …" + "ab" * 17 + "a…"

@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from tq.admin.commands import Command
+from tq.admin.names import check_names
 from tq.admin.output import tables
 from tq.admin.output.model import KeyValues
 from tq.admin.output.printer import Result, run_query, show
+from tq.admin.output.warnings import warnings_of
 from tq.admin.rollout import wait_until_settled
-from tq.admin.session import EXIT_REFUSED, call, connected_for_write, failure, options_of
+from tq.admin.session import ADVICE_SECONDS, EXIT_REFUSED, call, connected_for_write, failure, options_of
 from tq.admin.values import duration_ms
 from tq.clock import SystemClock
+from tq.errors import TqError
 from tq.json_views.cluster import CLUSTER, HEALTH, WORKERS
 from tq.json_views.stats import QUEUE_DEPTHS, STATS
-from tq.messages import AddNode, Cluster, Health, RemoveNode, Stats, TransferLeadership, Workers
+from tq.messages import AddNode, Cluster, RemoveNode, Stats, TransferLeadership, Workers
 
 if TYPE_CHECKING:
     from tq.client.sync import Client
@@ -39,6 +43,7 @@ def pause(
     """
     options = options_of(context)
     with connected_for_write(options) as client:
+        check_names(client, queue)
         client.pause_queue(queue, reason)
     show(_queue(queue, is_paused=True), options)
 
@@ -47,6 +52,7 @@ def resume(context: typer.Context, queue: Queue) -> None:
     """Resume a paused queue."""
     options = options_of(context)
     with connected_for_write(options) as client:
+        check_names(client, queue)
         client.resume_queue(queue)
     show(_queue(queue, is_paused=False), options)
 
@@ -89,9 +95,10 @@ def health(
 ) -> None:
     """Check the broker's health.
 
-    Exits with 1 if the broker is degraded, unless only a minority of nodes is missing.
+    Exits with 1 if the broker is degraded, unless only a minority of nodes is missing. Warnings, such as
+    tasks that no worker serves, do not change the exit code.
     """
-    result = run_query(options_of(context), lambda client: _health(client.health()))
+    result = run_query(options_of(context), _health)
     if not result.is_healthy or (strict and result.document["problems"]):
         raise typer.Exit(EXIT_REFUSED)
 
@@ -201,8 +208,13 @@ def _cluster(reply: Cluster) -> Result:
     return Result(CLUSTER.encode(reply), tables.of_cluster(reply))
 
 
-def _health(reply: Health) -> Result:
-    return Result(HEALTH.encode(reply), tables.of_health(reply), is_healthy=reply.passes)
+def _health(client: Client) -> Result:
+    reply, warnings = client.health(), []
+    if reply.leader:
+        with suppress(TqError):  # health needs no permission, but statistics do
+            warnings = list(warnings_of(client.stats(call_timeout=ADVICE_SECONDS)))
+    document = {**HEALTH.encode(reply), "warnings": warnings}
+    return Result(document, tables.of_health(reply, warnings), is_healthy=reply.passes)
 
 
 COMMANDS = (

@@ -11,6 +11,7 @@ from tq import messages, parsing
 from tq.admin import values
 from tq.admin.commands import Command
 from tq.admin.commands.tasks import Restart, confirm
+from tq.admin.names import check_names
 from tq.admin.output import history_tables, humanize, tables
 from tq.admin.output.humanize import number
 from tq.admin.output.model import KeyValues
@@ -94,7 +95,7 @@ def search(
         page = _scan(client, request, limit, scan_time)
         return Result(SEARCH_PAGE.encode(page), tables.of_search(page, SystemClock().now_ms()))
 
-    run_query(options_of(context), query)
+    run_query(options_of(context), query, lambda client: check_names(client, queue, type_part=task_type))
 
 
 def _scan(client: Client, request: messages.SearchTasks, limit: int, seconds: float) -> messages.SearchPage:
@@ -154,7 +155,7 @@ def dead_letters(context: typer.Context, task_type: TaskType = "", queue: Queue 
         found = call(client, messages.GroupDeadLetters(task_type, queue), messages.DeadLetters)
         return Result(DEAD_LETTERS.encode(found), tables.of_dead_letters(found, SystemClock().now_ms()))
 
-    run_query(options_of(context), query)
+    run_query(options_of(context), query, lambda client: check_names(client, queue, task_type))
 
 
 def retry_all(
@@ -180,6 +181,7 @@ def retry_all(
     # A type or queue may select callers and not their root causes, so only "all" is narrowed to those.
     request = request._replace(restart=restart, root_causes=not (task_type or queue or group))
     with connected_for_write(options) as client:
+        check_names(client, queue, task_type)
         counted = messages.ListTasks(DEAD_LETTER, task_type, queue, 1, fingerprint=group, with_result=False)
         count = call(client, counted, messages.TaskPage).total
         if request.root_causes:

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import suppress
-from difflib import get_close_matches
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from tq.admin import values
 from tq.admin.commands import Command
+from tq.admin.names import check_names, warn_unknown
 from tq.admin.output.humanize import number
-from tq.admin.output.model import Grid, Part, Styled
+from tq.admin.output.model import Grid, Part, Styled, TypeName
 from tq.admin.output.printer import Result, run_query, show
 from tq.admin.session import call, connected_for_write, options_of, print_message
 from tq.errors import PermissionDenied
@@ -21,6 +20,9 @@ from tq.json_views.values import iso_timestamp
 from tq.messages import Done, LimitKey, LimitOverride, Limits, Reopened, SetLimit
 from tq.messages.flow import BROKEN, KEYS_SHOWN_MAX
 from tq.parsing import format_rate
+
+if TYPE_CHECKING:
+    from tq.client.sync import Client
 
 Queue = Annotated[str | None, typer.Option("--queue", metavar="QUEUE", help="All tasks of this queue.")]
 TaskType = Annotated[str | None, typer.Option("--type", metavar="TYPE", help="All tasks of this type.")]
@@ -78,6 +80,9 @@ def reopen_limit(
     options = options_of(context)
     with connected_for_write(options) as client:
         count = client.reopen_limit(name, key)
+        if not count:
+            with suppress(PermissionDenied):
+                _check_limit(name, client.limits(KEYS_SHOWN_MAX), ("concurrency", "rate", "breaker", "type"))
     if count:
         outcome = Styled(f"reopened {number(count)} {'key' if count == 1 else 'keys'}")
     else:
@@ -88,33 +93,59 @@ def reopen_limit(
 def _send(context: typer.Context, request: SetLimit, *, has_burst: bool = False) -> None:
     options = options_of(context)
     with connected_for_write(options) as client:
-        if request.scope != "queue" and (request.concurrency or request.rate_count):
-            with suppress(PermissionDenied):  # a key may set limits without being able to list them
-                for text in _warnings(request, client.limits(KEYS_SHOWN_MAX), has_burst=has_burst):
-                    print_message(f"warning: {text}")
+        with suppress(PermissionDenied):  # a key may set limits without being able to list them
+            if request.concurrency or request.rate_count:
+                _check_set(client, request, has_burst=has_burst)
+            else:
+                _check_clear(request, client.limits(0).overrides)
         call(client, request, Done)
     override = LimitOverride(*request)
     show(Result(OVERRIDE.encode(override), [_overrides((override,))]), options)
 
 
-def _warnings(request: SetLimit, limits: Limits, *, has_burst: bool) -> Iterator[str]:
-    """The broker knows only the limits that tasks are using now."""
-    keys = [key for key in limits.keys if key.role in ("concurrency", "rate")]
-    named = [key for key in keys if key.name == request.name]
-    if request.scope == "limit" and not named and limits.total_keys <= len(limits.keys):
-        similar = get_close_matches(request.name, {key.name for key in keys}, n=1)
-        advice = f"did you mean {similar[0]!r}?" if similar else "check the name"
-        yield f"no task is using a limit named {request.name!r} now; {advice}"
+def _check_set(client: Client, request: SetLimit, *, has_burst: bool) -> None:
+    if request.scope == "queue":
+        check_names(client, queue=request.name)
+        return
+    limits, roles = client.limits(KEYS_SHOWN_MAX), ("concurrency", "rate")
+    if request.scope == "type":
+        check_names(client, task_type=request.name)
+    else:
+        _check_limit(request.name, limits, roles)
     if request.rate_count and not has_burst:
+        named = [key for key in limits.keys if key.role in roles and key.name == request.name]
         if (burst := max((key.rate_burst for key in named), default=0)) > 1:
-            yield f"this lowers the burst from {burst} to 1; add --burst {burst} to keep it"
+            print_message(f"warning: this lowers the burst from {burst} to 1; add --burst {burst} to keep it")
         elif not named and request.scope == "limit":
-            yield "this replaces any burst that tasks declare with 1; add --burst to keep one"
+            print_message(
+                "warning: this replaces any burst that tasks declare with 1; add --burst to keep one"
+            )
+
+
+def _check_clear(request: SetLimit, overrides: tuple[LimitOverride, ...]) -> None:
+    known = {each.name for each in overrides if each.scope == request.scope}
+    if request.name not in known:
+        warn_unknown(f"the {request.scope} {request.name!r} has no override", request.name, known)
+
+
+def _check_limit(name: str, limits: Limits, roles: tuple[str, ...]) -> None:
+    """The broker knows only the limits that tasks are using now."""
+    known = {key.name for key in limits.keys if key.role in roles}
+    if name not in known and limits.total_keys <= len(limits.keys):
+        warn_unknown(f"no task is using a limit named {name!r} now", name, known)
 
 
 def _listing(limits: Limits) -> Result:
     rows = [
-        (key.name, key.key, key.role, _size(key), number(key.running), number(key.waiting), _state(key))
+        (
+            TypeName(key.name),
+            key.key,
+            key.role,
+            _size(key),
+            number(key.running),
+            number(key.waiting),
+            _state(key),
+        )
         for key in limits.keys
     ]
     parts: list[Part] = [Styled(f"{len(rows)} of {number(limits.total_keys)} keys in use")]
@@ -125,7 +156,9 @@ def _listing(limits: Limits) -> Result:
 
 
 def _overrides(overrides: tuple[LimitOverride, ...]) -> Grid:
-    return Grid(("name", "scope", "override"), [(one.name, one.scope, _size(one)) for one in overrides])
+    return Grid(
+        ("name", "scope", "override"), [(TypeName(one.name), one.scope, _size(one)) for one in overrides]
+    )
 
 
 def _state(key: LimitKey) -> Styled:

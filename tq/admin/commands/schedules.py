@@ -10,8 +10,9 @@ from tq import ids
 from tq.admin import values
 from tq.admin.commands import Command
 from tq.admin.json_lookalikes import check_payload
+from tq.admin.names import check_names
 from tq.admin.output import humanize, tables
-from tq.admin.output.model import Cell, Grid, KeyValues, Styled, View
+from tq.admin.output.model import Cell, Grid, KeyValues, Styled, TypeName, View
 from tq.admin.output.printer import Result, run_query, show
 from tq.admin.session import call, connected_for_write, failure, options_of
 from tq.json_views import iso_timestamp
@@ -89,6 +90,8 @@ def delete(context: typer.Context, name: Name) -> None:
 def _change(context: typer.Context, request: SetSchedule | PauseSchedule) -> None:
     options = options_of(context)
     with connected_for_write(options) as client:
+        if isinstance(request, SetSchedule):
+            check_names(client, request.schedule.task.queue, request.schedule.task.task_type)
         view = call(client, request, ScheduleView)
     show(Result(SCHEDULE.encode(view), _table([view])), options)
 
@@ -111,9 +114,11 @@ def _table(views: list[ScheduleView]) -> View:
 def _row(view: ScheduleView) -> list[Cell]:
     when = f"{view.cron} ({view.tz})" if view.cron else f"every {humanize.duration(view.every_ms)}"
     last = view.runs[0] if view.runs else None
-    target = (view.workflow, "") if view.workflow else (view.task_type, view.queue)
+    target = (view.workflow, "") if view.workflow else (TypeName(view.task_type), view.queue)
     return [
-        *map(humanize.escape_line, (view.name, when, *target)),
+        view.name,
+        when,
+        *target,
         "paused" if view.paused else iso_timestamp(view.next_run_ms) or "",
         iso_timestamp(last.due_ms if last else 0) or "",
         tables.status(STATUS_OF_STATE[last.state]) if last and last.state else "",

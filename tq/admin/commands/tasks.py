@@ -13,6 +13,7 @@ from tq.admin import values
 from tq.admin.commands import Command
 from tq.admin.commands.workflows import with_workflow
 from tq.admin.json_lookalikes import check_payload
+from tq.admin.names import check_names
 from tq.admin.output import humanize, tables
 from tq.admin.output.model import Cell, KeyValues
 from tq.admin.output.printer import Result, run_query, show
@@ -111,7 +112,7 @@ def list_tasks(
         except Unsupported:  # a broker of release 0.1.0
             return _page(_fill_page(client, request))
 
-    run_query(options_of(context), query)
+    run_query(options_of(context), query, lambda client: check_names(client, queue, task_type))
 
 
 def _fill_page(client: Client, request: messages.ListTasks) -> messages.TaskPage:
@@ -307,6 +308,7 @@ def _submit(client: Client, spec: TaskSpec, options: Options, *, is_shown: bool)
     """Submit the task and return its id, or the id of the existing duplicate."""
     name = ids.to_text(spec.task_id)
     try:
+        check_names(client, spec.queue, spec.task_type)
         submitted = call(client, messages.Submit((spec,)), messages.Submitted)
     except (OutcomeUnknown, KeyboardInterrupt) as error:
         # A retry is idempotent only with the same id.
@@ -366,6 +368,7 @@ def purge(
     options = options_of(context)
     request = messages.Purge(status, older_than, queue, task_type)
     with connected_for_write(options) as client:
+        check_names(client, queue, task_type)
         listing = messages.ListTasks(status, task_type, queue, limit=1)
         count = call(client, listing, messages.TaskPage).total
         if count and not yes:

@@ -13,7 +13,7 @@ from tq.admin import values
 from tq.admin.commands import Command
 from tq.admin.json_lookalikes import check_signal_text
 from tq.admin.output import humanize, tables
-from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TextBlock
+from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TextBlock, TypeName
 from tq.admin.output.printer import Result, show
 from tq.admin.session import call, connected_for_write, options_of
 from tq.errors import BadRequest, TaskNotFound, Unsupported
@@ -124,7 +124,7 @@ def _rows(client: Client, branch: _Branch, lead: str, indent: str) -> Iterator[l
     node, shown = branch.node, _shown_members(client, branch)
     name = node.task_type if node.role == TASK else NAME_OF_ROLE[node.role]
     yield [
-        f"{lead}{node.step_name}: {name}" if node.step_name else lead + name,
+        TypeName(name, f"{lead}{node.step_name}: " if node.step_name else lead),
         tables.status(STATUS_OF_STATE[node.state]),
         ids.to_text(node.task_id),
         _node_detail(node),

@@ -51,6 +51,7 @@ def load(path: Path, hosts: Sequence[str]) -> tuple[str, BrokerConfig]:
     """Validate the file. Returns its text with `hosts` as the peers, and its settings. Raises InitFailed."""
     try:
         config = load_broker(str(path), _PLACEHOLDERS)
+        moved = load_broker(str(path), _PLACEHOLDERS | {"ADVERTISE": "any_node:2"})
         text = path.read_bytes().decode()
     except ConfigProblems as problems:
         raise InitFailed(str(problems)) from problems
@@ -63,6 +64,11 @@ def load(path: Path, hosts: Sequence[str]) -> tuple[str, BrokerConfig]:
         )
     if not config.broker.port or not raft_port(config):
         raise InitFailed(f"broker.port and raft.bind in {path} need fixed ports, not 0")
+    if config.raft.enabled and raft_port(moved) != raft_port(config):
+        raise InitFailed(
+            f"raft.bind in {path} takes its port from ${{ADVERTISE}}, which init derives from raft.bind; "
+            f"write the port, as in 0.0.0.0:{RAFT_PORT} or ${{TQ_NODE_ID}}:{RAFT_PORT}"
+        )
     peers = _peers(hosts, raft_port(config))
     if set(config.raft.peers) != peers:
         text = _PEERS_LINE.sub(lambda match: match[1] + _as_yaml(peers), text)

@@ -13,7 +13,14 @@ class Styled(NamedTuple):
     style: str = ""
 
 
-Cell: TypeAlias = str | Styled
+class TypeName(NamedTuple):
+    """A task type, such as `shop.tasks.charge`, after an optional prefix. A narrow table cuts its modules."""
+
+    name: str
+    prefix: str = ""
+
+
+Cell: TypeAlias = str | Styled | TypeName
 
 
 class KeyValues(NamedTuple):
@@ -26,7 +33,7 @@ class Grid(NamedTuple):
     """A table. A header starting with `>` right-aligns its column. The first `unwrapped` never wrap.
 
     To fit a narrow terminal, the `shortened` columns are cut instead of wrapped, and then the `optional` ones
-    are left out, in that order. Both are given by header.
+    are left out, in that order. Both are given by header. A column with a TypeName is always shortened.
     """
 
     headers: Sequence[str]

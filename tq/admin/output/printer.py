@@ -44,13 +44,17 @@ def show(result: Result, options: Options) -> None:
         _print(result)
 
 
-def run_query(options: Options, query: Callable[[Client], Result]) -> Result:
+def run_query(
+    options: Options, query: Callable[[Client], Result], check: Callable[[Client], None] | None = None
+) -> Result:
     """Run a query and print the result; with --watch, repeat until Ctrl-C. Returns the last result.
 
     A terminal is redrawn in place. Elsewhere results are appended: one JSON document per line, YAML documents
-    after `---`, or consecutive tables. Watching continues through a broker outage.
+    after `---`, or consecutive tables. Watching continues through a broker outage. `check` runs once, first.
     """
     with connected(options) as client:
+        if check is not None:
+            check(client)
         if options.watch_s is None:
             result = query(client)
             show(result, options)

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.table import Table
 from rich.text import Text
 
 from tq.admin.output.humanize import escape_line, escape_lines
-from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, View
+from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TypeName, View
 
 SHORTENED_CELLS_MIN = 16
+FUNCTION_CELLS_MAX = 32
+"""A function's name up to this width is kept whole, even if optional columns must go."""
 GAP_CELLS = 2
 
 
@@ -24,7 +27,7 @@ def _part(part: Part) -> RenderableType:
     if isinstance(part, KeyValues):
         return _key_values(part)
     if isinstance(part, Grid):
-        return _FittedGrid(part) if part.shortened else _grid(part)
+        return _FittedGrid(part) if part.shortened or _type_widths(part) else _grid(part)
     if isinstance(part, Styled):
         return _text(part)
     body = Text(escape_lines(part.text), overflow="fold")
@@ -46,7 +49,8 @@ def _grid(part: Grid) -> Table:
     for position, header in enumerate(part.headers):
         side = "right" if header.startswith(">") else "left"
         no_wrap = position < part.unwrapped
-        table.add_column(header.lstrip(">"), justify=side, no_wrap=no_wrap)  # type: ignore[arg-type]
+        overflow = "ellipsis" if no_wrap else "fold"
+        table.add_column(header.lstrip(">"), justify=side, no_wrap=no_wrap, overflow=overflow)  # type: ignore[arg-type]
     for row in part.rows:
         table.add_row(*(_text(cell) for cell in row))
     return table
@@ -62,12 +66,15 @@ class _FittedGrid:
         grid = self._grid
         columns = {header: [_text(row[at]) for row in grid.rows] for at, header in enumerate(grid.headers)}
         widths = _fit(grid, columns, options.max_width)
-        for header, width in widths.items():
-            for text in columns[header]:
-                text.truncate(width, overflow="ellipsis")
-        table = _grid(Grid(list(widths), ()))
-        for row in zip(*(columns[header] for header in widths), strict=True):
-            table.add_row(*row)
+        table, types = _grid(Grid(list(widths), (), grid.unwrapped)), _type_widths(grid)
+        for header, column in zip(widths, table.columns, strict=True):
+            if grid.shortened:
+                column.overflow = "ellipsis"
+            elif header in types:  # the other columns wrap instead
+                column.no_wrap = True
+        for row in grid.rows:
+            cells = dict(zip(grid.headers, row, strict=True))
+            table.add_row(*(_cut(cells[header], width) for header, width in widths.items()))
         yield table
 
 
@@ -78,21 +85,48 @@ def _fit(grid: Grid, columns: dict[str, list[Text]], cells: int) -> dict[str, in
         for header, texts in columns.items()
     }
 
+    floors = dict.fromkeys(grid.shortened, 0) | _type_widths(grid)
+
+    def capped(cap: int) -> dict[str, int]:
+        return {header: min(width, max(cap, floors.get(header, width))) for header, width in widths.items()}
+
     def fits(cap: int) -> bool:
-        capped = (min(width, cap) if header in grid.shortened else width for header, width in widths.items())
-        return sum(capped) + GAP_CELLS * (len(widths) - 1) <= cells
+        return sum(capped(cap).values()) + GAP_CELLS * (len(widths) - 1) <= cells
 
     for header in grid.optional:
         if not fits(SHORTENED_CELLS_MIN):
             del widths[header]
+    if grid.shortened and not fits(SHORTENED_CELLS_MIN):
+        floors = dict.fromkeys(floors, 0)
     caps = range(min(max(widths.values()), cells), SHORTENED_CELLS_MIN, -1)
-    cap = next(filter(fits, caps), SHORTENED_CELLS_MIN)
-    return {
-        header: min(width, cap) if header in grid.shortened else width for header, width in widths.items()
-    }
+    return capped(next(filter(fits, caps), SHORTENED_CELLS_MIN))
+
+
+def _type_widths(grid: Grid) -> dict[str, int]:
+    """Return, for each column with task types, the width that shows their functions."""
+    widths: dict[str, int] = {}
+    for row in grid.rows:
+        for header, cell in zip(grid.headers, row, strict=True):
+            if isinstance(cell, TypeName):
+                function = min(cell_len(escape_line(cell.name.rpartition(".")[2])), FUNCTION_CELLS_MAX)
+                widths[header] = max(widths.get(header, 0), cell_len(f"{cell.prefix}…") + function)
+    return widths
+
+
+def _cut(cell: Cell, width: int) -> Text:
+    text = _text(cell)
+    if isinstance(cell, TypeName):
+        name = cell.name
+        while text.cell_len > width and "." in name.rstrip("."):
+            name = name.partition(".")[2]
+            text = _text(f"{cell.prefix}…{name}")
+    text.truncate(width, overflow="ellipsis")
+    return text
 
 
 def _text(cell: Cell) -> Text:
+    if isinstance(cell, TypeName):
+        cell = cell.prefix + cell.name
     return (
         Text(escape_line(cell.text), style=cell.style)
         if isinstance(cell, Styled)

@@ -8,7 +8,8 @@ from typing import Any
 from tq import ids
 from tq.admin.output.history_tables import error_rate
 from tq.admin.output.humanize import age, bar, decoded, duration, number, size
-from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TextBlock, View
+from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TextBlock, TypeName, View
+from tq.admin.output.warnings import slots_advice
 from tq.bounds import OptionKind
 from tq.json_views import cause_name, iso_timestamp
 from tq.messages import (
@@ -116,7 +117,7 @@ def _task_list(tasks: Sequence[TaskView], now_ms: int, summary: str) -> View:
     rows = [
         (
             ids.to_text(task.task_id),
-            task.task_type,
+            TypeName(task.task_type),
             task.queue,
             status(task.status),
             str(task.priority),
@@ -168,8 +169,8 @@ def of_dead_letters(found: DeadLetters, now_ms: int) -> View:
             group.fingerprint,
             number(group.tasks),
             Styled(group.error, "red"),
-            group.task_type,
-            *([group.run_type or "-"] if has_runs else []),
+            TypeName(group.task_type),
+            *([TypeName(group.run_type or "-")] if has_runs else []),
             group.location or "-",
             group.queue,
             age(group.last_ms, now_ms),
@@ -180,7 +181,7 @@ def of_dead_letters(found: DeadLetters, now_ms: int) -> View:
         ("GROUP", ">TASKS", "ERROR", "TYPE", *run, "RAISED AT", "QUEUE", ">LAST"),
         rows,
         shortened=("ERROR", "TYPE", *run, "RAISED AT", "QUEUE"),
-        optional=("QUEUE", ">LAST", "RAISED AT" if has_runs else "TYPE"),
+        optional=("QUEUE", ">LAST", "RAISED AT"),
     )
     more = f"; grouped the newest {number(found.scanned)} so far" if found.scanned < found.total else ""
     summary = Styled(f"dead letters: {number(found.total)}{more}{_propagated(found.propagated)}", "dim")
@@ -230,12 +231,7 @@ def of_workers(workers: Workers, now_ms: int) -> View:
 
 
 def _slots_advice(count: int) -> list[Styled]:
-    """count: the workers that need more slots."""
-    if not count:
-        return []
-    workers, them = ("1 worker has", "it") if count == 1 else (f"{number(count)} workers have", "them")
-    remedy = f"start {them} with --concurrency auto, or a higher number"
-    return [Styled(f"{workers} full slots and an idle CPU while tasks wait; {remedy}", "yellow")]
+    return [Styled(slots_advice(count), "yellow")] if count else []
 
 
 def of_stats(stats: Stats) -> View:
@@ -322,7 +318,7 @@ def of_cluster(cluster: Cluster) -> View:
     return [Grid(headers, rows), Styled("* the node that replied", "dim")]
 
 
-def of_health(health: Health) -> View:
+def of_health(health: Health, warnings: Sequence[str] = ()) -> View:
     facts: list[tuple[str, Cell]] = [
         ("status", status(health.status)),
         ("is leader", "yes" if health.is_leader else "no"),
@@ -331,7 +327,9 @@ def of_health(health: Health) -> View:
         ("pending", number(health.pending_tasks)),
         ("durability", health.durability),
     ]
-    return [KeyValues([*facts, *(("problem", problem) for problem in health.problems)])]
+    facts += [("problem", problem) for problem in health.problems]
+    facts += [("warning", Styled(warning, "yellow")) for warning in warnings]
+    return [KeyValues(facts)]
 
 
 def of_backup(backup: BackedUp) -> View:
