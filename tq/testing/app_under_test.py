@@ -25,7 +25,7 @@ from tq.client.aio import AsyncClient
 from tq.client.info import TaskInfo
 from tq.client.sync import Client
 from tq.clock import Clock
-from tq.errors import BadRequest
+from tq.errors import BadRequest, TaskFailed, TaskNotFound
 from tq.limits import PAGE_NODES_MAX
 from tq.messages import (
     Declared,
@@ -38,7 +38,7 @@ from tq.messages import (
 )
 from tq.messages.workflows import COMPENSATION, TASK, WAITING
 from tq.parsing import Duration, duration_ms, from_epoch_ms, to_epoch_ms
-from tq.task import BLOCKED, COMPLETED, PENDING
+from tq.task import BLOCKED, COMPLETED, PENDING, Cause
 from tq.testing.claims import Claimer
 from tq.testing.history import PAGE as PAGE
 from tq.testing.history import Sent as Sent
@@ -46,6 +46,7 @@ from tq.testing.history import TaskHistory
 from tq.testing.inline import AsyncDrainingClient, DrainingClient, PollingContext, ProgressReports
 from tq.testing.memory_broker import MemoryBroker
 from tq.testing.namespaces import REFUSAL, SingleNamespace
+from tq.testing.reports import describe_call, describe_tasks
 from tq.worker.attempt import AttemptResult
 from tq.worker.batches.envelope import pack_batch, unpack_results
 from tq.worker.invoke import invoke_async, invoke_sync
@@ -79,6 +80,8 @@ class AppUnderTest:
         self._namespace = SingleNamespace()
         broker.namespace_refusal = REFUSAL
         self._progress = ProgressReports()
+        self._failures: list[TaskFailed] = []
+        """One for each failed attempt, also of the drains that waiting tasks run."""
         self._client: Client | None = None
         self._async_clients: dict[asyncio.AbstractEventLoop, AsyncClient] = {}
 
@@ -168,24 +171,29 @@ class AppUnderTest:
         """Move the clock forward by seconds, a timedelta or a string such as "5m"."""
         self._broker.advance(duration)
 
-    def drain(self) -> list[Sent]:
+    def drain(self, *, raise_on_failure: bool = False) -> list[Sent]:
         """Run all due tasks and the tasks they send, one at a time. Return them in the order they ran.
 
         Handlers run in this thread with their App's middleware and hooks. A retry needs `advance` first.
         Timeouts are not enforced, because the clock does not move. A batch starts, however few items it has,
         once no other task is due.
 
+        raise_on_failure: stop at the first failed attempt, even one that would be retried, and raise
+        TaskFailed with its traceback.
+
         Raises RuntimeError after RUNS_MAX tasks, or inside a running event loop (use `adrain` there).
         """
         try:
             asyncio.get_running_loop()
         except RuntimeError:
-            return self._drain_blocking()
-        raise RuntimeError("an event loop is running here: use `await tq_app.adrain()`")
+            pass
+        else:
+            raise RuntimeError("an event loop is running here: use `await tq_app.adrain()`")
+        return self._drain_blocking(raise_on_failure)
 
-    async def adrain(self) -> list[Sent]:
+    async def adrain(self, *, raise_on_failure: bool = False) -> list[Sent]:
         """`drain` for async tests. Sync handlers run in another thread."""
-        return await self._drain(asyncio.to_thread)
+        return await self._drain(asyncio.to_thread, raise_on_failure)
 
     def finish(self, handle: Handle[R], *, within: Duration = "365d") -> R:
         """Drain, and move the clock from timer to timer, until a task or workflow ends. Return its result.
@@ -253,14 +261,22 @@ class AppUnderTest:
                 lines.append(f"{node.task_type}: {node.state_reason}")
         return "\n  ".join(dict.fromkeys(lines))
 
-    async def _drain(self, call_sync: CallPlain) -> list[Sent]:
+    async def _drain(self, call_sync: CallPlain, raise_on_failure: bool) -> list[Sent]:
+        earlier = len(self._failures)
+
+        def must_raise() -> bool:
+            return raise_on_failure and len(self._failures) > earlier
+
         async with AsyncExitStack() as hooks:
             claimer = Claimer()
             await claimer.open(self.address)
             try:
-                return await self._run_all(claimer, call_sync, hooks)
+                ran = await self._run_all(claimer, call_sync, hooks, must_raise)
             finally:
                 await claimer.close()
+        if must_raise():  # only now, because a worker's hooks never see a task's error
+            raise self._failures[earlier]
+        return ran
 
     # Inspecting tasks
 
@@ -298,7 +314,7 @@ class AppUnderTest:
 
     # Internals
 
-    def _drain_blocking(self) -> list[Sent]:
+    def _drain_blocking(self, raise_on_failure: bool) -> list[Sent]:
         """Stop the loop while a sync handler runs, so that it can start its own as it could in a worker."""
         with asyncio.Runner() as runner:
             loop = runner.get_loop()
@@ -309,7 +325,7 @@ class AppUnderTest:
                 loop.stop()
                 return await waiting[-1][1]
 
-            draining = loop.create_task(self._drain_and_close(call_sync))
+            draining = loop.create_task(self._drain_and_close(call_sync, raise_on_failure))
             draining.add_done_callback(lambda _: loop.stop())
             while not draining.done():
                 loop.run_forever()
@@ -318,13 +334,15 @@ class AppUnderTest:
                     result.set_result(call())
             return draining.result()
 
-    async def _drain_and_close(self, call_sync: CallPlain) -> list[Sent]:
+    async def _drain_and_close(self, call_sync: CallPlain, raise_on_failure: bool) -> list[Sent]:
         try:
-            return await self._drain(call_sync)
+            return await self._drain(call_sync, raise_on_failure)
         finally:
             await self.aclose()
 
-    async def _run_all(self, claimer: Claimer, call_sync: CallPlain, hooks: AsyncExitStack) -> list[Sent]:
+    async def _run_all(
+        self, claimer: Claimer, call_sync: CallPlain, hooks: AsyncExitStack, must_stop: Callable[[], bool]
+    ) -> list[Sent]:
         ran: list[Sent] = []
         for _ in range(RUNS_MAX):
             # Start again for each task: the last may have used a new App.
@@ -337,9 +355,15 @@ class AppUnderTest:
             if not (deliveries := await claimer.claim(served)):
                 return ran
             entry = registry.get(deliveries[0].task_type) or registry[FALLBACK_NAME]
-            await claimer.settle(deliveries, await self._invoke(*entry, deliveries, call_sync))
+            results = await self._invoke(*entry, deliveries, call_sync)
+            await claimer.settle(deliveries, results)
             self._namespace.check()
-            ran += [self._history.read(ids.to_text(each.task_id)) for each in deliveries]
+            for delivery, result in zip(deliveries, results, strict=True):
+                ran.append(self._history.read(ids.to_text(delivery.task_id)))
+                if result.cause in (Cause.ERROR, Cause.FATAL):
+                    self._failures.append(_failure(ran[-1], result))
+            if must_stop():
+                return ran
         raise RuntimeError(f"{RUNS_MAX} tasks have run and there are more: does one send itself?")
 
     async def _start_apps(self, hooks: AsyncExitStack) -> None:
@@ -399,8 +423,7 @@ class AppUnderTest:
     ) -> Sent:
         signature = signature_of(task.definition.function)
         wanted = signature.bind_partial(*args, **kwargs).arguments
-        all_sent = self.tasks(task)
-        for sent in all_sent:
+        for sent in self.tasks(task):
             try:
                 given = signature.bind_partial(*sent.args, **sent.kwargs)
             except TypeError:  # sent without the App, with arguments that do not fit
@@ -409,12 +432,21 @@ class AppUnderTest:
             if (not status or sent.status == status) and wanted.items() <= given.arguments.items():
                 return sent
         what = f"no {task.name} {'is ' + status if status else 'was sent'} with {wanted or 'any arguments'}"
-        others = "there are:" if all_sent else "there is no task of this type"
-        raise AssertionError("\n  ".join([f"{what}; {others}", *map(_line, all_sent)]))
+        raise AssertionError(f"{what}; {describe_tasks(task.name, self.tasks(), self._reason_of)}")
+
+    def _reason_of(self, sent: Sent) -> str:
+        """Say why a task has not completed. The broker blames a missing worker for one that is due."""
+        try:
+            reason = self.client.get_task(sent.task_id).state_reason.partition("\n")[0]
+        except TaskNotFound:
+            return ""
+        if sent.status != "pending" or not reason.startswith("no connected worker"):
+            return reason
+        if self._find(sent.task_type) is None:
+            return "no App has this task; pass its App to tq_app.serve"
+        return "it is due; tq_app.drain() runs it"
 
 
-def _line(sent: Sent) -> str:
-    given = [*map(repr, sent.args), *(f"{name}={value!r}" for name, value in sent.kwargs.items())]
-    return f"{sent.task_type}({', '.join(given)}) {sent.status}" + (
-        f": {sent.error.splitlines()[0]}" if sent.error else ""
-    )
+def _failure(sent: Sent, result: AttemptResult) -> TaskFailed:
+    text, cause = f"{describe_call(sent)} failed: {result.error}", Cause(result.cause).name.lower()
+    return TaskFailed(text, task_id=sent.task_id, status=sent.status, cause=cause, error=result.error)
