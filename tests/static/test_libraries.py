@@ -120,6 +120,7 @@ EXTRAS = ("celery", "django", "encryption", "otel", "rustq", "sqlalchemy", "stac
 def foreign_imports() -> list[tuple[str, str]]:
     """(library, file) for every import of tq that is neither tq nor the standard library."""
     known = {*sys.stdlib_module_names, "annotationlib", "tq"}  # annotationlib: Python 3.14
+    known.add("typing_extensions")  # imported only for type checkers, which include it
     return [
         (library, name_of(path))
         for path in sources("tq/*.py")

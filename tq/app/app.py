@@ -55,6 +55,7 @@ from tq.app.middleware import AsyncMiddleware, SyncMiddleware
 from tq.app.options import SubmitOptions, TaskOptions, check_options
 from tq.app.submitter import Prepared, check_calls
 from tq.app.task_function import TaskFunction
+from tq.app.typed_values import unpacker_for
 from tq.app.value_types import Converter, ValueTypes, builtin_converter
 from tq.clock import Clock, SystemClock
 from tq.errors import BadRequest, BrokerUnavailable, TqError
@@ -521,9 +522,19 @@ class App(AppConnection):
         App.commit_hook(self, call)
         return self._handles([call], [cast("str", call.task.task_id)])[0]
 
-    def handle(self, task_id: str | UUID, *, is_raw: bool = False) -> Handle[Any]:
-        """Return a handle for a task or workflow. With `is_raw`, its result is returned as bytes."""
-        return Handle(self, str(task_id), is_raw=is_raw, types=self._types)
+    @overload
+    def handle(self, task_id: str | UUID, *, type: type[R]) -> Handle[R]: ...
+    @overload
+    def handle(self, task_id: str | UUID, *, is_raw: bool = False, type: object = ...) -> Handle[Any]: ...
+    def handle(self, task_id: str | UUID, *, is_raw: bool = False, type: object = Any) -> Handle[Any]:
+        """Return a handle for a task or workflow.
+
+        is_raw: its result is returned as bytes.
+        type: its result is converted to this type. `result` raises BadRequest if it does not fit.
+        """
+        if is_raw and type not in (Any, bytes):
+            raise BadRequest("a raw result is bytes; pass either is_raw or type")
+        return Handle(self, str(task_id), is_raw=is_raw, types=self._types, unpack=unpacker_for(type))
 
     def new_id(self) -> str:
         """Return a new task id as a UUID string."""

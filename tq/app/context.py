@@ -259,18 +259,40 @@ class TaskContext:
         steps = self._durable()
         return cast("R", await steps.aperform(CALL, name, steps.children.call, workflow, timeout))
 
-    def wait_for_signal(self, name: str, timeout: Duration | datetime | None = None) -> Any:
+    @overload
+    def wait_for_signal(
+        self, name: str, timeout: Duration | datetime | None = None, *, type: type[R]
+    ) -> R: ...
+    @overload
+    def wait_for_signal(
+        self, name: str, timeout: Duration | datetime | None = None, *, type: object = ...
+    ) -> Any: ...
+    def wait_for_signal(
+        self, name: str, timeout: Duration | datetime | None = None, *, type: object = Any
+    ) -> Any:
         """Suspend the task until it has received the next signal of this name, and return its value.
+
+        type: convert the value to this type. A signal that does not fit is skipped, with a warning.
 
         Raises TimeoutError at `timeout`, which is at most a year away. By default there is no timeout.
         """
         steps = self._durable()
-        return steps.perform(SIGNAL, name, steps.waits.signal, timeout)
+        return steps.perform(SIGNAL, name, steps.waits.signal, timeout, type)
 
-    async def await_signal(self, name: str, timeout: Duration | datetime | None = None) -> Any:
+    @overload
+    async def await_signal(
+        self, name: str, timeout: Duration | datetime | None = None, *, type: type[R]
+    ) -> R: ...
+    @overload
+    async def await_signal(
+        self, name: str, timeout: Duration | datetime | None = None, *, type: object = ...
+    ) -> Any: ...
+    async def await_signal(
+        self, name: str, timeout: Duration | datetime | None = None, *, type: object = Any
+    ) -> Any:
         """`wait_for_signal` for async code."""
         steps = self._durable()
-        return await steps.aperform(SIGNAL, name, steps.waits.signal, timeout)
+        return await steps.aperform(SIGNAL, name, steps.waits.signal, timeout, type)
 
     def compensate(self, name: str, flow: Workflow[Any]) -> None:
         """Register a workflow to send if this task is cancelled, expires or is dead-lettered.

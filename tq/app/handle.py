@@ -15,6 +15,7 @@ from tq.parsing import Duration
 from tq.task import IN_PROGRESS
 
 if TYPE_CHECKING:
+    from tq.app.typed_values import Unpack
     from tq.client.aio import AsyncClient
     from tq.client.info import Restarted, TaskInfo
     from tq.client.sync import Client
@@ -66,16 +67,23 @@ class Progress(_Counts):
 class Handle(Generic[R]):
     """A reference to a task, chain or group with the result R. `App.handle(id)` creates one anywhere."""
 
-    __slots__ = ("_app", "_id", "_is_raw", "_types")
+    __slots__ = ("_app", "_id", "_is_raw", "_types", "_unpack")
 
     def __init__(
-        self, app: ClientProvider, task_id: str, *, is_raw: bool = False, types: ValueTypes = STANDARD_TYPES
+        self,
+        app: ClientProvider,
+        task_id: str,
+        *,
+        is_raw: bool = False,
+        types: ValueTypes = STANDARD_TYPES,
+        unpack: Unpack = unpack_result,
     ) -> None:
         """With `is_raw`, the result is returned as bytes."""
         self._app = app
         self._id = task_id
         self._is_raw = is_raw
         self._types = types
+        self._unpack = unpack
 
     @property
     def id(self) -> str:
@@ -185,7 +193,7 @@ class Handle(Generic[R]):
     def _value(self, result: bytes) -> R:
         result = decrypt(result, self._app.encryption)
         # R comes from the function's annotation and is not checked at run time.
-        return cast("R", result if self._is_raw else unpack_result(result, self._types))
+        return cast("R", result if self._is_raw else self._unpack(result, self._types))
 
     if not TYPE_CHECKING:  # type checkers should still reject unknown attributes
 

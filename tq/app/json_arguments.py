@@ -164,6 +164,8 @@ class JsonArguments:
             # Wrapped in a tuple, because pydantic rejects a config for a bare model or dataclass.
             wrapped: Any = tuple.__class_getitem__(self._adapt(hint))
             self._adapters[key] = TypeAdapter(wrapped, config=ConfigDict(arbitrary_types_allowed=True))
+        if not _is_json(value):  # a decoded result or signal
+            return self._adapters[key].validate_python((value,))[0]
         # JSON mode lets strict models accept strings for dates and UUIDs.
         return self._adapters[key].validate_json(json.dumps([value]))[0]
 
@@ -176,7 +178,7 @@ class JsonArguments:
         if not isinstance(hint, type):
             return hint
         if converter := self._types.registered.get(hint):
-            return Annotated[Any, PlainValidator(converter.decode)]
+            return Annotated[Any, PlainValidator(partial(_decode, hint, converter.decode))]
         if hint is bytes:
             return Annotated[bytes, BeforeValidator(_from_base64)]
         is_record = (
@@ -188,6 +190,8 @@ class JsonArguments:
 
     def _build(self, cls: Any, hints: dict[str, Any], fields: Any) -> Any:
         """Construct a record. pydantic reports only ValueError as invalid input."""
+        if not is_typeddict(cls) and isinstance(fields, cls):
+            return fields
         if not isinstance(fields, dict):
             raise ValueError(f"expected an object for {cls.__qualname__}")
         if self._ignores_unknown_fields and not is_typeddict(cls):
@@ -207,6 +211,23 @@ class JsonArguments:
             return cls(**values)
         except TypeError as error:
             raise ValueError(str(error)) from None
+
+
+def _is_json(value: object) -> bool:
+    pending = [value]
+    while pending:
+        each = pending.pop()
+        if type(each) is list:
+            pending += each
+        elif type(each) is dict and all(type(key) is str for key in each):
+            pending += each.values()
+        elif type(each) not in (str, int, float, bool, type(None)):
+            return False
+    return True
+
+
+def _decode(cls: type, decode: Callable[[Any], Any], value: Any) -> Any:
+    return value if isinstance(value, cls) and not _is_json(value) else decode(value)
 
 
 @cache

@@ -11,9 +11,9 @@ from operator import attrgetter
 from typing import (
     TYPE_CHECKING,
     Any,
-    Concatenate,
     Generic,
     ParamSpec,
+    Protocol,
     TypeVar,
     Unpack,
     cast,
@@ -40,6 +40,14 @@ P = ParamSpec("P")
 Rest = ParamSpec("Rest")
 C = TypeVar("C")
 R = TypeVar("R")
+T = TypeVar("T")
+T_contra = TypeVar("T_contra", contravariant=True)
+
+
+class _TakesFirst(Protocol[T_contra, Rest, R]):
+    """Splits off a sender's first parameter. mypy infers nothing from `Concatenate` in a type of `self`."""
+
+    def send(self, first: T_contra, /, *args: Rest.args, **kwargs: Rest.kwargs) -> Handle[R]: ...
 
 
 class Sender(Generic[P, R]):
@@ -91,11 +99,11 @@ class Sender(Generic[P, R]):
 
     @overload
     def s(self, /, *args: P.args, **kwargs: P.kwargs) -> Signature[R]: ...
-    @overload
+    @overload  # `|` checks the first member of the union; the second lets a variable hold other signatures
     def s(
-        self: Sender[Concatenate[Any, Rest], R], /, *args: Rest.args, **kwargs: Rest.kwargs
-    ) -> Signature[R]: ...
-    def s(self, /, *args: Any, **kwargs: Any) -> Signature[R]:
+        self: _TakesFirst[T, Rest, R], /, *args: Rest.args, **kwargs: Rest.kwargs
+    ) -> Signature[R, T] | Signature[R]: ...
+    def s(self, /, *args: Any, **kwargs: Any) -> Signature[Any]:
         """Serialize a call for a chain, group, `ctx.call` or schedule. Raises BadRequest or PayloadTooLarge.
 
         If a task comes before it, that task's result is inserted as the first positional argument.

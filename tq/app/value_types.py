@@ -85,10 +85,14 @@ class ValueTypes:
             if type(inner) is not FunctionType:
                 return self  # a builtin has no annotations
         # A lambda or nested function is a new object in each run, but its code is not.
-        key = id(getattr(inner, "__code__", inner))  # the entry keeps it alive
+        return self.including(inner, id(getattr(inner, "__code__", inner)))  # the entry keeps it alive
+
+    def including(self, function: Callable[..., object], key: object = None) -> ValueTypes:
+        """`extended` for a plain function or a class. The result is cached under `key`, or the function."""
+        key = key or function
         if (found := self._extensions.get(key)) is None:
             found = ValueTypes(
-                [*self._functions, inner], self.registered, is_confidential=self.is_confidential
+                [*self._functions, function], self.registered, is_confidential=self.is_confidential
             )
             if len(self._extensions) < EXTENSIONS_MAX:
                 self._extensions[key] = found

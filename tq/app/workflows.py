@@ -9,7 +9,18 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, Self, TypeVar, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Generic,
+    Literal,
+    NamedTuple,
+    Protocol,
+    Self,
+    TypeAlias,
+    TypeVar,
+    overload,
+)
 from uuid import UUID
 
 from tq import ids, limits
@@ -25,13 +36,47 @@ from tq.task import FlowSpec, TaskSpec
 from tq.workflow import NAME_OF_ROLE, Call, Composite, Node, too_deep_error, too_wide_error
 
 if TYPE_CHECKING:
+    import typing_extensions
+
     from tq.app.definition import Definition
     from tq.app.key_templates import KeyTemplates
     from tq.app.options import SubmitOptions
     from tq.parsing import Duration, Timestamp
 
+    Input = typing_extensions.TypeVar("Input", default=Any)
+else:
+    Input = TypeVar("Input")  # a default needs Python 3.13
+
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+T_contra = TypeVar("T_contra", contravariant=True)
+
+
+class _Accepts(Protocol[T_contra, R_co]):
+    """A workflow that can follow a result of type T."""
+
+    def _static_run(self, value: T_contra, /) -> R_co: ...
+
+
+class _Expects(Protocol[T_co, R_co]):
+    """A workflow whose input is declared as T or a subtype."""
+
+    def _static_types(self) -> tuple[T_co, R_co]: ...
+
+
+class _Items(Protocol[T_co]):
+    """A list or tuple. Unlike Sequence, it excludes str."""
+
+    def __getitem__(self, index: int, /) -> T_co: ...
+
+    def __contains__(self, value: object, /) -> bool: ...
+
+    def count(self, value: Any, /) -> int: ...
+
+
+_Record: TypeAlias = Mapping[Any, object]
 
 
 class Target:
@@ -85,7 +130,22 @@ class Workflow(ABC, Generic[R_co]):
     __slots__ = ("_handlers",)
     _handlers: tuple[Signature[Any], ...]
 
-    def __or__(self, other: Workflow[R]) -> Composition[R]:
+    if TYPE_CHECKING:  # any input is accepted, unless a Signature says otherwise
+
+        def _static_run(self, value: Any, /) -> R_co: ...
+
+    # The receiver gets a copy, so a list or dict need not have exactly the declared type.
+    @overload
+    def __or__(self, other: _Accepts[R_co, R]) -> Composition[R]: ...
+    @overload  # a raw handler takes any result, as its payload
+    def __or__(self, other: _Expects[bytes, R]) -> Composition[R]: ...
+    @overload
+    def __or__(self: Workflow[_Record], other: _Expects[_Record | None, R]) -> Composition[R]: ...
+    @overload
+    def __or__(self: Workflow[_Items[_Record]], other: _Expects[_Items[_Record], R]) -> Composition[R]: ...
+    @overload
+    def __or__(self: Workflow[_Items[T]], other: _Expects[_Items[T], R]) -> Composition[R]: ...
+    def __or__(self, other: Any) -> Composition[Any]:
         """Return the chain of both."""
         return chain(self, other)
 
@@ -179,10 +239,27 @@ class Workflow(ABC, Generic[R_co]):
         return Handle(app, task_id, is_raw=self.has_raw_result, types=self.result_types())
 
 
-class Signature(Workflow[R_co]):
-    """A serialized call that has not been sent. `f.s(...)` and `f.si(...)` create one."""
+class Signature(Workflow[R_co], Generic[R_co, Input]):
+    """A serialized call that has not been sent. `f.s(...)` and `f.si(...)` create one.
+
+    The optional second type argument is the type of the previous result that it needs.
+    """
 
     __slots__ = ("_alone", "_payload", "_takes_input", "_target", "_with_input")
+
+    if TYPE_CHECKING:
+
+        def _static_run(self, value: Input, /) -> R_co: ...
+
+        def _static_types(self) -> tuple[Input, R_co]: ...
+
+        def __ror__(self: _Accepts[list[T], R], other: Workflow[_Items[T]]) -> Composition[R]:
+            """Lets a list[int] go to a list[float], which `__or__` cannot express."""
+
+    else:
+
+        def __class_getitem__(cls, arguments):
+            return super().__class_getitem__(arguments if type(arguments) is tuple else (arguments, Any))
 
     def __init__(
         self,

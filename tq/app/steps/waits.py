@@ -10,13 +10,14 @@ from tq.app.control import mark_final
 from tq.app.encryption import MissingKey
 from tq.app.handle import Handle, check_handle
 from tq.app.running import RunningTask
-from tq.app.serialization import is_msgpack, unpack_result
+from tq.app.serialization import is_msgpack
 from tq.app.steps import deadlines
 from tq.app.steps.deadlines import NO_TIMEOUT, Deadline
 from tq.app.steps.exceptions import summary
 from tq.app.steps.exchanges import Exchange, StepApp, request, waiting_for
 from tq.app.steps.history import History, unreadable
 from tq.app.steps.keys import Key, refusal
+from tq.app.typed_values import unpacker_for
 from tq.errors import BadRequest, Unsupported
 from tq.messages.workflows import (
     DONE,
@@ -47,9 +48,9 @@ class Waits:
     def sleep(self, key: Key, until: Deadline) -> Exchange[None]:
         yield from self._outcome(key, until)
 
-    def signal(self, key: Key, timeout: Deadline) -> Exchange[Any]:
+    def signal(self, key: Key, timeout: Deadline, hint: object) -> Exchange[Any]:
         """Return the next signal that can be decoded. Each that cannot uses up one occurrence of the name."""
-        deadline = timeout
+        deadline, unpack = timeout, unpacker_for(hint)
         while True:
             step = yield from self._outcome(key, deadline)
             self._history.skip_inside(key)
@@ -59,7 +60,7 @@ class Waits:
             self._received.add(key)
             if step.state == DONE:
                 try:
-                    return self._history.decode(key, step.value or b"", self._app.value_types, unpack_result)
+                    return self._history.decode(key, step.value or b"", self._app.value_types, unpack)
                 except MissingKey as error:  # the signal is valid, so it must not be skipped
                     raise unreadable(key, error) from None
                 except BadRequest as error:

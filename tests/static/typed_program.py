@@ -1,0 +1,221 @@
+"""A type checker must reject exactly the lines with a `type: ignore` comment. This is never run."""
+
+# pyright: reportUnnecessaryTypeIgnoreComment=error
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, TypedDict, TypeVar, assert_type
+
+from tq import App, Handle, Signature, TaskFailed, Workflow, chain, current, group
+
+T = TypeVar("T")
+app = App()
+
+
+@dataclass
+class Page:
+    url: str
+
+
+class Article(Page): ...
+
+
+class Index(Page): ...
+
+
+class Row(TypedDict):
+    id: int
+
+
+@app.task
+def count(text: str) -> int:
+    raise AssertionError
+
+
+@app.task
+async def double(number: int) -> int:
+    raise AssertionError
+
+
+@app.task
+def scale(number: float, by: float = 2) -> float:
+    raise AssertionError
+
+
+@app.task
+def label(number: int, prefix: str) -> str:
+    raise AssertionError
+
+
+@app.task
+def maybe() -> int | None:
+    raise AssertionError
+
+
+@app.task
+def pair() -> tuple[int, int]:
+    raise AssertionError
+
+
+@app.task
+def identity(value: T) -> T:
+    raise AssertionError
+
+
+@app.task
+def untyped(value: Any) -> Any:
+    raise AssertionError
+
+
+@app.task
+def total(numbers: list[int]) -> int:
+    raise AssertionError
+
+
+@app.task
+def mean(numbers: list[float]) -> float:
+    raise AssertionError
+
+
+@app.task
+def optional_mean(numbers: list[float] | None) -> float:
+    raise AssertionError
+
+
+@app.task
+def largest(numbers: Iterable[int]) -> int:
+    raise AssertionError
+
+
+@app.task
+def join(texts: list[str]) -> str:
+    raise AssertionError
+
+
+@app.task
+def mixed(values: list[int | str]) -> None:
+    raise AssertionError
+
+
+@app.task
+def unpack(values: tuple[int, str]) -> None:
+    raise AssertionError
+
+
+@app.task
+def tolerate(values: Sequence[int | TaskFailed]) -> None:
+    raise AssertionError
+
+
+@app.task
+def article() -> Article:
+    raise AssertionError
+
+
+@app.task
+def index() -> Index:
+    raise AssertionError
+
+
+@app.task
+def store(page: Page) -> None:
+    raise AssertionError
+
+
+@app.task
+def publish(pages: list[Article | Index]) -> None:
+    raise AssertionError
+
+
+@app.task
+def row() -> Row:
+    raise AssertionError
+
+
+@app.task
+def insert(values: dict[str, Any]) -> None:
+    raise AssertionError
+
+
+@app.task
+def insert_all(values: list[dict[str, Any]]) -> None:
+    raise AssertionError
+
+
+@app.task
+def add_all(*numbers: int) -> int:
+    raise AssertionError
+
+
+@app.batch()
+def write(numbers: list[int]) -> list[str]:
+    raise AssertionError
+
+
+@app.handler("raw")
+def raw(payload: bytes) -> bytes:
+    raise AssertionError
+
+
+def matching_links() -> None:
+    assert_type((count.s("a") | double.s() | label.s("n")).send(), Handle[str])
+    assert_type((count.s("a") | double.options(delay=1).s() | scale.s(by=3)).send(), Handle[float])
+    assert_type((count.s("a") | write.s()).send(), Handle[str])
+    _ = count.s("a") | count.si("b") | add_all.s() | raw.s()
+    _ = count.s("a") | untyped.s() | count.s()
+    _ = count.s("a") | identity.s()
+    _ = count.s("a") | (double.s() | double.s()) | group(double.s(), double.s())
+    _ = count.s("a") | double.s().on_error(count.s())
+    _ = article.s() | store.s()
+    _ = pair.s() | total.s()
+    _ = row.s() | insert.s()
+
+
+def matching_groups() -> None:
+    numbers = group(count.s(text) for text in "ab")
+    assert_type((numbers | total.s()).send(), Handle[int])
+    assert_type((numbers | mean.s()).send(), Handle[float])
+    _ = numbers | optional_mean.s()
+    _ = numbers | largest.s()
+    _ = numbers | mixed.s()
+    _ = group(count.s("a"), label.s(1, "n")) | mixed.s()
+    _ = group(count.s("a"), label.s(1, "n")) | unpack.s()
+    _ = group([count.s("a")], return_exceptions=True) | tolerate.s()
+    _ = group(article.s(), index.s()) | publish.s()
+    _ = group(row.s(), row.s()) | insert_all.s()
+
+
+def signatures_as_values(flow: Workflow[int], link: Signature[str]) -> list[Signature[int]]:
+    _ = flow | link | count.s()
+    step = count.s()
+    step = double.s()
+    steps = [count.s()]
+    steps.append(step)
+    steps.append(double.si(1))
+    both = [count.s(), double.s()]
+    chain(both)
+    group(both)
+    assert_type(chain(count.s("a"), double.s()).send(), Handle[int])
+    return steps
+
+
+def mismatched_links() -> None:
+    _ = count.s("a") | count.s()  # type: ignore[operator]
+    _ = label.s(1, "n") | double.s()  # type: ignore[operator]
+    _ = count.s("a") | label.s("n") | scale.s(by=3)  # type: ignore[operator]
+    _ = label.s(1, "n") | write.s()  # type: ignore[operator]
+    _ = maybe.s() | double.s()  # type: ignore[operator]
+    _ = count.s("a") | store.s()  # type: ignore[operator]
+    _ = count.s("a") | total.s()  # type: ignore[operator]
+    _ = label.s(1, "n") | join.s()  # type: ignore[operator]
+    _ = group(count.s("a"), count.s("b")) | double.s()  # type: ignore[operator]
+    _ = group(count.s("a"), count.s("b")) | join.s()  # type: ignore[operator]
+
+
+async def named_types(task_id: str) -> None:
+    assert_type(app.handle(task_id), Handle[Any])
+    assert_type(app.handle(task_id, type=Page), Handle[Page])
+    assert_type(app.handle(task_id, type=list[Page]).result(), list[Page])
+    assert_type(current().wait_for_signal("page", "1d", type=Page), Page)
+    assert_type(await current().await_signal("count", type=int), int)
+    current().wait_for_signal("page", type=Page | None)

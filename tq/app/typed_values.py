@@ -1,0 +1,67 @@
+"""Decodes a result or a signal as the type that its reader names."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from tq.app.serialization import unpack_result
+from tq.app.value_types import ValueTypes
+from tq.errors import BadRequest
+from tq.installation import missing_libraries
+
+if TYPE_CHECKING:
+    from tq.app.json_arguments import JsonArguments
+
+CONVERTERS_MAX = 256
+"""Converters that are cached. Building one takes about a millisecond."""
+
+Unpack: TypeAlias = Callable[[bytes, ValueTypes], object]
+
+
+def unpacker_for(hint: object) -> Unpack:
+    """Return `unpack_result`, narrowed to a type unless that is Any. Raises BadRequest if it is no type."""
+    if hint is Any:
+        return unpack_result
+    if hint is not None and not isinstance(hint, type) and type(hint).__module__ not in _TYPING_MODULES:
+        raise BadRequest(f"type is {hint!r:.80}; it must be a class or an annotation such as list[int]")
+    return partial(_unpack_as, hint)
+
+
+_TYPING_MODULES = ("types", "typing", "typing_extensions")
+
+
+def _unpack_as(hint: object, data: bytes, types: ValueTypes) -> object:
+    """A value that was sent as JSON, or without its class, is converted as a JSON argument would be."""
+    reader = _reader_of(hint)
+    types = types.including(reader)
+    value = unpack_result(data, types)
+    if type(value) is hint:
+        return value
+    try:
+        return _converter(reader, types).convert_parameter("value", value)
+    except BadRequest as error:
+        name = hint.__qualname__ if isinstance(hint, type) else hint
+        # A validator's message may quote the value.
+        reason = "" if types.is_confidential else f": {error.text.removeprefix('invalid argument ')}"
+        raise BadRequest(f"the value does not fit the type {name}{reason}") from None
+
+
+@lru_cache(CONVERTERS_MAX)
+def _reader_of(hint: object) -> Callable[[object], None]:
+    """Return a function with this annotation, since classes and conversions are derived from functions."""
+
+    def read(value: object) -> None: ...
+
+    read.__annotations__ = {"value": hint}
+    return read
+
+
+@lru_cache(CONVERTERS_MAX)
+def _converter(reader: Callable[[object], None], types: ValueTypes) -> JsonArguments:
+    if missing_libraries("pydantic"):  # tq-sdk does not require it
+        raise ImportError("converting a value with type= needs pydantic; pip install 'pydantic>=2.8'")
+    from tq.app.json_arguments import JsonArguments  # deferred: loads pydantic
+
+    return JsonArguments(reader, types)
