@@ -72,10 +72,12 @@ def _check_type(client: Client, name: str, listing: messages.ListTasks | message
     known.update(task.task_type for task in recent)
     with suppress(TqError):  # not every backend has timings
         known.update(each.task_type for each in client.timings(call_timeout=ADVICE_SECONDS).types)
+    if ANY_TYPE in known and closest(name, known) is None:
+        return
     is_part = isinstance(listing, messages.SearchTasks)
     if not any(name.lower() in each.lower() if is_part else name == each for each in known):
         problem = f"no task or worker has a type {'containing' if is_part else 'named'} {name!r}"
-        warn_unknown(problem, name, known - {ANY_TYPE})
+        warn_unknown(problem, name, known)
 
 
 def _may_match(client: Client, listing: messages.ListTasks | messages.SearchTasks) -> bool:

@@ -17,7 +17,9 @@ OF_QUEUE = (
     "pause",
     "resume",
 )
-OF_TYPE = [f"{command} --type" for command in (*FILTERS, "submit", SCHEDULE, "limits set --concurrency 9")]
+OF_TYPE = [
+    f"{command} --type" for command in (*FILTERS, "history", "submit", SCHEDULE, "limits set --concurrency 9")
+]
 CASES = [
     *((command, "llm", "lmm") for command in OF_QUEUE),
     *((command, "docs.summarize", "docs.sumarize") for command in OF_TYPE),
@@ -48,6 +50,8 @@ def test_a_mistyped_name_gets_a_suggestion_and_the_right_one_no_warning(client, 
 def test_names_that_only_a_worker_has_are_known(client):
     client.call(Register(ids.new_id(), "w1", ("idle",), ("docs.index",), 1))
     assert client.admin.run("submit", "--queue", "idle", "--type", "docs.index").errors == ""
+    client.call(Register(ids.new_id(), "w2", ("idle",), ("*",), 1))
+    assert client.admin.run("submit", "--queue", "idle", "--type", "for.the_fallback").errors == ""
 
 
 @pytest.mark.parametrize(

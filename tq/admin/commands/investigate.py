@@ -132,7 +132,7 @@ def history(context: typer.Context, minutes: Minutes = 60, task_type: TaskType =
         found = client.series(minutes, task_type=task_type)
         return Result(SERIES.encode(found), history_tables.of_series(found))
 
-    run_query(options_of(context), query)
+    run_query(options_of(context), query, lambda client: check_names(client, task_type=task_type))
 
 
 def releases(context: typer.Context, minutes: Minutes = HISTORY_MINUTES_MAX) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tq.admin.output.humanize import age, bar, duration, number
-from tq.admin.output.model import Cell, Grid, Part, Styled, View
+from tq.admin.output.model import Cell, Grid, Part, Styled, TypeName, View
 from tq.json_views import iso_timestamp
 from tq.messages import Deploy, Releases, Series, Timings
 
@@ -15,7 +15,7 @@ def error_rate(rate: float | None) -> Cell:
 def of_timings(timings: Timings) -> View:
     rows = [
         (
-            one.task_type,
+            TypeName(one.task_type),
             number(one.completed),
             number(one.failed),
             error_rate(one.error_rate),
