@@ -8,6 +8,7 @@ from typing import Annotated, NamedTuple, TypeAlias
 
 from tq.bounds import Bounds, Columns, EpochMs, IntOrUnset, LongText, Option, OptionKind, Since, Uuid
 from tq.limits import PAYLOAD_BYTES_MAX as PAYLOAD_BYTES_MAX
+from tq.parameters import Parameters
 from tq.retry import DEFAULT_RETRY, DelayMs, RetryPolicy
 
 NAME_CHARS_MAX = 255
@@ -368,6 +369,7 @@ class Attempt(NamedTuple):
     error: a summary line, then the traceback or the stack at which it was stopped or crashed.
     logs: the last lines that a failed attempt logged. Empty in lists.
     release: its worker's, if the attempt has ended without completing the task.
+    due_ms: the end of the backoff or snooze after it; 0 if there was none, or below cluster version 3.
     """
 
     number: int
@@ -379,6 +381,7 @@ class Attempt(NamedTuple):
     error: LongText = ""
     logs: Annotated[LongText, _SINCE_3] = ""
     release: Annotated[str, _SINCE_3] = ""
+    due_ms: Annotated[int, _SINCE_3] = 0
 
     def record(self) -> tuple[object, ...]:
         """Return the stored row. In cluster version 2 it ends with `error`."""
@@ -400,6 +403,7 @@ class TaskView(NamedTuple):
     flow: None if it completed before cluster version 3. Its debounce ends when the task first starts.
     run_id: the top-level task, chain or group that it is part of; None if it has no parent.
     cause_id: for a dead letter that only passed on a failure from below, the root cause.
+    parameters: with the payload, each set of parameter names that was declared during the task's life.
     """
 
     task_id: Uuid
@@ -436,6 +440,7 @@ class TaskView(NamedTuple):
     flow: FlowSpec | None = None
     run_id: Annotated[Uuid | None, Since(3)] = None
     cause_id: Annotated[Uuid | None, Since(3)] = None
+    parameters: Annotated[tuple[Parameters, ...], Since(3)] = ()
 
     @property
     def status(self) -> str:

@@ -200,6 +200,7 @@ _ROWS = (
         Rpc("ListSteps", workflows_pb2.ListStepsRequest(task_id=TASK)),
         m.StepPage((), 0),
     ),
+    Sample(m.GetTimeline(TASK_ID), Http("GET", f"/tasks/{TASK}/timeline"), None, m.Timeline(())),
     Sample(
         m.Signal(TASK_ID, "s", new_id()),
         Http("POST", f"/tasks/{TASK}/signals", {"name": "s"}),

@@ -59,6 +59,7 @@ from tq.app.typed_values import unpacker_for
 from tq.app.value_types import Converter, ValueTypes, builtin_converter
 from tq.clock import Clock, SystemClock
 from tq.errors import BadRequest, BrokerUnavailable, TqError
+from tq.parameters import Parameters
 from tq.parsing import Duration
 from tq.task import TaskSpec
 
@@ -388,6 +389,10 @@ class App(AppConnection):
     def definitions(self) -> list[Definition]:
         """All task definitions in registration order, without duplicates for aliases."""
         return list(dict.fromkeys(self._definitions.values()))
+
+    def declared_parameters(self) -> dict[str, Parameters]:
+        """Map each task type and alias to the parameter names that a worker declares for it."""
+        return {name: each.parameters for name, each in self._definitions.items()}
 
     def registry(self, kind: ExecutorKind = "auto") -> Registry:
         """Map each task type and alias to its definition.

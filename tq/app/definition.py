@@ -16,9 +16,11 @@ from tq.app.hints import warn_once
 from tq.app.key_templates import key_templates
 from tq.app.options import ExceptionTypes, SubmitOptions
 from tq.app.serialization import STANDARD_TYPES, unpack_arguments
+from tq.app.signatures import item_parameters, parameters_of
 from tq.app.value_types import ValueTypes, signature_of, underlying
 from tq.clock import SystemClock
 from tq.errors import BadRequest
+from tq.parameters import UNKNOWN, Parameters
 from tq.task import DEFAULT_QUEUE, NAME_CHARS_MAX, Limit
 from tq.task_metadata import JSON_ARGUMENTS
 
@@ -76,6 +78,13 @@ class Definition:
     def signature(self) -> inspect.Signature:
         """The signature of the outermost decorator, which may supply some of the function's arguments."""
         return signature_of(self.function, follow_wrapped=False)
+
+    @property
+    def parameters(self) -> Parameters:
+        """The names under which its arguments are shown."""
+        if self.is_raw:
+            return UNKNOWN
+        return parameters_of(self.function) if self.batch is None else item_parameters(self._sent_function)
 
     @cached_property
     def limits(self) -> Limit:

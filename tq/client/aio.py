@@ -305,6 +305,12 @@ class AsyncClient:
             if not page.steps or len(steps) >= page.total:
                 return steps
 
+    async def get_timeline(
+        self, task_id: str | UUID, *, call_timeout: Duration | None = None
+    ) -> messages.Timeline:
+        """Get a task's runs, steps and waits in time order. Raises TaskNotFound."""
+        return await self._call(messages.GetTimeline(ids.from_text(task_id)), messages.Timeline, call_timeout)
+
     async def signal(
         self, task_id: str | UUID, name: str, value: bytes = b"", *, call_timeout: Duration | None = None
     ) -> None:

@@ -306,6 +306,10 @@ class Client:
             if not page.steps or len(steps) >= page.total:
                 return steps
 
+    def get_timeline(self, task_id: str | UUID, *, call_timeout: Duration | None = None) -> messages.Timeline:
+        """Get a task's runs, steps and waits in time order. Raises TaskNotFound."""
+        return self._call(messages.GetTimeline(ids.from_text(task_id)), messages.Timeline, call_timeout)
+
     def signal(
         self, task_id: str | UUID, name: str, value: bytes = b"", *, call_timeout: Duration | None = None
     ) -> None:

@@ -25,6 +25,7 @@ from tq.json_views.values import (
 )
 from tq.json_views.view import Field, View, array, nullable, or_null
 from tq.messages import Changed, Purged, SearchMatch, SearchPage, TaskPage, TaskRef
+from tq.parameters import render_value
 from tq.payloads import Readable
 from tq.retry import STRATEGIES, RetryPolicy
 from tq.task import Attempt, Counters, TaskView
@@ -75,6 +76,12 @@ DECODED_VALUE = View[Readable](
     'A `call` is `{"args": [...], "kwargs": {...}}`. '
     'An encrypted value is `{"encrypted": true, "key_id": "..."}`.',
 )
+NAMED_ARGUMENT = View[tuple[str, object]](
+    "NamedArgument",
+    Field("name", TEXT, itemgetter(0)),
+    Field("text", TEXT, lambda argument: render_value(argument[1])),
+    description="An argument under its parameter's name. `text` is its value in Python's notation.",
+)
 
 
 def _result_bytes(task: TaskView) -> int:
@@ -85,6 +92,7 @@ _SEVERAL = "In place of the single limit, if the task has several."
 _FLOW = "Absent if unset, or if the task completed before cluster version 3."
 _RUN = "The top-level task, chain or group that it is part of. Absent if it has no parent."
 _CAUSE = "The root cause, if it is a dead letter that only passed on a failure from below."
+_NAMED = "With the payload. Absent unless the workers' parameter names fit it."
 TASK = View[TaskView](
     "TaskShown",
     Field("task_id", ID),
@@ -140,6 +148,7 @@ TASK = View[TaskView](
     Field("run_id", ID, description=_RUN, default=None, only_if="run_id"),
     Field("cause_id", ID, description=_CAUSE, default=None, only_if="cause_id"),
     Field("payload_decoded", or_null(DECODED_VALUE), None, default=None),
+    Field("named_arguments", array(NAMED_ARGUMENT), None, _NAMED, default=None),
     Field("result_decoded", or_null(DECODED_VALUE), None, default=None),
     Field(
         "arguments",

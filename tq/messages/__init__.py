@@ -168,6 +168,11 @@ from tq.messages.streams import (
     ReadStream as ReadStream,
     StreamPage as StreamPage,
 )
+from tq.messages.timeline import (
+    GetTimeline as GetTimeline,
+    Timeline as Timeline,
+    TimelineEvent as TimelineEvent,
+)
 from tq.messages.topics import (
     Publish as Publish,
     Published as Published,
@@ -257,6 +262,7 @@ Request: TypeAlias = (
     | AwaitStep
     | LoadSteps
     | ListSteps
+    | GetTimeline
     | Signal
     | Emit
     | ReadStream
@@ -305,6 +311,7 @@ Reply: TypeAlias = (
     | StepPage
     | Emitted
     | StreamPage
+    | Timeline
     | NamespaceView
     | Namespaces
 )

@@ -7,6 +7,7 @@ from typing import Annotated, NamedTuple, TypeAlias
 from tq import limits
 from tq.bounds import Bounds, Columns, Since, Uuid
 from tq.messages.replies import LeaseRef
+from tq.parameters import Parameters
 from tq.retry import DELAY_MS_MAX
 from tq.task import (
     EXPIRED,
@@ -213,6 +214,7 @@ class Backup(NamedTuple):
 # ---------------------------------------------------------------- requests of workers
 
 
+_Declared: TypeAlias = Annotated[tuple[Name, Parameters], Columns("task_type", "parameters")]
 _Weight: TypeAlias = Annotated[
     tuple[Name, Annotated[int, Bounds(1, LIMIT_SIZE_MAX)]], Columns("queue", "weight")
 ]
@@ -229,6 +231,7 @@ class Register(NamedTuple):
     queue_weights: share the session between its queues by weight. A queue that is not listed has weight 1.
     runs_batches: it runs many tasks in one call, so one of them can crash all the others.
     release: a label for the code that it runs, such as a version or a commit.
+    parameters: the parameter names of its task types, with which their arguments are shown.
     """
 
     session_id: Uuid
@@ -245,6 +248,9 @@ class Register(NamedTuple):
     queue_weights: Annotated[tuple[_Weight, ...], Bounds(0, limits.NAMES_MAX, distinct=True), Since(2)] = ()
     runs_batches: Annotated[bool, Since(3, is_hint=True)] = False
     release: Annotated[ReleaseLabel, Since(3, is_hint=True)] = ""
+    parameters: Annotated[
+        tuple[_Declared, ...], Bounds(0, limits.NAMES_MAX, distinct=True), Since(3, is_hint=True)
+    ] = ()
 
 
 class Heartbeat(NamedTuple):

@@ -8,7 +8,7 @@ from tq import limits
 from tq.bounds import Bounds, Columns, IntOrUnset, LongText, Since, Uuid
 from tq.messages.requests import LEADER, LINEARIZABLE, LOCAL
 from tq.messages.streams import StreamNote
-from tq.retry import DELAY_MS_MAX
+from tq.retry import DELAY_MS_MAX, DelayMs
 from tq.task import Name, NameOrEmpty, TaskSpec
 
 TASK, CHAIN, GROUP = 0, 1, 2
@@ -106,6 +106,7 @@ class SaveStep(NamedTuple):
     closes_signals: from now on the task refuses signals, so that it can hand on all that it has not read.
     successor_id: it has handed them all on to this task. It may be added to a step that has a result.
     emitted: which items of the task's stream the step emitted. The broker does not interpret the bytes.
+    duration_ms: how long ago the step's function was called; 0 if unknown.
     """
 
     step: StepRef
@@ -116,6 +117,7 @@ class SaveStep(NamedTuple):
     closes_signals: Annotated[bool, _SINCE_3] = False
     successor_id: Annotated[Uuid | None, _SINCE_3] = None
     emitted: Annotated[StreamNote, _SINCE_3] = b""
+    duration_ms: Annotated[DelayMs, Since(3, cluster_version=3, is_hint=True)] = 0
 
 
 class AwaitStep(NamedTuple):
@@ -145,6 +147,7 @@ class Step(NamedTuple):
     signal can be TIMED_OUT. A compensation is WAITING until it has been sent and has ended.
     value: the result of the step or child, a failed step's exception, or the signal's value; None if there is
     none or it was not read.
+    created_ms: when it began. Below cluster version 3, that of a plain step is when it was saved.
     due_ms: when a sleep ends or a wait times out; 0 for never.
     child_id: the task, chain or group of a call, or of a compensation that has been sent.
     error: why it failed.

@@ -102,6 +102,7 @@ class FrameType(IntEnum):
     EMIT = 110
     READ_STREAM = 111
     LIST_RELEASES = 120
+    GET_TIMELINE = 125
 
 
 class Permission(StrEnum):
@@ -305,6 +306,7 @@ _TABLE = (
     _Op(m.AwaitStep, m.Step, F.AWAIT_STEP, WORK, SAFE, LEADER, RESERVE | LARGE, while_draining=True, since=2),
     _Op(m.LoadSteps, m.StepPage, F.LOAD_STEPS, WORK, READ, LEADER, LARGE, while_draining=True, since=2),
     _Op(m.ListSteps, m.StepPage, F.LIST_STEPS, VIEW, READ, CHOSEN, LARGE, since=2),
+    _Op(m.GetTimeline, m.Timeline, F.GET_TIMELINE, VIEW, READ, CHOSEN, LARGE, since=3),
     # The client generates the signal id.
     _Op(m.Signal, m.TaskRef, F.SIGNAL, SUBMIT, SAFE, LEADER, NEW, since=2),
     # The offset identifies the values.

@@ -35,6 +35,7 @@ from tq.messages import (
     SetCapacity,
 )
 from tq.namespaces import DEFAULT_NAMESPACE
+from tq.parameters import Parameters
 from tq.parsing import Location
 from tq.telemetry.logs import get_logger
 from tq.worker.result_sender import LeaseKey, Requester
@@ -68,6 +69,7 @@ class WorkerIdentity(NamedTuple):
     queue_weights: tuple[tuple[str, int], ...] = ()
     runs_batches: bool = False
     release: str = ""
+    parameters: tuple[tuple[str, Parameters], ...] = ()
 
 
 class ConnectOptions(NamedTuple):
@@ -285,6 +287,7 @@ class BrokerConnection:
                         queue_weights=identity.queue_weights,
                         runs_batches=identity.runs_batches,
                         release=identity.release,
+                        parameters=identity.parameters,
                     )
                 )
         except TimeoutError as error:

@@ -12,7 +12,9 @@ from typing import NamedTuple, Protocol
 from tq.app.app import App
 from tq.app.context import TaskContext
 from tq.app.definition import ExecutorKind
+from tq.app.signatures import parameters_of
 from tq.messages import Delivery
+from tq.parameters import Parameters
 from tq.worker.attempt import AttemptResult, truncate_error
 from tq.worker.deferred import DeferredResult
 
@@ -22,11 +24,13 @@ __all__ = [
     "Delivery",
     "FrameworkApp",
     "HeldTask",
+    "Parameters",
     "RunningWorker",
     "TaskContext",
     "WorkerFlags",
     "WorkerLink",
     "WorkerPlan",
+    "parameters_of",
     "truncate_error",
 ]
 

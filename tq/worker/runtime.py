@@ -24,8 +24,10 @@ from tq.app.app import App
 from tq.app.definition import ExecutorKind, Registry
 from tq.clock import Clock, SystemClock
 from tq.errors import BadRequest, Outcome, TqError
-from tq.limits import CAPACITY_MAX, RELEASE_CHARS_MAX
+from tq.limits import CAPACITY_MAX, NAMES_MAX, RELEASE_CHARS_MAX
 from tq.messages import Abort, Delivery, Drain, Recall, Reply
+from tq.parameters import UNKNOWN, Parameters
+from tq.task import NAME_CHARS_MAX
 from tq.telemetry.logs import get_logger
 from tq.version import VERSION
 from tq.worker.attempt import DONE, RELEASED
@@ -165,7 +167,7 @@ class Worker:
         self._rng = rng = rng or random.Random()
         self._connect_options = connect
         self._registry = app.registry(options.kind)
-        self._identity = _identity(self._registry, options)
+        self._identity = _identity(self._registry, options)._replace(parameters=_parameters(app))
         prefetch_max = min(options.prefetch, CAPACITY_MAX - options.slots_max)
         self._prefetch = PrefetchController(loop, prefetch_max, lambda keys: self._results.requeue(keys))
         self._results: ResultSender = ResultSender(loop, rng, self.on_settled, self._prefetch.record_commit)
@@ -653,6 +655,16 @@ def _exit_code_of(failure: BaseException | None) -> int:
         return EXIT_REFUSED
     log.error("cannot_work", f"the worker failed: {failure!r}", exc_info=failure)
     return EXIT_FAILED
+
+
+def _parameters(app: App) -> tuple[tuple[str, Parameters], ...]:
+    """Return what a registration can carry. The arguments of other task types are shown without names."""
+    declared = [
+        (name, parameters)
+        for name, parameters in app.declared_parameters().items()
+        if parameters != UNKNOWN and 0 < len(name) <= NAME_CHARS_MAX and name.isprintable()
+    ]
+    return tuple(declared[:NAMES_MAX])
 
 
 def _identity(registry: Registry, options: WorkerOptions) -> WorkerIdentity:

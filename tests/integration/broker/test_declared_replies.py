@@ -24,6 +24,7 @@ LARGE_CASES = CASES | {
     m.Watch: lambda s: m.Watch((s.completed,)),
     m.GetWorkflow: lambda s: m.GetWorkflow(s.group, members_max=len(NAMES)),
     m.ListSteps: lambda s: m.ListSteps(s.lease[0], value_bytes_max=len(VALUE)),
+    m.GetTimeline: lambda s: m.GetTimeline(s.lease[0]),
     m.SearchTasks: lambda s: m.SearchTasks("nnn"),
 }
 
@@ -44,6 +45,7 @@ async def grow(broker):
         await call(m.SetLimit("queue", name, 1))
         await call(m.SetSchedule(m.ScheduleSpec(name, spec(), "@daily")))
         await call(m.KvPut(name, "", b""))
+        await call(m.SaveStep(m.StepRef(*state.lease, name)))
     await call(m.KvPut("key", "", VALUE))
     await call(m.SaveStep(m.StepRef(*state.lease, "step"), VALUE))
     await call(m.Signal(state.lease[0], "signal", new_id(), VALUE))

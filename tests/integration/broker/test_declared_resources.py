@@ -66,6 +66,7 @@ CASES = {
     m.Emit: lambda s: m.Emit(*s.lease, 0, (b"value",)),
     m.ReadStream: lambda s: m.ReadStream(s.waiting),
     m.ListSteps: lambda s: m.ListSteps(s.waiting),
+    m.GetTimeline: lambda s: m.GetTimeline(s.waiting),
     m.Signal: lambda s: m.Signal(s.waiting, "signal", new_id()),
     m.Register: lambda s: m.Register(s.session, "w", ("default",), ("echo",), 1, (s.lease,)),
     m.SetCapacity: lambda s: m.SetCapacity(0),

@@ -33,6 +33,7 @@ from tq.messages import (
     GetSeries,
     GetStats,
     GetTask,
+    GetTimeline,
     GetTimings,
     GetWorkflow,
     GroupDeadLetters,
@@ -82,6 +83,7 @@ from tq.messages import (
     Submit,
     SubmitWorkflow,
     TaskEnded,
+    TimelineEvent,
     TransferLeadership,
     TypeStats,
     TypeTimings,
@@ -93,6 +95,7 @@ from tq.messages import (
 from tq.messages.flow import LimitKey, LimitOverride
 from tq.messages.kv import KvItem
 from tq.messages.schedules import ScheduleRun, ScheduleView
+from tq.parameters import Parameters
 from tq.retry import DELAY_MS_MAX, RetryPolicy
 from tq.task import Attempt, Counters, EndedTask, FlowSpec, TaskSpec, TaskView
 
@@ -312,6 +315,25 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
             ScheduleView, *[lines] * 5, numbers, lines, lines, flags, flags, numbers, schedule_runs, lines
         )
     ),
+    "tuple[TimelineEvent, ...]": listed(
+        st.builds(
+            TimelineEvent,
+            lines,
+            numbers,
+            numbers,
+            lines,
+            lines,
+            numbers,
+            numbers,
+            lines,
+            numbers,
+            optional_ids,
+            texts,
+        )
+    ),
+    "Annotated[tuple[Parameters, ...], Since(3)]": listed(
+        st.builds(Parameters, st.just(("a", "b")), st.integers(0, 2))
+    ),
     "tuple[Step, ...]": listed(steps),
     "tuple[NodeView, ...]": listed(node_views),
     "Annotated[bytes, Since(3)]": blobs,
@@ -462,6 +484,7 @@ requests = st.one_of(
     st.builds(ListSteps, ids, st.integers(0, 20_000), st.integers(0, 1024 * 1024), small),
     st.builds(Emit, ids, tokens, small, listed(st.binary(min_size=1, max_size=20)), blobs),
     st.builds(ReadStream, ids, numbers, small),
+    st.builds(GetTimeline, ids, small),
     st.builds(Signal, ids, names, ids, blobs),
     st.builds(DrainWorker, names),
     st.builds(

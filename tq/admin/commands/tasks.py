@@ -11,6 +11,7 @@ import typer
 from tq import ids, messages
 from tq.admin import values
 from tq.admin.commands import Command
+from tq.admin.commands.timeline import with_timeline
 from tq.admin.commands.workflows import with_workflow
 from tq.admin.json_lookalikes import check_payload
 from tq.admin.names import check_names
@@ -62,12 +63,13 @@ TaskId = Annotated[bytes, typer.Argument(metavar="ID", parser=values.task_id, he
 def status(context: typer.Context, task_id: TaskId) -> None:
     """Show a task or a workflow.
 
-    A task is shown with its attempts, steps and result, and a workflow as a tree.
+    A task is shown with its attempts, steps, timeline and result, and a workflow as a tree.
     """
 
     def query(client: Client) -> Result:
         task = call(client, messages.GetTask(task_id, with_payload=True), TaskView)
-        return with_workflow(_task(task), client, task_id, SystemClock().now_ms())
+        now_ms = SystemClock().now_ms()
+        return with_timeline(with_workflow(_task(task), client, task_id, now_ms), client, task_id, now_ms)
 
     run_query(options_of(context), query)
 

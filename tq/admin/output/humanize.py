@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+from tq.parameters import NamedArguments, render_call
 from tq.payloads import Readable
 
 BYTES_SHOWN_MAX = 4096
@@ -80,6 +81,12 @@ def decoded(content: bytes, readable: Readable | None) -> str:
         text = escape_lines(json.dumps(readable.value, indent=2, ensure_ascii=False))
         return text if len(text) <= BYTES_SHOWN_MAX else f"{text[:BYTES_SHOWN_MAX]}\n... truncated"
     return data(content)
+
+
+def call_text(arguments: NamedArguments) -> str:
+    """Format as `order_id=7, note='x'`."""
+    text = escape_lines(render_call(arguments))
+    return text if len(text) <= BYTES_SHOWN_MAX else f"{text[:BYTES_SHOWN_MAX]}\n... truncated"
 
 
 def bar(part: int, whole: int) -> str:

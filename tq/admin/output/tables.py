@@ -7,7 +7,7 @@ from typing import Any
 
 from tq import ids
 from tq.admin.output.history_tables import error_rate
-from tq.admin.output.humanize import age, bar, decoded, duration, number, size
+from tq.admin.output.humanize import age, bar, call_text, decoded, duration, number, size
 from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TextBlock, TypeName, View
 from tq.admin.output.warnings import slots_advice
 from tq.bounds import OptionKind
@@ -24,6 +24,7 @@ from tq.messages import (
     TaskPage,
     Workers,
 )
+from tq.parameters import name_arguments
 from tq.payloads import readable_payload, readable_result
 from tq.task import Attempt, TaskView
 from tq.task_options import REPORTED_OPTIONS
@@ -79,8 +80,11 @@ def of_task(task: TaskView, now_ms: int) -> View:
         task.result or b"", is_call=arguments is not None and arguments.format in ("call", "json")
     )
     for name, content, readable in (("payload", task.payload, arguments), ("result", task.result, value)):
-        if content is not None:
-            parts.append(TextBlock(decoded(content, readable), f"{name}, {size(len(content))}"))
+        if content is None:
+            continue
+        named = name_arguments(*readable, task.parameters) if readable and name == "payload" else None
+        text = call_text(named) if named else decoded(content, readable)
+        parts.append(TextBlock(text, f"{name}, {size(len(content))}"))
     return parts
 
 

@@ -15,6 +15,7 @@ from tq.app.steps.exchanges import Exchange, request
 from tq.app.steps.handling import Handling, Owner, Raised, members, origins
 from tq.app.steps.history import History, listed
 from tq.app.steps.keys import Key
+from tq.app.steps.timers import elapsed_ms
 from tq.app.value_types import ValueTypes
 from tq.errors import Unsupported
 from tq.limits import STEP_BYTES_MAX
@@ -35,6 +36,7 @@ class _Failure:
     function: str = ""
     text: str = ""
     problem: str = ""
+    began_s: float = 0.0
     lost_attributes: list[str] = field(default_factory=list)
     inner: list[_Failure] = field(default_factory=list)
 
@@ -52,13 +54,19 @@ class Failures:
         self._handling = handling
 
     def record(
-        self, key: Key, error: BaseException, function: str, types: ValueTypes, replay_as: Exception
+        self,
+        key: Key,
+        error: BaseException,
+        function: str,
+        types: ValueTypes,
+        replay_as: Exception,
+        began_s: float,
     ) -> None:
         """Remember that a step has raised, until it is known whether the task handles the exception.
 
         replay_as: what later runs raise in its place, which is `error` itself unless that is a cancellation.
         """
-        failure = _Failure(key, self._handling.raised(error), function=function)
+        failure = _Failure(key, self._handling.raised(error), function=function, began_s=began_s)
         encryption = self._history.encryption
         message = safe_text(replay_as) if encryption is None else ""  # it repeats the exception's arguments
         failure.text = summary(f"{type(replay_as).__name__}: {message}".removesuffix(": "))
@@ -102,7 +110,8 @@ class Failures:
 
     def _save(self, failure: _Failure) -> Exchange[None]:
         key = failure.key
-        yield request(SaveStep(self._history.ref(key), failure.value, failure.function, FAILED, failure.text))
+        saving = SaveStep(self._history.ref(key), failure.value, failure.function, FAILED, failure.text)
+        yield request(saving._replace(duration_ms=elapsed_ms(failure.began_s)))
         if self._history.stored(key) not in self._history.saved:
             self._context.mark_progress()
         self._saved[key] = failure

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -78,6 +79,7 @@ class Steps:
                 return value
             self._thread_order.enter(key)
             self._count_step(1)
+            began_s = time.monotonic()
             try:
                 enclosing = _ENCLOSING.set((*_ENCLOSING.get(), key))
                 try:
@@ -87,12 +89,13 @@ class Steps:
                         raise mark_final(BadRequest(f"step {name!r} is async; use `await ctx.astep(...)`"))
                     packed = self._packed(key, value, types)
                 except Exception as error:
-                    self._failures.record(key, error, identity, types, error)
+                    self._failures.record(key, error, identity, types, error, began_s)
                     raise
                 finally:
                     _ENCLOSING.reset(enclosing)
                     self._thread_order.leave(key)
-                return self._exchanges.run(key, self._save(key, packed, identity, types), is_save=True)
+                saving = self._save(key, packed, identity, types, began_s)
+                return self._exchanges.run(key, saving, is_save=True)
             finally:
                 self._count_step(-1)
         except EndRun as end:
@@ -162,23 +165,24 @@ class Steps:
             if (value := self._replay(key, identity, types)) is not _NOT_SAVED:
                 return value
             self._count_step(1)
+            began_s = time.monotonic()
             try:
                 enclosing = _ENCLOSING.set((*_ENCLOSING.get(), key))
                 try:
                     value = function(*args, **kwargs)
                     packed = self._packed(key, await value if inspect.isawaitable(value) else value, types)
                 except Exception as error:
-                    self._failures.record(key, error, identity, types, error)
+                    self._failures.record(key, error, identity, types, error, began_s)
                     raise
                 except asyncio.CancelledError as error:
                     # The task is about to see a TimeoutError, and may handle it like any other failure.
                     if not self._context.cancelled and await timers.has_expired():
-                        self._failures.record(key, error, identity, types, TimeoutError())
+                        self._failures.record(key, error, identity, types, TimeoutError(), began_s)
                     raise
                 finally:
                     with suppress(ValueError):  # closed by the garbage collector, in another context
                         _ENCLOSING.reset(enclosing)
-                return await self._asave(key, self._save(key, packed, identity, types))
+                return await self._asave(key, self._save(key, packed, identity, types, began_s))
             finally:
                 self._count_step(-1)
         except EndRun as end:
@@ -355,11 +359,16 @@ class Steps:
         except TqError as error:
             raise refusal(key, error) from error
 
-    def _save(self, key: Key, packed: bytes, function: str, types: ValueTypes) -> Exchange[Any]:
+    def _save(
+        self, key: Key, packed: bytes, function: str, types: ValueTypes, began_s: float
+    ) -> Exchange[Any]:
         if self._failures.unsaved:
             self._failures.forget_inside(key)
         emitted = yield from self._emitter.store_step(key)
-        step = yield request(SaveStep(self.history.ref(key), packed, function, emitted=emitted))
+        saving = SaveStep(
+            self.history.ref(key), packed, function, emitted=emitted, duration_ms=timers.elapsed_ms(began_s)
+        )
+        step = yield request(saving)
         self._must_yield, self.history.unread_signals = step.must_yield, step.unread_signals
         self._context.mark_progress()
         return self.history.replay(key, step, types)  # the first run sees what a replay will

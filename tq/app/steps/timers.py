@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from types import CoroutineType, MethodType
 from typing import Any
+
+from tq.retry import DELAY_MS_MAX
 
 FUTURES_MAX = 64
 """Bounds the search through the futures above a task."""
@@ -81,3 +84,8 @@ def _timeouts(task: asyncio.Task[Any]) -> list[bool]:
                 found.append(timeout.expired())
         coroutine = coroutine.cr_await
     return found
+
+
+def elapsed_ms(began_s: float) -> int:
+    """Return the time since a reading of the monotonic clock. It is at least 1, since 0 means unknown."""
+    return min(max(1, round((time.monotonic() - began_s) * 1000)), DELAY_MS_MAX)

@@ -16,6 +16,7 @@ from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.group_commit import GroupCommit
 from tq.broker.engine.handlers.flow import FlowHandlers, measure_flow
+from tq.broker.engine.handlers.parameters import ParameterDeclarations
 from tq.broker.engine.handlers.staging import BatchStager
 from tq.broker.engine.handlers.tasks import TaskHandlers
 from tq.broker.engine.handlers.workers import WorkerHandlers
@@ -27,6 +28,7 @@ from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.reader import TaskReader
 from tq.broker.engine.queries.search import TaskSearcher
+from tq.broker.engine.queries.timeline_reader import TimelineReader
 from tq.broker.engine.reporting.counters import TaskCounters
 from tq.broker.engine.reporting.failures import RecentFailures
 from tq.broker.engine.reporting.health import HealthReporter
@@ -221,6 +223,7 @@ class NamespaceBackend:
             leadership,
             self._dispatcher,
             self._workers,
+            ParameterDeclarations(state, proposer, self._workers.register),
             stager,
             TaskHandlers(self._loop, proposer, self._limits, state, stager),
             FlowHandlers(state, proposer, self._dispatcher),
@@ -233,6 +236,7 @@ class NamespaceBackend:
             StoppingDeadlines(state, proposer, self._clock.monotonic_ms),
             Streams(self._loop, state, proposer, self._waiters, self._registry),
             self._reader,
+            TimelineReader(self._partition.store, self._shared.reads, self._machine),
             self._kv,
             self._topics,
             self._schedules,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tq.broker.machine.handlers.submit import find_failed_dependency, link_dependencies
+from tq.broker.machine.journal import delete_journal, note_revival
 from tq.broker.machine.records import EndedRecord, LiveTask, TaskExtras, extras_from_record
 from tq.broker.machine.state import INDEX_CLASS, MachineState, UniqueKeyOwner
 from tq.broker.machine.versions import DURABLE_TASKS_VERSION
@@ -30,7 +31,13 @@ def check_revival(state: MachineState, task_id: bytes, record: EndedRecord) -> I
 
 
 def revive(
-    state: MachineState, task_id: bytes, record: EndedRecord, max_retries: int, *, is_held: bool
+    state: MachineState,
+    task_id: bytes,
+    record: EndedRecord,
+    max_retries: int,
+    *,
+    is_held: bool,
+    is_restart: bool,
 ) -> TaskRef:
     """Make a task that passed `check_revival` live. The caller updates its workflow."""
     kind = state.kinds_by_number[record.kind]
@@ -38,6 +45,10 @@ def revive(
     policy = state.intern_policy(kind, record.priority, record.timeout_ms, max_retries, record.retry)
     extras = extras_from_record(record.extras)
     task = LiveTask(task_id, record.seq, policy, PENDING, record.created_ms, extras)
+    # If the task finished in this same entry, its old index row is still in the store.
+    earlier = state.touched.get(record.seq)
+    task.indexed_class = earlier.indexed_class if earlier is not None else 0
+    note_revival(state, task, record, is_restart=is_restart)
     if extras is not None:
         if extras.unique_key:
             _acquire_key(state, task_id, extras.unique_key)
@@ -51,9 +62,6 @@ def revive(
             task.state = BLOCKED
     task.order = state.next_sequence()
     task.attempts = record.attempts
-    # If the task finished in this same entry, its old index row is still in the store.
-    earlier = state.touched.get(record.seq)
-    task.indexed_class = earlier.indexed_class if earlier is not None else 0
     _unarchive(state, task_id, record)
     if extras is not None and extras.flow is not None:
         state.flow.add(task, is_new=False)
@@ -122,6 +130,8 @@ def delete_ended(state: MachineState, task_id: bytes, record: EndedRecord) -> No
     # A successful last attempt writes no row and evicts none, so one extra old row may remain.
     for number in range(max(1, record.attempts - ATTEMPTS_SHOWN_MAX), record.attempts + 1):
         state.write(Table.ATTEMPT, (record.seq, number), None)
+    if record.extras is not None:
+        delete_journal(state, record)
     if record.is_owner:
         _delete_owner(state, state.workflows.owner(record.seq))
 

@@ -12,6 +12,7 @@ from tq.bounds import Since
 from tq.broker.machine.versions import BASE_VERSION
 from tq.messages import NamespaceSettings, ScheduleSpec, SettleItem, StepRef, WorkflowNode
 from tq.messages.workflows import DONE
+from tq.parameters import Parameters
 from tq.task import EndedTask, TaskSpec
 
 _SINCE_3 = Since(3, cluster_version=3)
@@ -336,6 +337,7 @@ class RecordStep(NamedTuple):
     closes_signals: Annotated[bool, _SINCE_3] = False
     successor_id: Annotated[bytes | None, _SINCE_3] = None
     emitted: Annotated[bytes, _SINCE_3] = b""
+    duration_ms: Annotated[int, Since(3, cluster_version=3, is_hint=True)] = 0
 
 
 class WaitForStep(NamedTuple):
@@ -394,6 +396,21 @@ class RemoveNamespace(NamedTuple):
     name: str
 
 
+class TypeParameters(NamedTuple):
+    task_type: str
+    in_use: tuple[Parameters, ...]
+
+
+class DeclareParameters(NamedTuple):
+    """Note the parameters with which workers now run each task type. Reply: Done.
+
+    is_complete: every session was asked, so the types' other parameters are no longer in use.
+    """
+
+    types: tuple[TypeParameters, ...]
+    is_complete: bool
+
+
 Command: TypeAlias = (
     SubmitTasks
     | OpenSession
@@ -441,6 +458,7 @@ Command: TypeAlias = (
     | AddNamespace
     | ChangeNamespace
     | RemoveNamespace
+    | DeclareParameters
 )
 
 
@@ -499,6 +517,7 @@ COMMANDS: dict[type[Command], CommandRow] = {
     ReopenKeys: CommandRow(65, 3, "ReopenLimit"),
     AppendValues: CommandRow(75, 3, "ctx.emit"),
     SaveHistory: CommandRow(85, 3, "saved history"),
+    DeclareParameters: CommandRow(90, 3, "parameter names"),
 }
 """Codes are never reused. The log decoder of each command derives from its annotations."""
 COMMAND_CODES = {command: row.code for command, row in COMMANDS.items()}

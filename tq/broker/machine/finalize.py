@@ -14,7 +14,7 @@ from tq.broker.machine.state import (
     MinuteCounts,
 )
 from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE
-from tq.broker.machine.versions import BASE_VERSION
+from tq.broker.machine.versions import BASE_VERSION, DURABLE_TASKS_VERSION
 from tq.broker.machine.workflows.endings import on_task_ended
 from tq.broker.machine.workflows.ordered_keys import retain_ordered_key
 from tq.broker.tables import Table
@@ -225,6 +225,14 @@ def record_attempt(state: MachineState, task: LiveTask, lease: Lease, *, cause: 
     state.write(Table.ATTEMPT, (task.seq, task.attempts), attempt.record())
     if task.attempts > ATTEMPTS_SHOWN_MAX:
         state.write(Table.ATTEMPT, (task.seq, task.attempts - ATTEMPTS_SHOWN_MAX), None)
+
+
+def postpone(state: MachineState, task: LiveTask, waiting_state: int, delay_ms: int) -> None:
+    """Park a task whose attempt has just been recorded. From version 3 the attempt says until when."""
+    state.wait_until(task, waiting_state, state.clock_ms + delay_ms)
+    if state.version >= DURABLE_TASKS_VERSION:
+        attempt = state.attempts[-1][1]._replace(due_ms=task.due_ms)
+        state.write(Table.ATTEMPT, (task.seq, attempt.number), attempt.record())
 
 
 def expired_reason() -> str:

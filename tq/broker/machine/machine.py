@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from tq.broker.machine import signatures
 from tq.broker.machine.commands import (
     Command,
 )
@@ -49,6 +50,7 @@ _HANDLERS = (
     | prefetch.HANDLERS
     | sessions.HANDLERS
     | settle.HANDLERS
+    | signatures.HANDLERS
     | staging.HANDLERS
     | steps.HANDLERS
     | streams.HANDLERS

@@ -70,7 +70,7 @@ class Member(NamedTuple):
     is_input_raw: bool = False
 
 
-_MEMBER, _IS_OWNER, _CAUSE_ID = 8, 9, 11
+_MEMBER, _IS_OWNER, _CAUSE_ID, _JOURNALED = 8, 9, 11, 12
 """Positions in an ExtrasRecord."""
 _FLOW_WIDTH = FlowSpec._fields.index("rate_cost_permille")
 """The fields of version 2. A row has the others only if one is set."""
@@ -89,6 +89,7 @@ class TaskExtras:
     is_owner: it has workflow rows; see `workflows.rows`.
     is_held: it is blocked until its workflow releases it.
     cause_id: see `EndedRecord.cause_id`.
+    journaled: the entries written to its `journal`.
     """
 
     __slots__ = (
@@ -101,6 +102,7 @@ class TaskExtras:
         "is_held",
         "is_owner",
         "is_suspect",
+        "journaled",
         "keys",
         "member",
         "missing",
@@ -123,6 +125,7 @@ class TaskExtras:
         is_owner: bool = False,
         is_held: bool = False,
         cause_id: bytes = b"",
+        journaled: int = 0,
     ) -> None:
         self.dependencies = dependencies
         self.expires_at_ms = expires_at_ms
@@ -136,6 +139,7 @@ class TaskExtras:
         self.is_owner = is_owner
         self.is_held = is_held
         self.cause_id = cause_id
+        self.journaled = journaled
         self.keys: tuple[Key, ...] = ()
         self.costs: tuple[int, ...] = ()
         self.missing = 0
@@ -145,10 +149,10 @@ class TaskExtras:
         flow: tuple[object, ...] | None = self.flow
         if flow is not None and flow[_FLOW_WIDTH:] == _FLOW_UNSET:
             flow = flow[:_FLOW_WIDTH]
-        if self.member is not None or self.is_owner:
+        if self.member is not None or self.is_owner or self.journaled:
             workflow = (self.member, self.is_owner, self.is_held)
-            cause = (self.cause_id,) if self.cause_id else ()
-            return (*row, self.result_ttl_ms, self.is_suspect, flow, *workflow, *cause)
+            later = (self.cause_id, self.journaled)[: 2 if self.journaled else bool(self.cause_id)]
+            return (*row, self.result_ttl_ms, self.is_suspect, flow, *workflow, *later)
         if flow is not None:
             return row + (self.result_ttl_ms, self.is_suspect, flow)  # noqa: RUF005  unpacking is slower
         return (*row, self.result_ttl_ms, self.is_suspect) if self.result_ttl_ms or self.is_suspect else row
@@ -285,6 +289,10 @@ class EndedRecord(NamedTuple):
     def cause_id(self) -> bytes:
         """For a chain, group or caller that only passed on a failure, the dead letter that caused it."""
         return self.extras[_CAUSE_ID] if self.extras is not None and len(self.extras) > _CAUSE_ID else b""
+
+    @property
+    def journaled(self) -> int:
+        return self.extras[_JOURNALED] if self.extras is not None and len(self.extras) > _JOURNALED else 0
 
     @property
     def has_parent(self) -> bool:

@@ -12,6 +12,7 @@ from django.utils.module_loading import import_string
 
 from tq import App, BadRequest, Encryption
 from tq.integrations.broker_url import parse_broker_url
+from tq.parameters import Parameters
 
 SHARED_APP_PATH = "tq.integrations.django:app"
 
@@ -22,6 +23,14 @@ _apps_by_url: dict[str | None, App] = {}
 
 class SharedApp(App):
     """The type of `tq.integrations.django.app`."""
+
+    def declared_parameters(self) -> dict[str, Parameters]:
+        """Add the Django tasks of the modules that are loaded, which include every `tasks.py`."""
+        if not _tq_backends():
+            return super().declared_parameters()
+        from tq.integrations.django.runner import loaded_parameters
+
+        return loaded_parameters() | super().declared_parameters()
 
 
 def app_path() -> str:

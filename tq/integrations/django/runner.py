@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import socket
+import sys
 import traceback
 from contextlib import suppress
 from typing import Any
@@ -16,7 +17,8 @@ from tq.app.context import TaskContext
 from tq.integrations.django import results
 from tq.integrations.django.backend import Backend
 from tq.integrations.django.results import TaskResult
-from tq.integrations.django.tasks_api import base, normalize_json, send_signal
+from tq.integrations.django.tasks_api import base, loaded, normalize_json, send_signal
+from tq.worker.framework import Parameters, parameters_of
 
 HISTORY_TIMEOUT_S = 2.0
 
@@ -48,6 +50,18 @@ def run_task(payload: bytes) -> bytes:
     results.update(result, status=base.TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
     send_signal("task_finished", sender, result)
     return encoded
+
+
+def loaded_parameters() -> dict[str, Parameters]:
+    """Find the tasks among the globals of all modules, since Django has no registry."""
+    classes, found = tuple(loaded("base", "Task")), {}
+    for module in list(sys.modules.values()):
+        # `isinstance` would evaluate lazy objects.
+        values = list(vars(module).values()) if type(module) is type(sys) else []
+        for task in (value for value in values if issubclass(type(value), classes)):
+            parameters = parameters_of(task.func)
+            found[task.module_path] = parameters.without_first() if task.takes_context else parameters
+    return found
 
 
 def _call(result: TaskResult) -> bytes:

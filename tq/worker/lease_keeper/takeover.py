@@ -35,6 +35,7 @@ class _Session:
             queues=tuple(identity["queues"]),
             task_types=tuple(identity["task_types"]),
             queue_weights=(),  # the session keeps its weights
+            parameters=(),
         )
         self.leases = 0
 

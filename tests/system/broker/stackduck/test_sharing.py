@@ -20,6 +20,7 @@ from tq.messages import (
     Cancel,
     Emit,
     GetTask,
+    GetTimeline,
     GetWorkflow,
     KvPut,
     ListSchedules,
@@ -310,7 +311,7 @@ async def test_what_has_no_place_in_the_stores_is_unsupported(
         with pytest.raises(Unsupported, match="pause"):
             await broker.ask(Settle((SettleItem(spec.task_id, 0, Cause.SNOOZED, pause="*"),)))
         workflows = (SubmitWorkflow, GetWorkflow, SaveStep, AwaitStep, LoadSteps, ListSteps, Signal)
-        workflows += (Emit, ReadStream)
+        workflows += (Emit, ReadStream, GetTimeline)
         for request in (
             SAMPLES[kind].request for kind in (KvPut, Subscribe, ListSchedules, ReopenLimit, *workflows)
         ):

@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
+from functools import partial
 
+from tq.broker.engine.codec import unpack_ended
+from tq.broker.machine.records import Member
+from tq.broker.machine.signatures import Signature, in_force, read_signatures
+from tq.broker.machine.state import MachineState
 from tq.broker.storage import keys
 from tq.broker.storage.store import Store
-from tq.broker.tables import Table
-from tq.payloads import DISPLAY_BYTES_MAX, encryption_key_id, readable_payload
+from tq.broker.tables import KV_TABLE, Table
+from tq.messages.workflows import AS_ARGUMENT
+from tq.parameters import Parameters, name_arguments, render_call
+from tq.payloads import DISPLAY_BYTES_MAX, Readable, encryption_key_id, readable_payload
+from tq.task import TaskView
 
 SUMMARY_CHARS_MAX = 200
 RAW_BYTES_MAX = 256 * 1024
@@ -21,17 +30,66 @@ def read_payload(store: Store, seq: int) -> bytes:
     return store.get(Table.PAYLOAD, keys.seq_key(seq)) or b""
 
 
-def searchable_text(payload: bytes) -> str:
+class DeclaredParameters:
+    """Finds the parameter names of one request's tasks, on the disk thread."""
+
+    def __init__(self, store: Store, state: MachineState) -> None:
+        self._store = store
+        self._state = state
+        self._signatures: dict[str, list[Signature]] = {}
+
+    def of_view(self, task: TaskView) -> tuple[Parameters, ...]:
+        """Return those that apply to the view's payload, or to the stored one if it has none."""
+        found = in_force(self._signatures_of(task.task_type), task.created_ms, task.ended_ms)
+        member = self._find_member(task.task_id)[0] if found and task.run_id else None
+        return _without_input(found, member, is_delivered=task.payload is not None)
+
+    def of_stored(self, task_id: bytes, task_type: str, created_ms: int) -> tuple[Parameters, ...]:
+        if not (signatures := self._signatures_of(task_type)):
+            return ()
+        member, ended_ms = self._find_member(task_id)
+        return _without_input(in_force(signatures, created_ms, ended_ms), member, is_delivered=False)
+
+    def _signatures_of(self, task_type: str) -> list[Signature]:
+        if task_type not in self._signatures:
+            self._signatures[task_type] = read_signatures(partial(self._store.get, KV_TABLE), task_type)
+        return self._signatures[task_type]
+
+    def _find_member(self, task_id: bytes) -> tuple[Member | None, int]:
+        """Return the task's place in a workflow, and when it ended."""
+        if (task := self._state.live_tasks.get(task_id)) is not None:
+            return None if task.extras is None else task.extras.member, 0
+        value = self._store.get(Table.ENDED, task_id)
+        record = None if value is None else unpack_ended(value)
+        return (None, 0) if record is None else (record.member, record.ended_ms)
+
+
+def _without_input(
+    found: tuple[Parameters, ...], member: Member | None, *, is_delivered: bool
+) -> tuple[Parameters, ...]:
+    """A stored payload never has the previous result, and a delivered one has it once there is one."""
+    if member is None or member.input_mode != AS_ARGUMENT:
+        return found
+    lacks_input = not is_delivered if member.input_seq else not member.is_started
+    return tuple(each.without_first() for each in found) if lacks_input else found
+
+
+def searchable_text(payload: bytes, parameters: Sequence[Parameters] = ()) -> str:
     """Return the arguments in full, or the strings near the start of a large or binary payload."""
-    text = _render_payload(payload)
-    return payload[:RAW_BYTES_MAX].decode(errors="replace") if text is None else text
+    readable = readable_payload(payload)
+    if readable is None:
+        return payload[:RAW_BYTES_MAX].decode(errors="replace")
+    named = name_arguments(*readable, parameters)
+    return f"{_render_payload(readable)}\n{render_call(named)}" if named else _render_payload(readable)
 
 
-def summarize(payload: bytes) -> str:
+def summarize(payload: bytes, parameters: Sequence[Parameters] = ()) -> str:
     """Return a short printable line such as `4017, currency="EUR"`, or the size if it cannot be decoded."""
-    text = _render_payload(payload)
-    if text is None:
+    readable = readable_payload(payload)
+    if readable is None:
         return _size(payload)
+    named = name_arguments(*readable, parameters)
+    text = _render_payload(readable) if named is None else render_call(named)
     line = " ".join(text[: 4 * SUMMARY_CHARS_MAX].split())
     if not line.isprintable():
         line = "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in line)
@@ -46,11 +104,11 @@ class PageArguments:
         self._read_left = PAGE_READ_BYTES_MAX
         self._decoded_left = PAGE_DECODED_BYTES_MAX
 
-    def read(self, store: Store, seq: int) -> str:
+    def read(self, store: Store, seq: int, parameters: Sequence[Parameters]) -> str:
         """Summarize a stored payload, on the disk thread. Past the budget, return an ellipsis."""
-        return self.of(read_payload(store, seq)) if self._read_left > 0 else "…"
+        return self.of(read_payload(store, seq), parameters) if self._read_left > 0 else "…"
 
-    def of(self, payload: bytes) -> str:
+    def of(self, payload: bytes, parameters: Sequence[Parameters] = ()) -> str:
         """Past the budget, return only the payload's size."""
         self._read_left -= len(payload)
         if encryption_key_id(payload) is not None:
@@ -58,17 +116,14 @@ class PageArguments:
         if len(payload) > min(self._decoded_left, DISPLAY_BYTES_MAX):
             return _size(payload)
         self._decoded_left -= len(payload)
-        return summarize(payload)
+        return summarize(payload, parameters)
 
 
 def _size(payload: bytes) -> str:
     return f"({len(payload):,} bytes)" if payload else ""
 
 
-def _render_payload(payload: bytes) -> str | None:
-    readable = readable_payload(payload)
-    if readable is None:
-        return None
+def _render_payload(readable: Readable) -> str:
     match readable.value:
         case {"key_id": key_id} if readable.format == "encrypted":
             return f"(encrypted with the key {key_id})"

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
-from tq.broker.engine.queries.arguments import PageArguments
+from tq.broker.engine.queries.arguments import DeclaredParameters, PageArguments
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error
 from tq.broker.engine.queries.dead_letters import DeadLetterReader, GroupPage
 from tq.broker.engine.queries.filters import FilteredSearch
@@ -112,7 +112,12 @@ class TaskReader(Component):
             else:
                 on_reply(_as_reply(result))
 
-        self._reads.call(job, read, peer)
+        self._reads.call(lambda: self._with_parameters(job()), read, peer)
+
+    def _with_parameters(self, view: TaskView | None) -> TaskView | None:
+        if view is None or not view.payload:
+            return view
+        return view._replace(parameters=DeclaredParameters(self._store, self._state).of_view(view))
 
     # ------------------------------------------------------------ watching
 
@@ -222,7 +227,7 @@ class TaskReader(Component):
             return
 
         def complete() -> list[TaskView]:
-            views, budget = [], PageBudget()
+            views, budget, declared = [], PageBudget(), DeclaredParameters(self._store, self._state)
             for seq, task_id in rows:
                 view = live.get(task_id)
                 if view is not None:
@@ -232,7 +237,9 @@ class TaskReader(Component):
                     view = self._views.ended(task_id, whole=False, with_result=may_read)
                 if view is not None:
                     if arguments is not None:
-                        view = view._replace(arguments=arguments.read(self._store, seq))
+                        view = view._replace(
+                            arguments=arguments.read(self._store, seq, declared.of_view(view))
+                        )
                     views.append(budget.fit(view))
             return views
 

@@ -17,7 +17,7 @@ from typing import NamedTuple, TypeVar
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.codec import unpack_attempt, unpack_ended, unpack_metadata
 from tq.broker.engine.component import Component
-from tq.broker.engine.queries.arguments import read_payload, searchable_text, summarize
+from tq.broker.engine.queries.arguments import DeclaredParameters, read_payload, searchable_text, summarize
 from tq.broker.engine.queries.batcher import STOPPING, as_error
 from tq.broker.engine.queries.error_text import excerpt
 from tq.broker.engine.queries.pagination import IndexPage, PageSearch
@@ -32,6 +32,7 @@ from tq.clock import Clock
 from tq.errors import BadRequest, BrokerUnavailable
 from tq.limits import TEXT_CHARS_MAX
 from tq.messages import ListTasks, SearchMatch, SearchPage, SearchTasks
+from tq.parameters import Parameters
 from tq.task import COMPLETED, TaskView
 
 FIRST_INDEX_ROWS, INDEX_ROWS = 200, 1_000
@@ -48,6 +49,9 @@ ATTEMPTS_SEARCHED_MAX = 10
 """A task's latest attempts whose errors are searched."""
 
 Result = TypeVar("Result")
+
+_Call = tuple[bytes, tuple[Parameters, ...]]
+"""A payload and its parameter names."""
 
 
 class _Match(NamedTuple):
@@ -120,6 +124,7 @@ class _Scan:
         """Read from the index and not yet examined."""
         self._has_more_rows = True
         self._scanned = 0
+        self._declared = DeclaredParameters(store, self._state)
         self._where: dict[bytes, SearchMatch] = {}
 
     async def run(self) -> SearchPage:
@@ -217,8 +222,10 @@ class _Scan:
                     if seq > self._state.imported_seq:
                         self._rows.clear()
                         self._has_more_rows = False
-                elif not 0 < request.until_ms <= facts.created_ms and (where := self._match(seq, facts)):
-                    matches.append(_Match(seq, task_id, summarize(read_payload(self._store, seq)), where))
+                elif not 0 < request.until_ms <= facts.created_ms:
+                    read_call = partial(self._read_call, seq, task_id, facts)
+                    if where := self._match(seq, facts, read_call):
+                        matches.append(_Match(seq, task_id, summarize(*read_call()), where))
             if now_ns() >= end_ns:
                 break
         return matches
@@ -239,27 +246,33 @@ class _Scan:
             return _Facts(kind.task_type, record.created_ms, record.attempts - 1)
         return _Facts(kind.task_type, record.created_ms, record.attempts, record.reason)
 
-    def _match(self, seq: int, facts: _Facts) -> SearchMatch | None:
+    def _read_call(self, seq: int, task_id: bytes, facts: _Facts) -> _Call:
+        parameters = self._declared.of_stored(task_id, facts.task_type, facts.created_ms)
+        return read_payload(self._store, seq), parameters
+
+    def _match(self, seq: int, facts: _Facts, read_call: Callable[[], _Call]) -> SearchMatch | None:
         """Return where the text is, if the task passes every filter. Read only what they need."""
         wanted = self._request.metadata
         if wanted and not any(
             wanted in (key, f"{key}={value}") for key, value in self._metadata(seq).items()
         ):
             return None
-        arguments = searchable_text(read_payload(self._store, seq)) if self._argument else None
+        arguments = searchable_text(*read_call()) if self._argument else None
         if arguments is not None and self._argument not in arguments.casefold():
             return None
-        for field, text, attempt in self._texts(seq, facts, arguments):
+        for field, text, attempt in self._texts(
+            seq, facts, lambda: arguments or searchable_text(*read_call())
+        ):
             if self._text in text.casefold():
                 return SearchMatch(field, excerpt(text, self._text), attempt)
         return None
 
-    def _texts(self, seq: int, facts: _Facts, arguments: str | None) -> Iterator[tuple[str, str, int]]:
+    def _texts(self, seq: int, facts: _Facts, arguments: Callable[[], str]) -> Iterator[tuple[str, str, int]]:
         """Yield (field, text, attempt number). A task that succeeded at once has no error to read."""
         yield "type", facts.task_type, 0
         for key, value in self._metadata(seq).items():
             yield "metadata", f"{key}={value}", 0
-        yield "arguments", arguments or searchable_text(read_payload(self._store, seq)), 0
+        yield "arguments", arguments(), 0
         for number in range(facts.last_error, 0, -1)[:ATTEMPTS_SEARCHED_MAX]:
             if (row := self._store.get(Table.ATTEMPT, keys.attempt_key(seq, number))) is not None:
                 yield "error", unpack_attempt(row).error, number

@@ -18,7 +18,17 @@ from tq.broker.storage.store import Store
 from tq.broker.tables import Table
 from tq.messages.workflows import TASK
 from tq.retry import DEFAULT_RETRY
-from tq.task import ATTEMPTS_SHOWN_MAX, COMPLETED, DEAD_LETTER, NO_COUNTERS, PENDING, Attempt, Cause, TaskView
+from tq.task import (
+    ATTEMPTS_SHOWN_MAX,
+    COMPLETED,
+    DEAD_LETTER,
+    NO_COUNTERS,
+    PENDING,
+    Attempt,
+    Cause,
+    Counters,
+    TaskView,
+)
 from tq.task_options import VIEW_OPTIONS
 
 _STORED_OPTIONS = tuple(option.field for option in VIEW_OPTIONS if option.field in TaskExtras.__slots__)
@@ -29,6 +39,8 @@ def _stored_options(extras: TaskExtras) -> dict[str, Any]:
     return {field: getattr(extras, field) for field in _STORED_OPTIONS}
 
 
+_RESET_COUNTERS = Counters()
+"""In place of NO_COUNTERS, marks a live task whose counters were reset and which has earlier attempts."""
 _NO_EXTRAS = TaskExtras()
 _NO_OPTIONS = _stored_options(_NO_EXTRAS)
 
@@ -70,6 +82,8 @@ def _with_run(machine: Machine, task: LiveTask, view: TaskView) -> TaskView:
 
 def _view(task: LiveTask, reason: str, progress: tuple[int, str] | None) -> TaskView:
     policy, counters = task.policy, task.counters
+    if counters is NO_COUNTERS and task.attempts > (task.lease is not None):
+        counters = _RESET_COUNTERS
     # Positional, because keyword arguments would double the cost per listed task.
     view = TaskView(
         task.task_id,
@@ -110,8 +124,8 @@ def _with_more(view: TaskView, task: LiveTask, progress: tuple[int, str] | None)
 
 
 def has_past_attempts(view: TaskView) -> bool:
-    """Whether the store has finished attempts for this live task. A manual retry resets the counters."""
-    return view.counters is not NO_COUNTERS or (bool(view.attempts) and view.attempts[0].number > 1)
+    """Whether the store has finished attempts for this live task."""
+    return view.counters is not NO_COUNTERS
 
 
 class ViewReader:
@@ -152,7 +166,7 @@ class ViewReader:
         if kind is None:
             # The task was deleted and its kind freed after this read was queued.
             return None
-        past = self._attempts(record.seq) if record.counters is not None or record.state != COMPLETED else ()
+        past = self._attempts(record.seq) if record.attempts > 1 or record.state != COMPLETED else ()
         view = ended_view(task_id, record, kind, past)
         if record.state == COMPLETED and (with_result or whole):
             result = self._result(record.seq)
@@ -214,7 +228,7 @@ def views_from_entry(outcome: ApplyResult, tasks: dict[bytes, LiveTask]) -> dict
     views = {}
     for task_id, task in tasks.items():
         record = outcome.archived.get(task_id)
-        if record is None or record.state != COMPLETED or record.counters is not None or record.member:
+        if record is None or record.state != COMPLETED or record.attempts > 1 or record.member:
             return None
         result = results.get(record.seq, b"")
         if record.seq != task.seq or not isinstance(result, bytes):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tq.broker.machine.commands import ExtendLeases, SettleTasks
-from tq.broker.machine.finalize import finish_task, record_attempt
+from tq.broker.machine.finalize import finish_task, postpone, record_attempt
 from tq.broker.machine.flow import closures
 from tq.broker.machine.records import Lease, LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
@@ -135,7 +135,7 @@ def resolve_attempt(
             # Without a delay, the broker and worker would spin on this task.
             delay = delay_ms(task.policy.retry_policy, task.counters.snoozes, task.task_id)
         if delay > 0:
-            state.wait_until(task, SCHEDULED, state.clock_ms + delay)
+            postpone(state, task, SCHEDULED, delay)
         else:
             state.requeue(task)
     else:
@@ -148,7 +148,7 @@ def _wait_for_breaker(state: MachineState, task: LiveTask, delay: int) -> None:
     """Count the failure as a snooze, and queue the task behind the others so that they probe in turn."""
     task.counters = increment_counter(task.counters, SNOOZED)
     if (delay := max(delay, closures.probe_backoff_ms(task))) > 0:
-        state.wait_until(task, SCHEDULED, state.clock_ms + delay)
+        postpone(state, task, SCHEDULED, delay)
     else:
         state.make_ready(task)
 
@@ -161,7 +161,7 @@ def _retry_or_dead_letter(state: MachineState, task: LiveTask, lease: Lease, err
         return
     if delay < 0:
         delay = delay_ms(task.policy.retry_policy, failures, task.task_id)
-    state.wait_until(task, RETRYING, state.clock_ms + delay)
+    postpone(state, task, RETRYING, delay)
 
 
 def increment_counter(counters: Counters, cause: int) -> Counters:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tq.broker.machine.archive import delete_ended
+from tq.broker.machine.journal import note_discarded_step
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.versions import DURABLE_TASKS_VERSION
 from tq.broker.machine.workflows import members, rows, streams
@@ -21,14 +22,17 @@ from tq.broker.machine.workflows.rows import (
     DELETING,
     DRAINING,
     IDLE,
+    RESETTING,
     WINDING_DOWN,
     Child,
     Composite,
     Durable,
     Owner,
 )
+from tq.broker.machine.workflows.steps import with_child_outcome
 from tq.broker.machine.workflows.waits import wake
 from tq.ids import to_text
+from tq.limits import RESTART_STEPS_KEPT_MAX
 
 
 def cancel(state: MachineState, owner: Owner) -> int:
@@ -130,6 +134,9 @@ def _discard(state: MachineState, owner: Owner) -> tuple[int, bool]:
             table.rows[rows.child_key(owner.seq, owner.members)] = None
             _cancel_child(state, owner, child)
             record = ended_member(state, child.task_id)
+            if isinstance(owner, Durable) and owner.phase == RESETTING:  # for the journal
+                step = with_child_outcome(table.step(owner.seq, child.step), record)
+                table.write_step(owner, child.step, step)
             delete_ended(state, child.task_id, record)
             if record.is_owner:
                 if isinstance(owner, Durable):
@@ -147,6 +154,9 @@ def _delete_last_step(state: MachineState, owner: Durable) -> None:
     table, seq = state.workflows, owner.seq
     owner.steps -= 1
     step = table.step(seq, owner.steps)
+    if owner.phase == RESETTING and owner.cursor < RESTART_STEPS_KEPT_MAX:
+        owner.cursor += 1
+        note_discarded_step(state, state.live_tasks[owner.task_id], step)
     table.rows[rows.step_key(seq, owner.steps)] = table.rows[rows.value_key(seq, owner.steps)] = None
     table.rows[rows.name_key(seq, step.kind, step.name, step.occurrence)] = None
     if step.signal_id:

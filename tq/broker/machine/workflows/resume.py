@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from tq.broker.machine.archive import check_revival, revive
+from tq.broker.machine.journal import note_discarded_step
 from tq.broker.machine.records import EndedRecord, extras_from_record
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.versions import DURABLE_TASKS_VERSION
@@ -183,7 +184,7 @@ def revive_member(
     if refusal := (owner and _check_compensated(owner, restart)) or check_revival(state, task_id, record):
         return refusal
     is_reset = isinstance(owner, Durable) and (restart or owner.is_restarting)
-    reply = revive(state, task_id, record, max_retries, is_held=is_reset)
+    reply = revive(state, task_id, record, max_retries, is_held=is_reset, is_restart=restart or is_reset)
     if state.version >= DURABLE_TASKS_VERSION:
         _resume_compensation(state, record)
     if owner is None:
@@ -235,4 +236,5 @@ def _reopen_timed_out_wait(state: MachineState, owner: Durable) -> None:
         return
     # Signals arrive in order, so a wait cannot be reopened once a later one has its signal.
     if (table.number(rows.last_signal_key(seq, step.name)) or 0) < step.occurrence:
+        note_discarded_step(state, state.live_tasks[owner.task_id], step)
         table.write_step(owner, owner.last_reached, step.with_new_deadline(state.clock_ms))

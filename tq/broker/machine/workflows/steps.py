@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tq.broker.machine.commands import RecordStep
+from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.versions import DURABLE_TASKS_VERSION
 from tq.broker.machine.workflows import rows
@@ -11,7 +12,8 @@ from tq.broker.machine.workflows.rows import Durable, StepRecord
 from tq.errors import BadRequest, PayloadTooLarge, TqError
 from tq.limits import STEPS_BYTES_MAX, STEPS_MAX
 from tq.messages import Step, StepRef
-from tq.messages.workflows import DONE, STEP
+from tq.messages.workflows import COMPENSATION, DONE, FAILED, STEP, WAITING
+from tq.task import COMPLETED
 
 
 def find_step(state: MachineState, owner: Durable, kind: int, ref: StepRef) -> int | None:
@@ -57,6 +59,17 @@ def step_view(step: StepRecord, value: bytes | None = None, unread_signals: int 
     )
 
 
+def with_child_outcome(step: StepRecord, child: EndedRecord) -> StepRecord:
+    """Return a call or compensation as a timeline shows it. A compensation begins when it is sent."""
+    if step.state != WAITING:
+        return step
+    if step.kind == COMPENSATION:
+        step = step._replace(created_ms=child.created_ms)
+    if child.state == COMPLETED:
+        return step._replace(state=DONE, ended_ms=child.ended_ms)
+    return step._replace(state=FAILED, ended_ms=child.ended_ms, error=child.reason)
+
+
 def on_reached(state: MachineState, owner: Durable, number: int) -> None:
     owner.reached += 1
     _on_progress(state, owner, number)
@@ -94,7 +107,7 @@ def store_value(state: MachineState, owner: Durable, number: int, value: bytes) 
 
 def record_step(state: MachineState, command: RecordStep) -> Step | TqError:
     """A result is final. A failure, whether saved or withdrawn, gives way to the step's next outcome."""
-    ref, value, function, outcome, error, closes_signals, successor_id, emitted = command
+    ref, value, function, outcome, error, closes_signals, successor_id, emitted, duration_ms = command
     owner = find_saver(state, ref)
     if isinstance(owner, TqError):
         return owner
@@ -107,8 +120,18 @@ def record_step(state: MachineState, command: RecordStep) -> Step | TqError:
         return step_view(earlier, table.require(rows.value_key(owner.seq, number)), owner.unread_signals)
     if refusal := (check_step_limit(owner) if earlier is None else None) or check_value(owner, value):
         return refusal
+    began_ms = now_ms - duration_ms if duration_ms or earlier is None else earlier.created_ms
     step = StepRecord(
-        STEP, ref.name, ref.occurrence, now_ms, outcome, now_ms, 0, len(value), error=error, function=function
+        STEP,
+        ref.name,
+        ref.occurrence,
+        began_ms,
+        outcome,
+        now_ms,
+        0,
+        len(value),
+        error=error,
+        function=function,
     )
     if emitted:
         step = step._replace(emitted=emitted)
@@ -118,7 +141,7 @@ def record_step(state: MachineState, command: RecordStep) -> Step | TqError:
     else:
         owner.value_bytes -= earlier.value_bytes
         error = "" if outcome == DONE else error or earlier.error
-        step = table.write_step(owner, number, step._replace(created_ms=earlier.created_ms, error=error))
+        step = table.write_step(owner, number, step._replace(error=error))
         if outcome == DONE:
             _on_progress(state, owner, number)
     store_value(state, owner, number, value)

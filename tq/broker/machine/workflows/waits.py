@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tq.broker.machine.journal import note_suspension
 from tq.broker.machine.records import Lease, LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.rows import Durable
@@ -35,6 +36,7 @@ def suspend(state: MachineState, task: LiveTask, lease: Lease) -> bool:
     if extras is None or not has_open_wait(state, task, lease):
         return False
     owner = state.workflows.durable(task.seq)
+    note_suspension(state, task, lease)
     task.attempts -= 1
     extras.expires_at_ms = 0  # it has started, though its attempts no longer show it
     if extras.flow is not None:

@@ -39,10 +39,12 @@ from tq.parsing import namespace_in
 from tq.worker.framework import (
     AttemptResult,
     FrameworkApp,
+    Parameters,
     RunningWorker,
     WorkerFlags,
     WorkerLink,
     WorkerPlan,
+    parameters_of,
 )
 
 SWITCH_INTERVAL_S = 0.005
@@ -99,6 +101,14 @@ class CeleryApp(FrameworkApp):
         self._runner = Runner(node, self._shared, lambda: self.client)
         self.on_startup(lambda: sys.setswitchinterval(SWITCH_INTERVAL_S))
         return plan._replace(logs_completions=not celery_logs_successes())
+
+    def declared_parameters(self) -> dict[str, Parameters]:
+        # `autoretry_for` wraps `run`.
+        return {
+            name: parameters_of(getattr(task, "_orig_run", task.run))._replace(call_key="body")
+            for name, task in self._celery.tasks.items()
+            if not name.startswith("celery.")
+        }
 
     def attach(self, worker: RunningWorker) -> None:
         node = self._node

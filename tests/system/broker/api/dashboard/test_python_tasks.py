@@ -39,6 +39,9 @@ def test_json_arguments_call_a_task_and_its_result_is_a_value(tab, site, tmp_pat
 
     tab.open(f"/tasks/{task_id}", "task")
     assert tab.find("result").locator("pre").inner_text() == "42"
+    assert tab.find("payload").locator("pre").inner_text().strip() == "day='2030-02-11'"
+    tab.find("as-json").click()
+    assert json.loads(tab.find("payload").locator("pre").inner_text()) == {"day": "2030-02-11"}
 
 
 def test_extension_types_are_shown_as_values(tab, site):

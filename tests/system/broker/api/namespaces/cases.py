@@ -91,6 +91,7 @@ def _tasks():
             Http("PATCH", f"/tasks/{TASK}", {"priority": 1}),
             Rpc("UpdateTask", pb.UpdateTaskRequest(task_id=TASK, priority=1)),
         ),
+        Case(SHOWS, m.GetTimeline(RUNNING), Http("GET", f"/tasks/{running}/timeline")),
         Case(
             SHOWS,
             m.ListSteps(RUNNING),

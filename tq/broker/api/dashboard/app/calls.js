@@ -138,6 +138,9 @@ export const workflow = async (id, query, signal) =>
 export const steps = (id, offset, signal) =>
   call('GET', `${API}/tasks/${part(id)}/steps`, { query: { offset }, signal });
 
+/** @param {string} id @param {Signal} [signal] @returns {Promise<import('./schemas.js').TimelineShown>} */
+export const timeline = (id, signal) => call('GET', `${API}/tasks/${part(id)}/timeline`, { signal });
+
 /** @param {string} id @param {{name: string, value_base64: string, signal_id: string}} body */
 export const sendSignal = (id, body) => call('POST', `${API}/tasks/${part(id)}/signals`, { body });
 

@@ -237,6 +237,13 @@
  */
 
 /**
+ * An argument under its parameter's name. `text` is its value in Python's notation.
+ * @typedef {object} NamedArgument
+ * @property {string} name
+ * @property {string} text
+ */
+
+/**
  * @typedef {object} NamespaceList
  * @property {Array<NamespaceShown>} namespaces
  */
@@ -628,6 +635,8 @@
  * @property {string} [cause_id] The root cause, if it is a dead letter that only passed on a failure from
  * below.
  * @property {DecodedValue|null} [payload_decoded]
+ * @property {Array<NamedArgument>} [named_arguments] With the payload. Absent unless the workers' parameter
+ * names fit it.
  * @property {DecodedValue|null} [result_decoded]
  * @property {string} [arguments] A summary, in searches and with `with_arguments`. Default: `""`.
  */
@@ -646,6 +655,31 @@
  * @property {number} high
  * @property {number} normal
  * @property {number} low
+ */
+
+/**
+ * A run, step, wait or moment. `ended_at` is null while it lasts. `kind` is `submitted`, `run`, a step's
+ * kind, `queued`, `scheduled`, `blocked`, `backoff`, `snoozed`, `ended`, `retried`, `restarted` or `omitted`.
+ * Later releases may add kinds.
+ * @typedef {object} TimelineEventShown
+ * @property {string} kind
+ * @property {string|null} started_at
+ * @property {string|null} ended_at
+ * @property {string|null} outcome
+ * @property {string|null} name
+ * @property {number|null} attempt
+ * @property {number|null} fencing_token
+ * @property {string|null} worker_id
+ * @property {string|null} due_at
+ * @property {string|null} child_id
+ * @property {string|null} error
+ */
+
+/**
+ * `events` are in the order in which they began. `omitted_steps` counts the oldest steps.
+ * @typedef {object} TimelineShown
+ * @property {Array<TimelineEventShown>} events
+ * @property {number} omitted_steps
  */
 
 /**

@@ -1,5 +1,5 @@
 /**
- * @file Shows bytes as JSON, msgpack, text or hex. Large values load on request and are truncated for
+ * @file Shows bytes as named arguments, JSON, msgpack, text or hex. Large values load on request and are truncated for
  * display; Save downloads all of them.
  */
 
@@ -16,8 +16,9 @@ const HEX_LINE = 16;
 const MSGPACK_BYTES_MAX = 1024 * 1024;
 const COLOURED_CHARS_MAX = 32 * 1024;
 
-/** @typedef {'json'|'msgpack'|'text'|'hex'} Form */
+/** @typedef {'named'|'json'|'msgpack'|'text'|'hex'} Form */
 const LABELS = /** @type {Record<Form, string>} */ ({
+  named: 'Arguments',
   json: 'JSON',
   msgpack: 'msgpack',
   text: 'Text',
@@ -29,6 +30,7 @@ const LABELS = /** @type {Record<Form, string>} */ ({
  * @property {string} name `payload` or `result`
  * @property {Uint8Array|null} data null = not fetched
  * @property {number} length
+ * @property {import('../app/schemas.js').NamedArgument[]|undefined} named the arguments that the bytes hold, if known
  * @property {boolean} prefersMsgpack read an ambiguous byte as a msgpack integer: 42, not `*`
  * @property {{form: Form|null}} choice the selected format; mutated here
  * @property {() => void} redraw
@@ -62,7 +64,7 @@ export function payloadView(payload) {
     );
   }
   const texts = formsOf(data, payload.prefersMsgpack);
-  const forms = /** @type {Form[]} */ (Object.keys(texts));
+  const forms = /** @type {Form[]} */ ([...(payload.named ? ['named'] : []), ...Object.keys(texts)]);
   const form =
     payload.choice.form !== null && forms.includes(payload.choice.form)
       ? payload.choice.form
@@ -77,7 +79,23 @@ export function payloadView(payload) {
       h('span', { class: 'faint' }, size(payload.length)),
       save(name, data),
     ),
-    body(payload, form, texts[form] ?? '', data),
+    form === 'named' ? namedArguments(payload.named ?? []) : body(payload, form, texts[form] ?? '', data),
+  );
+}
+
+/** @param {import('../app/schemas.js').NamedArgument[]} named */
+function namedArguments(named) {
+  const lines = () =>
+    named.flatMap(({ name, text }) => [
+      h('span', { class: 'name' }, escapeName(name)),
+      '=',
+      h('bdi', null, text),
+      '\n',
+    ]);
+  return h(
+    'pre',
+    { tabindex: '0', role: 'region', 'aria-label': 'Arguments by name', key: 'named' },
+    memoized('code', {}, named.map(({ name, text }) => `${name}${text.length}`).join(), lines),
   );
 }
 

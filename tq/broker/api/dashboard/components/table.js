@@ -12,7 +12,8 @@ import { icon } from './icon.js';
  * @property {(row: R) => Children} cell
  * @property {string} [sort] sort key, if sortable
  * @property {boolean} [number] right-aligned
- * @property {'wide'|'wider'|'widest'} [minScreen] smallest screen that shows it: tablet, laptop or desktop
+ * @property {'wide'|'wider'|'widest'|'huge'} [minScreen] smallest screen that shows it: tablet, laptop, desktop or
+ *   large monitor
  * @property {boolean} [grows] fills the remaining width and truncates
  * @property {boolean} [isHead] row header
  * @property {boolean} [isHidden] left out

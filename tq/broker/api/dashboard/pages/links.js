@@ -4,6 +4,9 @@ import { h } from '../app/dom.js';
 import { escapeName } from '../app/format.js';
 import { address } from '../app/router.js';
 
+/** A type of this length fits in any column. */
+const TYPE_CHARS_UNCUT = 16;
+
 /**
  * A link with an abbreviated id. Ids start with a timestamp, so the suffix is shown too.
  * @param {string} id
@@ -21,7 +24,7 @@ export function taskLink(id) {
 export function runLink(id, type) {
   if (!id) return h('span', { class: 'faint' }, '–');
   if (!type) return taskLink(id);
-  return h('a', { class: 'name', href: `/tasks/${id}`, 'data-link': true, title: id }, escapeName(type));
+  return h('a', { class: 'name', href: `/tasks/${id}`, 'data-link': true, title: id }, typeName(type));
 }
 
 const IDS = /([0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12})/;
@@ -29,6 +32,22 @@ const IDS = /([0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12})/;
 /** Turn the task ids in a string into links. @param {string} text @returns {(string|Node)[]} */
 export function withLinks(text) {
   return text.split(IDS).map((part, at) => (at % 2 === 1 ? taskLink(part) : part));
+}
+
+/**
+ * A task type whose module is cut where there is little room, so that its function's name stays whole.
+ * @param {string} type
+ */
+export function typeName(type) {
+  const shown = escapeName(type);
+  const at = shown.slice(0, -1).lastIndexOf('.') + 1;
+  const module = at > 0 && shown.length > TYPE_CHARS_UNCUT ? shown.slice(0, at) : '';
+  return h(
+    'span',
+    { class: 'type', title: shown },
+    module && h('span', { class: 'module' }, h('bdi', { dir: 'ltr' }, module)),
+    shown.slice(module.length),
+  );
 }
 
 /** @param {string} type */
@@ -41,7 +60,7 @@ export function typeLink(type) {
       'data-link': true,
       title: escapeName(type),
     },
-    escapeName(type),
+    typeName(type),
   );
 }
 
@@ -74,14 +93,18 @@ export function releaseLink(release, text) {
 
 const NAMES_MAX = 4;
 
-/** The first few names, the others on hover. @param {string[]} all */
-export function names(all) {
+/**
+ * The first few names, the others on hover.
+ * @param {string[]} all
+ * @param {(name: string) => Node|string} [show]
+ */
+export function names(all, show = escapeName) {
   const shown = all.map(escapeName);
   const rest = all.length - NAMES_MAX;
   return h(
     'span',
     { class: 'names', title: shown.join(', ') },
-    shown.slice(0, NAMES_MAX).join(', '),
+    all.slice(0, NAMES_MAX).flatMap((name, at) => [at === 0 ? null : ', ', show(name)]),
     rest > 0 ? ` and ${rest} more` : null,
   );
 }

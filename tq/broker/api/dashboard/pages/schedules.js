@@ -10,6 +10,7 @@ import { validName } from '../components/query_validation.js';
 import { dataTable } from '../components/table.js';
 import { ago, full } from '../components/time.js';
 import { toast, toastError } from '../components/toast.js';
+import { typeName } from './links.js';
 
 /** @typedef {import('../app/schemas.js').ScheduleShown} Schedule */
 /** @typedef {import('../app/schemas.js').ScheduleList} Data */
@@ -72,7 +73,8 @@ function columns(view) {
     {
       title: 'Type',
       minScreen: 'wider',
-      cell: (each) => h('span', { class: 'name' }, escapeName(each.workflow ?? each.task_type)),
+      cell: (each) =>
+        h('span', { class: 'name' }, each.workflow ? escapeName(each.workflow) : typeName(each.task_type)),
     },
     { title: 'Next run', cell: (each) => ago(each.next_run_at) },
     { title: 'Last run', minScreen: 'wide', cell: (each) => ago(each.last_run_at) },

@@ -1,4 +1,4 @@
-/** @file Task page: status, workflow, steps, payload, result, attempts and actions. */
+/** @file Task page: status, arguments, result, timeline, steps, workflow and actions. */
 
 import { ApiError } from '../app/api.js';
 import * as calls from '../app/calls.js';
@@ -9,7 +9,6 @@ import { badge } from '../components/badge.js';
 import { icon } from '../components/icon.js';
 import { emptyState } from '../components/notice.js';
 import { fromBase64, payloadView, SMALL_BYTES } from '../components/payload.js';
-import { timeline } from '../components/timeline.js';
 import { toastError } from '../components/toast.js';
 import { taskLink, withLinks } from './links.js';
 import {
@@ -32,16 +31,21 @@ import {
 } from './task_actions.js';
 import { facts } from './task_facts.js';
 import { stepsSection } from './task_steps.js';
+import { timeline } from './task_timeline.js';
 import { loadTree, workflowGraph } from './workflow_graph.js';
 
 /** @typedef {import('../app/schemas.js').TaskShown} Task */
 /** @typedef {import('../app/types.js').View} View */
 /** @typedef {{data: Uint8Array|null, choice: {form: import('../components/payload.js').Form|null}}} Part */
 /** @typedef {import('./workflow_graph.js').Branch} Branch */
-/** @typedef {{found: Task, tree: Branch|null, steps: import('../app/schemas.js').StepList|null}} Loaded */
+/**
+ * @typedef {{found: Task, tree: Branch|null, steps: import('../app/schemas.js').StepList|null,
+ *   events: import('../app/schemas.js').TimelineShown|null}} Loaded
+ */
 /**
  * @typedef {{payload: Part, result: Part, isEnded: boolean, socket: WebSocket|null, hasWorkflows: boolean,
- *   pages: import('./workflow_graph.js').Pages, stepOffsets: number[]} &
+ *   pages: import('./workflow_graph.js').Pages, stepOffsets: number[], hasTimelines: boolean,
+ *   unfolded: Set<string>, named: Task['named_arguments'], payloadStatus: string} &
  *   import('./task_actions.js').DialogState} State
  */
 
@@ -64,6 +68,10 @@ export const task = {
     hasWorkflows: true,
     pages: new Map(),
     stepOffsets: [],
+    hasTimelines: true,
+    unfolded: new Set(),
+    named: undefined,
+    payloadStatus: '',
   }),
   refreshMs: REFRESH_MS,
   load,
@@ -108,12 +116,28 @@ async function load(view, state) {
   const payloadBytes = found.payload_bytes ?? 0;
   // A member's payload grows when it receives the previous result.
   if (state.payload.data?.length !== payloadBytes) state.payload.data = null;
-  const wantsPayload = state.payload.data === null && payloadBytes > 0 && payloadBytes <= SMALL_BYTES;
+  // A worker may have declared the parameter names since the payload was read.
+  const mayHaveNames = !state.named && state.payloadStatus !== found.status;
+  state.payloadStatus = found.status;
+  const wantsPayload =
+    (state.payload.data === null || mayHaveNames) && payloadBytes > 0 && payloadBytes <= SMALL_BYTES;
   const resultBytes = found.result_bytes ?? 0;
   const wantsResult = state.result.data === null && resultBytes > 0 && resultBytes <= SMALL_BYTES;
   if (wantsPayload || wantsResult)
     await fetchParts(view, state, { with_payload: wantsPayload, with_result: wantsResult });
-  return { found, ...(await loadWorkflow(view, state)) };
+  const [workflow, events] = await Promise.all([loadWorkflow(view, state), loadTimeline(view, state)]);
+  return { found, events, ...workflow };
+}
+
+/** @param {View} view @param {State} state */
+async function loadTimeline(view, state) {
+  try {
+    return state.hasTimelines ? await calls.timeline(idOf(view), view.signal) : null;
+  } catch (error) {
+    if (!(error instanceof ApiError) || ![404, 501].includes(error.status)) throw error;
+    state.hasTimelines = error.status !== 501;
+    return null;
+  }
 }
 
 /** @param {View} view @param {State} state */
@@ -134,6 +158,7 @@ async function loadWorkflow(view, state) {
 async function fetchParts(view, state, parts) {
   const found = await calls.task(idOf(view), parts, view.signal);
   if (parts.with_payload && found.payload !== null) state.payload.data = fromBase64(found.payload);
+  if (parts.with_payload) state.named = found.named_arguments;
   if (parts.with_result && found.result !== null) state.result.data = fromBase64(found.result);
 }
 
@@ -149,17 +174,17 @@ function draw(view, loaded, state) {
       ),
     ];
   }
-  const { found, tree, steps } = loaded;
+  const { found, tree, steps, events } = loaded;
   const details = parts(view, loaded, state);
   return [
     head(view, loaded, state),
     reason(loaded),
-    ...(steps === null ? [] : [stepsSection(view, found.status, steps, state.stepOffsets)]),
+    ...(isComposite(tree) ? [] : [timeline(found, events, state.unfolded, view.redraw)]),
     ...(tree === null || tree.node.members === 0 ? [] : [workflowGraph(view, tree, state.pages)]),
     h(
       'div',
       { class: 'columns', key: 'columns' },
-      h('div', null, details, isComposite(tree) ? null : timeline(found)),
+      h('div', null, details, steps && stepsSection(view, found.status, steps, state.stepOffsets)),
       facts(found, tree?.node),
     ),
   ];
@@ -256,7 +281,8 @@ function parts(view, { found, tree }, state) {
       void fetchParts(view, state, { [`with_${name}`]: true }).then(view.redraw, toastError);
     const prefersMsgpack =
       name === 'result' && (isComposite(tree) || CALL_STARTS.includes(state.payload.data?.[0] ?? 0));
-    return payloadView({ name, prefersMsgpack, ...state[name], length, redraw: view.redraw, fetch });
+    const named = name === 'payload' ? state.named : undefined;
+    return payloadView({ name, named, prefersMsgpack, ...state[name], length, redraw: view.redraw, fetch });
   };
   return [
     isComposite(tree) && found.error !== null && ENDED.has(found.status)

@@ -20,6 +20,9 @@ const LIVE = new Set(['pending', 'scheduled', 'blocked', 'failed']);
  *   columns to leave out; more: columns at the end
  */
 export function taskTable({ without = [], more = [], ...table }) {
+  // Arguments and reasons get the room of columns that say nothing new.
+  const showsPriority =
+    table.order?.by === 'priority' || new Set(table.rows.map((task) => task.priority)).size > 1;
   /** @type {TaskColumn[]} */
   const columns = [
     { title: 'ID', isHead: true, cell: (task) => taskLink(task.task_id) },
@@ -28,7 +31,13 @@ export function taskTable({ without = [], more = [], ...table }) {
     { title: 'Queue', sort: 'queue', minScreen: 'wide', cell: (task) => queueLink(task.queue) },
     { title: 'Status', sort: 'status', cell: (task) => badge(task.status) },
     { title: 'Reason', grows: true, minScreen: 'wider', cell: reason },
-    { title: 'Priority', sort: 'priority', number: true, minScreen: 'wide', cell: (task) => task.priority },
+    {
+      title: 'Priority',
+      sort: 'priority',
+      number: true,
+      minScreen: showsPriority ? 'wide' : 'huge',
+      cell: (task) => task.priority,
+    },
     {
       title: 'Duration',
       sort: 'duration',
@@ -37,7 +46,12 @@ export function taskTable({ without = [], more = [], ...table }) {
       cell: (task) => duration(runMs(task)),
     },
     { title: 'Created', sort: 'created', cell: (task) => ago(task.created_at) },
-    { title: 'Updated', sort: 'updated', minScreen: 'widest', cell: (task) => ago(task.updated_at) },
+    {
+      title: 'Updated',
+      sort: 'updated',
+      minScreen: table.order?.by === 'updated' ? 'wide' : 'huge',
+      cell: (task) => ago(task.updated_at),
+    },
     { title: 'Worker', sort: 'worker', minScreen: 'widest', cell: (task) => workerLink(task.worker_id) },
   ];
   return dataTable({

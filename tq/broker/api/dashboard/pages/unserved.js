@@ -30,13 +30,20 @@ export function unserved(queues) {
   ];
 }
 
+/** Cut the module of a long type, not its function. @param {string} type */
+function cutType(type) {
+  const shown = escapeName(type);
+  const ending = `…${shown.slice(1 - NAME_CHARS_MAX)}`;
+  return shown.length > NAME_CHARS_MAX && ending.includes('.') ? ending : truncate(shown, NAME_CHARS_MAX);
+}
+
 /** @param {Queue} queue @param {string} type @returns {import('../app/dom.js').Child[]} */
 function one(queue, type) {
   const href = address('/tasks', { status: 'pending', task_type: type, queue: queue.queue });
   const known = queue.task_types?.find((found) => found.task_type === type);
   const waiting = known === undefined ? '' : ` (${pluralize(known.pending, 'pending task')})`;
   return [
-    h('a', { href, 'data-link': true, title: escapeName(type) }, truncate(escapeName(type), NAME_CHARS_MAX)),
+    h('a', { href, 'data-link': true, title: escapeName(type) }, cutType(type)),
     ' on queue ',
     h('bdi', { title: escapeName(queue.queue) }, truncate(escapeName(queue.queue), NAME_CHARS_MAX)),
     waiting,

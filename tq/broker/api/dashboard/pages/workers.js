@@ -14,7 +14,7 @@ import { ago } from '../components/time.js';
 import { toast } from '../components/toast.js';
 import { errorRate, percent } from './error_rate.js';
 import { failureTable } from './failures.js';
-import { names, releaseLink, taskLink } from './links.js';
+import { names, releaseLink, taskLink, typeName } from './links.js';
 import { releaseSection } from './releases.js';
 import { slotsAdvice } from './slots_advice.js';
 import { taskTable } from './task_table.js';
@@ -136,7 +136,7 @@ function columns(view, all) {
     { title: 'Error rate', sort: 'errors', number: true, cell: (worker) => errorRate(worker.error_rate) },
     { title: 'Slots', sort: 'busy', cell: slotsOf },
     { title: 'Running', minScreen: 'wider', cell: (worker) => tasksBeside(worker.tasks) },
-    { title: 'Types', minScreen: 'wider', grows: true, cell: (worker) => names(worker.task_types) },
+    { title: 'Types', minScreen: 'wider', grows: true, cell: (worker) => names(worker.task_types, typeName) },
     {
       title: 'Queues',
       minScreen: 'wider',

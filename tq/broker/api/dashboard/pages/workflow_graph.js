@@ -4,7 +4,7 @@ import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
 import { count, duration, escapeName, pluralize } from '../app/format.js';
 import { badge } from '../components/badge.js';
-import { taskLink } from './links.js';
+import { taskLink, typeName } from './links.js';
 
 /** @typedef {import('../app/types.js').View} View */
 /** @typedef {import('../app/schemas.js').WorkflowNodeShown} WorkflowNode */
@@ -101,12 +101,12 @@ function draw(branch, paging) {
 
 /** @param {WorkflowNode} node */
 function heading(node) {
-  const name = node.role === 'task' ? escapeName(node.task_type) : node.role;
+  const name = node.role === 'task' ? typeName(node.task_type) : node.role;
   // A chain or group is blocked for as long as it runs, so its progress says more.
   const hasBadge = node.role === 'task' || node.status !== 'blocked';
   const link = taskLink(node.task_id);
   link.className = 'node-name';
-  link.replaceChildren(node.step_name === null ? name : `${escapeName(node.step_name)}: ${name}`);
+  link.replaceChildren(node.step_name === null ? '' : `${escapeName(node.step_name)}: `, name);
   return h(
     'div',
     { class: 'node-head', title: node.state_reason },

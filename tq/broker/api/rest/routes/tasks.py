@@ -45,6 +45,7 @@ from tq.errors import BadRequest, BrokerUnavailable, InvalidStatus, TaskNotFound
 from tq.json_views.tasks import (
     CHANGED,
     DECODED_VALUE,
+    NAMED_ARGUMENT,
     SUBMITTED_TASK,
     SUBMITTED_TASKS,
     TASK,
@@ -69,6 +70,7 @@ from tq.messages import (
     Watch,
     Watching,
 )
+from tq.parameters import name_arguments
 from tq.payloads import DISPLAY_BYTES_MAX, readable_payload, readable_result
 from tq.task import STATE_OF_STATUS, TaskSpec, TaskView
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
@@ -192,7 +194,9 @@ def _decoded_fields(task: TaskView, raw_payload: bytes | None) -> dict[str, obje
     payload = readable_payload(raw_payload or b"")
     is_call = payload is not None and payload.format in ("call", "json")
     result = readable_result(task.result or b"", is_call=is_call)
+    named = name_arguments(*payload, task.parameters) if payload else None
     return {
+        **({"named_arguments": list(map(NAMED_ARGUMENT.encode, named))} if named else {}),
         "payload_decoded": DECODED_VALUE.encode(payload) if payload and task.payload else None,
         "result_decoded": DECODED_VALUE.encode(result) if result else None,
     }

@@ -23,9 +23,10 @@ from tq.broker.api.workflows import INLINE_BYTES_MAX, send_parts
 from tq.errors import BadRequest, InvalidStatus, QueueFull, TaskNotFound
 from tq.ids import to_text
 from tq.json_views.tasks import TASK_REF
+from tq.json_views.timeline import TIMELINE
 from tq.json_views.workflows import STEP_PAGE, WORKFLOW, decodable_steps
 from tq.limits import GROUP_MEMBERS_MAX, PAGE_NODES_MAX, SIGNALS_MAX, STEP_BYTES_MAX, STEPS_MAX
-from tq.messages import GetWorkflow, ListSteps, Signal, SubmitWorkflow, TaskRef
+from tq.messages import GetTimeline, GetWorkflow, ListSteps, Signal, SubmitWorkflow, TaskRef
 from tq.payloads import pack_value
 from tq.protocol.validate import check_request
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
@@ -90,6 +91,11 @@ def add_workflow_routes(api: Router, parser: ParserProcess, new_id: Callable[[],
     def list_steps(task_id: bytes, query: StepsQuery) -> ListSteps:
         """List a task's steps, sleeps, calls and signals, oldest first."""
         return ListSteps(task_id, query.offset, query.value_bytes_max, query.level)
+
+    @api.translate("GET /tasks/{task_id}/timeline", TIMELINE, "The events", errors=[TaskNotFound])
+    def get_timeline(task_id: bytes, query: ReadQuery) -> GetTimeline:
+        """Get a task's runs, steps and waits in time order."""
+        return GetTimeline(task_id, query.level)
 
     @api.translate("POST /tasks/{task_id}/signals", TASK_REF, errors=[TaskNotFound, InvalidStatus])
     def send_signal(task_id: bytes, body: NewSignal) -> Signal:

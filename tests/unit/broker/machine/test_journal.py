@@ -1,0 +1,73 @@
+"""The journal of suspended runs, manual retries and discarded steps."""
+
+import pytest
+
+from tests.unit.broker.machine.scenario import spec, task_id
+from tests.unit.broker.machine.workflows import Workflows
+from tq.broker.engine.codec import unpack_attempt
+from tq.broker.machine.commands import DeleteTasks, RetryTask
+from tq.broker.machine.journal import DISCARDED_STEP, RESTART, RETRY, SUSPENDED_RUN
+from tq.broker.machine.workflows.rows import unpack
+from tq.broker.tables import KV_TABLE, Table
+from tq.limits import JOURNAL_ENTRIES_MAX, RESTART_STEPS_KEPT_MAX
+from tq.messages.workflows import SLEEP
+from tq.task import Cause
+
+
+def journal(run):
+    rows = sorted(run.node.rows.tables[KV_TABLE].items())
+    return [unpack(row)[0] for key, row in rows if key.startswith(b"\xffj")]
+
+
+def test_automatic_retries_write_no_journal():
+    run = Workflows()
+    run.submit(spec(1))
+    run.settle(1, cause=Cause.ERROR, delay_ms=10)
+    run.wait(10)
+    run.finish(1)
+
+    assert not run.node.rows.tables[KV_TABLE]
+    assert run.record(1).extras is None
+
+
+@pytest.mark.parametrize(("version", "kinds"), [(2, []), (3, [SUSPENDED_RUN, RETRY])])
+def test_the_journal_and_the_end_of_a_backoff_are_kept_from_version_3(version, kinds):
+    run = Workflows(version=version)
+    run.submit(spec(1))
+    run.settle(1, cause=Cause.ERROR, delay_ms=10)
+    (row,) = run.node.rows.tables[Table.ATTEMPT].values()
+    assert unpack_attempt(row).due_ms == (run.now_ms + 10 if version == 3 else 0)
+    run.wait(10)
+    run.wait_for(1, SLEEP, "nap", 10)
+    run.suspend(1)
+    run.wait(10)
+    run.fail(1)
+    run.apply(RetryTask(task_id(1), -1))
+
+    assert journal(run) == kinds
+    assert run.node.restart().machine.state.live_tasks[task_id(1)].extras.journaled == len(kinds)
+
+
+def test_the_journal_is_bounded_and_is_deleted_with_its_task():
+    run = Workflows()
+    run.submit(spec(1))
+    for _ in range(JOURNAL_ENTRIES_MAX + 3):
+        run.fail(1)
+        run.apply(RetryTask(task_id(1), -1))
+    assert len(journal(run)) == JOURNAL_ENTRIES_MAX
+
+    run.finish(1)
+    run.apply(DeleteTasks((task_id(1),)))
+    assert run.is_empty()
+
+
+def test_a_restart_keeps_only_the_latest_steps():
+    run = Workflows()
+    run.submit(spec(1))
+    for number in range(RESTART_STEPS_KEPT_MAX + 3):
+        run.save(1, f"step {number}")
+    run.fail(1)
+    run.restart(1)
+    run.drain_agenda()
+
+    assert journal(run) == [RESTART, *[DISCARDED_STEP] * RESTART_STEPS_KEPT_MAX]

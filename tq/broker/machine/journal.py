@@ -1,0 +1,74 @@
+"""Keeps what a task's attempts and steps do not show, from cluster version 3. The machine never reads it.
+
+A task's journal is a ring of rows in KV_TABLE, and `TaskExtras.journaled` counts the entries ever written.
+A task that is neither suspended nor retried manually has none.
+
+    j | seq 8 | slot 2 -> JournalEntry
+"""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import NamedTuple
+
+from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskExtras
+from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import DURABLE_TASKS_VERSION
+from tq.broker.machine.workflows.rows import StepRecord
+from tq.broker.tables import KV_TABLE
+from tq.limits import JOURNAL_ENTRIES_MAX, TIMELINE_ERROR_CHARS_MAX
+
+_KEY = Struct(">2sQH")
+_PREFIX = b"\xffj"
+
+SUSPENDED_RUN, RETRY, RESTART, DISCARDED_STEP = range(4)
+
+
+class JournalEntry(NamedTuple):
+    """started_ms, ended_ms: for RETRY and RESTART, from the task's end to its revival.
+
+    details: (attempt, worker id, token) of a run, (state, schedule_at_ms) of a task that had ended, or the
+    fields of a StepRecord.
+    """
+
+    kind: int
+    started_ms: int
+    ended_ms: int
+    details: tuple[object, ...]
+
+
+def journal_key(seq: int, number: int) -> bytes:
+    return _KEY.pack(_PREFIX, seq, number % JOURNAL_ENTRIES_MAX)
+
+
+def note_suspension(state: MachineState, task: LiveTask, lease: Lease) -> None:
+    """Call before the attempt is undone."""
+    details = (task.attempts, lease.worker_id, lease.token)
+    _append(state, task, JournalEntry(SUSPENDED_RUN, lease.started_ms, state.clock_ms, details))
+
+
+def note_revival(state: MachineState, task: LiveTask, record: EndedRecord, *, is_restart: bool) -> None:
+    """Call before the task forgets its schedule."""
+    details = (record.state, 0 if task.extras is None else task.extras.schedule_at_ms)
+    kind = RESTART if is_restart else RETRY
+    _append(state, task, JournalEntry(kind, record.ended_ms, state.clock_ms, details))
+
+
+def note_discarded_step(state: MachineState, task: LiveTask, step: StepRecord) -> None:
+    """Keep a step that is about to be deleted or begun again."""
+    kept = step._replace(error=step.error[:TIMELINE_ERROR_CHARS_MAX], child_id=b"", function="")
+    _append(state, task, JournalEntry(DISCARDED_STEP, step.created_ms, state.clock_ms, kept))
+
+
+def _append(state: MachineState, task: LiveTask, entry: JournalEntry) -> None:
+    if state.version < DURABLE_TASKS_VERSION:
+        return
+    extras = task.extras = task.extras or TaskExtras()
+    state.write(KV_TABLE, journal_key(task.seq, extras.journaled), entry)
+    extras.journaled += 1
+    state.touched[task.seq] = task
+
+
+def delete_journal(state: MachineState, record: EndedRecord) -> None:
+    for number in range(min(record.journaled, JOURNAL_ENTRIES_MAX)):
+        state.write(KV_TABLE, journal_key(record.seq, number), None)

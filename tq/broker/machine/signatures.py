@@ -1,0 +1,85 @@
+"""Stores which parameter names each task type had at which time, from cluster version 3.
+
+Types share BUCKETS rows of KV_TABLE by their hash, which bounds the space without a count or a clean-up.
+
+    p | bucket 2 -> task type -> its Signatures, oldest first
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+from zlib import crc32
+
+from tq.broker.machine.commands import DeclareParameters
+from tq.broker.machine.state import CommandHandlers, MachineState
+from tq.broker.machine.workflows.rows import pack, unpack
+from tq.limits import SIGNATURES_MAX
+from tq.messages import Done
+from tq.parameters import UNKNOWN, Parameters
+
+BUCKETS = 4_096
+BUCKET_TYPES_MAX = 8
+"""A full bucket drops the type whose signatures changed longest ago."""
+
+
+class Signature(NamedTuple):
+    """Workers ran a task type with these parameters from since_ms. until_ms is 0 until others replace them."""
+
+    parameters: Parameters
+    since_ms: int
+    until_ms: int = 0
+
+
+def read_signatures(read: Callable[[bytes], bytes | None], task_type: str) -> list[Signature]:
+    row = read(_bucket_key(task_type))
+    stored = () if row is None else unpack(row).get(task_type, ())
+    return [Signature(Parameters(*parameters), *times) for parameters, *times in stored]
+
+
+def in_force(signatures: Sequence[Signature], created_ms: int, ended_ms: int) -> tuple[Parameters, ...]:
+    """Return the parameters that a task's sender or worker may have meant. ended_ms: 0 for a live task."""
+    found = (
+        each.parameters
+        for each in signatures
+        if not (0 < ended_ms < each.since_ms or 0 < each.until_ms < created_ms)
+    )
+    return tuple(dict.fromkeys(found))
+
+
+def declare_parameters(state: MachineState, command: DeclareParameters) -> Done:
+    table = state.workflows  # it holds the entry's changes to KV_TABLE
+    for task_type, in_use in command.types:
+        signatures = read_signatures(table.read, task_type)
+        updated = _update(signatures, in_use, command.is_complete, state.clock_ms)
+        key = _bucket_key(task_type)
+        row = table.read(key)
+        others = [] if row is None else [pair for pair in unpack(row).items() if pair[0] != task_type]
+        table.rows[key] = pack(dict([*others, (task_type, updated)][-BUCKET_TYPES_MAX:]))
+    return Done()
+
+
+def _update(
+    signatures: list[Signature], in_use: Sequence[Parameters], is_complete: bool, now_ms: int
+) -> list[Signature]:
+    current = [each.parameters for each in signatures if not each.until_ms]
+    updated = [
+        each._replace(until_ms=each.until_ms or now_ms)
+        if is_complete and each.parameters not in in_use
+        else each
+        for each in signatures
+    ]
+    updated += [Signature(parameters, now_ms) for parameters in in_use if parameters not in current]
+    if len(updated) <= SIGNATURES_MAX:
+        return updated
+    # The period of the oldest ones stays known as one without names.
+    oldest, kept = updated[: 1 - SIGNATURES_MAX], updated[1 - SIGNATURES_MAX :]
+    ends_ms = [each.until_ms for each in oldest]
+    return [Signature(UNKNOWN, oldest[0].since_ms, max(ends_ms) if all(ends_ms) else 0), *kept]
+
+
+def _bucket_key(task_type: str) -> bytes:
+    return b"\xffp" + (crc32(task_type.encode()) % BUCKETS).to_bytes(2)
+
+
+HANDLERS: CommandHandlers = {DeclareParameters: declare_parameters}
