@@ -110,8 +110,8 @@ POWERS = {
         signal any task. Trigger any schedule, and replace or in effect disable one that was set at run time.
         Replace the arguments of a waiting debounced task. Take an id or a unique key first. Resize a limit
         that has no override.""",
-    Permission.READ_TASKS: """Read every task, with its arguments, result, error and steps, and all queues,
-        schedules, limits and workers. See the cluster's members.""",
+    Permission.READ_TASKS: """Read every task, with its arguments, result, error, steps and stream, and all
+        queues, schedules, limits and workers. See the cluster's members.""",
     Permission.CANCEL_TASKS: "Cancel any task. Pause, resume or delete any schedule that allows it.",
     Permission.WORK_TASKS: """Take tasks from any queue, read their arguments and steps, and complete or fail
         them, which can pause their limits or trip their breakers. Take over a session whose id it knows. With

@@ -6,8 +6,9 @@ from base64 import b64encode
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from tq.json_views.tasks import PROGRESS
 from tq.json_views.values import ANY, INTEGER, STATUS, one_of
-from tq.json_views.view import Field, View, array, nullable
+from tq.json_views.view import Field, View, array, nullable, or_null
 from tq.messages import StreamPage
 from tq.payloads import DISPLAY_BYTES_MAX, readable_result
 
@@ -32,6 +33,7 @@ class StreamItems(NamedTuple):
     total: int
     state: int
     next_after: int | None
+    progress: tuple[int, str] | None
 
 
 def value_item(number: int, value: bytes) -> StreamItem:
@@ -63,7 +65,7 @@ def first_items(page: StreamPage, after: int) -> StreamItems:
         count, size = count + 1, size + len(page.values[count])
     page = page._replace(values=page.values[:count])
     next_after = None if page.is_last(after) else after + page.item_count
-    return StreamItems(list(items_of(page, after)), page.total, page.state, next_after)
+    return StreamItems(list(items_of(page, after)), page.total, page.state, next_after, page.progress)
 
 
 STREAM_ITEM = View[StreamItem](
@@ -81,6 +83,7 @@ STREAM_ITEMS = View[StreamItems](
     Field("total", INTEGER),
     Field("status", STATUS, "state"),
     Field("next_after", nullable(INTEGER)),
+    Field("progress", or_null(PROGRESS)),
     description="`total` counts the items so far. `next_after` is null once the task has ended and no item"
     " follows.",
 )

@@ -141,6 +141,15 @@ export const steps = (id, offset, signal) =>
 /** @param {string} id @param {Signal} [signal] @returns {Promise<import('./schemas.js').TimelineShown>} */
 export const timeline = (id, signal) => call('GET', `${API}/tasks/${part(id)}/timeline`, { signal });
 
+/**
+ * @param {string} id
+ * @param {number} after
+ * @param {Signal} [signal]
+ * @returns {Promise<import('./schemas.js').StreamItems>}
+ */
+export const emitted = (id, after, signal) =>
+  call('GET', `${API}/tasks/${part(id)}/emitted`, { query: { after }, signal });
+
 /** @param {string} id @param {{name: string, value_base64: string, signal_id: string}} body */
 export const sendSignal = (id, body) => call('POST', `${API}/tasks/${part(id)}/signals`, { body });
 

@@ -556,6 +556,7 @@
  * {'pending'|'in_progress'|'completed'|'failed'|'dead_letter'|'scheduled'|'blocked'|'cancelled'|'expired'}
  * status
  * @property {number|null} next_after
+ * @property {Progress|null} progress
  */
 
 /**

@@ -30,6 +30,7 @@ import {
   closeObsoleteDialog,
 } from './task_actions.js';
 import { facts } from './task_facts.js';
+import { followOutput, newOutput, outputSection } from './task_output.js';
 import { stepsSection } from './task_steps.js';
 import { timeline } from './task_timeline.js';
 import { loadTree, workflowGraph } from './workflow_graph.js';
@@ -45,7 +46,8 @@ import { loadTree, workflowGraph } from './workflow_graph.js';
 /**
  * @typedef {{payload: Part, result: Part, isEnded: boolean, socket: WebSocket|null, hasWorkflows: boolean,
  *   pages: import('./workflow_graph.js').Pages, stepOffsets: number[], hasTimelines: boolean,
- *   unfolded: Set<string>, named: Task['named_arguments'], payloadStatus: string} &
+ *   unfolded: Set<string>, named: Task['named_arguments'], payloadStatus: string,
+ *   output: import('./task_output.js').Output} &
  *   import('./task_actions.js').DialogState} State
  */
 
@@ -72,6 +74,7 @@ export const task = {
     unfolded: new Set(),
     named: undefined,
     payloadStatus: '',
+    output: newOutput(),
   }),
   refreshMs: REFRESH_MS,
   load,
@@ -126,6 +129,7 @@ async function load(view, state) {
   if (wantsPayload || wantsResult)
     await fetchParts(view, state, { with_payload: wantsPayload, with_result: wantsResult });
   const [workflow, events] = await Promise.all([loadWorkflow(view, state), loadTimeline(view, state)]);
+  if (workflow.tree?.node.role === 'task') void followOutput(view, found, state.output);
   return { found, events, ...workflow };
 }
 
@@ -178,7 +182,8 @@ function draw(view, loaded, state) {
   const details = parts(view, loaded, state);
   return [
     head(view, loaded, state),
-    reason(loaded),
+    reason(loaded, state.output.progress),
+    ...[outputSection(state.output)].filter((node) => node !== null),
     ...(isComposite(tree) ? [] : [timeline(found, events, state.unfolded, view.redraw)]),
     ...(tree === null || tree.node.members === 0 ? [] : [workflowGraph(view, tree, state.pages)]),
     h(
@@ -247,8 +252,8 @@ function actions(view, { found, tree, steps }, state) {
   ];
 }
 
-/** @param {Loaded} loaded */
-function reason({ found, tree, steps }) {
+/** @param {Loaded} loaded @param {Task['progress']} progress */
+function reason({ found, tree, steps }, progress) {
   // A completed task has a reason only if it left signals unread.
   const isPlain = steps === null || found.state_reason === 'completed';
   if (found.status === 'completed' && isPlain) return h('span', { key: 'no-why' });
@@ -265,11 +270,11 @@ function reason({ found, tree, steps }) {
     found.cause_id
       ? h('p', { class: 'faint', 'data-test': 'cause' }, 'Root cause: ', taskLink(found.cause_id))
       : null,
-    found.progress === null
+    progress === null
       ? null
       : [
-          h('progress', { max: 1, value: found.progress.fraction, 'aria-label': 'Progress' }),
-          h('p', { class: 'faint' }, found.progress.text),
+          h('progress', { max: 1, value: progress.fraction, 'aria-label': 'Progress' }),
+          h('p', { class: 'faint' }, progress.text),
         ],
   );
 }

@@ -1,0 +1,64 @@
+"""A stream and its progress on three broker processes whose leader is killed."""
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import httpx
+
+from lab.processes import start_worker
+from tests.support.waiting import wait_until
+from tests.system.broker.replication.brokers import Brokers
+from tq import App
+from tq.broker.machine.versions import SUPPORTED_VERSION
+
+SECONDS = 90
+JOBS = """
+import itertools, os, time
+from tq import App, current
+app = App()
+
+@app.task
+def count():
+    current().progress(0.5, "counting")
+    for number in itertools.count():
+        if os.path.exists(os.path.dirname(__file__) + "/enough"):
+            return number
+        current().emit(number)
+        time.sleep(0.002)
+"""
+
+
+def read_events(url):
+    with httpx.stream("GET", url, timeout=SECONDS) as response:
+        data = [json.loads(line[6:]) for line in response.iter_lines() if line.startswith("data: ")]
+    return [each for each in data if isinstance(each, int) or "fraction" not in each]
+
+
+def test_a_failover_loses_and_repeats_nothing(tmp_path):
+    (tmp_path / "jobs.py").write_text(JOBS)
+    with ExitStack() as stack:
+        pool = stack.enter_context(ThreadPoolExecutor(1))
+        brokers = Brokers(tmp_path, stack)
+        app = App(brokers.addresses)
+        stack.callback(app.close)
+        members = app.client.cluster
+        wait_until(
+            lambda: {each.cluster_version for each in members().members} == {SUPPORTED_VERSION}, SECONDS
+        )
+        stack.enter_context(start_worker(tmp_path, brokers.addresses, "jobs:app", python_path=tmp_path))
+        handle = app.handle(app.client.submit_task("jobs.count"))
+        follower = brokers.api_address(brokers.followers()[0], "rest")
+        events = pool.submit(read_events, f"http://{follower}/api/v1/tasks/{handle.id}/stream")
+
+        seen = []
+        for value in handle.stream(2 * SECONDS):
+            seen.append(value)
+            if value == 100:
+                brokers.kill(brokers.leader())
+                wait_until(lambda: handle.progress().text == "counting", SECONDS)
+            if value == 300:
+                (tmp_path / "enough").touch()
+
+        assert seen == list(range(handle.result(SECONDS)))
+        assert events.result(SECONDS) == [*seen, {"status": "completed", "reason": None}]
