@@ -24,6 +24,7 @@ from tq.broker.engine.kv.handlers import KvHandlers
 from tq.broker.engine.leadership import Leadership
 from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.queries.batcher import ReadBatcher
+from tq.broker.engine.streams import Streams
 from tq.broker.engine.ticker import Ticker
 from tq.broker.engine.topics import Topics
 from tq.broker.engine.workflows.admission import WorkflowAdmission
@@ -134,6 +135,7 @@ class Broker:
             WorkflowReader(self.machine),
             StoppingDeadlines(state, proposer, self._stamp),
             KvHandlers(self._loop, store, reads, self.machine, proposer, self._stamp),
+            Streams(self._loop, state, proposer, self._waiters, self._registry),
             Topics(self._loop),
         ]
         self.components = Components(components, proposer)

@@ -5,6 +5,7 @@
 - I23: a task completes under one lease only, and a workflow has the right result.
 - I24: a step whose save was acknowledged is not run under a later lease, and keeps its value.
 - I25: the acknowledged compensations of a task run, newest first, unless it completes.
+- I28: a stream has every acknowledged value once and in order, with a marker between attempts.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from tq.messages import (
     AwaitStep,
     Cancel,
     Deliver,
+    Emit,
     LoadSteps,
     Retry,
     SaveStep,
@@ -64,6 +66,8 @@ class WorkflowClients:
         """(task id, step name) -> (the token it was saved under, its value)."""
         self.compensations = {}
         """Id of a task that is cancelled at some point -> the ids of its acknowledged compensations."""
+        self.emitted = {}
+        """Id of such a task -> its acknowledged values, each a token and a number."""
         self.unfinished = {}
         self.is_stopped = False
 
@@ -177,7 +181,24 @@ class WorkflowClients:
             is_right = all(sent) and all(one.ended_ms <= other.created_ms for one, other in pairwise(sent))
         if not is_right:
             self.violated("I25 wrong compensations", "", task_id.hex())
+        self._check_stream(task_id, stored, found.seq)
         del self.unfinished[task_id]
+
+    def _check_stream(self, task_id, stored, seq):
+        segments = [stored.segment(seq, number) for number in range(stored.stream(seq).segments)]
+        values, token, number, is_right = [], None, 0, True
+        for segment in segments:
+            for position, value in enumerate(map(tuple, map(msgpack.unpackb, segment.values))):
+                is_new = value[0] != token
+                is_marked = position == 0 and segment.restarted_attempt > 0
+                is_right &= value[1] == (0 if is_new else number + 1) and is_marked == (
+                    is_new and bool(values)
+                )
+                token, number = value
+                values.append(value)
+        self.counts["emitted values"] += len(values)
+        if not (is_right and values == sorted(values) and self.emitted.pop(task_id, set()) <= set(values)):
+            self.violated("I28 wrong stream", "", task_id.hex())
 
     def _send_part(self, whole, offset, _=None):
         if offset >= whole.total:
@@ -281,7 +302,11 @@ class WorkflowWorker(Worker):
         return DONE
 
     def _compensated_part(self, task):
-        """Save two compensations, and sleep."""
+        """Emit overlapping batches of values, save two compensations, and sleep."""
+        for offset in (0, 1):
+            values = [(task.token, offset), (task.token, offset + 1)]
+            yield Emit(task.task_id, task.token, offset, tuple(map(msgpack.packb, values)))
+            self._clients.emitted.setdefault(task.task_id, set()).update(values)
         for number in (1, 2):
             undo_id, ref = (
                 bytes([number]) + task.task_id[1:],

@@ -26,6 +26,7 @@ def test_seeds_violate_no_invariant():
     assert counts["workflows"] > 8
     assert counts["suspensions"] > 5
     assert counts["compensations"] > 0
+    assert counts["emitted values"] > 0
 
 
 def test_checker_notices_lost_inputs_and_steps(monkeypatch):
