@@ -30,7 +30,7 @@ from tq.task import COMPLETED
 
 PAGE_BYTES_MAX = 256 * 1024
 PAGE_SEGMENTS_MAX = 250
-"""A page ends with the segment that reaches either of these."""
+"""A page ends with the value that reaches either of these."""
 VALUES_PER_TASK = 100
 """Appending this many values takes about as long as changing one task."""
 
@@ -152,13 +152,17 @@ class Streams(Component):
         attempt, found = self._rows.segment(seq, first)
         if skipped := after - start_of(first):
             attempt, found = 0, found[skipped - (attempt > 0) :]
-        values, size = list(found), sum(map(len, found))
-        for number in range(first + 1, min(stream.segments, first + PAGE_SEGMENTS_MAX)):
-            if size >= PAGE_BYTES_MAX:
+        values: list[bytes] = []
+        size = 0
+        for number in range(first + 1, first + 1 + PAGE_SEGMENTS_MAX):
+            for value in found:
+                values.append(value)
+                size += len(value)
+                if size >= PAGE_BYTES_MAX or len(values) == EMIT_VALUES_MAX:
+                    return Segment(attempt, tuple(values))
+            if number == stream.segments:
                 break
-            segment = self._rows.segment(seq, number)
-            if segment.restarted_attempt or len(values) + len(segment.values) > EMIT_VALUES_MAX:
+            marker, found = self._rows.segment(seq, number)
+            if marker:
                 break
-            values += segment.values
-            size += sum(map(len, segment.values))
         return Segment(attempt, tuple(values))

@@ -32,7 +32,7 @@ POLL_MS = 500
 """How soon a stream notices new progress, a client that has left, a revoked key or a shutdown."""
 KEEPALIVE_S = 15.0
 """A comment after this much silence keeps proxies from closing the connection."""
-EVENTS_PER_WRITE = 250
+EVENTS_PER_TURN = 250
 """Events encoded before yielding to the event loop."""
 _HEADERS = [
     (b"content-type", f"{EVENT_STREAM}; charset=utf-8".encode()),
@@ -82,7 +82,7 @@ def _parse_event_id(text: str, default: int) -> int:
 
 
 class _EventResponse(Response):
-    """Reads the next page only once the client has taken the last, so a slow one holds one page at most."""
+    """Reads the next page only once the client has taken the last, which the output budget counts."""
 
     def __init__(
         self,
@@ -122,15 +122,24 @@ class _EventResponse(Response):
         sent_s = loop.time()
         try:
             while not (self._has_ended or gone.done() or self._stopping.is_set()):
-                events = await self._next_events()
-                while text := "".join(islice(events, EVENTS_PER_WRITE)):
-                    await _write(send, text)
+                if await self._send_page(send, keeps_alive=loop.time() - sent_s >= KEEPALIVE_S):
                     sent_s = loop.time()
-                if loop.time() - sent_s >= KEEPALIVE_S:
-                    await _write(send, ":\n\n")
-                    sent_s = loop.time()
+                    # uvicorn waits for a slow client before each write. Nothing is held during this wait.
+                    await _write(send, "")
+                    await asyncio.sleep(0)
         finally:
             gone.cancel()
+
+    async def _send_page(self, send: Send, *, keeps_alive: bool) -> bool:
+        """Return whether anything was sent."""
+        events, parts = await self._next_events(), []
+        while part := list(islice(events, EVENTS_PER_TURN)):
+            parts += part
+            if len(part) == EVENTS_PER_TURN:
+                await asyncio.sleep(0)
+        if parts or keeps_alive:
+            await _write(send, "".join(parts) or ":\n\n")
+        return bool(parts) or keeps_alive
 
     async def _next_events(self) -> Iterator[str]:
         call, read = self._dispatcher.call, self._read
@@ -167,7 +176,4 @@ def _event(name: str, data: object) -> str:
 
 
 async def _write(send: Send, text: str) -> None:
-    # uvicorn waits for a slow client before it writes, so the empty message waits for this text.
-    for body in (text.encode(), b""):
-        await send({"type": "http.response.body", "body": body, "more_body": True})
-    await asyncio.sleep(0)
+    await send({"type": "http.response.body", "body": text.encode(), "more_body": True})
