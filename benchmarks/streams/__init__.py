@@ -1,0 +1,1 @@
+"""Emitted values against key-value puts."""
