@@ -159,3 +159,8 @@ FACTOR_PERMILLE_MAX = 1_000_000
 """A backoff factor above 1,000 is almost certainly a unit mistake."""
 PREFETCH_WAIT_MS_MAX = 75
 """A prefetched task starts within this time or is returned, so that changes to the queue take effect soon."""
+
+STACK_WAIT_MS = 5_000
+"""How long the broker waits for a worker to report a task's stack."""
+STACK_REQUESTS_MAX = 1_000
+"""Requests for stacks that may wait at once, per namespace."""

@@ -162,6 +162,12 @@ from tq.messages.search import (
     Timings as Timings,
     TypeTimings as TypeTimings,
 )
+from tq.messages.stacks import (
+    GetStack as GetStack,
+    ReportStack as ReportStack,
+    StackWanted as StackWanted,
+    TaskStack as TaskStack,
+)
 from tq.messages.streams import (
     Emit as Emit,
     Emitted as Emitted,
@@ -217,6 +223,7 @@ Request: TypeAlias = (
     | ReopenLimit
     | GetStats
     | ListWorkers
+    | GetStack
     | GetCluster
     | GetHealth
     | AddNode
@@ -239,6 +246,7 @@ Request: TypeAlias = (
     | Claim
     | Settle
     | Extend
+    | ReportStack
     | Deregister
     | Ping
     | SetSchedule
@@ -284,6 +292,7 @@ Reply: TypeAlias = (
     | Purged
     | Stats
     | Workers
+    | TaskStack
     | Cluster
     | Health
     | BackedUp
@@ -315,6 +324,8 @@ Reply: TypeAlias = (
     | NamespaceView
     | Namespaces
 )
-Push: TypeAlias = Deliver | Abort | Recall | TaskEnded | Draining | Drain | KvChanged | TopicMessage
+Push: TypeAlias = (
+    Deliver | Abort | Recall | StackWanted | TaskEnded | Draining | Drain | KvChanged | TopicMessage
+)
 
 __all__ = sorted(name for name in dir() if name[0].isupper() and name not in ("TaskView", "TypeAlias"))

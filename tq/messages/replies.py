@@ -284,7 +284,8 @@ class Delivery(NamedTuple):
     starts, so that bit is set for any flow control.
     expires_in_ms: if not 0, a worker that has not started it by then returns it, and it expires.
     is_blocking: a limit admits no further task until this one or another ends, so waiting for more is futile.
-    is_isolated: it may have killed a worker. The session gets no other task for a moment.
+    is_isolated: it may have killed a worker. The session gets no other task for a moment or, if this is its
+    last attempt, until it ends.
     """
 
     task_id: Uuid

@@ -232,6 +232,7 @@ class Register(NamedTuple):
     runs_batches: it runs many tasks in one call, so one of them can crash all the others.
     release: a label for the code that it runs, such as a version or a commit.
     parameters: the parameter names of its task types, with which their arguments are shown.
+    reports_stacks: it answers `StackWanted`.
     """
 
     session_id: Uuid
@@ -251,6 +252,7 @@ class Register(NamedTuple):
     parameters: Annotated[
         tuple[_Declared, ...], Bounds(0, limits.NAMES_MAX, distinct=True), Since(3, is_hint=True)
     ] = ()
+    reports_stacks: Annotated[bool, Since(3, is_hint=True)] = False
 
 
 class Heartbeat(NamedTuple):

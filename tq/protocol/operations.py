@@ -101,6 +101,9 @@ class FrameType(IntEnum):
     LIST_NAMESPACES = 103
     EMIT = 110
     READ_STREAM = 111
+    GET_STACK = 115
+    STACK_WANTED = 116
+    REPORT_STACK = 117
     LIST_RELEASES = 120
     GET_TIMELINE = 125
 
@@ -256,6 +259,7 @@ _TABLE = (
     _Op(m.ReopenLimit, m.Reopened, F.REOPEN_LIMIT, ADMIN, SAFE, LEADER, UPKEEP, since=3),
     _Op(m.GetStats, m.Stats, F.STATS, VIEW, READ, CHOSEN, LARGE),
     _Op(m.ListWorkers, m.Workers, F.LIST_WORKERS, VIEW, READ, LEADER, LARGE),
+    _Op(m.GetStack, m.TaskStack, F.GET_STACK, VIEW, READ, LEADER, NONE, since=3),
     _Op(m.GetCluster, m.Cluster, F.GET_CLUSTER, VIEW, READ, LOCAL, NONE),
     _Op(m.GetHealth, m.Health, F.GET_HEALTH, ANYONE, READ, LOCAL, NONE, while_draining=True),
     *_with_scope(
@@ -330,6 +334,7 @@ _TABLE = (
     # The fencing token makes a duplicate a no-op.
     _Op(m.Settle, m.Settled, F.TASK_RESULT, WORK, SAFE, SESSION, RESERVE, while_draining=True),
     _Op(m.Extend, m.Settled, F.EXTEND, WORK, SAFE, SESSION, UPKEEP, while_draining=True),
+    _Op(m.ReportStack, m.Done, F.REPORT_STACK, WORK, SAFE, SESSION, UPKEEP, while_draining=True, since=3),
     _Op(m.Deregister, m.Done, F.DEREGISTER, WORK, SAFE, SESSION, UPKEEP, while_draining=True),
     _Op(m.Ping, m.Done, F.PING, ANYONE, READ, LOCAL, NONE, while_draining=True),
 )
@@ -338,6 +343,7 @@ _PUSH_FRAMES: dict[type[Push], FrameType] = {
     m.Deliver: FrameType.DELIVER,
     m.Abort: FrameType.ABORT,
     m.Recall: FrameType.RECALL,
+    m.StackWanted: FrameType.STACK_WANTED,
     m.TaskEnded: FrameType.TASK_ENDED,
     m.Draining: FrameType.DRAINING,
     m.Drain: FrameType.DRAIN,

@@ -303,7 +303,7 @@ class TaskDispatcher(Component):
         expires_in_ms = 0
         if extras.expires_at_ms and task.attempts == 1:
             expires_in_ms = max(1, extras.expires_at_ms - self._clock.now_ms())
-        return _limits_of(extras), expires_in_ms, any(map(_is_blocked, extras.keys)), lease.mode == ISOLATED
+        return _limits_of(extras), expires_in_ms, any(map(_is_blocked, extras.keys)), lease.mode >= ISOLATED
 
 
 def _is_blocked(key: Key) -> bool:

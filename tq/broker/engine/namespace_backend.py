@@ -17,6 +17,7 @@ from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.group_commit import GroupCommit
 from tq.broker.engine.handlers.flow import FlowHandlers, measure_flow
 from tq.broker.engine.handlers.parameters import ParameterDeclarations
+from tq.broker.engine.handlers.stacks import StackHandlers
 from tq.broker.engine.handlers.staging import BatchStager
 from tq.broker.engine.handlers.tasks import TaskHandlers
 from tq.broker.engine.handlers.workers import WorkerHandlers
@@ -224,6 +225,7 @@ class NamespaceBackend:
             self._dispatcher,
             self._workers,
             ParameterDeclarations(state, proposer, self._workers.register),
+            StackHandlers(self._loop, self._machine, self._registry, proposer),
             stager,
             TaskHandlers(self._loop, proposer, self._limits, state, stager),
             FlowHandlers(state, proposer, self._dispatcher),

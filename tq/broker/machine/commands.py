@@ -91,6 +91,16 @@ class SettleTasks(NamedTuple):
     items: tuple[SettleItem, ...]
 
 
+class AmendAttempt(NamedTuple):
+    """Add a stack and logs to a revoked attempt that is still running, and so cannot be settled."""
+
+    session_id: bytes
+    task_id: bytes
+    token: int
+    stack: str
+    logs: str
+
+
 class ExtendLeases(NamedTuple):
     """Reply: Settled."""
 
@@ -419,6 +429,7 @@ Command: TypeAlias = (
     | ChangeCapacity
     | ClaimTasks
     | SettleTasks
+    | AmendAttempt
     | ExtendLeases
     | CancelTask
     | RetryTask
@@ -516,6 +527,7 @@ COMMANDS: dict[type[Command], CommandRow] = {
     RemoveNamespace: CommandRow(62, 3, "a namespace"),
     ReopenKeys: CommandRow(65, 3, "ReopenLimit"),
     AppendValues: CommandRow(75, 3, "ctx.emit"),
+    AmendAttempt: CommandRow(80, 3, "the stack of a stopped attempt"),
     SaveHistory: CommandRow(85, 3, "saved history"),
     DeclareParameters: CommandRow(90, 3, "parameter names"),
 }

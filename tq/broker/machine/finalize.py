@@ -204,7 +204,9 @@ def update_meter(state: MachineState) -> None:
         state.write(Table.METER, oldest, None)
 
 
-def record_attempt(state: MachineState, task: LiveTask, lease: Lease, *, cause: int, error: str) -> None:
+def record_attempt(
+    state: MachineState, task: LiveTask, lease: Lease, *, cause: int, error: str, logs: str = ""
+) -> None:
     """Store an unsuccessful attempt, keeping the last ATTEMPTS_SHOWN_MAX per task.
 
     A successful attempt is described by the task's EndedRecord instead.
@@ -220,6 +222,8 @@ def record_attempt(state: MachineState, task: LiveTask, lease: Lease, *, cause: 
         error,
         release=session.release,
     )
+    if logs and state.version >= 3:
+        attempt = attempt._replace(logs=logs)
     state.attempts.append((task, attempt))
     state.attempt_sessions.append(session)
     state.write(Table.ATTEMPT, (task.seq, task.attempts), attempt.record())

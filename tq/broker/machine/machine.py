@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from tq.broker.machine import signatures
+from tq.broker.machine import late_reports
 from tq.broker.machine.commands import (
     Command,
 )
@@ -46,6 +47,7 @@ _HANDLERS = (
     | control.HANDLERS
     | flow.HANDLERS
     | history.HANDLERS
+    | late_reports.HANDLERS
     | outcomes.HANDLERS
     | prefetch.HANDLERS
     | sessions.HANDLERS

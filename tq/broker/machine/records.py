@@ -90,6 +90,7 @@ class TaskExtras:
     is_held: it is blocked until its workflow releases it.
     cause_id: see `EndedRecord.cause_id`.
     journaled: the entries written to its `journal`.
+    is_parked: it was scheduled to wait for its turn to run alone; see `solo`.
     """
 
     __slots__ = (
@@ -101,6 +102,7 @@ class TaskExtras:
         "has_metadata",
         "is_held",
         "is_owner",
+        "is_parked",
         "is_suspect",
         "journaled",
         "keys",
@@ -126,6 +128,7 @@ class TaskExtras:
         is_held: bool = False,
         cause_id: bytes = b"",
         journaled: int = 0,
+        is_parked: bool = False,
     ) -> None:
         self.dependencies = dependencies
         self.expires_at_ms = expires_at_ms
@@ -140,6 +143,7 @@ class TaskExtras:
         self.is_held = is_held
         self.cause_id = cause_id
         self.journaled = journaled
+        self.is_parked = is_parked
         self.keys: tuple[Key, ...] = ()
         self.costs: tuple[int, ...] = ()
         self.missing = 0
@@ -149,9 +153,10 @@ class TaskExtras:
         flow: tuple[object, ...] | None = self.flow
         if flow is not None and flow[_FLOW_WIDTH:] == _FLOW_UNSET:
             flow = flow[:_FLOW_WIDTH]
-        if self.member is not None or self.is_owner or self.journaled:
+        if self.member is not None or self.is_owner or self.journaled or self.is_parked:
             workflow = (self.member, self.is_owner, self.is_held)
-            later = (self.cause_id, self.journaled)[: 2 if self.journaled else bool(self.cause_id)]
+            width = 3 if self.is_parked else 2 if self.journaled else bool(self.cause_id)
+            later = (self.cause_id, self.journaled, self.is_parked)[:width]
             return (*row, self.result_ttl_ms, self.is_suspect, flow, *workflow, *later)
         if flow is not None:
             return row + (self.result_ttl_ms, self.is_suspect, flow)  # noqa: RUF005  unpacking is slower
@@ -160,6 +165,8 @@ class TaskExtras:
 
 STARTED, PREFETCHED, ISOLATED = 0, 1, 2
 """Lease modes; see "Prefetch" in `DESIGN.md`. The last two become STARTED when the start is confirmed."""
+RESERVED, ALONE, BESIDE = 3, 4, 5
+"""The modes of a last attempt after crashes, from version 3; see `solo`."""
 
 
 class Lease(NamedTuple):

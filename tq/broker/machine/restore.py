@@ -13,8 +13,16 @@ from tq.broker.machine.groups import get_or_create_group
 from tq.broker.machine.handlers.history import HISTORY_PREFIX
 from tq.broker.machine.handlers.staging import STAGED_PREFIX
 from tq.broker.machine.handlers.submit import link_dependencies
-from tq.broker.machine.records import ISOLATED, Lease, LiveTask, decode_retry_policy, extras_from_record
+from tq.broker.machine.records import (
+    ISOLATED,
+    RESERVED,
+    Lease,
+    LiveTask,
+    decode_retry_policy,
+    extras_from_record,
+)
 from tq.broker.machine.sessions import Session
+from tq.broker.machine.solo import join_process
 from tq.broker.machine.state import (
     DEFERRED_PREFIX,
     INDEX_CLASS,
@@ -28,7 +36,7 @@ from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE, Timer, Timers
 from tq.broker.machine.versions import BASE_VERSION, require_supported
 from tq.broker.machine.workflows.table import AGENDA_PREFIX
 from tq.broker.tables import Table
-from tq.task import BLOCKED, COMPLETED, PENDING, RETRYING, SCHEDULED, Counters
+from tq.task import BLOCKED, COMPLETED, PENDING, RETRYING, SCHEDULED, Attempt, Counters
 
 RESTORE_ORDER = (
     Table.META,
@@ -99,6 +107,8 @@ def _restore_task(state: MachineState, seq: int, record: Any) -> None:
         session = state.sessions[task.lease.session_id]
         session.held[task_id] = task.lease.token
         session.is_isolating |= task.lease.mode == ISOLATED
+        if task.lease.mode >= RESERVED:
+            state.solos[session.session_id] = task
     state.live_tasks[task_id] = task
     policy.kind.counts[task_state] += 1
     state.totals[task_state] += 1
@@ -129,6 +139,9 @@ def _restore_session(state: MachineState, session_id: bytes, record: Any) -> Non
     session.prefetch = record[11] if len(record) > 11 else 0
     session.runs_batches = len(record) > 16 and record[16]
     session.release = record[17] if len(record) > 17 else ""
+    for task_id, seq, *fields in record[18] if len(record) > 18 else ():
+        attempt = Attempt(*fields)
+        session.unreported[task_id, attempt.token] = seq, attempt
     group.join(session, position)
     session.queues, session.task_types = tuple(queues), tuple(task_types)
     session.host, session.pid, session.version = host, pid, version
@@ -164,6 +177,7 @@ def rebuild_indexes(state: MachineState) -> None:
     state.timers = Timers(timers)
     for session in state.sessions.values():
         session.held = dict(sorted(session.held.items(), key=itemgetter(1)))
+        join_process(state, session)
         session.update_availability()
 
 

@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from tq.broker.machine import solo
 from tq.broker.machine.candidates import PLAIN
 from tq.broker.machine.commands import TICK_TASKS_MAX
 from tq.broker.machine.effects import DeliverTasks
 from tq.broker.machine.finalize import expired_reason, finish_task
 from tq.broker.machine.flow.costs import find_reserver, find_shortfall
 from tq.broker.machine.flow.selection import Selector, has_work
-from tq.broker.machine.records import ISOLATED, PREFETCHED, STARTED, Lease, LiveTask
+from tq.broker.machine.handlers.prefetch import mark_suspect
+from tq.broker.machine.records import ALONE, ISOLATED, PREFETCHED, RESERVED, STARTED, Lease, LiveTask
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.timers import EXPIRY
@@ -29,6 +31,8 @@ def assign_tasks(state: MachineState) -> None:
     are filled before any session prefetches.
     """
     leased: dict[bytes, list[LiveTask]] = {}
+    if state.solos:
+        solo.review_solos(state)
     if state.undelivered:
         _deliver_again(state, leased)
     flow = state.flow
@@ -61,7 +65,11 @@ def _deliver_again(state: MachineState, leased: dict[bytes, list[LiveTask]]) -> 
     """Redeliver leases that never reached their worker and that the session still holds."""
     for session_id, task_ids in state.undelivered.items():
         session = state.sessions.get(session_id)
-        tasks = [state.live_tasks[task_id] for task_id in task_ids if session and task_id in session.held]
+        tasks = [
+            state.live_tasks[task_id]
+            for task_id in dict.fromkeys(task_ids)
+            if session and task_id in session.held
+        ]
         if tasks:
             leased[session_id] = sorted(tasks, key=_redelivery_order)
 
@@ -101,7 +109,7 @@ def _serve(
     running_max: int,
     mode: int,
 ) -> int:
-    """Lease tasks to one group and return how many were found expired.
+    """Lease tasks to one group and return how many were found expired or were parked.
 
     After `overdue_max` expired tasks, or once `running_max` tasks run, the rest is left to the next entry.
     """
@@ -123,14 +131,25 @@ def _serve(
             finish_task(state, task, EXPIRED, reason=expired_reason())
             continue
         is_suspect = task.extras is not None and task.extras.is_suspect
-        if is_suspect and mode == PREFETCHED:
+        is_solo = task.attempts > 1 and solo.must_run_alone(state, task)
+        if (is_suspect or is_solo) and mode == PREFETCHED:
             # It waits for a free slot, and nothing overtakes it.
             kind.requeue(task, task.policy.priority)
             group.wake()
             break
         session = group.next_of(positions, position)
         position = session.position
-        _lease(state, task, session, ISOLATED if is_suspect else mode, leased)
+        if not (is_solo and session.has_free_slot()):
+            _lease(state, task, session, ISOLATED if is_suspect else mode, leased)
+        elif (host := solo.choose_session(state, group)) is not None:
+            _lease_alone(state, task, host, leased)
+        elif overdue == overdue_max:
+            kind.requeue(task, task.policy.priority)
+            group.wake()
+            break
+        else:
+            overdue += 1
+            _park(state, task)
     return overdue
 
 
@@ -163,7 +182,13 @@ def _serve_keyed(
             task, session = find_reserver(state, task, task.extras) or (task, session)
         extras = task.extras
         needs_check = extras is not None and (extras.expires_at_ms or extras.costs or flow.resizes)
-        if needs_check and (put_off := _find_obstacle(state, task, mode)) is not None:
+        put_off = _find_obstacle(state, task, mode) if needs_check else None
+        is_solo = task.attempts > 1 and solo.must_run_alone(state, task)
+        host = None
+        if is_solo and put_off is None and mode == STARTED and session.has_free_slot():
+            host = solo.choose_session(state, session.group)
+            put_off = None if host else partial(_dequeue_and_park, state, task)
+        if put_off is not None:
             if overdue == overdue_max:
                 group.wake()
                 break
@@ -171,7 +196,7 @@ def _serve_keyed(
             put_off()
             continue
         is_suspect = extras is not None and extras.is_suspect
-        if mode == PREFETCHED and (is_suspect or flow.must_start_at_once(task)):
+        if mode == PREFETCHED and (is_suspect or is_solo or flow.must_start_at_once(task)):
             # It waits for a free slot, and nothing overtakes it.
             group.wake()
             break
@@ -181,7 +206,10 @@ def _serve_keyed(
         if task is chosen:
             selector.record(session, source)
             position = session.position
-        _lease(state, task, session, ISOLATED if is_suspect else mode, leased)
+        if host is None:
+            _lease(state, task, session, ISOLATED if is_suspect else mode, leased)
+        else:
+            _lease_alone(state, task, host, leased)
     selector.close()
     return overdue
 
@@ -197,11 +225,35 @@ def _find_obstacle(state: MachineState, task: LiveTask, mode: int) -> Callable[[
     return None
 
 
+def _park(state: MachineState, task: LiveTask) -> None:
+    solo.park(state, task, _spread(state.index + task.seq, solo.PARKED_MS_MAX))
+
+
+def _dequeue_and_park(state: MachineState, task: LiveTask) -> None:
+    if task.seq in task.policy.kind.keyed:
+        state.flow.dequeue(task)
+    else:
+        task.policy.kind.pop()
+    _park(state, task)
+
+
+def _lease_alone(
+    state: MachineState, task: LiveTask, session: Session, leased: dict[bytes, list[LiveTask]]
+) -> None:
+    """A worker that has other tasks is only reserved, and gets this one later."""
+    mark_suspect(task).is_parked = False
+    if solo.count_leases(state, session):
+        _lease(state, task, session, RESERVED, {})
+    else:
+        _lease(state, task, session, ALONE, leased)
+    solo.reserve(state, task, session)
+
+
 def _lease(
     state: MachineState, task: LiveTask, session: Session, mode: int, leased: dict[bytes, list[LiveTask]]
 ) -> None:
     now_ms = state.clock_ms
-    deadline_ms = now_ms + lease_ms(task.policy.timeout_ms)
+    deadline_ms = now_ms + (solo.reserved_ms(task) if mode == RESERVED else lease_ms(task.policy.timeout_ms))
     task.lease = Lease(session.session_id, session.worker_id, state.index, now_ms, deadline_ms, mode)
     task.attempts += 1
     state.leased.append((task.policy.kind, now_ms - task.updated_ms))

@@ -9,13 +9,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
+from typing import TypeAlias
 
 from tq.broker.machine.candidates import Candidates
 from tq.broker.machine.flow.keys import KeyId
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import ISOLATED, Lease
+from tq.task import Attempt
 
 NO_SESSION = "this session is closed; register again"
+
+ProcessKey: TypeAlias = tuple[str, str, int] | bytes
 
 
 class ConsumerGroup:
@@ -122,6 +126,8 @@ class Session:
     credit: leases beyond the capacity, requested by a claim.
     prefetch: how many prefetched leases it may hold beyond the capacity.
     is_isolating: it holds an isolated lease, and gets no other until that one is confirmed or ends.
+    is_reserved: a task has its worker process to itself, so it gets no other lease; see `solo`.
+    unreported: (task id, token) -> seq and row of revoked attempts; see `late_reports`.
     is_draining: it gets no more leases, even after registering again.
     """
 
@@ -136,6 +142,8 @@ class Session:
         "host",
         "is_draining",
         "is_isolating",
+        "is_reserved",
+        "unreported",
         "pid",
         "position",
         "prefetch",
@@ -159,7 +167,8 @@ class Session:
         self.capacity = 0
         self.credit = 0
         self.prefetch = 0
-        self.is_isolating = False
+        self.is_isolating = self.is_reserved = False
+        self.unreported: dict[tuple[bytes, int], tuple[int, Attempt]] = {}
         self.host = ""
         self.pid = 0
         self.version = ""
@@ -177,17 +186,28 @@ class Session:
         """The capacity that it contributes to its group."""
         return 0 if self.is_draining else self.capacity
 
+    @property
+    def process(self) -> ProcessKey:
+        """Equal for the sessions of one worker process, which has one more for each batch handler."""
+        return (self.worker_id, self.host, self.pid) if self.pid else self.session_id
+
     def has_free_slot(self) -> bool:
         """Whether it is below capacity, ignoring credit."""
         return self.capacity > len(self.held) + len(self.revoked)
 
     def can_lease(self) -> bool:
-        if self.is_draining or self.is_isolating:
+        if self.is_draining or self.is_isolating or self.is_reserved:
             return False
         return self.credit > 0 or self.capacity > len(self.held) + len(self.revoked)
 
     def can_prefetch(self) -> bool:
-        if not self.prefetch or not self.capacity or self.is_draining or self.is_isolating:
+        if (
+            not self.prefetch
+            or not self.capacity
+            or self.is_draining
+            or self.is_isolating
+            or self.is_reserved
+        ):
             return False
         return self.capacity + self.prefetch > len(self.held) + len(self.revoked)
 
@@ -237,10 +257,14 @@ class Session:
             or self.shared_turn
             or self.runs_batches
             or self.release
+            or self.unreported
             or any(self.revoked.values())
         ):
             weights, balances = sorted(self.weights.items()), sorted(self.balances.items())
             longer = (*row, self.prefetch, tuple(self.revoked.values()), weights, balances, self.shared_turn)
+            if self.unreported:
+                rows = [(lease[0], seq, *attempt) for lease, (seq, attempt) in self.unreported.items()]
+                return (*longer, self.runs_batches, self.release, rows)
             if self.release:
                 return (*longer, self.runs_batches, self.release)
             return (*longer, True) if self.runs_batches else longer

@@ -21,7 +21,7 @@ from tq.broker.machine.flow.keys import QUEUE
 from tq.broker.machine.kv_rows import KvRows
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskPolicy
-from tq.broker.machine.sessions import ConsumerGroup, Session
+from tq.broker.machine.sessions import ConsumerGroup, ProcessKey, Session
 from tq.broker.machine.sorted_set import SortedSet
 from tq.broker.machine.timers import DUE, EXPIRY, LeaseDeadlines, Timers
 from tq.broker.machine.versions import BASE_VERSION
@@ -156,6 +156,9 @@ class MachineState:
         self.queue_names: SortedSet[str] = SortedSet()
         self._removed_kinds = 0
         self.sessions: dict[bytes, Session] = {}
+        # The sessions of each worker process, and by session id the tasks that have one to themselves.
+        self.processes: dict[ProcessKey, list[Session]] = {}
+        self.solos: dict[bytes, LiveTask] = {}
         self.groups: dict[tuple[frozenset[str], frozenset[str]], ConsumerGroup] = {}
         # The steps that detach removed groups from their kinds.
         self.unlinking: deque[Iterator[None]] = deque()

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
+from tq.broker.machine import solo
 from tq.broker.machine.flow.keys import BREAKER, ENDED_OWNER, NO_CLOSURE, Closure, Key
-from tq.broker.machine.records import PREFETCHED, LiveTask, TaskExtras
+from tq.broker.machine.records import ALONE, BESIDE, PREFETCHED, RESERVED, Lease, LiveTask, TaskExtras
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.rows import RUNNING, Composite, Durable, StepRecord
 from tq.broker.machine.workflows.waits import is_suspended
@@ -25,6 +26,11 @@ def wait_reason(state: MachineState, task: LiveTask) -> str:
     """Return the explanation. All pending tasks of one kind that use no flow control have the same one."""
     if task.state == PENDING:
         return _why_pending(state, task)
+    if task.state == SCHEDULED and solo.is_parked(task):
+        return (
+            f"{_describe_crashes(task)}, so it must run alone; waiting for its turn, because half of the"
+            " workers that can run it, or the only one, are reserved for such tasks"
+        )
     if task.extras is not None and (reason := _why_in_workflow(state, task, task.extras)):
         return reason
     if task.state == SCHEDULED:
@@ -39,7 +45,24 @@ def wait_reason(state: MachineState, task: LiveTask) -> str:
     assert lease is not None, f"task {task.task_id.hex()} is running without a lease"
     if lease.mode == PREFETCHED:
         return f"prefetched by worker {lease.worker_id}, which has not reported its start"
-    return f"running on worker {lease.worker_id}, attempt {task.attempts}"
+    if lease.mode == RESERVED:
+        return _why_reserved(state, task, lease)
+    running = f"running on worker {lease.worker_id}, attempt {task.attempts}"
+    if lease.mode in (ALONE, BESIDE):
+        return f"{running}; {_describe_crashes(task)}, so the worker starts no other task"
+    return running
+
+
+def _describe_crashes(task: LiveTask) -> str:
+    return f"it crashed or lost its worker {task.counters.crashes + task.counters.leases_lost} times"
+
+
+def _why_reserved(state: MachineState, task: LiveTask, lease: Lease) -> str:
+    others = solo.count_leases(state, state.sessions[lease.session_id]) - 1
+    return (
+        f"{_describe_crashes(task)}, so it must run alone; waiting for worker {lease.worker_id} to finish"
+        f" {_pluralize(others, 'other task')}, until {_format_time(lease.deadline_ms)} at the latest"
+    )
 
 
 def _why_in_workflow(state: MachineState, task: LiveTask, extras: TaskExtras) -> str:

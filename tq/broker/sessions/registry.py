@@ -43,6 +43,7 @@ class WorkerPresence:
         "moving_bytes",
         "peer",
         "progress",
+        "reports_stacks",
     )
 
     def __init__(self, peer: Peer | None, heartbeat_ms: int, now_ms: int, wall_ms: int) -> None:
@@ -55,7 +56,7 @@ class WorkerPresence:
         self.heartbeat = Heartbeat()
         self.progress: dict[tuple[bytes, object], tuple[int, str]] = {}
         self.moving_bytes = 0
-        self.is_closing = False
+        self.is_closing = self.reports_stacks = False
 
     @property
     def has_connected(self) -> bool:
@@ -95,7 +96,9 @@ class WorkerRegistry:
         self._most_away = 0
         return peers
 
-    def attach(self, session_id: bytes, peer: Peer, heartbeat_ms: int) -> None:
+    def attach(
+        self, session_id: bytes, peer: Peer, heartbeat_ms: int, *, reports_stacks: bool = False
+    ) -> None:
         """Bind the session to this peer, replacing any earlier binding of either."""
         self.release(peer)
         before = self._present.get(session_id)
@@ -103,6 +106,7 @@ class WorkerRegistry:
             self._session_of.pop(before.peer, None)
         now_ms, wall_ms = self._clock.monotonic_ms(), self._clock.now_ms()
         presence = self._present[session_id] = WorkerPresence(peer, heartbeat_ms, now_ms, wall_ms)
+        presence.reports_stacks = reports_stacks
         if before is not None:
             presence.progress = before.progress
             self._returned_ms = now_ms

@@ -137,7 +137,9 @@ class WorkerHandlers(Component):
                 # The new leader committed the registration, so the worker must connect there.
                 reply = stepped_down_error()
             if isinstance(reply, Registered):
-                self._registry.attach(request.session_id, peer, request.heartbeat_ms)
+                self._registry.attach(
+                    request.session_id, peer, request.heartbeat_ms, reports_stacks=request.reports_stacks
+                )
                 self._publisher.publish_worker_update(request.session_id, REGISTERED)
                 reply = reply._replace(grace_ms=self._grace_ms)
                 if is_gone:
@@ -196,7 +198,7 @@ class WorkerHandlers(Component):
             may_linger = not self._is_urgent(session_id)
             for items, on_part in _split(request.items, on_reply):
                 command = SettleTasks(session_id, items)
-                size = sum([len(item.result) + len(item.error) for item in items])
+                size = sum([len(item.result) + len(item.error) + len(item.logs) for item in items])
                 self._proposer.add(
                     command, on_part, tasks=len(request.items), size=size, may_linger=may_linger
                 )

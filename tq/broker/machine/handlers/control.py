@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tq.broker.machine import solo
 from tq.broker.machine.archive import delete_ended
 from tq.broker.machine.commands import (
     CancelTask,
@@ -16,6 +17,7 @@ from tq.broker.machine.commands import (
 from tq.broker.machine.effects import RecallTasks
 from tq.broker.machine.finalize import finish_task, record_attempt
 from tq.broker.machine.flow.keys import QUEUE
+from tq.broker.machine.late_reports import await_report
 from tq.broker.machine.state import CommandHandlers, MachineState, Pause
 from tq.broker.machine.versions import BASE_VERSION, DURABLE_TASKS_VERSION
 from tq.broker.machine.workflows.owners import begin_stopping
@@ -42,6 +44,8 @@ def cancel_task(state: MachineState, command: CancelTask) -> TaskRef | TqError:
     task = state.live_tasks.get(command.task_id)
     if task is None:
         return _not_live(state, command.task_id, "cancelled")
+    if solo.is_reserved(task):
+        solo.withdraw(state, task)
     if task.lease is None:
         finish_task(state, task, CANCELLED, reason="cancelled while it waited")
         return TaskRef(command.task_id, CANCELLED)
@@ -52,6 +56,7 @@ def cancel_task(state: MachineState, command: CancelTask) -> TaskRef | TqError:
         begin_stopping(state, task, lease)
     text = "cancelled while it ran"
     record_attempt(state, task, lease, cause=Cause.CANCELLED, error=text)
+    await_report(state, lease)
     finish_task(state, task, CANCELLED, reason=text, lease=lease)
     return TaskRef(command.task_id, CANCELLED)
 
@@ -62,6 +67,8 @@ def change_task(state: MachineState, command: ChangeTask) -> TaskRef | TqError:
     task = state.live_tasks.get(task_id)
     if task is None:
         return _not_live(state, task_id, "updated")
+    if solo.is_reserved(task):
+        solo.withdraw(state, task)
     if task.state == IN_PROGRESS:
         return InvalidStatus(f"task {to_text(task_id)} is running; only waiting tasks can be updated")
     if command.run_now and task.state == BLOCKED:

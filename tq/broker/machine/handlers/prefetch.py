@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from tq.broker.machine.commands import UpdatePrefetch
 from tq.broker.machine.flow.costs import refund_rates
-from tq.broker.machine.records import PREFETCHED, STARTED, LiveTask, TaskExtras
+from tq.broker.machine.records import ISOLATED, PREFETCHED, STARTED, LiveTask, TaskExtras
 from tq.broker.machine.sessions import NO_SESSION, Session
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.timers import EXPIRY
@@ -46,9 +46,10 @@ def confirm_started(state: MachineState, session: Session, leases: Iterable[tupl
 
 
 def _set_mode(state: MachineState, session: Session, leases: Iterable[tuple[bytes, int]], mode: int) -> None:
+    """The modes of a last attempt stay as they are."""
     for task_id, token in leases:
         task = state.live_tasks[task_id] if session.held.get(task_id) == token else None
-        if task is not None and task.lease is not None and task.lease.mode != mode:
+        if task is not None and task.lease is not None and mode != task.lease.mode <= ISOLATED:
             session.end_isolation(task.lease)
             task.lease = task.lease._replace(mode=mode)
             state.touched[task.seq] = task
@@ -67,11 +68,16 @@ def is_near_crash_limit(task: LiveTask, within: int) -> bool:
     return task.counters.crashes + task.counters.leases_lost + within >= CRASH_LIMIT
 
 
-def mark_suspect(task: LiveTask) -> None:
+def is_held_by_closed_key(state: MachineState, task: LiveTask) -> bool:
+    return any(key.closure is not None and key.closure.until_ms for key in state.flow.keys_of(task))
+
+
+def mark_suspect(task: LiveTask) -> TaskExtras:
     """Isolate the task's later attempts, so that a crash can be attributed."""
     if task.extras is None:
         task.extras = TaskExtras()
     task.extras.is_suspect = True
+    return task.extras
 
 
 HANDLERS: CommandHandlers = {UpdatePrefetch: update_prefetch}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import chain, filterfalse, islice
 
+from tq.broker.machine import solo
 from tq.broker.machine.commands import (
     ChangeCapacity,
     ClaimTasks,
@@ -16,12 +17,13 @@ from tq.broker.machine.effects import NotifyDrain, RevokeLease
 from tq.broker.machine.groups import LINKS_MAX, get_or_create_group, leave_group
 from tq.broker.machine.handlers.prefetch import (
     confirm_started,
+    is_held_by_closed_key,
     is_near_crash_limit,
     mark_suspect,
     requeue_unstarted,
 )
 from tq.broker.machine.handlers.settle import resolve_attempt
-from tq.broker.machine.records import PREFETCHED, STARTED, LiveTask
+from tq.broker.machine.records import ISOLATED, PREFETCHED, RESERVED, LiveTask
 from tq.broker.machine.sessions import NO_SESSION, Session
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.versions import BASE_VERSION
@@ -34,7 +36,7 @@ from tq.task import Cause
 LAST_ATTEMPT_SUSPECTS_MAX = 32
 """A larger session's tasks are not isolated for their last attempt, since that would stall their queue.
 
-The items of batches are, because they would otherwise meet the one that crashes every time.
+From version 3 this matters only to sessions that claim tasks. In others, a last attempt runs alone.
 """
 
 
@@ -50,6 +52,10 @@ def open_session(state: MachineState, command: OpenSession) -> Registered:
     _review_revoked(state, session, listed)
     lost = tuple(one for one in command.holds if held.get(one[0]) != one[1] and one not in session.revoked)
     missed = [task_id for task_id, token in held.items() if (task_id, token) not in listed]
+    if (task := state.solos.get(session.session_id)) is not None and solo.is_reserved(task):
+        missed = [task_id for task_id in missed if task_id != task.task_id]
+    if command.capacity:  # a lease keeper has none, and lists no leases
+        session.unreported = {lease: row for lease, row in session.unreported.items() if lease in listed}
     if state.flow.closed_ids.first() is not None:
         missed = _requeue_closed(state, missed)
     if missed:
@@ -67,7 +73,7 @@ def _requeue_closed(state: MachineState, task_ids: list[bytes]) -> list[bytes]:
     """Undo the undelivered leases whose key has closed since, and return the others."""
     tasks = sorted((state.live_tasks[task_id] for task_id in task_ids), key=_order)
     for task in tasks:
-        if any(key.closure is not None and key.closure.until_ms for key in state.flow.keys_of(task)):
+        if is_held_by_closed_key(state, task):
             state.release(task)
             requeue_unstarted(state, task)
     return [task.task_id for task in tasks if task.lease is not None]
@@ -93,15 +99,18 @@ def _session_of(state: MachineState, command: OpenSession) -> Session:
     if session is None:
         session = state.sessions[command.session_id] = Session(command.session_id, group)
         group.join(session, group.first_unused_position())
-    elif session.group is not group:
-        leave_group(state, session)
-        group.join(session, group.first_unused_position())
+    else:
+        solo.leave_process(state, session)
+        if session.group is not group:
+            leave_group(state, session)
+            group.join(session, group.first_unused_position())
     session.resize(command.capacity)
     session.worker_id = command.worker_id
     session.queues, session.task_types = queues, task_types
     session.host, session.pid, session.version = command.host, command.pid, command.version
     session.runs_batches = command.runs_batches and state.version >= 3
     session.release = command.release if state.version >= 3 else ""
+    solo.join_process(state, session)
     return session
 
 
@@ -116,6 +125,8 @@ def close_session(state: MachineState, command: CloseSession) -> Done:
         state.end_revoked(session, revoked)
     del state.sessions[command.session_id]
     state.opened_or_closed.append(session)
+    state.solos.pop(command.session_id, None)
+    solo.leave_process(state, session)
     leave_group(state, session)
     state.changed_sessions.pop(command.session_id, None)
     state.write(Table.SESSION, session.session_id, None)
@@ -146,20 +157,20 @@ def _requeue_tasks(state: MachineState, session: Session, tasks: list[LiveTask],
     is_lost = cause != Cause.RELEASED
     text = f"worker {session.worker_id} fell silent" if is_lost else _RELEASED
     is_cause_unknown = is_lost and any(_is_unconfirmed(state.live_tasks[task_id]) for task_id in session.held)
-    may_isolate = session.runs_batches or len(session.held) <= LAST_ATTEMPT_SUSPECTS_MAX
+    may_isolate = len(session.held) <= LAST_ATTEMPT_SUSPECTS_MAX
     isolates_last_attempt = is_lost and state.version > BASE_VERSION and may_isolate
     leases = [state.release(task) for task in tasks]
     for task, lease in zip(tasks, leases, strict=True):
         if is_cause_unknown or (isolates_last_attempt and is_near_crash_limit(task, within=2)):
             mark_suspect(task)
-        if lease.mode == PREFETCHED:
+        if lease.mode in (PREFETCHED, RESERVED):
             requeue_unstarted(state, task)
         else:
             resolve_attempt(state, task, lease, cause=cause, error=text)
 
 
 def _is_unconfirmed(task: LiveTask) -> bool:
-    return task.lease is not None and task.lease.mode != STARTED
+    return task.lease is not None and task.lease.mode in (PREFETCHED, ISOLATED)
 
 
 _RELEASED = "handed back by a worker that is stopping"

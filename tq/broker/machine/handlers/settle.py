@@ -5,7 +5,8 @@ from __future__ import annotations
 from tq.broker.machine.commands import ExtendLeases, SettleTasks
 from tq.broker.machine.finalize import finish_task, postpone, record_attempt
 from tq.broker.machine.flow import closures
-from tq.broker.machine.records import Lease, LiveTask
+from tq.broker.machine.late_reports import add_report
+from tq.broker.machine.records import BESIDE, Lease, LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.versions import DURABLE_TASKS_VERSION
 from tq.broker.machine.workflows.endings import describe_unread_signals, note_failed_call
@@ -47,6 +48,8 @@ def settle_tasks(state: MachineState, command: SettleTasks) -> Settled:
             continue
         codes.append(SETTLED_LEASE_LOST)
         state.end_revoked(session, (item[0], item[1]))
+        # The broker's summary line stands, so only what follows the worker's is added.
+        add_report(state, session, (item[0], item[1]), item.error.partition("\n\n")[2], item.logs)
     state.completions.append((session, len(state.runs_ms) - runs_before))
     session.update_availability()
     return Settled(bytes(codes))
@@ -64,7 +67,9 @@ def _settle_with_pause(state: MachineState, task: LiveTask, item: SettleItem) ->
         item = item._replace(delay_ms=delay_ms(task.policy.retry_policy, count + 1, task.task_id))
     closures.pause(state, task, item.pause, item.delay_ms)
     lease = state.release(task)
-    resolve_attempt(state, task, lease, cause=item.cause, error=item.error, delay=item.delay_ms)
+    resolve_attempt(
+        state, task, lease, cause=item.cause, error=item.error, delay=item.delay_ms, logs=item.logs
+    )
     return SETTLED_OK if is_known else SETTLED_UNKNOWN_LIMIT
 
 
@@ -72,7 +77,9 @@ def _settle(state: MachineState, task: LiveTask, item: SettleItem) -> None:
     lease = state.release(task)
     if item.cause != DONE:
         if not (item.cause == SNOOZED and item.delay_ms == 0 and suspend(state, task, lease)):
-            resolve_attempt(state, task, lease, cause=item.cause, error=item.error, delay=item.delay_ms)
+            resolve_attempt(
+                state, task, lease, cause=item.cause, error=item.error, delay=item.delay_ms, logs=item.logs
+            )
         return
     if task.extras is not None and task.extras.flow is not None and task.extras.flow.breaker is not None:
         closures.count_success(state, task, lease)
@@ -94,14 +101,21 @@ def _settle(state: MachineState, task: LiveTask, item: SettleItem) -> None:
 
 
 def resolve_attempt(
-    state: MachineState, task: LiveTask, lease: Lease, *, cause: int, error: str, delay: int = -1
+    state: MachineState,
+    task: LiveTask,
+    lease: Lease,
+    *,
+    cause: int,
+    error: str,
+    delay: int = -1,
+    logs: str = "",
 ) -> None:
     """Retry, requeue or finish a task after an unsuccessful attempt. Its lease is already released.
 
     Only errors and timeouts count against max_retries. Crashes have their own limit, so a task survives one
     crash but cannot keep killing workers. Releasing a task counts against neither.
     """
-    record_attempt(state, task, lease, cause=cause, error=error)
+    record_attempt(state, task, lease, cause=cause, error=error, logs=logs)
     if task.extras is not None and (flow := task.extras.flow) is not None:
         state.flow.keep_order(task)
         if (
@@ -115,10 +129,10 @@ def resolve_attempt(
     if cause in (ERROR, TIMEOUT):
         _retry_or_dead_letter(state, task, lease, error, delay)
     elif cause in (CRASH, LEASE_LOST):
-        if task.counters.crashes + task.counters.leases_lost >= CRASH_LIMIT:
-            reason = (
-                f"it crashed or lost its worker {CRASH_LIMIT} times; the last time: {error_summary(error)}"
-            )
+        crashes = task.counters.crashes + task.counters.leases_lost
+        may_be_innocent = cause == LEASE_LOST and lease.mode == BESIDE
+        if crashes >= CRASH_LIMIT and not may_be_innocent:
+            reason = f"it crashed or lost its worker {crashes} times; the last time: {error_summary(error)}"
             finish_task(state, task, DEAD_LETTER, reason=reason, lease=lease)
         else:
             state.requeue(task)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from tq.broker.machine import solo
 from tq.broker.machine.commands import TICK_TASKS_MAX, Tick
 from tq.broker.machine.finalize import expired_reason, finish_task, resolve_deferred
 from tq.broker.machine.handlers.prefetch import mark_suspect, requeue_unstarted
 from tq.broker.machine.handlers.settle import resolve_attempt
-from tq.broker.machine.records import PREFETCHED, LiveTask
+from tq.broker.machine.late_reports import await_report
+from tq.broker.machine.records import PREFETCHED, RESERVED, LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.timers import DUE
 from tq.broker.machine.versions import DURABLE_TASKS_VERSION
@@ -21,7 +23,10 @@ def tick(state: MachineState, command: Tick) -> Done:
     """Process up to TICK_TASKS_MAX due items, leaving the rest to the next tick."""
     overrun = state.deadlines.due(state.clock_ms, TICK_TASKS_MAX)
     for task in overrun:
-        _time_out(state, task)
+        if task.lease is not None and task.lease.mode == RESERVED:
+            solo.start(state, task, task.lease)
+        else:
+            _time_out(state, task)
     left = TICK_TASKS_MAX - len(overrun)
     while left and (timer := state.timers.pop_due(state.clock_ms)) is not None:
         subject = timer[3]
@@ -41,6 +46,10 @@ def tick(state: MachineState, command: Tick) -> Done:
 
 
 def _on_due(state: MachineState, task: LiveTask) -> None:
+    if solo.is_parked(task):
+        task.due_ms = 0
+        state.requeue(task)  # it keeps its place, or a backlog would put it off
+        return
     state.make_ready(task)
     if task.extras is not None and task.extras.is_owner and state.version >= DURABLE_TASKS_VERSION:
         time_out_calls(state, state.workflows.durable(task.seq))
@@ -67,6 +76,7 @@ def _time_out(state: MachineState, task: LiveTask) -> None:
         f" and worker {lease.worker_id} did not end it"
     )
     resolve_attempt(state, task, lease, cause=Cause.TIMEOUT, error=text)
+    await_report(state, lease)
 
 
 HANDLERS: CommandHandlers = {Tick: tick}

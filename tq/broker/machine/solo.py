@@ -1,0 +1,141 @@
+"""Runs a task's last attempt after crashes with no other task in its worker process; see `DESIGN.md`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from tq.broker.machine.flow.costs import refund_rates
+from tq.broker.machine.handlers.prefetch import (
+    is_held_by_closed_key,
+    is_near_crash_limit,
+    mark_suspect,
+    requeue_unstarted,
+)
+from tq.broker.machine.records import ALONE, BESIDE, RESERVED, Lease, LiveTask
+from tq.broker.machine.sessions import ConsumerGroup, Session
+from tq.broker.machine.state import MachineState
+from tq.task import CRASH_LIMIT, SCHEDULED, lease_ms
+
+RESERVED_MS = 30_000
+"""How long a task waits for its worker's other tasks. It doubles whenever a crash beside them proves nothing."""
+DOUBLINGS_MAX = 16
+PARKED_MS_MIN, PARKED_MS_MAX = 1_000, 5_000
+PARKED_MS_PER_TASK = 20
+"""Parked tasks ask again at times spread over a period that grows with their number, within these bounds."""
+
+
+def must_run_alone(state: MachineState, task: LiveTask) -> bool:
+    return state.version >= 3 and is_near_crash_limit(task, within=1)
+
+
+# ---------------------------------------------------------------- worker processes
+
+
+def join_process(state: MachineState, session: Session) -> None:
+    state.processes.setdefault(session.process, []).append(session)
+    _update_reservation(state, state.processes[session.process])
+
+
+def leave_process(state: MachineState, session: Session) -> None:
+    siblings = state.processes[session.process]
+    siblings.remove(session)
+    _update_reservation(state, siblings)
+    if not siblings:
+        del state.processes[session.process]
+
+
+def _update_reservation(state: MachineState, sessions: list[Session]) -> None:
+    is_reserved = any(session.session_id in state.solos for session in sessions)
+    for session in sessions:
+        if session.is_reserved != is_reserved:
+            session.is_reserved = is_reserved
+            session.update_availability()
+
+
+def count_leases(state: MachineState, session: Session) -> int:
+    """Count the tasks that the session's process may be running, including those that it must still stop."""
+    return sum(len(each.held) + len(each.revoked) for each in state.processes[session.process])
+
+
+# ---------------------------------------------------------------- granting
+
+
+def choose_session(state: MachineState, group: ConsumerGroup) -> Session | None:
+    """Return the least busy session with a free slot, or None if half of the group is reserved already."""
+    taken = sum(
+        sibling.group is group
+        for session_id in state.solos
+        for sibling in state.processes[state.sessions[session_id].process]
+    )
+    if taken >= max(1, len(group.members) // 2):
+        return None
+    return min(_with_free_slot(group), key=lambda session: (count_leases(state, session), session.position))
+
+
+def _with_free_slot(group: ConsumerGroup) -> Iterator[Session]:
+    return (each for each in group.members.values() if each.can_lease() and each.has_free_slot())
+
+
+def park(state: MachineState, task: LiveTask, spread: int) -> None:
+    """Schedule a dequeued task to ask again, so that it does not hold up its queue. `spread` is arbitrary."""
+    mark_suspect(task).is_parked = True
+    period_ms = task.policy.kind.counts[SCHEDULED] * PARKED_MS_PER_TASK
+    period_ms = min(max(period_ms, PARKED_MS_MIN), PARKED_MS_MAX)
+    state.wait_until(task, SCHEDULED, state.clock_ms + period_ms // 4 + spread % period_ms)
+
+
+def is_parked(task: LiveTask) -> bool:
+    return task.extras is not None and task.extras.is_parked and is_near_crash_limit(task, within=1)
+
+
+def reserve(state: MachineState, task: LiveTask, session: Session) -> None:
+    """Close the process of a session that has just been leased this task."""
+    state.solos[session.session_id] = task
+    _update_reservation(state, state.processes[session.process])
+
+
+def reserved_ms(task: LiveTask) -> int:
+    unproven = task.counters.crashes + task.counters.leases_lost + 1 - CRASH_LIMIT
+    return RESERVED_MS << min(unproven, DOUBLINGS_MAX)
+
+
+# ---------------------------------------------------------------- starting and ending
+
+
+def review_solos(state: MachineState) -> None:
+    """Start the reserved tasks whose worker has become idle, and reopen the workers whose task has ended."""
+    for session_id, task in sorted(state.solos.items()):
+        session = state.sessions[session_id]
+        if task.lease is not None and task.lease.mode == RESERVED:
+            if not session.slots:
+                withdraw(state, task)
+            elif count_leases(state, session) == 1:
+                start(state, task, task.lease)
+        if task.lease is None:
+            del state.solos[session_id]
+            _update_reservation(state, state.processes[session.process])
+
+
+def start(state: MachineState, task: LiveTask, lease: Lease) -> None:
+    """Deliver a reserved task, unless its queue or one of its keys has been paused meanwhile."""
+    if task.policy.kind.queue in state.pauses or is_held_by_closed_key(state, task):
+        withdraw(state, task)
+        return
+    mode = ALONE if count_leases(state, state.sessions[lease.session_id]) == 1 else BESIDE
+    deadline_ms = state.clock_ms + lease_ms(task.policy.timeout_ms)
+    state.deadlines.remove(task, lease.deadline_ms)
+    task.lease = lease._replace(started_ms=state.clock_ms, deadline_ms=deadline_ms, mode=mode)
+    state.deadlines.add(task, deadline_ms)
+    state.touched[task.seq] = task
+    state.undelivered.setdefault(lease.session_id, []).append(task.task_id)
+
+
+def is_reserved(task: LiveTask) -> bool:
+    return task.lease is not None and task.lease.mode == RESERVED
+
+
+def withdraw(state: MachineState, task: LiveTask) -> None:
+    """Undo a reserved lease. Its worker has never heard of it."""
+    lease = state.release(task)
+    requeue_unstarted(state, task)
+    refund_rates(state, [(task, lease)])
