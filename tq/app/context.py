@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import math
 import threading
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from datetime import datetime
@@ -77,6 +78,7 @@ class TaskContext:
         "has_progressed",
         "is_batch",
         "is_draining",
+        "log_lines",
         "steps",
     )
 
@@ -91,6 +93,7 @@ class TaskContext:
         self._origin: tuple[StepApp, ValueTypes] | None = None
         self._step_ends_ms = 0.0
         self.steps: Steps | None = None
+        self.log_lines: deque[str] | None = None
         self.is_draining = self.has_progressed = self.is_batch = False
 
     @property

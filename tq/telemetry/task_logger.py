@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, ClassVar
 
-from tq.telemetry.logs import LEVELS, Logger, level_name
+from tq.telemetry.logs import LEVELS, WITHHELD, Logger, level_name
 
 
 class TaskLogger(Logger):
     """Accepts both `info("event", "message", field=1)` and the calls of a standard `logging.Logger`."""
 
     __slots__ = ()
+
+    observer: ClassVar[Callable[[str, str, str], None] | None] = None
+    """Set by a worker that keeps tasks' logs. It gets each line's level, source and text."""
 
     def bind(self, **fields: object) -> TaskLogger:
         return TaskLogger(self._component, {**self._fields, **fields})
@@ -26,7 +29,12 @@ class TaskLogger(Logger):
         fields.pop("stacklevel", None)
         if isinstance(fields.get("extra"), Mapping):
             fields = {**fields.pop("extra"), **fields}
-        self.emit(level_name(level), str(event), _format_message(str(event), args), fields)
+        name, message = level_name(level), _format_message(str(event), args)
+        self.emit(name, str(event), message, fields)
+        if TaskLogger.observer is not None:
+            TaskLogger.observer(
+                name.upper(), self._component, (message or str(event)) + _format_fields(fields)
+            )
 
     def debug(self, event: object, /, *args: object, **fields: object) -> None:
         self.log(LEVELS["debug"], event, *args, **fields)
@@ -49,6 +57,15 @@ class TaskLogger(Logger):
 
     warn = warning
     fatal = critical
+
+
+def _format_fields(fields: Mapping[str, object]) -> str:
+    """Only strings and numbers, since a container may hold a field that must be withheld."""
+    return "".join(
+        f" {name}={value}"
+        for name, value in fields.items()
+        if isinstance(value, str | int | float) and str(name).lower() not in (*WITHHELD, "exc_info")
+    )
 
 
 def _format_message(event: str, args: tuple[object, ...]) -> str:

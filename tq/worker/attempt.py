@@ -20,6 +20,10 @@ from tq.worker import sentry
 # Plain ints, because they are compared for every task and enum lookups are slower.
 DONE, ERROR, TIMEOUT, CRASH, LEASE_LOST, RELEASED, CANCELLED, SNOOZED, FATAL = (int(cause) for cause in Cause)
 
+FAILURES = frozenset({ERROR, TIMEOUT, CRASH, LEASE_LOST, CANCELLED, FATAL})
+"""The causes whose attempts keep their logs."""
+_CANCELLED_ERROR = "asyncio.exceptions.CancelledError"
+
 
 class AttemptResult(NamedTuple):
     """The outcome to settle. `cause` is a `tq.task.Cause`; a `delay_ms` of -1 uses the retry policy.
@@ -32,6 +36,7 @@ class AttemptResult(NamedTuple):
     error: str = ""
     delay_ms: int = -1
     pause: str = ""
+    logs: str = ""
 
 
 def result_from_value(definition: Definition, value: object) -> AttemptResult:
@@ -98,7 +103,7 @@ def _headline(error: BaseException) -> str:
 
 
 _TRACEBACK_LINE = re.compile(
-    r"^[ |+]*(?:Exception Group )?Traceback \(most recent call last\):$"
+    r"^[ |+]*(?:Exception Group )?(?:Traceback|Stack) \(most recent call last\):$"
     r'|^([ |]*)  File ".*", line \d+, in .*(?:\n\1    .*)?',
     re.MULTILINE,
 )
@@ -137,6 +142,7 @@ class RunningAttempt:
     is_confirmed: the broker counts it as started.
     successor: the attempt that took over its slot.
     stop_cause, stop_ms: why it was asked to stop (a Cause, or -1) and when (monotonic).
+    stack: where its handler was when it was asked to stop.
     is_stop_deferred: it was cancelled during a step, and is not interrupted until that is saved.
     ended: the slot is free, even if the handler is still running.
     runner: the event loop, thread or child process that runs it, or None while it waits for one.
@@ -152,6 +158,7 @@ class RunningAttempt:
         "is_stop_deferred",
         "is_waiting",
         "key",
+        "stack",
         "started_ms",
         "stop_cause",
         "stop_ms",
@@ -169,7 +176,7 @@ class RunningAttempt:
         self.started_ms = now_ms
         self.stop_cause = -1
         self.stop_ms = 0
-        self.stop_reason = ""
+        self.stop_reason = self.stack = ""
         self.stop_seen = self.is_stop_deferred = False
         self.ended = False
         self.runner: object = None
@@ -204,6 +211,12 @@ class RunningAttempt:
         self.stop_reason = reason
         self.context.mark_stopped(reason)
 
+    def keep_stack(self, stack: str) -> None:
+        self.stack = stack or self.stack
+
+    def with_stack(self, error: str) -> str:
+        return truncate_error(f"{error}\n\n{self.stack}") if self.stack else error
+
     def final_result(self, result: AttemptResult) -> AttemptResult:
         """Return the result to settle. A stop request overrides the handler's own result.
 
@@ -212,8 +225,10 @@ class RunningAttempt:
         cause = self.stop_cause
         if cause < 0 or (cause == RELEASED and result.cause == DONE):
             return result
-        if cause == TIMEOUT and result.error:
-            return AttemptResult(TIMEOUT, error=truncate_error(f"{self.stop_reason}\n\n{result.error}"))
         if cause in (TIMEOUT, CANCELLED, LEASE_LOST):
-            return AttemptResult(cause, error=self.stop_reason)
+            error = self.stop_reason
+            is_own_error = result.cause in (ERROR, FATAL) and not result.error.startswith(_CANCELLED_ERROR)
+            if cause == TIMEOUT and result.error not in ("", error) and (is_own_error or not self.stack):
+                error = truncate_error(f"{error}\n\n{result.error}")
+            return AttemptResult(cause, error=self.with_stack(error), logs=result.logs)
         return AttemptResult(cause, error=self.stop_reason, delay_ms=0)

@@ -12,6 +12,7 @@ import ssl
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple, Protocol
 
 from tq.client.routing import Address, NodeSelector, back_off_s
@@ -32,7 +33,9 @@ from tq.messages import (
     Register,
     Registered,
     Reply,
+    ReportStack,
     SetCapacity,
+    StackWanted,
 )
 from tq.namespaces import DEFAULT_NAMESPACE
 from tq.parameters import Parameters
@@ -114,7 +117,10 @@ class BrokerConnection:
         capacity: int,
         listener: ConnectionListener,
         rng: random.Random,
+        read_stack: Callable[[LeaseKey, Callable[[str], None]], None] | None = None,
     ) -> None:
+        """read_stack: passes a lease's stack to its callback. None if the worker cannot find its handlers."""
+        self._read_stack = read_stack
         self._identity = identity
         self._connect_options = connect
         self.capacity = capacity
@@ -286,6 +292,7 @@ class BrokerConnection:
                         any_type=identity.any_type,
                         queue_weights=identity.queue_weights,
                         runs_batches=identity.runs_batches,
+                        reports_stacks=self._read_stack is not None,
                         release=identity.release,
                         parameters=identity.parameters,
                     )
@@ -380,12 +387,20 @@ class BrokerConnection:
             self._listener.on_abort(push)
         elif isinstance(push, Recall):
             self._listener.on_recall(push)
+        elif isinstance(push, StackWanted) and self._read_stack is not None:
+            self._read_stack((push.task_id, push.token), partial(self._report_stack, push))
         elif isinstance(push, Drain):
             self._listener.on_drain(push)
         elif isinstance(push, Draining):
             log.info("broker_draining", push.reason or "the broker is stopping")
             self._pause_s = push.retry_after_ms / 1000
             self._rotation.leave(self._rotation.current)
+
+    def _report_stack(self, wanted: StackWanted, stack: str) -> None:
+        """If this fails, the broker tells the operator that the worker did not answer."""
+        if self._connection is not None:
+            reply = self._connection.request(ReportStack(wanted.task_id, wanted.token, stack))
+            reply.add_done_callback(lambda done: done.cancelled() or done.exception())
 
     def _after_failure(self, address: Address, error: TqError) -> float:
         """Choose the next address and return the seconds to wait before trying it."""

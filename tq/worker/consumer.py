@@ -29,6 +29,7 @@ from tq.worker.attempt import (
     CRASH,
     DONE,
     ERROR,
+    FAILURES,
     FATAL,
     LEASE_LOST,
     RELEASED,
@@ -39,6 +40,7 @@ from tq.worker.attempt import (
 )
 from tq.worker.batches.attempt import BatchAttempt
 from tq.worker.concurrency.pool import SlotPool
+from tq.worker.diagnostics.task_logs import logs_of
 from tq.worker.executors.base import ABANDON_AFTER_MS, Executor
 from tq.worker.heartbeat import HeartbeatSender
 from tq.worker.prefetch import PrefetchController
@@ -92,6 +94,7 @@ class Consumer:
         on_failure: Callable[[], None],
         worker_id: str,
         log_error_text: bool = False,
+        keep_task_logs: bool = True,
         logs_completions: bool = True,
         is_log_throttled: bool = True,
     ) -> None:
@@ -102,6 +105,7 @@ class Consumer:
         """
         self._registry = registry
         self._log_error_text = log_error_text
+        self._keep_task_logs = keep_task_logs
         self._loop = loop
         self._clock = clock
         self._free_slots = slots
@@ -268,6 +272,13 @@ class Consumer:
         if (run := self._runs.get(key)) is not None:
             self._stop(run, CANCELLED, reason)
 
+    def read_stack(self, key: LeaseKey, on_stack: Callable[[str], None]) -> None:
+        """Call `on_stack` once, now or soon. It gets an empty string unless the attempt is running."""
+        if (run := self._runs.get(key)) is None or run.is_waiting:
+            on_stack("")
+        else:
+            self._executors[run.definition.lane].read_stack(run, on_stack)
+
     def stop_batch(self, run: BatchAttempt, cause: int, reason: str) -> None:
         self._stop(run, cause, reason)
 
@@ -432,6 +443,8 @@ class Consumer:
         self.last_run_ms[name] = took_ms
         pool = self.pools[lane := run.definition.lane]
         pool.ended += 1
+        if result.cause != DONE or type(run) is BatchAttempt:
+            result = result._replace(logs=self._logs_to_keep(run, result))
         if type(run) is BatchAttempt:
             self._settle_batch(run, result, took_ms)
         else:
@@ -463,6 +476,12 @@ class Consumer:
         if not self._runs:
             self._on_idle()
 
+    def _logs_to_keep(self, run: RunningAttempt, result: AttemptResult) -> str:
+        """A child process sends its lines with the result. Any item of a batch may have failed."""
+        is_wanted = result.cause in FAILURES or type(run) is BatchAttempt
+        may_keep = self._keep_task_logs and run.definition.encryption is None
+        return (result.logs or logs_of(run.context)) if is_wanted and may_keep else ""
+
     def _settle_batch(self, run: BatchAttempt, result: AttemptResult, took_ms: int) -> None:
         """Count and log each item as a task of its own."""
         self.batches -= 1
@@ -484,6 +503,8 @@ class Consumer:
                 self._on_idle()
             return
         was_stopped = run.stop_cause >= 0
+        if not was_stopped and cause != RELEASED:
+            self.read_stack(run.key, run.keep_stack)  # first, because the handler may react at once
         run.mark_stopped(cause, reason, self._clock.monotonic_ms())
         if not was_stopped and cause == CANCELLED and run.context.is_in_step:
             run.is_stop_deferred = True

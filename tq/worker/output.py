@@ -11,6 +11,7 @@ from typing import Any, TextIO
 
 from tq.app.context import CURRENT, TaskContext
 from tq.telemetry import logs
+from tq.worker.diagnostics.task_logs import keep_line
 
 PARTIAL_LINES_MAX = 10_000
 """Attempts with an unfinished line. Beyond this, output is logged without waiting for the newline."""
@@ -106,6 +107,8 @@ class _TaskStdout:
 def _log_output(context: TaskContext, line: str) -> None:
     """Log at any configured level, and split long lines, so that no printed text is lost."""
     logger, fields = logs.get_logger("task"), _task_fields(context)
+    if line:
+        keep_line("INFO", "stdout", line)
     for start in range(0, len(line), logs.TEXT_CHARS_MAX):
         logger.emit("info", "task_output", line[start : start + logs.TEXT_CHARS_MAX], fields)
 

@@ -19,7 +19,7 @@ from tq.errors import LeaseLost, Outcome, OutcomeUnknown, TqError, Unsupported
 from tq.limits import BATCH_ITEMS_MAX
 from tq.messages import SETTLED_OK, SETTLED_UNKNOWN_LIMIT, Extend, Reply, Request, Settle, Settled, SettleItem
 from tq.telemetry.logs import get_logger
-from tq.worker.attempt import CANCELLED, ERROR, LEASE_LOST, RELEASED
+from tq.worker.attempt import CANCELLED, ERROR, LEASE_LOST, RELEASED, TIMEOUT
 
 log = get_logger("worker")
 
@@ -108,9 +108,9 @@ class ResultSender:
         self._connection = None
 
     def discard(self, lost: set[LeaseKey]) -> None:
-        """Drop the results of lost leases."""
+        """Drop the results of lost leases, except those that say where a stopped attempt was."""
         for item in self._waiting.copy():
-            if (item.task_id, item.token) in lost:
+            if (item.task_id, item.token) in lost and item.cause not in (TIMEOUT, CANCELLED):
                 self._waiting.remove(item)
                 self._log_lost(item)
         self._notify_if_empty()
@@ -248,4 +248,4 @@ def describe_unknown_limit(name: str) -> str:
 
 def _bytes_max(item: SettleItem) -> int:
     """Return an upper bound on the item's size, assuming four bytes per character."""
-    return len(item.result) + 4 * (len(item.error) + len(item.pause))
+    return len(item.result) + 4 * (len(item.error) + len(item.pause) + len(item.logs))

@@ -41,6 +41,8 @@ from tq.worker.concurrency.tuner import SLOTS_MAX, SlotTuner
 from tq.worker.connection import BrokerConnection, ConnectOptions, WorkerIdentity
 from tq.worker.consumer import ABANDONED_MAX, Consumer
 from tq.worker.counts import WorkerCounts
+from tq.worker.diagnostics.crash_file import CrashFile, CrashRecorder
+from tq.worker.diagnostics.task_logs import capture_task_logs
 from tq.worker.executors.base import Executor
 from tq.worker.executors.child_process import ChildCommand
 from tq.worker.executors.event_loop import AsyncExecutor
@@ -50,7 +52,7 @@ from tq.worker.executors.threads import ThreadExecutor
 from tq.worker.framework import FrameworkApp, WorkerFlags
 from tq.worker.framework_view import FrameworkView
 from tq.worker.heartbeat import HeartbeatSender
-from tq.worker.lease_keeper.launcher import run_lease_keeper
+from tq.worker.lease_keeper.launcher import Evidence, run_lease_keeper
 from tq.worker.missing_limits import REPORTED_SINCE_VERSION, MissingLimits
 from tq.worker.prefetch import PrefetchController
 from tq.worker.result_sender import LeaseKey, Requester, ResultSender
@@ -125,6 +127,8 @@ class WorkerOptions:
     child_limits: ChildLimits = ChildLimits()
     max_concurrency: int | None = None
     processes: int = 1
+    keep_task_logs: bool = True
+    supervisor_fd: int | None = None
     release: str = ""
     logs_completions: bool = True
     is_log_throttled: bool = True
@@ -184,10 +188,12 @@ class Worker:
             on_exhausted=self._on_exhausted,
             on_failure=self._on_failure,
             log_error_text=options.log_error_text,
+            keep_task_logs=options.keep_task_logs,
             logs_completions=options.logs_completions,
             is_log_throttled=options.is_log_throttled,
             worker_id=self._identity.worker_id,
         )
+        self._recorder = _start_diagnostics(self._registry, options)
         self._executors = self._make_executors()
         self._tuner: SlotTuner | None = None
         self._advisor: ConcurrencyAdvisor | None = None
@@ -195,7 +201,9 @@ class Worker:
         if options.concurrency == "auto":
             self._tuner = self._make_tuner(capacity)
             capacity = self._tuner.capacity
-        self._connection = BrokerConnection(self._identity, connect, capacity, self, rng)
+        self._connection = BrokerConnection(
+            self._identity, connect, capacity, self, rng, self._consumer.read_stack
+        )
         if self._tuner is None and options.startup is not None and not options.max_concurrency:
             self._advisor = ConcurrencyAdvisor(self._consumer, capacity, self._connection.check_session)
         self._collectors = self._make_collectors()
@@ -426,7 +434,9 @@ class Worker:
         async with asyncio.TaskGroup() as group:
             if (startup := self._options.startup) is not None:
                 identities, on_takeover = self._sessions.identities, self._sessions.check_sessions
-                group.create_task(run_lease_keeper(identities, self._connect_options, startup, on_takeover))
+                evidence = Evidence(self._recorder, self._registry, self._options.supervisor_fd)
+                keeper = run_lease_keeper(identities, self._connect_options, startup, evidence, on_takeover)
+                group.create_task(keeper)
             for connection in self._sessions.connections:
                 group.create_task(connection.run())
             if self._tuner is not None:
@@ -496,7 +506,7 @@ class Worker:
         finished, buffer = self._consumer.finished, self._consumer.buffer
         executors: dict[str, Executor] = {"async": AsyncExecutor(self._app, self._loop, finished, buffer)}
         if "thread" in needed:
-            executors["thread"] = ThreadExecutor(self._app, self._loop, finished, buffer)
+            executors["thread"] = ThreadExecutor(self._app, self._loop, finished, buffer, self._recorder)
         if "process" in needed:
             if not self._options.app_path:
                 raise BadRequest(
@@ -644,6 +654,19 @@ class Worker:
         self._prefetch.disconnect()
         for executor in self._executors.values():
             await executor.close()
+
+
+def _start_diagnostics(registry: Registry, options: WorkerOptions) -> CrashRecorder | None:
+    """An embedded worker leaves `faulthandler` to its program, and has no lease keeper to read a crash."""
+    recorder = None
+    if options.startup is not None:
+        try:
+            recorder = CrashRecorder(CrashFile.create(), dumps_all_threads=True)
+        except OSError as error:
+            log.warning("no_crash_file", f"a crash of this worker will leave no stack: {error}")
+    if options.keep_task_logs:
+        capture_task_logs(registry, recorder)
+    return recorder
 
 
 def _exit_code_of(failure: BaseException | None) -> int:

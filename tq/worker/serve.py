@@ -56,7 +56,7 @@ def serve(app_path: str, config: WorkerConfig, link: socket.socket | None, *, ch
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     try:
         if link is not None:
-            options = replace(options, metrics_port=None)  # the supervisor serves them
+            options = replace(options, metrics_port=None, supervisor_fd=link.fileno())  # it serves metrics
         if dev:
             options = replace(options, is_log_throttled=False)
             _warn_about_other_broker(app, (*startup.broker_addrs, DEFAULT_BROKER)[0])

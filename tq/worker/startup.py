@@ -31,6 +31,7 @@ class StartupSettings(NamedTuple):
     tls_insecure: bool
     tls_cert: str | None
     tls_key: str | None
+    keep_task_logs: bool = True
 
     def load_app(self) -> App:
         """Import the App from the working directory and set up logging. Call once per process."""

@@ -17,7 +17,7 @@ from tq.broker.machine.state import MachineState
 from tq.task import CRASH_LIMIT, SCHEDULED, lease_ms
 
 RESERVED_MS = 30_000
-"""How long a task waits for its worker's other tasks. It doubles whenever a crash beside them proves nothing."""
+"""How long a task waits for its worker's other tasks. It doubles after each crash beside them."""
 DOUBLINGS_MAX = 16
 PARKED_MS_MIN, PARKED_MS_MAX = 1_000, 5_000
 PARKED_MS_PER_TASK = 20

@@ -9,7 +9,7 @@ from tq.app.context import TaskContext
 from tq.app.definition import Definition
 from tq.clock import Clock
 from tq.messages import Delivery
-from tq.worker.attempt import RELEASED, TIMEOUT, AttemptResult, RunningAttempt
+from tq.worker.attempt import FAILURES, RELEASED, TIMEOUT, AttemptResult, RunningAttempt
 from tq.worker.batches.envelope import pack_batch, unpack_results
 from tq.worker.heartbeat import HeartbeatSender
 from tq.worker.result_sender import LeaseKey
@@ -48,8 +48,17 @@ class BatchAttempt(RunningAttempt):
             requeued = AttemptResult(RELEASED, error="another item of its batch timed out", delay_ms=0)
             outcomes = [(item, own if item.timeout_ms <= passed_ms else requeued) for item, own in outcomes]
         if self.withdrawn:
-            outcomes = [(item, self.withdrawn.get((item.task_id, item.token), own)) for item, own in outcomes]
+            stopped = {
+                key: own._replace(error=self.with_stack(own.error)) for key, own in self.withdrawn.items()
+            }
+            outcomes = [(item, stopped.get((item.task_id, item.token), own)) for item, own in outcomes]
+        if result.logs:
+            outcomes = [(item, _with_logs(own, result.logs)) for item, own in outcomes]
         return outcomes
+
+
+def _with_logs(own: AttemptResult, logs: str) -> AttemptResult:
+    return own._replace(logs=logs) if own.cause in FAILURES and not own.logs else own
 
 
 class _ItemReporter:

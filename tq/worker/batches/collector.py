@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Protocol
 
 from tq.app.definition import Definition
@@ -82,7 +82,9 @@ class BatchCollector:
         self.results = ResultSender(loop, rng, listener.on_settled, lambda latency_s: None)
         self._heartbeats = HeartbeatSender(loop, clock, self._on_lost)
         self._returns = PrefetchController(loop, 0, self.results.requeue)
-        self.connection = BrokerConnection(identity, connect, self._wanted_capacity(), self, rng)
+        self.connection = BrokerConnection(
+            identity, connect, self._wanted_capacity(), self, rng, self.read_stack
+        )
 
     @property
     def is_idle(self) -> bool:
@@ -173,6 +175,11 @@ class BatchCollector:
 
     def send_heartbeat(self, connection: Requester, deadline: float) -> asyncio.Future[Reply]:
         return self._heartbeats.send_heartbeat(connection, self._count_running(), deadline)
+
+    def read_stack(self, key: LeaseKey, on_stack: Callable[[str], None]) -> None:
+        """An item's stack is that of its batch."""
+        run = self._held.get(key)
+        self._consumer.read_stack(key if run is None else run.key, on_stack)
 
     # Claimant
 
@@ -266,6 +273,7 @@ class BatchCollector:
     def _withdraw(self, results: Mapping[LeaseKey, AttemptResult]) -> None:
         """Give these items their results. A running batch goes on for its other items, if it has any."""
         waiting = set()
+        continuing: set[BatchAttempt] = set()
         for key, result in results.items():
             if key not in self._held:
                 continue
@@ -276,6 +284,11 @@ class BatchCollector:
             run.withdrawn[key] = result
             if len(run.withdrawn) == len(run.items):
                 self._consumer.stop_batch(run, result.cause, result.error)
+            else:
+                continuing.add(run)
+        for run in continuing:
+            if run.stop_cause < 0:
+                self._consumer.read_stack(run.key, run.keep_stack)
         if waiting:
             self._remove_waiting(waiting)
             self._forget(waiting)

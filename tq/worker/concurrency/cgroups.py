@@ -33,6 +33,7 @@ class ControlGroup:
     def __init__(self, root: Path = Path("/")) -> None:
         """root: the directory that holds `proc` and `sys`."""
         self._mount = root / "sys/fs/cgroup"
+        self._vmstat = root / "proc/vmstat"
         self._paths: dict[str, str] = {}
         """Controller, or "" for v2 -> the group's path"""
         with suppress(OSError, ValueError):
@@ -71,6 +72,15 @@ class ControlGroup:
                     cores = quota / int((directory / "cpu.cfs_period_us").read_text())
                     found.append(CpuQuota(cores, _read_v1_usage_s(directory)))
         return min(found, default=None)
+
+    def count_oom_kills(self) -> int | None:
+        """Count the out-of-memory kills in the nearest group that reports them, or else on the machine."""
+        paths = [directory / "memory.events" for directory in self._ancestors("")]
+        paths += [directory / "memory.oom_control" for directory in self._ancestors("memory")]
+        for path in (*paths, self._vmstat):
+            with suppress(OSError, ValueError, KeyError):
+                return _read_statistic(path, "oom_kill")
+        return None
 
     def _ancestors(self, controller: str) -> Iterator[Path]:
         """Yield the group's directory and those above it. A container may see its own group as the top."""

@@ -43,6 +43,10 @@ class Executor(Protocol):
         """Let the handler see that its context is now cancelled or draining, without interrupting it."""
         ...
 
+    def read_stack(self, run: RunningAttempt, on_stack: Callable[[str], None]) -> None:
+        """Call `on_stack` once, now or soon, with the handler's stack or an empty string."""
+        ...
+
     def stop(self, run: RunningAttempt) -> None:
         """Ask the handler to stop. If it does, its result arrives through the FinishedCallback."""
         ...

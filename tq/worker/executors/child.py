@@ -21,7 +21,10 @@ from tq.app.context import TaskContext
 from tq.app.definition import ExecutorKind
 from tq.clock import Clock, SystemClock
 from tq.messages import Delivery
-from tq.worker.attempt import AttemptResult, result_from_exception
+from tq.worker.attempt import FAILURES, AttemptResult, result_from_exception
+from tq.worker.diagnostics.crash_file import CrashFile, CrashRecorder
+from tq.worker.diagnostics.stacks import thread_stack
+from tq.worker.diagnostics.task_logs import capture_task_logs, logs_of
 from tq.worker.executors.pipe import (
     APP_MESSAGE,
     ENDED,
@@ -33,6 +36,7 @@ from tq.worker.executors.pipe import (
     PROGRESS,
     READY,
     RESUME,
+    STACK,
     STEP,
     MessageBuffer,
     length_of,
@@ -122,7 +126,13 @@ class Child:
                     continue
                 delivery = self._delivery = Delivery(*fields)
                 result = self._attempt(delivery, runner.get_loop())
-                self._delivery = self._task_context = None
+                context, self._delivery, self._task_context = self._task_context, None, None
+                if (
+                    context is not None
+                    and context.log_lines
+                    and (result.cause in FAILURES or context.is_batch)
+                ):
+                    result = result._replace(logs=logs_of(context))
                 if len(result.result) > PART_BYTES:
                     result = self._send_parts(result)
                 self._send(ENDED, *result)
@@ -186,6 +196,11 @@ class Child:
             if stop_reason and context.delivery.task_id == task_id:
                 context.mark_stopped(stop_reason)
 
+    def _send_stack(self, task_id: bytes) -> None:
+        delivery, stack = self._delivery, thread_stack(threading.main_thread().ident)
+        is_running = delivery is not None and delivery.task_id == task_id and delivery is self._delivery
+        self._send(STACK, task_id, stack if is_running else "")
+
     def _read(self) -> None:
         buffer = MessageBuffer()
         with suppress(OSError, ValueError):
@@ -193,6 +208,8 @@ class Child:
                 for message in buffer.feed(data):
                     if message[0] == NOTICE:
                         self._on_notice(*cast("list[Any]", message[1:]))
+                    elif message[0] == STACK:
+                        self._send_stack(cast("bytes", message[1]))
                     elif message[0] == RESUME:
                         self._resumed.release()
                     elif message[0] == APP_MESSAGE:
@@ -227,7 +244,7 @@ def _read_exactly(pipe: socket.socket, count: int) -> bytearray:
 
 
 def main() -> None:
-    _, fd, tickets_fd, app_path, kind = sys.argv
+    _, fd, tickets_fd, crash_fd, app_path, kind = sys.argv
     # Ctrl-C and a service manager's SIGTERM are meant for the worker, which drains.
     ignore_stop_signals()
     reset_signals_after_fork()
@@ -243,6 +260,10 @@ def main() -> None:
     else:
         sys.path.insert(0, os.getcwd())
         app = load_app(app_path)
+    # Only now, so that a crash while loading is printed as usual.
+    recorder = CrashRecorder(CrashFile(int(crash_fd)), dumps_all_threads=False)
+    if not settings or startup.keep_task_logs:
+        capture_task_logs(app.registry(cast("ExecutorKind", kind)), recorder)
     Child(pipe, tickets, app, cast("ExecutorKind", kind)).serve()
 
 

@@ -12,12 +12,17 @@ import signal
 import socket
 import sys
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple, Protocol, cast
 
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import AttemptResult, RunningAttempt
+from tq.worker.diagnostics.crash_file import STACK_SIGNAL, CrashFile
+from tq.worker.diagnostics.exits import OomWatch, describe_exit
+from tq.worker.diagnostics.stacks import format_stack
+from tq.worker.diagnostics.task_logs import join_lines
+from tq.worker.executors.child_stacks import StackRequest
 from tq.worker.executors.pipe import (
     APP_MESSAGE,
     ENDED,
@@ -27,6 +32,7 @@ from tq.worker.executors.pipe import (
     PROGRESS,
     READY,
     RESUME,
+    STACK,
     STEP,
     MessageBuffer,
     pack,
@@ -41,6 +47,8 @@ log = get_logger("worker")
 
 SLOW_START_S = 30.0
 """A warning is logged this often while a child loads the App. The worker waits for as long as it lives."""
+STACK_WAIT_S = 0.35
+"""How long a child that is being stopped may take to report its stack. It is less than ABANDON_AFTER_MS."""
 PIPE_CLOSE_WAIT_S = 0.2
 """How long to wait for EOF after the child exits. A descendant outside its process group may hold the pipe.
 """
@@ -76,11 +84,16 @@ class ChildProcess:
     runs: the attempts sent to it that have no result yet, in order. It runs one at a time.
     tasks_run: the results it has sent.
     started: set when it is ready or has failed to start.
-    is_killed: it was sent SIGKILL and may not have exited yet.
+    is_killed: it was sent SIGKILL, or will be once it has reported its stack. It gets no more work.
     """
 
     def __init__(
-        self, owner: ChildListener, loop: asyncio.AbstractEventLoop, command: ChildCommand, directory: str
+        self,
+        owner: ChildListener,
+        loop: asyncio.AbstractEventLoop,
+        command: ChildCommand,
+        directory: str,
+        oom: OomWatch,
     ) -> None:
         """Start the child in the background, in `directory`."""
         self.runs: deque[RunningAttempt] = deque()
@@ -98,6 +111,9 @@ class ChildProcess:
         self._pipe: asyncio.WriteTransport | None = None
         self._tickets: TicketIssuer | None = None
         self._process: asyncio.SubprocessTransport | None = None
+        self._oom = oom
+        self._crash_file: CrashFile | None = None
+        self._stack_request: StackRequest | None = None
         self.is_killed = False
         self._spawn_task = loop.create_task(self._start(command, directory))
 
@@ -129,6 +145,50 @@ class ChildProcess:
         count = self._tickets.recall() if self._tickets is not None else 0
         return [self.runs.pop() for _ in range(count)][::-1]
 
+    def read_stack(self, run: RunningAttempt, on_stack: Callable[[str], None]) -> None:
+        task_id, request = run.delivery.task_id, self._stack_request
+        if self._crash_file is None or not self.runs or self.runs[0] is not run:
+            on_stack("")
+            return
+        if request is None or not request.callbacks:
+            request = self._stack_request = StackRequest(task_id, self._loop, self._crash_file, self._signal)
+            self.write(pack((STACK, task_id)))
+        request.callbacks.append(on_stack)
+
+    def read_crash_stack(self) -> str:
+        """Return where a fatal signal hit it. Like `read_logs`, this works until `on_exited` returns."""
+        dump = None if self._crash_file is None else self._crash_file.read_dump()
+        return format_stack(dump.current_frames) if dump and dump.signal else ""
+
+    def read_logs(self, run: RunningAttempt) -> str:
+        file = self._crash_file
+        return "" if file is None else join_lines(file.read_lines(run.delivery.task_id, run.delivery.token))
+
+    def kill_after_stack(self) -> None:
+        """Kill the child once it has reported the stack that it was asked for, or after STACK_WAIT_S."""
+        request = self._stack_request
+        if request is None or not request.callbacks:
+            self.kill()
+        elif not self.is_killed:
+            self.is_killed = True
+            timer = self._loop.call_later(STACK_WAIT_S, request.answer)
+
+            def kill(_stack: str) -> None:
+                timer.cancel()
+                self.kill()
+
+            request.callbacks.append(kill)
+
+    def _signal(self) -> None:
+        if self._process is not None and self._process.get_returncode() is None:
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, STACK_SIGNAL)
+
+    def _end_stack_request(self, stack: str = "") -> None:
+        request, self._stack_request = self._stack_request, None
+        if request is not None:
+            request.answer(stack)
+
     def kill(self) -> None:
         """SIGKILL the child's process group. A child still being spawned is killed once it exists."""
         self.is_killed = True
@@ -154,6 +214,7 @@ class ChildProcess:
                 return
         try:
             tickets = self._tickets = TicketIssuer()
+            crash_file = self._crash_file = CrashFile.create()
             ours, theirs = socket.socketpair()
         except OSError as error:
             self._gone(f"could not be started: {error}")
@@ -169,12 +230,13 @@ class ChildProcess:
                 "tq.worker.executors.child",
                 str(theirs.fileno()),
                 str(tickets.read_fd),
+                str(crash_file.fd),
                 command.app_path,
                 command.kind,
                 stdin=None,
                 stdout=None,
                 stderr=None,
-                pass_fds=(theirs.fileno(), tickets.read_fd),
+                pass_fds=(theirs.fileno(), tickets.read_fd, crash_file.fd),
                 start_new_session=True,
                 cwd=directory,
             )
@@ -218,12 +280,17 @@ class ChildProcess:
             self._owner.on_ready(self)
         elif message_type == APP_MESSAGE and framework is not None:
             framework.on_message(cast("bytes", fields[0]))
+        elif message_type == STACK:
+            if self._stack_request is not None and self._stack_request.task_id == fields[0]:
+                self._end_stack_request(cast("str", fields[1]))
         elif run is None:
             return
         elif message_type == ENDED:
             result = AttemptResult(*fields)  # type: ignore[arg-type]
             if self._parts:
                 result, self._parts = result._replace(result=b"".join(self._parts)), []
+            if self._stack_request is not None:
+                self._end_stack_request()
             self.runs.popleft()
             self.tasks_run += 1
             self._owner.on_ended(self, run, result)
@@ -250,13 +317,17 @@ class ChildProcess:
     def _check_gone(self) -> None:
         code = self._process.get_returncode() if self._process is not None else None
         if code is not None and self._pipe is None:
-            self._gone("was stopped" if self.is_killed else describe_exit(code))
+            self._gone("was stopped" if self.is_killed else describe_exit(code, self._oom))
 
     def _gone(self, how: str) -> None:
         if not self.exited.is_set():
             self.exited.set()
             self.started.set()
+            self._end_stack_request()
             self._owner.on_exited(self, how)
+            if self._crash_file is not None:
+                self._crash_file.close()
+                self._crash_file = None
             if self._tickets is not None:
                 self._tickets.close()
                 self._tickets = None
@@ -279,15 +350,3 @@ class _Process(asyncio.SubprocessProtocol):
 
     def process_exited(self) -> None:
         self._child.on_process_exited()
-
-
-def describe_exit(code: int) -> str:
-    """Describe a process's return code."""
-    if code >= 0:
-        return f"exited with code {code}"
-    try:
-        name = signal.Signals(-code).name
-    except ValueError:
-        name = "unknown"
-    hint = "; was it out of memory?" if name == "SIGKILL" else ""
-    return f"was killed by signal {-code} ({name}){hint}"

@@ -20,6 +20,7 @@ from contextvars import Context, copy_context
 from tq.app.app import App
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import RELEASED, AttemptResult, RunningAttempt
+from tq.worker.diagnostics.stacks import task_stack, thread_stack
 from tq.worker.executors.base import (
     INTERRUPT_AFTER_S,
     NOT_STARTED,
@@ -77,6 +78,9 @@ class AsyncExecutor:
 
     def notify(self, run: RunningAttempt) -> None:
         """The handler shares the context."""
+
+    def read_stack(self, run: RunningAttempt, on_stack: Callable[[str], None]) -> None:
+        on_stack(self._loop_of(run).stack_of(run))
 
     def stop(self, run: RunningAttempt) -> None:
         handler_loop = self._loop_of(run)
@@ -205,6 +209,16 @@ class HandlerLoop:
         """Return the attempt that the loop is executing right now."""
         task = asyncio.current_task(self._loop)
         return next((run for run, its_task in list(self._tasks.items()) if its_task is task), None)
+
+    def stack_of(self, run: RunningAttempt) -> str:
+        """Return the blocking frame if the attempt is executing, and otherwise what it awaits."""
+        if (task := self._tasks.get(run)) is None:
+            return ""
+        if asyncio.current_task(self._loop) is task:
+            stack = thread_stack(self._thread.ident)
+            if asyncio.current_task(self._loop) is task:
+                return stack
+        return task_stack(task)
 
     def unfinished(self) -> list[RunningAttempt]:
         """Return the attempts that are running or queued on this loop."""

@@ -22,6 +22,8 @@ PART_BYTES = FRAME_BYTES_MAX - 1024**2
 """Only the results of a batch can be larger."""
 NOTICE, APP_MESSAGE, RESUME = 0, -1, -2
 """No ticket has these numbers. After a result with a pause, the child starts no task until [RESUME]."""
+STACK = -3
+"""The worker asks with [STACK, task id], and the child answers [STACK, task id, text]."""
 APP_MESSAGE_BYTES_MAX = 4 * 1024**2
 
 _LENGTH = struct.Struct(">I")

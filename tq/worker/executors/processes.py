@@ -1,8 +1,9 @@
 """Runs handlers in child processes, for work that is CPU-bound, may crash or must be killable.
 
 Stopping an attempt sends SIGKILL to the child's process group. If a child dies, its attempt ends as CRASH
-with the exit code or signal, and uses no retry. Children are spawned, because forking a threaded process is
-unsafe. Each runs one task at a time, and a spare is started in advance. This module runs on the main loop.
+with the exit code or signal and the stack, and uses no retry. Children are spawned, because forking a
+threaded process is unsafe. Each runs one task at a time, and a spare is started in advance. This module runs
+on the main loop.
 
 A busy child also holds a short queue of tasks lent by the prefetch buffer, so that it need not wait for the
 worker between tasks. They count as prefetched until their turn comes, and can be recalled (see `tickets`).
@@ -13,11 +14,13 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import pairwise
 
 from tq.telemetry.logs import get_logger
-from tq.worker.attempt import CRASH, RELEASED, AttemptResult, RunningAttempt
+from tq.worker.attempt import CRASH, RELEASED, AttemptResult, RunningAttempt, truncate_error
+from tq.worker.diagnostics.exits import OomWatch
 from tq.worker.executors.base import REQUEUE_DELAY_MS, FinishedCallback
 from tq.worker.executors.child_process import ChildCommand, ChildProcess
 from tq.worker.executors.tickets import TICKETS_MAX
@@ -35,6 +38,7 @@ START_FAILURES_MAX = 3
 START_PAUSE_S = 0.5
 """Delay after a startup failure, so that a broken App does not use a whole core."""
 CLOSE_WAIT_S = 2.0
+OOM_SAMPLE_S = 1.0
 
 
 class ProcessExecutor:
@@ -63,6 +67,7 @@ class ProcessExecutor:
         """Replaced children that are running their shutdown hooks."""
         self._start_failures = 0
         self._is_closing = False
+        self._oom = OomWatch()
 
     @property
     def abandoned(self) -> int:
@@ -79,6 +84,7 @@ class ProcessExecutor:
 
     async def open(self) -> None:
         """Start one child, so that an import failure is detected before any task is taken."""
+        self._sample_oom_kills()
         child = self._add_child()
         await child.started.wait()
         if not child.is_ready:
@@ -97,12 +103,18 @@ class ProcessExecutor:
         if isinstance(child := run.runner, ChildProcess):
             child.notify(run)
 
+    def read_stack(self, run: RunningAttempt, on_stack: Callable[[str], None]) -> None:
+        if isinstance(child := run.runner, ChildProcess):
+            child.read_stack(run, on_stack)
+        else:
+            on_stack("")
+
     def stop(self, run: RunningAttempt) -> None:
         if isinstance(child := run.runner, ChildProcess):
             self._recall(child)
             # If the child has started a later task, this one has finished and its result is in the pipe.
             if child.runs and child.runs[-1] is run:
-                child.kill()
+                child.kill_after_stack()
         elif run in self._waiting:
             self._waiting.remove(run)
             self._finished(
@@ -163,10 +175,11 @@ class ProcessExecutor:
         crashed = self._take_back_unstarted(child)
         crashed += child.runs
         child.runs.clear()
+        error = truncate_error(f"the process that ran the task {how}\n\n{child.read_crash_stack()}".rstrip())
         for run in crashed:
             if run.stop_cause < 0:
                 log.error("child_died", f"a child process {how}", pid=child.pid, task_id=run.context.task_id)
-            self._finished(run, AttemptResult(CRASH, error=f"the process that ran the task {how}"))
+            self._finished(run, AttemptResult(CRASH, error=error, logs=child.read_logs(run)))
         if self._is_closing:
             return
         if not child.is_ready:
@@ -281,9 +294,14 @@ class ProcessExecutor:
                 self._add_child()
 
     def _add_child(self) -> ChildProcess:
-        child = ChildProcess(self, self._loop, self._command, self._directory)
+        child = ChildProcess(self, self._loop, self._command, self._directory, self._oom)
         self._children.add(child)
         return child
+
+    def _sample_oom_kills(self) -> None:
+        if not self._is_closing:
+            self._oom.sample()
+            self._loop.call_later(OOM_SAMPLE_S, self._sample_oom_kills)
 
     def _start_failed(self, how: str) -> None:
         self._start_failures += 1

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Callable
 from contextvars import copy_context
 from queue import SimpleQueue
 
@@ -17,6 +18,8 @@ from tq.app.control import Stopped
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import AttemptResult, RunningAttempt
 from tq.worker.deferred import DeferredResult
+from tq.worker.diagnostics.crash_file import CrashRecorder
+from tq.worker.diagnostics.stacks import thread_stack
 from tq.worker.executors.base import INTERRUPT_AFTER_S, NOT_STARTED, FinishedCallback, ResultMailbox
 from tq.worker.executors.interrupt import ThreadInterrupter, receive_stopped
 from tq.worker.invoke import invoke_sync
@@ -32,8 +35,14 @@ class ThreadExecutor:
     """Has at most one thread per slot, plus abandoned threads, which the consumer bounds."""
 
     def __init__(
-        self, app: App, loop: asyncio.AbstractEventLoop, finished: FinishedCallback, buffer: PrefetchBuffer
+        self,
+        app: App,
+        loop: asyncio.AbstractEventLoop,
+        finished: FinishedCallback,
+        buffer: PrefetchBuffer,
+        recorder: CrashRecorder | None = None,
     ) -> None:
+        self._recorder = recorder
         self._app = app
         self._buffer = buffer
         self._loop = loop
@@ -61,6 +70,11 @@ class ThreadExecutor:
 
     def notify(self, run: RunningAttempt) -> None:
         """The handler shares the context."""
+
+    def read_stack(self, run: RunningAttempt, on_stack: Callable[[str], None]) -> None:
+        thread = run.runner
+        stack = thread_stack(thread.ident) if isinstance(thread, HandlerThread) else ""
+        on_stack(stack if isinstance(thread, HandlerThread) and thread.is_running(run) else "")
 
     def stop(self, run: RunningAttempt) -> None:
         if isinstance(run.runner, HandlerThread):
@@ -106,7 +120,7 @@ class ThreadExecutor:
         self._finished(run, result)
 
     def _add_thread(self) -> None:
-        thread = HandlerThread(self._app, self._waiting, self._mailbox, self._buffer)
+        thread = HandlerThread(self._app, self._waiting, self._mailbox, self._buffer, self._recorder)
         try:
             thread.start()
         except RuntimeError as error:
@@ -129,8 +143,10 @@ class HandlerThread(threading.Thread):
         waiting: SimpleQueue[RunningAttempt | None],
         mailbox: ResultMailbox,
         buffer: PrefetchBuffer,
+        recorder: CrashRecorder | None = None,
     ) -> None:
         super().__init__(name="tq-handler", daemon=True)
+        self._recorder = recorder
         self._app = app
         self._waiting = waiting
         self._mailbox = mailbox
@@ -143,14 +159,16 @@ class HandlerThread(threading.Thread):
 
     def run(self) -> None:
         self._interrupter = ThreadInterrupter()
-        while not self._is_retired:
-            run = self._waiting.get()
-            if run is None:
-                return
+        row = None if self._recorder is None else self._recorder.claim_row()
+        while not self._is_retired and (run := self._waiting.get()) is not None:
             while run is not None:
+                if row is not None:
+                    row[:] = run.key[0]
                 result = self._attempt(run)
                 finished, run = run, None if result.pause else self._buffer.take_after(run)
                 self._post(finished, result)
+        if self._recorder is not None:
+            self._recorder.release_row()
 
     @property
     def is_idle(self) -> bool:

@@ -1,1 +1,1 @@
-"""A helper process that keeps the worker's leases while a task holds the GIL. See the worker's DESIGN.md."""
+"""A helper process that keeps a stalled worker's leases and reports a dead one's crash. See DESIGN.md."""

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import socket
 from contextlib import suppress
+from typing import Any
 
 from tq.worker.lease_keeper.watch import WorkerWatch
 from tq.worker.signals import ignore_stop_signals
@@ -23,7 +25,20 @@ def main() -> None:
     settings = json.loads(line)
     heartbeat_ms, pid = (settings["identities"][0][name] for name in ("heartbeat_ms", "pid"))
     watch = WorkerWatch(pipe, pid, heartbeat_ms)
-    is_lazy = heartbeat_ms >= LAZY_HEARTBEAT_MS_MIN
+    with suppress(EOFError, ConnectionError):
+        _cover_stalls(watch, settings, is_lazy=heartbeat_ms >= LAZY_HEARTBEAT_MS_MIN)
+    # A worker that stops in an orderly way kills its keeper first.
+    fds = settings["fds"]
+    code = watch.wait_for_return_code(fds.get("worker"), fds.get("supervisor"))
+    if "supervisor" in fds:
+        os.close(fds["supervisor"])  # it waits for the end of the link before it starts a replacement
+    from tq.worker.lease_keeper.crash_report import report_crash
+
+    report_crash(settings, code, watch.oom)
+
+
+def _cover_stalls(watch: WorkerWatch, settings: dict[str, Any], *, is_lazy: bool) -> None:
+    """Raises EOFError or ConnectionError when the worker dies."""
     if is_lazy:
         watch.wait_for_stall()
     from tq.worker.lease_keeper.takeover import SessionTakeover

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import json
+import os
 import socket
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from typing import NamedTuple
 
+from tq.app.definition import Registry
 from tq.telemetry.logs import get_logger
 from tq.worker.connection import ConnectOptions, WorkerIdentity
+from tq.worker.diagnostics.crash_file import CrashRecorder
 from tq.worker.lease_keeper.watch import tick_interval_s
 from tq.worker.startup import StartupSettings
 
@@ -20,10 +25,19 @@ log = get_logger("worker")
 RESTART_DELAY_S = 5.0
 
 
+class Evidence(NamedTuple):
+    """What the keeper needs to explain a stall or a crash."""
+
+    recorder: CrashRecorder | None
+    registry: Registry
+    supervisor_fd: int | None
+
+
 async def run_lease_keeper(
     identities: Sequence[WorkerIdentity],
     connect: ConnectOptions,
     startup: StartupSettings,
+    evidence: Evidence,
     on_takeover: Callable[[], None],
 ) -> None:
     """Keep a lease keeper running until cancelled. `on_takeover` is called while it has a session."""
@@ -32,11 +46,16 @@ async def run_lease_keeper(
         "identities": [each._asdict() | {"session_id": each.session_id.hex()} for each in identities],
         "startup": resolved,
         "uses_tls": connect.tls is not None,
+        "handlers": _locate_handlers(evidence.registry),
     }
     tick_s = tick_interval_s(identities[0].heartbeat_ms)
     while True:
         try:
-            await _run_process(json.dumps(settings), tick_s, on_takeover)
+            with ExitStack() as opened:
+                fds = _descriptors(evidence, opened)
+                await _run_process(
+                    json.dumps(settings | {"fds": fds}), list(fds.values()), tick_s, on_takeover
+                )
         except OSError as error:
             log.warning(
                 "lease_keeper_failed", f"the lease keeper is not running and will be restarted: {error}"
@@ -44,13 +63,36 @@ async def run_lease_keeper(
         await asyncio.sleep(RESTART_DELAY_S)
 
 
-async def _run_process(settings: str, tick_s: float, on_takeover: Callable[[], None]) -> None:
+def _locate_handlers(registry: Registry) -> list[tuple[str, str, str]]:
+    """Return the file, function name and task type of each handler, to recognize it in a stack."""
+    return [
+        (code.co_filename, code.co_name, task_type)
+        for task_type, definition in registry.items()
+        if (code := getattr(inspect.unwrap(definition.function), "__code__", None)) is not None
+    ]
+
+
+def _descriptors(evidence: Evidence, opened: ExitStack) -> dict[str, int]:
+    fds = {}
+    if evidence.recorder is not None:
+        fds["crash_file"] = evidence.recorder.file.fd
+    if evidence.supervisor_fd is not None:
+        with suppress(OSError):  # the link is closed once the supervisor has died
+            fds["supervisor"] = os.dup(evidence.supervisor_fd)
+            opened.callback(os.close, fds["supervisor"])
+    with suppress(AttributeError, OSError):  # only Linux has it
+        fds["worker"] = os.pidfd_open(os.getpid())
+        opened.callback(os.close, fds["worker"])
+    return fds
+
+
+async def _run_process(settings: str, fds: list[int], tick_s: float, on_takeover: Callable[[], None]) -> None:
     """Raises OSError if the process cannot start or has exited."""
     loop = asyncio.get_running_loop()
     ours, theirs = socket.socketpair()
     with ours:
         with theirs:
-            process = _spawn(theirs)
+            process = _spawn(theirs, fds)
         try:
             ours.setblocking(False)
             await loop.sock_sendall(ours, settings.encode() + b"\n")
@@ -65,6 +107,8 @@ async def _run_process(settings: str, tick_s: float, on_takeover: Callable[[], N
             process.wait()
 
 
-def _spawn(pipe: socket.socket) -> subprocess.Popen[bytes]:
+def _spawn(pipe: socket.socket, fds: list[int]) -> subprocess.Popen[bytes]:
     # -P: modules in the application's directory must not shadow the standard library.
-    return subprocess.Popen([sys.executable, "-P", "-m", "tq.worker.lease_keeper"], stdin=pipe.fileno())
+    return subprocess.Popen(
+        [sys.executable, "-P", "-m", "tq.worker.lease_keeper"], stdin=pipe.fileno(), pass_fds=fds
+    )

@@ -3,56 +3,40 @@
 from __future__ import annotations
 
 import asyncio
-import random
+import os
 import time
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from tq.client.routing import Address, NodeSelector
-from tq.client.tls import client_context
+from tq.client.routing import Address
 from tq.client.transport.aio_connection import ClientConnection
-from tq.errors import LeaseLost, NotLeader, TqError
-from tq.messages import Deliver, Heartbeat, Push, Register
-from tq.parsing import parse_location
+from tq.errors import LeaseLost, TqError
+from tq.messages import Abort, Deliver, Heartbeat, Push, ReportStack, StackWanted
+from tq.protocol.operations import OPERATIONS
 from tq.task import lease_ms
-from tq.telemetry.logs import configure, get_logger
+from tq.telemetry.logs import get_logger
 from tq.worker.connection import PING_TIMEOUT_S, REGISTER_TIMEOUT_S
+from tq.worker.diagnostics.crash_file import STACK_SIGNAL, CrashFile
+from tq.worker.diagnostics.task_logs import join_lines
+from tq.worker.lease_keeper.attribution import Snapshot
+from tq.worker.lease_keeper.sessions import RETRY_S, KeptSession, KeptSessions
 from tq.worker.lease_keeper.watch import WorkerWatch
-from tq.worker.startup import StartupSettings
 
 log = get_logger("worker")
 
 HOLD_S_MIN = 600.0
 """A worker stalled for this long, and longer than all its tasks' timeouts, is left to be declared lost."""
-RETRY_S = 0.2
-
-
-class _Session:
-    def __init__(self, identity: dict[str, Any], addresses: tuple[Address, ...]) -> None:
-        self.rotation = NodeSelector(addresses, time.monotonic)
-        self.register = Register(**identity, capacity=0)._replace(
-            session_id=bytes.fromhex(identity["session_id"]),
-            queues=tuple(identity["queues"]),
-            task_types=tuple(identity["task_types"]),
-            queue_weights=(),  # the session keeps its weights
-            parameters=(),
-        )
-        self.leases = 0
+STACKS_VERSION = OPERATIONS[ReportStack].since
+DUMP_POLL_S, DUMP_POLLS_MAX = 0.05, 20
 
 
 class SessionTakeover:
     def __init__(self, watch: WorkerWatch, settings: dict[str, Any]) -> None:
-        startup = StartupSettings(*settings["startup"])
-        configure(startup.log_level, startup.log_format)
         self._watch = watch
-        self._api_key = startup.api_key or ""
-        addresses, self._namespace = parse_location(startup.broker_addrs)
-        self._sessions = [_Session(each, addresses) for each in settings["identities"]]
-        self._tls = startup.tls_context()
-        if settings["uses_tls"] and self._tls is None:
-            # The context comes from App(tls=...) and cannot be serialized.
-            own = startup.load_app().dialing()["tls"]
-            self._tls = client_context() if isinstance(own, bool) else own
+        self._settings = settings
+        self._sessions = KeptSessions(settings)
+        self._file = CrashFile(settings["fds"]["crash_file"]) if "crash_file" in settings["fds"] else None
         self._give_up_at = 0.0
 
     def run(self) -> None:
@@ -62,14 +46,14 @@ class SessionTakeover:
 
     async def _cover_all(self) -> None:
         """End as soon as the worker is back for one session, so that a new stall is detected for all."""
-        covers = [asyncio.create_task(self._cover_stall(each)) for each in self._sessions]
+        covers = [asyncio.create_task(self._cover_stall(each)) for each in self._sessions.all]
         done, others = await asyncio.wait(covers, return_when=asyncio.FIRST_COMPLETED)
         for cover in done:
             cover.result()
         if others:
             self._watch.announce_takeover()
 
-    async def _cover_stall(self, session: _Session) -> None:
+    async def _cover_stall(self, session: KeptSession) -> None:
         while not self._watch.has_ticked():
             address = session.rotation.current
             try:
@@ -78,45 +62,66 @@ class SessionTakeover:
             except LeaseLost:
                 return  # the worker has taken its session back
             except TqError as error:
-                if isinstance(error, NotLeader) and error.leader:
-                    session.rotation.redirect(address, error.leader)
-                else:
-                    session.rotation.failed(address, random.Random())
+                session.note_failure(address, error)
             await asyncio.sleep(RETRY_S)
 
     def _should_hold(self) -> bool:
         return time.monotonic() < self._give_up_at and not self._watch.is_suspended()
 
-    async def _hold_session(self, session: _Session, address: Address) -> None:
-        loop, worker_id = asyncio.get_running_loop(), session.register.worker_id
-        session.leases = 0
-        connection = await ClientConnection.open(
-            address,
-            role="worker",
-            token=self._api_key,
-            name=worker_id,
-            namespace=self._namespace,
-            tls=self._tls,
-            reach_s=session.rotation.reach_s,
-            on_push=partial(self._on_push, session),
-        )
+    async def _hold_session(self, session: KeptSession, address: Address) -> None:
+        loop = asyncio.get_running_loop()
+        wanted: set[tuple[bytes, int]] = set()
+        connection = await self._sessions.connect(session, address, partial(self._on_push, session, wanted))
         try:
             await connection.request(session.register, loop.time() + REGISTER_TIMEOUT_S)
             text = "the worker is stalled, probably by a task that holds the GIL; use kind='process' for it"
-            log.warning("worker_stalled", text, worker_id=worker_id)
+            log.warning("worker_stalled", text, worker_id=session.register.worker_id)
             # A tick does not end the takeover: another task may stall the worker before it has registered.
             while self._should_hold():
-                self._watch.has_ticked()
+                is_stalled = not self._watch.has_ticked()
                 self._watch.announce_takeover()
-                await connection.request(Heartbeat(session.leases), loop.time() + PING_TIMEOUT_S)
+                await connection.request(Heartbeat(len(session.leases)), loop.time() + PING_TIMEOUT_S)
+                is_supported = (
+                    connection.welcomed is not None and connection.welcomed.version >= STACKS_VERSION
+                )
+                if wanted and is_stalled and is_supported and self._file is not None:
+                    await self._report_stacks(connection, self._file, wanted)
                 await asyncio.sleep(self._watch.tick_s)
         finally:
             connection.close()
             await connection.wait_closed()
 
-    def _on_push(self, session: _Session, push: Push) -> None:
-        """The broker redelivers the session's tasks, as the registration lists none. They are not run."""
+    def _on_push(self, session: KeptSession, wanted: set[tuple[bytes, int]], push: Push) -> None:
+        session.note_push(push)
         if isinstance(push, Deliver):
-            session.leases += len(push.tasks)
             for task in push.tasks:
                 self._give_up_at = max(self._give_up_at, time.monotonic() + lease_ms(task.timeout_ms) / 1000)
+        elif isinstance(push, StackWanted):
+            wanted.add((push.task_id, push.token))
+        elif isinstance(push, Abort):
+            wanted.update((task_id, token) for task_id, token, _ in push.items)
+
+    async def _report_stacks(
+        self, connection: ClientConnection, file: CrashFile, wanted: set[tuple[bytes, int]]
+    ) -> None:
+        """Answer for the worker, whose threads cannot run but can be dumped by a signal handler."""
+        leases = [task for session in self._sessions.all for task in session.leases.values()]
+        stacks = (await self._take_snapshot(file)).stacks(leases, self._sessions.batch_types)
+        while wanted:
+            task_id, token = wanted.pop()
+            if stack := stacks.get(task_id):
+                report = ReportStack(task_id, token, stack, join_lines(file.read_lines(task_id, token)))
+                await connection.request(report, asyncio.get_running_loop().time() + PING_TIMEOUT_S)
+
+    async def _take_snapshot(self, file: CrashFile) -> Snapshot:
+        """The dump is complete once it has stopped changing."""
+        if not (dump := file.read_dump()).signal:
+            file.clear_dump()
+            with suppress(ProcessLookupError):
+                os.kill(self._watch.pid, STACK_SIGNAL)
+        for _ in range(DUMP_POLLS_MAX):
+            await asyncio.sleep(DUMP_POLL_S)
+            before, dump = dump, file.read_dump()
+            if dump.threads and dump == before:
+                break
+        return Snapshot.read(file, self._settings)

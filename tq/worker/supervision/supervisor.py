@@ -17,7 +17,7 @@ from contextlib import suppress
 from tq.config import WorkerSection
 from tq.telemetry.logs import get_logger
 from tq.worker.counts import WorkerCounts
-from tq.worker.executors.child_process import describe_exit
+from tq.worker.diagnostics.exits import describe_exit
 from tq.worker.executors.pipe import MessageBuffer
 from tq.worker.runtime import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_RESTART, EXIT_USAGE
 from tq.worker.settings import count_processes
@@ -91,6 +91,8 @@ class WorkerProcess:
             if self.is_stopping:
                 self.stop(EXIT_TIMEOUT_S)
             code = await self._process.wait()
+            if not self.report.is_final and not self._writer.is_closing():
+                self._writer.write(b"%d\n" % code)  # its lease keeper shares the link, and reports the crash
             await asyncio.wait([reading], timeout=LAST_REPORT_TIMEOUT_S)
             return code
         finally:

@@ -78,7 +78,7 @@ class StackHandlers(Component):
             return InvalidStatus(f"worker {worker_id} is disconnected, so it cannot be asked for a stack")
         if not presence.reports_stacks:
             return Unsupported(
-                f"worker {worker_id} cannot report stacks: it is not tq-worker, or is from tq 0.2.0 or earlier"
+                f"worker {worker_id} cannot report stacks: it is not tq-worker, or is from 0.2.0 or earlier"
             )
         if self._callers >= STACK_REQUESTS_MAX:
             return QueueFull(f"{STACK_REQUESTS_MAX:,} requests for stacks are waiting; try again shortly")
@@ -95,8 +95,8 @@ class StackHandlers(Component):
                     key, TaskStack(request.task_id, inquiry.worker_id, inquiry.attempt, request.stack)
                 )
             else:
-                text = f"worker {inquiry.worker_id} has no stack for the task: it is about to start, or has just ended"
-                self._answer(key, InvalidStatus(text))
+                text = "has no stack for the task, which is about to start or has just ended"
+                self._answer(key, InvalidStatus(f"worker {inquiry.worker_id} {text}"))
         session = self._machine.state.sessions.get(session_id)
         if request.stack and session is not None and key in session.unreported:
             size = len(request.stack) + len(request.logs)

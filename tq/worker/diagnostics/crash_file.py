@@ -1,0 +1,185 @@
+"""An anonymous file in which a process leaves evidence that another can read after it has died.
+
+    thread table   the task that each handler thread runs
+    log ring       the latest log lines of all its tasks
+    dump           what `faulthandler` writes on a fatal signal, or on STACK_SIGNAL
+
+A child process writes one for its worker, and a worker for its lease keeper. It has no name and, on Linux, is
+only in memory.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import mmap
+import os
+import re
+import signal
+import struct
+import tempfile
+import threading
+from contextlib import suppress
+from typing import NamedTuple
+
+from tq.worker.diagnostics.stacks import Frame
+
+STACK_SIGNAL = signal.SIGRTMAX - 3 if hasattr(signal, "SIGRTMAX") else signal.SIGURG
+"""Applications and Celery use SIGUSR1 and SIGUSR2."""
+THREADS_MAX = 1_024
+RING_BYTES = 256 * 1024
+DUMP_BYTES_MAX = 4 * 1024**2
+
+_THREAD = struct.Struct("Q16s")
+_POSITION = struct.Struct("Q")
+_POSITION_AT = THREADS_MAX * _THREAD.size
+_RING_AT = _POSITION_AT + _POSITION.size
+_DUMP_AT = _RING_AT + RING_BYTES
+
+_FATAL = re.compile(r"^Fatal Python error: (.*)$", re.MULTILINE)
+_SIGNALS = {
+    "Segmentation fault": signal.SIGSEGV,
+    "Aborted": signal.SIGABRT,
+    "Bus error": signal.SIGBUS,
+    "Illegal instruction": signal.SIGILL,
+    "Floating point exception": signal.SIGFPE,
+    "Floating-point exception": signal.SIGFPE,
+}
+_HEADING = re.compile(r"(?:(Current thread|Thread) (0x[0-9a-f]+)|Stack) .*most recent call first")
+_FRAME = re.compile(r'  File "(.*)", line (\d+|\?+) in (.*)')
+_ESCAPE = re.compile(r"\\(x[0-9a-f]{2}|u[0-9a-f]{4}|U[0-9a-f]{8})")
+
+
+class Dump(NamedTuple):
+    """signal: the fatal one, or 0.
+    threads: frames by thread identifier, outermost first.
+    current: the thread that got the signal, if the dump has it.
+    """
+
+    signal: int
+    threads: dict[int, list[Frame]]
+    current: int | None
+
+    @property
+    def current_frames(self) -> list[Frame]:
+        return [] if self.current is None else self.threads[self.current]
+
+
+def parse_dump(text: str) -> Dump:
+    """Parse `faulthandler`'s output. A fatal error's dump replaces any before it."""
+    number = 0
+    if fatal := list(_FATAL.finditer(text)):
+        number, text = _SIGNALS.get(fatal[-1][1], 0), text[fatal[-1].end() :]
+    threads: dict[int, list[Frame]] = {}
+    frames: list[Frame] = []
+    current = None
+    for line in text.splitlines():
+        if heading := _HEADING.match(line):
+            ident = int(heading[2] or "0", 16)
+            frames = threads[ident] = []
+            current = current if heading[1] == "Thread" else ident
+        elif found := _FRAME.fullmatch(line):
+            line_number = int(found[2]) if found[2].isdigit() else 0
+            frames.insert(0, Frame(_unescape(found[1]), line_number, _unescape(found[3])))
+    return Dump(number, threads, current)
+
+
+def _unescape(text: str) -> str:
+    return _ESCAPE.sub(lambda found: chr(int(found[1][1:], 16)), text)
+
+
+def _line_prefix(task_id: bytes, token: int) -> bytes:
+    return f"{task_id.hex()}:{token} ".encode()
+
+
+class CrashFile:
+    """The reader's side."""
+
+    def __init__(self, fd: int) -> None:
+        self.fd = fd
+
+    @classmethod
+    def create(cls) -> CrashFile:
+        """Raises OSError."""
+        try:
+            fd = os.memfd_create("tq-crash")
+        except (AttributeError, OSError):
+            with tempfile.TemporaryFile() as file:
+                fd = os.dup(file.fileno())
+        created = cls(fd)
+        created.clear_dump()
+        return created
+
+    def close(self) -> None:
+        os.close(self.fd)
+
+    def read_dump(self) -> Dump:
+        return parse_dump(os.pread(self.fd, DUMP_BYTES_MAX, _DUMP_AT).decode("ascii", "replace"))
+
+    def clear_dump(self) -> None:
+        """The writer shares the file offset."""
+        os.lseek(self.fd, _DUMP_AT, os.SEEK_SET)
+        os.ftruncate(self.fd, _DUMP_AT)
+
+    def read_threads(self) -> dict[int, bytes]:
+        """Return the id of the task that each handler thread started last."""
+        return {
+            ident: task_id
+            for ident, task_id in _THREAD.iter_unpack(os.pread(self.fd, _POSITION_AT, 0))
+            if ident
+        }
+
+    def read_lines(self, task_id: bytes, token: int) -> list[str]:
+        (position,) = _POSITION.unpack(os.pread(self.fd, _POSITION.size, _POSITION_AT))
+        ring, prefix = os.pread(self.fd, RING_BYTES, _RING_AT), b"\n" + _line_prefix(task_id, token)
+        parts = (ring[position:] + ring[:position]).split(prefix)[1:]
+        return [part.partition(b"\n")[0].decode(errors="replace") for part in parts]
+
+
+class CrashRecorder:
+    """The writer's side. A process has at most one, because `faulthandler` has one destination."""
+
+    def __init__(self, file: CrashFile, *, dumps_all_threads: bool) -> None:
+        """dumps_all_threads: on STACK_SIGNAL. That is safe only while one thread holds the GIL throughout."""
+        self.file = file
+        self._memory = mmap.mmap(file.fd, _DUMP_AT)
+        self._position = 0
+        self._lock = threading.RLock()  # a signal handler may log
+        self._free_rows = list(range(THREADS_MAX))
+        self._is_forked = False
+        os.set_inheritable(file.fd, False)
+        faulthandler.enable(file.fd)
+        faulthandler.register(STACK_SIGNAL, file.fd, all_threads=dumps_all_threads)
+        os.register_at_fork(after_in_child=self._detach)
+
+    def claim_row(self) -> memoryview | None:
+        """Return the bytes in which the calling thread keeps its task's id, or None if the table is full."""
+        with suppress(IndexError):
+            start = self._free_rows.pop() * _THREAD.size
+            _THREAD.pack_into(self._memory, start, threading.get_ident(), b"")
+            return memoryview(self._memory)[start + _THREAD.size - 16 : start + _THREAD.size]
+        return None
+
+    def release_row(self) -> None:
+        """Call before a thread that has claimed a row exits, since its identifier will be reused."""
+        for row, (ident, _) in enumerate(_THREAD.iter_unpack(self._memory[:_POSITION_AT])):
+            if ident == threading.get_ident():
+                _THREAD.pack_into(self._memory, row * _THREAD.size, 0, b"")
+                self._free_rows.append(row)
+
+    def add_line(self, task_id: bytes, token: int, line: str) -> None:
+        """`line` has no line break, and is much smaller than the ring."""
+        if self._is_forked:
+            return
+        data = b"\n" + _line_prefix(task_id, token) + line.encode(errors="replace")
+        with self._lock:
+            start, fitting = _RING_AT + self._position, min(len(data), RING_BYTES - self._position)
+            self._position = (self._position + len(data)) % RING_BYTES
+            self._memory[start : start + fitting] = data[:fitting]
+            if fitting < len(data):
+                self._memory[_RING_AT : _RING_AT + len(data) - fitting] = data[fitting:]
+            _POSITION.pack_into(self._memory, _POSITION_AT, self._position)
+
+    def _detach(self) -> None:
+        """The crash of a process that a task has forked is not this one's."""
+        self._is_forked = True
+        faulthandler.disable()

@@ -1,0 +1,77 @@
+"""The worker's sessions, as the lease keeper registers them."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable
+from typing import Any
+
+from tq.client.routing import Address, NodeSelector
+from tq.client.tls import client_context
+from tq.client.transport.aio_connection import ClientConnection
+from tq.errors import NotLeader, TqError
+from tq.messages import Deliver, Delivery, Push, Register
+from tq.parsing import parse_location
+from tq.telemetry.logs import configure
+from tq.worker.startup import StartupSettings
+
+RETRY_S = 0.2
+
+
+class KeptSession:
+    """leases: its tasks, without payloads. The broker redelivers them, as the registration lists none."""
+
+    def __init__(self, identity: dict[str, Any], addresses: tuple[Address, ...]) -> None:
+        self.rotation = NodeSelector(addresses, time.monotonic)
+        self.register = Register(**identity, capacity=0)._replace(
+            session_id=bytes.fromhex(identity["session_id"]),
+            queues=tuple(identity["queues"]),
+            task_types=tuple(identity["task_types"]),
+            queue_weights=(),  # the session keeps its weights
+            parameters=(),
+            reports_stacks=True,
+        )
+        self.leases: dict[bytes, Delivery] = {}
+
+    def note_push(self, push: Push) -> None:
+        if isinstance(push, Deliver):
+            self.leases |= {task.task_id: task._replace(payload=b"") for task in push.tasks}
+
+    def note_failure(self, address: Address, error: TqError) -> None:
+        """Choose the next address."""
+        if isinstance(error, NotLeader) and error.leader:
+            self.rotation.redirect(address, error.leader)
+        else:
+            self.rotation.failed(address, random.Random())
+
+
+class KeptSessions:
+    def __init__(self, settings: dict[str, Any]) -> None:
+        startup = StartupSettings(*settings["startup"])
+        configure(startup.log_level, startup.log_format)
+        self._api_key = startup.api_key or ""
+        addresses, self._namespace = parse_location(startup.broker_addrs)
+        self.all = [KeptSession(each, addresses) for each in settings["identities"]]
+        batching = [each.register for each in self.all if each.register.runs_batches]
+        self.batch_types = frozenset(name for register in batching for name in register.task_types)
+        self._tls = startup.tls_context()
+        if settings["uses_tls"] and self._tls is None:
+            # The context comes from App(tls=...) and cannot be serialized.
+            own = startup.load_app().dialing()["tls"]
+            self._tls = client_context() if isinstance(own, bool) else own
+
+    async def connect(
+        self, session: KeptSession, address: Address, on_push: Callable[[Push], None]
+    ) -> ClientConnection:
+        session.leases = {}
+        return await ClientConnection.open(
+            address,
+            role="worker",
+            token=self._api_key,
+            name=session.register.worker_id,
+            namespace=self._namespace,
+            tls=self._tls,
+            reach_s=session.rotation.reach_s,
+            on_push=on_push,
+        )
