@@ -413,6 +413,18 @@ async def _extend(broker: Broker) -> Trial:
     return Trial(m.Extend(tuple((lease.task_id, lease.token, 1_000) for lease in peer.leases)), peer)
 
 
+@case(m.GetStack)
+async def _get_stack(broker: Broker) -> Trial:
+    peer = await worker(broker, 1)
+    return Trial(m.GetStack(peer.leases[0].task_id), error=Unsupported)
+
+
+@case(m.ReportStack)
+async def _report_stack(broker: Broker) -> Trial:
+    peer = await worker(broker, 1)
+    return Trial(m.ReportStack(peer.leases[0].task_id, peer.leases[0].token, "Stack"), peer)
+
+
 @case(m.DrainWorker)
 async def _drain(broker: Broker) -> Trial:
     await broker.register(registration := broker.registration(["idle"], 1))

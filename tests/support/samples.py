@@ -103,6 +103,13 @@ _ROWS = (
         Rpc("ReopenLimit", pb.ReopenLimitRequest(name="vendor", key="acme")),
         m.Reopened(1),
     ),
+    Sample(
+        m.GetStack(TASK_ID),
+        Http("GET", f"/tasks/{TASK}/stack"),
+        Rpc("GetStack", pb.GetStackRequest(task_id=TASK)),
+        m.TaskStack(TASK_ID, "w", 1, "Stack"),
+    ),
+    Sample(m.ReportStack(TASK_ID, 1), None, None, m.Done()),
     Sample(m.GetStats(), Http("GET", "/stats"), Rpc("GetStats", pb.GetStatsRequest()), STATS),
     Sample(m.ListWorkers(), Http("GET", "/workers"), None, m.Workers(())),
     Sample(m.GetCluster(), Http("GET", "/cluster"), None, m.Cluster((), "")),

@@ -460,6 +460,15 @@ class AsyncClient:
             return STATUS_OF_STATE[CANCELLED]
         return STATUS_OF_STATE[ref.state]
 
+    async def get_stack(self, task_id: str | UUID, *, call_timeout: Duration | None = None) -> str:
+        """Return a running task's stack, formatted like a traceback. The task keeps running.
+
+        Raises TaskNotFound, InvalidStatus if the task is not running or its worker does not answer, and
+        Unsupported if its worker cannot report stacks.
+        """
+        request = messages.GetStack(ids.from_text(task_id))
+        return (await self._call(request, messages.TaskStack, call_timeout)).stack
+
     async def retry_task(
         self,
         task_id: str | UUID,

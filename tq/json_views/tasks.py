@@ -24,7 +24,7 @@ from tq.json_views.values import (
     one_of,
 )
 from tq.json_views.view import Field, View, array, nullable, or_null
-from tq.messages import Changed, Purged, SearchMatch, SearchPage, TaskPage, TaskRef
+from tq.messages import Changed, Purged, SearchMatch, SearchPage, TaskPage, TaskRef, TaskStack
 from tq.parameters import render_value
 from tq.payloads import Readable
 from tq.retry import STRATEGIES, RetryPolicy
@@ -194,6 +194,14 @@ SEARCH_PAGE = View[SearchPage](
     description="The matches among `scanned` tasks. `next_cursor` is null once the scan is complete.",
 )
 TASK_REF = View[TaskRef]("TaskStatus", Field("task_id", ID), Field("status", STATUS, "state"))
+STACK = View[TaskStack](
+    "StackShown",
+    Field("task_id", ID),
+    Field("worker_id", TEXT),
+    Field("attempt", INTEGER),
+    Field("stack", TEXT),
+    description="Where a running task is. `stack` is formatted like a traceback, innermost call last.",
+)
 SUBMITTED_TASK = View[SimpleNamespace](
     "SubmittedTask", *TASK_REF.fields, Field("created_at", TIME, "created_ms")
 )

@@ -394,6 +394,24 @@ class GetTaskStatusRequest(_message.Message):
     consistency: Consistency
     def __init__(self, task_id: _Optional[str] = ..., wait_seconds: _Optional[float] = ..., with_payload: _Optional[bool] = ..., consistency: _Optional[_Union[Consistency, str]] = ...) -> None: ...
 
+class GetStackRequest(_message.Message):
+    __slots__ = ("task_id",)
+    TASK_ID_FIELD_NUMBER: _ClassVar[int]
+    task_id: str
+    def __init__(self, task_id: _Optional[str] = ...) -> None: ...
+
+class TaskStack(_message.Message):
+    __slots__ = ("task_id", "worker_id", "attempt", "stack")
+    TASK_ID_FIELD_NUMBER: _ClassVar[int]
+    WORKER_ID_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    STACK_FIELD_NUMBER: _ClassVar[int]
+    task_id: str
+    worker_id: str
+    attempt: int
+    stack: str
+    def __init__(self, task_id: _Optional[str] = ..., worker_id: _Optional[str] = ..., attempt: _Optional[int] = ..., stack: _Optional[str] = ...) -> None: ...
+
 class CancelTaskRequest(_message.Message):
     __slots__ = ("task_id", "force")
     TASK_ID_FIELD_NUMBER: _ClassVar[int]

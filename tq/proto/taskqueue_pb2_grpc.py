@@ -41,6 +41,11 @@ class TaskQueueStub:
                 request_serializer=tq_dot_proto_dot_taskqueue__pb2.GetTaskStatusRequest.SerializeToString,
                 response_deserializer=tq_dot_proto_dot_taskqueue__pb2.Task.FromString,
                 _registered_method=True)
+        self.GetStack = channel.unary_unary(
+                '/taskqueue.v1.TaskQueue/GetStack',
+                request_serializer=tq_dot_proto_dot_taskqueue__pb2.GetStackRequest.SerializeToString,
+                response_deserializer=tq_dot_proto_dot_taskqueue__pb2.TaskStack.FromString,
+                _registered_method=True)
         self.CancelTask = channel.unary_unary(
                 '/taskqueue.v1.TaskQueue/CancelTask',
                 request_serializer=tq_dot_proto_dot_taskqueue__pb2.CancelTaskRequest.SerializeToString,
@@ -112,6 +117,14 @@ class TaskQueueServicer:
 
     def GetTaskStatus(self, request, context):
         """Returns a task. With wait_seconds, first waits for it to finish.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetStack(self, request, context):
+        """Asks a running task's worker where the task is. FAILED_PRECONDITION if it is not running or the worker
+        does not answer, and UNIMPLEMENTED if the worker cannot report stacks.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -205,6 +218,11 @@ def add_TaskQueueServicer_to_server(servicer, server):
                     servicer.GetTaskStatus,
                     request_deserializer=tq_dot_proto_dot_taskqueue__pb2.GetTaskStatusRequest.FromString,
                     response_serializer=tq_dot_proto_dot_taskqueue__pb2.Task.SerializeToString,
+            ),
+            'GetStack': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetStack,
+                    request_deserializer=tq_dot_proto_dot_taskqueue__pb2.GetStackRequest.FromString,
+                    response_serializer=tq_dot_proto_dot_taskqueue__pb2.TaskStack.SerializeToString,
             ),
             'CancelTask': grpc.unary_unary_rpc_method_handler(
                     servicer.CancelTask,
@@ -338,6 +356,33 @@ class TaskQueue:
             '/taskqueue.v1.TaskQueue/GetTaskStatus',
             tq_dot_proto_dot_taskqueue__pb2.GetTaskStatusRequest.SerializeToString,
             tq_dot_proto_dot_taskqueue__pb2.Task.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetStack(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/taskqueue.v1.TaskQueue/GetStack',
+            tq_dot_proto_dot_taskqueue__pb2.GetStackRequest.SerializeToString,
+            tq_dot_proto_dot_taskqueue__pb2.TaskStack.FromString,
             options,
             channel_credentials,
             insecure,

@@ -102,6 +102,8 @@ class WorkerOptions:
     max_tasks, max_memory: limits after which the worker exits to be replaced. Memory is RSS in bytes.
     queue_weights: (queue, weight). Unless `queues` is set, these are served as well as the app's.
     prefetch: the most tasks to hold beyond the slots. The actual number adapts.
+    keep_task_logs: store a failed attempt's last log lines with it.
+    supervisor_fd: the link to the supervisor, set by `tq-worker` in a supervised process.
     startup: set by `tq-worker`. A worker embedded in another program has none, and no lease keeper.
     flags, child_limits, logs_completions: set by `tq-worker` for a FrameworkApp.
     is_log_throttled: if false, as under `--dev`, every task gets its line.

@@ -42,7 +42,7 @@ def worker_options(section: WorkerSection, startup: StartupSettings) -> WorkerOp
         app_path=startup.app_path,
         startup=startup,
         log_error_text=section.log_error_text,
-        keep_task_logs=section.keep_task_logs,
+        keep_task_logs=not section.discard_task_logs,
         max_tasks=section.max_tasks,
         max_memory=section.max_memory,
         metrics_host=section.metrics_host,
@@ -94,7 +94,7 @@ def startup_settings(config: WorkerConfig, app_path: str) -> StartupSettings:
         tls_insecure=section.tls_insecure,
         tls_cert=section.tls_cert,
         tls_key=section.tls_key,
-        keep_task_logs=section.keep_task_logs,
+        keep_task_logs=not section.discard_task_logs,
     )
 
 

@@ -31,6 +31,8 @@ CASES = {
     m.SubmitWorkflow: lambda s: m.SubmitWorkflow(s.new.task_id, (m.WorkflowNode(s.new),), 0, 1),
     m.Import: lambda s: m.Import((EndedTask(new_id(), "echo", COMPLETED),)),
     m.GetTask: lambda s: m.GetTask(s.waiting),
+    m.GetStack: lambda s: m.GetStack(s.waiting),
+    m.ReportStack: lambda s: m.ReportStack(*s.lease),
     m.Watch: lambda s: m.Watch((s.waiting,)),
     m.Cancel: lambda s: m.Cancel(s.waiting),
     m.CancelMany: lambda s: m.CancelMany((s.waiting,)),

@@ -102,6 +102,9 @@ GOLDEN = {
     103: "LIST_NAMESPACES",
     110: "EMIT",
     111: "READ_STREAM",
+    115: "GET_STACK",
+    116: "STACK_WANTED",
+    117: "REPORT_STACK",
     120: "LIST_RELEASES",
 }
 """Append only: a released number is never reused."""

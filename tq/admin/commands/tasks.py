@@ -16,7 +16,7 @@ from tq.admin.commands.workflows import with_workflow
 from tq.admin.json_lookalikes import check_payload
 from tq.admin.names import check_names
 from tq.admin.output import humanize, tables
-from tq.admin.output.model import Cell, KeyValues
+from tq.admin.output.model import Cell, KeyValues, TextBlock
 from tq.admin.output.printer import Result, run_query, show
 from tq.admin.output.progress import progress
 from tq.admin.session import (
@@ -30,7 +30,7 @@ from tq.admin.session import (
 )
 from tq.clock import SystemClock
 from tq.errors import OutcomeUnknown, TqError, Unsupported
-from tq.json_views.tasks import SUBMITTED_TASK, TASK, TASK_PAGE
+from tq.json_views.tasks import STACK, SUBMITTED_TASK, TASK, TASK_PAGE
 from tq.namespaces import DEFAULT_NAMESPACE
 from tq.task import (
     COMPLETED,
@@ -70,6 +70,20 @@ def status(context: typer.Context, task_id: TaskId) -> None:
         task = call(client, messages.GetTask(task_id, with_payload=True), TaskView)
         now_ms = SystemClock().now_ms()
         return with_timeline(with_workflow(_task(task), client, task_id, now_ms), client, task_id, now_ms)
+
+    run_query(options_of(context), query)
+
+
+def stack(context: typer.Context, task_id: TaskId) -> None:
+    """Show where a running task is.
+
+    Its worker is asked for the stack, and the task keeps running.
+    """
+
+    def query(client: Client) -> Result:
+        found = call(client, messages.GetStack(task_id), messages.TaskStack)
+        heading = f"attempt {found.attempt} on worker {found.worker_id}"
+        return Result(STACK.encode(found), [TextBlock(found.stack, heading)])
 
     run_query(options_of(context), query)
 
@@ -439,6 +453,7 @@ COMMANDS = (
         ],
     ),
     Command("status", status, ["ID --format json"]),
+    Command("stack", stack, ["ID"]),
     Command(
         "list", list_tasks, ["--status dead_letter --limit 20", "--top-level", "--awaited-signal approved"]
     ),

@@ -75,6 +75,8 @@ def of_task(task: TaskView, now_ms: int) -> View:
         parts.append(_attempts(task.attempts, now_ms))
     if task.error:
         parts.append(TextBlock(task.error, "error"))
+    if logged := [attempt for attempt in task.attempts if attempt.logs]:
+        parts.append(TextBlock(logged[-1].logs, f"logs of attempt {logged[-1].number}"))
     arguments = readable_payload(task.payload or b"")
     value = readable_result(
         task.result or b"", is_call=arguments is not None and arguments.format in ("call", "json")
@@ -413,6 +415,12 @@ def _other_options(task: TaskView) -> Iterator[tuple[str, Cell]]:
             yield option.name.replace("_", " "), _FORMATS[option.kind](value) if value else ""
 
 
+def _summary(error: str) -> str:
+    """Return an error's first line, or a bare traceback's last."""
+    lines = error.strip().splitlines() or [""]
+    return lines[-1] if lines[0].startswith("Traceback") else lines[0]
+
+
 def _attempts(attempts: Sequence[Attempt], now_ms: int) -> Grid:
     rows = [
         (
@@ -421,7 +429,7 @@ def _attempts(attempts: Sequence[Attempt], now_ms: int) -> Grid:
             iso_timestamp(attempt.started_ms) or "-",
             duration((attempt.ended_ms or now_ms) - attempt.started_ms),
             cause_name(attempt.cause) if attempt.ended_ms else "running",
-            attempt.error.strip().splitlines()[-1] if attempt.error.strip() else "",
+            _summary(attempt.error),
         )
         for attempt in attempts
     ]

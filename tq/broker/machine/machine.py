@@ -8,8 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tq.broker.machine import signatures
-from tq.broker.machine import late_reports
+from tq.broker.machine import late_reports, signatures
 from tq.broker.machine.commands import (
     Command,
 )

@@ -62,14 +62,17 @@ def count_leases(state: MachineState, session: Session) -> int:
 
 def choose_session(state: MachineState, group: ConsumerGroup) -> Session | None:
     """Return the least busy session with a free slot, or None if half of the group is reserved already."""
-    taken = sum(
+    if count_reserved(state, group) >= max(1, len(group.members) // 2):
+        return None
+    return min(_with_free_slot(group), key=lambda session: (count_leases(state, session), session.position))
+
+
+def count_reserved(state: MachineState, group: ConsumerGroup) -> int:
+    return sum(
         sibling.group is group
         for session_id in state.solos
         for sibling in state.processes[state.sessions[session_id].process]
     )
-    if taken >= max(1, len(group.members) // 2):
-        return None
-    return min(_with_free_slot(group), key=lambda session: (count_leases(state, session), session.position))
 
 
 def _with_free_slot(group: ConsumerGroup) -> Iterator[Session]:

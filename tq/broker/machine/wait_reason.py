@@ -23,9 +23,11 @@ DEPENDENCIES_SHOWN_MAX = 3
 
 
 def wait_reason(state: MachineState, task: LiveTask) -> str:
-    """Return the explanation. All pending tasks of one kind that use no flow control have the same one."""
+    """Return the explanation. A kind's pending tasks share it, unless they are keyed or have run before."""
     if task.state == PENDING:
-        return _why_pending(state, task)
+        reason = _why_pending(state, task)
+        is_solo = solo.must_run_alone(state, task)
+        return f"{_describe_crashes(task)}, so it must run alone; {reason}" if is_solo else reason
     if task.state == SCHEDULED and solo.is_parked(task):
         return (
             f"{_describe_crashes(task)}, so it must run alone; waiting for its turn, because half of the"
@@ -111,6 +113,11 @@ def _why_pending(state: MachineState, task: LiveTask) -> str:
         return f"every worker that serves type {kind.task_type!r} is draining"
     if state.totals[IN_PROGRESS] >= state.lease_limit:
         return describe_lease_limit(state)
+    if reserved := sum(solo.count_reserved(state, group) for group in kind.groups):
+        return (
+            f"waiting for a free slot; {reserved} of {_pluralize(workers, 'worker')} that can run it"
+            " may start nothing until a task that crashed before has run alone"
+        )
     return (
         f"waiting for a free slot; in use: {_pluralize(slots, 'slot')}"
         f" of {_pluralize(workers, 'worker')} that can run it;"

@@ -60,7 +60,7 @@ def task_stack(task: asyncio.Task[Any]) -> str:
 
 
 def format_stack(frames: Sequence[Frame]) -> str:
-    """Format frames, outermost first, from the handler on. Return an empty string if no handler is running."""
+    """Format frames, outermost first, from the handler on. The result is empty if no handler runs."""
     starts = [position + 1 for position, frame in enumerate(frames) if frame.path == _INVOKE]
     called = frames[starts[-1] :] if starts else frames
     outside = [frame for frame in called if frame.path == _BUILTIN or not frame.path.startswith(_PACKAGE)]

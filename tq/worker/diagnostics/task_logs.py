@@ -1,8 +1,8 @@
 """Keeps the last lines that each running attempt has logged, in case it fails.
 
-A task that logs nothing pays nothing. Records are observed in `Logger.callHandlers`, as Sentry does. A handler
-of ours would miss loggers that do not propagate, be removed by `dictConfig` and Celery, and switch off
-`basicConfig` and `lastResort`. A record factory would see a record before the application's filters redact it.
+A task that logs nothing pays nothing. Records are observed in `Logger.callHandlers`, as Sentry does. Another
+handler would miss loggers that do not propagate, be removed by `dictConfig` and Celery, and switch off
+`basicConfig` and `lastResort`. A record factory would see records before the application redacts them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Gets the stack of the task that a child process is running.
 
-The child's pipe thread answers best, because it can follow awaits. If native code holds the GIL it cannot, and
-a signal makes `faulthandler` dump the main thread instead.
+The child's pipe thread answers best, because it can follow awaits. If native code holds the GIL it cannot,
+and a signal makes `faulthandler` dump the main thread instead.
 """
 
 from __future__ import annotations

@@ -34,6 +34,7 @@ from tq.messages import (
     GetCluster,
     GetHealth,
     GetSeries,
+    GetStack,
     GetStats,
     GetTask,
     GetTimeline,
@@ -68,6 +69,7 @@ from tq.messages import (
     Register,
     RemoveNode,
     ReopenLimit,
+    ReportStack,
     Request,
     ResumeQueue,
     Retry,
@@ -117,6 +119,7 @@ RULES: dict[str, frozenset[RequestType]] = {
             SearchTasks,
             GetTimings,
             ListReleases,
+            GetStack,
             GroupDeadLetters,
             ListNamespaces,
         }
@@ -124,7 +127,7 @@ RULES: dict[str, frozenset[RequestType]] = {
     "cancel_tasks": frozenset({Cancel, CancelMany, PauseSchedule, DeleteSchedule}),
     "work_tasks": frozenset(
         {Register, Heartbeat, SetCapacity, Prefetch, Claim, Settle, Extend, Deregister}
-        | {SaveStep, AwaitStep, LoadSteps, Emit}
+        | {SaveStep, AwaitStep, LoadSteps, Emit, ReportStack}
     ),
     "read_kv": frozenset({KvGet, KvList, KvWatch, KvUnwatch}),
     "write_kv": frozenset({KvPut, KvDelete}),

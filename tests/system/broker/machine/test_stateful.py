@@ -34,6 +34,7 @@ from tq.broker.machine.commands import (
     Tick,
 )
 from tq.broker.machine.effects import ApplyResult, DeliverTasks
+from tq.broker.machine.records import ALONE, RESERVED
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.errors import InvalidStatus, LeaseLost, TaskNotFound, WorkerNotFound
 from tq.ids import to_text
@@ -58,7 +59,7 @@ STEPS = (
     *("submit_plain",) * 3,
     *("settle",) * 8,
     *("pass_time",) * 5,
-    *("change",) * 5,
+    *("change", "crash") * 5,
     *("cancel", "retry", "forget", "import_tasks", "reopen", "extend") * 2,
     *("close", "release", "resize", "claim", "pause", "drain", "restart", "take_over"),
 )
@@ -107,6 +108,7 @@ class Comparison(RuleBasedStateMachine):
 
     def compare(self, outcome: ApplyResult) -> None:
         model, state = self.model, self.broker.machine.state
+        model.review_reserved()
         for live in outcome.ended:
             task = model.tasks.get(live.task_id)
             if task is not None and live.state == EXPIRED and task.state == PENDING and live.seq:
@@ -137,17 +139,26 @@ class Comparison(RuleBasedStateMachine):
         model, token = self.model, len(self.broker.log)
         got: dict[bytes, list[bytes]] = {}
         again: dict[bytes, list[tuple[bytes, int]]] = {}
+        solos = [live for live in outcome.changed if live.lease and live.lease.token == token]
+        solos = [live for live in solos if live.lease.mode in (RESERVED, ALONE)]
         for effect in outcome.effects:
             if not isinstance(effect, DeliverTasks):
                 continue
             for live in effect.tasks:
                 assert live.lease is not None and live.lease.session_id == effect.session_id
                 if live.lease.token == token:
-                    model.lease(effect.session_id, live.task_id, token)
+                    if live not in solos:
+                        model.lease(effect.session_id, live.task_id, token, live.lease.mode)
                     got.setdefault(effect.session_id, []).append(live.task_id)
                     self.leases.append((effect.session_id, live.task_id, token))
                 else:
                     again.setdefault(effect.session_id, []).append((live.task_id, live.lease.token))
+        for live in solos:  # nothing is leased after one, since all sessions share a process
+            model.lease(live.lease.session_id, live.task_id, token, live.lease.mode)
+        for session_id, task_id, started_token in model.started:
+            self.again[session_id] = sorted({*self.again.get(session_id, ()), (task_id, started_token)})
+            self.leases.append((session_id, task_id, started_token))
+        model.started = []
         for session_id, task_ids in got.items():
             ranks = [model.tasks[task_id].rank for task_id in task_ids]
             assert ranks == sorted(ranks), "best first"
@@ -173,6 +184,7 @@ class Comparison(RuleBasedStateMachine):
         version=st.integers(1, SUPPORTED_VERSION),
     )
     def workers(self, capacities: list[int], version: int) -> None:
+        self.model.version = version
         self.do(RaiseVersion(version), lambda: None, True)
         for session_id, capacity in zip(SESSIONS, capacities, strict=False):
             self.open_session(session_id, QUEUES, TYPES, capacity, (), True)
@@ -288,6 +300,14 @@ class Comparison(RuleBasedStateMachine):
             session_id, tuple(SettleItem(one[0], one[1], one[2], b"r", "it broke", one[3]) for one in items)
         )
         self.do(command, lambda: self.model.settle(session_id, items), ends)
+
+    def crash(self, data: st.DataObject, ends: bool) -> None:
+        """Crash the latest running task, so that last attempts are common."""
+        if held := [one for one in self.leases if self.model.holds(*one)]:
+            session_id, task_id, token = held[-1]
+            cause = int(data.draw(st.sampled_from((Cause.CRASH, Cause.LEASE_LOST))))
+            command = SettleTasks(session_id, (SettleItem(task_id, token, cause),))
+            self.do(command, lambda: self.model.settle(session_id, [(task_id, token, cause, -1)]), ends)
 
     def extend(self, data: st.DataObject, ends: bool) -> None:
         if self.leases:

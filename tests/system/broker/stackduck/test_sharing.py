@@ -19,6 +19,7 @@ from tq.messages import (
     AwaitStep,
     Cancel,
     Emit,
+    GetStack,
     GetTask,
     GetTimeline,
     GetWorkflow,
@@ -313,7 +314,8 @@ async def test_what_has_no_place_in_the_stores_is_unsupported(
         workflows = (SubmitWorkflow, GetWorkflow, SaveStep, AwaitStep, LoadSteps, ListSteps, Signal)
         workflows += (Emit, ReadStream, GetTimeline)
         for request in (
-            SAMPLES[kind].request for kind in (KvPut, Subscribe, ListSchedules, ReopenLimit, *workflows)
+            SAMPLES[kind].request
+            for kind in (KvPut, Subscribe, ListSchedules, ReopenLimit, GetStack, *workflows)
         ):
             with pytest.raises(Unsupported, match=type(request).__name__):
                 await broker.ask(request)

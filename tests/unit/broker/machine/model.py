@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from tq.broker.machine.records import ALONE, BESIDE, ISOLATED, RESERVED, STARTED
+from tq.broker.machine.solo import RESERVED_MS
 from tq.retry import DEFAULT_RETRY, delay_ms
 from tq.task import (
     BLOCKED,
@@ -49,6 +51,14 @@ class Task:
     counts: list[int] = field(default_factory=lambda: [0] * 6)
     lease: tuple[bytes, int, int] | None = None
     """session, token, deadline"""
+    mode: int = STARTED
+
+    @property
+    def crashes(self) -> int:
+        return self.counts[2] + self.counts[3]
+
+    def is_in(self, *modes: int) -> bool:
+        return self.lease is not None and self.mode in modes
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -67,7 +77,12 @@ class Worker:
 
 
 class Model:
+    """All its workers are sessions of one process."""
+
     def __init__(self) -> None:
+        self.version = 1
+        self.started: list[tuple[bytes, bytes, int]] = []
+        """(session, task, token) of the reserved leases that are now to be delivered"""
         self.clock_ms = 0
         self.ticket = 0
         self.tasks: dict[bytes, Task] = {}
@@ -160,6 +175,10 @@ class Model:
         task.state, task.place = PENDING, self.next_ticket()
 
     def conclude(self, task: Task, cause: int, delay: int) -> None:
+        if task.is_in(RESERVED):
+            self.withdraw(task)
+            return
+        may_be_innocent = cause == Cause.LEASE_LOST and task.is_in(BESIDE)
         task.lease = None
         if cause in FIELD:
             task.counts[FIELD[Cause(cause)]] += 1
@@ -174,7 +193,7 @@ class Model:
                 wait = delay if delay >= 0 else delay_ms(policy, errors + timeouts, task.spec.task_id)
                 task.state, task.due_ms = RETRYING, self.clock_ms + wait
         elif cause == Cause.FATAL or (
-            cause in (Cause.CRASH, Cause.LEASE_LOST) and crashes + lost >= CRASH_LIMIT
+            cause in (Cause.CRASH, Cause.LEASE_LOST) and crashes + lost >= CRASH_LIMIT and not may_be_innocent
         ):
             self.end(task, DEAD_LETTER)
         elif cause == Cause.CANCELLED:
@@ -206,7 +225,11 @@ class Model:
         before = self.workers.get(session, Worker(queues, types, capacity))
         kept = [one for one in before.slots if self.holds(session, *one)]
         self.workers[session] = Worker(queues, types, capacity, 0, before.draining, kept)
-        return [one for one in holds if one not in kept], [one for one in kept if one not in holds]
+        for task_id, _ in set(kept) & set(holds):
+            if self.tasks[task_id].is_in(ISOLATED):
+                self.tasks[task_id].mode = STARTED
+        missed = [one for one in kept if one not in holds and not self.tasks[one[0]].is_in(RESERVED)]
+        return [one for one in holds if one not in kept], missed
 
     def close(self, session: bytes, cause: int) -> None:
         worker = self.workers.pop(session, None)
@@ -218,6 +241,7 @@ class Model:
         if worker := self.workers.get(session):
             worker.capacity = worker.credit = 0
             held = sorted(one for one in worker.slots if self.holds(session, *one))
+            held.sort(key=lambda one: self.tasks[one[0]].is_in(ISOLATED))
             self.settle(session, [(*one, cause, -1) for one in held[:limit]])
 
     def settle(self, session: bytes, items: list[tuple[bytes, int, int, int]]) -> list[int]:
@@ -240,6 +264,11 @@ class Model:
 
     def room(self, session: bytes) -> int:
         worker = self.workers[session]
+        if any(
+            task.is_in(RESERVED, ALONE, BESIDE) or (task.is_in(ISOLATED) and self.holder(task) is worker)
+            for task in self.tasks.values()
+        ):
+            return 0
         return 0 if worker.draining else max(0, worker.capacity - len(worker.slots)) + worker.credit
 
     def can_take(self, session: bytes) -> list[Task]:
@@ -253,7 +282,7 @@ class Model:
             and task.spec.queue not in self.paused
         ]
 
-    def lease(self, session: bytes, task_id: bytes, token: int) -> None:
+    def lease(self, session: bytes, task_id: bytes, token: int, mode: int) -> None:
         """The machine says this session got this task."""
         task, worker = self.tasks[task_id], self.workers[session]
         assert task in self.can_take(session), (
@@ -265,7 +294,49 @@ class Model:
             worker.credit -= 1
         worker.slots.append((task_id, token))
         task.state, task.attempts = IN_PROGRESS, task.attempts + 1
+        task.lease, task.mode = (session, token, self.clock_ms + lease_ms(task.spec.timeout_ms)), mode
+        is_solo = self.must_run_alone(task) and len(worker.slots) <= worker.capacity
+        assert is_solo == (mode in (RESERVED, ALONE)), "only a last attempt after crashes runs alone"
+        if is_solo:
+            assert (mode == ALONE) == (self.count_leases() == 1), "it waits for the other tasks"
+        if mode == RESERVED:
+            task.lease = (session, token, self.clock_ms + (RESERVED_MS << task.crashes + 1 - CRASH_LIMIT))
+
+    # ------------------------------------------------------------ last attempts
+
+    def must_run_alone(self, task: Task) -> bool:
+        return self.version >= 3 and task.crashes + 1 >= CRASH_LIMIT
+
+    def count_leases(self) -> int:
+        return sum(len(worker.slots) for worker in self.workers.values())
+
+    def holder(self, task: Task) -> Worker:
+        assert task.lease is not None
+        return self.workers[task.lease[0]]
+
+    def withdraw(self, task: Task) -> None:
+        assert task.lease is not None
+        worker, slot = self.workers.get(task.lease[0]), (task.spec.task_id, task.lease[1])
+        if worker is not None and slot in worker.slots:
+            worker.slots.remove(slot)
+        task.state, task.lease, task.attempts = PENDING, None, task.attempts - 1
+
+    def start(self, task: Task) -> None:
+        assert task.lease is not None
+        if task.spec.queue in self.paused:
+            self.withdraw(task)
+            return
+        session, token, _ = task.lease
         task.lease = (session, token, self.clock_ms + lease_ms(task.spec.timeout_ms))
+        task.mode = ALONE if self.count_leases() == 1 else BESIDE
+        self.started.append((session, task.spec.task_id, token))
+
+    def review_reserved(self) -> None:
+        for task in self.tasks.values():
+            if task.is_in(RESERVED) and (self.holder(task).draining or not self.holder(task).capacity):
+                self.withdraw(task)
+            elif task.is_in(RESERVED) and self.count_leases() == 1:
+                self.start(task)
 
     # ------------------------------------------------------------ operators and time
 
@@ -273,6 +344,8 @@ class Model:
         if task_id not in self.tasks:
             return "unknown"
         task = self.tasks[task_id]
+        if task.is_in(RESERVED):
+            self.withdraw(task)
         if not self.live(task_id) or (task.state == IN_PROGRESS and not force):
             return "not now"
         self.end(task, CANCELLED)
@@ -282,6 +355,8 @@ class Model:
         if task_id not in self.tasks:
             return "unknown"
         task = self.tasks[task_id]
+        if task.is_in(RESERVED):
+            self.withdraw(task)
         if not self.live(task_id) or task.state == IN_PROGRESS or (run_now and task.state == BLOCKED):
             return "not now"
         if priority is not None:
@@ -339,7 +414,10 @@ class Model:
         leased = [one for one in self.tasks.values() if one.lease]
         for task in sorted(leased, key=lambda one: (one.lease[2] // 1000, one.born) if one.lease else (0, 0)):
             if task.lease and (task.lease[2] // 1000 + 1) * 1000 <= self.clock_ms:
-                self.conclude(task, Cause.TIMEOUT, -1)
+                if task.is_in(RESERVED):
+                    self.start(task)
+                else:
+                    self.conclude(task, Cause.TIMEOUT, -1)
         due = [
             (one.due_ms, one.born, 0, one)
             for one in self.tasks.values()

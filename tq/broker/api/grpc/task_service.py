@@ -25,6 +25,7 @@ from tq.errors import TaskNotFound, TqError
 from tq.messages import (
     LOCAL,
     Cancel,
+    GetStack,
     GetStats,
     GetTask,
     ListTasks,
@@ -36,6 +37,7 @@ from tq.messages import (
     Submitted,
     TaskPage,
     TaskRef,
+    TaskStack,
     UpdateTask,
     Watch,
     Watching,
@@ -72,6 +74,7 @@ class TaskQueue:
             ),
             "GetTaskStatus": calls.unary(self.get_task_status),
             "CancelTask": unary_handler(calls, pb.CancelTaskRequest, _cancel_of, _cancelled, needs=Cancel),
+            "GetStack": unary_handler(calls, pb.GetStackRequest, _stack_request_of, _stack, needs=GetStack),
             "RetryTask": unary_handler(calls, pb.RetryTaskRequest, _retry_of, _retried, needs=Retry),
             "UpdateTask": unary_handler(calls, pb.UpdateTaskRequest, _update_of, _updated, needs=UpdateTask),
             "ListTasks": unary_handler(calls, pb.ListTasksRequest, _list_of, _page, needs=ListTasks),
@@ -165,6 +168,19 @@ def _cancel_of(message: pb.CancelTaskRequest, _headers: Mapping[str, str]) -> Ca
 
 def _cancelled(_request: Cancel, reply: TaskRef) -> pb.CancelTaskResponse:
     return encode.cancelled(reply)
+
+
+def _stack_request_of(message: pb.GetStackRequest, _headers: Mapping[str, str]) -> GetStack:
+    return GetStack(read_id(message.task_id, "task_id"))
+
+
+def _stack(_request: GetStack, reply: TaskStack) -> pb.TaskStack:
+    return pb.TaskStack(
+        task_id=ids.to_text(reply.task_id),
+        worker_id=reply.worker_id,
+        attempt=reply.attempt,
+        stack=reply.stack,
+    )
 
 
 def _retry_of(message: pb.RetryTaskRequest, _headers: Mapping[str, str]) -> Retry:

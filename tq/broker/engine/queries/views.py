@@ -22,6 +22,7 @@ from tq.task import (
     ATTEMPTS_SHOWN_MAX,
     COMPLETED,
     DEAD_LETTER,
+    LOGS_SHOWN_MAX,
     NO_COUNTERS,
     PENDING,
     Attempt,
@@ -65,7 +66,7 @@ class PageViews:
         """kind number -> reason"""
 
     def of(self, task: LiveTask, progress: tuple[int, str] | None = None) -> TaskView:
-        if task.state != PENDING or task.seq in task.policy.kind.keyed:
+        if task.state != PENDING or task.attempts > 1 or task.seq in task.policy.kind.keyed:
             return live_view(self._machine, task, progress)
         kind = task.policy.kind.number
         reason = self._why_pending.get(kind)
@@ -149,7 +150,7 @@ class ViewReader:
     ) -> TaskView:
         """Add past attempts and the last error to a live view; `whole` adds metadata and payload size."""
         if has_past_attempts(view):
-            past = self._attempts(seq)
+            past = self._attempts(seq, with_logs=whole)
             error = past[-1].error if past else ""
             view = view._replace(attempts=(past + view.attempts)[-ATTEMPTS_SHOWN_MAX:], error=error)
         return self._with_body(view, seq, member, with_payload=with_payload) if whole else view
@@ -166,7 +167,8 @@ class ViewReader:
         if kind is None:
             # The task was deleted and its kind freed after this read was queued.
             return None
-        past = self._attempts(record.seq) if record.attempts > 1 or record.state != COMPLETED else ()
+        has_past = record.attempts > 1 or record.state != COMPLETED
+        past = self._attempts(record.seq, with_logs=whole) if has_past else ()
         view = ended_view(task_id, record, kind, past)
         if record.state == COMPLETED and (with_result or whole):
             result = self._result(record.seq)
@@ -201,9 +203,13 @@ class ViewReader:
     def _result(self, seq: int) -> bytes:
         return self._store.get(Table.RESULT, keys.seq_key(seq)) or b""
 
-    def _attempts(self, seq: int) -> tuple[Attempt, ...]:
+    def _attempts(self, seq: int, *, with_logs: bool = False) -> tuple[Attempt, ...]:
         rows = self._store.scan(Table.ATTEMPT, keys.attempt_key(seq, 0), keys.attempt_key(seq + 1, 0))
-        return tuple(unpack_attempt(value) for _, value in rows)
+        attempts = [unpack_attempt(value) for _, value in rows]
+        logged = [position for position, attempt in enumerate(attempts) if attempt.logs]
+        for position in logged[:-LOGS_SHOWN_MAX] if with_logs else logged:
+            attempts[position] = attempts[position]._replace(logs="")
+        return tuple(attempts)
 
     def _with_body(self, view: TaskView, seq: int, member: Member | None, *, with_payload: bool) -> TaskView:
         key = keys.seq_key(seq)

@@ -22,6 +22,7 @@ from tq.proto import taskqueue_pb2 as pb
 from tq.task import COMPLETED, EndedTask, TaskSpec
 
 SHOWS, CHANGES, SUCCEEDS = "the reply shows its marker", "its state changes", "the call succeeds"
+REFUSES = "the refusal names its worker"
 NEW = new_id()
 
 
@@ -104,6 +105,12 @@ def _tasks():
             Http("POST", f"/tasks/{running}/signals", {"name": "s"}),
             Rpc("SendSignal", workflows_pb2.SendSignalRequest(task_id=running, name="s")),
         ),
+        Case(
+            REFUSES,
+            m.GetStack(RUNNING),
+            Http("GET", f"/tasks/{running}/stack"),
+            Rpc("GetStack", pb.GetStackRequest(task_id=running)),
+        ),
         Case(CHANGES, m.RetryMany((DEAD,)), Http("POST", "/tasks/bulk/retry", {"filter": {}})),
         Case(CHANGES, m.ForgetMany((DONE,)), Http("POST", "/tasks/bulk/delete", {"filter": {}})),
         Case(CHANGES, m.Import((EndedTask(NEW, OURS, COMPLETED),))),
@@ -144,6 +151,7 @@ def _sessions(token):
         ),
         Case(CHANGES, m.SaveStep(step)),
         Case(CHANGES, m.AwaitStep(step, SIGNAL)),
+        Case(SUCCEEDS, m.ReportStack(RUNNING, token)),
         Case(SHOWS, m.LoadSteps(RUNNING, token)),
         Case(CHANGES, m.Emit(RUNNING, token, 1, (b"\x01",))),
         Case(SHOWS, m.ReadStream(RUNNING), Http("GET", f"/tasks/{to_text(RUNNING)}/emitted")),

@@ -16,7 +16,15 @@ from websockets.exceptions import ConnectionClosed
 from lab.processes import wait_until
 from tests.support.samples import SAMPLES, TASK, TASK_ID, Http, Rpc
 from tests.system.broker.api.namespaces.callers import Grpc, Refused
-from tests.system.broker.api.namespaces.cases import CHANGES, SHOWS, SUCCEEDS, Case, cases, registration
+from tests.system.broker.api.namespaces.cases import (
+    CHANGES,
+    REFUSES,
+    SHOWS,
+    SUCCEEDS,
+    Case,
+    cases,
+    registration,
+)
 from tests.system.broker.api.namespaces.tenant import OURS, PENDING_TASKS, RUNNING, THEIRS
 from tests.system.broker.replication.brokers import ANSWER_SECONDS
 from tq import messages as m
@@ -93,6 +101,10 @@ def test_operation_acts_on_the_callers_namespace_alone(cluster, own, request_typ
     assert getattr(case, api, None) is not None, "add a case for this operation and API to cases.py"
     with ExitStack() as stack:
         call = prepare(cluster, own, api, case, stack)
+        if case.evidence is REFUSES:
+            with pytest.raises(Refused, match="worker w "):
+                call()
+            return
         before = own.state() if case.evidence is CHANGES else None
 
         reply = call()

@@ -484,6 +484,15 @@
  */
 
 /**
+ * Where a running task is. `stack` is formatted like a traceback, innermost call last.
+ * @typedef {object} StackShown
+ * @property {string} task_id
+ * @property {string} worker_id
+ * @property {number} attempt
+ * @property {string} stack
+ */
+
+/**
  * @typedef {object} StatsShown
  * @property {number} pending_count
  * @property {number} in_progress_count

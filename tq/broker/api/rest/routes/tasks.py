@@ -41,11 +41,12 @@ from tq.broker.api.rest.models.requests import (
 from tq.broker.api.rest.models.types import OR_NULL, PriorityNumber
 from tq.broker.api.rest.openapi import RESERVED_PATH_ERROR, route_spec
 from tq.broker.api.rest.router import Router
-from tq.errors import BadRequest, BrokerUnavailable, InvalidStatus, TaskNotFound, TqError
+from tq.errors import BadRequest, BrokerUnavailable, InvalidStatus, TaskNotFound, TqError, Unsupported
 from tq.json_views.tasks import (
     CHANGED,
     DECODED_VALUE,
     NAMED_ARGUMENT,
+    STACK,
     SUBMITTED_TASK,
     SUBMITTED_TASKS,
     TASK,
@@ -57,6 +58,7 @@ from tq.messages import (
     Cancel,
     CancelMany,
     ForgetMany,
+    GetStack,
     GetTask,
     ListTasks,
     Push,
@@ -181,6 +183,11 @@ def add_task_routes(api: Router, submits: SubmitHandlers) -> None:
     def retry_task(task_id: bytes, body: RetryBody) -> Retry:
         """Requeue a dead-lettered or cancelled task and reset its counters."""
         return Retry(task_id, -1 if body.max_retries is None else body.max_retries, body.restart)
+
+    @api.translate("GET /tasks/{task_id}/stack", STACK, errors=[TaskNotFound, InvalidStatus, Unsupported])
+    def get_stack(task_id: bytes) -> GetStack:
+        """Ask a running task's worker where the task is. The task keeps running."""
+        return GetStack(task_id)
 
 
 def _is_result_ambiguous(task: TaskView) -> bool:

@@ -1,0 +1,304 @@
+"""Stacks, crashes and logs, with real workers."""
+
+import pytest
+
+from tests.support.waiting import wait_until
+from tq.errors import InvalidStatus
+from tq.messages import CancelMany, GroupDeadLetters
+from tq.task import Cause
+
+STUCK = """
+    import re, threading
+
+    def announce():
+        logging.getLogger("shop").warning("about to wait")
+        open(current().task_id, "w").close()
+
+    def deadlock():
+        secret = "hidden value"
+        lock = threading.Lock()
+        with lock:
+            announce() or lock.acquire()
+
+    async def forever():
+        announce() or await asyncio.Event().wait()
+
+    def backtrack():
+        announce() or re.match("(a+)+b", "a" * 99)
+
+    @app.task
+    def thread():
+        deadlock()
+
+    @app.task
+    async def coroutine():
+        await forever()
+
+    @app.task(kind="thread")
+    async def coroutine_in_thread():
+        await forever()
+
+    @app.task(kind="process")
+    def child():
+        deadlock()
+
+    @app.task(kind="process")
+    async def async_child():
+        await forever()
+
+    @app.task(kind="process")
+    def child_with_gil():
+        backtrack()
+
+    @app.batch(size=1)
+    def batch(items):
+        deadlock()
+
+    @app.task
+    async def blocker():
+        deadlock()
+
+    @app.task
+    def thread_with_gil():
+        backtrack()
+"""
+WHERE = {
+    "thread": "deadlock",
+    "coroutine": "forever",
+    "coroutine_in_thread": "forever",
+    "child": "deadlock",
+    "async_child": "forever",
+    "child_with_gil": "backtrack",
+    "batch": "deadlock",
+    "blocker": "deadlock",
+}
+
+
+def start_stuck(project, name, **options):
+    task_id = project.send(name, *([1] if name == "batch" else []), **options)
+    wait_until((project.directory / task_id).exists, 60)
+    return task_id
+
+
+def first_attempt(project, task_id, has=""):
+    def find():
+        attempts = project.client.get_task(task_id).attempts
+        return attempts and attempts[0].ended_ms and has in attempts[0].error and attempts[0]
+
+    wait_until(find, 60)
+    return find()
+
+
+def check_stack(text, name, function):
+    frames = [line for line in text.splitlines() if line.startswith("  File")]
+    assert frames[0].endswith(f"in {name}") and frames[1].endswith(f"in {function}"), text
+    assert "/tq/worker/" not in text and "hidden value" not in text
+
+
+def stack_in(project, task_id):
+    """Wait until the task has come back from `announce`."""
+    wait_until(lambda: "in announce" not in project.client.get_stack(task_id), 60)
+    return project.client.get_stack(task_id)
+
+
+def test_a_stuck_task_shows_its_stack_on_demand_and_when_it_is_cancelled(project):
+    project.write(STUCK)
+    project.start("--concurrency", "4")
+    for name, function in WHERE.items():
+        task_id = start_stuck(project, name)
+        check_stack(stack_in(project, task_id), name, function)
+        project.client.cancel_task(task_id, force=True)
+        attempt = first_attempt(project, task_id, has="Stack")
+        assert attempt.error.startswith("cancelled while it ran\n\n")
+        check_stack(attempt.error, name, function)
+        assert attempt.logs.endswith("Z WARNING shop: about to wait"), name
+        with pytest.raises(InvalidStatus, match="not running: it ended as cancelled"):
+            project.client.get_stack(task_id)
+
+
+def test_a_timeout_keeps_its_summary_and_its_group_points_at_the_stuck_line(project):
+    project.write(STUCK)
+    project.start("--concurrency", "4")
+    task_ids = {name: project.send(name, timeout=2) for name in ("thread", "coroutine", "child")}
+    for name, task_id in task_ids.items():
+        error = project.finished(task_id).error
+        assert error.startswith(f"jobs.{name} ran longer than its time limit")
+        check_stack(error, name, WHERE[name])
+    groups = project.client.call(GroupDeadLetters(queue=project.queue)).groups
+    assert sorted(group.location.partition(" in ")[2] for group in groups) == [
+        "deadlock",
+        "deadlock",
+        "forever",
+    ]
+
+
+def test_the_lease_keeper_answers_for_a_worker_that_cannot_release_the_gil(project):
+    project.write(STUCK)
+    worker = project.start("--heartbeat-interval", "1")
+    task_id = start_stuck(project, "thread_with_gil")
+    worker.wait_for_event("worker_stalled")
+    check_stack(project.client.get_stack(task_id), "thread_with_gil", "backtrack")
+    project.client.cancel_task(task_id, force=True)
+    attempt = first_attempt(project, task_id, has="Stack")
+    check_stack(attempt.error, "thread_with_gil", "backtrack")
+    assert "about to wait" in attempt.logs
+    worker.kill()
+
+
+CRASHES = """
+    import ctypes, resource
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+
+    def die(how):
+        logging.warning("dying by %s", how)
+        {"segfault": lambda: ctypes.string_at(0), "abort": os.abort, "exit": lambda: os._exit(7),
+         "kill": lambda: os.kill(os.getpid(), 9)}[how]()
+
+    def work(how):
+        with open(f"started-{current().task_id}", "w"):
+            while not os.path.exists("go" if how else "finish"):
+                time.sleep(0.02)
+        return how and die(how)
+
+    @app.task
+    def thread(how):
+        work(how)
+
+    @app.task
+    async def coroutine(how):
+        await asyncio.to_thread(work, "") if not how else die(how)
+
+    @app.task(kind="process")
+    def child(how):
+        die(how)
+
+    @app.batch(size=2, wait=0.05)
+    def batch(items):
+        work("")
+"""
+
+
+def wait_until_started(project, count):
+    wait_until(lambda: len(list(project.directory.glob("started-*"))) >= count, 60)
+
+
+def test_the_crash_of_a_child_process_is_recorded(project):
+    project.write(CRASHES)
+    project.start("--concurrency", "2")
+    expected = {"segfault": "(SIGSEGV)", "abort": "(SIGABRT)", "exit": "code 7", "kill": "(SIGKILL)"}
+    for how, text in expected.items():
+        task_id = project.send("child", how)
+        attempt = first_attempt(project, task_id)
+        project.client.call(CancelMany(queue=project.queue, force=True))
+        assert attempt.cause == Cause.CRASH and text in attempt.error.partition("\n")[0]
+        assert attempt.logs.endswith(f"dying by {how}")
+        if how in ("segfault", "abort"):
+            check_stack(attempt.error, "child", "die")
+
+
+@pytest.mark.parametrize("name", ["thread", "coroutine"])
+def test_a_crash_of_the_worker_is_blamed_on_the_task_that_caused_it(project, name):
+    project.write(CRASHES)
+    project.start("--concurrency", "8")
+    neighbours = [project.send("thread", ""), project.send("batch", 1)]
+    wait_until_started(project, 2)
+    (project.directory / "go").touch()
+    culprit = project.send(name, "segfault")
+
+    attempt = first_attempt(project, culprit)
+    assert attempt.cause == Cause.CRASH and attempt.logs.endswith("dying by segfault")
+    assert attempt.error.startswith(
+        "the worker process was killed by signal 11 (SIGSEGV)\n\nThis task caused"
+    )
+    assert "in die\n" in attempt.error
+    for task_id in neighbours:
+        attempt = first_attempt(project, task_id)
+        assert attempt.cause == Cause.RELEASED and f"it ran beside task {culprit}" in attempt.error
+
+
+def test_healthy_tasks_outlive_a_neighbour_that_kills_their_worker_without_a_trace(project):
+    project.write(CRASHES)
+    project.start("--concurrency", "8", "--graceful-shutdown-timeout", "1", "--max-tasks", "1000")
+    healthy = [project.send("thread", "") for _ in range(3)]
+    wait_until_started(project, 3)
+    (project.directory / "go").touch()
+    poison = project.send("thread", "kill")
+
+    wait_until(lambda: "starts no other task" in project.client.get_task(healthy[0]).state_reason, 90)
+    assert "must run alone" in project.client.get_task(poison).state_reason
+    (project.directory / "finish").touch()
+
+    assert (
+        "3 times; the last time: the worker process was killed by signal 9"
+        in project.finished(poison).state_reason
+    )
+    assert [project.finished(each).status for each in healthy] == ["completed"] * 3
+    assert "one of 4 tasks" in first_attempt(project, healthy[0]).error
+
+
+LOGS = """
+    log = logging.getLogger("shop")
+    log.propagate = False
+    log.addHandler(logging.NullHandler())
+    log.addFilter(lambda record: setattr(record, "msg", record.msg.replace("4111", "****")) or True)
+
+    def chatter():
+        for number in range(100):
+            log.info("line %d of card 4111\\nforged", number)
+        log.debug("below the level")
+        print("printed")
+        current().logger.info("fetched", pages=2, password="p")
+
+    @app.task
+    def thread(fails):
+        chatter()
+        assert not fails
+
+    @app.task
+    async def coroutine(fails):
+        await asyncio.to_thread(chatter)
+        assert not fails
+
+    @app.task(kind="process")
+    def child(fails):
+        chatter()
+        assert not fails
+
+    @app.batch(size=1, kind="process")
+    def batch(items):
+        chatter()
+        return [ValueError() if fails else None for fails in items]
+"""
+
+
+def test_a_failed_attempt_keeps_its_last_log_lines(project):
+    project.write(LOGS)
+    project.start("--concurrency", "2")
+    for name in ("thread", "coroutine", "child", "batch"):
+        lines = [
+            line.partition(" ")[2]
+            for line in project.finished(project.send(name, True)).attempts[0].logs.split("\n")
+        ]
+        assert len(lines) == 50 and lines[0] == "INFO shop: line 52 of card ****\\nforged", name
+        assert lines[-2:] == ["INFO stdout: printed", "INFO task: fetched pages=2"]
+        assert project.finished(project.send(name, False)).attempts[0].logs == ""
+    assert not any(
+        each.logs for task in project.client.list_tasks(queue=project.queue) for each in task.attempts
+    )
+
+
+ENCRYPTED = """
+    from tq import Encryption
+    app = App("127.0.0.1:1", encryption=Encryption({"k": bytes(range(32))}))
+"""
+
+
+@pytest.mark.parametrize(
+    ("header", "flags"), [("", ["--discard-task-logs"]), (ENCRYPTED, [])], ids=["off", "encrypted"]
+)
+def test_no_logs_are_stored_if_they_are_turned_off_or_the_task_is_encrypted(project, header, flags):
+    project.write(header + LOGS)
+    project.start("--concurrency", "1", *flags)
+    for name in ("thread", "child"):
+        attempt = project.finished(project.send(name, True)).attempts[0]
+        assert attempt.error.startswith("AssertionError") and attempt.logs == ""
