@@ -25,6 +25,7 @@ nav:
       - Write durable tasks: durable-tasks.md
       - Flow control: flow-control.md
       - Streaming output and progress: streams.md
+      - Debugging a task: debugging.md
       - Calling a rate-limited API: rate-limited-api.md
       - Schedules: schedules.md
       - Python clients: client.md

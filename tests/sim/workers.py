@@ -24,7 +24,7 @@ from tq.messages import (
     Settled,
     SettleItem,
 )
-from tq.task import Cause, Limit
+from tq.task import CRASH_LIMIT, Cause, Limit
 
 HEARTBEAT_SECONDS = 1.0
 LOOK_SECONDS = 0.3
@@ -33,6 +33,8 @@ RUN_SECONDS = (0.002, 0.2)
 CAPACITY = 2
 PREFETCH = 14
 CAUSES = (Cause.DONE,) * 9 + (Cause.ERROR,)
+POISON_SHARE = 64
+"""One task in this many crashes twice, so that its last attempt runs alone."""
 VENDOR_OUTCOMES = ((Cause.DONE, ""), (Cause.ERROR, "")) * 3 + ((Cause.SNOOZED, "api"), (Cause.ERROR, "*"))
 """The (cause, pause) of tasks with a breaker."""
 
@@ -73,6 +75,7 @@ class Worker:
         self._prefetched: list[Lease] = []
         self._unconfirmed: list[Lease] = []
         self._limit = 0
+        self._poisoned: set[Lease] = set()
         self._with_breaker: set[Lease] = set()
         self._finished: dict[Lease, SettleItem] = {}
         self._sent: set[Lease] = set()
@@ -185,6 +188,9 @@ class Worker:
                 if lease in self._running or lease in self._finished or lease in self._prefetched:
                     continue
                 self._history.counts["deliveries"] += 1
+                self._history.counts["last attempts"] += task.is_isolated and task.attempt >= CRASH_LIMIT
+                if task.task_id[-1] % POISON_SHARE == 0 and task.attempt < CRASH_LIMIT:
+                    self._poisoned.add(lease)
                 if task.limits & Limit.BREAKER:
                     self._with_breaker.add(lease)
                 if task.is_prefetched:
@@ -232,6 +238,8 @@ class Worker:
         if item is None and lease in self._with_breaker:
             cause, pause = self._rng.choice(VENDOR_OUTCOMES)
             item = SettleItem(*lease, int(cause), delay_ms=200, pause=pause)
+        if item is None and lease in self._poisoned:
+            item = SettleItem(*lease, int(Cause.CRASH), error="it crashed", logs="its last line")
         self._finished[lease] = item or SettleItem(*lease, int(self._rng.choice(CAUSES)), delay_ms=200)
         self._fill_slots()
         self._settle()

@@ -7,9 +7,8 @@ import pytest
 from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
 from tests.support.waiting import async_wait_until
 from tq.broker.engine.backend import EngineSettings
-from tq.broker.engine.dispatcher import LAST_ISOLATION_SECONDS
 from tq.errors import InvalidStatus, Unsupported
-from tq.messages import Cancel, GetTask, Prefetch, SetCapacity, UpdateTask
+from tq.messages import Cancel, GetTask, Prefetch, SetCapacity, Settle, SettleItem, UpdateTask
 from tq.task import CANCELLED, CRASH_LIMIT, PENDING
 
 
@@ -55,7 +54,7 @@ async def test_the_leader_ends_an_isolation_without_the_workers_help(engine):
     assert [len((await other.next()).tasks) for _ in range(3)] == [1, 1, 1]
 
 
-async def test_the_last_attempt_before_the_crash_limit_is_isolated_for_longer(engine):
+async def test_the_last_attempt_before_the_crash_limit_runs_alone(engine):
     await engine.submit(spec(), spec())
     for _ in range(CRASH_LIMIT - 1):
         worker = await engine.worker(capacity=2)
@@ -63,12 +62,13 @@ async def test_the_last_attempt_before_the_crash_limit_is_isolated_for_longer(en
         engine.backend.disconnected(worker)
         engine.clock.advance(60_000)
         await engine.backend.catch_up()
-    loop = asyncio.get_running_loop()
-    before_s = loop.time()
+    worker = await engine.worker(capacity=2)
 
-    await (await engine.worker(capacity=2)).delivered(2)
+    (first,) = (await worker.next()).tasks
+    await engine.call(Settle((SettleItem(*first[:2]),)), worker)
+    (second,) = (await worker.next()).tasks
 
-    assert loop.time() - before_s > LAST_ISOLATION_SECONDS / 2  # a busy machine only adds to it
+    assert first.is_isolated and second.is_isolated and second.token > first.token
 
 
 async def test_the_end_of_an_isolation_leaves_a_waiting_task_prefetched(engine):

@@ -19,7 +19,8 @@ def running(version=3):
 
 
 def stored(it):
-    return [unpack_attempt(row)[-2:] for row in it.node.rows.tables[Table.ATTEMPT].values()]
+    attempts = map(unpack_attempt, it.node.rows.tables[Table.ATTEMPT].values())
+    return [(attempt.error, attempt.logs) for attempt in attempts]
 
 
 def report(it, token, error="stopped\n\nthe stack", logs="a line"):

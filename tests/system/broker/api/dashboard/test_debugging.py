@@ -1,0 +1,33 @@
+"""A task's stack and logs on its page."""
+
+from lab.processes import start_worker
+from tests.system.broker.api.dashboard.site import eventually
+
+JOBS = """
+import logging, threading
+from tq import App
+app = App()
+
+def wait_for_stock():
+    threading.Event().wait()
+
+@app.task(queue="debugging")
+def reserve():
+    logging.getLogger("shop").warning("<img src=x onerror='window.hacked=1'> \\x1b[31m")
+    open(__file__ + ".started", "w").close()
+    wait_for_stock()
+"""
+
+
+def test_a_stuck_task_shows_its_stack_and_once_cancelled_its_logs(tab, site, tmp_path):
+    (tmp_path / "jobs.py").write_text(JOBS)
+    task_id = site.client.submit_task("jobs.reserve", b"{}", queue="debugging")
+    with start_worker(tmp_path, site.address, "jobs:app", python_path=tmp_path):
+        eventually((tmp_path / "jobs.py.started").exists, "the task did not start")
+        tab.open(f"/tasks/{task_id}", "task")
+        tab.find("show-stack").click()
+        assert "in reserve" in tab.find("stack").inner_text()
+
+        site.client.cancel_task(task_id, force=True)
+        assert "shop: <img src=x onerror='window.hacked=1'> \\u{1b}[31m" in tab.find("logs").inner_text()
+        assert tab.find("show-stack").count() == 0

@@ -1,0 +1,93 @@
+"""How a death is described and attributed, and the bounds on stacks and logs."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tq.messages import Delivery
+from tq.task import LOG_CHARS_MAX, Cause
+from tq.worker.concurrency.cgroups import ControlGroup
+from tq.worker.diagnostics.crash_file import CrashFile, parse_dump
+from tq.worker.diagnostics.exits import SAMPLES_KEPT, OomWatch, describe_exit
+from tq.worker.diagnostics.stacks import FRAMES_MAX, Frame, format_stack
+from tq.worker.diagnostics.task_logs import join_lines
+from tq.worker.lease_keeper.attribution import Snapshot, blame
+
+DUMP = """Fatal Python error: Segmentation fault
+
+Thread 0x01 (most recent call first):
+  File "/app/jobs.py", line 9 in other
+
+Current thread 0x02 [tq-loop] (most recent call first):
+  File "/app/gr\\xf6\\xdfe.py", line ??? in helper
+  File "/app/jobs.py", line 5 in parse
+"""
+
+
+def lease(number, task_type, **fields):
+    return Delivery(bytes([number]) * 16, 1, task_type, b"", 1, 1_000, "default", 150, 0, 3)._replace(
+        **fields
+    )
+
+
+@pytest.mark.parametrize(
+    ("groups", "path"),
+    [
+        ("0::/shop", "sys/fs/cgroup/shop/memory.events"),
+        ("4:memory:/shop", "sys/fs/cgroup/memory/shop/memory.oom_control"),
+        ("0::/", "proc/vmstat"),
+    ],
+)
+def test_a_sigkill_is_out_of_memory_only_if_the_kernel_has_just_counted_one(tmp_path, groups, path):
+    for name, text in (("proc/self/cgroup", groups), (path, "oom_kill 3")):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    oom = OomWatch(ControlGroup(tmp_path).count_oom_kills)
+    (tmp_path / path).write_text("oom_kill 4")
+    oom.sample()
+    assert describe_exit(-9, oom).endswith("(SIGKILL): out of memory")
+    assert describe_exit(-11, oom).endswith("(SIGSEGV)")
+    for _ in range(SAMPLES_KEPT):
+        oom.sample()
+    assert describe_exit(-9, oom).endswith("not by the kernel's OOM killer")
+
+
+def test_tasks_of_one_type_on_an_event_loop_share_the_blame():
+    snapshot = Snapshot(parse_dump(DUMP), {}, [["/app/jobs.py", "parse", "parse"]])
+    leases = [lease(1, "parse"), lease(2, "parse", is_isolated=True), lease(3, "other")]
+
+    first, isolated, other = blame(
+        snapshot, "died", [*leases, lease(4, "parse", is_prefetched=True)], frozenset()
+    )
+
+    assert [first.cause, isolated.cause, other.cause] == [Cause.CRASH, Cause.LEASE_LOST, Cause.RELEASED]
+    assert "One of 2 running tasks" in first.error and first.error.endswith(
+        '"/app/größe.py", line 0, in helper'
+    )
+
+
+def test_a_deep_stack_loses_its_middle():
+    lines = format_stack([Frame("/app/jobs.py", number, "f") for number in range(1_000)]).splitlines()
+    assert len(lines) == FRAMES_MAX + 2 and "line 0," in lines[1] and "line 999," in lines[-1]
+
+
+def test_long_logs_lose_their_first_lines():
+    text = join_lines(f"{number}:{'x' * 900}" for number in range(40))
+    assert len(text) <= LOG_CHARS_MAX and [line[:3] for line in text.split("\n")] == [
+        f"{n}:" for n in range(32, 40)
+    ]
+
+
+def test_the_latest_lines_outlive_their_process_after_the_ring_has_wrapped():
+    file = CrashFile.create()
+    source = f"""
+from tq.worker.diagnostics.crash_file import CrashFile, CrashRecorder
+recorder = CrashRecorder(CrashFile({file.fd}), dumps_all_threads=False)
+for number in range(20_000):
+    recorder.add_line(bytes(16), number % 2, f"é {{number}}")
+"""
+    subprocess.run([sys.executable, "-c", source], pass_fds=[file.fd], check=True)
+    lines = file.read_lines(bytes(16), 1)
+    file.close()
+    assert len(lines) > 1_000 and lines == [f"é {number}" for number in range(1, 20_000, 2)][-len(lines) :]
