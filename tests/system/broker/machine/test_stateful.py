@@ -302,7 +302,11 @@ class Comparison(RuleBasedStateMachine):
         self.do(command, lambda: self.model.settle(session_id, items), ends)
 
     def crash(self, data: st.DataObject, ends: bool) -> None:
-        """Crash the latest running task, so that last attempts are common."""
+        """Crash the latest running task up to twice, so that last attempts are common."""
+        self.crash_once(data, True)
+        self.crash_once(data, ends)
+
+    def crash_once(self, data: st.DataObject, ends: bool) -> None:
         if held := [one for one in self.leases if self.model.holds(*one)]:
             session_id, task_id, token = held[-1]
             cause = int(data.draw(st.sampled_from((Cause.CRASH, Cause.LEASE_LOST))))

@@ -29,6 +29,7 @@ import {
   setPriority,
   closeObsoleteDialog,
 } from './task_actions.js';
+import { logsSection, stackSection, stackState } from './task_debugging.js';
 import { facts } from './task_facts.js';
 import { followOutput, newOutput, outputSection } from './task_output.js';
 import { stepsSection } from './task_steps.js';
@@ -48,6 +49,7 @@ import { loadTree, workflowGraph } from './workflow_graph.js';
  *   pages: import('./workflow_graph.js').Pages, stepOffsets: number[], hasTimelines: boolean,
  *   unfolded: Set<string>, named: Task['named_arguments'], payloadStatus: string,
  *   output: import('./task_output.js').Output} &
+ *   stack: import('./task_debugging.js').StackState} &
  *   import('./task_actions.js').DialogState} State
  */
 
@@ -75,6 +77,7 @@ export const task = {
     named: undefined,
     payloadStatus: '',
     output: newOutput(),
+    stack: stackState(),
   }),
   refreshMs: REFRESH_MS,
   load,
@@ -184,7 +187,10 @@ function draw(view, loaded, state) {
     head(view, loaded, state),
     reason(loaded, state.output.progress),
     ...[outputSection(state.output)].filter((node) => node !== null),
+    reason(loaded),
+    ...stackSection(view, found, state.stack),
     ...(isComposite(tree) ? [] : [timeline(found, events, state.unfolded, view.redraw)]),
+    ...logsSection(found),
     ...(tree === null || tree.node.members === 0 ? [] : [workflowGraph(view, tree, state.pages)]),
     h(
       'div',
