@@ -134,7 +134,7 @@ def test_a_timeout_keeps_its_summary_and_its_group_points_at_the_stuck_line(proj
 
 def test_the_lease_keeper_answers_for_a_worker_that_cannot_release_the_gil(project):
     project.write(STUCK)
-    worker = project.start("--heartbeat-interval", "1")
+    worker = project.start()
     task_id = start_stuck(project, "thread_with_gil")
     worker.wait_for_event("worker_stalled")
     check_stack(project.client.get_stack(task_id), "thread_with_gil", "backtrack")

@@ -140,6 +140,7 @@ export const steps = (id, offset, signal) =>
 
 /** @param {string} id @param {Signal} [signal] @returns {Promise<import('./schemas.js').TimelineShown>} */
 export const timeline = (id, signal) => call('GET', `${API}/tasks/${part(id)}/timeline`, { signal });
+
 /** @param {string} id @returns {Promise<import('./schemas.js').StackShown>} */
 export const stack = (id) => call('GET', `${API}/tasks/${part(id)}/stack`);
 
