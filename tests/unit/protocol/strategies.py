@@ -535,6 +535,8 @@ requests = st.one_of(
         lines,
         numbers,
         lines,
+        release=st.sampled_from(["", "v1"]),
+        parameters=st.just(()),
         queue_weights=st.lists(st.tuples(names, st.integers(1, 1000)), max_size=1).map(tuple),
     ),
     st.builds(

@@ -48,7 +48,7 @@ import { loadTree, workflowGraph } from './workflow_graph.js';
  * @typedef {{payload: Part, result: Part, isEnded: boolean, socket: WebSocket|null, hasWorkflows: boolean,
  *   pages: import('./workflow_graph.js').Pages, stepOffsets: number[], hasTimelines: boolean,
  *   unfolded: Set<string>, named: Task['named_arguments'], payloadStatus: string,
- *   output: import('./task_output.js').Output} &
+ *   output: import('./task_output.js').Output,
  *   stack: import('./task_debugging.js').StackState} &
  *   import('./task_actions.js').DialogState} State
  */
@@ -187,7 +187,6 @@ function draw(view, loaded, state) {
     head(view, loaded, state),
     reason(loaded, state.output.progress),
     ...[outputSection(state.output)].filter((node) => node !== null),
-    reason(loaded),
     ...stackSection(view, found, state.stack),
     ...(isComposite(tree) ? [] : [timeline(found, events, state.unfolded, view.redraw)]),
     ...logsSection(found),
