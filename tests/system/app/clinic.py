@@ -6,7 +6,7 @@ import os
 import tq
 
 PLACES = """argument keyword result step exception attribute signal child compensation raw raw_result group
-json_result schedule declared debounce unique prepared async process"""
+json_result schedule declared debounce unique prepared async process emitted"""
 SECRETS = {place: hashlib.sha256(place.encode()).hexdigest() for place in PLACES.split()}
 KEY = b"clinic-key-material-0123456789ab"
 
@@ -48,6 +48,7 @@ def make_app(address=None, *, is_encrypted=True):
     def durable():
         ctx = tq.current()
         found = [ctx.step("read", SECRETS.get, "step")]
+        ctx.emit(SECRETS["emitted"])
         ctx.compensate("undo", echo.si(SECRETS["compensation"]))
         try:
             ctx.step("charge", decline)

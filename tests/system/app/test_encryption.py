@@ -49,6 +49,7 @@ def use_every_feature(app):
         app.submit_many([echo.prepare(SECRETS["prepared"])])[0]: secrets("prepared"),
     }
     assert [handle.result(TIMEOUT_S) for handle in expected] == list(expected.values())
+    assert list(durable.stream()) == secrets("emitted")
     return plain, durable
 
 

@@ -1,0 +1,74 @@
+"""Waiting for a stream's items, and the size of its pages."""
+
+import pytest
+
+from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
+from tq.broker.engine import streams
+from tq.errors import BrokerUnavailable, NotLeader
+from tq.limits import GET_WAIT_MS_MAX
+from tq.messages import Emit, GetTask, Heartbeat, ReadStream, Settle, SettleItem, StreamPage
+from tq.task import COMPLETED, IN_PROGRESS, Cause
+
+
+@pytest.fixture
+async def engine():
+    async with running_engine() as engine:
+        yield engine
+
+
+@pytest.fixture
+async def worker(engine):
+    return await engine.worker()
+
+
+@pytest.fixture
+async def task(engine, worker):
+    await engine.submit(spec())
+    return (await worker.delivered(1))[0]
+
+
+def waiting(task, after=0):
+    return ReadStream(task.task_id, after, GET_WAIT_MS_MAX)
+
+
+async def test_every_reader_is_woken_by_a_value_and_by_the_end(engine, worker, task):
+    readers = [engine.begin(waiting(task), FakePeer()) for _ in range(3)]
+    await engine.call(Emit(*task[:2], 0, (b"a",)))
+    assert [await each for each in readers] == [StreamPage(1, IN_PROGRESS, 0, (b"a",))] * 3
+
+    reader = engine.begin(waiting(task, 1))
+    await engine.call(Settle((SettleItem(*task[:2]),)), worker)
+    assert await reader == StreamPage(1, COMPLETED)
+
+
+async def test_a_wait_ends_with_its_connection_and_with_the_leadership(engine, task):
+    peer = FakePeer()
+    leaving, staying = engine.begin(waiting(task), peer), engine.begin(waiting(task), FakePeer())
+    engine.backend.disconnected(peer)
+    with pytest.raises(BrokerUnavailable, match="disconnected"):
+        await leaving
+    assert not staying.done()
+
+    engine.backend.default.on_leadership_change(False)
+    with pytest.raises(NotLeader):
+        await staying
+
+
+@pytest.mark.parametrize(("bound", "value"), [("PAGE_BYTES_MAX", 2), ("PAGE_SEGMENTS_MAX", 2)])
+async def test_pages_are_bounded_and_leave_no_gap(engine, task, monkeypatch, bound, value):
+    monkeypatch.setattr(streams, bound, value)
+    values = [bytes([number]) for number in range(15)]
+    for offset in range(0, len(values), 3):
+        await engine.call(Emit(*task[:2], offset, tuple(values[offset : offset + 3])))
+    for after in range(len(values)):
+        page = await engine.call(ReadStream(task.task_id, after))
+        assert 0 < len(page.values) <= 6
+        assert list(page.values) == values[after : after + len(page.values)]
+
+
+async def test_a_retry_on_the_same_worker_begins_without_progress(engine, worker, task):
+    await engine.call(Heartbeat(progress=((task.task_id, 900, "nearly"),)), worker)
+    assert (await engine.call(ReadStream(task.task_id))).progress == (900, "nearly")
+    await engine.call(Settle((SettleItem(*task[:2], Cause.ERROR, delay_ms=0),)), worker)
+    await worker.delivered(1)
+    assert (await engine.call(GetTask(task.task_id))).progress is None
