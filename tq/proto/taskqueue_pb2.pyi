@@ -509,7 +509,7 @@ class GetStatsRequest(_message.Message):
     def __init__(self, consistency: _Optional[_Union[Consistency, str]] = ...) -> None: ...
 
 class Stats(_message.Message):
-    __slots__ = ("pending_count", "in_progress_count", "scheduled_count", "blocked_count", "retrying_count", "completed_count", "dead_letter_count", "cancelled_count", "expired_count", "completed_last_hour", "failed_last_hour", "worker_count", "avg_processing_time_ms", "oldest_pending_age_ms", "queue_depth_by_priority", "queues", "durability", "omitted_queues", "propagated_count", "workers_needing_slots")
+    __slots__ = ("pending_count", "in_progress_count", "scheduled_count", "blocked_count", "retrying_count", "completed_count", "dead_letter_count", "cancelled_count", "expired_count", "completed_last_hour", "failed_last_hour", "worker_count", "avg_processing_time_ms", "oldest_pending_age_ms", "queue_depth_by_priority", "queues", "durability", "omitted_queues", "propagated_count", "workers_needing_slots", "longest_running", "paused_keys", "broken_keys", "closed_limits")
     PENDING_COUNT_FIELD_NUMBER: _ClassVar[int]
     IN_PROGRESS_COUNT_FIELD_NUMBER: _ClassVar[int]
     SCHEDULED_COUNT_FIELD_NUMBER: _ClassVar[int]
@@ -530,6 +530,10 @@ class Stats(_message.Message):
     OMITTED_QUEUES_FIELD_NUMBER: _ClassVar[int]
     PROPAGATED_COUNT_FIELD_NUMBER: _ClassVar[int]
     WORKERS_NEEDING_SLOTS_FIELD_NUMBER: _ClassVar[int]
+    LONGEST_RUNNING_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_KEYS_FIELD_NUMBER: _ClassVar[int]
+    BROKEN_KEYS_FIELD_NUMBER: _ClassVar[int]
+    CLOSED_LIMITS_FIELD_NUMBER: _ClassVar[int]
     pending_count: int
     in_progress_count: int
     scheduled_count: int
@@ -550,7 +554,23 @@ class Stats(_message.Message):
     omitted_queues: int
     propagated_count: int
     workers_needing_slots: int
-    def __init__(self, pending_count: _Optional[int] = ..., in_progress_count: _Optional[int] = ..., scheduled_count: _Optional[int] = ..., blocked_count: _Optional[int] = ..., retrying_count: _Optional[int] = ..., completed_count: _Optional[int] = ..., dead_letter_count: _Optional[int] = ..., cancelled_count: _Optional[int] = ..., expired_count: _Optional[int] = ..., completed_last_hour: _Optional[int] = ..., failed_last_hour: _Optional[int] = ..., worker_count: _Optional[int] = ..., avg_processing_time_ms: _Optional[int] = ..., oldest_pending_age_ms: _Optional[int] = ..., queue_depth_by_priority: _Optional[_Union[PriorityDepths, _Mapping]] = ..., queues: _Optional[_Iterable[_Union[QueueStats, _Mapping]]] = ..., durability: _Optional[str] = ..., omitted_queues: _Optional[int] = ..., propagated_count: _Optional[int] = ..., workers_needing_slots: _Optional[int] = ...) -> None: ...
+    longest_running: RunningTask
+    paused_keys: int
+    broken_keys: int
+    closed_limits: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, pending_count: _Optional[int] = ..., in_progress_count: _Optional[int] = ..., scheduled_count: _Optional[int] = ..., blocked_count: _Optional[int] = ..., retrying_count: _Optional[int] = ..., completed_count: _Optional[int] = ..., dead_letter_count: _Optional[int] = ..., cancelled_count: _Optional[int] = ..., expired_count: _Optional[int] = ..., completed_last_hour: _Optional[int] = ..., failed_last_hour: _Optional[int] = ..., worker_count: _Optional[int] = ..., avg_processing_time_ms: _Optional[int] = ..., oldest_pending_age_ms: _Optional[int] = ..., queue_depth_by_priority: _Optional[_Union[PriorityDepths, _Mapping]] = ..., queues: _Optional[_Iterable[_Union[QueueStats, _Mapping]]] = ..., durability: _Optional[str] = ..., omitted_queues: _Optional[int] = ..., propagated_count: _Optional[int] = ..., workers_needing_slots: _Optional[int] = ..., longest_running: _Optional[_Union[RunningTask, _Mapping]] = ..., paused_keys: _Optional[int] = ..., broken_keys: _Optional[int] = ..., closed_limits: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class RunningTask(_message.Message):
+    __slots__ = ("task_id", "task_type", "worker_id", "running_ms")
+    TASK_ID_FIELD_NUMBER: _ClassVar[int]
+    TASK_TYPE_FIELD_NUMBER: _ClassVar[int]
+    WORKER_ID_FIELD_NUMBER: _ClassVar[int]
+    RUNNING_MS_FIELD_NUMBER: _ClassVar[int]
+    task_id: str
+    task_type: str
+    worker_id: str
+    running_ms: int
+    def __init__(self, task_id: _Optional[str] = ..., task_type: _Optional[str] = ..., worker_id: _Optional[str] = ..., running_ms: _Optional[int] = ...) -> None: ...
 
 class PriorityDepths(_message.Message):
     __slots__ = ("high", "normal", "low")

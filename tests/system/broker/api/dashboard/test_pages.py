@@ -112,13 +112,13 @@ def test_invisible_names_are_shown_and_searched_as_escapes(tab: Tab, site: Site)
 
 def test_invalid_url_parameters_are_reported(tab: Tab) -> None:
     for page, query, named in (
-        ("overview", "x=1", "“x” is not a known parameter; this page takes none"),
-        ("workers", "queue=mail", "“queue” is not a known parameter; use worker, sort"),
+        ("limits", "x=1", "“x” is not a known parameter; this page takes none"),
+        ("workers", "queue=mail", "“queue” is not a known parameter; use worker, release, sort"),
         ("queues", "queue=mail", "“queue” is not a known parameter; use sort"),
         ("queues", "sort=constructor", "sort “constructor” must be one of -queue"),
         ("cluster", "node=n1", "“node” is not a known parameter"),
     ):
-        tab.open(f"/{'' if page == 'overview' else page}?{query}", page)
+        tab.open(f"/{page}?{query}", page)
         assert named in tab.find("notice-asked").inner_text()
         tab.find("clear-asked").click()
         tab.find("notice-asked").wait_for(state="detached")

@@ -8,7 +8,7 @@ import { h, s } from '../app/dom.js';
 import { count, duration, escapeName, pluralize, statusLabel } from '../app/format.js';
 import { ago, full } from '../components/time.js';
 import { timeAxis } from '../components/time_axis.js';
-import { taskLink, workerLink } from './links.js';
+import { releaseLink, taskLink, workerLink } from './links.js';
 import { attemptDetails } from './task_attempt.js';
 import { entriesOf, eventsOfAttempts, hasFailed, rowsOf, UNFOLD_ROWS } from './timeline_rows.js';
 
@@ -147,7 +147,13 @@ function eventRow(entry, context) {
       'data-test': isAttempt ? 'attempt' : null,
       'data-outcome': event.outcome === 'running' ? null : event.outcome,
     },
-    h('div', { class: 'what' }, title(event), ' ', h('span', { class: 'faint' }, remarks(event))),
+    h(
+      'div',
+      { class: 'what' },
+      title(event),
+      ' ',
+      h('span', { class: 'faint' }, remarks(event, attempt?.release)),
+    ),
     h(
       'div',
       { class: 'length', title: event.started_at && `${full(event.started_at)} (${offset})` },
@@ -172,15 +178,15 @@ function title(event) {
   return h('strong', null, status.slice(0, 1).toUpperCase() + status.slice(1));
 }
 
-/** @param {TimelineEvent} event @returns {import('../app/dom.js').Child[]} */
-function remarks(event) {
+/** @param {TimelineEvent} event @param {string} [release] @returns {import('../app/dom.js').Child[]} */
+function remarks(event, release) {
   const isOpen = event.ended_at === null;
   const words = event.kind === 'ended' ? '' : (event.outcome ?? '').replaceAll('_', ' ');
   const outcome = h('span', { class: hasFailed(event) ? 'bad-text' : null }, words);
   if (event.kind === 'run') {
     const worker = workerLink(event.worker_id);
     worker.title += `, fencing token ${event.fencing_token}`;
-    return [outcome, ' on ', worker];
+    return [outcome, ' on ', worker, ...(release ? [', release ', releaseLink(release)] : [])];
   }
   const verb = event.kind === 'signal' || event.kind === 'call' ? 'times out ' : 'ends ';
   return [

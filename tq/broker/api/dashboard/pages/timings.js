@@ -10,6 +10,7 @@ import { oneOf, validName } from '../components/query_validation.js';
 import { dataTable, nextOrder, orderOf, ordersOf, sorted } from '../components/table.js';
 import { errorRate } from './error_rate.js';
 import { runTimeChart, throughputChart, windowLinks, WINDOWS } from './history.js';
+import { typeName } from './links.js';
 
 /** @typedef {import('../app/schemas.js').TimingsShown} Timings */
 /** @typedef {Timings['task_types'][number]} Row */
@@ -115,7 +116,7 @@ function chartedTypes(view, type) {
 function chartLink({ route }, type) {
   const href = address('/timings', { ...Object.fromEntries(route.query), task_type: type });
   if (type === '') return h('a', { href, 'data-link': true }, 'all types');
-  return h('a', { class: 'name', href, 'data-link': true, title: escapeName(type) }, escapeName(type));
+  return h('a', { class: 'name', href, 'data-link': true, title: escapeName(type) }, typeName(type));
 }
 
 /** @type {import('../components/table.js').Column<Row>[]} */
