@@ -38,7 +38,7 @@ WITHOUT_COVERAGE := tests/system/e2e tests/faults/cluster tests/faults/app $(BRO
   $(addprefix tests/faults/,rustq crash workflows storage sim) \
   tests/unit/sim tests/integration/agreement tests/integration/scenarios $(addprefix $(API_TESTS)/rest/test_rest_,errors.py limits.py access.py) \
   tests/integration/broker/auth/test_matrix.py tests/integration/worker/test_periodic.py \
-  tests/unit/broker/replication/test_catch_up.py \
+  tests/unit/broker/replication/test_catch_up.py tests/unit/worker/test_slot_controller.py \
   $(addprefix tests/unit/broker/machine/test_workflow_,model.py requests.py) tests/static
 WITH_COVERAGE := tests/system tests/faults tests/integration tests/unit $(addprefix --ignore=,$(WITHOUT_COVERAGE))
 CHECKS := types style layers generated docs
