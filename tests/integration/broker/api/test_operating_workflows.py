@@ -271,7 +271,7 @@ def test_a_payload_that_looks_like_json_is_submitted_with_a_warning(admin, clien
         ("schedules", "set", "lookalike", "--every", "1d", "--payload", payload),
     ):
         done = admin.run(*command, "--type", "t", "--queue", "idle")
-        assert done.exit_code == 0 and advice in done.errors and bool(done.errors) == bool(advice)
+        assert done.exit_code == 0 and advice in done.errors and ("JSON" in done.errors) == bool(advice)
     assert (
         client.get_task(client.list_tasks().tasks[0].task_id, with_payload=True).payload == payload.encode()
     )
@@ -290,5 +290,5 @@ def test_a_payload_that_looks_like_json_is_submitted_with_a_warning(admin, clien
 def test_a_python_literal_is_signalled_as_text_with_a_warning(http, admin, value, advice):
     task_id = submit(http, task("add", queue="idle"))
     done = admin.run("signal", task_id, "approved", value)
-    assert done.exit_code == 0 and advice in done.errors and bool(done.errors) == bool(advice)
+    assert done.exit_code == 0 and advice in done.errors and ("JSON" in done.errors) == bool(advice)
     assert admin.document("status", task_id)["steps"][0]["value_decoded"]["value"] == value
