@@ -1,4 +1,4 @@
-"""A flaky, rate-limited stand-in for the vendor. It records every request; `GET /ledger` lists them."""
+"""A flaky, rate-limited stand-in for the vendor. It records analyses and payments; `GET /ledger` lists them."""
 
 import json
 import math
@@ -17,6 +17,7 @@ from typing import Any
 from examples.document_pipeline.vendor import ANALYSES_PER_SECOND, BACKUP, PRIMARY
 
 KEYWORDS_PER_PAGE = 3
+SUMMARY_WORDS = 30
 BURST = 30
 """Analyses that may arrive together. Requests that start evenly still bunch up on their way."""
 EXCERPT_CHARS = 20
@@ -110,6 +111,14 @@ class FakeVendor:
         reply = {"outcome": entry.outcome, "receipt": entry.receipt, "keywords": keywords}
         return _STATUSES.get(entry.outcome, 200), reply
 
+    def summarize(self, text: str) -> Iterator[str]:
+        """Yield the first words of a text, as slowly as a language model. It may break off."""
+        for word in text.split()[:SUMMARY_WORDS]:
+            self._stopping.wait(self._latency_seconds / 10)
+            if self._rng.random() < self._flakiness / SUMMARY_WORDS:
+                raise ConnectionAbortedError
+            yield f"{word} "
+
     def _draw_mishap(self, processor: str) -> str:
         decline = self._flakiness * {PRIMARY: 8, BACKUP: 3}.get(processor, 0)
         weights = (self._flakiness, self._flakiness, decline, max(0, 1 - 2 * self._flakiness - decline))
@@ -168,7 +177,7 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_error(404)
 
     def do_POST(self) -> None:
-        if self.path not in ("/analyses", "/charges", "/refunds"):
+        if self.path not in ("/analyses", "/summaries", "/charges", "/refunds"):
             self.send_error(404)
             return
         try:
@@ -176,7 +185,10 @@ class _Handler(BaseHTTPRequestHandler):
         except ValueError:
             self.send_error(400, "the body is not JSON")
             return
-        self._reply(*self.server.vendor.handle(self.path, body, self.headers.get("Client-Id", "")))
+        if self.path == "/summaries":
+            self._stream(self.server.vendor.summarize(body.get("text", "")))
+        else:
+            self._reply(*self.server.vendor.handle(self.path, body, self.headers.get("Client-Id", "")))
 
     def handle(self) -> None:
         with suppress(ConnectionError):  # the caller has died
@@ -184,6 +196,14 @@ class _Handler(BaseHTTPRequestHandler):
 
     def log_message(self, format: str, *args: object) -> None:
         """The ledger is the log."""
+
+    def _stream(self, pieces: Iterator[str]) -> None:
+        """Send a line of JSON in each chunk. Without the last chunk, the client knows that it broke off."""
+        self.wfile.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nConnection: close\r\n\r\n")
+        for piece in pieces:
+            line = json.dumps(piece).encode() + b"\n"
+            self.wfile.write(b"%x\r\n%b\r\n" % (len(line), line))
+        self.wfile.write(b"0\r\n\r\n")
 
     def _reply(self, status: int, reply: Any) -> None:
         content = json.dumps(reply).encode()

@@ -17,6 +17,7 @@ from examples.document_pipeline.database import OPEN, Analysis, Digest, Document
 
 CENTS_PER_PAGE = 25
 CHARACTERS_BURST = 5_000
+SUMMARY_PAGES_MAX = 10
 REVIEW_PERIOD = timedelta(seconds=float(os.environ.get("REVIEW_SECONDS", 3 * 86_400)))
 BACKOFF = tq.Retry(base="500ms", cap="1m")
 BREAKER = tq.Breaker(failures=3, cooldown="3s")
@@ -152,6 +153,18 @@ def refund(document_id: UUID) -> None:
     if database.close(document_id, Status.ABORTED) is not Status.PUBLISHED:
         for processor in vendor.PROCESSORS:
             vendor.refund(processor, str(document_id))
+
+
+@app.task(name="documents.summarize", fair_by="{tenant}", max_retries=10, retry=BACKOFF)
+def summarize(tenant: str, document_id: UUID) -> None:
+    """Emit the summary as the vendor writes it. A retry starts over, and its readers get `tq.Restarted`."""
+    ctx, pages = tq.current(), database.load(document_id).pages[:SUMMARY_PAGES_MAX]
+    for number, page in enumerate(pages, 1):
+        ctx.progress((number - 1) / len(pages), f"page {number} of {len(pages)}")
+        ctx.emit(f"Page {number}: ")
+        for piece in vendor.summarize(page):
+            ctx.emit(piece)
+        ctx.emit("\n")
 
 
 @app.cron("0 2 * * *", name="documents.digest", missed="all", retry=BACKOFF)

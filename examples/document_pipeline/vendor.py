@@ -1,8 +1,9 @@
-"""The client of the vendor, which analyzes pages and runs two payment processors. VENDOR_URL selects it.
+"""The client of the vendor, which analyzes and summarizes pages and takes payments. VENDOR_URL selects it.
 
 Any other error than those defined here leaves the outcome unknown, so the caller must repeat the request.
 """
 
+import json
 import os
 from collections.abc import Iterator
 from typing import Any
@@ -46,6 +47,13 @@ def analyze(tenant: str, text: str) -> tuple[int, list[str]]:
     """Return a receipt number and the page's keywords."""
     reply = _post("/analyses", tenant=tenant, text=text)
     return reply["receipt"], reply["keywords"]
+
+
+def summarize(text: str) -> Iterator[str]:
+    """Yield a page's summary in pieces. Raises an httpx error if the reply breaks off."""
+    with http.get().stream("POST", "/summaries", json={"text": text}) as response:
+        for line in response.raise_for_status().iter_lines():
+            yield json.loads(line)
 
 
 def charge(processor: str, key: str, cents: int, token: int) -> str:

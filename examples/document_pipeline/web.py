@@ -10,16 +10,17 @@ from datetime import date, datetime
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import Depends, FastAPI, HTTPException, Path, Request
+from fastapi import FastAPI, HTTPException, Request
 from fastapi.responses import JSONResponse
 from pydantic import BaseModel, Field
 from sqlalchemy import select
 from sqlalchemy.exc import IntegrityError
 
 import tq
-from examples.document_pipeline import database
+from examples.document_pipeline import database, summaries
 from examples.document_pipeline.app import app
 from examples.document_pipeline.database import Base, Digest, Document, Session, Status, outbox
+from examples.document_pipeline.ownership import OwnDocument, Tenant
 from examples.document_pipeline.tasks import Review, process
 
 PAGES_MAX = 1_000
@@ -52,6 +53,7 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
 
 
 api = FastAPI(title="Document pipeline", lifespan=lifespan)
+api.include_router(summaries.router)
 
 
 @api.exception_handler(tq.BrokerUnavailable)
@@ -59,20 +61,6 @@ api = FastAPI(title="Document pipeline", lifespan=lifespan)
 @api.exception_handler(tq.QueueFull)
 def ask_to_repeat(_: Request, error: Exception) -> JSONResponse:
     return JSONResponse({"detail": f"repeat the request: {error}"}, 503)
-
-
-Tenant = Annotated[str, Path(pattern=r"^[a-z0-9-]{1,63}$")]
-
-
-def find_document(tenant: Tenant, document_id: UUID) -> Document:
-    with Session() as session:
-        document = session.get(Document, document_id)
-    if document is None or document.tenant != tenant:
-        raise HTTPException(404, "no such document")
-    return document
-
-
-OwnDocument = Annotated[Document, Depends(find_document)]
 
 
 @api.put("/tenants/{tenant}/documents/{document_id}", status_code=202)

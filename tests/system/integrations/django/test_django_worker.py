@@ -11,6 +11,7 @@ from lab.processes import program
 from tests.support.waiting import wait_until
 from tests.system.integrations.django.conftest import PROJECT
 from tq import Client
+from tq.messages import ListTasks
 
 pytestmark = pytest.mark.usefixtures("without_outbox")
 
@@ -33,6 +34,14 @@ def other_connections():
 
 def test_the_tasks_module_of_every_installed_app_is_served(store, worker):
     assert store.app.handle(store.app.client.submit_task("billing.invoice")).result(90) == "invoiced"
+
+
+def test_arguments_are_listed_by_parameter_name(servers, store, worker):
+    order = store.Order.objects.create(note="here")
+    servers.client.wait_for_result(store.read_django.enqueue(order.pk).id, 90)
+
+    page = servers.client.call(ListTasks(task_type=store.read_django.module_path, with_arguments=True))
+    assert page.tasks[0].arguments == f"order_id={order.pk}"
 
 
 def test_every_executor_survives_a_database_restart(servers, store, worker):

@@ -109,7 +109,7 @@ def test_a_short_step_stays_visible_beside_a_long_wait(tab):
           return [at(5) - at(0), at(3 * 864e5) - at(5)];
         }"""
     )
-    assert 5 < step < wait
+    assert 2 < step < wait
 
 
 def test_a_phone_shows_function_names_and_needs_no_sideways_scrolling(browser, site, waiting):

@@ -10,6 +10,7 @@ from celery.exceptions import TaskRevokedError
 from tests.support.waiting import wait_until
 from tests.system.integrations.celery.conftest import TIMEOUT_S
 from tests.system.integrations.celery.tq_worker.conftest import PROBE, probe_environment
+from tq.messages import ListTasks
 
 BATCHES = """
 class Batches(Task):
@@ -77,6 +78,14 @@ def test_a_child_is_replaced_after_max_tasks_per_child_and_the_next_one_knows_ea
 def test_a_child_is_replaced_above_max_memory_per_child(start_probe):
     with start_probe("one-kib", worker_max_memory_per_child=1) as probe:
         assert len(set(pids_of(probe, 2))) == 2
+
+
+def test_arguments_are_listed_by_parameter_name(site, start_probe):
+    with start_probe("named") as probe:
+        probe.send("echo", "hello").get(TIMEOUT_S)
+
+    (task,) = site.admin.call(ListTasks(queue="named", with_arguments=True)).tasks
+    assert task.arguments == "text='hello'"
 
 
 def test_settings_that_do_not_apply_are_named_once(run_burst):

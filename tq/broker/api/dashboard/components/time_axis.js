@@ -5,6 +5,8 @@
 
 /** A span that takes less of a linear axis than this is too short to see. */
 const SHARE_MIN = 0.004;
+/** Gives 5 ms about a thirtieth of the width of three days. */
+const LOG_POWER = 1.5;
 /** The least distance between two ticks, in percent. */
 const TICK_GAP = 22;
 
@@ -32,7 +34,7 @@ export function timeAxis(spans) {
   let total = 0;
   const offsets = edges.map((ms, index) => {
     const length = ms - (edges[index - 1] ?? ms);
-    total += isLinear ? length : Math.log2(1 + length);
+    total += isLinear ? length : Math.log2(1 + length) ** LOG_POWER;
     return total;
   });
   /** @param {number} ms */

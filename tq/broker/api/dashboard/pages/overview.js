@@ -20,6 +20,7 @@ import { oneOf } from '../components/query_validation.js';
 import { failureTable } from './failures.js';
 import { healthLines } from './health.js';
 import { depthChart, throughputChart, windowLinks, WINDOWS } from './history.js';
+import { typeName } from './links.js';
 import { releaseSection } from './releases.js';
 
 /** @typedef {import('../app/schemas.js').SeriesShown} Series */
@@ -289,7 +290,11 @@ function vitals(numbers, stats, latency) {
 function longestRunning({ longest_running: task, in_progress_count: running }) {
   if (!task) return [running === 0 ? 'none' : '–'];
   const name = escapeName(task.task_type);
-  const link = h('a', { href: `/tasks/${task.task_id}`, 'data-link': true, title: name }, name);
+  const link = h(
+    'a',
+    { href: `/tasks/${task.task_id}`, 'data-link': true, title: name },
+    typeName(task.task_type),
+  );
   return [duration(task.running_ms), h('small', { class: 'wraps' }, link)];
 }
 

@@ -3,7 +3,7 @@
 import { ApiError } from '../app/api.js';
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
-import { escapeName } from '../app/format.js';
+import { escapeName, truncate } from '../app/format.js';
 import { eventSocket } from '../app/live.js';
 import { badge } from '../components/badge.js';
 import { icon } from '../components/icon.js';
@@ -29,7 +29,7 @@ import {
   setPriority,
   closeObsoleteDialog,
 } from './task_actions.js';
-import { logsSection, stackSection, stackState } from './task_debugging.js';
+import { stackSection, stackState } from './task_debugging.js';
 import { facts } from './task_facts.js';
 import { followOutput, newOutput, outputSection } from './task_output.js';
 import { stepsSection } from './task_steps.js';
@@ -54,6 +54,7 @@ import { loadTree, workflowGraph } from './workflow_graph.js';
  */
 
 const REFRESH_MS = 2_000;
+const CALL_CHARS_MAX = 300;
 /** First bytes of a call to a Python task, whose result is msgpack: a msgpack pair, `[` or `{`. */
 const CALL_STARTS = [0x92, 0x5b, 0x7b];
 
@@ -189,7 +190,6 @@ function draw(view, loaded, state) {
     ...[outputSection(state.output)].filter((node) => node !== null),
     ...stackSection(view, found, state.stack),
     ...(isComposite(tree) ? [] : [timeline(found, events, state.unfolded, view.redraw)]),
-    ...logsSection(found),
     ...(tree === null || tree.node.members === 0 ? [] : [workflowGraph(view, tree, state.pages)]),
     h(
       'div',
@@ -203,6 +203,8 @@ function draw(view, loaded, state) {
 /** @param {View} view @param {Loaded} loaded @param {State} state */
 function head(view, loaded, state) {
   const { found } = loaded;
+  const named = (state.named ?? []).map(({ name, text }) => `${name}=${text}`);
+  const call = truncate(named.join(', '), CALL_CHARS_MAX);
   return h(
     'header',
     { class: 'page-head', key: 'head' },
@@ -212,6 +214,7 @@ function head(view, loaded, state) {
       h('h1', { title: escapeName(found.task_type) }, escapeName(found.task_type)),
       badge(found.status),
       h('p', { class: 'faint' }, h('code', { 'data-test': 'task-id' }, found.task_id)),
+      call === '' ? null : h('p', { class: 'arguments', title: call, 'data-test': 'call' }, call),
     ),
     actions(view, loaded, state),
   );

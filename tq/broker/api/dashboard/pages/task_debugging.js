@@ -1,4 +1,4 @@
-/** @file The task page's sections for a running task's stack and for the logs of failed attempts. */
+/** @file The task page's section for a running task's stack. */
 
 import { ApiError } from '../app/api.js';
 import * as calls from '../app/calls.js';
@@ -62,25 +62,4 @@ async function ask(view, id, token, state) {
     state.isAsking = false;
     if (!view.signal.aborted) view.redraw();
   }
-}
-
-/** Newest first, and only that one is open. @param {Task} task */
-export function logsSection(task) {
-  const logged = task.attempts.filter((attempt) => attempt.logs !== null).reverse();
-  if (logged.length === 0) return [];
-  return [
-    h(
-      'section',
-      { class: 'evidence', 'aria-labelledby': 'logs-title', key: 'logs' },
-      h('h2', { id: 'logs-title' }, 'Logs'),
-      logged.map((attempt, position) =>
-        h(
-          'details',
-          { open: position === 0, key: attempt.number },
-          h('summary', null, `Last lines of attempt ${attempt.number}`),
-          h('pre', { tabindex: '0', 'data-test': 'logs' }, attempt.logs),
-        ),
-      ),
-    ),
-  ];
 }

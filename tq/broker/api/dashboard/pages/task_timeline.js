@@ -69,8 +69,10 @@ export function timeline(task, found, unfolded, redraw) {
     for (const entry of row.slice(0, UNFOLD_ROWS)) unfolded.add(entry.key);
     redraw();
     // The button may be gone, so the focus moves to the first row that it revealed.
-    const revealed = document.querySelector(`.events > [data-key="${CSS.escape(keyOf(row))}"]`);
-    if (revealed instanceof HTMLElement) revealed.focus();
+    requestAnimationFrame(() => {
+      const revealed = document.querySelector(`.events > [data-key="${CSS.escape(keyOf(row))}"]`);
+      if (revealed instanceof HTMLElement) revealed.focus();
+    });
   };
   const notes = [
     axis.isLinear ? null : 'Long spans are compressed, so that short ones stay visible.',
