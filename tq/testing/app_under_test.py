@@ -47,8 +47,9 @@ from tq.testing.inline import AsyncDrainingClient, DrainingClient, PollingContex
 from tq.testing.memory_broker import MemoryBroker
 from tq.testing.namespaces import REFUSAL, SingleNamespace
 from tq.testing.reports import describe_call, describe_tasks
-from tq.worker.attempt import AttemptResult
+from tq.worker.attempt import FAILURES, AttemptResult
 from tq.worker.batches.envelope import pack_batch, unpack_results
+from tq.worker.diagnostics.task_logs import capture_task_logs, logs_of
 from tq.worker.invoke import invoke_async, invoke_sync
 from tq.worker.missing_limits import MissingLimits
 
@@ -405,13 +406,16 @@ class AppUnderTest:
             context = TaskContext(
                 pack_batch(deliveries), NullReporter(), self.clock, self.clock.monotonic_ms()
             )
+        capture_task_logs()
         payload = context.delivery.payload
         if definition.is_coroutine:
             # A separate asyncio task isolates the handler's context variables.
             result = await asyncio.create_task(invoke_async(app, definition, context, payload))
         else:
             result = await call_sync(partial(invoke_sync, app, definition, context, payload))
-        return [result] if definition.batch is None else unpack_results(result, len(deliveries))
+        results = [result] if definition.batch is None else unpack_results(result, len(deliveries))
+        logs = logs_of(context) if definition.encryption is None else ""
+        return [each._replace(logs=logs) if each.cause in FAILURES else each for each in results]
 
     def _find(self, task_type: str) -> Definition | None:
         registry = self._registry()

@@ -31,8 +31,8 @@ CASES = {
     m.SubmitWorkflow: lambda s: m.SubmitWorkflow(s.new.task_id, (m.WorkflowNode(s.new),), 0, 1),
     m.Import: lambda s: m.Import((EndedTask(new_id(), "echo", COMPLETED),)),
     m.GetTask: lambda s: m.GetTask(s.waiting),
-    m.GetStack: lambda s: m.GetStack(s.waiting),
-    m.ReportStack: lambda s: m.ReportStack(*s.lease),
+    m.GetStack: lambda s: m.GetStack(s.lease[0]),
+    m.ReportStack: lambda s: m.ReportStack(*s.revoked, "Stack"),
     m.Watch: lambda s: m.Watch((s.waiting,)),
     m.Cancel: lambda s: m.Cancel(s.waiting),
     m.CancelMany: lambda s: m.CancelMany((s.waiting,)),
@@ -120,8 +120,12 @@ class Broker:
         self.principal = await awaited(lambda done: self._service.authenticate("", done))
         state = self.state = SimpleNamespace(session=new_id(), new=spec())
         (state.cancelled,) = await self.engine.submit(spec())
-        await self.call(m.Cancel(state.cancelled))
-        await self.call(m.Register(state.session, "w", ("default",), ("echo",), 1))
+        register = m.Register(state.session, "w", ("default",), ("echo",), 1)
+        await self.call(register)
+        state.revoked = (await self.engine.peer.delivered(1))[0][:2]
+        await self.call(m.Cancel(state.cancelled, force=True))
+        assert isinstance(await self.engine.peer.next(), m.Abort)
+        await self.call(register._replace(holds=(state.revoked,)))
         await self.engine.submit(spec())
         (running,) = await self.engine.peer.delivered(1)
         state.lease = running.task_id, running.token

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import logging
 import os
 from dataclasses import dataclass
 
@@ -226,3 +227,16 @@ def test_a_bad_definition_fails_with_a_correct_example(app, function, options, p
 def test_the_decorator_needs_its_parentheses(app):
     with pytest.raises(BadRequest, match="needs its parentheses"):
         app.batch(lambda docs: None)
+
+
+def test_a_failed_item_keeps_the_log_lines_of_its_batch(tq_app, app):
+    @app.batch(size=2)
+    def check(numbers):
+        logging.getLogger("shop").warning("checking %d items", len(numbers))
+        return [None if number else Fatal("zero") for number in numbers]
+
+    good, bad = check.send(1), check.send(0)
+    tq_app.drain()
+
+    assert bad.info().attempts[0].logs.endswith("WARNING shop: checking 2 items")
+    assert good.info().attempts[0].logs == ""

@@ -283,7 +283,7 @@ def test_a_failed_attempt_keeps_its_last_log_lines(project):
         assert lines[-2:] == ["INFO stdout: printed", "INFO task: fetched pages=2"]
         assert project.finished(project.send(name, False)).attempts[0].logs == ""
     assert not any(
-        each.logs for task in project.client.list_tasks(queue=project.queue) for each in task.attempts
+        each.logs for task in project.client.list_tasks(queue=project.queue).tasks for each in task.attempts
     )
 
 

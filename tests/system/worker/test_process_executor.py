@@ -43,7 +43,7 @@ def arguments(*args: object) -> bytes:
     [
         ("process.exit_with", (3,), "exited with code 3"),
         ("process.exit_with", (0,), "exited with code 0"),
-        ("process.kill_self", (victim.SIGKILL,), "killed by signal 9 (SIGKILL), and not by the kernel's OOM killer"),
+        ("process.kill_self", (victim.SIGKILL,), "killed by signal 9 (SIGKILL)"),
         ("process.segfault", (), "killed by signal 11 (SIGSEGV)"),
     ],
 )

@@ -70,7 +70,7 @@ async def test_a_slot_is_free_within_a_second_of_a_cancel(handler: str) -> None:
         it.broker.abort(stuck, "not needed any more")
         outcome, seconds = await seconds_of(it.broker.settlement(stuck))
         assert outcome.cause == Cause.CANCELLED
-        assert outcome.error == "not needed any more"
+        assert outcome.error.partition("\n")[0] == "not needed any more"
         assert seconds < FREE_WITHIN_S
         after = await it.broker.settlement(it.broker.submit(double_in_executor_of(handler), TWENTY_ONE))
         assert msgpack.unpackb(after.result) == 42

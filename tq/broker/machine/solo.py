@@ -11,6 +11,7 @@ from tq.broker.machine.handlers.prefetch import (
     mark_suspect,
     requeue_unstarted,
 )
+from tq.broker.machine.ready_queue import Consumers
 from tq.broker.machine.records import ALONE, BESIDE, RESERVED, Lease, LiveTask
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
@@ -67,7 +68,7 @@ def choose_session(state: MachineState, group: ConsumerGroup) -> Session | None:
     return min(_with_free_slot(group), key=lambda session: (count_leases(state, session), session.position))
 
 
-def count_reserved(state: MachineState, group: ConsumerGroup) -> int:
+def count_reserved(state: MachineState, group: Consumers) -> int:
     return sum(
         sibling.group is group
         for session_id in state.solos

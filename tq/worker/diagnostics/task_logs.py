@@ -28,9 +28,9 @@ class _Capture:
     copy: tuple[CrashRecorder, Registry] | None = None
 
 
-def capture_task_logs(registry: Registry, recorder: CrashRecorder | None) -> None:
+def capture_task_logs(registry: Registry | None = None, recorder: CrashRecorder | None = None) -> None:
     """Start keeping lines on each task's context and, unless the task is encrypted, in the recorder."""
-    if recorder is not None:
+    if recorder is not None and registry is not None:
         _Capture.copy = recorder, registry
     if _Capture.is_installed:
         return

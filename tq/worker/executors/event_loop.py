@@ -212,13 +212,14 @@ class HandlerLoop:
 
     def stack_of(self, run: RunningAttempt) -> str:
         """Return the blocking frame if the attempt is executing, and otherwise what it awaits."""
-        if (task := self._tasks.get(run)) is None:
-            return ""
-        if asyncio.current_task(self._loop) is task:
-            stack = thread_stack(self._thread.ident)
-            if asyncio.current_task(self._loop) is task:
-                return stack
-        return task_stack(task)
+        task = self._tasks.get(run)
+        blocking = thread_stack(self._thread.ident) if self._is_executing(task) else ""
+        if blocking and self._is_executing(task):
+            return blocking
+        return "" if task is None else task_stack(task)
+
+    def _is_executing(self, task: asyncio.Task[None] | None) -> bool:
+        return task is not None and asyncio.current_task(self._loop) is task
 
     def unfinished(self) -> list[RunningAttempt]:
         """Return the attempts that are running or queued on this loop."""

@@ -29,9 +29,9 @@ import {
   setPriority,
   closeObsoleteDialog,
 } from './task_actions.js';
-import { stackSection, stackState } from './task_debugging.js';
 import { facts } from './task_facts.js';
 import { followOutput, newOutput, outputSection } from './task_output.js';
+import { stackSection, stackState } from './task_stack.js';
 import { stepsSection } from './task_steps.js';
 import { timeline } from './task_timeline.js';
 import { loadTree, workflowGraph } from './workflow_graph.js';
@@ -49,7 +49,7 @@ import { loadTree, workflowGraph } from './workflow_graph.js';
  *   pages: import('./workflow_graph.js').Pages, stepOffsets: number[], hasTimelines: boolean,
  *   unfolded: Set<string>, named: Task['named_arguments'], payloadStatus: string,
  *   output: import('./task_output.js').Output,
- *   stack: import('./task_debugging.js').StackState} &
+ *   stack: import('./task_stack.js').StackState} &
  *   import('./task_actions.js').DialogState} State
  */
 

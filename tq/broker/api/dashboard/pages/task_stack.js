@@ -24,7 +24,7 @@ export function stackSection(view, task, state) {
   return [
     h(
       'section',
-      { class: 'evidence', 'aria-labelledby': 'stack-title', key: 'stack' },
+      { class: 'task-stack', 'aria-labelledby': 'stack-title', key: 'stack' },
       h(
         'header',
         null,
