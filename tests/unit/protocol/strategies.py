@@ -183,7 +183,9 @@ ended_tasks = st.builds(
     times,
     maps,
 )
-attempts = st.builds(Attempt, numbers, lines, tokens, numbers, numbers, st.integers(0, 8), texts)
+attempts = st.builds(
+    Attempt, numbers, lines, tokens, numbers, numbers, st.integers(0, 8), texts, texts, lines, numbers
+)
 views = st.builds(
     TaskView,
     ids,
@@ -354,7 +356,9 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
         st.builds(QueueView, queue_stats, listed(st.builds(TypeStats, lines, numbers, numbers)))
     ),
     "tuple[Failure, ...]": listed(
-        st.builds(Failure, numbers, ids, lines, lines, numbers, numbers, lines, st.integers(-1, 8), texts)
+        st.builds(
+            Failure, numbers, ids, lines, lines, numbers, numbers, lines, st.integers(-1, 8), texts, lines
+        )
     ),
     "tuple[DeadLetterGroup, ...]": listed(
         st.builds(
@@ -384,6 +388,9 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
             listed(ids),
             *[numbers] * 4,
             flags,
+            lines,
+            numbers,
+            numbers,
         )
     ),
     "tuple[Member, ...]": listed(
@@ -482,7 +489,9 @@ requests = st.one_of(
         st.integers(-1, DELAY_MS_MAX),
     ),
     st.builds(GetWorkflow, ids, st.integers(0, 50_000), st.integers(0, 500), st.integers(1, 500), small),
-    st.builds(SaveStep, step_refs, blobs, names, st.integers(0, 2), lines, flags, st.none() | ids),
+    st.builds(
+        SaveStep, step_refs, blobs, names, st.integers(0, 2), lines, flags, st.none() | ids, duration_ms=small
+    ),
     st.builds(AwaitStep, step_refs, st.integers(1, 3), st.integers(-1, DELAY_MS_MAX), lines),
     st.builds(LoadSteps, ids, tokens, st.integers(0, 20_000)),
     st.builds(ListSteps, ids, st.integers(0, 20_000), st.integers(0, 1024 * 1024), small),
