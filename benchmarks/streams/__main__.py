@@ -9,7 +9,7 @@ import time
 from contextlib import ExitStack
 from functools import partial
 from statistics import quantiles
-from typing import Any
+from typing import Any, cast
 
 import psutil
 
@@ -68,7 +68,9 @@ def measure_delay(app: App, count: int) -> Row:
 def measure_memory(running: Lab, app: App) -> Row:
     handle = send(app, tasks.emit_large, LARGE_VALUES, LARGE_BYTES)
     sum(1 for _ in handle.stream(WAIT_S))  # fills the caches, which readers share
-    host, port = running.broker.wait_for_event("ready")["addresses"]["rest"].split(":")
+    host, port = cast("dict[str, str]", running.broker.wait_for_event("ready")["addresses"])["rest"].split(
+        ":"
+    )
     memory_of = psutil.Process(running.broker.pid).memory_info
     time.sleep(SETTLE_S)
     before = memory_of().rss

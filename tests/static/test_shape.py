@@ -20,15 +20,19 @@ BANNED: dict[str, tuple[tuple[str, ...], str]] = {
     r"\btime\.sleep\(": (
         (
             "lab/processes.py",
-            "benchmarks/peers/probe.py",  # these four sleep for a measured time
+            "benchmarks/peers/probe.py",  # these sleep for a measured time
             "benchmarks/peers/trial.py",
             "benchmarks/peers/workloads.py",
             "benchmarks/unbatched.py",
+            "benchmarks/streams/__main__.py",
             "tests/system/worker/test_auto_concurrency.py",  # in these, sleeping is the task under test
             "tests/system/worker/test_durable_steps.py",
             "tests/system/worker/test_lease_keeper.py",
             "tests/system/worker/test_supervisor.py",
+            "tests/system/worker/test_streams.py",
+            "tests/system/broker/replication/test_stream_failover.py",
             "tests/integration/worker/victim.py",
+            "tq/app/steps/emit_buffer.py",
             "tq/broker/engine/applier.py",
             "tq/broker/rocksdb/opening.py",
             "tq/worker/executors/interrupt.py",

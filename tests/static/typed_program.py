@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypedDict, TypeVar, assert_type
 
-from tq import App, Handle, Signature, TaskFailed, Workflow, chain, current, group
+from tq import App, Handle, Priority, Signature, TaskFailed, Workflow, chain, current, group
 
 T = TypeVar("T")
 app = App()
@@ -219,3 +219,25 @@ async def named_types(task_id: str) -> None:
     assert_type(current().wait_for_signal("page", "1d", type=Page), Page)
     assert_type(await current().await_signal("count", type=int), int)
     current().wait_for_signal("page", type=Page | None)
+
+
+@app.task
+def resize(path: str, width: int = 100, height: int = 100, quality: float = 0.8) -> bytes:
+    return b""
+
+
+async def many_calls(paths: list[str], rows: list[Any]) -> None:
+    assert_type(resize.send_many((path,) for path in paths), list[Handle[bytes]])
+    resize.options(queue="images").send_many([("a", 1), ("b", 2)])
+    await resize.asend_many([("a", 1, 2, 0.5)])
+    resize.send_many(rows)
+    resize.send_many([(1,)])  # type: ignore[list-item]
+    await resize.asend_many([("a", "wide")])  # type: ignore[list-item]
+
+
+def priorities(number: int) -> None:
+    for priority in (number, Priority.HIGH):
+        resize.options(priority=priority)
+    resize.options(priority="high")
+    resize.options(priority="urgent")  # type: ignore[arg-type]
+    app.task(priority="urgent")  # type: ignore[call-overload]

@@ -67,7 +67,7 @@ class _SharedOptions(TypedDict, total=False):
     """The options that `@app.task(...)` and `.options(...)` take with the same types."""
 
     queue: str
-    priority: PriorityLike
+    priority: int | Literal["high", "normal", "low", "HIGH", "NORMAL", "LOW"]
     max_retries: int
     timeout: Duration | None
     retry: RetryLike | None

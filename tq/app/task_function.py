@@ -15,6 +15,7 @@ from typing import (
     ParamSpec,
     Protocol,
     TypeVar,
+    TypeVarTuple,
     Unpack,
     cast,
     overload,
@@ -48,6 +49,36 @@ class _TakesFirst(Protocol[T_contra, Rest, R]):
     """Splits off a sender's first parameter. mypy infers nothing from `Concatenate` in a type of `self`."""
 
     def send(self, first: T_contra, /, *args: Rest.args, **kwargs: Rest.kwargs) -> Handle[R]: ...
+
+
+T1_contra = TypeVar("T1_contra", contravariant=True)
+T2_contra = TypeVar("T2_contra", contravariant=True)
+T3_contra = TypeVar("T3_contra", contravariant=True)
+T1 = TypeVar("T1")
+T2 = TypeVar("T2")
+T3 = TypeVar("T3")
+Ts = TypeVarTuple("Ts")
+
+
+# These check the tuples of `send_many`. The last one alone would require every optional parameter.
+class _TakesNone(Protocol[R]):
+    def send(self) -> Handle[R]: ...
+
+
+class _TakesOne(Protocol[T1_contra, R]):
+    def send(self, a: T1_contra, /) -> Handle[R]: ...
+
+
+class _TakesTwo(Protocol[T1_contra, T2_contra, R]):
+    def send(self, a: T1_contra, b: T2_contra, /) -> Handle[R]: ...
+
+
+class _TakesThree(Protocol[T1_contra, T2_contra, T3_contra, R]):
+    def send(self, a: T1_contra, b: T2_contra, c: T3_contra, /) -> Handle[R]: ...
+
+
+class _TakesAll(Protocol[R, *Ts]):
+    def send(self, *args: *Ts) -> Handle[R]: ...
 
 
 class Sender(Generic[P, R]):
@@ -114,14 +145,38 @@ class Sender(Generic[P, R]):
         """Like `s`, but the call ignores the previous result."""
         return self._signature(args, kwargs, takes_input=False)
 
-    def send_many(self, calls: Iterable[tuple[object, ...]]) -> list[Handle[R]]:
+    @overload
+    def send_many(self: _TakesNone[R], calls: Iterable[tuple[()]]) -> list[Handle[R]]: ...
+    @overload
+    def send_many(self: _TakesOne[T1, R], calls: Iterable[tuple[T1]]) -> list[Handle[R]]: ...
+    @overload
+    def send_many(self: _TakesTwo[T1, T2, R], calls: Iterable[tuple[T1, T2]]) -> list[Handle[R]]: ...
+    @overload
+    def send_many(
+        self: _TakesThree[T1, T2, T3, R], calls: Iterable[tuple[T1, T2, T3]]
+    ) -> list[Handle[R]]: ...
+    @overload
+    def send_many(self: _TakesAll[R, *Ts], calls: Iterable[tuple[*Ts]]) -> list[Handle[R]]: ...
+    def send_many(self, calls: Iterable[tuple[Any, ...]]) -> list[Handle[R]]:
         """Submit one task per tuple of positional arguments, as one batch.
 
         For keyword arguments or several functions, use `app.submit_many([f.prepare(...), ...])`.
         """
         return list(map(self._handle, self._app.submit_specs(self._batch(calls))))
 
-    async def asend_many(self, calls: Iterable[tuple[object, ...]]) -> list[Handle[R]]:
+    @overload
+    async def asend_many(self: _TakesNone[R], calls: Iterable[tuple[()]]) -> list[Handle[R]]: ...
+    @overload
+    async def asend_many(self: _TakesOne[T1, R], calls: Iterable[tuple[T1]]) -> list[Handle[R]]: ...
+    @overload
+    async def asend_many(self: _TakesTwo[T1, T2, R], calls: Iterable[tuple[T1, T2]]) -> list[Handle[R]]: ...
+    @overload
+    async def asend_many(
+        self: _TakesThree[T1, T2, T3, R], calls: Iterable[tuple[T1, T2, T3]]
+    ) -> list[Handle[R]]: ...
+    @overload
+    async def asend_many(self: _TakesAll[R, *Ts], calls: Iterable[tuple[*Ts]]) -> list[Handle[R]]: ...
+    async def asend_many(self, calls: Iterable[tuple[Any, ...]]) -> list[Handle[R]]:
         """`send_many` for async code."""
         return list(map(self._handle, await self._app.asubmit_specs(self._batch(calls))))
 
