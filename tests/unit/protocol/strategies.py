@@ -213,6 +213,7 @@ views = st.builds(
     result_bytes=st.integers(-1, 2**63 - 1),
     result_ttl_ms=numbers,
     arguments=lines,
+    parameters=listed(st.just(Parameters(("order",), 1, "rest", True, "key"))),
     run_id=st.none() | ids,
     cause_id=st.none() | ids,
     flow=st.none()
@@ -346,6 +347,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "Annotated[tuple[int, LongText], Columns('permille', 'text')] | None": st.none()
     | st.tuples(numbers, texts),
     "tuple[bytes, ...]": listed(blobs),
+    "bytes": blobs,
     "bytes | None": st.none() | blobs,
     "IntOrUnset": sizes,
     "Uuid": ids,
