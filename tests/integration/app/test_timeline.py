@@ -1,12 +1,14 @@
 """A task's timeline, against the in-memory broker and its virtual clock."""
 
-import time
+import threading
 
 import pytest
 
-from tq import Fatal, RetryLater, Snooze, current, limits
+from tq import Fatal, RetryLater, Snooze, current
+from tq.broker.engine.queries import timeline_reader, views
+from tq.broker.machine import finalize, journal
 from tq.errors import TaskNotFound
-from tq.task import ATTEMPTS_SHOWN_MAX, Cause
+from tq.task import Cause
 
 SECOND_MS, HOUR_MS = 1_000, 3_600_000
 
@@ -123,16 +125,20 @@ def test_the_time_in_the_queue_after_a_sleep_is_not_part_of_the_sleep(tq_app, ap
     assert ("queued", 0, "", 2 * HOUR_MS) in events(handle)
 
 
+def take_a_while():
+    threading.Event().wait(0.03)
+
+
 def test_a_step_begins_when_its_function_is_called(tq_app, app):
     def decline():
-        time.sleep(0.02)
+        take_a_while()
         raise KeyError("card")
 
     @app.task
     def pay():
         with pytest.raises(KeyError):
             current().step("card", decline)
-        current().step("invoice", time.sleep, 0.02)
+        current().step("invoice", take_a_while)
 
     handle = pay.options(delay="1h").send()
     tq_app.finish(handle)
@@ -192,18 +198,24 @@ def test_a_member_is_blocked_until_its_turn(tq_app, app, events):
     assert events(app.handle(last.task_id.hex()))[1] == ("blocked", 0, "", HOUR_MS)
 
 
-def test_long_histories_are_cut_and_say_so(tq_app, app, events):
+def test_long_histories_are_cut_and_say_so(tq_app, app, events, monkeypatch):
+    kept = 3
+    for module in (journal, timeline_reader):
+        monkeypatch.setattr(module, "JOURNAL_ENTRIES_MAX", kept)
+    for module in (finalize, views):
+        monkeypatch.setattr(module, "ATTEMPTS_SHOWN_MAX", kept)
+
     @app.task
     def poll():
-        for _ in range(limits.JOURNAL_ENTRIES_MAX + 5):
+        for _ in range(kept + 2):
             current().sleep("pause", "1s")
 
     @app.task
     def snooze():
-        if current().attempt <= ATTEMPTS_SHOWN_MAX + 5:
+        if current().attempt <= kept + 2:
             raise Snooze("1s")
 
-    for task, runs in ((poll, limits.JOURNAL_ENTRIES_MAX + 1), (snooze, ATTEMPTS_SHOWN_MAX)):
+    for task, runs in ((poll, kept + 1), (snooze, kept)):
         handle = task.send()
         tq_app.finish(handle)
         kinds = [each[0] for each in events(handle)]

@@ -300,7 +300,7 @@ def test_a_json_file_calls_an_app_task_and_values_are_readable(admin: Admin, tmp
     submit = ("--type", "prices.double", "--queue", "prices", "--max-retries", "0", "--payload-file")
     with start_worker(tmp_path, admin.address, "prices:app", "--queues", "prices", python_path=tmp_path):
         assert '"total": "2.50"' in admin.run("submit", *submit, str(tmp_path / "json"), "--wait").out
-    assert '"price": 21' in admin.run("status", admin.submit(*submit, str(tmp_path / "msgpack"))).out
+    assert "price=21" in admin.run("status", admin.submit(*submit, str(tmp_path / "msgpack"))).out
 
 
 # ---------------------------------------------------------------- investigation

@@ -1,7 +1,5 @@
 """The timeline of the task page and of `tq-admin status`, and task types in narrow tables."""
 
-import time
-
 import pytest
 from playwright.sync_api import expect
 
@@ -18,7 +16,7 @@ PHONE = {"viewport": {"width": 390, "height": 844}}
 @app.task(queue="timeline")
 def fulfil(order_id, note):
     ctx = current()
-    ctx.step("<b>charge</b>", time.sleep, 0.005)
+    ctx.step("<b>charge</b>", int)
     if ctx.attempt == 1:
         ctx.logger.warning("calling", "calling the vendor")
         raise Fatal("the vendor is down")
