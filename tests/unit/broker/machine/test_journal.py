@@ -7,10 +7,11 @@ from tests.unit.broker.machine.workflows import Workflows
 from tq.broker.engine.codec import unpack_attempt
 from tq.broker.machine.commands import DeleteTasks, RetryTask
 from tq.broker.machine.journal import DISCARDED_STEP, RESTART, RETRY, SUSPENDED_RUN
-from tq.broker.machine.workflows.rows import unpack
+from tq.broker.machine.workflows.rows import StepRecord, unpack
+from tq.broker.machine.workflows.steps import with_child_outcome
 from tq.broker.tables import KV_TABLE, Table
 from tq.limits import JOURNAL_ENTRIES_MAX, RESTART_STEPS_KEPT_MAX
-from tq.messages.workflows import SLEEP
+from tq.messages.workflows import CALL, COMPENSATION, DONE, SLEEP, TIMED_OUT
 from tq.task import Cause
 
 
@@ -71,3 +72,17 @@ def test_a_restart_keeps_only_the_latest_steps():
     run.drain_agenda()
 
     assert journal(run) == [RESTART, *[DISCARDED_STEP] * RESTART_STEPS_KEPT_MAX]
+
+
+def test_a_step_takes_the_outcome_of_its_child_unless_it_has_one():
+    run = Workflows()
+    run.submit(spec(1), spec(2))
+    run.finish(1)
+    run.fail(2)
+    call, compensation = StepRecord(CALL, "c", 1, 5), StepRecord(COMPENSATION, "c", 1, 5)
+    timed_out = call._replace(state=TIMED_OUT)
+
+    assert with_child_outcome(call, run.record(1)).state == DONE
+    assert with_child_outcome(call, run.record(2)).error == run.record(2).reason
+    assert with_child_outcome(compensation, run.record(1)).created_ms == run.record(1).created_ms
+    assert with_child_outcome(timed_out, run.record(1)) == timed_out
