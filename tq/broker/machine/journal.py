@@ -56,7 +56,7 @@ def note_revival(state: MachineState, task: LiveTask, record: EndedRecord, *, is
 
 def note_discarded_step(state: MachineState, task: LiveTask, step: StepRecord) -> None:
     """Keep a step that is about to be deleted or begun again."""
-    kept = step._replace(error=step.error[:TIMELINE_ERROR_CHARS_MAX], child_id=b"", function="")
+    kept = step._replace(error=step.error[:TIMELINE_ERROR_CHARS_MAX], child_id=b"", function="", emitted=b"")
     _append(state, task, JournalEntry(DISCARDED_STEP, step.created_ms, state.clock_ms, kept))
 
 
