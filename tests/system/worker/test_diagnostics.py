@@ -146,7 +146,7 @@ def test_the_lease_keeper_answers_for_a_worker_that_cannot_release_the_gil(proje
 
 
 CRASHES = """
-    import ctypes, resource
+    import ctypes, resource, select
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
     def die(how):
@@ -157,7 +157,7 @@ CRASHES = """
     def work(how):
         with open(f"started-{current().task_id}", "w"):
             while not os.path.exists("go" if how else "finish"):
-                time.sleep(0.02)
+                select.select([], [], [], 0.02)
         return how and die(how)
 
     @app.task
