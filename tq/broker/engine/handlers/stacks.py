@@ -5,8 +5,8 @@ from __future__ import annotations
 from asyncio import AbstractEventLoop, TimerHandle
 from typing import NamedTuple
 
-from tq.broker.backend import Peer, ReplyCallback
-from tq.broker.engine.component import Component, HandlerTable
+from tq.broker.backend import HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.component import Component
 from tq.broker.engine.proposer import Proposer
 from tq.broker.machine.commands import AmendAttempt
 from tq.broker.machine.machine import Machine
