@@ -434,12 +434,6 @@ class WorkerSection:
         "Include exception messages in logged tracebacks. They may quote task arguments.",
         flag="log-error-text",
     )
-    discard_task_logs: bool = setting(
-        False,
-        Boolean(),
-        "Do not store a failed attempt's last log lines with the task.",
-        flag="discard-task-logs",
-    )
     prefetch: int = setting(
         1_000,
         Integer(0, 10_000),
@@ -467,6 +461,12 @@ class WorkerSection:
         ),
         "Label of the deployed code, such as a version or a commit. Failure rates are shown per release.",
         flag="release LABEL",
+    )
+    discard_task_logs: bool = setting(
+        False,
+        Boolean(),
+        "Do not store a failed attempt's last log lines with the task.",
+        flag="discard-task-logs",
     )
 
 

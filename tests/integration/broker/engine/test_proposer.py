@@ -213,6 +213,8 @@ def test_command_codes_are_never_reused() -> None:
         "ChangeNamespace": 61,
         "RemoveNamespace": 62,
         "ReopenKeys": 65,
+        "AmendAttempt": 80,
+        "DeclareParameters": 90,
         "AppendValues": 75,
         "SaveHistory": 85,
     }
