@@ -1,4 +1,4 @@
-"""A flaky, rate-limited stand-in for the vendor. It records analyses and payments; `GET /ledger` lists them."""
+"""A flaky, rate-limited stand-in for the vendor. `GET /ledger` lists the requests that it has recorded."""
 
 import json
 import math

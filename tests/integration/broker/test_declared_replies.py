@@ -25,6 +25,7 @@ LARGE_CASES = CASES | {
     m.GetWorkflow: lambda s: m.GetWorkflow(s.group, members_max=len(NAMES)),
     m.ListSteps: lambda s: m.ListSteps(s.lease[0], value_bytes_max=len(VALUE)),
     m.GetTimeline: lambda s: m.GetTimeline(s.lease[0]),
+    m.ReadStream: lambda s: m.ReadStream(s.lease[0]),
     m.SearchTasks: lambda s: m.SearchTasks("nnn"),
 }
 
@@ -45,8 +46,10 @@ async def grow(broker):
         await call(m.SetLimit("queue", name, 1))
         await call(m.SetSchedule(m.ScheduleSpec(name, spec(), "@daily")))
         await call(m.KvPut(name, "", b""))
+        await engine.call(m.Register(new_id(), name, ("idle",), ("idle",), 0, release=name[:100]), FakePeer())
         await call(m.SaveStep(m.StepRef(*state.lease, name)))
     await call(m.KvPut("key", "", VALUE))
+    await call(m.Emit(*state.lease, 0, (VALUE,)))
     await call(m.SaveStep(m.StepRef(*state.lease, "step"), VALUE))
     await call(m.Signal(state.lease[0], "signal", new_id(), VALUE))
     await engine.submit(spec(payload=VALUE, priority=255))

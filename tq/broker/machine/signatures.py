@@ -24,7 +24,7 @@ BUCKET_TYPES_MAX = 8
 
 
 class Signature(NamedTuple):
-    """Workers ran a task type with these parameters from since_ms. until_ms is 0 until others replace them."""
+    """Workers ran a task type with these parameters from since_ms. until_ms is 0 while they still do."""
 
     parameters: Parameters
     since_ms: int
