@@ -210,6 +210,16 @@ async def test_cluster_version_2_keeps_history_in_memory_and_stores_no_release()
 # ---------------------------------------------------------------- releases
 
 
+async def test_an_outage_that_fails_most_attempts_does_not_hide_a_broken_release():
+    async with running_engine() as engine:
+        good, bad = await start_worker(engine, "v1", "a"), await start_worker(engine, "v2", "b")
+        await attempt(engine, good, *[Cause.DONE] * 2, *[Cause.ERROR] * 4, task_type="a")
+        await attempt(engine, bad, *[Cause.ERROR] * 3, task_type="b")
+        found = await engine.call(ListReleases())
+
+    assert [(one.release, one.is_suspect) for one in found.releases] == [("v2", True), ("v1", False)]
+
+
 async def test_a_broken_release_stands_out_even_under_the_same_worker_id_and_after_it_has_gone():
     async with running_engine() as engine:
         good, bad = await start_worker(engine, "v1", "a"), await start_worker(engine, "<b>v2", "b")

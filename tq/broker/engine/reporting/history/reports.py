@@ -31,7 +31,10 @@ SLICE_TYPES = 100
 """Task types that are merged in one slice: about a millisecond."""
 SUSPECT_FAILURES_MIN, SUSPECT_RATE_MIN = 3, 0.05
 SUSPECT_FACTOR = 2
-"""A suspect release fails at least this many times as often as the other workers."""
+"""A suspect release fails this many times as often as the other workers, or they succeed that much more.
+
+The second test keeps an outage, which fails most attempts everywhere, from hiding it.
+"""
 _NO_DEPTHS = (UNKNOWN, UNKNOWN, UNKNOWN)
 
 
@@ -199,4 +202,6 @@ def _is_suspect(own: Outcomes, others: Outcomes) -> bool:
     if own.failed < SUSPECT_FAILURES_MIN or not others.completed:
         return False
     rate, usual = (one.failed / (one.completed + one.failed) for one in (own, others))
-    return rate >= max(SUSPECT_RATE_MIN, SUSPECT_FACTOR * usual)
+    return rate >= SUSPECT_RATE_MIN and (
+        rate >= SUSPECT_FACTOR * usual or 1 - usual >= SUSPECT_FACTOR * (1 - rate)
+    )
