@@ -26,6 +26,7 @@ class TaskHistory(NamedTuple):
     journal: oldest first. is_journal_cut: older entries have been overwritten.
     steps: with the present outcomes of their children.
     follows_others: it could not start before other tasks had ended.
+    schedule_at_ms: when it was submitted to start, or 0. The view has the end of its present wait instead.
     """
 
     task: TaskView
@@ -33,6 +34,7 @@ class TaskHistory(NamedTuple):
     is_journal_cut: bool
     steps: Sequence[StepRecord]
     follows_others: bool
+    schedule_at_ms: int
 
 
 class _Anchor(NamedTuple):
@@ -96,7 +98,7 @@ def _anchors(history: TaskHistory) -> list[_Anchor]:
             keyed.append(((entry.started_ms, before, 1), _Anchor(ended)))
             keyed.append(((entry.ended_ms, before, 1), _Anchor(_moment(kind, entry.ended_ms))))
     keyed.sort(key=lambda pair: pair[0])
-    first_due_ms = first_due_ms or task.schedule_at_ms
+    first_due_ms = first_due_ms or history.schedule_at_ms
     wait = "scheduled" if first_due_ms else "blocked" if history.follows_others else ""
     anchors = [_Anchor(_moment("submitted", task.created_ms), wait, first_due_ms)]
     anchors += [anchor for _, anchor in keyed]

@@ -69,7 +69,9 @@ class TimelineReader(Component):
         journal = [JournalEntry(*rows.unpack(row)) for row in stored if row is not None]
         omitted, steps = self._latest_steps(seq) if extras.is_owner else (0, [])
         is_cut = len(journal) == JOURNAL_ENTRIES_MAX < extras.journaled
-        history = TaskHistory(task, journal, is_cut, steps, self._follows_others(extras))
+        history = TaskHistory(
+            task, journal, is_cut, steps, self._follows_others(extras), extras.schedule_at_ms
+        )
         return Timeline(build_timeline(history, self._machine.state.clock_ms), omitted)
 
     def _follows_others(self, extras: TaskExtras) -> bool:
