@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tq.json_views.values import BOOLEAN, INTEGER, NUMBER, SECONDS, TEXT, TIME, one_of
+from tq.json_views.values import BOOLEAN, ID, INTEGER, NUMBER, SECONDS, TEXT, TIME, one_of
 from tq.json_views.view import Field, View, array, nullable, or_null
 from tq.messages.flow import BROKEN, PAUSED, SCOPES, LimitKey, LimitOverride, Limits, Reopened
 from tq.parsing import format_rate
@@ -76,6 +76,10 @@ KEY = View[LimitKey](
     Field(
         "failures", INTEGER, description="A breaker's, since its last success.", default=0, only_if="failures"
     ),
+    Field(
+        "last_error", TEXT, description="Of the latest such failure.", default=None, only_if="last_task_id"
+    ),
+    Field("last_task_id", ID, description="The task that had it.", default=None, only_if="last_task_id"),
 )
 LIMITS = View[Limits](
     "LimitList",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated, NamedTuple
 
 from tq.bounds import Bounds, Since
-from tq.task import LimitSize, Name, NameOrEmpty, RateBurst, RatePeriodMs
+from tq.task import LimitSize, LongText, Name, NameOrEmpty, RateBurst, RatePeriodMs, Uuid
 
 SCOPES = ("queue", "type", "limit")
 KEYS_SHOWN_MAX = 1_000
@@ -70,6 +70,7 @@ class LimitKey(NamedTuple):
     closed: PAUSED, BROKEN or empty.
     closed_until_ms: when the pause or cooldown ends. For a broken key, 0 means that a task may probe.
     failures: a breaker's errors and timeouts since its last success.
+    last_error, last_task_id: the latest of those failures, in one line, if this node has seen it.
     """
 
     role: str
@@ -85,6 +86,8 @@ class LimitKey(NamedTuple):
     closed: Annotated[str, Since(3)] = ""
     closed_until_ms: Annotated[int, Since(3)] = 0
     failures: Annotated[int, Since(3)] = 0
+    last_error: Annotated[LongText, Since(3)] = ""
+    last_task_id: Annotated[Uuid | None, Since(3)] = None
 
 
 class Limits(NamedTuple):

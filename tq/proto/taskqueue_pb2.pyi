@@ -164,7 +164,7 @@ class ListLimitsResponse(_message.Message):
     def __init__(self, keys: _Optional[_Iterable[_Union[LimitKey, _Mapping]]] = ..., overrides: _Optional[_Iterable[_Union[LimitOverride, _Mapping]]] = ..., total_keys: _Optional[int] = ...) -> None: ...
 
 class LimitKey(_message.Message):
-    __slots__ = ("role", "name", "key", "concurrency", "rate", "burst", "running", "waiting", "holding", "closed", "closed_until", "failures")
+    __slots__ = ("role", "name", "key", "concurrency", "rate", "burst", "running", "waiting", "holding", "closed", "closed_until", "failures", "last_error", "last_task_id")
     ROLE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
@@ -177,6 +177,8 @@ class LimitKey(_message.Message):
     CLOSED_FIELD_NUMBER: _ClassVar[int]
     CLOSED_UNTIL_FIELD_NUMBER: _ClassVar[int]
     FAILURES_FIELD_NUMBER: _ClassVar[int]
+    LAST_ERROR_FIELD_NUMBER: _ClassVar[int]
+    LAST_TASK_ID_FIELD_NUMBER: _ClassVar[int]
     role: str
     name: str
     key: str
@@ -189,7 +191,9 @@ class LimitKey(_message.Message):
     closed: str
     closed_until: _timestamp_pb2.Timestamp
     failures: int
-    def __init__(self, role: _Optional[str] = ..., name: _Optional[str] = ..., key: _Optional[str] = ..., concurrency: _Optional[int] = ..., rate: _Optional[str] = ..., burst: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., holding: _Optional[bool] = ..., closed: _Optional[str] = ..., closed_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., failures: _Optional[int] = ...) -> None: ...
+    last_error: str
+    last_task_id: str
+    def __init__(self, role: _Optional[str] = ..., name: _Optional[str] = ..., key: _Optional[str] = ..., concurrency: _Optional[int] = ..., rate: _Optional[str] = ..., burst: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., holding: _Optional[bool] = ..., closed: _Optional[str] = ..., closed_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., failures: _Optional[int] = ..., last_error: _Optional[str] = ..., last_task_id: _Optional[str] = ...) -> None: ...
 
 class LimitOverride(_message.Message):
     __slots__ = ("scope", "name", "concurrency", "rate", "burst")

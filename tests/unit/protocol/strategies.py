@@ -313,7 +313,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "tuple[int, ...]": listed(numbers),
     "tuple[KvItem, ...]": listed(st.builds(KvItem, lines, lines, blobs, numbers, numbers, flags)),
     "tuple[LimitKey, ...]": listed(
-        st.builds(LimitKey, *[lines] * 3, *[numbers] * 6, flags, lines, numbers, numbers)
+        st.builds(LimitKey, *[lines] * 3, *[numbers] * 6, flags, lines, numbers, numbers, lines, optional_ids)
     ),
     "tuple[LimitOverride, ...]": listed(st.builds(LimitOverride, lines, lines, *[numbers] * 4)),
     "tuple[ScheduleRun, ...]": schedule_runs,

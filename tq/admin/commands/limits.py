@@ -151,6 +151,11 @@ def _listing(limits: Limits) -> Result:
     parts: list[Part] = [Styled(f"{len(rows)} of {number(limits.total_keys)} keys in use")]
     if rows:
         parts.append(Grid(("name", "key", "role", "limit", ">running", ">waiting", "state"), rows))
+    parts += [
+        Styled(f"{key.name} {key.key}".rstrip() + f" last failed with: {key.last_error}", "red")
+        for key in limits.keys
+        if key.closed == BROKEN and key.last_error
+    ]
     parts.append(_overrides(limits.overrides) if limits.overrides else Styled("no overrides"))
     return Result(LIMITS.encode(limits), parts)
 

@@ -11,6 +11,7 @@ from tq.broker.engine.component import Component
 from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.reporting import slices
+from tq.broker.engine.reporting.breaker_errors import BreakerErrors
 from tq.broker.engine.reporting.slices import Job, SliceRunner, visit_groups
 from tq.broker.machine.commands import TICK_TASKS_MAX, ReopenKeys, SetOverride
 from tq.broker.machine.effects import ApplyResult, RecallTasks
@@ -31,6 +32,7 @@ class FlowHandlers(Component):
         self._proposer = proposer
         self._dispatcher = dispatcher
         self._slices = SliceRunner()
+        self._errors = BreakerErrors()
 
     def handlers(self) -> HandlerTable:
         return {ListLimits: self._list, SetLimit: self._set, ReopenLimit: self._reopen}
@@ -40,6 +42,7 @@ class FlowHandlers(Component):
         state = self._state
         if not (state.flow.keys or state.pauses):
             return
+        self._errors.record(outcome)
         closed = {one.key_id for one in outcome.effects if type(one) is RecallTasks}
         if not closed:
             return
@@ -65,10 +68,10 @@ class FlowHandlers(Component):
             on_reply(BadRequest(f"scope is {request.scope!r}; it must be one of {', '.join(SCOPES)}"))
 
     def _list(self, peer: Peer, request: ListLimits, on_reply: ReplyCallback) -> None:
-        self._slices.run(_build_limits(self._state, request.limit), on_reply)
+        self._slices.run(_build_limits(self._state, self._errors, request.limit), on_reply)
 
 
-def _build_limits(state: MachineState, limit: int) -> Job[Limits]:
+def _build_limits(state: MachineState, errors: BreakerErrors, limit: int) -> Job[Limits]:
     """List the closed and the busiest keys and caps, and every override."""
     flow = state.flow
     busiest: list[Key] = []
@@ -85,7 +88,9 @@ def _build_limits(state: MachineState, limit: int) -> Job[Limits]:
         if len(keys) == slices.SLICE_ITEMS:
             yield
     yield from visit_groups((flow.kinds_of(cap), partial(count, cap)) for cap in list(flow.caps.values()))
-    views = [_view_of(key, capped.get(key, key.waiting)) for key in dict.fromkeys((*busiest, *capped))]
+    views = [
+        _view_of(key, capped.get(key, key.waiting), errors) for key in dict.fromkeys((*busiest, *capped))
+    ]
     views.sort(key=lambda view: (not view.closed, -view.waiting, -view.running, view[:3]))
     overrides = [LimitOverride(*target, *size[:4]) for target, size in sorted(flow.overrides.items())]
     return Limits(tuple(views[:limit]), tuple(overrides), len(flow.keys))
@@ -95,10 +100,11 @@ def _prominence(key: Key) -> tuple[bool, int, int]:
     return key.closure is not None and bool(key.closure.label), key.waiting, key.running
 
 
-def _view_of(key: Key, waiting: int) -> LimitKey:
+def _view_of(key: Key, waiting: int, errors: BreakerErrors) -> LimitKey:
     closure = key.closure or NO_CLOSURE
     closed = closure.label, closure.until_ms, closure.failures
-    return LimitKey(*key.id, *key.size[:4], key.running, waiting, not key.is_open, *closed)
+    error = errors.latest(*key.id[1:]) if closure.failures else ("", None)
+    return LimitKey(*key.id, *key.size[:4], key.running, waiting, not key.is_open, *closed, *error)
 
 
 def measure_flow(state: MachineState) -> FlowSamples:

@@ -188,6 +188,8 @@
  * @property {'paused'|'broken'} [closed] Absent unless it is.
  * @property {string} [closed_until] Absent once a broken key may be probed.
  * @property {number} [failures] A breaker's, since its last success. Default: `0`.
+ * @property {string} [last_error] Of the latest such failure.
+ * @property {string} [last_task_id] The task that had it.
  */
 
 /**
