@@ -32,7 +32,7 @@ def test_one_click_leads_from_the_overview_to_the_failures_of_a_bad_release(tab)
 
     rows = tab.find("release-detail").locator("tbody tr")
     rows.first.wait_for()
-    assert [BAD in text and "out of paper" in text for text in rows.all_inner_texts()] == [True] * 3
+    assert all(text in rows.inner_text() for text in (BAD, "out of paper", "3×"))
     assert "100.0%" in tab.page.locator("table[data-test=workers] tr", has_text=BAD).inner_text()
 
 
@@ -66,5 +66,5 @@ def test_the_overview_links_to_the_longest_running_task_and_to_closed_keys(tab, 
     tab.page.wait_for_url(f"**/tasks/{task_id}")
 
     tab.open("/", "overview")
-    tab.find("health").get_by_text("1 breaker is open and 1 key is paused").click()
+    tab.find("health").get_by_text("1 breaker has tripped and 1 key is paused").click()
     tab.page.locator("table[data-test=keys] tr", has_text="broken until").wait_for()

@@ -12,6 +12,7 @@ import { icon } from './icon.js';
  * @property {(row: R) => Children} cell
  * @property {string} [sort] sort key, if sortable
  * @property {boolean} [number] right-aligned
+ * @property {string} [unit] follows the value in a row that folds on a phone, where there are no titles
  * @property {'wide'|'wider'|'widest'|'huge'} [minScreen] smallest screen that shows it: tablet, laptop, desktop or
  *   large monitor
  * @property {boolean} [grows] fills the remaining width and truncates
@@ -138,7 +139,7 @@ function line(table, columns, row) {
     columns.map((column) =>
       h(
         column.isHead ? 'th' : 'td',
-        { class: classes(column), scope: column.isHead ? 'row' : null },
+        { class: classes(column), scope: column.isHead ? 'row' : null, 'data-unit': column.unit ?? null },
         column.cell(row),
       ),
     ),

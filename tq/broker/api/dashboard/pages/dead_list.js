@@ -55,6 +55,7 @@ export function deadList(view, fingerprint, group, list, state) {
       caption: 'Dead letters of this group',
       id: (/** @type {Task} */ task) => task.task_id,
       rows: list.tasks,
+      rowClass: () => 'folds',
       columns: columns(
         view,
         list.tasks.some((task) => task.run_id),

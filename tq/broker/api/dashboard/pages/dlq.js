@@ -121,7 +121,7 @@ function draw(view, { found, tasks }, state) {
       rows: sorted(found.groups, order, ORDERS),
       order,
       onOrder: (by) => view.setQuery({ sort: nextOrder(order, by) }),
-      rowClass: (one) => (one.fingerprint === chosen ? 'shown' : null),
+      rowClass: (one) => (one.fingerprint === chosen ? 'folds shown' : 'folds'),
       empty: emptyState('No dead letters', 'Tasks that fail permanently or run out of retries appear here.'),
       columns: columns(
         view,
@@ -145,18 +145,23 @@ function propagatedNote({ route: { query } }, total) {
 /** @param {View} view @param {boolean} hasRuns @returns {import('../components/table.js').Column<DeadGroup>[]} */
 function columns(view, hasRuns) {
   return [
-    { title: 'Tasks', sort: 'count', number: true, cell: (group) => count(group.count) },
+    { title: 'Tasks', sort: 'count', number: true, unit: 'in all', cell: (group) => count(group.count) },
     { title: 'Error', grows: true, isHead: true, cell: (group) => groupLink(view, group) },
     { title: 'Type', sort: 'type', cell: (group) => typeLink(group.task_type) },
     {
       title: 'Part of',
       isHidden: !hasRuns,
-      minScreen: 'wide',
+      minScreen: 'wider',
       cell: (group) => runLink(group.run_id, group.run_type),
     },
     { title: 'Raised at', minScreen: 'wide', cell: location },
-    { title: 'Queue', sort: 'queue', minScreen: 'wide', cell: (group) => queueLink(group.queue) },
-    { title: 'First seen', sort: 'first', minScreen: 'widest', cell: (group) => ago(group.first_seen) },
+    {
+      title: 'Queue',
+      sort: 'queue',
+      minScreen: hasRuns ? 'huge' : 'wider',
+      cell: (group) => queueLink(group.queue),
+    },
+    { title: 'First seen', sort: 'first', minScreen: 'huge', cell: (group) => ago(group.first_seen) },
     { title: 'Last seen', sort: 'last', cell: (group) => ago(group.last_seen) },
     {
       title: 'Actions',

@@ -36,6 +36,8 @@ export function healthLines({ health, cluster, workers, releases }, stats, isSil
   const warnings = warningContents.map((content) => h('li', null, icon('info'), h('span', null, content)));
   const lines = [...errors, ...warnings];
   const isHealthy = !isSilent && health.status === 'healthy' && unreachable.length === 0;
+  // The status is the broker's, and must not read as a verdict on the problems below it.
+  const healthy = lines.length === 0 ? 'Healthy' : 'Healthy broker';
   return h(
     'section',
     {
@@ -48,7 +50,7 @@ export function healthLines({ health, cluster, workers, releases }, stats, isSil
       'p',
       { class: 'sentence' },
       h('i', { 'aria-hidden': 'true' }),
-      h('strong', null, isSilent ? 'Unknown' : isHealthy ? 'Healthy' : 'Degraded'),
+      h('strong', null, isSilent ? 'Unknown' : isHealthy ? healthy : 'Degraded'),
       ' ',
       isSilent ? 'The node is not responding. Last known state: ' : null,
       sentence(health, cluster, workers),
@@ -131,10 +133,10 @@ function warningsFor(stats, workers) {
   ];
 }
 
-/** Open breakers and paused keys, which usually mean that an outside service is down. @param {Stats} stats */
+/** Tripped breakers and paused keys, which usually mean that an outside service is down. @param {Stats} stats */
 function closedKeys({ broken_keys: broken = 0, paused_keys: paused = 0, closed_limits: limits = [] }) {
   const parts = [
-    ...(broken > 0 ? [pluralize(broken, 'breaker is open', 'breakers are open')] : []),
+    ...(broken > 0 ? [pluralize(broken, 'breaker has tripped', 'breakers have tripped')] : []),
     ...(paused > 0 ? [pluralize(paused, 'key is paused', 'keys are paused')] : []),
   ];
   if (parts.length === 0) return [];

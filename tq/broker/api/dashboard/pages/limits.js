@@ -8,6 +8,7 @@ import { emptyState } from '../components/notice.js';
 import { dataTable } from '../components/table.js';
 import { timestamp } from '../components/time.js';
 import { toast } from '../components/toast.js';
+import { errorLink } from './links.js';
 
 /** @typedef {import('../app/types.js').View} View */
 /** @typedef {import('../app/schemas.js').KeyShown} Key */
@@ -41,11 +42,39 @@ function draw(view, data) {
       h('p', { class: 'faint' }, summary),
       view.may('admin') ? button('set-override', 'Set an override', () => setOverride(view)) : null,
     ),
+    breakerSection(data.keys.filter((key) => key.closed === 'broken' && key.last_task_id)),
     h('h2', { key: 'overrides-title' }, 'Overrides'),
     overrideTable(view, data.overrides),
     h('h2', { key: 'keys-title' }, 'Busiest keys'),
     keyTable(view, data.keys),
   ];
+}
+
+/** Why each broken key is broken. @param {Key[]} rows */
+function breakerSection(rows) {
+  if (rows.length === 0) return h('span', { key: 'no-breakers', hidden: true });
+  return h(
+    'section',
+    { 'aria-labelledby': 'breakers-title', key: 'breakers' },
+    h('h2', { id: 'breakers-title' }, 'Tripped breakers'),
+    dataTable({
+      name: 'breakers',
+      caption: 'Tripped breakers and their latest errors',
+      id: (row) => JSON.stringify([row.name, row.key]),
+      rows,
+      rowClass: () => 'folds',
+      empty: h('span'),
+      columns: [
+        { title: 'Name', isHead: true, cell: (row) => escapeName(row.name) },
+        { title: 'Key', isHidden: !rows.some((row) => row.key), cell: (row) => escapeName(row.key) },
+        {
+          title: 'Latest error',
+          grows: true,
+          cell: (row) => errorLink(row.last_task_id ?? '', row.last_error ?? ''),
+        },
+      ],
+    }),
+  );
 }
 
 /** @param {View} view @param {Override[]} rows */
@@ -77,6 +106,7 @@ function keyTable(view, rows) {
     caption: 'Busiest keys',
     id: (row) => JSON.stringify([row.role, row.name, row.key]),
     rows,
+    rowClass: () => 'folds',
     empty: emptyState(
       'No keys in use',
       'A key is listed while a task with a limit or fair_by is unfinished.',
@@ -84,11 +114,11 @@ function keyTable(view, rows) {
     columns: [
       { title: 'Name', isHead: true, cell: (row) => escapeName(row.name) },
       { title: 'Key', cell: (row) => (row.key === '' ? '–' : escapeName(row.key)) },
-      { title: 'Role', minScreen: 'wide', cell: (row) => row.role },
+      { title: 'Role', cell: (row) => row.role },
       { title: 'Limit', cell: (row) => (row.role === 'breaker' ? failures(row) : size(row)) },
       { title: 'State', cell: keyState },
-      { title: 'Running', number: true, cell: (row) => count(row.running) },
-      { title: 'Waiting', number: true, cell: (row) => count(row.waiting) },
+      { title: 'Running', number: true, unit: 'running', cell: (row) => count(row.running) },
+      { title: 'Waiting', number: true, unit: 'waiting', cell: (row) => count(row.waiting) },
       {
         title: 'Actions',
         isSticky: true,

@@ -1,11 +1,12 @@
 /** @file Links to tasks, types, queues and workers. */
 
 import { h } from '../app/dom.js';
-import { escapeName } from '../app/format.js';
+import { escapeName, firstLine } from '../app/format.js';
 import { address } from '../app/router.js';
 
 /** A type of this length fits in any column. */
 const TYPE_CHARS_UNCUT = 16;
+const ERROR_CHARS_MAX = 200;
 
 /**
  * A link with an abbreviated id. Ids start with a timestamp, so the suffix is shown too.
@@ -17,6 +18,15 @@ export function taskLink(id) {
     { class: 'id', href: `/tasks/${id}`, 'data-link': true, title: id },
     h('span', { class: 'wide' }, id.slice(0, 8)),
     `…${id.slice(-6)}`,
+  );
+}
+
+/** An error's first line, as a link to the task that had it. @param {string} id @param {string} error */
+export function errorLink(id, error) {
+  return h(
+    'a',
+    { class: 'error', href: `/tasks/${id}`, 'data-link': true, title: error },
+    firstLine(error, ERROR_CHARS_MAX) || 'no error message',
   );
 }
 

@@ -28,7 +28,7 @@ import { releaseSection } from './releases.js';
 /** @typedef {import('../app/types.js').View} View */
 /** @typedef {{at: number|null}} Cursor */
 
-const FAILURES_MAX = 50;
+const FAILURES_MAX = 100;
 const RELEASES_MAX = 5;
 const REFRESH_MS = 2_000;
 /** Cache lifetime of slowly changing data. */
@@ -266,7 +266,7 @@ function vitals(numbers, stats, latency) {
       'Active workers',
       'active-workers',
       count(active.length),
-      h('small', null, `busy slots: ${busy} of ${slots}`),
+      h('small', null, `busy slots: ${count(busy)} of ${count(slots)}`),
     ),
     vital(
       'Last hour',
@@ -274,7 +274,7 @@ function vitals(numbers, stats, latency) {
       figure(compactCount(stats.completed_last_hour), 'completed'),
       figure(
         compactCount(stats.failed_last_hour),
-        stats.propagated_count ? 'failed, with parents' : 'dead-lettered',
+        stats.propagated_count ? 'dead-lettered, with parents' : 'dead-lettered',
       ),
     ),
     vital(

@@ -17,20 +17,23 @@ export function attemptDetails(attempt, isOpen) {
   const lines = error.trim().split('\n');
   if (lines.length === 1 && logs === '')
     return h('pre', { class: 'error', 'data-test': 'error-text' }, error);
-  /** @type {(text: string, style: string, test: string) => HTMLElement} */
-  const block = (text, style, test) =>
+  /** @type {(text: string, kind: string, test: string) => HTMLElement} */
+  const block = (text, kind, test) =>
     memoized(
       'pre',
-      { class: style, tabindex: '0', 'data-test': test },
+      { class: kind, tabindex: '0', 'data-test': test },
       `${attempt.fencing_token}-${text.length}`,
       () => text,
     );
+  const summary = firstLine(headline(lines), HEADLINE_CHARS_MAX);
+  const rest = summary === lines[0] ? lines.slice(1).join('\n').replace(/^\n+/, '') : error;
+  const style = attempt.outcome === 'released' ? 'trace blameless' : 'trace';
   return h(
     'details',
     // The key replaces the element when another failure becomes the latest.
-    { class: 'trace', open: isOpen, key: `trace-${isOpen}` },
-    h('summary', null, firstLine(headline(lines), HEADLINE_CHARS_MAX) || 'Log'),
-    error === '' ? null : block(error, 'error', 'error-text'),
+    { class: style, open: isOpen, key: `trace-${isOpen}` },
+    h('summary', null, summary || 'Log'),
+    rest === '' ? null : block(rest, 'error', 'error-text'),
     logs === '' ? null : [h('p', { class: 'faint' }, 'Last log lines'), block(logs, 'logs', 'logs')],
   );
 }

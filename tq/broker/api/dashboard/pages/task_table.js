@@ -45,7 +45,7 @@ export function taskTable({ without = [], more = [], ...table }) {
       minScreen: 'wide',
       cell: (task) => duration(runMs(task)),
     },
-    { title: 'Created', sort: 'created', cell: (task) => ago(task.created_at) },
+    { title: 'Created', sort: 'created', minScreen: 'wide', cell: (task) => ago(task.created_at) },
     {
       title: 'Updated',
       sort: 'updated',

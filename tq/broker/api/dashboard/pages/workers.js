@@ -32,7 +32,7 @@ import { taskTable } from './task_table.js';
 
 const REFRESH_MS = 2_000;
 const TASKS_MAX = 100;
-const FAILURES_MAX = 20;
+const FAILURES_MAX = 100;
 const TASKS_BESIDE = 1;
 const BAR = { width: 48, height: 6 };
 
@@ -115,7 +115,7 @@ function columns(view, all) {
       title: 'Worker',
       sort: 'id',
       isHead: true,
-      cell: (worker) =>
+      cell: (worker) => [
         h(
           'a',
           {
@@ -125,6 +125,8 @@ function columns(view, all) {
           },
           escapeName(worker.worker_id),
         ),
+        sessionNote(worker, all),
+      ],
     },
     { title: 'Status', sort: 'status', cell: (worker) => badge(worker.status) },
     {
@@ -157,7 +159,12 @@ function columns(view, all) {
       minScreen: 'wide',
       cell: (worker) => bytes(worker.memory_bytes),
     },
-    { title: 'Heartbeat', sort: 'heartbeat', cell: (worker) => ago(worker.last_heartbeat) },
+    {
+      title: 'Heartbeat',
+      sort: 'heartbeat',
+      minScreen: 'wide',
+      cell: (worker) => ago(worker.last_heartbeat),
+    },
     {
       title: 'Host',
       sort: 'host',
@@ -172,6 +179,20 @@ function columns(view, all) {
       cell: (worker) => drainButton(view, worker),
     },
   ];
+}
+
+/**
+ * A process connects once more for each batch handler. Name the handler, to tell its rows apart.
+ * @param {Worker} worker
+ * @param {Worker[]} all
+ */
+function sessionNote(worker, all) {
+  const [type, ...others] = worker.task_types;
+  if (type === undefined || others.length > 0) return null;
+  const isShared = all.some(
+    (other) => other.pid === worker.pid && other.worker_id === worker.worker_id && other !== worker,
+  );
+  return isShared ? h('small', { class: 'session faint' }, 'for ', typeName(type)) : null;
 }
 
 /** @param {Worker} worker */
