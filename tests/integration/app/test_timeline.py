@@ -225,3 +225,15 @@ def test_long_histories_are_cut_and_say_so(tq_app, app, events, monkeypatch):
 def test_an_unknown_task_has_no_timeline(tq_app, app):
     with pytest.raises(TaskNotFound):
         tq_app.client.get_timeline(app.new_id())
+
+
+def test_a_present_wait_does_not_make_the_first_one_look_scheduled(tq_app, app, events):
+    @app.task
+    def nap():
+        current().sleep("nap", "1h")
+
+    handle = nap.send()
+    tq_app.advance("1m")
+    tq_app.drain()
+
+    assert "scheduled" not in [kind for kind, *_ in events(handle)]
