@@ -273,7 +273,7 @@ _TABLE = (
         _Op(m.Backup, m.BackedUp, F.BACKUP, ADMIN, UNSAFE, LOCAL, NONE),
     ),
     _Op(m.DrainWorker, m.Drained, F.DRAIN_WORKER, ADMIN, SAFE, LEADER, UPKEEP),
-    _Op(m.GetSeries, m.Series, F.GET_SERIES, VIEW, READ, LEADER, NONE),
+    _Op(m.GetSeries, m.Series, F.GET_SERIES, VIEW, READ, LEADER, LARGE),
     _Op(m.ListReleases, m.Releases, F.LIST_RELEASES, VIEW, READ, LEADER, LARGE, since=3),
     _Op(m.ListQueues, m.Queues, F.LIST_QUEUES, VIEW, READ, LEADER, LARGE),
     _Op(m.ListFailures, m.Failures, F.LIST_FAILURES, VIEW, READ, LEADER, LARGE),
