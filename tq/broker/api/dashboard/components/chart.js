@@ -190,8 +190,13 @@ function areas(chart, width, top) {
   return chart.layers.map((layer) => {
     const roof = layer.points.map((value, at) => (value ?? 0) + (floor[at] ?? 0));
     const below = floor;
+    // A lone point takes the width of its step, or it would have no area.
     const edge = (/** @type {number[]} */ values, /** @type {number[]} */ stretch) =>
-      stretch.map((at) => `${(at + 0.5) * width} ${HEIGHT - ((values[at] ?? 0) / top) * HEIGHT}`);
+      stretch.flatMap((at) =>
+        (stretch.length === 1 ? [at, at + 1] : [at + 0.5]).map(
+          (x) => `${x * width} ${HEIGHT - ((values[at] ?? 0) / top) * HEIGHT}`,
+        ),
+      );
     const path = stretches(layer.points)
       .map((stretch) => `M${edge(roof, stretch).join('L')}L${edge(below, stretch).reverse().join('L')}Z`)
       .join('');

@@ -94,7 +94,7 @@ function draw(view, data) {
       rows: sorted(data.workers, order, ORDERS),
       order,
       onOrder: (by) => view.setQuery({ sort: nextOrder(order, by) }),
-      rowClass: (worker) => (worker.worker_id === view.route.query.get('worker') ? 'shown' : null),
+      rowClass: (worker) => (worker.worker_id === view.route.query.get('worker') ? 'folds shown' : 'folds'),
       empty: emptyState(
         'No worker is connected',
         'Start one with ',
@@ -135,8 +135,14 @@ function columns(view, all) {
       isHidden: !hasReleases,
       cell: (worker) => releaseLink(worker.release),
     },
-    { title: 'Error rate', sort: 'errors', number: true, cell: (worker) => errorRate(worker.error_rate) },
-    { title: 'Slots', sort: 'busy', cell: slotsOf },
+    {
+      title: 'Error rate',
+      sort: 'errors',
+      number: true,
+      unit: 'failed',
+      cell: (worker) => errorRate(worker.error_rate),
+    },
+    { title: 'Slots', sort: 'busy', unit: 'busy', cell: slotsOf },
     { title: 'Running', minScreen: 'wider', cell: (worker) => tasksBeside(worker.tasks) },
     { title: 'Types', minScreen: 'wider', grows: true, cell: (worker) => names(worker.task_types, typeName) },
     {
@@ -157,7 +163,7 @@ function columns(view, all) {
       sort: 'memory',
       number: true,
       minScreen: 'wide',
-      cell: (worker) => bytes(worker.memory_bytes),
+      cell: (worker) => (worker.memory_bytes === 0 ? '–' : bytes(worker.memory_bytes)),
     },
     {
       title: 'Heartbeat',
