@@ -30,6 +30,7 @@ from tq.admin.commands import (
     tasks,
     workflows,
 )
+from tq.admin.output.humanize import escape_lines
 from tq.admin.output.printer import FORMATS
 from tq.admin.session import EXIT_DONE, Options, exit_code_of, print_message
 from tq.errors import TqError
@@ -73,7 +74,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except SystemExit as end:
         return end.code if isinstance(end.code, int) else EXIT_DONE
     except TqError as error:
-        print_message(f"tq-admin: {error.text} ({error.code})")
+        print_message(f"tq-admin: {escape_lines(error.text)} ({error.code})")
         return exit_code_of(error)
     return EXIT_DONE
 

@@ -43,6 +43,10 @@ JOBS = """
         current().emit({"n": 1})
 
     @app.task
+    def failing():
+        raise ValueError("\\x1b[2J")
+
+    @app.task
     def endless():
         while True:
             current().emit("tick")
@@ -76,7 +80,8 @@ def test_values_and_progress_arrive_while_the_task_runs(project, app, address):
     handle.cancel(force=True)
     with pytest.raises(TaskFailed, match="cancelled"):
         list(stream)
-    assert Admin(address).run("stream", handle.id).exit_code == 1
+    failed = Admin(address).run("stream", project.send("failing"))
+    assert failed.exit_code == 1 and "ValueError: \\x1b[2J" in failed.errors
 
     handle = app.handle(project.send("crashing"))
     stream = handle.stream(SECONDS)
