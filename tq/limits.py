@@ -114,8 +114,8 @@ EMIT_VALUES_MAX = 1_000
 """Values in one Emit or StreamPage. Decoders accept no longer list of small items."""
 EMIT_BYTES_MAX = 2 * STEP_BYTES_MAX
 """Total size of the values in one Emit."""
-STREAM_NOTE_BYTES_MAX = 128 * 1024
-"""What a worker stores about a stream for later runs. It fits a bit for each value."""
+STREAM_NOTE_BYTES_MAX = 192 * 1024
+"""What a worker stores about a stream for later runs. It fits a bit per value and a number per wait."""
 
 PEER_LIST_ITEMS_MAX = 100_000
 """Longest list a client or worker accepts from a broker, such as the statistics of every queue."""

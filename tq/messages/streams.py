@@ -22,6 +22,7 @@ class Emit(NamedTuple):
     offset: how many values this attempt has sent before these. Those that are stored already are skipped.
     checkpoint: the attempt is about to wait, and the next one will not repeat its values. That one continues
     the stream without a restart marker. The broker does not interpret the bytes.
+    drops_checkpoint: this attempt repeats the earlier values after all, so a marker precedes its first.
     """
 
     task_id: Uuid
@@ -29,6 +30,7 @@ class Emit(NamedTuple):
     offset: Annotated[int, Bounds(0, limits.STREAM_VALUES_MAX)] = 0
     values: Annotated[tuple[_Value, ...], Bounds(0, limits.EMIT_VALUES_MAX)] = ()
     checkpoint: StreamNote = b""
+    drops_checkpoint: bool = False
 
 
 class Emitted(NamedTuple):

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import date
 
@@ -222,21 +223,71 @@ def test_starting_over_restarts_the_stream(world, task, streamed):
     assert isinstance(next(handle.stream(after=1)), Restarted)
 
 
-def test_a_removed_wait_is_reported(world, task, streamed):
-    has_wait = [True]
+def test_a_wait_that_the_next_run_does_not_reach_costs_no_value(world, task, streamed):
+    is_ready = []
+
+    @task
+    def polling():
+        emit("waiting")
+        while not is_ready:
+            current().wait_for_signal("poll")
+        emit("row", "waiting")
+
+    handle = polling.send()
+    world.until(lambda: handle.status() == "blocked")
+    is_ready.append(True)
+    handle.signal("poll")
+    assert streamed(handle) == ["waiting", "row", "waiting"]
+
+
+def test_a_run_that_emits_other_values_before_its_wait_restarts_the_stream(world, task, streamed):
+    runs = []
+
+    @task
+    def changing():
+        runs.append(None)
+        emit("same")
+        current().step("saved", emit, "of a step")
+        emit(f"run {min(len(runs), 2)}", "same")
+        for _ in range(2):
+            current().wait_for_signal("go")
+            emit("woken")
+
+    handle = changing.send()
+    for count in (1, 2):
+        world.until(lambda count=count: len(runs) == count and handle.status() == "blocked")
+        handle.signal("go")
+    first, second = (["same", "of a step", f"run {number}", "same"] for number in (1, 2))
+    assert streamed(handle) == [*first, Restarted(1), *second, "woken", "woken"]
+
+
+def test_concurrent_branches_emit_each_value_once(task, streamed):
+    child = task(lambda number: number)
+
+    @task
+    async def fan_out():
+        async def branch(number):
+            await aemit("started")
+            await aemit(await current().acall(f"part {number}", child.options(delay=number / 5).s(number)))
+
+        await asyncio.gather(*map(branch, (3, 2, 1)))
+        await aemit("joined")
+
+    items = streamed(fan_out.send())
+    assert (items[:3], sorted(items[3:-1]), items[-1]) == (["started"] * 3, [1, 2, 3], "joined")
+
+
+def test_values_from_a_thread_pool_belong_to_the_step_that_uses_it(task, streamed):
+    def in_pool(ctx):
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(ctx.emit, "pooled").result()
 
     @task
     def durable():
-        emit("before")
-        if has_wait:
-            current().wait_for_signal("go")
+        current().step("pool", in_pool, current())
+        fail_first()
 
-    handle = durable.send()
-    world.until(lambda: handle.status() == "blocked")
-    has_wait.clear()
-    handle.signal("go")
-    assert streamed(handle) == ["before"]
-    assert world.log.lines("values_not_emitted")
+    assert streamed(durable.send()) == ["pooled", Restarted(2), "pooled"]
 
 
 def test_threads_share_the_stream_until_the_task_ends(task, streamed):

@@ -35,7 +35,8 @@ class EmitBuffer:
     is_rejected: the broker has rejected a request that was sent in the background.
     """
 
-    def __init__(self, app: ClientProvider, delivery: Delivery) -> None:
+    def __init__(self, app: ClientProvider, delivery: Delivery, *, drops_checkpoint: bool = False) -> None:
+        self._drops_checkpoint = drops_checkpoint
         self.start = 0
         self.is_rejected = False
         self._app = app
@@ -78,7 +79,7 @@ class EmitBuffer:
                 if (size := size + len(value)) >= BUFFER_BYTES_MAX:
                     values = values[:count]
                     break
-            return Emit(*self._lease, self._stored, tuple(values))
+            return Emit(*self._lease, self._stored, tuple(values), drops_checkpoint=self._drops_checkpoint)
 
     def acknowledge(self, request: Emit, reply: Emitted) -> None:
         with self._lock:

@@ -12,7 +12,8 @@ from contextvars import ContextVar
 from typing import Any, TypeVar
 
 from tq.app.control import Drained, ReplayFailed, Stopped, Suspended, mark_final
-from tq.app.running import RunningTask
+from tq.app.encryption import encrypt
+from tq.app.running import RUNNING, RunningTask
 from tq.app.serialization import pack_step_value
 from tq.app.steps import timers
 from tq.app.steps.branches import Branches
@@ -28,6 +29,7 @@ from tq.app.steps.order import ThreadOrder
 from tq.app.steps.waits import Waits
 from tq.app.value_types import ValueTypes
 from tq.errors import BadRequest, TqError
+from tq.limits import STEP_BYTES_MAX
 from tq.messages.workflows import CALL, COMPENSATION, FAILED, STEP, WAITING, SaveStep
 
 T = TypeVar("T")
@@ -121,13 +123,12 @@ class Steps:
             self._ending.leave(key)
 
     def emit(self, value: object) -> None:
-        packed = self._packed_for_stream(value)
-        if not self._emitter.is_ready:
+        emitted = self._emitted(value)
+        if not self._emitter.try_add(*emitted):
             try:
-                self._exchanges.run(STREAM, self._emitter.prepare())
+                self._exchanges.run(STREAM, self._emitter.add(*emitted))
             except EndRun as end:
                 raise self._suspend(end) from None
-        self._emitter.add(packed, _ENCLOSING.get())
 
     def finish(self, error: BaseException | None) -> None:
         """Call when the handler has returned, or has raised `error`. Waits for the steps in progress."""
@@ -213,13 +214,12 @@ class Steps:
             branches.leave(key)
 
     async def aemit(self, value: object) -> None:
-        packed = self._packed_for_stream(value)
-        if not self._emitter.is_ready:
+        emitted = self._emitted(value)
+        if not self._emitter.try_add(*emitted):
             try:
-                await self._exchanges.arun(STREAM, self._emitter.prepare())
+                await self._exchanges.arun(STREAM, self._emitter.add(*emitted))
             except EndRun as end:
                 raise self._suspend(end) from None
-        self._emitter.add(packed, _ENCLOSING.get())
 
     async def afinish(self, error: BaseException | None) -> None:
         # After an error, a branch may be between a step and its compensation.
@@ -373,13 +373,23 @@ class Steps:
         self._context.mark_progress()
         return self.history.replay(key, step, types)  # the first run sees what a replay will
 
-    def _packed_for_stream(self, value: object) -> bytes:
-        if (suspension := self.suspension) is not None and not _ENCLOSING.get():
+    def _emitted(self, value: object) -> tuple[bytes, bytes, Sequence[Key]]:
+        """Return the arguments of `Emitter.add`."""
+        enclosing: Sequence[Key] = _ENCLOSING.get()
+        if RUNNING.get(None) is None and len(self._ending.in_progress) == 1:
+            # A thread of a pool does not share the context of the step that uses it.
+            enclosing = [key for key in list(self._ending.in_progress) if key.kind == STEP]
+        if (suspension := self.suspension) is not None and not enclosing:
             raise type(suspension)(str(suspension), suspension.delay_ms)
         if self._emitter.is_closed:
             raise RuntimeError("ctx.emit: the task has ended; wait for the code that emits before returning")
         try:
-            return pack_step_value(value, self._types, "the value", self.history.encryption)
+            plain = pack_step_value(value, self._types, "the value")
+            return (
+                plain,
+                encrypt(plain, self.history.encryption, "the value", bytes_max=STEP_BYTES_MAX),
+                enclosing,
+            )
         except TqError as error:
             raise refusal(STREAM, error) from error
 
@@ -409,7 +419,7 @@ class Steps:
         """A task completes only once its values are stored. Any other outcome stands without them."""
         is_waiting = self.suspension is not None and _urgency(self.suspension) == 0
         try:
-            yield self._emitter.close(is_waiting=is_waiting, has_returned=self._has_returned)
+            yield self._emitter.close(is_waiting=is_waiting)
         except EndRun as end:
             if self._has_returned:
                 self.suspension = end.suspension

@@ -378,6 +378,7 @@ class AppendValues(NamedTuple):
     offset: int
     values: tuple[bytes, ...]
     checkpoint: bytes
+    drops_checkpoint: bool = False
 
 
 class SaveHistory(NamedTuple):

@@ -74,6 +74,14 @@ def test_a_checkpoint_lasts_until_the_next_value(broker):
     assert broker.items() == [b"a", b"b", 3]
 
 
+def test_an_attempt_can_refuse_a_checkpoint(broker):
+    broker.emit(b"a", checkpoint=b"here")
+    broker.run_again()
+    for offset, value in enumerate((b"b", b"c")):
+        broker.reply(AppendValues(task_id(1), broker.token(1), offset, (value,), b"", drops_checkpoint=True))
+    assert broker.items() == [b"a", 2, b"b", b"c"]
+
+
 def test_starting_over_keeps_the_values_and_drops_the_checkpoint(broker):
     broker.emit(b"a", checkpoint=b"here")
     broker.run_again(restart=True)

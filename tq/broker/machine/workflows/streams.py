@@ -25,6 +25,8 @@ def append_values(state: MachineState, command: AppendValues) -> Emitted | TqErr
         if refusal := _check_limits(stream, values):
             return refusal
         durable_of(state, task)  # only an owner's rows are deleted with it
+        if command.drops_checkpoint:
+            stream = stream._replace(checkpoint=b"")
         is_restarted = stream.is_restarted_by(command.token)
         if stream.token != command.token:
             stream = stream._replace(token=command.token, start=stream.items + is_restarted)
