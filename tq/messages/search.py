@@ -74,10 +74,12 @@ class SearchPage(NamedTuple):
 
 
 class TypeTimings(NamedTuple):
-    """The attempts of one task type that ended in the window.
+    """The runs of one task type that ended in the window.
 
     failed: attempts that raised, timed out or lost their worker.
-    total_ms: the run time of all attempts. Percentiles are within 5 %; -1 means no attempts.
+    total_ms: the time of all runs, including those that ended in a wait.
+    mean_ms, p50_ms, p99_ms: without runs that were handed back or cancelled, or lost their process; -1 if
+    there is no other. Percentiles are within 5 %.
     """
 
     task_type: str

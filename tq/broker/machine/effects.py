@@ -72,6 +72,7 @@ class ApplyResult(NamedTuple):
     attempt_sessions: the session that made each of `attempts`.
     completions: (session, tasks that it completed) for each settle.
     opened_or_closed: the sessions that registered or were closed.
+    suspended: (kind, milliseconds) for each run that ended in a wait. It is not among `attempts`.
     """
 
     replies: list[Reply | TqError]
@@ -88,3 +89,4 @@ class ApplyResult(NamedTuple):
     attempt_sessions: list[Session]
     completions: list[tuple[Session, int]]
     opened_or_closed: list[Session]
+    suspended: list[tuple[ReadyQueue, int]]

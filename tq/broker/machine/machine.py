@@ -119,6 +119,7 @@ class Machine:
             state.attempt_sessions,
             state.completions,
             state.opened_or_closed,
+            state.suspended,
         )
 
     def next_due_ms(self) -> int | None:

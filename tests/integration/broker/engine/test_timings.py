@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.integration.broker.engine.harness import running_engine, spec
 from tq.broker.metrics.samples import LABELS_MAX
-from tq.messages import GetTimings, Settle, SettleItem
+from tq.messages import Deregister, GetSeries, GetTimings, SetCapacity, Settle, SettleItem
+from tq.messages.workflows import SLEEP, AwaitStep, StepRef
 from tq.task import Cause
 
 
@@ -13,12 +16,13 @@ async def attempt(engine, task_type, ms, *causes):
     ids = await engine.submit(*(spec(task_type, max_retries=0) for _ in causes))
     worker = await engine.worker(capacity=len(causes), types=(task_type,))
     tasks = await worker.delivered(len(causes))
+    await engine.call(SetCapacity(0), worker)
     engine.clock.advance(ms)
     items = (
         SettleItem(task.task_id, task.token, int(cause)) for task, cause in zip(tasks, causes, strict=True)
     )
     await engine.call(Settle(tuple(items)), worker)
-    engine.backend.disconnected(worker)
+    await engine.call(Deregister(), worker)
     return ids
 
 
@@ -36,6 +40,50 @@ async def test_types_are_ordered_by_total_time_and_only_real_failures_count():
     ]
     assert found.types[0].p50_ms == found.types[0].p99_ms == 700
     assert found.window_ms == 708
+
+
+@pytest.mark.parametrize("cause", [Cause.RELEASED, Cause.CANCELLED, Cause.CRASH, Cause.LEASE_LOST])
+async def test_an_interrupted_run_adds_only_to_the_total_and_the_metric(cause):
+    async with running_engine() as engine:
+        await attempt(engine, "echo", 8_000, Cause.DONE)
+        await attempt(engine, "echo", 500, cause, cause)
+        engine.clock.advance(60_000)
+        await attempt(engine, "cut", 300, cause)
+        echo, cut = (await engine.call(GetTimings())).types
+        latency = (await engine.call(GetSeries())).latency
+        metric = engine.backend.measures().runs["echo"]
+
+    assert (echo.total_ms, echo.mean_ms, echo.p50_ms, latency.run_p50_ms) == (9_000, 8_000, 8_000, 8_000)
+    assert (cut.total_ms, cut.mean_ms, cut.p50_ms) == (300, -1, -1)
+    assert sum(metric.counts) == 3
+
+
+async def test_runs_that_end_in_a_wait_are_timed_but_are_no_attempts_in_the_metric():
+    async with running_engine() as engine:
+        await engine.submit(spec())
+        worker = await engine.worker()
+        for number in range(3):
+            (task,) = await worker.delivered(1)
+            engine.clock.advance(1_000)
+            await engine.call(
+                AwaitStep(StepRef(task.task_id, task.token, f"nap-{number}"), SLEEP, timeout_ms=5_000), worker
+            )
+            await engine.call(
+                Settle((SettleItem(task.task_id, task.token, Cause.SNOOZED, delay_ms=0),)), worker
+            )
+            (waiting,) = (await engine.call(GetTimings())).types
+            assert waiting.total_ms == (number + 1) * 1_000
+            engine.clock.advance(5_000)
+            await engine.backend.catch_up()
+        (task,) = await worker.delivered(1)
+        engine.clock.advance(40)
+        await engine.call(Settle((SettleItem(task.task_id, task.token, Cause.DONE),)), worker)
+        (found,) = (await engine.call(GetTimings())).types
+        metric = engine.backend.measures().runs["echo"]
+
+    assert (found.completed, found.failed, found.total_ms, found.mean_ms) == (1, 0, 3_040, 760)
+    assert found.p99_ms == 1_000
+    assert sum(metric.counts) == 1
 
 
 async def test_percentiles_do_not_contradict_the_total():

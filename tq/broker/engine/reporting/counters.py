@@ -21,7 +21,7 @@ from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.metrics.samples import TASK_BOUNDS_MS, BackendSamples, Histogram, Labels
-from tq.task import COMPLETED, DEAD_LETTER, ENDED_STATES, PENDING, RETRYING, STATUS_OF_STATE
+from tq.task import COMPLETED, DEAD_LETTER, ENDED_STATES, PENDING, RETRYING, STATUS_OF_STATE, Cause
 
 SUBMITTED = "submitted"
 SLOW_MS = 10_000
@@ -31,6 +31,8 @@ KINDS_ON_DEMAND_MAX = 5_000
 SURVEY_INTERVAL_MS = 5_000
 RECENT_KINDS_MAX = 500
 """Kinds per flush, which bounds its time."""
+INTERRUPTED = frozenset({Cause.RELEASED, Cause.CANCELLED, Cause.CRASH, Cause.LEASE_LOST})
+"""The length of such a run says when something else happened, not how long the task takes."""
 _LIVE = slice(1, COMPLETED)
 
 
@@ -76,7 +78,8 @@ class _Survey(NamedTuple):
 class _Recent:
     """What one kind has added since the last flush.
 
-    ended: tasks per final state. waits, runs: milliseconds -> how often. tally: its failures.
+    ended: tasks per final state. waits, runs: milliseconds -> how often.
+    tally: its failures, and the runs that only the history counts or that it counts apart.
     """
 
     __slots__ = ("counters", "ended", "runs", "tally", "waits")
@@ -136,9 +139,15 @@ class TaskCounters:
         notable = self._count_ends(outcome) if outcome.ended else []
         for task, attempt in outcome.attempts:
             recent, ms = self._recent_for(task.policy.kind), attempt.ended_ms - attempt.started_ms
-            recent.runs[ms] = recent.runs.get(ms, 0) + 1
+            if attempt.cause in INTERRUPTED:
+                recent.counters.of_type.runs.observe(ms)
+                recent.tally.interrupted_ms += ms
+            else:
+                recent.runs[ms] = recent.runs.get(ms, 0) + 1
             recent.counters.of_type.failed += task.state == RETRYING
             recent.tally.failed += attempt.cause not in INTENTIONAL
+        for kind, ms in outcome.suspended:
+            self._recent_for(kind).tally.runs.observe(ms)  # the metric times only attempts
         if notable:
             attempted = {task.seq for task, _ in outcome.attempts}
             for task in notable:
@@ -204,7 +213,7 @@ class TaskCounters:
             for ms, count in recent.runs.items():
                 of_type.runs.observe(ms, count)
                 tally.runs.observe(ms, count)
-            if recent.runs or any(recent.ended):
+            if tally.runs or tally.interrupted_ms or tally.failed or any(recent.ended):
                 of_type.ended = list(map(add, of_type.ended, recent.ended))
                 tally.completed, tally.dead_lettered = recent.ended[COMPLETED], recent.ended[DEAD_LETTER]
                 activity.of_type(kind.task_type).merge(tally)

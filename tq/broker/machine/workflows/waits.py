@@ -37,6 +37,7 @@ def suspend(state: MachineState, task: LiveTask, lease: Lease) -> bool:
         return False
     owner = state.workflows.durable(task.seq)
     note_suspension(state, task, lease)
+    state.suspended.append((task.policy.kind, state.clock_ms - lease.started_ms))
     task.attempts -= 1
     extras.expires_at_ms = 0  # it has started, though its attempts no longer show it
     if extras.flow is not None:

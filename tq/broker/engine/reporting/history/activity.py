@@ -24,35 +24,41 @@ class Tally:
 
     failed: attempts that raised, timed out or lost their worker.
     passed_on: the dead letters that no attempt of their own caused.
+    runs: the times of the runs that were not interrupted. interrupted_ms: the sum of the others.
     """
 
-    __slots__ = ("completed", "dead_lettered", "failed", "passed_on", "runs")
+    __slots__ = ("completed", "dead_lettered", "failed", "interrupted_ms", "passed_on", "runs")
 
     def __init__(self) -> None:
-        self.completed = self.failed = self.dead_lettered = self.passed_on = 0
+        self.completed = self.failed = self.dead_lettered = self.passed_on = self.interrupted_ms = 0
         self.runs = Durations()
 
     @property
     def size(self) -> int:
         return self.completed + self.failed + self.passed_on
 
+    @property
+    def total_ms(self) -> int:
+        return self.runs.total_ms + self.interrupted_ms
+
     def merge(self, other: Tally) -> None:
         self.completed += other.completed
         self.failed += other.failed
         self.dead_lettered += other.dead_lettered
         self.passed_on += other.passed_on
+        self.interrupted_ms += other.interrupted_ms
         self.runs.merge(other.runs)
 
     def pack(self) -> bytes:
-        row: bytes = msgpack.packb(
-            (self.completed, self.failed, self.dead_lettered, self.passed_on, self.runs.record())
-        )
+        counts = (self.completed, self.failed, self.dead_lettered, self.passed_on)
+        row: bytes = msgpack.packb((*counts, self.runs.record(), self.interrupted_ms))
         return row
 
     @classmethod
     def unpack(cls, row: bytes) -> Tally:
         tally = cls()
-        tally.completed, tally.failed, tally.dead_lettered, tally.passed_on, runs = msgpack.unpackb(row)
+        *counts, runs, tally.interrupted_ms = msgpack.unpackb(row)
+        tally.completed, tally.failed, tally.dead_lettered, tally.passed_on = counts
         tally.runs = Durations(*runs)
         return tally
 

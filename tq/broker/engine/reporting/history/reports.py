@@ -126,7 +126,9 @@ class HistoryReports(Component):
                 yield
         merged.keep_busiest()
         types = [
-            _type_timings(*each) for each in merged.types.items() if each[1].runs or each[1].dead_lettered
+            _type_timings(task_type, tally)
+            for task_type, tally in merged.types.items()
+            if tally.runs or tally.interrupted_ms or tally.size
         ]
         return Timings(tuple(sorted(types, key=lambda one: (-one.total_ms, one.task_type))), window_ms)
 
@@ -191,7 +193,7 @@ def _type_timings(task_type: str, tally: Tally) -> TypeTimings:
         tally.completed,
         tally.failed,
         tally.dead_lettered,
-        runs.total_ms,
+        tally.total_ms,
         runs.mean_ms(),
         runs.percentile_ms(50),
         runs.percentile_ms(99),
