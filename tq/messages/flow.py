@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple
 
-from tq.bounds import Bounds, Since
-from tq.task import LimitSize, LongText, Name, NameOrEmpty, RateBurst, RatePeriodMs, Uuid
+from tq.bounds import Bounds, LongText, Since, Uuid
+from tq.task import LimitSize, Name, NameOrEmpty, RateBurst, RatePeriodMs
 
 SCOPES = ("queue", "type", "limit")
 KEYS_SHOWN_MAX = 1_000
