@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from asyncio import AbstractEventLoop, Task, gather
+from asyncio import AbstractEventLoop, Task, gather, to_thread
 from collections.abc import Callable, Sequence
 
 from tq.broker.backend import Capabilities, Peer, ReplyCallback
@@ -18,6 +18,7 @@ from tq.broker.engine.periodic import PeriodicJobs
 from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.reporting.health import ClusterStatus, HealthReporter, Standalone
+from tq.broker.engine.reporting.history.unsaved import Unsaved, take_unsaved, write_unsaved
 from tq.broker.engine.settings import EngineSettings as EngineSettings
 from tq.broker.engine.usage import ClusterUsage
 from tq.broker.engine.versioning import DIGEST_INTERVAL_MS, VersionManager
@@ -169,6 +170,7 @@ class NativeBackend:
         """
         applied = self._applier.recover(self._settings.recovery_pause_s)
         self._match_directory()
+        self._resume_history()
         await self._log.start(applied, self._on_commit)
         self._applier.finish_replay()
         for backend in self.namespaces.values():
@@ -187,6 +189,8 @@ class NativeBackend:
         self._jobs.stop()
         backends = list(self.namespaces.values())
         for backend in backends:
+            if not self._is_clustered:  # a node that still leads here has probably lost its quorum
+                backend.save_history()
             backend.halt()
         for hook in (*(backend.stop for backend in backends), *self._components.close):
             await hook()
@@ -194,7 +198,24 @@ class NativeBackend:
         await gather(*self._closing)
         await self._shared.reads.close()
         self._applier.flush()
+        # Collected with no await after the flush, so that they count exactly the entries that the store has.
+        unsaved = self._collect_unsaved_history()
         await self._log.close()
+        if unsaved:
+            await to_thread(write_unsaved, self._settings.data_dir, unsaved)
+
+    def _resume_history(self) -> None:
+        if self._settings.data_dir:
+            for number, unsaved in take_unsaved(self._settings.data_dir).items():
+                if number in self._by_number:
+                    self._by_number[number].resume_history(unsaved)
+
+    def _collect_unsaved_history(self) -> dict[int, Unsaved]:
+        """A cluster node lists namespaces without rows too: it may have committed entries left to count."""
+        if not self._settings.data_dir:
+            return {}
+        found = ((number, backend.collect_unsaved_history()) for number, backend in self._by_number.items())
+        return {number: one for number, one in found if one and (one.rows or self._is_clustered)}
 
     # ------------------------------------------------------------ all namespaces
 

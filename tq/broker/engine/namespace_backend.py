@@ -35,6 +35,7 @@ from tq.broker.engine.reporting.failures import RecentFailures
 from tq.broker.engine.reporting.health import HealthReporter
 from tq.broker.engine.reporting.history.recorder import SAVE_SECONDS, HistoryRecorder
 from tq.broker.engine.reporting.history.reports import HistoryReports
+from tq.broker.engine.reporting.history.unsaved import Unsaved
 from tq.broker.engine.reporting.limit_changes import LimitChanges
 from tq.broker.engine.reporting.publisher import EventPublisher
 from tq.broker.engine.reporting.task_log import TaskLogger
@@ -315,9 +316,11 @@ class NamespaceBackend:
 
     # ------------------------------------------------------------ life cycle
 
+    def resume_history(self, unsaved: Unsaved) -> None:
+        self._history.resume(unsaved)
+
     def finish_replay(self) -> None:
         """Start reporting and the periodic jobs."""
-        self._counters.finish_replay()
         self._history.finish_replay()
         self._admin.finish_replay()
         self._limits.publish_usage()
@@ -359,6 +362,12 @@ class NamespaceBackend:
         self._kv.collect(collected.set)
         await collected.wait()
         self._purger.enforce_retention()
+
+    def save_history(self) -> None:
+        self._history.save_now()
+
+    def collect_unsaved_history(self) -> Unsaved | None:
+        return self._history.collect_unsaved()
 
     def halt(self) -> None:
         """Cancel timers and end waits. Idempotent."""

@@ -18,7 +18,7 @@ class EngineSettings(NamedTuple):
     queue_depth_threshold, max_queue_depth, max_scheduled_tasks: see `DepthLimits`; 0 for no limit.
     max_completed_tasks: how many completed tasks each namespace keeps; 0 for no limit.
     max_history_bytes: the size of stored tasks above which completed ones are deleted; 0 for no limit.
-    data_dir: where backups are staged; empty if the store has no data directory.
+    data_dir: where backups are staged and unsaved history is kept; empty if the store has no data directory.
     """
 
     grace_ms: int = 5_000

@@ -156,6 +156,51 @@ async def test_a_new_leader_has_the_saved_and_the_unsaved_history_once():
         assert await completed_by_type(follower, WEEK) == {"echo": 2}
 
 
+async def stop_as_follower(directory, kept):
+    async with running_engine(settings=EngineSettings(data_dir=str(directory)), **kept) as engine:
+        await run_once(engine, "v1", Cause.DONE, Cause.DONE, ms=40)
+        engine.backend.on_leadership_change(False)
+    return directory / "history.unsaved"
+
+
+async def test_a_node_that_cannot_save_keeps_its_counts_for_one_start(tmp_path):
+    kept = {"store": MemoryStore(), "log": MemoryLog(), "clock": ManualClock()}
+    file = await stop_as_follower(tmp_path, kept)
+    async with running_engine(settings=EngineSettings(data_dir=str(tmp_path)), **kept) as engine:
+        assert not file.exists()
+        await run_once(engine, "v1", Cause.DONE)
+    assert not file.exists()
+
+    async with running_engine(**kept) as engine:
+        assert (await engine.call(ListReleases())).releases[0][:4] == ("v1", 0, 3, 0)
+
+
+async def test_entries_that_were_committed_but_not_applied_at_the_stop_are_counted_once(tmp_path):
+    log, clock = MemoryLog(), ManualClock()
+    kept = {"store": MemoryStore(), "log": log, "clock": clock}
+    await stop_as_follower(tmp_path, kept)
+    async with running_engine(log=log, clock=clock) as ahead:
+        await run_once(ahead, "v1", Cause.DONE)
+        ahead.backend.on_leadership_change(False)
+
+    async with running_engine(settings=EngineSettings(data_dir=str(tmp_path)), **kept) as engine:
+        assert await completed_by_type(engine, DAY) == {"echo": 3}
+        assert engine.backend.measures().runs == {}
+
+
+@pytest.mark.parametrize("damage", ["empty", "flipped", "of a longer log"])
+async def test_unusable_unsaved_counts_are_dropped(tmp_path, damage):
+    kept = {"store": MemoryStore(), "log": MemoryLog(), "clock": ManualClock()}
+    file = await stop_as_follower(tmp_path, kept)
+    if damage == "of a longer log":
+        kept = {}
+    else:
+        file.write_bytes(b"" if damage == "empty" else file.read_bytes().replace(b"echo", b"ecno"))
+
+    async with running_engine(settings=EngineSettings(data_dir=str(tmp_path)), **kept) as engine:
+        assert await completed_by_type(engine, DAY) == {}
+
+
 async def test_an_idle_namespace_saves_nothing_however_far_the_clock_jumps():
     async with running_engine() as engine:
         assert await save(engine) == 0

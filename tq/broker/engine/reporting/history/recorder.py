@@ -13,6 +13,7 @@ from tq.broker.engine.reporting.failures import INTENTIONAL
 from tq.broker.engine.reporting.history.activity import Activity, Outcomes
 from tq.broker.engine.reporting.history.deploys import DeployLog
 from tq.broker.engine.reporting.history.rings import HOUR, Ring, Rows
+from tq.broker.engine.reporting.history.unsaved import Unsaved
 from tq.broker.machine.commands import COMMANDS, SaveHistory
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.records import LiveTask
@@ -48,6 +49,7 @@ class HistoryRecorder(Component):
         self._is_disk_low = is_disk_low
         self._on_notable = on_notable
         self._is_leader = self._is_counting = False
+        self._is_replaying = True
         self._rows = Rows(state.history)
         self._own_save_index = self._saves_in_flight = self._minute_end_ms = self._started_ms = 0
         self.deploys = DeployLog()
@@ -55,8 +57,21 @@ class HistoryRecorder(Component):
         self._sessions: dict[bytes, tuple[str, Outcomes]] = {}
         """The release of each open session, and its outcomes since this node started."""
 
+    def resume(self, unsaved: Unsaved) -> None:
+        """Count on from the last stop, if the store ends there. Call before the replay, which is then counted."""
+        if unsaved.applied_index == self._state.index:
+            self._rows.unsaved = unsaved.rows
+            self._start_counting()
+
     def finish_replay(self) -> None:
-        """Start counting. Call after `TaskCounters.finish_replay`."""
+        """Start counting and reporting. It also resets the `TaskCounters`."""
+        if self._is_counting:
+            self._end_activity()
+        self._start_counting()
+        self._is_replaying = False
+
+    def _start_counting(self) -> None:
+        self._counters.finish_replay()
         self._is_counting, self._started_ms = True, self._now_ms()
         self._begin_activity(self._state.clock_ms, tuple(self._state.tiers))
         for session in self._state.sessions.values():
@@ -99,7 +114,7 @@ class HistoryRecorder(Component):
                 self._count(session, 0, attempt.cause not in INTENTIONAL)
         if outcome.opened_or_closed:
             self._on_sessions_changed(outcome.opened_or_closed)
-        if notable or outcome.attempts:
+        if (notable or outcome.attempts) and not self._is_replaying:
             self._on_notable(outcome, notable)
 
     def _count(self, session: Session, completed: int, failed: int) -> None:
@@ -155,7 +170,7 @@ class HistoryRecorder(Component):
     # ------------------------------------------------------------ saving
 
     def on_elected(self) -> None:
-        """Save at once: the old leader may have handed over because all nodes are being stopped in turn."""
+        """Save at once, because a leader that hands over leaves its latest counts to the next."""
         self._is_leader = True
         self.save()
 
@@ -165,19 +180,21 @@ class HistoryRecorder(Component):
     def save(self) -> None:
         """Call every SAVE_SECONDS. It proposes nothing if nothing has happened."""
         if not self._saves_in_flight:
-            self._propose()
+            self.save_now()
 
-    def stop(self) -> None:
-        self._propose()
-
-    def _propose(self) -> None:
-        if not self._is_leader or self._state.version < COMMANDS[SaveHistory].version:
-            return
-        self._end_activity()
-        rows = tuple(islice(self._rows.unsaved.items(), SAVE_ROWS_MAX))
-        if rows and not self._is_disk_low():
+    def save_now(self) -> None:
+        """Like `save`, but also behind a save that is in flight."""
+        if self._is_leader and (unsaved := self.collect_unsaved()) and unsaved.rows:
+            rows = tuple(islice(unsaved.rows.items(), SAVE_ROWS_MAX))
             self._saves_in_flight += 1
             self._proposer.add(SaveHistory(rows), self._on_reply)
+
+    def collect_unsaved(self) -> Unsaved | None:
+        """Return the rows that the log lacks, or None if they may not be stored now."""
+        if not self._is_counting or self._state.version < COMMANDS[SaveHistory].version:
+            return None
+        self._end_activity()
+        return None if self._is_disk_low() else Unsaved(self._state.index, self._rows.unsaved.copy())
 
     def _on_reply(self, reply: Reply | TqError) -> None:
         """It precedes `on_applied`. After an error the rows stay unsaved, and the next save has them."""
