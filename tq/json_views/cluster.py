@@ -65,5 +65,6 @@ WORKER = View[WorkerView](
     Field("completed", INTEGER, description="Attempts since it or the broker started.", default=0),
     Field("failed", INTEGER, default=0),
     Field("error_rate", nullable(NUMBER), default=None),
+    Field("busy_slots", INTEGER, description="Its tasks, with each batch counted as one.", default=0),
 )
 WORKERS = View[Workers]("WorkerList", Field("workers", array(WORKER)))

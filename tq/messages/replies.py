@@ -137,10 +137,11 @@ class Stats(NamedTuple):
 
 
 class WorkerView(NamedTuple):
-    """A worker session. `status` is active, draining (capacity 0) or disconnected (in its grace period).
+    """A worker. `status` is active, draining (capacity 0) or disconnected (in its grace period).
 
     needs_slots: tasks wait for its fixed number of slots while its CPU is idle.
     completed, failed: its attempts since it or the broker started. Snoozes and requeued tasks are neither.
+    batch_items, batches: how many of `task_ids` its batch handlers hold, and the slots that those fill.
     """
 
     worker_id: str
@@ -161,6 +162,13 @@ class WorkerView(NamedTuple):
     release: Annotated[str, Since(3)] = ""
     completed: Annotated[int, Since(3)] = 0
     failed: Annotated[int, Since(3)] = 0
+    batch_items: Annotated[int, Since(3)] = 0
+    batches: Annotated[int, Since(3)] = 0
+
+    @property
+    def busy_slots(self) -> int:
+        """Its tasks, with each batch counted as one."""
+        return len(self.task_ids) - self.batch_items + self.batches
 
     @property
     def error_rate(self) -> float | None:

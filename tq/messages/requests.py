@@ -233,6 +233,7 @@ class Register(NamedTuple):
     release: a label for the code that it runs, such as a version or a commit.
     parameters: the parameter names of its task types, with which their arguments are shown.
     reports_stacks: it answers `StackWanted`.
+    batch_size: how many of its tasks share a slot, if it runs batches.
     """
 
     session_id: Uuid
@@ -253,12 +254,14 @@ class Register(NamedTuple):
         tuple[_Declared, ...], Bounds(0, limits.NAMES_MAX, distinct=True), Since(3, is_hint=True)
     ] = ()
     reports_stacks: Annotated[bool, Since(3, is_hint=True)] = False
+    batch_size: Annotated[_Slots, Since(3, is_hint=True)] = 0
 
 
 class Heartbeat(NamedTuple):
     """Keep the session alive and report task progress since the last heartbeat.
 
     needs_slots: the worker has a fixed concurrency, its slots are full and its CPU is idle.
+    slots: how many batches it can run at once, if it runs batches.
     """
 
     running: _Slots = 0
@@ -266,6 +269,7 @@ class Heartbeat(NamedTuple):
     memory_bytes: int = 0
     progress: Annotated[tuple[_Progress, ...], Bounds(0, limits.BATCH_ITEMS_MAX)] = ()
     needs_slots: Annotated[bool, Since(3, is_hint=True)] = False
+    slots: Annotated[_Slots, Since(3, is_hint=True)] = 0
 
 
 class SetCapacity(NamedTuple):

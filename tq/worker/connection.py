@@ -73,6 +73,7 @@ class WorkerIdentity(NamedTuple):
     runs_batches: bool = False
     release: str = ""
     parameters: tuple[tuple[str, Parameters], ...] = ()
+    batch_size: int = 0
 
 
 class ConnectOptions(NamedTuple):
@@ -295,6 +296,7 @@ class BrokerConnection:
                         reports_stacks=self._read_stack is not None,
                         release=identity.release,
                         parameters=identity.parameters,
+                        batch_size=identity.batch_size,
                     )
                 )
         except TimeoutError as error:

@@ -64,6 +64,34 @@ async def test_batches_are_full_whatever_the_concurrency(app, broker, concurrenc
         assert worker.counts.completed == 700
 
 
+@pytest.mark.parametrize("ordinary", [["plain"], []], ids=["mixed", "only batches"])
+async def test_a_worker_with_batch_handlers_is_one_worker_with_its_own_slots(app, broker, gate, ordinary):
+    @app.batch(name="big", size=50, wait=NEVER)
+    def big(numbers):
+        gate.wait(WAIT_S)
+        return numbers
+
+    app.batch(name="small", size=3)(lambda numbers: numbers)
+    for name in ordinary:
+        app.task(name=name)(lambda: None)
+    client = app.client
+    async with worker_of_broker(app, broker.address, concurrency=4, release="v1"):
+        handles = big.send_many(items(100))
+        await until_status(handles, "in_progress")
+        await async_wait_until(
+            lambda: sum(len(each.task_types) for each in client.workers()) == 2 + len(ordinary), WAIT_S
+        )
+        (worker,) = client.workers()
+        assert (worker.status, worker.busy_slots, worker.capacity) == ("active", 2, 4)
+        assert (len(worker.task_ids), set(worker.task_types)) == (100, {"big", "small", *ordinary})
+        assert client.stats().worker_count == client.health().connected_workers == 1
+        assert [each.workers for each in client.releases().releases] == [1]
+        gate.set()
+        await results(handles)
+        assert client.workers()[0].completed == 100
+    assert client.stats().worker_count == client.releases().releases[0].workers == 0
+
+
 async def test_a_partial_batch_starts_after_the_wait(app, broker):
     count = app.batch(name="count", wait=0.05)(lambda numbers: [len(numbers)] * len(numbers))
     async with worker_of_broker(app, broker.address):

@@ -547,6 +547,7 @@ requests = st.one_of(
         numbers,
         lines,
         release=st.sampled_from(["", "v1"]),
+        batch_size=st.integers(0, 10_000),
         parameters=st.just(()),
         queue_weights=st.lists(st.tuples(names, st.integers(1, 1000)), max_size=1).map(tuple),
     ),
@@ -556,6 +557,7 @@ requests = st.one_of(
         numbers,
         numbers,
         listed(st.tuples(ids, st.integers(0, 1000), texts)),
+        slots=st.integers(0, 10_000),
     ),
     st.builds(SetCapacity, st.integers(0, 10_000)),
     st.builds(

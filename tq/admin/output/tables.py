@@ -205,7 +205,7 @@ def of_workers(workers: Workers, now_ms: int) -> View:
             worker.host,
             str(worker.pid),
             Styled("active, needs slots", "yellow") if worker.needs_slots else status(worker.status),
-            f"{len(worker.task_ids)}/{worker.capacity}",
+            f"{worker.busy_slots}/{worker.capacity}",
             worker.release or "-",
             error_rate(worker.error_rate),
             ", ".join(worker.queues),

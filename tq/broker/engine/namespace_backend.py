@@ -393,10 +393,10 @@ class NamespaceBackend:
             status="healthy" if not self._is_stopped else "degraded",
             is_leader=self._log.is_leader,
             leader="",
-            # A follower can only count sessions, which includes briefly disconnected workers.
+            # A follower cannot tell which workers are briefly disconnected, and counts them too.
             connected_workers=self._registry.connected_count()
             if self._is_leader
-            else len(self._state.sessions),
+            else len(self._state.processes),
             pending_tasks=self._state.totals[PENDING],
             durability=self._settings.durability,
             problems=(*self._limits.problems(), *self._lease_limiter.problems()),

@@ -114,6 +114,11 @@ class ConsumerGroup:
             self.woken.append(self)
 
 
+def process_key(session_id: bytes, worker_id: str, host: str, pid: int) -> ProcessKey:
+    """A session that names no pid is a process of its own."""
+    return (worker_id, host, pid) if pid else session_id
+
+
 class Session:
     """One run of a worker process.
 
@@ -189,7 +194,7 @@ class Session:
     @property
     def process(self) -> ProcessKey:
         """Equal for the sessions of one worker process, which has one more for each batch handler."""
-        return (self.worker_id, self.host, self.pid) if self.pid else self.session_id
+        return process_key(self.session_id, self.worker_id, self.host, self.pid)
 
     def has_free_slot(self) -> bool:
         """Whether it is below capacity, ignoring credit."""

@@ -9,7 +9,8 @@ and while they keep returning, in proportion to how many are away.
 
 from __future__ import annotations
 
-from collections.abc import KeysView, Mapping
+from collections import Counter
+from collections.abc import Hashable, KeysView, Mapping
 from math import inf
 
 from tq.broker.backend import Peer, moving_bytes
@@ -30,9 +31,12 @@ class WorkerPresence:
 
     disconnected_ms: monotonic time of the disconnect, or None while connected.
     moving_bytes: the peer's transfer counter when its heartbeats were last overdue.
+    process: equal for the sessions of one worker process. batch_size: see `Register`.
     """
 
     __slots__ = (
+        "batch_size",
+        "process",
         "heartbeat",
         "last_seen_ms",
         "last_seen_wall_ms",
@@ -55,7 +59,8 @@ class WorkerPresence:
         self.disconnected_ms = None if peer is not None else now_ms
         self.heartbeat = Heartbeat()
         self.progress: dict[tuple[bytes, object], tuple[int, str]] = {}
-        self.moving_bytes = 0
+        self.moving_bytes = self.batch_size = 0
+        self.process: Hashable = None
         self.is_closing = self.reports_stacks = False
 
     @property
@@ -73,6 +78,8 @@ class WorkerRegistry:
         self._grace_ms = grace_ms
         self._present: dict[bytes, WorkerPresence] = {}
         self._session_of: dict[Peer, bytes] = {}
+        self._sessions_by_process: Counter[Hashable] = Counter()
+        """Only connected sessions."""
         self._most_away = 0
         """The most workers that were disconnected at once, since none was."""
         self._returned_ms = 0
@@ -93,20 +100,33 @@ class WorkerRegistry:
         peers = list(self._session_of)
         self._present.clear()
         self._session_of.clear()
+        self._sessions_by_process.clear()
         self._most_away = 0
         return peers
 
     def attach(
-        self, session_id: bytes, peer: Peer, heartbeat_ms: int, *, reports_stacks: bool = False
+        self,
+        session_id: bytes,
+        peer: Peer,
+        heartbeat_ms: int,
+        *,
+        reports_stacks: bool = False,
+        process: Hashable = None,
+        batch_size: int = 0,
     ) -> None:
-        """Bind the session to this peer, replacing any earlier binding of either."""
+        """Bind the session to this peer, replacing any earlier binding of either.
+
+        process: by default, the session is a process of its own.
+        """
         self.release(peer)
         before = self._present.get(session_id)
-        if before is not None and before.peer is not None:
-            self._session_of.pop(before.peer, None)
+        if before is not None:
+            self._unbind(before)
         now_ms, wall_ms = self._clock.monotonic_ms(), self._clock.now_ms()
         presence = self._present[session_id] = WorkerPresence(peer, heartbeat_ms, now_ms, wall_ms)
-        presence.reports_stacks = reports_stacks
+        presence.reports_stacks, presence.batch_size = reports_stacks, batch_size
+        presence.process = process or session_id
+        self._sessions_by_process[presence.process] += 1
         if before is not None:
             presence.progress = before.progress
             self._returned_ms = now_ms
@@ -116,12 +136,21 @@ class WorkerRegistry:
 
     def release(self, peer: Peer) -> None:
         """Start the grace period of a disconnected peer's session."""
-        session_id = self._session_of.pop(peer, None)
+        session_id = self._session_of.get(peer)
         if session_id is not None:
             presence = self._present[session_id]
-            presence.peer = None
+            self._unbind(presence)
             presence.disconnected_ms = self._clock.monotonic_ms()
             self._note_away()
+
+    def _unbind(self, presence: WorkerPresence) -> None:
+        if presence.peer is None:
+            return
+        del self._session_of[presence.peer]
+        presence.peer = None
+        self._sessions_by_process[presence.process] -= 1
+        if not self._sessions_by_process[presence.process]:
+            del self._sessions_by_process[presence.process]
 
     def _count_away(self) -> int:
         return len(self._present) - len(self._session_of)
@@ -141,8 +170,8 @@ class WorkerRegistry:
     def remove(self, session_id: bytes) -> None:
         """Drop a closed session."""
         presence = self._present.pop(session_id, None)
-        if presence is not None and presence.peer is not None:
-            self._session_of.pop(presence.peer, None)
+        if presence is not None:
+            self._unbind(presence)
 
     def session_of(self, peer: Peer) -> bytes | None:
         return self._session_of.get(peer)
@@ -192,7 +221,8 @@ class WorkerRegistry:
         return presence is not None and presence.peer is not None and presence.heartbeat.needs_slots
 
     def connected_count(self) -> int:
-        return len(self._session_of)
+        """Count the worker processes that have a connection."""
+        return len(self._sessions_by_process)
 
     def extend_deadlines(self, ms: int) -> None:
         """Discount a broker stall of `ms` from every heartbeat timeout and grace period."""

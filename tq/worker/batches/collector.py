@@ -78,7 +78,7 @@ class BatchCollector:
         self._timer: asyncio.TimerHandle | None = None
         self._renewed_ms = 0
         self._is_fast = self._is_closing = self._is_draining = False
-        self.identity = identity
+        self.identity = identity = identity._replace(batch_size=self._policy.size)
         self.results = ResultSender(loop, rng, listener.on_settled, lambda latency_s: None)
         self._heartbeats = HeartbeatSender(loop, clock, self._on_lost)
         self._returns = PrefetchController(loop, 0, self.results.requeue)
@@ -174,7 +174,7 @@ class BatchCollector:
         self._listener.on_drain(push)
 
     def send_heartbeat(self, connection: Requester, deadline: float) -> asyncio.Future[Reply]:
-        return self._heartbeats.send_heartbeat(connection, self._count_running(), deadline)
+        return self._heartbeats.send_heartbeat(connection, self._count_running(), deadline, slots=self._slots)
 
     def read_stack(self, key: LeaseKey, on_stack: Callable[[str], None]) -> None:
         """An item's stack is that of its batch."""
@@ -226,9 +226,12 @@ class BatchCollector:
 
     # Internals
 
+    @property
+    def _slots(self) -> int:
+        return min(self._slots_max, self._consumer.pools[self._definition.lane].limit)
+
     def _wanted_capacity(self) -> int:
-        slots = min(self._slots_max, self._consumer.pools[self._definition.lane].limit)
-        return min((slots + self._is_fast) * self._policy.size, self._items_max)
+        return min((self._slots + self._is_fast) * self._policy.size, self._items_max)
 
     def _count_running(self) -> int:
         return len(self._held) - len(self._backlog) - sum(map(len, self._halves))

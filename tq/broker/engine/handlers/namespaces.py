@@ -91,5 +91,5 @@ class NamespaceHandlers(Component):
             waiting=state.waiting,
             running=state.totals[IN_PROGRESS],
             dead_letters=state.totals[DEAD_LETTER],
-            workers=len(state.sessions),
+            workers=len(state.processes),
         )

@@ -39,6 +39,7 @@ from tq.broker.machine.commands import (
     UpdatePrefetch,
 )
 from tq.broker.machine.groups import LINKS_MAX, has_many_unlinked
+from tq.broker.machine.sessions import process_key
 from tq.broker.machine.state import MachineState
 from tq.broker.sessions.registry import WorkerRegistry, not_registered_error, stepped_down_error
 from tq.broker.sessions.waiters import Waiters
@@ -138,7 +139,12 @@ class WorkerHandlers(Component):
                 reply = stepped_down_error()
             if isinstance(reply, Registered):
                 self._registry.attach(
-                    request.session_id, peer, request.heartbeat_ms, reports_stacks=request.reports_stacks
+                    request.session_id,
+                    peer,
+                    request.heartbeat_ms,
+                    reports_stacks=request.reports_stacks,
+                    process=process_key(request.session_id, request.worker_id, request.host, request.pid),
+                    batch_size=request.batch_size,
                 )
                 self._publisher.publish_worker_update(request.session_id, REGISTERED)
                 reply = reply._replace(grace_ms=self._grace_ms)

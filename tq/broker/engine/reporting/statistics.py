@@ -16,6 +16,7 @@ from tq.broker.machine.records import LiveTask
 from tq.broker.machine.sessions import Session
 from tq.broker.machine.state import MachineState
 from tq.broker.sessions.registry import WorkerRegistry
+from tq.broker.sessions.worker_list import SessionRow, list_workers
 from tq.messages import Queues, QueueStats, QueueView, RunningTask, Stats, TypeStats, Workers, WorkerView
 from tq.messages.flow import BROKEN, PAUSED
 from tq.task import (
@@ -240,14 +241,18 @@ def _front_age_ms(kind: ReadyQueue, keyed: list[LiveTask], now_ms: int) -> int:
 def build_worker_list(
     state: MachineState, registry: WorkerRegistry, outcomes_of: Callable[[bytes], Outcomes]
 ) -> Job[Workers]:
-    views: list[WorkerView] = []
-    yield from visit(
-        state.sessions.values(),
-        lambda some: views.extend(
-            _worker_view(state, registry, one, outcomes_of(one.session_id)) for one in some
-        ),
-    )
-    return Workers(tuple(views))
+    rows: list[SessionRow] = []
+
+    def add(sessions: list[Session]) -> None:
+        for session in sessions:
+            presence = registry.presence(session.session_id)
+            view = _worker_view(state, registry, session, outcomes_of(session.session_id))
+            # Below cluster version 3, only the connection knows.
+            runs_batches = session.runs_batches or (presence is not None and presence.batch_size > 0)
+            rows.append(SessionRow(session.process, view, runs_batches, presence))
+
+    yield from visit(state.sessions.values(), add)
+    return list_workers(rows)
 
 
 def _worker_view(

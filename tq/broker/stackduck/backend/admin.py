@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tq.broker.sessions.worker_list import SessionRow, list_workers
 from tq.broker.stackduck.backend.context import BackendContext
 from tq.broker.stackduck.backend.queries import where_of
 from tq.broker.stackduck.backend.sessions import Session
@@ -173,7 +174,13 @@ class AdminHandlers:
 
     def workers(self) -> Workers:
         """List this broker's workers."""
-        return Workers(tuple(self._worker(session) for session in self._context.sessions))
+        presence = self._context.registry.presence
+        return list_workers(
+            SessionRow(
+                one.process, self._worker(one), one.registration.runs_batches, presence(one.session_id)
+            )
+            for one in self._context.sessions
+        )
 
     def _worker(self, session: Session) -> WorkerView:
         registration, presence = session.registration, self._context.registry.presence(session.session_id)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from tq.broker.backend import ReplyCallback
+from tq.broker.machine.sessions import process_key
 from tq.broker.sessions.registry import WorkerRegistry
 from tq.broker.stackduck.model.names import job_type_of
 from tq.broker.stackduck.model.stored import StoredJob
@@ -68,6 +69,9 @@ class Session:
     def update(self, registration: Register) -> None:
         """Apply a first or repeated Register."""
         self.registration = registration
+        self.process = process_key(
+            self.session_id, registration.worker_id, registration.host, registration.pid
+        )
         self.capacity = registration.capacity
         self.is_drained = False
         serves = any(queue in QUEUES for queue in registration.queues)

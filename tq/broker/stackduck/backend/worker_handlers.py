@@ -76,7 +76,13 @@ class WorkerHandlers:
     async def _register(self, peer: Peer, request: Register, on_reply: ReplyCallback) -> None:
         context = self._context
         session = context.sessions.open(request)
-        context.registry.attach(request.session_id, peer, request.heartbeat_ms)
+        context.registry.attach(
+            request.session_id,
+            peer,
+            request.heartbeat_ms,
+            process=session.process,
+            batch_size=request.batch_size,
+        )
         listed = dict(request.holds)
         unknown = [each for each in _not_held(session, listed) if not self._settler.was_settled(*each)]
         # Dispatch nothing until its existing leases are known.

@@ -757,6 +757,7 @@
  * @property {number} [completed] Attempts since it or the broker started. Default: `0`.
  * @property {number} [failed] Default: `0`.
  * @property {number|null} [error_rate]
+ * @property {number} [busy_slots] Its tasks, with each batch counted as one. Default: `0`.
  */
 
 /**

@@ -245,7 +245,7 @@ function vitals(numbers, stats, latency) {
   const over = `last ${new Map(WINDOWS).get(String(latency.window_seconds / 60)) ?? pluralize(latency.window_seconds / 60, 'minute')}`;
   const active = numbers.workers.filter((worker) => worker.status === 'active');
   const slots = active.reduce((sum, worker) => sum + worker.capacity, 0);
-  const busy = active.reduce((sum, worker) => sum + worker.tasks.length, 0);
+  const busy = active.reduce((sum, worker) => sum + (worker.busy_slots ?? 0), 0);
   return h(
     'dl',
     { class: 'vitals', key: 'vitals' },

@@ -42,7 +42,7 @@ const ORDERS = /** @type {Record<string, (worker: Worker) => string|number>} */ 
   status: (worker) => worker.status,
   release: (worker) => worker.release ?? '',
   errors: (worker) => worker.error_rate ?? -1,
-  busy: (worker) => worker.tasks.length,
+  busy: (worker) => worker.busy_slots ?? 0,
   cpu: (worker) => worker.cpu_percent,
   memory: (worker) => worker.memory_bytes,
   heartbeat: (worker) => worker.last_heartbeat ?? '',
@@ -115,7 +115,7 @@ function columns(view, all) {
       title: 'Worker',
       sort: 'id',
       isHead: true,
-      cell: (worker) => [
+      cell: (worker) =>
         h(
           'a',
           {
@@ -125,8 +125,6 @@ function columns(view, all) {
           },
           escapeName(worker.worker_id),
         ),
-        sessionNote(worker, all),
-      ],
     },
     { title: 'Status', sort: 'status', cell: (worker) => badge(worker.status) },
     {
@@ -187,23 +185,9 @@ function columns(view, all) {
   ];
 }
 
-/**
- * A process connects once more for each batch handler. Name the handler, to tell its rows apart.
- * @param {Worker} worker
- * @param {Worker[]} all
- */
-function sessionNote(worker, all) {
-  const [type, ...others] = worker.task_types;
-  if (type === undefined || others.length > 0) return null;
-  const isShared = all.some(
-    (other) => other.pid === worker.pid && other.worker_id === worker.worker_id && other !== worker,
-  );
-  return isShared ? h('small', { class: 'session faint' }, 'for ', typeName(type)) : null;
-}
-
 /** @param {Worker} worker */
 function slotsOf(worker) {
-  const busy = worker.tasks.length;
+  const busy = worker.busy_slots ?? 0;
   const all = Math.max(worker.capacity, busy);
   const { width, height } = BAR;
   const bar = s(

@@ -17,7 +17,7 @@ from tq.broker.engine.reporting.history.unsaved import Unsaved
 from tq.broker.machine.commands import COMMANDS, SaveHistory
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.records import LiveTask
-from tq.broker.machine.sessions import Session
+from tq.broker.machine.sessions import ProcessKey, Session
 from tq.broker.machine.state import MachineState
 from tq.errors import TqError
 from tq.messages import Reply
@@ -53,12 +53,13 @@ class HistoryRecorder(Component):
         self._rows = Rows(state.history)
         self._own_save_index = self._saves_in_flight = self._minute_end_ms = self._started_ms = 0
         self.deploys = DeployLog()
-        self.workers_by_release: Counter[str] = Counter()
-        self._sessions: dict[bytes, tuple[str, Outcomes]] = {}
-        """The release of each open session, and its outcomes since this node started."""
+        self._running: dict[str, Counter[ProcessKey]] = {}
+        """Release -> worker process -> its open sessions."""
+        self._sessions: dict[bytes, tuple[str, ProcessKey, Outcomes]] = {}
+        """The release and process of each open session, and its outcomes since this node started."""
 
     def resume(self, unsaved: Unsaved) -> None:
-        """Count on from the last stop, if the store ends there. Call before the replay, which is then counted."""
+        """Count on from the last stop, if the store ends there. Call before the replay, to count it too."""
         if unsaved.applied_index == self._state.index:
             self._rows.unsaved = unsaved.rows
             self._start_counting()
@@ -94,7 +95,10 @@ class HistoryRecorder(Component):
         return step
 
     def outcomes_of(self, session_id: bytes) -> Outcomes:
-        return self._sessions[session_id][1] if session_id in self._sessions else Outcomes()
+        return self._sessions[session_id][2] if session_id in self._sessions else Outcomes()
+
+    def count_workers(self, release: str) -> int:
+        return len(self._running.get(release, ()))
 
     # ------------------------------------------------------------ counting
 
@@ -121,35 +125,38 @@ class HistoryRecorder(Component):
         if not completed and not failed:
             return
         if (tracked := self._sessions.get(session.session_id)) is not None:
-            tracked[1].add(completed, failed)
+            tracked[2].add(completed, failed)
         release = session.release if session.release in self.deploys.releases else ""
         self._activity.of_release(release).add(completed, failed)
 
     def _on_sessions_changed(self, sessions: list[Session]) -> None:
         for session in sessions:
-            before = list(self.workers_by_release)
+            before = list(self._running)
             self._track(session)
-            if list(self.workers_by_release) != before:
+            if list(self._running) != before:
                 self._update_deploys()
 
     def _track(self, session: Session) -> None:
         """Follow a session that has opened, registered again or closed."""
-        release, outcomes = self._sessions.pop(session.session_id, ("", Outcomes()))
+        release, process, outcomes = self._sessions.pop(session.session_id, ("", b"", Outcomes()))
         if session.session_id in self._state.sessions:
-            self._sessions[session.session_id] = (session.release, outcomes)
+            self._sessions[session.session_id] = (session.release, session.process, outcomes)
             if session.release:
-                self.workers_by_release[session.release] += 1
+                self._running.setdefault(session.release, Counter())[session.process] += 1
         if release:
-            self.workers_by_release[release] -= 1
-            if not self.workers_by_release[release]:
-                del self.workers_by_release[release]
+            processes = self._running[release]
+            processes[process] -= 1
+            if not processes[process]:
+                del processes[process]
+            if not processes:
+                del self._running[release]
 
     def _load_deploys(self) -> None:
         self.deploys = DeployLog(self._rows.get(_DEPLOYS_ROW))
         self._update_deploys()
 
     def _update_deploys(self) -> None:
-        self.deploys.update(self.workers_by_release, self._state.clock_ms)
+        self.deploys.update(self._running, self._state.clock_ms)
         if self.deploys.releases and (row := self.deploys.pack()) != self._rows.get(_DEPLOYS_ROW):
             self._rows.unsaved[_DEPLOYS_ROW] = row
 

@@ -149,7 +149,7 @@ class HistoryReports(Component):
                 views.append(
                     ReleaseView(
                         label,
-                        self._recorder.workers_by_release[label],
+                        self._recorder.count_workers(label),
                         own.completed,
                         own.failed,
                         _is_suspect(own, others),
