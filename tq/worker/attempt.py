@@ -104,6 +104,8 @@ def _headline(error: BaseException) -> str:
 
 _TRACEBACK_LINE = re.compile(
     r"^[ |+]*(?:Exception Group )?(?:Traceback|Stack) \(most recent call last\):$"
+    r"|^It awaits \d+ tasks? at:$"
+    r"|^Its event loop was blocked for [\d.]+ s by [a-z ]+ [0-9a-f-]{36} \(\S+\)[a-z ]*:$"
     r'|^([ |]*)  File ".*", line \d+, in .*(?:\n\1    .*)?',
     re.MULTILINE,
 )

@@ -506,7 +506,9 @@ class Worker:
         """Create the executors that the tasks need, and always the async one, which runs the hooks."""
         needed = {definition.lane for definition in self._registry.values()}
         finished, buffer = self._consumer.finished, self._consumer.buffer
-        executors: dict[str, Executor] = {"async": AsyncExecutor(self._app, self._loop, finished, buffer)}
+        executors: dict[str, Executor] = {
+            "async": AsyncExecutor(self._app, self._loop, finished, buffer, self._clock)
+        }
         if "thread" in needed:
             executors["thread"] = ThreadExecutor(self._app, self._loop, finished, buffer, self._recorder)
         if "process" in needed:

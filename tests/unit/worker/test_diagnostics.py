@@ -8,9 +8,10 @@ import pytest
 from tq.messages import Delivery
 from tq.task import LOG_CHARS_MAX, Cause
 from tq.worker.concurrency.cgroups import ControlGroup
+from tq.worker.diagnostics.awaits import Frame
 from tq.worker.diagnostics.crash_file import CrashFile, parse_dump
 from tq.worker.diagnostics.exits import SAMPLES_KEPT, OomWatch, describe_exit
-from tq.worker.diagnostics.stacks import FRAMES_MAX, Frame, format_stack
+from tq.worker.diagnostics.stacks import FRAMES_MAX, format_stack
 from tq.worker.diagnostics.task_logs import join_lines
 from tq.worker.lease_keeper.attribution import Snapshot, blame
 

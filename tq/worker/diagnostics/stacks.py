@@ -6,17 +6,19 @@ import asyncio
 import linecache
 import os
 import re
-import sys
+from collections import Counter
 from collections.abc import Sequence
-from itertools import dropwhile
-from types import FrameType
-from typing import Any, NamedTuple
+from itertools import dropwhile, takewhile
+from typing import Any
 
 import tq
+from tq.worker.diagnostics.awaits import Frame, task_chains, thread_chains
 
 HEADING = "Stack (most recent call last):"
 FRAMES_MAX = 60
 """A deeper stack loses its middle."""
+BRANCHES_MAX = 4
+"""Places shown for a task that awaits several others."""
 SOURCE_CHARS_MAX = 160
 
 _PACKAGE = os.path.dirname(tq.__file__) + os.sep
@@ -28,58 +30,65 @@ _RUNNER = re.compile(
 """Libraries that stand between the worker and a handler."""
 
 
-class Frame(NamedTuple):
-    path: str
-    line: int
-    function: str
-
-
 def thread_stack(ident: int | None) -> str:
-    """If the thread waits in an event loop of the handler's own, return what that loop runs instead."""
-    frames: list[FrameType] = []
-    frame = sys._current_frames().get(ident or 0)
-    is_waiting = frame is not None and frame.f_globals.get("__name__") == "selectors"
-    while frame is not None:
-        if is_waiting and frame.f_code is asyncio.BaseEventLoop.run_until_complete.__code__:
-            task = frame.f_locals.get("future")
-            if isinstance(task, asyncio.Task) and (stack := task_stack(task)):
-                return stack
-        frames.append(frame)
-        frame = frame.f_back
-    return format_stack([_describe(each) for each in reversed(frames)])
+    return _format_chains(thread_chains(ident))
 
 
 def task_stack(task: asyncio.Task[Any]) -> str:
-    """Return the chain of awaits of a suspended task. `Task.get_stack` gives only the outermost."""
-    frames = []
-    awaited: object = task.get_coro()
-    while (frame := getattr(awaited, "cr_frame", None) or getattr(awaited, "gi_frame", None)) is not None:
-        frames.append(_describe(frame))
-        awaited = getattr(awaited, "cr_await", None) or getattr(awaited, "gi_yieldfrom", None)
-    return format_stack(frames)
+    return _format_chains(task_chains(task))
+
+
+def _format_chains(found: list[list[Frame]]) -> str:
+    """If a handler waits in several places, their common frames are shown once."""
+    counts = Counter(tuple(_handler_frames(chain)) for chain in found)
+    # A dead letter's location is the last frame, so the likeliest cause goes last, in a repeatable order.
+    chains = sorted(counts, key=lambda chain: (not _is_asleep(chain), counts[chain], chain))
+    if len(chains) == 1:
+        return _format_single(chains[0])
+    shared = len(list(takewhile(lambda level: len(set(level)) == 1, zip(*chains, strict=False))))
+    branches = [chain for chain in chains if len(chain) > shared]
+    shown = branches[-BRANCHES_MAX:]
+    frames_max = FRAMES_MAX // (len(shown) + 1)
+    lines = [HEADING, *_format_frames(chains[0][:shared], frames_max)]
+    if len(branches) > len(shown):
+        lines.append(f"  ... {len(branches) - len(shown)} other places left out ...")
+    for chain in shown:
+        lines.append(f"It awaits {counts[chain]} task{'s' if counts[chain] > 1 else ''} at:")
+        lines += _format_frames(chain[shared:], frames_max)
+    return "\n".join(lines)
 
 
 def format_stack(frames: Sequence[Frame]) -> str:
     """Format frames, outermost first, from the handler on. The result is empty if no handler runs."""
+    return _format_single(_handler_frames(frames))
+
+
+def _handler_frames(frames: Sequence[Frame]) -> Sequence[Frame]:
     starts = [position + 1 for position, frame in enumerate(frames) if frame.path == _INVOKE]
     called = frames[starts[-1] :] if starts else frames
     outside = [frame for frame in called if frame.path == _BUILTIN or not frame.path.startswith(_PACKAGE)]
     shown = list(dropwhile(lambda frame: _RUNNER.search(frame.path), outside))
-    if not shown and starts:
-        shown = list(called)  # it is in a framework, before or after the handler
-    if len(shown) <= FRAMES_MAX:
-        return "\n".join([HEADING, *map(_format_frame, shown)]) if shown else ""
-    half = FRAMES_MAX // 2
-    gap = f"  ... {len(shown) - FRAMES_MAX} frames left out ..."
-    return "\n".join([HEADING, *map(_format_frame, shown[:half]), gap, *map(_format_frame, shown[-half:])])
+    return called if starts and not shown else shown  # it is in a framework, before or after the handler
 
 
-def _describe(frame: FrameType) -> Frame:
-    return Frame(frame.f_code.co_filename, frame.f_lineno or 0, frame.f_code.co_name)
+def _is_asleep(chain: Sequence[Frame]) -> bool:
+    return bool(chain) and (chain[-1].path, chain[-1].function) == (asyncio.tasks.__file__, "sleep")
 
 
-def _format_frame(frame: Frame) -> str:
+def _format_single(frames: Sequence[Frame]) -> str:
+    return "\n".join([HEADING, *_format_frames(frames, FRAMES_MAX)]) if frames else ""
+
+
+def _format_frames(frames: Sequence[Frame], frames_max: int) -> list[str]:
+    if len(frames) <= frames_max:
+        return [*map(format_frame, frames)]
+    half = frames_max // 2
+    gap = f"  ... {len(frames) - 2 * half} frames left out ..."
+    return [*map(format_frame, frames[:half]), gap, *map(format_frame, frames[-half:])]
+
+
+def format_frame(frame: Frame, before_source: str = "\n    ") -> str:
     text = f'  File "{frame.path}", line {frame.line}, in {frame.function}'
     if source := linecache.getline(frame.path, frame.line).strip():
-        text += f"\n    {source[:SOURCE_CHARS_MAX]}"
+        text += before_source + source[:SOURCE_CHARS_MAX]
     return text.encode("utf-8", "replace").decode()

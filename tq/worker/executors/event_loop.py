@@ -18,8 +18,10 @@ from contextlib import suppress
 from contextvars import Context, copy_context
 
 from tq.app.app import App
+from tq.clock import Clock
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import RELEASED, AttemptResult, RunningAttempt
+from tq.worker.diagnostics.blocked_loop import SAMPLE_S, BlockWatch
 from tq.worker.diagnostics.stacks import task_stack, thread_stack
 from tq.worker.executors.base import (
     INTERRUPT_AFTER_S,
@@ -53,9 +55,15 @@ class AsyncExecutor:
     """Owns one active loop. The consumer bounds the number of replaced loops that are still blocked."""
 
     def __init__(
-        self, app: App, loop: asyncio.AbstractEventLoop, finished: FinishedCallback, buffer: PrefetchBuffer
+        self,
+        app: App,
+        loop: asyncio.AbstractEventLoop,
+        finished: FinishedCallback,
+        buffer: PrefetchBuffer,
+        clock: Clock,
     ) -> None:
         self._app = app
+        self._clock = clock
         self._buffer = buffer
         self._loop = loop
         self._finished = finished
@@ -72,6 +80,7 @@ class AsyncExecutor:
         self._app.resources.keep(self)  # threads go on using them while a loop is replaced
         self._active.start()
         await self._active.opened
+        self._sample()
 
     def start(self, run: RunningAttempt) -> None:
         self._active.put(run)
@@ -80,7 +89,8 @@ class AsyncExecutor:
         """The handler shares the context."""
 
     def read_stack(self, run: RunningAttempt, on_stack: Callable[[str], None]) -> None:
-        on_stack(self._loop_of(run).stack_of(run))
+        handler_loop = self._loop_of(run)
+        on_stack(handler_loop.blocks.annotate(handler_loop.stack_of(run), run.context, run.started_ms))
 
     def stop(self, run: RunningAttempt) -> None:
         handler_loop = self._loop_of(run)
@@ -98,6 +108,11 @@ class AsyncExecutor:
         self._is_closed = True
         self._app.resources.release(self)
         await self._active.close()
+
+    def _sample(self) -> None:
+        if not self._is_closed:
+            self._loop.call_later(SAMPLE_S, self._sample)
+            self._active.blocks.sample(self._clock.monotonic_ms())
 
     def _interrupt(self, run: RunningAttempt) -> None:
         """Interrupt the attempt if it blocks the loop. Retry later if it is in a blocking call."""
@@ -168,6 +183,7 @@ class HandlerLoop:
         self._main_loop = main_loop
         self._loop = new_event_loop()
         self._thread = threading.Thread(target=self._run_thread, name="tq-loop", daemon=True)
+        self.blocks = BlockWatch(self._loop, self._thread)
         self._arrived: deque[RunningAttempt] = deque()
         self._is_waking = True  # holds back attempts until the startup hooks finish
         self._leaving = asyncio.Event()

@@ -8,8 +8,9 @@ from typing import Any, NamedTuple
 from tq.ids import to_text
 from tq.messages import Delivery, SettleItem
 from tq.task import Cause
+from tq.worker.diagnostics.awaits import Frame
 from tq.worker.diagnostics.crash_file import CrashFile, Dump
-from tq.worker.diagnostics.stacks import Frame, format_stack
+from tq.worker.diagnostics.stacks import format_stack
 
 
 class Snapshot(NamedTuple):
