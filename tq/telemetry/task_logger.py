@@ -14,8 +14,8 @@ class TaskLogger(Logger):
 
     __slots__ = ()
 
-    observer: ClassVar[Callable[[str, str, str], None] | None] = None
-    """Set by a worker that keeps tasks' logs. It gets each line's level, source and text."""
+    observer: ClassVar[Callable[[str, str, str, object], None] | None] = None
+    """Set by a worker that keeps tasks' logs. It gets each line's level, source, text and `exc_info`."""
 
     def bind(self, **fields: object) -> TaskLogger:
         return TaskLogger(self._component, {**self._fields, **fields})
@@ -32,9 +32,8 @@ class TaskLogger(Logger):
         name, message = level_name(level), _format_message(str(event), args)
         self.emit(name, str(event), message, fields)
         if TaskLogger.observer is not None:
-            TaskLogger.observer(
-                name.upper(), self._component, (message or str(event)) + _format_fields(fields)
-            )
+            text = (message or str(event)) + _format_fields(fields)
+            TaskLogger.observer(name.upper(), self._component, text, fields.get("exc_info"))
 
     def debug(self, event: object, /, *args: object, **fields: object) -> None:
         self.log(LEVELS["debug"], event, *args, **fields)

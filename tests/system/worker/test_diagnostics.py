@@ -142,6 +142,60 @@ def test_a_timeout_keeps_its_summary_and_its_group_points_at_the_stuck_line(proj
     ]
 
 
+INDIRECT = """
+    async def tokens():
+        yield await asyncio.wait_for(asyncio.to_thread(deadlock), 600)
+
+    async def read():
+        async for _ in tokens():
+            pass
+
+    @app.task
+    async def indirect():
+        await asyncio.gather(read())
+
+    @app.task(kind="process")
+    async def indirect_child():
+        await asyncio.gather(read())
+
+    @app.task
+    async def victim():
+        announce() or await asyncio.sleep(600)
+
+    async def holds_loop():
+        deadlock()
+
+    @app.task
+    async def indirect_blocker():
+        await asyncio.gather(holds_loop())
+"""
+
+
+def test_an_async_timeout_is_located_behind_generators_tasks_and_threads(project):
+    project.write(STUCK + INDIRECT)
+    worker = project.start("--concurrency", "4")
+    for task_id in [project.send(name, timeout=2) for name in ("indirect", "indirect_child")]:
+        check_stack(project.finished(task_id).error, project.client.get_task(task_id).task_type[5:], "read")
+    groups = project.client.call(GroupDeadLetters(queue=project.queue)).groups
+    assert [group.location.partition(" in ")[2] for group in groups] == ["deadlock"] * 2
+    worker.kill()
+
+
+@pytest.mark.parametrize("name", ["blocker", "indirect_blocker"])
+def test_a_task_on_a_blocked_loop_names_the_task_that_blocks_it(project, name):
+    project.write(STUCK + INDIRECT)
+    worker = project.start("--concurrency", "4")
+    victim, blocker = start_stuck(project, "victim"), start_stuck(project, name)
+    note = f" s by task {blocker} (jobs.{name}):\nStack"
+
+    wait_until(lambda: note in project.client.get_stack(victim), 60)
+    assert "was blocked" not in project.client.get_stack(blocker)
+    project.client.cancel_task(victim, force=True)
+    own, _, other = first_attempt(project, victim, has="Stack").error.partition(note)
+    assert "in victim\n" in own and "in deadlock\n" in other
+    worker.kill()
+
+
 def test_the_lease_keeper_answers_for_a_worker_that_cannot_release_the_gil(project):
     project.write(STUCK)
     worker = project.start()
@@ -295,6 +349,37 @@ def test_a_failed_attempt_keeps_its_last_log_lines(project):
     assert not any(
         each.logs for task in project.client.list_tasks(queue=project.queue).tasks for each in task.attempts
     )
+
+
+TRACEBACKS = """
+    def descend(depth):
+        return descend(depth - 1) if depth else 1 / 0
+
+    @app.task
+    def catches(style):
+        try:
+            descend(20)
+        except ZeroDivisionError as error:
+            if style == "logging":
+                logging.exception("caught " * 500)
+            elif style == "context":
+                current().logger.exception("caught")
+            else:
+                current().logger.warning("caught", exc_info=error)
+        logging.exception("nothing is being handled")
+        raise ValueError
+"""
+
+
+def test_a_logged_exception_keeps_its_type_message_and_last_frames(project):
+    project.write(TRACEBACKS)
+    project.start("--concurrency", "1")
+    for style in ("logging", "context", "instance"):
+        first, *frames, last = project.finished(project.send("catches", style)).attempts[0].logs.split("\n")
+        assert first.endswith(" (ZeroDivisionError: division by zero)") and len(first) <= 1_000
+        assert frames[0].endswith("in catches: descend(20)") and frames[1] == "  ... 16 frames left out ..."
+        assert len(frames) == 7 and frames[-1].endswith("else 1 / 0")
+        assert last.endswith("nothing is being handled")
 
 
 ENCRYPTED = """

@@ -8,17 +8,23 @@ handler would miss loggers that do not propagate, be removed by `dictConfig` and
 from __future__ import annotations
 
 import logging
+import sys
 import time
 from collections import deque
 from collections.abc import Iterable
+from traceback import walk_tb
 
 from tq.app.context import CURRENT, TaskContext
 from tq.app.definition import Registry
 from tq.task import LOG_CHARS_MAX, LOG_LINES_MAX
 from tq.telemetry.task_logger import TaskLogger
+from tq.worker.diagnostics.awaits import Frame
 from tq.worker.diagnostics.crash_file import CrashRecorder
+from tq.worker.diagnostics.stacks import format_frame
 
 LINE_CHARS_MAX = 1_000
+LAST_FRAMES_MAX = 5
+"""Of a logged exception."""
 
 
 class _Capture:
@@ -40,28 +46,32 @@ def capture_task_logs(registry: Registry | None = None, recorder: CrashRecorder 
     def call_handlers_and_keep(self: logging.Logger, record: logging.LogRecord) -> None:
         call_handlers(self, record)
         if CURRENT.get(None) is not None:
-            keep_line(record.levelname, record.name, _message_of(record))
+            keep_line(record.levelname, record.name, _message_of(record), record.exc_info)
 
     logging.Logger.callHandlers = call_handlers_and_keep  # type: ignore[method-assign]
     TaskLogger.observer = keep_line
 
 
-def keep_line(level: str, source: str, message: str) -> None:
-    """Add a line to those of the current task, if there is one."""
+def keep_line(level: str, source: str, message: str, exc_info: object = None) -> None:
+    """Add a line to those of the current task, if there is one. An exception adds a line for each frame."""
     if not _Capture.is_installed or (context := CURRENT.get(None)) is None:
         return
     now_ms = time.time_ns() // 1_000_000
     stamp = f"{time.strftime('%H:%M:%S', time.gmtime(now_ms // 1000))}.{now_ms % 1000:03}Z"
-    line = f"{stamp} {level} {source}: {message[:LINE_CHARS_MAX]}".replace("\n", "\\n").replace("\r", "\\r")
-    if len(line) > LINE_CHARS_MAX:
-        line = f"{line[: LINE_CHARS_MAX - 1]}…"
+    text = f"{stamp} {level} {source}: {message[:LINE_CHARS_MAX]}"
+    if (error := _exception_of(exc_info)) is None:
+        lines = [_fit(text)]
+    else:
+        summary = f" ({_fit(_summary_of(error), LINE_CHARS_MAX // 2)})"
+        lines = [_fit(text, LINE_CHARS_MAX - len(summary)) + summary, *map(_fit, _frames_of(error))]
     if context.log_lines is None:
         context.log_lines = deque(maxlen=LOG_LINES_MAX)
-    context.log_lines.append(line)
+    context.log_lines.extend(lines)
     if _Capture.copy is not None:
         (recorder, registry), delivery = _Capture.copy, context.delivery
         if (definition := registry.find(delivery.task_type)) is not None and definition.encryption is None:
-            recorder.add_line(delivery.task_id, delivery.token, line)
+            for line in lines:
+                recorder.add_line(delivery.task_id, delivery.token, line)
 
 
 def logs_of(context: TaskContext) -> str:
@@ -77,10 +87,41 @@ def join_lines(lines: Iterable[str]) -> str:
     return text.encode("utf-8", "replace").decode()
 
 
+def _fit(text: str, chars_max: int = LINE_CHARS_MAX) -> str:
+    line = text.replace("\n", "\\n").replace("\r", "\\r")
+    return line if len(line) <= chars_max else f"{line[: chars_max - 1]}…"
+
+
 def _message_of(record: logging.LogRecord) -> str:
     try:
-        error = record.exc_info[1] if record.exc_info else None
-        message = record.getMessage()
-        return message if error is None else f"{message} ({type(error).__name__}: {error})"
+        return record.getMessage()
     except Exception:  # noqa: BLE001  arguments that do not fit the format, or any __str__
         return record.msg if isinstance(record.msg, str) else "a record that cannot be formatted"
+
+
+def _exception_of(exc_info: object) -> BaseException | None:
+    """Accept what `logging` does. A group stands for its first member, as in a task's error."""
+    if isinstance(exc_info, tuple):
+        exc_info = exc_info[1] if len(exc_info) > 1 else None
+    elif not isinstance(exc_info, BaseException) and exc_info:
+        exc_info = sys.exception()
+    while isinstance(exc_info, BaseExceptionGroup):
+        exc_info = exc_info.exceptions[0]
+    return exc_info if isinstance(exc_info, BaseException) else None
+
+
+def _summary_of(error: BaseException) -> str:
+    try:
+        return f"{type(error).__name__}: {error}"[:LINE_CHARS_MAX]
+    except Exception:  # noqa: BLE001  any __str__
+        return type(error).__name__
+
+
+def _frames_of(error: BaseException) -> list[str]:
+    """The first frame is kept too, since the last ones may all be a library's."""
+    frames = [Frame.of(frame)._replace(line=line or 0) for frame, line in walk_tb(error.__traceback__)]
+    first, last = frames[:1], frames[1:][-LAST_FRAMES_MAX:]
+    lines = [format_frame(frame, before_source=": ") for frame in first + last]
+    if left_out := len(frames) - len(lines):
+        lines.insert(1, f"  ... {left_out} frames left out ...")
+    return lines
