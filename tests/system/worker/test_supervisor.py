@@ -131,6 +131,30 @@ def start_dev(project):
     return worker, wait_for_text(worker, r"INFO .* dashboard at (\S+),")[1]
 
 
+SEGFAULT = """
+import ctypes, resource
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+
+@app.task
+def crashes_once():
+    if current().attempt == 1:
+        ctypes.string_at(0)
+    return "recovered"
+"""
+
+
+def test_dev_reports_a_segfault_and_restarts_the_worker(project):
+    project.write(SEGFAULT)
+    worker, _ = start_dev(project)
+    task_id = project.send("crashes_once")
+
+    assert project.result(task_id) == "recovered"
+    wait_for_text(worker, r"worker process 1 was killed by signal 11 \(SIGSEGV\)")
+    error = project.client.get_task(task_id).attempts[0].error
+    # On a busy machine the session's grace period, which --dev does not let us set, can end first.
+    assert "in crashes_once" in error or "fell silent" in error
+
+
 def test_dev_reloads_survives_errors_and_keeps_its_data(project):
     source = "@app.task\ndef version(): return {}"
     project.write(source.format(1))

@@ -80,7 +80,9 @@ def store(servers):
 
 @pytest.fixture(scope="package")
 def worker(servers, store):
-    with servers.manage("tq_worker", "--concurrency", "2", "--worker-id", "w1") as process:
+    with servers.manage(
+        "tq_worker", "--concurrency", "2", "--worker-id", "w1", "--release", "v41"
+    ) as process:
         yield process
 
 

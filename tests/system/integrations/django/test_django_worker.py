@@ -99,6 +99,18 @@ def test_the_command_takes_automatic_concurrency(servers, store):
         assert [each.capacity for each in servers.client.workers() if queue in each.queues] == [2]
 
 
+def test_a_django_task_has_a_stack_logs_and_a_release(servers, store, worker):
+    client, task_id = servers.client, store.hang_in_orm_thread.enqueue().id
+    wait_until(lambda: client.get_task(task_id).progress, 90)
+    stack = client.get_stack(task_id)
+    assert stack.split("\n")[1].endswith("in hang_in_orm_thread") and "in wait_for_cancel" in stack, stack
+
+    client.cancel_task(task_id, force=True)
+    wait_until(lambda: "in wait_for_cancel" in client.get_task(task_id).attempts[0].error, 90)
+    attempt = client.get_task(task_id).attempts[0]
+    assert "WARNING store: about to wait" in attempt.logs and attempt.release == "v41"
+
+
 def test_the_command_exits_with_the_code_of_tq_worker(servers, store):
     with servers.manage("tq_worker", "--settings", "store.settings", "--concurrency", "0") as process:
         assert process.wait() == 2

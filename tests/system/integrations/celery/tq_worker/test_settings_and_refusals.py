@@ -272,3 +272,8 @@ def test_a_success_is_logged_once_by_tq_or_by_celery(start_probe, level, logged)
         probe.send("celery.accumulate", 1).get(TIMEOUT_S)
     log = probe.worker.log_path.read_text()
     assert [text for text in ("Task completed", "succeeded in") if text in log] == [logged]
+
+
+def test_a_worker_reports_its_release(site, start_probe):
+    with start_probe("released", "--release", "v41", "--kind", "thread") as probe:
+        assert site.worker_of(probe.worker).release == "v41"

@@ -1,8 +1,10 @@
 """Native and django.tasks tasks, served by one App."""
 
 import asyncio
+import logging
 import threading
 
+from asgiref.sync import sync_to_async
 from django.db import connection, transaction
 from django.db.models import F
 from django_tasks import task
@@ -100,6 +102,18 @@ def nap(order_id):
     current().step("count", Order.objects.filter(pk=order_id).update, runs=F("runs") + 1)
     current().sleep("nap", "50ms")
     return Order.objects.get(pk=order_id).runs
+
+
+@task
+async def hang_in_orm_thread():
+    logging.getLogger("store").warning("about to wait")
+    await sync_to_async(wait_for_cancel)(current())
+
+
+def wait_for_cancel(context):
+    context.progress(0.5)
+    while not context.cancelled:
+        threading.Event().wait(0.01)
 
 
 @task

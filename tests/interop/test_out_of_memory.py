@@ -1,0 +1,75 @@
+"""Kills by the kernel's real OOM killer. It needs the right to create a memory control group."""
+
+import os
+import uuid
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from lab.processes import Process, program
+from tests.support.waiting import wait_until
+from tests.system.worker.conftest import project  # noqa: F401  a fixture
+from tests.system.worker.test_diagnostics import address  # noqa: F401  a fixture
+from tq.task import Cause
+
+LIMIT_BYTES = 256 * 1024**2
+JOBS = f"""
+    def exhaust():
+        if current().attempt == 1:
+            logging.warning("allocating")
+            return len([b"x" * 2**20 + bytes([number % 256]) for number in range({2 * LIMIT_BYTES // 2**20})])
+
+    @app.task
+    def thread():
+        return exhaust()
+
+    @app.task(kind="process")
+    def child():
+        return exhaust()
+"""
+
+
+@pytest.fixture
+def group():
+    """A group inside this process's own, so that the limits of that one still apply."""
+    paths = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
+    controller, limit = ("memory", "memory.limit_in_bytes") if "memory" in paths else ("", "memory.max")
+    directory = Path("/sys/fs/cgroup", controller, paths[controller].lstrip("/"), f"tq-{uuid.uuid4().hex}")
+
+    def remove():
+        with suppress(OSError):  # its last process is still exiting
+            directory.rmdir()
+        return not directory.exists()
+
+    try:
+        try:
+            directory.mkdir()
+            (directory / limit).write_text(str(LIMIT_BYTES))
+        except OSError as error:
+            pytest.skip(f"needs a memory control group: {error}")
+        for name in ("memory.swappiness", "memory.swap.max"):
+            if os.access(directory / name, os.W_OK):
+                (directory / name).write_text("0")
+        yield directory
+    finally:
+        wait_until(remove, 60)
+
+
+@pytest.mark.parametrize(
+    ("name", "flags"),
+    [("child", ()), ("thread", ()), ("thread", ("--max-tasks", "100"))],
+    ids=["child", "worker", "supervised worker"],
+)
+def test_an_attempt_says_that_it_ran_out_of_memory(group, project, name, flags):  # noqa: F811
+    project.write(JOBS)
+    joining = ("sh", "-c", 'echo $$ >"$0" && exec "$@"', str(group / "cgroup.procs"))
+    worker = (program("tq-worker"), "jobs:app", "--broker-addr", project.address, "--queues", project.queue)
+    command = (*joining, *worker, "--concurrency", "1", *flags)
+    with Process(command, log_path=project.directory / "worker.log", directory=project.directory):
+        task_id = project.send(name)
+        wait_until(lambda: any(each.ended_ms for each in project.client.get_task(task_id).attempts), 90)
+
+    attempt = project.client.get_task(task_id).attempts[0]
+    assert attempt.cause == Cause.CRASH and "(SIGKILL): out of memory" in attempt.error
+    assert attempt.logs.endswith("allocating")
