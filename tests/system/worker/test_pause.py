@@ -52,7 +52,7 @@ async def test_prefetched_tasks_go_back_after_a_pause(tmp_path, kind):
         before = [("quick",)] if kind == "process" else []
         *_, first, second, third = prefetch(it, *before, *[(kind, str(log))] * 3)
 
-        assert (await it.broker.settlement(first))[2:] == (Cause.SNOOZED, b"", "", 20_000, "llm")
+        assert (await it.broker.settlement(first))[2:7] == (Cause.SNOOZED, b"", "", 20_000, "llm")
         await it.broker.until(lambda: returned(it) == [second, third])
         assert log.read_text() == "call "
         (later,) = prefetch(it, (kind, str(log)))
@@ -93,5 +93,5 @@ async def test_task_still_snoozes_on_a_broker_that_cannot_pause(tmp_path):
             it.broker.refuse = refuse
             (key,) = prefetch(it, ("thread", str(tmp_path / "log")))
 
-            assert (await it.broker.settlement(key))[2:] == (Cause.SNOOZED, b"", "", 20_000, "")
+            assert (await it.broker.settlement(key))[2:7] == (Cause.SNOOZED, b"", "", 20_000, "")
             assert len(log.lines("pause_unsupported")) == 1

@@ -23,9 +23,9 @@ def stream(
     task_id: Annotated[bytes, typer.Argument(metavar="ID", parser=values.task_id, help="A task's id.")],
     after: Annotated[int, typer.Option(metavar="N", min=0, max=INT_MAX, help="Items to skip.")] = 0,
 ) -> None:
-    """Print the values that a task emits, one per line, until it ends.
+    """Print the values that a task emits.
 
-    The exit code is 1 if the task does not complete.
+    It prints one per line until the task ends. The exit code is 1 if the task does not complete.
     """
     options = options_of(context)
     reject_watch(options)
