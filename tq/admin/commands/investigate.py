@@ -126,7 +126,7 @@ def timings(context: typer.Context, minutes: Minutes = 60) -> None:
 
 
 def history(context: typer.Context, minutes: Minutes = 60, task_type: TaskType = "") -> None:
-    """Chart throughput, failures and run times, with deploys."""
+    """Chart throughput, failures and run times."""
 
     def query(client: Client) -> Result:
         found = client.series(minutes, task_type=task_type)
@@ -136,7 +136,7 @@ def history(context: typer.Context, minutes: Minutes = 60, task_type: TaskType =
 
 
 def releases(context: typer.Context, minutes: Minutes = HISTORY_MINUTES_MAX) -> None:
-    """Compare the failure rates of the workers' releases."""
+    """Compare the failure rates of releases."""
 
     def query(client: Client) -> Result:
         found = client.releases(minutes)
