@@ -164,6 +164,7 @@ async def test_a_job_does_not_run_again_if_its_broker_is_gone_when_redis_returns
     async with deployed(servers) as deployment:
         first, second = await deployment.broker(PATIENT), await deployment.broker(PATIENT)
         done, retried = await first.enqueue(), await first.enqueue(max_retries=1, delay=3600)
+        await until_redis_has(deployment, queued=[done, retried])  # or only the orphan scan would queue them
         async with redis_down(deployment):
             assert [(await first.dequeued()).id for _ in range(2)] == [done, retried]
             assert await first.complete(done) and await first.fail(retried)
