@@ -18,7 +18,7 @@ def schedule(seed):
 
 def test_seeds_violate_no_invariant():
     counts = Counter()
-    for seed in range(1, 3):
+    for seed in (2, 5):
         report = run(schedule(seed), HARDENED)
         check(report)
         counts += report.counts

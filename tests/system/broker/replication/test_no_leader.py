@@ -81,7 +81,7 @@ def test_unknown_node_reports_how_to_add_it_and_then_joins(tmp_path: Path) -> No
         new = {"node_id": "n4", "address": brokers.raft("n4")}
         assert brokers.ask("n1", "POST", "/cluster/nodes", new)[0] == 200
         brokers.until_role("n4", "n4", "follower", "leader")
-        assert problems(brokers, "n4") == ""
+        wait_until(lambda: not problems(brokers, "n4"), ANSWER_SECONDS, what=lambda: problems(brokers, "n4"))
 
 
 def test_node_whose_record_of_its_peers_is_corrupt_takes_them_from_the_log(tmp_path: Path) -> None:

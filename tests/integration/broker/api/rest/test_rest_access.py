@@ -15,6 +15,7 @@ from tq.broker.auth.rate_limit import RateLimiter
 from tq.errors import AuthenticationFailed, BadRequest
 from tq.ids import new_id, to_text
 from tq.messages import GetTask, Submit, Watch, Watching
+from tq.task import COMPLETED
 
 BODIES: dict[tuple[str, str], Any] = {
     ("patch", "/api/v1/tasks/{task_id}"): {"priority": 1},
@@ -103,7 +104,7 @@ async def test_openapi_lists_every_route_except_the_docs() -> None:
 
 async def test_without_a_known_key_only_probes_are_answered() -> None:
     async with scripted(access=Keys()) as server:
-        server.backend.replies[GetTask] = VIEW
+        server.backend.replies[GetTask] = VIEW._replace(state=COMPLETED)  # so that its stream ends
         for method, path, permission in await calls(server):
             for authorization in (None, "Bearer wrong", "Basic YTpi", "Bearer", "admin"):
                 status = await status_of(server, method, path, authorization)
@@ -120,7 +121,7 @@ async def test_rejected_key_gets_the_authentication_scheme() -> None:
 @pytest.mark.parametrize("held", Permission)
 async def test_a_key_may_call_what_its_permission_covers_and_nothing_else(held: Permission) -> None:
     async with scripted(access=Keys()) as server:
-        server.backend.replies[GetTask] = VIEW
+        server.backend.replies[GetTask] = VIEW._replace(state=COMPLETED)  # so that its stream ends
         for method, path, permission in await calls(server):
             status = await status_of(server, method, path, f"bearer {held}")
             may = permission in (None, ANY_KEY) or held in (permission, Permission.ADMIN)
