@@ -12,6 +12,7 @@ from tq.client.tls import client_context
 from tq.client.transport.aio_connection import ClientConnection
 from tq.errors import NotLeader, TqError
 from tq.messages import Deliver, Delivery, Push, Register
+from tq.parameters import Parameters
 from tq.parsing import parse_location
 from tq.telemetry.logs import configure
 from tq.worker.startup import StartupSettings
@@ -29,7 +30,8 @@ class KeptSession:
             queues=tuple(identity["queues"]),
             task_types=tuple(identity["task_types"]),
             queue_weights=(),  # the session keeps its weights
-            parameters=(),
+            # Without them, a new leader would conclude that the worker's handlers declare no names.
+            parameters=tuple((name, Parameters(*fields)) for name, fields in identity["parameters"]),
             reports_stacks=True,
         )
         self.leases: dict[bytes, Delivery] = {}

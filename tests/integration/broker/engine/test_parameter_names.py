@@ -1,15 +1,21 @@
 """Arguments are shown under the parameter names that workers declare."""
 
 import asyncio
+import json
 
 import msgpack
 import pytest
 
 from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
+from tq.broker.replication.memory import MemoryLog
+from tq.broker.storage.memory import MemoryStore
 from tq.ids import new_id
 from tq.messages import Cancel, Deregister, GetTask, ListTasks, Register, SearchTasks, Settle, SettleItem
 from tq.messages.workflows import AS_ARGUMENT, CHAIN
 from tq.parameters import Parameters
+from tq.protocol.validate import check_request
+from tq.worker.connection import WorkerIdentity
+from tq.worker.lease_keeper.sessions import KeptSession
 from tq.workflow import Call, Composite, plan
 
 OLD, NEW = Parameters(("order_id", "note"), 1), Parameters(("tenant", "order_id"), 1)
@@ -86,3 +92,39 @@ async def test_the_previous_result_of_a_member_takes_the_first_name(engine):
     await worker.delivered(1)
     assert await summary(engine, second.task_id) == "note='x'"
     assert (await engine.call(read)).parameters == (OLD,)
+
+
+def keepers_registration(worker):
+    """What the lease keeper of a killed or stalled worker sends. It receives the identity as JSON."""
+    identity = WorkerIdentity(
+        worker.session_id,
+        "w",
+        worker.queues,
+        worker.task_types,
+        15_000,
+        "",
+        1,
+        "",
+        parameters=worker.parameters,
+    )
+    received = json.loads(json.dumps(identity._asdict() | {"session_id": worker.session_id.hex()}))
+    return check_request(KeptSession(received, ()).register)
+
+
+@pytest.mark.parametrize("case", ["resumed", "resumed by 0.3.0", "already closed"])
+async def test_names_outlast_a_worker_and_broker_that_are_killed_together(case):
+    store, log, peer = MemoryStore(), MemoryLog(), FakePeer()
+    worker = Register(new_id(), "w", ("default",), ("order",), 1, parameters=(("order", OLD),))
+    async with running_engine(store=store, log=log) as engine:
+        await engine.call(worker, peer)
+        task_ids = await engine.submit(order(7, "x"), order(7, "x"))
+        if case == "already closed":
+            await engine.call(Deregister(), peer)
+
+    async with running_engine(store=store, log=log) as engine:
+        keeper = keepers_registration(worker)
+        await engine.call(keeper._replace(parameters=()) if "0.3.0" in case else keeper, FakePeer())
+        task_ids += await engine.submit(order(7, "x"))  # commits after any declaration
+
+    async with running_engine(store=store, log=log) as engine:
+        assert {await summary(engine, task_id) for task_id in task_ids} == {"order_id=7, note='x'"}

@@ -46,7 +46,12 @@ class ParameterDeclarations(Component):
                 self._check()
             on_reply(reply)
 
-        self._register(peer, request, registered)
+        self._register(peer, request, on_reply if self._omits_declaration(request) else registered)
+
+    def _omits_declaration(self, request: Register) -> bool:
+        """The lease keeper of 0.3.0 resumes its worker's session without repeating the parameter names."""
+        is_keeper = request.reports_stacks and not request.capacity
+        return is_keeper and not request.parameters and request.session_id in self._state.sessions
 
     def on_step_down(self) -> None:
         self._sessions, self._known, self._in_use, self._unchecked = {}, set(), {}, set()
