@@ -15,7 +15,7 @@ from functools import partial
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
 from tq.broker.engine.proposer import Proposer
-from tq.broker.machine.commands import AppendValues
+from tq.broker.machine.commands import COMMANDS, AppendValues
 from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.rows import Segment, Stream
@@ -45,7 +45,7 @@ class _Poll:
 
 
 class Streams(Component):
-    cluster_version = 3
+    cluster_version = COMMANDS[AppendValues].version
 
     def __init__(
         self,

@@ -6,7 +6,7 @@ from tq.broker.machine.handlers.submit import find_failed_dependency, link_depen
 from tq.broker.machine.journal import delete_journal, note_revival
 from tq.broker.machine.records import EndedRecord, LiveTask, TaskExtras, extras_from_record
 from tq.broker.machine.state import INDEX_CLASS, MachineState, UniqueKeyOwner
-from tq.broker.machine.versions import DURABLE_TASKS_VERSION
+from tq.broker.machine.versions import WIND_DOWN_VERSION
 from tq.broker.machine.workflows.rows import DELETING, WINDING_DOWN, Composite, Owner
 from tq.broker.tables import Table
 from tq.errors import InvalidStatus
@@ -139,7 +139,7 @@ def delete_ended(state: MachineState, task_id: bytes, record: EndedRecord) -> No
 def _delete_owner(state: MachineState, owner: Owner) -> None:
     """Deleting a task must not drop its compensations, or those below it."""
     is_whole = not (isinstance(owner, Composite) and owner.missing)
-    if owner.phase in WINDING_DOWN and is_whole and state.version >= DURABLE_TASKS_VERSION:
+    if owner.phase in WINDING_DOWN and is_whole and state.version >= WIND_DOWN_VERSION:
         owner.is_deleted = True
     else:
         state.begin_phase(owner, DELETING)

@@ -14,7 +14,11 @@ from tq.broker.machine.state import (
     MinuteCounts,
 )
 from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE
-from tq.broker.machine.versions import BASE_VERSION, DURABLE_TASKS_VERSION
+from tq.broker.machine.versions import (
+    ATTEMPT_DUE_TIME_VERSION,
+    ATTEMPT_LOGS_VERSION,
+    DEFERRED_DEPENDENTS_VERSION,
+)
 from tq.broker.machine.workflows.endings import on_task_ended
 from tq.broker.machine.workflows.ordered_keys import retain_ordered_key
 from tq.broker.tables import Table
@@ -52,7 +56,7 @@ def finish_task(
         dependents = state.dependents.pop(task.task_id, None)
         if dependents is None:
             continue
-        if state.version > BASE_VERSION:
+        if state.version >= DEFERRED_DEPENDENTS_VERSION:
             if len(dependents) > state.dependents_budget:
                 _defer(state, task, dependents)
                 continue
@@ -222,7 +226,7 @@ def record_attempt(
         error,
         release=session.release,
     )
-    if logs and state.version >= 3:
+    if logs and state.version >= ATTEMPT_LOGS_VERSION:
         attempt = attempt._replace(logs=logs)
     state.attempts.append((task, attempt))
     state.attempt_sessions.append(session)
@@ -234,7 +238,7 @@ def record_attempt(
 def postpone(state: MachineState, task: LiveTask, waiting_state: int, delay_ms: int) -> None:
     """Park a task whose attempt has just been recorded. From version 3 the attempt says until when."""
     state.wait_until(task, waiting_state, state.clock_ms + delay_ms)
-    if state.version >= DURABLE_TASKS_VERSION:
+    if state.version >= ATTEMPT_DUE_TIME_VERSION:
         attempt = state.attempts[-1][1]._replace(due_ms=task.due_ms)
         state.write(Table.ATTEMPT, (task.seq, attempt.number), attempt.record())
 

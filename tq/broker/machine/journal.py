@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskExtras
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import DURABLE_TASKS_VERSION
+from tq.broker.machine.versions import TIMELINE_VERSION
 from tq.broker.machine.workflows.rows import StepRecord
 from tq.broker.tables import KV_TABLE
 from tq.limits import JOURNAL_ENTRIES_MAX, TIMELINE_ERROR_CHARS_MAX
@@ -61,7 +61,7 @@ def note_discarded_step(state: MachineState, task: LiveTask, step: StepRecord) -
 
 
 def _append(state: MachineState, task: LiveTask, entry: JournalEntry) -> None:
-    if state.version < DURABLE_TASKS_VERSION:
+    if state.version < TIMELINE_VERSION:
         return
     extras = task.extras = task.extras or TaskExtras()
     state.write(KV_TABLE, journal_key(task.seq, extras.journaled), entry)

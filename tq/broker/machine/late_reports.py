@@ -9,6 +9,7 @@ from tq.broker.machine.commands import AmendAttempt
 from tq.broker.machine.records import Lease
 from tq.broker.machine.sessions import Session
 from tq.broker.machine.state import CommandHandlers, MachineState
+from tq.broker.machine.versions import LATE_REPORTS_VERSION
 from tq.broker.tables import Table
 from tq.messages import Done
 from tq.task import ATTEMPTS_SHOWN_MAX
@@ -20,7 +21,7 @@ UNREPORTED_MAX = 1_000
 def await_report(state: MachineState, lease: Lease) -> None:
     """Call after recording the attempt of a revoked lease."""
     session = state.sessions[lease.session_id]
-    if state.version >= 3 and len(session.unreported) < UNREPORTED_MAX:
+    if state.version >= LATE_REPORTS_VERSION and len(session.unreported) < UNREPORTED_MAX:
         task, attempt = state.attempts[-1]
         session.unreported[task.task_id, lease.token] = task.seq, attempt
 

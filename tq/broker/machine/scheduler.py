@@ -17,6 +17,7 @@ from tq.broker.machine.records import ALONE, ISOLATED, PREFETCHED, RESERVED, STA
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.timers import EXPIRY
+from tq.broker.machine.versions import BOUNDED_LEASING_VERSION
 from tq.task import EXPIRED, IN_PROGRESS, lease_ms
 
 ENTRY_LEASES_MAX = 1_000
@@ -42,7 +43,7 @@ def assign_tasks(state: MachineState) -> None:
         flow.run_timers()
     if state.woken:
         running_max = state.lease_limit
-        if state.version >= 3:
+        if state.version >= BOUNDED_LEASING_VERSION:
             running_max = min(running_max, state.totals[IN_PROGRESS] + ENTRY_LEASES_MAX)
         overdue_max = _serve_all(state, leased, TICK_TASKS_MAX, running_max)
         # An expired task may have owned an ordered key, for which a group that was already served waits.
@@ -56,7 +57,7 @@ def assign_tasks(state: MachineState) -> None:
 
 def has_unfilled_slots(state: MachineState) -> bool:
     """Whether the last entry stopped at one of its bounds while it could still have filled a slot."""
-    if state.version < 3 or state.totals[IN_PROGRESS] >= state.lease_limit:
+    if state.version < BOUNDED_LEASING_VERSION or state.totals[IN_PROGRESS] >= state.lease_limit:
         return False
     return any(group.free and has_work(group) for group in state.woken)
 

@@ -25,6 +25,7 @@ from tq.broker.machine.gated_fields import as_of_version
 from tq.broker.machine.handlers.submit import exists, submit_tasks
 from tq.broker.machine.sorted_set import SortedSet
 from tq.broker.machine.state import CommandHandlers, MachineState
+from tq.broker.machine.versions import KEPT_RUN_TIME_SCHEDULE_VERSION, RUN_DUE_TIME_VERSION
 from tq.broker.machine.workflows.scheduled import add_run, has_started, is_run
 from tq.broker.tables import Table
 from tq.errors import BadRequest, ScheduleNotFound, TqError
@@ -137,7 +138,7 @@ class ScheduleTable:
             old = Schedule(spec, is_declared, state.clock_ms)
         elif old.is_declared and not is_declared:
             return declared_in_code(spec.name)
-        elif is_declared and not old.is_declared and state.version >= 3:
+        elif is_declared and not old.is_declared and state.version >= KEPT_RUN_TIME_SCHEDULE_VERSION:
             return set_at_run_time()
         elif (old.spec.cron, old.spec.tz, old.spec.every_ms) != (spec.cron, spec.tz, spec.every_ms):
             old = old._replace(cursor_ms=state.clock_ms)
@@ -246,7 +247,9 @@ def _submit(
     if spec.workflow:
         return add_run(state, spec.workflow, run_id, expires_at_ms, dated)
     task = spec.task._replace(task_id=run_id, schedule_at_ms=due_ms, expires_at_ms=expires_at_ms)
-    reply = submit_tasks(state, SubmitTasks((dated(task) if state.version >= 3 else task,)))
+    reply = submit_tasks(
+        state, SubmitTasks((dated(task) if state.version >= RUN_DUE_TIME_VERSION else task,))
+    )
     if isinstance(reply, BadRequest):
         return reply
     return TaskRef(reply.existing[0].task_id if reply.existing else run_id, reply.states[0])

@@ -15,6 +15,7 @@ from tq.broker.machine.ready_queue import Consumers
 from tq.broker.machine.records import ALONE, BESIDE, RESERVED, Lease, LiveTask
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import RUN_ALONE_VERSION
 from tq.task import CRASH_LIMIT, SCHEDULED, lease_ms
 
 RESERVED_MS = 30_000
@@ -26,7 +27,7 @@ PARKED_MS_PER_TASK = 20
 
 
 def must_run_alone(state: MachineState, task: LiveTask) -> bool:
-    return state.version >= 3 and is_near_crash_limit(task, within=1)
+    return state.version >= RUN_ALONE_VERSION and is_near_crash_limit(task, within=1)
 
 
 # ---------------------------------------------------------------- worker processes

@@ -24,7 +24,7 @@ from tq.broker.machine.records import EndedRecord, Lease, LiveTask, TaskPolicy
 from tq.broker.machine.sessions import ConsumerGroup, ProcessKey, Session
 from tq.broker.machine.sorted_set import SortedSet
 from tq.broker.machine.timers import DUE, EXPIRY, LeaseDeadlines, Timers
-from tq.broker.machine.versions import BASE_VERSION
+from tq.broker.machine.versions import BASE_VERSION, LEASE_LIMIT_ROW_VERSION, META_ROW_VERSION
 from tq.broker.machine.workflows.rows import RUNNING, Composite, Owner
 from tq.broker.machine.workflows.table import WorkflowTable
 from tq.broker.tables import Table
@@ -188,10 +188,10 @@ class MachineState:
     def record(self) -> tuple[int, ...]:
         """Return the META row. Each cluster version has added fields."""
         row = (self.index, self.clock_ms, self.sequence)
-        if self.version == BASE_VERSION:
+        if self.version < META_ROW_VERSION:
             return row
         added = (self.version, self.imported_seq, self.last_kind)
-        return (*row, *added) if self.version == 2 else (*row, *added, self.lease_limit)
+        return (*row, *added) if self.version < LEASE_LIMIT_ROW_VERSION else (*row, *added, self.lease_limit)
 
     # ------------------------------------------------------------ one entry
 

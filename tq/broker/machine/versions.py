@@ -1,4 +1,8 @@
-"""Cluster versions, which decide the commands, row layouts and rules in force. See `DESIGN.md`."""
+"""Cluster versions, and the list of rules that depend on them. See `DESIGN.md`.
+
+A rule's constant is the first version in which it holds. The line below it is the old rule, which replay
+still needs. Test a rule with `state.version >= RULE` or `state.version < RULE`.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +12,82 @@ BASE_VERSION = 1
 """The version of tq 0.1.0, and of any log that has not raised it."""
 SUPPORTED_VERSION = 3
 """The highest version that this release can apply."""
-DURABLE_TASKS_VERSION = 3
-"""Adds compensations and the rules for durable tasks that `DESIGN.md` lists."""
+
+# ---------------------------------------------------------------- version 2 (tq 0.2.0)
+
+META_ROW_VERSION = 2
+"""The META row held only the index, clock and sequence: no version, `imported_seq` or `last_kind`."""
+DEFERRED_DEPENDENTS_VERSION = 2
+"""One entry resolved all the dependents of a task, however many."""
+ISOLATED_LAST_ATTEMPT_VERSION = 2
+"""A task that one more lost worker would dead-letter was not isolated."""
+FLOW_CONTROL_VERSION = 2
+"""There were no queue weights and no keys, so a restarted node had no users of keys to recount."""
+ANY_TYPE_VERSION = 2
+"""A worker had to list its task types."""
+TOPICS_VERSION = 2
+"""Requests to publish and subscribe were rejected."""
+
+# ---------------------------------------------------------------- version 3 (tq 0.3.0)
+
+LEASE_LIMIT_ROW_VERSION = 3
+"""The META row did not hold the limit that `LimitLeases` sets."""
+BOUNDED_LEASING_VERSION = 3
+"""One entry filled every free slot, beyond `ENTRY_LEASES_MAX`, and left none for ticks."""
+LAZY_ROTATION_VERSION = 3
+"""The queues that share a weighted round robin were listed for each lease, not once per entry."""
+SLICED_RESIZE_VERSION = 3
+"""An override reached all the keys of a limit in one entry, without a `resize/` row."""
+KEPT_FLOW_SPEC_VERSION = 3
+"""A completed task lost its `FlowSpec`, so a clone had none."""
+RATE_REFUND_VERSION = 3
+"""A prefetched task that was returned unstarted still counted against its rates."""
+WAITING_LEASES_VERSION = 3
+"""`UpdatePrefetch.waiting` was ignored, so those leases were not marked as prefetched."""
+PAUSE_RECALL_VERSION = 3
+"""Pausing a queue did not recall its prefetched tasks."""
+BATCH_SESSIONS_VERSION = 3
+"""`OpenSession.runs_batches` was ignored."""
+SESSION_RELEASE_VERSION = 3
+"""`OpenSession.release` was ignored, so sessions and attempts had no release."""
+RUN_ALONE_VERSION = 3
+"""The last attempt after crashes did not wait to have its worker process to itself."""
+ATTEMPT_LOGS_VERSION = 3
+"""An attempt's row held no logs."""
+ATTEMPT_DUE_TIME_VERSION = 3
+"""An attempt's row did not say when the wait after it ends."""
+LATE_REPORTS_VERSION = 3
+"""A session did not keep its revoked attempts for a later report."""
+TIMELINE_VERSION = 3
+"""No rows recorded the events that a task's attempts and steps do not show."""
+KEPT_RUN_TIME_SCHEDULE_VERSION = 3
+"""A declared schedule replaced one of the same name that was set at run time."""
+RUN_DUE_TIME_VERSION = 3
+"""A schedule's task did not carry the time at which it was due."""
+SCHEDULED_WORKFLOW_VERSION = 3
+"""A schedule could submit a task, but not a chain or group."""
+RESTART_VERSION = 3
+"""A retry could not restart a task, so a member never waited for its steps to be discarded."""
+DISCARDED_MEMBERS_VERSION = 3
+"""Deleting a member's last row did not clear `is_deleting_member` in its durable parent."""
+STEP_RESETS_ERRORS_VERSION = 3
+"""A new step reset the counts of crashes and lost leases, but not of errors and timeouts."""
+UNREAD_SIGNALS_VERSION = 3
+"""The reason of a completed task did not mention its unread signals."""
+CALL_TIMEOUTS_VERSION = 3
+"""A suspended task that became due did not time out its calls."""
+FAILED_CALLS_VERSION = 3
+"""A failed call was not remembered for a retry, and its error did not say why a revival was refused."""
+ROOT_CAUSE_VERSION = 3
+"""A failed chain or group did not record the task that caused the failure."""
+RESUMED_CALLERS_VERSION = 3
+"""Retrying a member revived the chains and groups above it, but never a durable caller."""
+HELD_ORDERED_KEYS_VERSION = 3
+"""Descendants queued behind their caller's ordered key, and the caller freed it as soon as it ended."""
+STOPPING_LEASE_VERSION = 3
+"""A forced cancellation did not hold back compensations until the revoked lease was settled."""
+WIND_DOWN_VERSION = 3
+"""Neither a parent nor a deletion waited for an ended owner's members to stop and be compensated."""
 
 
 def require_supported(version: int) -> None:

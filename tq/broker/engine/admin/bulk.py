@@ -24,7 +24,7 @@ from tq.broker.engine.queries.pagination import IndexPage, PageSearch
 from tq.broker.engine.revivals import revivals
 from tq.broker.machine.commands import CancelTask, Command, DeleteTasks, RetryTask
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import DURABLE_TASKS_VERSION
+from tq.broker.machine.versions import RESTART_VERSION
 from tq.broker.storage.store import Store
 from tq.errors import BadRequest, Outcome, TqError
 from tq.messages import CancelMany, Changed, ForgetMany, GroupDeadLetters, ListTasks, Purged, Reply, RetryMany
@@ -87,7 +87,7 @@ class BulkOperations:
                 tasks, next_cursor = self._up_to_end(request, tasks, next_cursor)
             self._retry_selected(request, tasks, next_cursor, on_reply)
 
-        if request.restart and (error := self._proposer.check_version(DURABLE_TASKS_VERSION, "restart")):
+        if request.restart and (error := self._proposer.check_version(RESTART_VERSION, "restart")):
             on_reply(error)
         else:
             self._select_ended(peer, request, RETRIABLE_STATES, change, on_reply)
@@ -130,7 +130,7 @@ class BulkOperations:
         def change(tasks: list[Selected], next_cursor: int) -> None:
             commands: dict[bytes, Command] = {}
             for task in tasks:
-                is_deletable = task.run_id == task.task_id or (_is_by_cause(request) and task.has_failed_run)
+                is_deletable = task.run_id == task.task_id or (request.root_causes and task.has_failed_run)
                 if is_deletable and task.state and wanted in (0, task.state):
                     commands[task.run_id] = DeleteTasks((task.run_id,), task.run_state)
 
@@ -186,7 +186,7 @@ class BulkOperations:
                 elif request.task_ids:
                     change(tasks, next_cursor)
                 else:
-                    causes_only = _is_by_cause(request)
+                    causes_only = request.root_causes or bool(request.fingerprint)
                     matching = [one for one in tasks if one.state and not (causes_only and one.is_propagated)]
                     change(matching, next_cursor)
 
@@ -312,10 +312,6 @@ class BulkOperations:
             done(refusals)
         for task_id, command in commands.items():
             self._proposer.add(command, partial(changed, task_id))
-
-
-def _is_by_cause(request: RetryMany | ForgetMany) -> bool:
-    return request.root_causes or bool(request.fingerprint)
 
 
 def _changed(selected: int, reasons: Sequence[str], next_cursor: int) -> Changed:

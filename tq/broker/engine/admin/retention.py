@@ -40,10 +40,9 @@ from tq.broker.engine.queries.pagination import (
     PageSearch,
     bucket_rows,
 )
-from tq.broker.machine.commands import CancelTask, DeleteTasks, FreeKinds
+from tq.broker.machine.commands import COMMANDS, CancelTask, DeleteTasks, FreeKinds
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.state import INDEX_CLASS, MachineState
-from tq.broker.machine.versions import BASE_VERSION
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
 from tq.errors import BadRequest, TqError
@@ -352,7 +351,7 @@ class Purger(Component):
 
     def _free_kinds(self, kinds: list[ReadyQueue]) -> None:
         """Free those of the kinds that have no task, a chunk at a time, ending the pass."""
-        if not kinds or self._state.version == BASE_VERSION:
+        if not kinds or self._state.version < COMMANDS[FreeKinds].version:
             self._is_enforcing = False
             return
         unused = tuple([kind.number for kind in kinds[-RETENTION_CHUNK:] if not any(kind.counts)])
@@ -369,7 +368,7 @@ class Purger(Component):
     def _free_emptied_kinds(self) -> None:
         """Free the kinds that the last entry emptied, if there are so many kinds that they slow reports."""
         state = self._state
-        if len(state.kinds) > KINDS_KEPT_MAX and state.version > BASE_VERSION:
+        if len(state.kinds) > KINDS_KEPT_MAX and state.version >= COMMANDS[FreeKinds].version:
             unused = tuple([number for number, kind in state.changed_counts.items() if not any(kind.counts)])
             if unused:
                 self._propose_free(unused, ignore_reply)

@@ -41,6 +41,7 @@ from tq.broker.machine.commands import (
 from tq.broker.machine.groups import LINKS_MAX, has_many_unlinked
 from tq.broker.machine.sessions import process_key
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import ANY_TYPE_VERSION, FLOW_CONTROL_VERSION
 from tq.broker.sessions.registry import WorkerRegistry, not_registered_error, stepped_down_error
 from tq.broker.sessions.waiters import Waiters
 from tq.errors import BrokerUnavailable, TqError
@@ -118,11 +119,17 @@ class WorkerHandlers(Component):
             DrainWorker: self.drain,
         }
 
+    def _check_version(self, request: Register) -> TqError | None:
+        if request.any_type and (
+            error := self._proposer.check_version(ANY_TYPE_VERSION, "Register.any_type")
+        ):
+            return error
+        if request.queue_weights:
+            return self._proposer.check_version(FLOW_CONTROL_VERSION, "Register.queue_weights")
+        return None
+
     def register(self, peer: Peer, request: Register, on_reply: ReplyCallback) -> None:
-        if request.any_type and (error := self._proposer.check_version(2, "Register.any_type")):
-            on_reply(error)
-            return
-        if request.queue_weights and (error := self._proposer.check_version(2, "Register.queue_weights")):
+        if error := self._check_version(request):
             on_reply(error)
             return
         self._registering[request.session_id] += 1

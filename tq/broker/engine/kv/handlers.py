@@ -14,7 +14,7 @@ from tq.broker.engine.kv.watches import KeyWatches
 from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error
 from tq.broker.engine.topics import Topics
-from tq.broker.machine.commands import DeleteField, PutField
+from tq.broker.machine.commands import COMMANDS, DeleteField, PutField
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.machine import Machine
 from tq.broker.metrics.samples import PrimitiveSamples
@@ -24,7 +24,7 @@ from tq.messages import Done, KvDelete, KvGet, KvKeys, KvList, KvPage, KvPut, Kv
 
 
 class KvHandlers(Component):
-    cluster_version = 2
+    cluster_version = COMMANDS[PutField].version
 
     def __init__(
         self,

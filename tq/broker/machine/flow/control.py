@@ -36,14 +36,13 @@ from tq.broker.machine.flow.keys import (
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import LiveTask, TaskExtras
 from tq.broker.machine.sorted_set import SortedSet
+from tq.broker.machine.versions import KEPT_FLOW_SPEC_VERSION, SLICED_RESIZE_VERSION
 from tq.broker.tables import Table
 from tq.task import COMPLETED, IN_PROGRESS, UNIT_COST, FlowSpec
 
 if TYPE_CHECKING:
     from tq.broker.machine.state import MachineState
 
-SLICED_RESIZE_VERSION = 3
-"""From this version, an override reaches the keys of a limit over several entries."""
 REDECLARED_MAX = 32
 """Resized limits that are remembered until the leader logs them."""
 _TEMPLATE = re.compile(r"\{[A-Za-z_][\w.]*\}")
@@ -217,8 +216,8 @@ class FlowControl:
                 continue
             self._update(key)
         extras.keys = extras.costs = ()
-        if task.state == COMPLETED and self._state.version < 3:
-            extras.flow = None  # from version 3 it is kept, so that the task can be cloned
+        if task.state == COMPLETED and self._state.version < KEPT_FLOW_SPEC_VERSION:
+            extras.flow = None
 
     def _end_debounce(self, task: LiveTask) -> None:
         """Later sends create a new task, even if this one is requeued or retried."""

@@ -15,6 +15,7 @@ from tq.broker.machine.flow.keys import (
     key_from_record,
 )
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import FLOW_CONTROL_VERSION
 
 FLOW_PREFIXES = (KEY_PREFIX, OVERRIDE_PREFIX, RESIZE_PREFIX)
 
@@ -36,7 +37,7 @@ def restore_flow_row(state: MachineState, name: str, record: Any) -> None:
 def rebuild_keys(state: MachineState) -> None:
     """Recount the users of every key. Call before pending tasks are queued."""
     flow = state.flow
-    if state.version == 1:
+    if state.version < FLOW_CONTROL_VERSION:
         return
     for key in flow.keys.values():
         resize = None if key.is_cap else flow.resizes.get(key.id[1])

@@ -8,9 +8,7 @@ from tq.broker.machine.candidates import FAIR, Source
 from tq.broker.machine.flow.tree import not_before
 from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
-
-LAZY_ROTATION_VERSION = 3
-"""From this version, the queues that share a weighted round robin are listed per entry, not per lease."""
+from tq.broker.machine.versions import LAZY_ROTATION_VERSION
 
 
 def has_work(group: ConsumerGroup) -> bool:

@@ -19,7 +19,11 @@ from tq.broker.machine.finalize import finish_task, record_attempt
 from tq.broker.machine.flow.keys import QUEUE
 from tq.broker.machine.late_reports import await_report
 from tq.broker.machine.state import CommandHandlers, MachineState, Pause
-from tq.broker.machine.versions import BASE_VERSION, DURABLE_TASKS_VERSION
+from tq.broker.machine.versions import (
+    META_ROW_VERSION,
+    PAUSE_RECALL_VERSION,
+    STOPPING_LEASE_VERSION,
+)
 from tq.broker.machine.workflows.owners import begin_stopping
 from tq.broker.machine.workflows.resume import resume
 from tq.broker.machine.workflows.waits import end_sleeps, has_open_wait
@@ -52,7 +56,7 @@ def cancel_task(state: MachineState, command: CancelTask) -> TaskRef | TqError:
     if not command.force and not has_open_wait(state, task, task.lease):
         return InvalidStatus(f"task {to_text(command.task_id)} is running; cancel it with force to stop it")
     lease = state.revoke(task, "cancelled")
-    if state.version >= DURABLE_TASKS_VERSION:
+    if state.version >= STOPPING_LEASE_VERSION:
         begin_stopping(state, task, lease)
     text = "cancelled while it ran"
     record_attempt(state, task, lease, cause=Cause.CANCELLED, error=text)
@@ -130,7 +134,7 @@ def set_pause(state: MachineState, command: SetPause) -> Done:
     if command.paused or command.queue in state.pauses:
         state.set_pause(command.queue, pause)
         state.write(Table.QUEUE, command.queue, pause)
-    if command.paused and state.version >= 3:
+    if command.paused and state.version >= PAUSE_RECALL_VERSION:
         state.effects.append(RecallTasks((QUEUE, command.queue, "")))
     return Done()
 
@@ -153,7 +157,7 @@ def limit_leases(state: MachineState, command: LimitLeases) -> Done:
 
 
 def raise_version(state: MachineState, command: RaiseVersion) -> Done:
-    if state.version == BASE_VERSION:
+    if state.version < META_ROW_VERSION:
         # Version 1 does not store this, so restarted nodes disagree on it. Use a common upper bound.
         state.imported_seq = state.sequence
     state.version = max(state.version, command.version)

@@ -10,6 +10,7 @@ from tq.broker.machine.records import ISOLATED, PREFETCHED, STARTED, LiveTask, T
 from tq.broker.machine.sessions import NO_SESSION, Session
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.timers import EXPIRY
+from tq.broker.machine.versions import RATE_REFUND_VERSION, WAITING_LEASES_VERSION
 from tq.errors import LeaseLost
 from tq.messages import Done
 from tq.task import CRASH_LIMIT
@@ -20,7 +21,7 @@ def update_prefetch(state: MachineState, command: UpdatePrefetch) -> Done | Leas
     session = state.sessions.get(command.session_id)
     if session is None:
         return LeaseLost(NO_SESSION)
-    if state.version >= 3:
+    if state.version >= WAITING_LEASES_VERSION:
         _set_mode(state, session, command.waiting, PREFETCHED)
     confirm_started(state, session, command.started)
     unstarted = []
@@ -31,7 +32,7 @@ def update_prefetch(state: MachineState, command: UpdatePrefetch) -> Done | Leas
             requeue_unstarted(state, task)
         else:
             state.end_revoked(session, (task_id, token))
-    if state.version >= 3 and state.flow.keys:
+    if state.version >= RATE_REFUND_VERSION and state.flow.keys:
         refund_rates(state, unstarted)
     if command.limit is not None:
         session.prefetch = command.limit

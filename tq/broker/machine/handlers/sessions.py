@@ -26,7 +26,11 @@ from tq.broker.machine.handlers.settle import resolve_attempt
 from tq.broker.machine.records import ISOLATED, PREFETCHED, RESERVED, LiveTask
 from tq.broker.machine.sessions import NO_SESSION, Session
 from tq.broker.machine.state import CommandHandlers, MachineState
-from tq.broker.machine.versions import BASE_VERSION
+from tq.broker.machine.versions import (
+    BATCH_SESSIONS_VERSION,
+    ISOLATED_LAST_ATTEMPT_VERSION,
+    SESSION_RELEASE_VERSION,
+)
 from tq.broker.tables import Table
 from tq.errors import LeaseLost, WorkerNotFound
 from tq.ids import to_text
@@ -108,8 +112,8 @@ def _session_of(state: MachineState, command: OpenSession) -> Session:
     session.worker_id = command.worker_id
     session.queues, session.task_types = queues, task_types
     session.host, session.pid, session.version = command.host, command.pid, command.version
-    session.runs_batches = command.runs_batches and state.version >= 3
-    session.release = command.release if state.version >= 3 else ""
+    session.runs_batches = command.runs_batches and state.version >= BATCH_SESSIONS_VERSION
+    session.release = command.release if state.version >= SESSION_RELEASE_VERSION else ""
     solo.join_process(state, session)
     return session
 
@@ -158,7 +162,7 @@ def _requeue_tasks(state: MachineState, session: Session, tasks: list[LiveTask],
     text = f"worker {session.worker_id} fell silent" if is_lost else _RELEASED
     is_cause_unknown = is_lost and any(_is_unconfirmed(state.live_tasks[task_id]) for task_id in session.held)
     may_isolate = len(session.held) <= LAST_ATTEMPT_SUSPECTS_MAX
-    isolates_last_attempt = is_lost and state.version > BASE_VERSION and may_isolate
+    isolates_last_attempt = is_lost and state.version >= ISOLATED_LAST_ATTEMPT_VERSION and may_isolate
     leases = [state.release(task) for task in tasks]
     for task, lease in zip(tasks, leases, strict=True):
         if is_cause_unknown or (isolates_last_attempt and is_near_crash_limit(task, within=2)):

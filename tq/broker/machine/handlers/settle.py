@@ -8,7 +8,7 @@ from tq.broker.machine.flow import closures
 from tq.broker.machine.late_reports import add_report
 from tq.broker.machine.records import BESIDE, Lease, LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
-from tq.broker.machine.versions import DURABLE_TASKS_VERSION
+from tq.broker.machine.versions import UNREAD_SIGNALS_VERSION
 from tq.broker.machine.workflows.endings import describe_unread_signals, note_failed_call
 from tq.broker.machine.workflows.waits import suspend
 from tq.broker.tables import Table
@@ -94,7 +94,7 @@ def _settle(state: MachineState, task: LiveTask, item: SettleItem) -> None:
         state.store_member_result(task, item.result)
     elif item.result:
         state.writes.append((Table.RESULT, task.seq, item.result))
-    has_steps = task.extras is not None and task.extras.is_owner and state.version >= DURABLE_TASKS_VERSION
+    has_steps = task.extras is not None and task.extras.is_owner and state.version >= UNREAD_SIGNALS_VERSION
     finish_task(
         state, task, COMPLETED, reason=describe_unread_signals(state, task) if has_steps else "", lease=lease
     )

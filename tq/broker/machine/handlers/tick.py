@@ -11,7 +11,7 @@ from tq.broker.machine.late_reports import await_report
 from tq.broker.machine.records import PREFETCHED, RESERVED, LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.timers import DUE
-from tq.broker.machine.versions import DURABLE_TASKS_VERSION
+from tq.broker.machine.versions import CALL_TIMEOUTS_VERSION
 from tq.broker.machine.workflows.calls import time_out_calls
 from tq.broker.machine.workflows.scheduled import expire_run, is_run
 from tq.broker.tables import Table
@@ -51,7 +51,7 @@ def _on_due(state: MachineState, task: LiveTask) -> None:
         state.requeue(task)  # it keeps its place, or a backlog would put it off
         return
     state.make_ready(task)
-    if task.extras is not None and task.extras.is_owner and state.version >= DURABLE_TASKS_VERSION:
+    if task.extras is not None and task.extras.is_owner and state.version >= CALL_TIMEOUTS_VERSION:
         time_out_calls(state, state.workflows.durable(task.seq))
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import DURABLE_TASKS_VERSION
+from tq.broker.machine.versions import FAILED_CALLS_VERSION, WIND_DOWN_VERSION
 from tq.broker.machine.workflows.members import cancel_member
 from tq.broker.machine.workflows.resume import revive_member
 from tq.broker.machine.workflows.rows import Durable, StepRecord
@@ -37,11 +37,11 @@ def call_outcome(state: MachineState, owner: Durable, number: int) -> Step:
     step = step._replace(retries=owner.retries)
     _cancel_if_overdue(state, owner, step)
     record = None if step.child_id in state.live_tasks else state.find_ended(step.child_id)
-    if record is None or (state.version >= DURABLE_TASKS_VERSION and table.is_winding_down(record)):
+    if record is None or (state.version >= WIND_DOWN_VERSION and table.is_winding_down(record)):
         step = step._replace(state=WAITING, ended_ms=0 if record is None else record.ended_ms, error="")
         return step_view(table.write_step(owner, number, step))
     error = record.reason
-    if state.version >= DURABLE_TASKS_VERSION:
+    if state.version >= FAILED_CALLS_VERSION:
         _remember_failure(owner, number)
         error += f"; {revival.text}" if isinstance(revival, TqError) else ""
     end = TIMED_OUT if 0 < step.due_ms <= record.ended_ms else FAILED

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tq.broker.machine.archive import delete_ended
 from tq.broker.machine.journal import note_discarded_step
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import DURABLE_TASKS_VERSION
+from tq.broker.machine.versions import DISCARDED_MEMBERS_VERSION, WIND_DOWN_VERSION
 from tq.broker.machine.workflows import members, rows, streams
 from tq.broker.machine.workflows.members import (
     cancel_member,
@@ -44,7 +44,7 @@ def cancel(state: MachineState, owner: Owner) -> int:
     for _ in visits:
         _cancel_child(state, owner, next_child(state, owner))
     if not continue_later(state, owner):
-        state.begin_phase(owner, DRAINING if state.version >= DURABLE_TASKS_VERSION else IDLE)
+        state.begin_phase(owner, DRAINING if state.version >= WIND_DOWN_VERSION else IDLE)
     return len(visits)
 
 
@@ -112,7 +112,7 @@ def delete(state: MachineState, owner: Owner) -> int:
         table.remove_owner(owner)
         if owner.parent_seq:
             table.schedule(owner.parent_seq, state.next_sequence())
-        if owner.parent_seq and state.version >= DURABLE_TASKS_VERSION:
+        if owner.parent_seq and state.version >= DISCARDED_MEMBERS_VERSION:
             parent = table.owner(owner.parent_seq)
             if isinstance(parent, Durable):
                 parent.is_deleting_member = False

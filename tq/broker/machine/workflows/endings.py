@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import DURABLE_TASKS_VERSION
+from tq.broker.machine.versions import ROOT_CAUSE_VERSION, WIND_DOWN_VERSION
 from tq.broker.machine.workflows.rows import CANCELLING, IDLE, RUNNING, Composite, Durable
 from tq.broker.machine.workflows.waits import wake
 from tq.ids import to_text
@@ -34,7 +34,7 @@ def _notify_parent(state: MachineState, task: LiveTask, member: Member) -> None:
     parent = table.owner(member.parent_seq)
     if isinstance(parent, Durable):
         record = state.ended_records[task.task_id]
-        if state.version < DURABLE_TASKS_VERSION or not table.is_winding_down(record):
+        if state.version < WIND_DOWN_VERSION or not table.is_winding_down(record):
             wake(state, parent, member.position)
         if parent.compensating and table.step(parent.seq, member.position).kind == COMPENSATION:
             parent.compensating -= 1
@@ -55,7 +55,7 @@ def note_failure(state: MachineState, parent: Composite, task_id: bytes, record:
     """Remember the first member that did not complete or, if it is a chain or group, the task that failed."""
     if parent.failed_id or parent.tolerates_failures:
         return
-    if state.version >= DURABLE_TASKS_VERSION:
+    if state.version >= ROOT_CAUSE_VERSION:
         parent.cause_id = _root_cause(task_id, record)
     member = record.member
     assert member is not None, "a member knows its workflow"

@@ -7,7 +7,7 @@ from tq.broker.machine.finalize import finish_task, on_dependency_completed
 from tq.broker.machine.handlers.control import cancel_task
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import DURABLE_TASKS_VERSION
+from tq.broker.machine.versions import RESTART_VERSION
 from tq.broker.machine.workflows.rows import IDLE, Child, Owner
 from tq.messages.workflows import TASK
 from tq.task import CANCELLED
@@ -28,7 +28,7 @@ def start(state: MachineState, task: LiveTask, input_seq: int = 0, *, is_input_r
         return
     if member.delay_ms:
         extras.schedule_at_ms = state.clock_ms + member.delay_ms
-    may_be_restarting = extras.is_owner and state.version >= DURABLE_TASKS_VERSION
+    may_be_restarting = extras.is_owner and state.version >= RESTART_VERSION
     if not (may_be_restarting and state.workflows.durable(task.seq).is_restarting):
         release_hold(state, task)
 

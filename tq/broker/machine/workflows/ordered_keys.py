@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from tq.broker.machine.flow.keys import CONCURRENCY, declared_keys
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import DURABLE_TASKS_VERSION
+from tq.broker.machine.versions import HELD_ORDERED_KEYS_VERSION
 from tq.broker.machine.workflows.rows import ANCESTORS_MAX, Durable, Owner
 from tq.ids import to_text
 from tq.messages import WorkflowNode
@@ -23,7 +23,11 @@ KEY_CHARS_KEPT = 200
 
 def retain_ordered_key(state: MachineState, task: LiveTask) -> None:
     """Call when a task with steps and flow control has ended, before flow control forgets it."""
-    if task.state != COMPLETED and state.version >= DURABLE_TASKS_VERSION and state.flow.retain_order(task):
+    if (
+        task.state != COMPLETED
+        and state.version >= HELD_ORDERED_KEYS_VERSION
+        and state.flow.retain_order(task)
+    ):
         state.workflows.durable(task.seq).held_key = _ordered_key(task)
 
 

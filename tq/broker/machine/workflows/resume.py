@@ -9,7 +9,7 @@ from tq.broker.machine.archive import check_revival, revive
 from tq.broker.machine.journal import note_discarded_step
 from tq.broker.machine.records import EndedRecord, extras_from_record
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import DURABLE_TASKS_VERSION
+from tq.broker.machine.versions import RESUMED_CALLERS_VERSION, WIND_DOWN_VERSION
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.ordered_keys import release_ordered_key
 from tq.broker.machine.workflows.owners import continue_waiting_parent
@@ -54,7 +54,7 @@ def resume(
     if refusal := _check_workflow(state, task_id, record, above):
         return refusal
     failed_with = list(_failed_with(state, above))
-    if state.version >= DURABLE_TASKS_VERSION:
+    if state.version >= RESUMED_CALLERS_VERSION:
         if delegate := _find_delegate(above, len(failed_with)):
             return _resume_through(state, task_id, *delegate, restart=restart)
         refusals = (check_revival(state, one_id, one) for one_id, one in failed_with)
@@ -126,7 +126,7 @@ def _failed_with(state: MachineState, above: list[_Ancestor]) -> Iterator[tuple[
         if record is None:
             return
         is_told = step is not None and step.state in (FAILED, TIMED_OUT) and record.state == DEAD_LETTER
-        if step is not None and not (is_told and state.version >= DURABLE_TASKS_VERSION):
+        if step is not None and not (is_told and state.version >= RESUMED_CALLERS_VERSION):
             return
         yield owner.task_id, record
 
@@ -185,11 +185,11 @@ def revive_member(
         return refusal
     is_reset = isinstance(owner, Durable) and (restart or owner.is_restarting)
     reply = revive(state, task_id, record, max_retries, is_held=is_reset, is_restart=restart or is_reset)
-    if state.version >= DURABLE_TASKS_VERSION:
+    if state.version >= WIND_DOWN_VERSION:
         _resume_compensation(state, record)
     if owner is None:
         return reply
-    if state.version >= DURABLE_TASKS_VERSION:
+    if state.version >= WIND_DOWN_VERSION:
         continue_waiting_parent(state, owner)
     if isinstance(owner, Composite):
         owner.is_restarting = restart

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tq.broker.machine.commands import RecordStep
 from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import CommandHandlers, MachineState
-from tq.broker.machine.versions import DURABLE_TASKS_VERSION
+from tq.broker.machine.versions import STEP_RESETS_ERRORS_VERSION
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.owners import find_saver
 from tq.broker.machine.workflows.rows import Durable, StepRecord
@@ -84,7 +84,7 @@ def _on_progress(state: MachineState, owner: Durable, number: int) -> None:
     counters = task.counters
     if counters.crashes or counters.leases_lost:
         counters = counters._replace(crashes=0, leases_lost=0)
-    if (counters.errors or counters.timeouts) and state.version >= DURABLE_TASKS_VERSION:
+    if (counters.errors or counters.timeouts) and state.version >= STEP_RESETS_ERRORS_VERSION:
         counters = counters._replace(errors=0, timeouts=0)
     if counters is not task.counters:
         task.counters = counters

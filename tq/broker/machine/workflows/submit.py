@@ -13,7 +13,7 @@ from tq.broker.machine.handlers.submit import add_task, check_kind_limit
 from tq.broker.machine.records import Member
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.timers import EXPIRY
-from tq.broker.machine.versions import DURABLE_TASKS_VERSION
+from tq.broker.machine.versions import HELD_ORDERED_KEYS_VERSION
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.calls import call_outcome
 from tq.broker.machine.workflows.members import membership, start
@@ -63,7 +63,7 @@ def _discard_if_refused(state: MachineState, root_id: bytes, reply: TaskRef | Tq
 
 def _add_part(state: MachineState, command: AddWorkflowPart, caller: Parent | None) -> TaskRef | TqError:
     workflow_id, nodes, offset, total = command[:4]
-    if caller is not None and state.version >= DURABLE_TASKS_VERSION:
+    if caller is not None and state.version >= HELD_ORDERED_KEYS_VERSION:
         nodes = under_held_keys(state, caller.owner, nodes)
     found = state.live_tasks.get(workflow_id) or state.find_ended(workflow_id)
     root = None if found is None else _find_incomplete(state, found.seq)
