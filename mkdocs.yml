@@ -13,7 +13,7 @@ hooks:
 nav:
   - Home: index.md
   - Start:
-      - Quickstart: quickstart.md
+      - Tutorial: tutorial.md
       - Install: installation.md
       - Task lifecycle: lifecycle.md
       - Glossary: glossary.md

@@ -123,6 +123,8 @@ def test_every_make_target_a_document_names_exists() -> None:
 def test_every_target_of_the_makefile_does_something() -> None:
     """A phony target without a rule succeeds silently."""
     makefile = text_of(ROOT / "Makefile")
+    for variable, value in re.findall(r"(?m)^(\w+) := ([a-z -]+)$", makefile):
+        makefile = makefile.replace(f"$({variable})", value)
     phony = re.search(r"^\.PHONY: (.+)$", makefile, re.MULTILINE)
     assert phony is not None
     names = phony[1].split()

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.paths import ROOT
-from tests.system.e2e.test_readme import BLOCKS
+from tests.system.e2e.newcomer import blocks_of
 
 INSTALL_SECONDS_MAX = 300
 INSTALLED = ("tq", "pyproject.toml", "README.md", "LICENSE")
@@ -19,7 +19,7 @@ INSTALLED = ("tq", "pyproject.toml", "README.md", "LICENSE")
 
 @pytest.mark.timeout(INSTALL_SECONDS_MAX + 30)
 def test_the_install_commands_give_the_three_programs(tmp_path: Path) -> None:
-    install = BLOCKS[0].text
+    install = blocks_of("README.md")[0].text
     for name in INSTALLED:
         source = ROOT / name
         if source.is_dir():
