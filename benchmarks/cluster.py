@@ -149,4 +149,4 @@ async def _end_to_end(total: int, workers: int) -> float:
 
 def _largest(running: ClusterLab) -> float:
     brokers = running.brokers
-    return max(memory_of(brokers.process(node)).resident for node in brokers.names)
+    return max(memory_of(brokers.processes[node]).resident for node in brokers.names)

@@ -30,12 +30,8 @@ class ClusterLab:
         self._workers: list[Process] = []
 
     def start(self) -> None:
-        """Return when a leader was elected."""
-        for node in NODES:
-            self.brokers.start(node)
-        for node in NODES:
-            self.brokers.ready(node)
-        self.brokers.wait_for_leader()
+        """Return when every node has caught up."""
+        self.brokers.form()
 
     @property
     def addresses(self) -> str:

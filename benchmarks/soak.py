@@ -136,7 +136,7 @@ class Soak:
         for _ in range(SAMPLES):
             await asyncio.sleep(self._seconds / SAMPLES)
             async with self._restarting:
-                memory = max(memory_of(brokers.process(node)).resident for node in NODES)
+                memory = max(memory_of(brokers.processes[node]).resident for node in NODES)
             disk = max(_disk_mb(brokers.data_dir(node)) for node in NODES)
             latencies, self._latencies_ms = self._latencies_ms, []
             if latencies:

@@ -63,7 +63,7 @@ def serving(nodes: int, *worker_options: str) -> Iterator[Deployment]:
             directory, deployment = alone.directory, Deployment(alone.address, alone.broker.pid)
         else:
             cluster = stack.enter_context(cluster_lab())
-            leader = cluster.brokers.process(cluster.brokers.wait_for_leader())
+            leader = cluster.brokers.processes[cluster.brokers.wait_for_leader()]
             directory, deployment = cluster.directory, Deployment(cluster.addresses, leader.pid)
         arguments = ("benchmarks.unbatched:app", *worker_options)
         stack.enter_context(start_worker(directory, deployment.addresses, *arguments, python_path=ROOT))

@@ -1,4 +1,4 @@
-"""Start, kill and pause a cluster's brokers, and track leadership from their logs."""
+"""Start, kill, pause and query a cluster's brokers, and track leadership from their logs."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ import json
 import signal
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
+from urllib.error import HTTPError
+from urllib.request import Request, urlopen
 
 from lab.network import AddressPlan
-from lab.processes import Process, program, wait_until
+from lab.processes import READY_SECONDS_MAX, Process, program, wait_until
 
 SECRET = "not a secret but long enough to be one"
-LEADER_SECONDS_MAX = 60.0
 DEPTH_MAX = 10_000_000
 EXIT_SECONDS_MAX = 60.0
 """The broker's 10 s shutdown limit, plus time for the kernel to finish a write to a slow disk."""
@@ -34,6 +35,7 @@ class Brokers:
         network: AddressPlan,
         names: Sequence[str],
         *,
+        founders: Sequence[str] | None = None,
         data_dir: Callable[[str], Path] | None = None,
         env: Callable[[str], dict[str, str]] = lambda _: {},
         command: Callable[[str], Sequence[str]] = lambda _: [program("tq-broker")],
@@ -43,9 +45,11 @@ class Brokers:
     ) -> None:
         """`data_dir`, `env`, `command` and `sections` map a node's name to its setting. No node is started.
 
-        `sections` are merged into those of the configuration.
+        `sections` are merged into those of the configuration. `founders` are the nodes that the others name
+        as peers, by default all; the rest can join later.
         """
         self.names = tuple(names)
+        self.founders = tuple(founders or names)
         self._directory = directory
         self._network = network
         self._data_dir = data_dir or (lambda name: self.home(name) / "data")
@@ -54,12 +58,12 @@ class Brokers:
         self._election_ms = election_ms
         self._persistence = persistence or {}
         self._sections = sections
-        self._running: dict[str, Process] = {}
+        self.processes: dict[str, Process] = {}
+        """The latest process of each node that has been started, running or not."""
         self._paused: set[str] = set()
         self.roles = Roles({name: self.home(name) / "log" for name in names})
         for name in names:
             self.home(name).mkdir(parents=True, exist_ok=True)
-            (self.home(name) / "tq.yaml").write_text(self._config(name))
 
     @property
     def addresses(self) -> str:
@@ -69,8 +73,15 @@ class Brokers:
         return self._network.address_of(name).client_address
 
     def raft_address(self, name: str) -> str:
-        peer = self._network.address_of(name)
-        return f"{peer.advertised_host}:{peer.raft_port}"
+        return self._network.address_of(name).raft_address
+
+    def api_address(self, name: str, api: str) -> str:
+        """The host:port of the node's `rest` or `grpc` API, once it is ready."""
+        self.ready(name)
+        # A node that installs a snapshot starts again, on other free ports.
+        *_, ready = (event for event in self.processes[name].events() if event.get("event") == "ready")
+        assert isinstance(ready["addresses"], dict)
+        return str(ready["addresses"][api])
 
     def home(self, name: str) -> Path:
         """The directory of the node's configuration and log."""
@@ -79,47 +90,67 @@ class Brokers:
     def data_dir(self, name: str) -> Path:
         return self._data_dir(name)
 
-    def start(self, name: str) -> None:
-        """Returns at once; see `ready`."""
-        config = str(self.home(name) / "tq.yaml")
-        command = [*self._network.address_of(name).command, *self._command(name), "--config", config]
-        self._running[name] = Process(command, log_path=self.home(name) / "log", env=self._env(name))
+    def form(self) -> None:
+        """Start the founders of a new cluster, and wait until all have caught up at the newest version.
+
+        The leader raises the version only after every member has answered it, and a node logs the new version
+        when it has applied that entry.
+        """
+        for name in self.founders:
+            self.start(name)
+        for name in self.founders:
+            self.ready(name)
+            self.processes[name].wait_for_event("cluster_version_raised")
+        self.wait_for_leader()
+
+    def start(self, name: str, command: Sequence[str] = ()) -> Process:
+        """Start the node without waiting for it. `command` replaces its program for this run."""
+        config = self.home(name) / "tq.yaml"
+        config.write_text(self._config(name))
+        self.roles.forget(name)
+        command = [*self._network.address_of(name).command, *(command or self._command(name))]
+        self.processes[name] = Process(
+            [*command, "--config", str(config)], log_path=self.home(name) / "log", env=self._env(name)
+        )
+        return self.processes[name]
+
+    def restart(self, name: str, command: Sequence[str] = ()) -> None:
+        """Start a node that has exited, and wait until it is ready."""
+        self.start(name, command)
+        self.ready(name)
 
     def ready(self, name: str) -> None:
         """Wait until the node is ready. Raises ProcessFailed with the end of its log."""
-        self._running[name].wait_for_event("ready")
+        self.processes[name].wait_for_event("ready")
 
     def kill(self, *names: str) -> None:
         """Send SIGKILL to all the nodes before waiting for any, so that they die together."""
         for name in names:
-            self._running[name].send(signal.SIGKILL)
+            self.processes[name].send(signal.SIGKILL)
         for name in names:
-            self._running[name].kill()
+            self.processes[name].kill()
             self._paused.discard(name)
 
     def pause(self, *names: str) -> None:
         for name in names:
-            self._running[name].send(signal.SIGSTOP)
+            self.processes[name].send(signal.SIGSTOP)
             self._paused.add(name)
 
     def resume(self, *names: str) -> None:
         for name in names:
-            self._running[name].send(signal.SIGCONT)
+            self.processes[name].send(signal.SIGCONT)
             self._paused.discard(name)
 
     def stop(self, name: str) -> int:
         """Send SIGTERM and return the exit code."""
-        return self._running[name].stop(EXIT_SECONDS_MAX)
+        return self.processes[name].stop(EXIT_SECONDS_MAX)
 
     def wait(self, name: str) -> int:
         """Wait for the node to exit and return its exit code."""
-        return self._running[name].wait(EXIT_SECONDS_MAX)
-
-    def process(self, name: str) -> Process:
-        return self._running[name]
+        return self.processes[name].wait(EXIT_SECONDS_MAX)
 
     def is_running(self, name: str) -> bool:
-        return name in self._running and self._running[name].is_running
+        return name in self.processes and self.processes[name].is_running
 
     @property
     def working(self) -> list[str]:
@@ -136,17 +167,51 @@ class Brokers:
         ]
         return max(found)[1] if found else ""
 
-    def wait_for_leader(self, seconds: float = LEADER_SECONDS_MAX) -> str:
+    def wait_for_leader(self, seconds: float = READY_SECONDS_MAX) -> str:
         return wait_until(self.leader, seconds, what=lambda: f"no leader among {self.working}")
 
+    def followers(self) -> list[str]:
+        """The working nodes besides the leader, once there is one."""
+        leader = self.wait_for_leader()
+        return [name for name in self.working if name != leader]
+
+    def ask(self, name: str, method: str, path: str, body: object = None) -> tuple[int, Any]:
+        """Call the node's REST API, and return the HTTP status and the document."""
+        data = None if body is None else json.dumps(body).encode()
+        url = f"http://{self.api_address(name, 'rest')}/api/v1{path}"
+        request = Request(url, data, {"Content-Type": "application/json"}, method=method)
+        try:
+            response = urlopen(request, timeout=READY_SECONDS_MAX)
+        except HTTPError as error:
+            response = error
+        with response:
+            return response.status, json.loads(response.read() or "null")
+
+    def members(self, name: str) -> dict[str, dict[str, Any]]:
+        """What the node reports of every member, by node id."""
+        return {member["node_id"]: member for member in self.ask(name, "GET", "/cluster")[1]["members"]}
+
+    def wait_for_role(self, observer: str, node_id: str, *roles: str) -> dict[str, Any]:
+        """Wait until `observer` reports the member in one of these roles, and return its report."""
+
+        def report() -> dict[str, Any] | None:
+            member = self.members(observer).get(node_id)
+            return member if member and member["role"] in roles else None
+
+        return wait_until(
+            report,
+            READY_SECONDS_MAX,
+            what=lambda: f"{node_id} as {roles}: {self.members(observer)}",
+            every=0.1,
+        )
+
     def close(self) -> None:
-        for process in self._running.values():
+        for process in self.processes.values():
             process.kill()
 
     def _config(self, name: str) -> str:
         """Nodes advertise their planned addresses, so that all traffic crosses the test network."""
-        addresses = {node: self._network.address_of(node) for node in self.names}
-        own = addresses[name]
+        own = self._network.address_of(name)
         config: dict[str, dict[str, object]] = {
             "broker": {"host": own.host, "port": own.tcp_port, "queue_depth_threshold": DEPTH_MAX},
             "persistence": {"data_dir": str(self._data_dir(name)), **self._persistence},
@@ -154,12 +219,8 @@ class Brokers:
                 "enabled": True,
                 "node_id": name,
                 "bind": f"{own.host}:{own.raft_port}",
-                "advertise": f"{own.advertised_host}:{own.raft_port}",
-                "peers": {
-                    node: f"{peer.advertised_host}:{peer.raft_port}"
-                    for node, peer in addresses.items()
-                    if node != name
-                },
+                "advertise": own.raft_address,
+                "peers": {node: self.raft_address(node) for node in self.founders if node != name},
                 "secret": SECRET,
                 "election_timeout_ms": self._election_ms,
             },
@@ -193,6 +254,11 @@ class Roles:
                     self._read_to[name] += len(line)
                     if b'"raft_role"' in line:
                         self._note(name, json.loads(line))
+
+    def forget(self, name: str) -> None:
+        """Drop the role of a node's earlier run, so that a restarted leader is not taken for the leader."""
+        self.read()
+        self.latest.pop(name, None)
 
     def _note(self, name: str, event: dict[str, object]) -> None:
         term, role = int(str(event["term"])), str(event["role"])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple, Protocol, TypeAlias
 
 from lab.ports import ReservedPort
@@ -17,7 +17,8 @@ CLIENTS = "clients"
 class NodeAddress(NamedTuple):
     """A node's listening and advertised addresses.
 
-    `command` prefixes the broker's command line. A port of None disables that API.
+    `command` prefixes the broker's command line. A port of None disables that API. Peers dial
+    `raft_proxy_port` instead of `raft_port` if it is set.
     """
 
     host: str
@@ -27,10 +28,15 @@ class NodeAddress(NamedTuple):
     command: tuple[str, ...] = ()
     rest_port: int | None = None
     grpc_port: int | None = None
+    raft_proxy_port: int | None = None
 
     @property
     def client_address(self) -> str:
         return f"{self.advertised_host}:{self.tcp_port}"
+
+    @property
+    def raft_address(self) -> str:
+        return f"{self.advertised_host}:{self.raft_proxy_port or self.raft_port}"
 
 
 class AddressPlan(Protocol):
@@ -60,17 +66,42 @@ class Network(AddressPlan, Protocol):
 
 
 class Direct:
-    """Plain loopback addresses without fault injection, for benchmarks and traces."""
+    """Plain loopback addresses without fault injection.
 
-    def __init__(self, nodes: Sequence[str]) -> None:
+    REST and gRPC, if asked for, get a free port at each start. `raft_proxy` maps a node's Raft port and
+    host to the port that its peers dial.
+    """
+
+    def __init__(
+        self,
+        nodes: Sequence[str],
+        *,
+        rest: bool = False,
+        grpc: bool = False,
+        raft_proxy: Callable[[int, str], int] | None = None,
+    ) -> None:
         self._ports: list[ReservedPort] = []
-        self._seats = {
-            node: NodeAddress(host, host, self._reserve(host), self._reserve(host))
-            for node, host in ((node, f"127.0.3.{number}") for number, node in enumerate(nodes, start=1))
-        }
+        self._addresses: dict[str, NodeAddress] = {}
+        for number, node in enumerate(nodes, start=1):
+            host = f"127.0.3.{number}"
+            raft_port = self._reserve(host)
+            self._addresses[node] = NodeAddress(
+                host,
+                host,
+                self._reserve(host),
+                raft_port,
+                rest_port=0 if rest else None,
+                grpc_port=0 if grpc else None,
+                raft_proxy_port=raft_proxy(raft_port, host) if raft_proxy else None,
+            )
 
     def address_of(self, node: str) -> NodeAddress:
-        return self._seats[node]
+        return self._addresses[node]
+
+    def move(self, node: str) -> None:
+        """Give the node another Raft port. The old one stays reserved, so nothing answers there."""
+        old = self._addresses[node]
+        self._addresses[node] = old._replace(raft_port=self._reserve(old.host))
 
     def close(self) -> None:
         """Release the ports."""

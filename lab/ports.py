@@ -22,6 +22,7 @@ class ReservedPort:
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         self._socket.bind((host, 0))
         self.number: int = self._socket.getsockname()[1]
+        self.address = f"{host}:{self.number}"
 
     def close(self) -> None:
         """Release the port. Idempotent."""

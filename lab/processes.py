@@ -161,6 +161,7 @@ def start_broker(
     port: int = 0,
     log_path: Path | None = None,
     command: Sequence[str] = (),
+    env: Mapping[str, str] | None = None,
 ) -> Process:
     """Start a broker on 127.0.0.1 with its data in `directory`/data, without waiting for it.
 
@@ -171,7 +172,7 @@ def start_broker(
         *("--host", "127.0.0.1", "--port", str(port), "--rest-port", "0", "--grpc-port", "0"),
         *("--data-dir", str(directory / "data"), "--log-format", "json", *arguments),
     ]
-    return Process(command, log_path=log_path or directory / "broker.log")
+    return Process(command, log_path=log_path or directory / "broker.log", env=env)
 
 
 def broker_address(broker: Process, timeout: float = READY_SECONDS_MAX) -> str:

@@ -119,7 +119,7 @@ class HiddenNetwork:
 
 @contextmanager
 def hidden_cluster(directory: Path) -> Iterator[tuple[Brokers, HiddenNetwork]]:
-    """Run three nodes whose redirects lead nowhere, and wait for a leader."""
+    """Run three nodes whose redirects lead nowhere."""
     with ExitStack() as stack:
         network = HiddenNetwork(stack)
         brokers = Brokers(
@@ -129,9 +129,5 @@ def hidden_cluster(directory: Path) -> Iterator[tuple[Brokers, HiddenNetwork]]:
             command=lambda name: [program("tq-broker"), "--host", network.hosts[name]],
         )
         stack.callback(brokers.close)
-        for name in NAMES:
-            brokers.start(name)
-        for name in NAMES:
-            brokers.ready(name)
-        brokers.wait_for_leader()
+        brokers.form()
         yield brokers, network

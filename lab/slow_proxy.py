@@ -39,19 +39,19 @@ class SlowProxies:
         self._thread.join()
         self._loop.close()
 
-    def to(self, port: int) -> int:
-        """Open a proxy to `port` and return the proxy's port."""
-        return asyncio.run_coroutine_threadsafe(self._listen(port), self._loop).result()
+    def to(self, port: int, host: str = "127.0.0.1") -> int:
+        """Open a proxy to `port` on the same loopback host, and return the proxy's port."""
+        return asyncio.run_coroutine_threadsafe(self._listen(port, host), self._loop).result()
 
-    async def _listen(self, port: int) -> int:
+    async def _listen(self, port: int, host: str) -> int:
         # Keep the receive buffer small, so that the sender sees the backpressure.
-        listener = socket.create_server(("127.0.0.1", 0))
+        listener = socket.create_server((host, 0))
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, CHUNK_BYTES)
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
         async def carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with suppress(OSError, asyncio.CancelledError):
-                answers, there = await asyncio.open_connection("127.0.0.1", port, limit=CHUNK_BYTES)
+                answers, there = await asyncio.open_connection(host, port, limit=CHUNK_BYTES)
                 await asyncio.gather(self._one_way(reader, there), self._one_way(answers, writer))
             writer.close()
 

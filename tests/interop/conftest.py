@@ -5,7 +5,8 @@ import shutil
 import pytest
 
 from lab.builds import cache_directory
-from lab.processes import start_broker, start_worker
+from lab.processes import start_worker
+from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
 
 

@@ -4,8 +4,9 @@ import pytest
 
 from lab.builds import cache_directory, run
 from lab.ports import ReservedPort
-from lab.processes import Process, broker_address, start_broker
-from tests.support.waiting import TIMEOUT_S
+from lab.processes import Process, broker_address
+from tests.support.brokers import start_broker
+from tests.support.waiting import DEADLINE_S
 from tq import Client, Task
 from tq.task import PAYLOAD_BYTES_MAX
 
@@ -40,7 +41,7 @@ def test_worker_returns_results_and_errors(port, tmp_path):
             Task("upper", b"a" * PAYLOAD_BYTES_MAX),
             Task("double", b"x", max_retries=0),
         ]
-        small, large, failing = client.wait_for_tasks(client.submit_tasks(tasks), TIMEOUT_S)
+        small, large, failing = client.wait_for_tasks(client.submit_tasks(tasks), DEADLINE_S)
         is_upper = client.wait_for_result(large.task_id) == b"A" * PAYLOAD_BYTES_MAX
 
     assert small.result == b"42"
@@ -53,11 +54,11 @@ def test_worker_finishes_a_backlog_after_the_broker_is_killed(port, tmp_path):
     numbers = range(3_000)
     with start_broker(tmp_path, "--grpc-port", port) as broker, Client(broker_address(broker)) as client:
         task_ids = client.submit_tasks(Task("double", b"%d" % number) for number in numbers)
-        client.wait_for_result(task_ids[0], TIMEOUT_S)
+        client.wait_for_result(task_ids[0], DEADLINE_S)
         broker.kill()
     with start_broker(tmp_path, "--grpc-port", port) as broker, Client(broker_address(broker)) as client:
-        results = client.wait_for_results(task_ids, 2 * TIMEOUT_S)
-        assert client.wait_for_result(client.submit_task("upper", b"again"), TIMEOUT_S) == b"AGAIN"
+        results = client.wait_for_results(task_ids, 2 * DEADLINE_S)
+        assert client.wait_for_result(client.submit_task("upper", b"again"), DEADLINE_S) == b"AGAIN"
         assert client.stats().worker_count == 1
 
     assert results == [b"%d" % (2 * number) for number in numbers]

@@ -10,7 +10,7 @@ import pytest
 
 from lab.builds import cache_directory, run
 from lab.processes import program
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import DEADLINE_S
 
 PYTHON_GENERATOR = "openapi-python-client==0.29.1"
 
@@ -18,7 +18,7 @@ PYTHON_GENERATOR = "openapi-python-client==0.29.1"
 @pytest.fixture(scope="module")
 def document(rest_url, tmp_path_factory):
     path = tmp_path_factory.mktemp("generated") / "openapi.json"
-    path.write_bytes(httpx.get(f"{rest_url}/openapi.json", timeout=TIMEOUT_S).content)
+    path.write_bytes(httpx.get(f"{rest_url}/openapi.json", timeout=DEADLINE_S).content)
     return path
 
 
@@ -43,7 +43,7 @@ def generated(document):
 
 @pytest.fixture
 def client(generated, rest_url):
-    with generated.Client(rest_url, raise_on_unexpected_status=True, timeout=2 * TIMEOUT_S) as opened:
+    with generated.Client(rest_url, raise_on_unexpected_status=True, timeout=2 * DEADLINE_S) as opened:
         yield opened
 
 
@@ -54,7 +54,7 @@ def test_python_client_submits_a_task_and_reads_its_result(generated, client):
     submitted = api.submit_task.sync(
         client=client, body=models.NewTask("add", payload_json={"a": 2, "b": 3}, retry=retry)
     )
-    task = api.get_task.sync(submitted.task_id, client=client, wait=TIMEOUT_S)
+    task = api.get_task.sync(submitted.task_id, client=client, wait=DEADLINE_S)
 
     assert (task.status, task.result_decoded.value, task.retry.base_seconds) == ("completed", 5, 2)
 

@@ -6,8 +6,9 @@ import zipfile
 import pytest
 
 from lab.builds import run
-from lab.processes import broker_address, start_broker
+from lab.processes import broker_address
 from tests.interop.environments import EXTRAS, SDK, empty_environment, sdk_environment, uv, with_extras
+from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
 from tq.version import VERSION
 

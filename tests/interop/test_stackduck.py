@@ -14,11 +14,12 @@ import pytest
 import redis
 
 from lab.builds import run
-from lab.processes import broker_address, program, start_broker, start_worker
+from lab.processes import broker_address, program, start_worker
 from lab.servers import PostgresServer, RedisServer
 from lab.stackduck import StackDuckServer, start_broker_on_stores
+from tests.support.brokers import SHORT_GRACE_S, start_broker
 from tests.support.paths import ROOT
-from tests.support.waiting import TIMEOUT_S, wait_until
+from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Client
 from tq.proto import stackduck_pb2 as pb
 from tq.proto.stackduck_pb2_grpc import StackDuckServiceStub
@@ -216,18 +217,18 @@ def test_tq_worker_runs_a_job_from_stackduck(both, tmp_path):
     with start_worker(tmp_path, both.address, *arguments, python_path=ROOT), Client(both.address) as client:
         job_id = enqueue(both.stubs["stackduck"], "greet", payload='{"name": "duck"}', priority=1)
 
-        assert json.loads(client.wait_for_result(job_id, TIMEOUT_S)) == {"greeting": "hello duck"}
+        assert json.loads(client.wait_for_result(job_id, DEADLINE_S)) == {"greeting": "hello duck"}
 
 
 def test_stackduck_streams_a_task_from_tq(both, job_type):
     with Client(both.address) as client:
         task_id = client.submit_task(job_type, b'{"n": 1}')
         request = pb.ConsumeJobsRequest(worker_id="w", job_types=[job_type])
-        stream = both.stubs["stackduck"].ConsumeJobs(request, timeout=TIMEOUT_S)
+        stream = both.stubs["stackduck"].ConsumeJobs(request, timeout=DEADLINE_S)
         job = next(stream).job
         stream.cancel()
         complete(both.stubs["stackduck"], job.id)
-        (task,) = client.wait_for_tasks([task_id], TIMEOUT_S)
+        (task,) = client.wait_for_tasks([task_id], DEADLINE_S)
 
     assert (job.id, job.payload, task.status) == (task_id, '{"n":1}', "completed")
 
@@ -242,7 +243,7 @@ def test_competing_consumers_run_every_job_once(both, job_type):
                 delivered.append((name, job.id))
             return len(delivered) >= count
 
-        wait_until(take_one, 4 * TIMEOUT_S, what="every job")
+        wait_until(take_one, 4 * DEADLINE_S, what="every job")
 
     def produce(number):
         return enqueue(both.stubs[SERVERS[number % 2]], job_type, priority=1 + number % 3)
@@ -265,7 +266,11 @@ def test_stackduck_starts_on_the_schema_that_tq_created(tmp_path, job_type):
 
 
 def test_adopt_imports_the_jobs_of_a_stopped_stackduck(tmp_path, job_type):
-    with RedisServer() as cache, PostgresServer(fsync=False) as postgres, start_broker(tmp_path) as broker:
+    with (
+        RedisServer() as cache,
+        PostgresServer(fsync=False) as postgres,
+        start_broker(tmp_path, grace_s=SHORT_GRACE_S) as broker,
+    ):
         with StackDuckServer(cache, postgres) as server, grpc.insecure_channel(server.url) as channel:
             stub, job_ids = StackDuckServiceStub(channel), []
             for finish in (complete, fail, lambda *_: None):

@@ -13,10 +13,10 @@ from packaging.version import Version
 from websockets.sync.client import connect
 
 from lab.builds import run
-from lab.processes import start_broker
 from tests.interop.environments import EXTRAS, empty_environment, with_extras
+from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import DEADLINE_S
 
 NEWEST = ("3.11", "3.12", "3.13", "3.14")
 TEST_TOOLS = (
@@ -127,7 +127,7 @@ def test_every_interface_of_the_broker_answers(lowest, tmp_path):
     with start_broker(tmp_path, command=(lowest.program("tq-broker"),)) as broker:
         addresses = broker.wait_for_event("ready")["addresses"]
         with (
-            httpx.Client(base_url=f"http://{addresses['rest']}", timeout=TIMEOUT_S) as http,
+            httpx.Client(base_url=f"http://{addresses['rest']}", timeout=DEADLINE_S) as http,
             connect(f"ws://{addresses['rest']}/api/v1/events") as events,
             grpc.insecure_channel(addresses["grpc"]) as channel,
         ):
@@ -140,11 +140,11 @@ def test_every_interface_of_the_broker_answers(lowest, tmp_path):
             ):
                 assert http.get(path).status_code == 200, path
             assert "tq_requests" in http.get("/metrics").text
-            assert json.loads(events.recv(TIMEOUT_S))
+            assert json.loads(events.recv(DEADLINE_S))
             upgrade = {"upgrade": "websocket", "connection": "upgrade"}
             assert http.post("/api/v1/events", headers=upgrade).is_client_error
             health = health_pb2_grpc.HealthStub(channel).Check(
-                health_pb2.HealthCheckRequest(), timeout=TIMEOUT_S
+                health_pb2.HealthCheckRequest(), timeout=DEADLINE_S
             )
             assert health.status == health.SERVING
         assert task_id in run(

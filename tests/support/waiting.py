@@ -5,11 +5,12 @@ import time
 
 from lab import processes
 
-TIMEOUT_S = 30.0
+DEADLINE_S = 120
+"""For any wait that only a hang should outlast. A passing test never waits it out, so it is generous."""
 POLL_S = 0.002
 
 
-def wait_until(condition, timeout=TIMEOUT_S, *, what="the condition", every=POLL_S):
+def wait_until(condition, timeout=DEADLINE_S, *, what="the condition", every=POLL_S):
     """Return the first truthy value of `condition()`, or raise ProcessFailed after `timeout` seconds.
 
     `what` describes the wait in the error: a string, or a function that returns one.
@@ -17,7 +18,7 @@ def wait_until(condition, timeout=TIMEOUT_S, *, what="the condition", every=POLL
     return processes.wait_until(condition, timeout, what=lambda: _describe(what), every=every)
 
 
-async def async_wait_until(condition, timeout=TIMEOUT_S, *, what="the condition", every=POLL_S):
+async def async_wait_until(condition, timeout=DEADLINE_S, *, what="the condition", every=POLL_S):
     """Like `wait_until`, but raises TimeoutError. `condition` may be a coroutine function."""
     deadline = time.monotonic() + timeout
     while True:

@@ -13,10 +13,9 @@ import yaml
 
 from lab.cluster import Brokers
 from lab.network import Direct
-from lab.processes import READY_SECONDS_MAX, program, wait_until
+from lab.processes import READY_SECONDS_MAX, program
 from lab.small_disk import small_disk
 from tq import Client
-from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.client.tls import client_context
 from tq.messages import CreateNamespace
 
@@ -92,18 +91,8 @@ class Cluster:
         return found
 
     def _start(self) -> None:
-        for name in NODES:
-            self.brokers.start(name)
-        for name in NODES:
-            self.brokers.ready(name)
-        self.brokers.wait_for_leader()
+        self.brokers.form()
         with self.connect(self.production) as client:
-            wait_until(
-                lambda: {each.cluster_version for each in client.cluster().members} == {SUPPORTED_VERSION},
-                READY_SECONDS_MAX,
-                what=lambda: "the cluster version has not risen",
-                every=0.1,
-            )
             client.call(CreateNamespace(STAGING))
 
     def _key(self, name: str) -> str:

@@ -74,7 +74,7 @@ async def run(
     history, rng, brokers = History(report), random.Random(options.seed), stage.brokers
     async with AsyncExitStack() as stack:
         stack.callback(brokers.close)
-        await asyncio.to_thread(_start, brokers)
+        await asyncio.to_thread(brokers.form)
         await tenants.create(brokers.addresses)
         operator = await stack.enter_async_context(AsyncClient(brokers.addresses))
 
@@ -140,14 +140,6 @@ async def _strike(
         for tenant in served:
             tenant.load.stop()
     return backup
-
-
-def _start(brokers: Brokers) -> None:
-    for name in brokers.names:
-        brokers.start(name)
-    for name in brokers.names:
-        brokers.ready(name)
-    brokers.wait_for_leader()
 
 
 async def _inject_until_done(

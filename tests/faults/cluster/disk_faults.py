@@ -25,7 +25,9 @@ async def damaged(testbed: ClusterTestbed) -> AsyncIterator[bool]:
     await testbed.kill(name)
     what = await testbed.in_thread(_damage, testbed.brokers.data_dir(name), testbed.rng)
     await testbed.start(name)
-    is_rebuilt = any(event.get("event") == "needs_repair" for event in testbed.brokers.process(name).events())
+    is_rebuilt = any(
+        event.get("event") == "needs_repair" for event in testbed.brokers.processes[name].events()
+    )
     history.counts["damages that were noticed" if is_rebuilt else "damages that did not matter"] += 1
     history.report(f"{name}: {what}: {'it is rebuilt' if is_rebuilt else 'it started'}")
     yield True
@@ -92,7 +94,7 @@ async def disk_full(testbed: ClusterTestbed) -> AsyncIterator[bool]:
     disks, brokers = testbed.disks, testbed.brokers
     assert disks is not None
     name = testbed.leader() if testbed.rng.random() < 0.5 else testbed.any_node()
-    testbed.roomless.add(brokers.process(name))
+    testbed.roomless.add(brokers.processes[name])
     await testbed.in_thread(disks.fill, name)
     try:
         await testbed.submit_bytes(HEAVY_BYTES)

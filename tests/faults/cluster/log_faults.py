@@ -33,7 +33,7 @@ async def outrun(testbed: ClusterTestbed) -> AsyncIterator[bool]:
         history.violated(f"the log was not trimmed within {TRIM_SECONDS_MAX:.0f} s")
     await testbed.start(name)
     yield True
-    process = testbed.brokers.process(name)
+    process = testbed.brokers.processes[name]
     try:
         await testbed.in_thread(_wait_for_install, process)
         history.counts["snapshots installed after the log was trimmed"] += 1

@@ -158,7 +158,7 @@ class ClusterTestbed:
                 await self.start(name)
 
     def ended_by_itself(self, name: str) -> None:
-        process, code = self.brokers.process(name), self.brokers.wait(name)
+        process, code = self.brokers.processes[name], self.brokers.wait(name)
         if process in self.roomless and code == EXIT_DISK:
             self.history.counts["nodes that stopped for want of room"] += 1
         else:
@@ -166,7 +166,7 @@ class ClusterTestbed:
 
     def has_given_up(self, name: str) -> bool:
         """Whether the node has exited, or logged that it is about to."""
-        process = self.brokers.process(name)
+        process = self.brokers.processes[name]
         if process.is_running and all(event.get("event") != "fatal" for event in process.events()):
             return False
         self.brokers.wait(name)

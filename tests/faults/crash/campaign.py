@@ -10,11 +10,12 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from lab.ports import ReservedPort
-from lab.processes import TCP_ONLY, Process, broker_address, start_broker, start_worker
+from lab.processes import TCP_ONLY, Process, broker_address, start_worker
 from tests.faults.crash.checker import check_history
 from tests.faults.crash.exact_worker import ExactWorker
 from tests.faults.crash.history import History
 from tests.faults.crash.load import SUBMITTERS, WORK, submit_until
+from tests.support.brokers import SHORT_GRACE_S, start_broker
 from tq.errors import TqError
 
 WORK_SECONDS_MAX = 0.6
@@ -79,7 +80,7 @@ class Campaign:
         self._port.close()
 
     def _start_broker(self) -> Process:
-        return start_broker(self._directory, *BROKER_OPTIONS, port=self._port.number)
+        return start_broker(self._directory, *BROKER_OPTIONS, port=self._port.number, grace_s=SHORT_GRACE_S)
 
     def _start_worker(self, number: int) -> Process:
         return start_worker(

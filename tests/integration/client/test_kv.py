@@ -11,7 +11,7 @@ from uuid import uuid4
 
 import pytest
 
-from tests.support.waiting import TIMEOUT_S, wait_until
+from tests.support.waiting import DEADLINE_S, wait_until
 from tq import AsyncClient, BadRequest, BrokerUnavailable, Client, PayloadTooLarge, QueueFull
 from tq.broker.engine import subscriptions
 from tq.broker.service import Service
@@ -40,7 +40,7 @@ def key():
 
 
 def take(stream, count):
-    return [tuple(stream.get(TIMEOUT_S)) for _ in range(count)]
+    return [tuple(stream.get(DEADLINE_S)) for _ in range(count)]
 
 
 def test_put_counts_distinct_fields_and_respects_seals(client, key):
@@ -141,14 +141,14 @@ def test_callback_may_call_the_client_and_may_raise(client, key):
     watch = client.kv.watch(key, on_change)
     client.kv.put(key, b"")
 
-    assert [seen.get(timeout=TIMEOUT_S) for _ in range(2)] == [key, key + "/next"]
+    assert [seen.get(timeout=DEADLINE_S) for _ in range(2)] == [key, key + "/next"]
 
 
 def test_threads_share_a_client(client, key):
     def member(number):
         with client.kv.watch(f"{key}/{number}") as watch:
             client.kv.put_nowait(f"{key}/{number}", b"done")
-            assert watch.get(TIMEOUT_S).value == b"done"
+            assert watch.get(DEADLINE_S).value == b"done"
         return client.kv.put(key, b"", field=str(number), seal=True).field_count
 
     with ThreadPoolExecutor(8) as pool:
@@ -174,7 +174,7 @@ def test_without_a_broker_background_work_is_bounded_and_fails_at_its_deadline(m
         future = client.kv.put_nowait("k", b"")
         with pytest.raises(QueueFull, match="flush"):
             client.kv.put_nowait("k", bytes(10_000))
-        assert isinstance(future.exception(TIMEOUT_S), BrokerUnavailable)
+        assert isinstance(future.exception(DEADLINE_S), BrokerUnavailable)
         with pytest.raises(BrokerUnavailable, match="not confirmed"):
             client.kv.watch("k")
 
@@ -188,7 +188,7 @@ def test_full_queue_keeps_final_states_and_the_newest_messages(client, key, monk
         client.kv.put(key, b"%d" % number)
         client.topics.publish(key, b"%d" % number)
     client.topics.publish(key + "/done", b"")
-    assert done.wait(TIMEOUT_S)
+    assert done.wait(DEADLINE_S)
     client.close()
 
     assert {change.field: change.value for change in watch} == {"early": b"once", "": b"19"}
@@ -205,7 +205,7 @@ def test_rejection_ends_only_the_stream_that_caused_it(client, key, monkeypatch)
         client.topics.subscribe(key)
 
     client.kv.put(key, b"1")
-    assert watch.get(TIMEOUT_S).value == b"1"
+    assert watch.get(DEADLINE_S).value == b"1"
 
 
 def test_watch_and_background_writes_make_progress_at_the_rate_limit(broker, client, key, monkeypatch):
@@ -231,7 +231,7 @@ async def test_streams_end_with_an_error_if_their_runner_is_cancelled(broker, ke
         watch = await client.kv.watch(key)
         next(task for task in asyncio.all_tasks() if task.get_name() == "tq-listener").cancel()
         with pytest.raises(BrokerUnavailable, match="stopped by CancelledError"):
-            await watch.get(TIMEOUT_S)
+            await watch.get(DEADLINE_S)
         await client.kv.put(key, b"1")
         assert (await (await client.kv.watch(key)).get(0)).value == b"1"
 
@@ -250,7 +250,7 @@ def test_messages_reach_only_current_subscribers_of_the_exact_name(broker, clien
 
 def test_forked_child_has_its_own_streams_and_leaves_the_parents_alone(client, key):
     watch = client.kv.watch(key)
-    client.kv.put_nowait(key, b"parent").result(TIMEOUT_S)
+    client.kv.put_nowait(key, b"parent").result(DEADLINE_S)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # forking with threads is the point
         pid = os.fork()
@@ -278,5 +278,5 @@ async def test_async_client_has_the_same_interface(broker, key):
         client.kv.put_nowait(key, b"2")
         await client.kv.delete(key)
         assert await client.topics.publish(key, b"m") == 1
-        assert await subscription.get(TIMEOUT_S) == (key, b"m")
+        assert await subscription.get(DEADLINE_S) == (key, b"m")
     assert [change.value async for change in watch] == [b"1", b"2", None]

@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from lab.processes import broker_address, start_broker, start_worker
+from lab.processes import broker_address, start_worker
 from tests.integration.broker.engine.harness import Engine, FakePeer, running_engine, spec
 from tests.integration.worker.harness import running_worker
+from tests.support.brokers import start_broker
 from tests.support.logged import Logged, logged
 from tq import Client, Task
 from tq.app.app import App

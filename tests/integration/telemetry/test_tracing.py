@@ -16,8 +16,9 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor, SpanExporter
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import NonRecordingSpan, SpanContext, SpanKind, StatusCode, TraceFlags
 
-from lab.processes import broker_address, start_broker
+from lab.processes import broker_address
 from tests.integration.worker.harness import running_worker
+from tests.support.brokers import start_broker
 from tq import AsyncClient, QueueFull, current
 from tq.app.app import App
 from tq.app.serialization import pack_arguments

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from lab.builds import run
-from lab.processes import TCP_ONLY, Process, broker_address, start_broker
+from lab.processes import TCP_ONLY, Process, broker_address
 from tests.interop.environments import Environment
+from tests.support.brokers import SHORT_GRACE_S, start_broker
 
 APPLICATIONS = Path(__file__).parent / "applications"
 TIMEOUT_S = 300
@@ -43,7 +44,7 @@ class Deployment:
 def deployed(environment, directory, application, **variables):
     """Copy a file of `applications` to `directory`. It finds the broker in BROKER_URL."""
     shutil.copy(APPLICATIONS / application, directory)
-    with start_broker(directory, *TCP_ONLY) as broker:
+    with start_broker(directory, *TCP_ONLY, grace_s=SHORT_GRACE_S) as broker:
         yield Deployment(
             environment, directory, {"BROKER_URL": f"tq://{broker_address(broker)}", **variables}
         )

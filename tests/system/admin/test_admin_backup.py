@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from lab.processes import TCP_ONLY, broker_address, start_broker
+from lab.processes import TCP_ONLY, broker_address
 from tests.support.admin import Admin
+from tests.support.brokers import start_broker
 from tq.broker.storage.data_dir import FORMAT_MAX, read_marker
 
 

@@ -10,8 +10,9 @@ import msgpack
 import pytest
 import yaml
 
-from lab.processes import TCP_ONLY, broker_address, start_broker, start_worker
+from lab.processes import TCP_ONLY, broker_address, start_worker
 from tests.support.admin import COMMAND_SECONDS_MAX, Admin
+from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 from tests.system.broker.replication.slow_tasks import VARIABLE

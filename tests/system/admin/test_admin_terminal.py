@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 
 from lab.ports import ReservedPort
-from lab.processes import TCP_ONLY, broker_address, start_broker
+from lab.processes import TCP_ONLY, broker_address
 from tests.support.admin import COMMAND_SECONDS_MAX, Admin
+from tests.support.brokers import start_broker
 from tq.admin.output.progress import progress
 
 

@@ -9,8 +9,9 @@ import httpx
 import pytest
 from rocksdict import AccessType, Options, Rdict
 
-from lab.processes import broker_address, start_broker, start_worker
+from lab.processes import broker_address, start_worker
 from tests.support.admin import Admin
+from tests.support.brokers import start_broker
 from tests.support.waiting import wait_until
 from tests.system.app.clinic import KEY, SECRETS, make_app
 from tq import Debounce, group

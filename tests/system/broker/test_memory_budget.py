@@ -8,9 +8,9 @@ import httpx
 import psutil
 import pytest
 
-from lab.processes import start_broker
 from tests.integration.broker.api.serving import ProtocolClient
 from tests.integration.broker.engine.harness import spec
+from tests.support.brokers import start_broker
 from tq import messages as m
 from tq.ids import new_id
 from tq.protocol.events import Welcomed

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import resource
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack
 from pathlib import Path
 from urllib.request import urlopen
 
 import psutil
 import pytest
 
-from lab.cluster import Brokers
-from lab.network import Direct
-from lab.processes import Process, broker_address, start_broker, start_worker
+from lab.processes import broker_address, start_worker
+from tests.support.brokers import start_broker, start_cluster
 from tests.support.waiting import wait_until
 from tq import Client
 from tq.errors import BrokerUnavailable
@@ -23,16 +22,13 @@ MIB = 1024 * 1024
 LARGER_THAN_ANY_DISK = 1024**5
 
 
-def start_with(directory: Path, config: str) -> Process:
-    (directory / "tq.yaml").write_text(config)
-    return start_broker(directory, "--config", str(directory / "tq.yaml"))
-
-
 def test_below_the_reserve_a_broker_starts_runs_tasks_and_purges(tmp_path: Path) -> None:
     with start_broker(tmp_path) as broker, Client(broker_address(broker)) as client:
         task_id = client.submit_task("echo", b"kept")
     with (
-        start_with(tmp_path, f"persistence: {{disk_reserve_bytes: {LARGER_THAN_ANY_DISK}}}") as broker,
+        start_broker(
+            tmp_path, settings={"persistence": {"disk_reserve_bytes": LARGER_THAN_ANY_DISK}}
+        ) as broker,
         Client(broker_address(broker)) as client,
         start_worker(tmp_path, broker_address(broker)),
     ):
@@ -44,18 +40,11 @@ def test_below_the_reserve_a_broker_starts_runs_tasks_and_purges(tmp_path: Path)
 
 
 def test_leader_rejects_tasks_only_when_the_quorum_needs_a_full_follower(tmp_path: Path) -> None:
-    names = ("n1", "n2", "n3")
     reserves = {"n1": 0, "n2": 0, "n3": LARGER_THAN_ANY_DISK}
-    with closing(Direct(names)) as network, closing(Brokers(tmp_path, network, names)) as brokers:
-        for name in names:
-            config = brokers.home(name) / "tq.yaml"
-            config.write_text(
-                config.read_text().replace(
-                    '"data_dir"', f'"disk_reserve_bytes": {reserves[name]}, "data_dir"'
-                )
-            )
-            brokers.start(name)
-        brokers.wait_for_leader()
+    with ExitStack() as stack:
+        brokers = start_cluster(
+            tmp_path, stack, sections=lambda name: {"persistence": {"disk_reserve_bytes": reserves[name]}}
+        )
         with Client(brokers.addresses) as client:
             client.call(TransferLeadership("n3"))
             # A full leader hands over to a node that has space.
@@ -76,7 +65,7 @@ def test_leader_rejects_tasks_only_when_the_quorum_needs_a_full_follower(tmp_pat
 def test_large_requests_and_replies_complete_under_a_memory_cap(tmp_path: Path) -> None:
     payload = bytes(10 * MIB)
     with (
-        start_with(tmp_path, f"broker: {{memory_budget_bytes: {256 * MIB}}}") as broker,
+        start_broker(tmp_path, settings={"broker": {"memory_budget_bytes": 256 * MIB}}) as broker,
         ThreadPoolExecutor(60) as pool,
     ):
         addresses = broker.wait_for_event("ready")["addresses"]

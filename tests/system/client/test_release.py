@@ -11,8 +11,9 @@ from typing import Any, get_args, get_type_hints
 
 import pytest
 
-from lab.processes import broker_address, start_broker
+from lab.processes import broker_address
 from tests.integration.client.driver import FLAVOURS, ClientDriver
+from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
 from tests.support.release import Release, extract_release
 from tq import Cause, Client, State, Unsupported

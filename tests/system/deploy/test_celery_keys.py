@@ -7,7 +7,8 @@ import pytest
 import yaml
 from celery import chord
 
-from lab.processes import TCP_ONLY, Process, broker_address, program, start_broker
+from lab.processes import TCP_ONLY, Process, broker_address, program
+from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 from tests.system.deploy.pods import resources

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from lab.processes import TCP_ONLY, Process, ProcessFailed, broker_address, program, start_broker, wait_until
+from lab.processes import TCP_ONLY, Process, ProcessFailed, broker_address, program, wait_until
+from tests.support.brokers import start_broker
 from tq.messages import Draining, GetTask, Reply, Request, Submit, Submitted
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import PushReceived, ReplyReceived

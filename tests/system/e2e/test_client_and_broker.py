@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from lab.ports import ReservedPort
-from lab.processes import TCP_ONLY, broker_address, start_broker
+from lab.processes import TCP_ONLY, broker_address
 from tests.integration.client.driver import FLAVOURS, ClientDriver
+from tests.support.brokers import start_broker
 from tq import ids, messages
 from tq.client.task import Task
 from tq.client.transport.aio_connection import ClientConnection

@@ -6,7 +6,8 @@ from uuid import uuid4
 import httpx
 
 from lab.ports import ReservedPort
-from lab.processes import TCP_ONLY, Process, broker_address, program, start_broker, start_worker
+from lab.processes import TCP_ONLY, Process, broker_address, program, start_worker
+from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 from tq import Client

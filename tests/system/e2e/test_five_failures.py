@@ -26,8 +26,6 @@ NEIGHBOURS = 3
 GOOD, BAD = "2030.1", "2030.2"
 PAGES = ["quarterly report", "revenue doubled"]
 SETUP_WAIT_S = 240
-LONG_GRACE = "broker:\n  session_grace_seconds: 120\n"
-"""On a busy machine, the default grace period could end before a crash has been reported."""
 
 
 class Service:
@@ -35,7 +33,7 @@ class Service:
 
     def __init__(self, stack, directory):
         self.stack, self.directory = stack, directory
-        self.site = stack.enter_context(serving(directory, config=LONG_GRACE))
+        self.site = stack.enter_context(serving(directory))
         self.vendor = FakeVendor(random.Random(1), flakiness=0, latency_seconds=0)
         self.env = {
             "PYTHONPATH": str(ROOT),

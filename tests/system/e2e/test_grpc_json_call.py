@@ -4,7 +4,8 @@ import json
 
 import grpc
 
-from lab.processes import start_broker, start_worker
+from lab.processes import start_worker
+from tests.support.brokers import start_broker
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
 

@@ -3,11 +3,12 @@
 from contextlib import ExitStack, contextmanager
 
 import pytest
+import yaml
 
 from lab.processes import Process, program
 from tests.support.admin import Admin
+from tests.support.brokers import start_cluster
 from tests.support.paths import ROOT
-from tests.system.broker.replication.brokers import Brokers
 from tq import Client
 from tq.admin.roles import ROLES
 
@@ -27,12 +28,13 @@ class Cluster:
             )
             self.keys[role, namespace] = lines[1].removeprefix("TQ_API_KEY=")
             entries += [line for line in lines if line.startswith("    ")]
-        settings = "\n".join(["auth:", "  enabled: true", "  api_keys:", *entries, ""])
-        self.brokers = Brokers(directory, stack, settings=settings, grpc=True)
+        settings = yaml.safe_load("\n".join(["auth:", "  enabled: true", "  api_keys:", *entries]))
+        self.brokers = start_cluster(directory, stack, sections=lambda _: settings, grpc=True)
         self.root_key = self.keys["operator", "*"]
         # A follower is first, so that every caller follows a redirect.
-        self.hosts = ",".join(map(self.brokers.tcp, [*self.brokers.followers(), self.brokers.leader()]))
-        self.admin("cluster-status", "--wait")
+        self.hosts = ",".join(
+            map(self.brokers.address, [*self.brokers.followers(), self.brokers.wait_for_leader()])
+        )
         for namespace in NAMESPACES:
             self.admin("namespaces", "create", namespace)
 
@@ -58,7 +60,7 @@ class Cluster:
 
     def audited(self, request):
         """The audit lines of all nodes."""
-        lines = [line for broker in self.brokers.running.values() for line in broker.events()]
+        lines = [line for broker in self.brokers.processes.values() for line in broker.events()]
         return [line for line in lines if line.get("event") == "audit" and line["request"] == request]
 
 

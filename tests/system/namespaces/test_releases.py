@@ -4,16 +4,17 @@ import subprocess
 
 import pytest
 
-from lab.processes import TCP_ONLY, broker_address, start_broker
+from lab.processes import TCP_ONLY, broker_address
 from tests.integration.client.driver import FLAVOURS, ClientDriver
-from tests.support.release import RELEASES, extract_release
+from tests.support.brokers import start_broker
+from tests.support.release import extract_release
 from tests.system.namespaces.conftest import TIMEOUT_S
 from tq import Client, Unsupported
 
 SUBMIT = "import sys, tq; print(tq.Client(sys.argv[1], api_key=sys.argv[2]).submit_task('old', delay='1d'))"
 
 
-@pytest.fixture(scope="module", params=RELEASES)
+@pytest.fixture(scope="module", params=["0.1.0", "0.2.0"])
 def release(request, tmp_path_factory):
     return extract_release(tmp_path_factory.mktemp("release"), request.param)
 

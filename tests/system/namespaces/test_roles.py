@@ -44,7 +44,7 @@ def test_a_viewer_runs_the_queries_of_tq_admin(cluster):
 
 def test_a_viewer_has_all_that_the_dashboard_reads(cluster):
     key = cluster.keys["viewer", "default"]
-    base = f"http://{cluster.brokers.api_address(cluster.brokers.leader(), 'rest')}"
+    base = f"http://{cluster.brokers.api_address(cluster.brokers.wait_for_leader(), 'rest')}"
     with httpx.Client(base_url=base, headers={"Authorization": f"Bearer {key}"}, trust_env=False) as http:
         assert http.get("/").is_success and http.get("/metrics").is_success
         for request_type, sample in SAMPLES.items():
@@ -80,7 +80,7 @@ def test_a_request_through_a_follower_is_audited_once_with_its_key(cluster):
     bearer = f"Bearer {cluster.root_key}"
     with Client(cluster.url(), api_key=cluster.root_key) as client:
         task_ids = client.submit_tasks([Task("t", b"private", delay="1d") for _ in range(3)])
-    with Client(cluster.brokers.tcp(follower), api_key=cluster.root_key) as client:
+    with Client(cluster.brokers.address(follower), api_key=cluster.root_key) as client:
         client.cancel_task(task_ids[0])
     url = f"http://{cluster.brokers.api_address(follower, 'rest')}/api/v1/tasks/{task_ids[1]}"
     assert httpx.delete(url, headers={"Authorization": bearer}, trust_env=False, timeout=TIMEOUT_S).is_success

@@ -6,9 +6,10 @@ from datetime import UTC, datetime
 import httpx
 import pytest
 
-from lab.processes import program, start_broker
+from lab.processes import program
 from lab.proxies import HaProxy, Nginx
 from tests.support.admin import Admin
+from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
 from tq.admin.deployment.directory import initialize
 

@@ -7,7 +7,9 @@ from contextlib import ExitStack, chdir
 import msgpack
 import pytest
 
-from lab.processes import TCP_ONLY, Process, broker_address, program, start_broker
+from lab.ports import ReservedPort
+from lab.processes import TCP_ONLY, Process, broker_address, program
+from tests.support.brokers import SHORT_GRACE_S, start_broker
 from tq import Client
 
 HEADER = "import asyncio, logging, os, time\nfrom tq import App, current\napp = App('127.0.0.1:1')\n"
@@ -25,6 +27,10 @@ class Project:
     def connect(self, address, **options):
         self.address = address
         self.client = self._stack.enter_context(Client(address, **options))
+
+    def reserve_address(self):
+        """An address for a broker that the worker starts."""
+        return self._stack.enter_context(ReservedPort()).address
 
     def write(self, source):
         (self.directory / "jobs.py").write_text(f"{HEADER}QUEUE = {self.queue!r}\n{textwrap.dedent(source)}")
@@ -47,10 +53,18 @@ class Project:
         return self.client.get_task(task_id)
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def address(tmp_path_factory):
+    """One broker for each test process. A killed worker keeps its tasks for the rest of the test."""
     with start_broker(tmp_path_factory.mktemp("broker"), *TCP_ONLY) as broker:
         yield broker_address(broker)
+
+
+@pytest.fixture
+def impatient_project(tmp_path):
+    """A project with a broker of its own, which soon requeues the tasks of a killed worker."""
+    with start_broker(tmp_path / "broker", *TCP_ONLY, grace_s=SHORT_GRACE_S) as broker, ExitStack() as stack:
+        yield Project(tmp_path, broker_address(broker), stack)
 
 
 @pytest.fixture

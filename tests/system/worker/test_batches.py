@@ -34,7 +34,8 @@ def test_only_the_item_that_kills_its_process_is_blamed(project):
     ] * 3
 
 
-def test_a_worker_that_dies_during_a_batch_loses_no_item(project):
+def test_a_worker_that_dies_during_a_batch_loses_no_item(impatient_project):
+    project = impatient_project
     project.write("""
         @app.batch(size=50, wait=0.2)
         async def write(numbers):

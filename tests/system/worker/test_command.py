@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from lab.processes import Process, program, start_worker, wait_until
+from lab.processes import TCP_ONLY, Process, broker_address, program, start_worker, wait_until
+from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
 from tests.system.worker import shop
 from tq import App, TaskFailed
@@ -22,6 +23,13 @@ from tq.errors import BrokerUnavailable
 SHOP = "tests.system.worker.shop:app"
 COMMAND_S_MAX = 90
 RESULT_S_MAX = 60
+
+
+@pytest.fixture(scope="module")
+def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """A broker of its own, because these tests use the default queue."""
+    with start_broker(tmp_path_factory.mktemp("broker"), *TCP_ONLY) as broker:
+        yield broker_address(broker)
 
 
 @pytest.fixture

@@ -2,7 +2,6 @@
 
 import pytest
 
-from lab.processes import TCP_ONLY, broker_address, start_broker
 from tests.support.waiting import wait_until
 from tq.errors import InvalidStatus
 from tq.messages import CancelMany, GroupDeadLetters
@@ -73,15 +72,6 @@ WHERE = {
     "batch": "deadlock",
     "blocker": "deadlock",
 }
-
-
-@pytest.fixture(scope="module")
-def address(tmp_path_factory):
-    """On a busy machine, the default grace period could end before a crash has been reported."""
-    directory = tmp_path_factory.mktemp("broker")
-    (directory / "tq.yaml").write_text("broker:\n  session_grace_seconds: 120\n")
-    with start_broker(directory, "--config", str(directory / "tq.yaml"), *TCP_ONLY) as broker:
-        yield broker_address(broker)
 
 
 def start_stuck(project, name, **options):

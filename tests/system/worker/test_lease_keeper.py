@@ -45,7 +45,8 @@ def test_task_and_its_neighbour_complete_once(project, flags, seconds):
 
 
 @pytest.mark.parametrize("number", [signal.SIGSTOP, signal.SIGKILL])
-def test_suspended_or_dead_worker_loses_its_lease(project, number):
+def test_suspended_or_dead_worker_loses_its_lease(impatient_project, number):
+    project = impatient_project
     project.write(JOBS)
     worker = project.start("--heartbeat-interval", "2")
     task = project.send("hold", 100)

@@ -5,8 +5,9 @@ import json
 import bcrypt
 import pytest
 
-from lab.processes import TCP_ONLY, broker_address, start_broker
+from lab.processes import TCP_ONLY, broker_address
 from tests.integration.broker.auth.certificates import Authority
+from tests.support.brokers import start_broker
 
 KEYS = {"all": ["submit_tasks", "read_tasks", "work_tasks"], "work": ["work_tasks"], "read": ["read_tasks"]}
 

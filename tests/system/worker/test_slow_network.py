@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from lab.processes import TCP_ONLY, broker_address, start_broker, start_worker
+from lab.processes import TCP_ONLY, broker_address, start_worker
 from lab.slow_proxy import SlowProxies
 from tests.integration.worker.broker_double import WAIT_S, BrokerDouble
 from tests.integration.worker.harness import running_worker, until
+from tests.support.brokers import start_broker
 from tq import Client
 from tq.app.app import App
 from tq.task import PAYLOAD_BYTES_MAX

@@ -3,7 +3,6 @@
 import os
 import re
 import signal
-import socket
 from collections import Counter
 from urllib.request import urlopen
 
@@ -125,8 +124,7 @@ def test_startup_failure_becomes_the_supervisors_exit_code(project):
 
 
 def start_dev(project):
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        project.connect(f"127.0.0.1:{free.getsockname()[1]}")
+    project.connect(project.reserve_address())
     worker = project.start("--dev", env={"TQ_REST_PORT": "0"})
     return worker, wait_for_text(worker, r"INFO .* dashboard at (\S+),")[1]
 

@@ -8,8 +8,9 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
-from lab.processes import Process, broker_address, start_broker, wait_until
+from lab.processes import Process, broker_address, wait_until
 from tests.integration.broker.auth.keyring import hash_of
+from tests.support.brokers import start_broker
 from tq.broker.auth.tls import TlsFiles
 
 RELOAD_SECONDS_MAX = 60.0

@@ -9,11 +9,16 @@ from typing import NamedTuple
 
 import pytest
 
+from lab.processes import broker_address
 from tests.integration.broker.api.serving import WAIT_S
 from tests.integration.broker.auth.api_clients import APIS, Recorder, server_parts
 from tests.integration.broker.auth.certificates import Authority
-from tests.integration.broker.auth.keyring import key, keyring
+from tests.integration.broker.auth.keyring import hash_of, key, keyring
 from tests.integration.broker.auth.test_tls import logged, make_tls
+from tests.support.brokers import start_broker
+from tests.support.paths import ROOT
+from tq import Client
+from tq.client.tls import client_context
 from tq.protocol.connection import Connection, Role
 
 
@@ -130,12 +135,6 @@ async def test_reloaded_client_ca_is_enforced(name: str, ours: Authority, theirs
 def test_secure_sample_config_starts_a_broker(
     ours: Authority, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from lab.processes import broker_address, start_broker
-    from tests.integration.broker.auth.keyring import hash_of
-    from tests.support.paths import ROOT
-    from tq import Client
-    from tq.client.tls import client_context
-
     files, presented = ours.broker(clients=ours), ours.issue("client")
     variables = {
         "TLS_CERT_PATH": files.cert_path,

@@ -24,7 +24,8 @@ from typing import NamedTuple
 import grpc
 import uvloop
 
-from lab.processes import Process, start_broker
+from lab.processes import Process
+from tests.support.brokers import start_broker
 from tq import AsyncClient
 from tq.proto import taskqueue_pb2 as pb
 

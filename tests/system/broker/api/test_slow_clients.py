@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from lab.processes import start_broker
+from tests.support.brokers import start_broker
 from tests.system.broker.api.slow_clients import (
     CALLERS,
     REQUEST_S_MAX,

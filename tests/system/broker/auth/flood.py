@@ -23,8 +23,8 @@ from typing import NamedTuple
 import grpc
 import uvloop
 
-from lab.processes import start_broker
 from tests.integration.broker.auth.keyring import hash_of
+from tests.support.brokers import start_broker
 from tests.system.broker.api.slow_clients import address_of
 from tq import AsyncClient
 from tq.errors import TqError

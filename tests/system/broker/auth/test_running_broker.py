@@ -11,11 +11,12 @@ import grpc
 import httpx
 import pytest
 
-from lab.processes import Process, program, start_broker, start_worker, wait_until
+from lab.processes import Process, program, start_worker, wait_until
 from lab.servers import probe
 from tests.integration.broker.auth.broker_files import TOKENS, reload, running, write_config
 from tests.integration.broker.auth.certificates import Authority, Pair
 from tests.support.admin import Admin
+from tests.support.brokers import start_broker
 from tq import Client
 from tq.client.task import Task
 from tq.client.tls import client_context, context_of_environment

@@ -13,9 +13,10 @@ from pathlib import Path
 import pytest
 
 from lab.ports import ReservedPort
-from lab.processes import broker_address, start_broker
+from lab.processes import broker_address
 from tests.integration.broker.auth.certificates import Authority
 from tests.integration.broker.auth.keyring import hash_of
+from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
 from tq import Client
 from tq.client.tls import client_context

@@ -4,8 +4,9 @@ import os
 
 import pytest
 
-from lab.processes import TCP_ONLY, broker_address, program, start_broker
+from lab.processes import TCP_ONLY, broker_address, program
 from lab.small_disk import small_disk
+from tests.support.brokers import start_broker
 from tests.support.waiting import wait_until
 from tq import BrokerUnavailable, Client
 

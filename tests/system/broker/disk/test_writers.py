@@ -3,16 +3,15 @@
 import os
 import sys
 import time
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 
 import msgpack
 import pytest
 from celery import Celery
 
-from lab.cluster import Brokers
-from lab.network import Direct
-from lab.processes import TCP_ONLY, Process, broker_address, program, start_broker, start_worker
+from lab.processes import TCP_ONLY, Process, broker_address, program, start_worker
 from lab.small_disk import small_disk
+from tests.support.brokers import NAMES, start_broker, start_cluster
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 from tq import BrokerUnavailable, Client, Task
@@ -57,25 +56,17 @@ def has_stopped_leasing(client):
 
 
 def test_large_results_stop_leasing_on_three_nodes_until_a_purge(tmp_path):
-    names = ("n1", "n2", "n3")
     with ExitStack() as stack:
         disks = {
-            name: stack.enter_context(small_disk(tmp_path / f"{name}-disk", 300 * MIB)) for name in names
+            name: stack.enter_context(small_disk(tmp_path / f"{name}-disk", 300 * MIB)) for name in NAMES
         }
-        brokers = Brokers(
+        brokers = start_cluster(
             tmp_path,
-            stack.enter_context(closing(Direct(names))),
-            names,
+            stack,
             data_dir=lambda name: disks[name].path / "data",
             command=lambda name: (*disks[name].enter, program("tq-broker")),
-            election_ms=3000,
         )
-        stack.callback(brokers.close)
-        for name in names:
-            brokers.start(name)
-        brokers.wait_for_leader()
         client = stack.enter_context(Client(brokers.addresses, timeout=60))
-        wait_until(lambda: {member.cluster_version for member in client.cluster().members} >= {3}, every=0.2)
         client.submit_tasks([call("produce", 1_000_000) for _ in range(300)])
         stack.enter_context(start_writers(tmp_path, brokers.addresses, 300))
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
-from lab.ports import ReservedPort
+from lab.network import Direct
 from tests.integration.broker.replication.live import until
 from tests.integration.broker.replication.transports import RecordingCallbacks, transport
+from tests.support.brokers import NAMES, start_cluster
 from tests.support.logged import Logged, logged
-from tests.system.broker.replication.brokers import Brokers
 from tq import Client
 from tq.broker.replication.cluster.member import ConfiguredAddresses, initial_configuration
 from tq.broker.replication.raft.membership import Configuration
@@ -61,31 +61,32 @@ def test_difference_between_file_and_cluster_is_logged_once_with_its_remedy() ->
 
 def test_cluster_whose_nodes_have_all_moved_comes_up_again(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        brokers = Brokers(tmp_path, stack)
-        leader = brokers.leader()
+        network = stack.enter_context(closing(Direct(NAMES, rest=True)))
+        brokers = start_cluster(tmp_path, stack, network=network)
+        leader = brokers.wait_for_leader()
         mistake = {"node_id": leader, "address": NOWHERE}
         assert brokers.ask(leader, "POST", "/cluster/nodes", mistake)[0] == 400
         mistake = {"node_id": brokers.followers()[0], "address": NOWHERE}
         assert brokers.ask(leader, "POST", "/cluster/nodes", mistake)[0] == 400
         # Once this is answered, the log names the nodes, and the files do not count any more.
-        known = {"node_id": leader, "address": brokers.raft(leader)}
+        known = {"node_id": leader, "address": brokers.raft_address(leader)}
         assert brokers.ask(leader, "POST", "/cluster/nodes", known)[0] == 200
         with Client(brokers.addresses) as client:
             task_id = client.submit_task("echo", b"kept")
-        for name in brokers.running:
+        for name in brokers.processes:
             brokers.kill(name)
-        for name in brokers.running:
-            brokers.move(name, stack.enter_context(ReservedPort()).number)
-        for name in list(brokers.running):
+        for name in brokers.processes:
+            network.move(name)
+        for name in NAMES:
             brokers.start(name)
-        leader = brokers.leader()
-        for broker in brokers.running.values():
+        leader = brokers.wait_for_leader()
+        for broker in brokers.processes.values():
             broker.wait_for_event("address_differs")
         with Client(brokers.addresses) as client:
             assert client.get_task(task_id).status == "pending"
-        for name in brokers.running:
-            moved = {"node_id": name, "address": brokers.raft(name)}
+        for name in brokers.processes:
+            moved = {"node_id": name, "address": brokers.raft_address(name)}
             assert brokers.ask(leader, "POST", "/cluster/nodes", moved)[0] == 200
         assert {each["address"] for each in brokers.members(leader).values()} == {
-            brokers.raft(name) for name in brokers.running
+            brokers.raft_address(name) for name in brokers.processes
         }

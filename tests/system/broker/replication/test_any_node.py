@@ -12,8 +12,10 @@ from urllib.request import urlopen
 import grpc
 import pytest
 
+from lab.cluster import Brokers
 from lab.processes import start_worker, wait_until
-from tests.system.broker.replication.brokers import ANSWER_SECONDS, Brokers
+from tests.support.brokers import start_cluster
+from tests.support.waiting import DEADLINE_S
 from tq.ids import new_id, to_text
 from tq.proto import stackduck_pb2 as sd
 from tq.proto import taskqueue_pb2 as pb
@@ -26,19 +28,18 @@ TASK = {"task_type": "echo", "payload": "aGk=", "queue": "nobody"}
 @pytest.fixture(scope="module")
 def brokers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Brokers]:
     with ExitStack() as stack:
-        cluster = Brokers(tmp_path_factory.mktemp("cluster"), stack, grpc=True)
-        cluster.leader()
+        cluster = start_cluster(tmp_path_factory.mktemp("cluster"), stack, grpc=True)
         yield cluster
 
 
 def test_rest_writes_and_reads_are_answered_alike_by_every_node(brokers: Brokers) -> None:
-    leader, follower = brokers.leader(), brokers.followers()[0]
-    for number, name in enumerate(brokers.running):
+    leader, follower = brokers.wait_for_leader(), brokers.followers()[0]
+    for number, name in enumerate(brokers.processes):
         task_id = to_text(new_id())
         status, made = brokers.ask(name, "POST", "/tasks", {**TASK, "task_id": task_id})
         assert (status, made["task_id"]) == (201, task_id)
         assert brokers.ask(name, "POST", "/tasks", {**TASK, "task_id": task_id})[0] == 200
-        for other in brokers.running:
+        for other in brokers.processes:
             assert brokers.ask(other, "GET", f"/tasks/{task_id}")[1]["status"] == "pending"
             assert brokers.ask(other, "GET", "/stats")[1]["pending_count"] == number + 1
     assert brokers.ask(follower, "DELETE", f"/tasks/{task_id}")[0] == 204
@@ -49,7 +50,7 @@ def test_rest_writes_and_reads_are_answered_alike_by_every_node(brokers: Brokers
 
 @pytest.mark.parametrize("consistency", ["local", "leader", "linearizable"])
 def test_every_consistency_is_served_by_every_node(brokers: Brokers, consistency: str) -> None:
-    leader, follower = brokers.leader(), brokers.followers()[0]
+    leader, follower = brokers.wait_for_leader(), brokers.followers()[0]
     _, made = brokers.ask(leader, "POST", "/tasks", {**TASK, "queue": f"q-{consistency}"})
 
     def seen(name: str) -> bool:
@@ -59,7 +60,7 @@ def test_every_consistency_is_served_by_every_node(brokers: Brokers, consistency
     assert seen(leader)
     if consistency == "local":
         # What the follower has not applied yet it does not know; that comes with the next heartbeat.
-        wait_until(lambda: seen(follower) or None, ANSWER_SECONDS, what=lambda: "the follower applies it")
+        wait_until(lambda: seen(follower) or None, DEADLINE_S, what=lambda: "the follower applies it")
     else:
         assert seen(follower)
     assert brokers.ask(follower, "GET", f"/stats?consistency={consistency}")[0] == 200
@@ -69,28 +70,28 @@ def test_every_consistency_is_served_by_every_node(brokers: Brokers, consistency
 def test_every_node_shows_its_raft_metrics_and_the_leader_how_far_the_others_are(brokers: Brokers) -> None:
     def in_one_term() -> dict[str, dict[str, str]] | None:
         """What they all show; None while they elect, as nodes of a busy machine may any time."""
-        found = {name: raft_metrics(brokers, name) for name in brokers.running}
+        found = {name: raft_metrics(brokers, name) for name in brokers.processes}
         terms = {values["tq_raft_term"] for values in found.values()}
         return found if len(terms) == 1 and leading(found) else None
 
     def leading(found: dict[str, dict[str, str]]) -> list[str]:
         return [name for name, values in found.items() if float(values["tq_raft_leader"])]
 
-    found = wait_until(in_one_term, ANSWER_SECONDS, what=lambda: "one term with a leader")
+    found = wait_until(in_one_term, DEADLINE_S, what=lambda: "one term with a leader")
     (leader,) = leading(found)
     for name, values in found.items():
         assert float(values["tq_raft_term"]) >= 1
         assert float(values["tq_raft_commit_index"]) >= 1
         lags = {key for key in values if key.startswith("tq_raft_follower_lag_entries")}
         others = {
-            f'tq_raft_follower_lag_entries{{node="{each}"}}' for each in brokers.running if each != leader
+            f'tq_raft_follower_lag_entries{{node="{each}"}}' for each in brokers.processes if each != leader
         }
         assert lags == (others if name == leader else set())
 
 
 def raft_metrics(brokers: Brokers, name: str) -> dict[str, str]:
     """Sample, labels included -> value."""
-    with urlopen(f"http://{brokers.api_address(name, 'rest')}/metrics", timeout=ANSWER_SECONDS) as answer:  # noqa: S310
+    with urlopen(f"http://{brokers.api_address(name, 'rest')}/metrics", timeout=DEADLINE_S) as answer:  # noqa: S310
         page = answer.read().decode()
     return dict(re.findall(r"^(tq_raft_\w+(?:{[^}]*})?) (\S+)$", page, re.MULTILINE))
 
@@ -138,7 +139,7 @@ def test_grpc_worker_at_a_follower_gets_its_tasks_and_ends_them(brokers: Brokers
 
 
 def test_grpc_updates_at_a_follower_tell_what_happens_through_the_leader(brokers: Brokers) -> None:
-    leader, follower = brokers.leader(), brokers.followers()[0]
+    leader, follower = brokers.wait_for_leader(), brokers.followers()[0]
     task_id = brokers.ask(leader, "POST", "/tasks", TASK)[1]["task_id"]
     with grpc.insecure_channel(brokers.api_address(follower, "grpc")) as channel:
         stream = TaskQueueStub(channel).StreamTaskUpdates(
@@ -169,7 +170,7 @@ def test_stackducks_calls_at_a_follower_enqueue_dequeue_and_complete(brokers: Br
 def test_waits_and_writes_at_a_follower_live_through_the_death_of_the_leader(
     brokers: Brokers, tmp_path: Path
 ) -> None:
-    leader, (first, second) = brokers.leader(), brokers.followers()
+    leader, (first, second) = brokers.wait_for_leader(), brokers.followers()
     _, made = brokers.ask(first, "POST", "/tasks", {"task_type": "echo", "payload": "aGk="})
     found: list[object] = []
     waiter = threading.Thread(
@@ -199,7 +200,7 @@ def test_local_wait_finds_a_task_that_is_still_on_its_way_to_the_follower(broker
         return str(brokers.ask(follower, "POST", "/tasks", {**TASK, "queue": "late"})[1]["task_id"])
 
     with grpc.insecure_channel(brokers.api_address(follower, "grpc")) as channel:
-        grpc.channel_ready_future(channel).result(ANSWER_SECONDS)
+        grpc.channel_ready_future(channel).result(DEADLINE_S)
         assert brokers.ask(follower, "GET", f"/tasks/{submitted()}?consistency=local&wait=3")[0] == 200
         asked = pb.GetTaskStatusRequest(task_id=submitted(), wait_seconds=3, consistency=pb.CONSISTENCY_LOCAL)
         assert TaskQueueStub(channel).GetTaskStatus(asked).status == pb.TASK_STATUS_PENDING
@@ -208,24 +209,24 @@ def test_local_wait_finds_a_task_that_is_still_on_its_way_to_the_follower(broker
 def test_node_that_hears_no_leader_says_that_it_is_degraded_and_still_shows_what_it_has(
     brokers: Brokers,
 ) -> None:
-    leader, (first, second) = brokers.leader(), brokers.followers()
+    leader, (first, second) = brokers.wait_for_leader(), brokers.followers()
     _, made = brokers.ask(leader, "POST", "/tasks", {**TASK, "queue": "alone"})
     path = f"/tasks/{made['task_id']}?consistency=local"
     wait_until(
         lambda: brokers.ask(second, "GET", path)[0] == 200 or None,
-        ANSWER_SECONDS,
+        DEADLINE_S,
         what=lambda: "it is applied",
     )
     wait_until(
-        lambda: brokers.ask(second, "GET", "/health")[1]["leader"] == brokers.leader() or None,
-        ANSWER_SECONDS,
+        lambda: brokers.ask(second, "GET", "/health")[1]["leader"] == brokers.wait_for_leader() or None,
+        DEADLINE_S,
         what=lambda: "who leads",
     )
     brokers.kill(leader)
     brokers.kill(first)
     health = wait_until(
         lambda: (now := brokers.ask(second, "GET", "/health"))[0] == 503 and now[1] or None,
-        ANSWER_SECONDS,
+        DEADLINE_S,
         what=lambda: "degraded",
     )
     assert (health["status"], health["leader"]) == ("degraded", None)

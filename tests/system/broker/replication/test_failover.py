@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import os
-import signal
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from lab.processes import Process, start_worker, wait_until
+from tests.support.brokers import start_cluster
 from tests.support.paths import ROOT
-from tests.system.broker.replication.brokers import Brokers
 from tests.system.broker.replication.slow_tasks import VARIABLE
 from tq import Client, Task
 
@@ -27,11 +25,10 @@ def test_running_tasks_are_not_restarted_by_transfer_pause_or_death_of_the_leade
     began = tmp_path / "began"
     began.touch()
     with ExitStack() as stack:
-        brokers = Brokers(tmp_path, stack)
+        brokers = start_cluster(tmp_path, stack)
         client = stack.enter_context(Client(brokers.addresses))
         arguments = ("tests.system.broker.replication.slow_tasks:app", "--concurrency", str(2 * COUNT))
-        root = ROOT
-        worker = stack.enter_context(start_worker(tmp_path, brokers.addresses, *arguments, python_path=root))
+        worker = stack.enter_context(start_worker(tmp_path, brokers.addresses, *arguments, python_path=ROOT))
         ids = client.submit_tasks([Task("slow", payload, timeout=120) for payload in payloads])
         wait_until(
             lambda: len(began.read_bytes().splitlines()) == COUNT or None, SECONDS, what=worker.log_tail
@@ -39,16 +36,16 @@ def test_running_tasks_are_not_restarted_by_transfer_pause_or_death_of_the_leade
 
         second = brokers.followers()[0]
         assert brokers.ask(second, "POST", "/cluster/transfer", {"node_id": second})[1]["leader"] == second
-        until_served_by(worker, brokers.tcp(second))
+        until_served_by(worker, brokers.address(second))
 
-        os.kill(brokers.running[second].pid, signal.SIGSTOP)
-        third = another_leader(brokers, second)
-        until_served_by(worker, brokers.tcp(third))
-        os.kill(brokers.running[second].pid, signal.SIGCONT)
-        brokers.until_role(third, second, "follower")
+        brokers.pause(second)
+        third = brokers.wait_for_leader()
+        until_served_by(worker, brokers.address(third))
+        brokers.resume(second)
+        brokers.wait_for_role(third, second, "follower")
 
         brokers.kill(third)
-        until_served_by(worker, brokers.tcp(another_leader(brokers, third)))
+        until_served_by(worker, brokers.address(brokers.wait_for_leader()))
         (tmp_path / "go").touch()
         assert client.wait_for_results(ids, timeout=SECONDS) == payloads
         assert sorted(began.read_bytes().splitlines()) == payloads
@@ -64,11 +61,3 @@ def until_served_by(worker: Process, address: str) -> None:
         return (bool(found) and found[-1]["address"] == address) or None
 
     wait_until(is_there, SECONDS, what=worker.log_tail)
-
-
-def another_leader(brokers: Brokers, than: str) -> str:
-    def leads() -> str | None:
-        name = brokers.leader()
-        return name if name != than else None
-
-    return wait_until(leads, SECONDS, what=lambda: f"another leader than {than}")

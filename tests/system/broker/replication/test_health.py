@@ -1,7 +1,6 @@
 """What the probes and `tq-admin` report while nodes are missing."""
 
 import json
-import signal
 from contextlib import ExitStack
 
 import grpc
@@ -10,8 +9,8 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from tests.support.admin import Admin
-from tests.support.waiting import wait_until
-from tests.system.broker.replication.brokers import ANSWER_SECONDS, Brokers
+from tests.support.brokers import start_cluster
+from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Client, Task
 
 SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
@@ -20,12 +19,12 @@ SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.Health
 @pytest.fixture(scope="module")
 def running(tmp_path_factory):
     with ExitStack() as stack:
-        yield Brokers(tmp_path_factory.mktemp("health"), stack, grpc=True)
+        yield start_cluster(tmp_path_factory.mktemp("health"), stack, grpc=True)
 
 
 @pytest.fixture
 def brokers(running):
-    for name, broker in running.running.items():
+    for name, broker in running.processes.items():
         if not broker.is_running:
             running.start(name)
     settled = Admin(running.addresses).document("cluster-status", "--wait")
@@ -34,22 +33,22 @@ def brokers(running):
 
 
 def probe(brokers, name, path):
-    return httpx.get(f"http://{brokers.api_address(name, 'rest')}{path}", timeout=ANSWER_SECONDS).status_code
+    return httpx.get(f"http://{brokers.api_address(name, 'rest')}{path}", timeout=DEADLINE_S).status_code
 
 
 def test_only_the_leader_passes_the_leader_probe(brokers):
     def is_exact():
-        passing = [name for name in brokers.running if probe(brokers, name, "/leaderz") == 200]
-        return passing == [brokers.leader()]
+        passing = [name for name in brokers.processes if probe(brokers, name, "/leaderz") == 200]
+        return passing == [brokers.wait_for_leader()]
 
-    wait_until(is_exact, ANSWER_SECONDS, every=0.1)
+    wait_until(is_exact, DEADLINE_S, every=0.1)
 
 
 @pytest.mark.parametrize("is_hung", [False, True], ids=["killed", "hung"])
 def test_a_missing_node_is_named_while_health_stays_200(brokers, is_hung):
     other, missing = brokers.followers()
     if is_hung:
-        brokers.running[missing].send(signal.SIGSTOP)
+        brokers.pause(missing)
     else:
         brokers.kill(missing)
     problem = f"node {missing} is unreachable; 2 of 3 voters are up and a quorum needs 2"
@@ -58,9 +57,9 @@ def test_a_missing_node_is_named_while_health_stays_200(brokers, is_hung):
         code, health = brokers.ask(name, "GET", "/health")
         return (code, health["status"], health["problems"]) == (200, "degraded", [problem])
 
-    wait_until(lambda: is_named_by(brokers.leader()) and is_named_by(other), ANSWER_SECONDS, every=0.1)
+    wait_until(lambda: is_named_by(brokers.wait_for_leader()) and is_named_by(other), DEADLINE_S, every=0.1)
     brokers.kill(missing)
-    admin = Admin(brokers.tcp(other))
+    admin = Admin(brokers.address(other))
     health = admin.run("health")
     assert (health.exit_code, problem in health.out) == (0, True)
     assert admin.run("health", "--strict").exit_code == 1
@@ -73,27 +72,27 @@ def test_a_missing_node_is_named_while_health_stays_200(brokers, is_hung):
 def test_restarted_node_is_ready_only_once_it_has_caught_up(brokers):
     behind, _ = brokers.followers()
     brokers.kill(behind)
-    with Client(brokers.tcp(brokers.leader()), timeout=ANSWER_SECONDS) as client:
+    with Client(brokers.address(brokers.wait_for_leader()), timeout=DEADLINE_S) as client:
         for _ in range(20):
             client.submit_tasks([Task("noop")] * 1_000)
     brokers.restart(behind)
 
-    with Client(brokers.tcp(behind)) as local:
-        health = wait_until(lambda: (found := local.health()).is_ready and found, ANSWER_SECONDS)
+    with Client(brokers.address(behind)) as local:
+        health = wait_until(lambda: (found := local.health()).is_ready and found, DEADLINE_S)
 
     assert health.pending_tasks == 20_000
     assert probe(brokers, behind, "/readyz") == 200
 
 
 def test_grpc_health_follows_the_quorum(brokers):
-    last, *others = brokers.running
+    last, *others = brokers.processes
     with grpc.insecure_channel(brokers.api_address(last, "grpc")) as channel:
         stub = health_pb2_grpc.HealthStub(channel)
 
         def check(service):
-            return stub.Check(health_pb2.HealthCheckRequest(service=service), timeout=ANSWER_SECONDS).status
+            return stub.Check(health_pb2.HealthCheckRequest(service=service), timeout=DEADLINE_S).status
 
-        watch = stub.Watch(health_pb2.HealthCheckRequest(), timeout=3 * ANSWER_SECONDS)
+        watch = stub.Watch(health_pb2.HealthCheckRequest(), timeout=DEADLINE_S)
         statuses = (each.status for each in watch)
         assert SERVING in statuses
         for name in others:

@@ -2,10 +2,9 @@
 
 from contextlib import ExitStack, suppress
 
+from tests.support.brokers import NAMES, start_cluster
 from tests.support.waiting import wait_until
-from tests.system.broker.replication.brokers import NAMES, Brokers
 from tq import Client
-from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.offline.digests import digest_directory
 from tq.broker.offline.verify import verify_directory
 from tq.errors import OutcomeUnknown
@@ -17,19 +16,14 @@ PARTS = 300
 
 def test_writes_watches_and_subscriptions_survive_the_leaders_death(tmp_path):
     with ExitStack() as stack:
-        brokers = Brokers(tmp_path, stack)
+        brokers = start_cluster(tmp_path, stack)
         client = stack.enter_context(Client(brokers.addresses, timeout=SECONDS))
-        wait_until(
-            lambda: {each.cluster_version for each in client.cluster().members} == {SUPPORTED_VERSION},
-            SECONDS,
-            every=0.1,
-        )
         seen, heard = {}, []
         client.kv.put("gone", b"soon")
         client.kv.watch(["parts", "gone", "brief"], lambda change: seen.update({change[:2]: change.value}))
         client.topics.subscribe("news", heard.append)
         client.kv.put("brief", b"", ttl=1)
-        leader = brokers.leader()
+        leader = brokers.wait_for_leader()
 
         puts = [client.kv.put_nowait("parts", b"%d" % n, field=str(n), seal=True) for n in range(PARTS)]
         puts[20].result(SECONDS)
@@ -53,14 +47,14 @@ def test_writes_watches_and_subscriptions_survive_the_leaders_death(tmp_path):
         brokers.restart(leader)
         client.kv.put("last", b"")
         for name in NAMES:
-            with Client(brokers.tcp(name), timeout=SECONDS) as local:
+            with Client(brokers.address(name), timeout=SECONDS) as local:
                 read = KvGet(("parts", "last"), limit=0, consistency=LOCAL)
                 wait_until(
                     lambda local=local, read=read: local.call(read).field_counts == (PARTS, 1), SECONDS
                 )
         client.close()
-        for broker in brokers.running.values():
+        for broker in brokers.processes.values():
             broker.stop()
 
-        assert len({digest_directory(brokers.data(name)).tables["extra"] for name in NAMES}) == 1
-        assert verify_directory(brokers.data(leader), lambda *_: None).damage == ()
+        assert len({digest_directory(brokers.data_dir(name)).tables["extra"] for name in NAMES}) == 1
+        assert verify_directory(brokers.data_dir(leader), lambda *_: None).damage == ()

@@ -8,9 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from lab.cluster import Brokers
 from lab.processes import ProcessFailed, wait_until
 from tests.support.admin import Admin
-from tests.system.broker.replication.brokers import ANSWER_SECONDS, Brokers
+from tests.support.brokers import start_cluster
+from tests.support.waiting import DEADLINE_S
 from tq import Client
 
 
@@ -27,7 +29,7 @@ def until_held(brokers: Brokers, name: str, task_id: str) -> None:
     """Return once this node's own state has the task."""
     wait_until(
         lambda: brokers.ask(name, "GET", f"/tasks/{task_id}?consistency=local")[0] == 200,
-        ANSWER_SECONDS,
+        DEADLINE_S,
         what=lambda: f"the task at {name}",
     )
 
@@ -36,20 +38,20 @@ def test_wiped_majority_forms_no_cluster_and_is_restored_from_the_survivor(
     tmp_path: Path,
 ) -> None:
     with ExitStack() as stack:
-        brokers = Brokers(tmp_path, stack)
+        brokers = start_cluster(tmp_path, stack)
         with Client(brokers.addresses) as client:
             task_id = client.submit_task("echo", b"kept")
-        keeper, *wiped = brokers.running
+        keeper, *wiped = brokers.processes
         # A node that was never heard of may lose its disk: it has promised nothing, and helps to elect.
-        for name in brokers.running:
+        for name in brokers.processes:
             until_held(brokers, name, task_id)
         for name in wiped:
             brokers.kill(name)
-            shutil.rmtree(brokers.data(name))
+            shutil.rmtree(brokers.data_dir(name))
         for name in wiped:
             brokers.start(name)
         for name in wiped:
-            brokers.running[name].wait_for_event("refused_by_peer")
+            brokers.processes[name].wait_for_event("refused_by_peer")
             assert f"{keeper} refuses this node" in problems(brokers, name)
         status, refusal = brokers.ask(wiped[0], "POST", "/tasks", {"task_type": "echo"})
         assert (status, "no leader is elected" in refusal["error"]) == (503, True)
@@ -57,15 +59,17 @@ def test_wiped_majority_forms_no_cluster_and_is_restored_from_the_survivor(
 
         # The way back: a copy of what is left, made where it is, for every node to begin with.
         copy = tmp_path / "copy"
-        assert Admin(brokers.tcp(keeper)).run("backup", str(copy)).exit_code == 0
+        assert Admin(brokers.address(keeper)).run("backup", str(copy)).exit_code == 0
         for name in (keeper, *wiped):
             brokers.kill(name)
-            shutil.rmtree(brokers.data(name))
-            restored = Admin().run("restore", str(copy), "--data-dir", str(brokers.data(name)), "--cluster")
+            shutil.rmtree(brokers.data_dir(name))
+            restored = Admin().run(
+                "restore", str(copy), "--data-dir", str(brokers.data_dir(name)), "--cluster"
+            )
             assert restored.exit_code == 0, restored.errors
         for name in (keeper, *wiped):
             brokers.start(name)
-        brokers.leader()
+        brokers.wait_for_leader()
         with Client(brokers.addresses) as client:
             client.submit_task("echo", b"goes on")
             assert client.get_task(task_id).status == "pending"
@@ -73,21 +77,20 @@ def test_wiped_majority_forms_no_cluster_and_is_restored_from_the_survivor(
 
 def test_unknown_node_reports_how_to_add_it_and_then_joins(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        brokers = Brokers(tmp_path, stack, names=("n1", "n2", "n3", "n4"))
-        brokers.leader()
+        brokers = start_cluster(tmp_path, stack, names=("n1", "n2", "n3", "n4"))
         broker = brokers.start("n4")
         broker.wait_for_event("refused_by_peer")
         assert "tq-admin add-node n4" in problems(brokers, "n4")
-        new = {"node_id": "n4", "address": brokers.raft("n4")}
+        new = {"node_id": "n4", "address": brokers.raft_address("n4")}
         assert brokers.ask("n1", "POST", "/cluster/nodes", new)[0] == 200
-        brokers.until_role("n4", "n4", "follower", "leader")
-        wait_until(lambda: not problems(brokers, "n4"), ANSWER_SECONDS, what=lambda: problems(brokers, "n4"))
+        brokers.wait_for_role("n4", "n4", "follower", "leader")
+        wait_until(lambda: not problems(brokers, "n4"), DEADLINE_S, what=lambda: problems(brokers, "n4"))
 
 
 def test_node_whose_record_of_its_peers_is_corrupt_takes_them_from_the_log(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        brokers = Brokers(tmp_path, stack)
-        record = brokers.data("n1") / "peers.json"
+        brokers = start_cluster(tmp_path, stack)
+        record = brokers.data_dir("n1") / "peers.json"
 
         def starts() -> bool:
             """Until the log records every disk, the node exits and keeps its data."""
@@ -97,23 +100,23 @@ def test_node_whose_record_of_its_peers_is_corrupt_takes_them_from_the_log(tmp_p
             with suppress(ProcessFailed):
                 brokers.restart("n1")
                 return True
-            assert "peers.json is corrupt; verify" in brokers.running["n1"].log_tail()
+            assert "peers.json is corrupt; verify" in brokers.processes["n1"].log_tail()
             record.unlink()
             brokers.restart("n1")
             return False
 
-        wait_until(starts, ANSWER_SECONDS, what=lambda: "a log that names the disks")
-        brokers.running["n1"].wait_for_event("peers_forgotten")
-        assert not list(brokers.data("n1").glob("damaged-*"))
+        wait_until(starts, DEADLINE_S, what=lambda: "a log that names the disks")
+        brokers.processes["n1"].wait_for_event("peers_forgotten")
+        assert not list(brokers.data_dir("n1").glob("damaged-*"))
         until_held(brokers, "n1", submitted(brokers))
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_without_a_majority_it_is_said_who_is_missing(tmp_path: Path, role: str) -> None:
     with ExitStack() as stack:
-        brokers = Brokers(tmp_path, stack)
-        left = brokers.leader() if role == "leader" else brokers.followers()[0]
-        gone = [name for name in brokers.running if name != left]
+        brokers = start_cluster(tmp_path, stack)
+        left = brokers.wait_for_leader() if role == "leader" else brokers.followers()[0]
+        gone = [name for name in brokers.processes if name != left]
         for name in gone:
             brokers.kill(name)
         missing = f"{', '.join(gone)} cannot be reached, and 2 of the 3 voters must be up"

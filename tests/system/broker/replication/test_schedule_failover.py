@@ -3,10 +3,9 @@
 from contextlib import ExitStack
 from datetime import timedelta
 
+from tests.support.brokers import start_cluster
 from tests.support.waiting import wait_until
-from tests.system.broker.replication.brokers import Brokers
 from tq import Client, Task
-from tq.broker.machine.versions import SUPPORTED_VERSION
 
 SECONDS = 90
 SCHEDULES, DUE_TIMES, KILLS = 50, 20, 3
@@ -14,13 +13,8 @@ SCHEDULES, DUE_TIMES, KILLS = 50, 20, 3
 
 def test_1000_due_times_give_1000_tasks_across_leader_kills(tmp_path):
     with ExitStack() as stack:
-        brokers = Brokers(tmp_path, stack)
+        brokers = start_cluster(tmp_path, stack)
         client = stack.enter_context(Client(brokers.addresses, timeout=SECONDS))
-        wait_until(
-            lambda: {each.cluster_version for each in client.cluster().members} == {SUPPORTED_VERSION},
-            SECONDS,
-            every=0.1,
-        )
         names = [f"s{number}" for number in range(SCHEDULES)]
         for name in names:
             client.schedules.set(name, Task(name), every="1s", missed="all")
@@ -29,7 +23,7 @@ def test_1000_due_times_give_1000_tasks_across_leader_kills(tmp_path):
         for _ in range(KILLS):
             count = client.list_tasks(limit=1).total
             wait_until(lambda count=count: client.list_tasks(limit=1).total > count, SECONDS, every=0.02)
-            leader = brokers.leader()
+            leader = brokers.wait_for_leader()
             brokers.kill(leader)
             brokers.restart(leader)
 

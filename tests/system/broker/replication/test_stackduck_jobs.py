@@ -9,8 +9,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from lab.processes import wait_until
-from tests.system.broker.replication.brokers import ANSWER_SECONDS, Brokers
+from tests.support.brokers import start_cluster
+from tests.support.waiting import DEADLINE_S
 from tq.proto import stackduck_pb2 as sd
 from tq.proto.stackduck_pb2_grpc import StackDuckServiceStub
 
@@ -22,17 +22,17 @@ class Holder:
         self.duck = StackDuckServiceStub(channel)
         self._name = name
         self._stream: Iterator[sd.JobMessage] = self.duck.ConsumeJobs(
-            sd.ConsumeJobsRequest(worker_id=name, job_types=[f"stream-{name}"]), timeout=ANSWER_SECONDS
+            sd.ConsumeJobsRequest(worker_id=name, job_types=[f"stream-{name}"]), timeout=DEADLINE_S
         )
         self.good, self.bad, self.streamed = self.dequeue_new(), self.dequeue_new(), self.consume_new()
 
     def _enqueue(self, job_type: str, max_retries: int = 2) -> str:
         request = sd.EnqueueJobRequest(job_type=job_type, payload="{}", delay=600, max_retries=max_retries)
-        return str(self.duck.EnqueueJob(request, timeout=ANSWER_SECONDS).job_id)
+        return str(self.duck.EnqueueJob(request, timeout=DEADLINE_S).job_id)
 
     def dequeue_new(self, max_retries: int = 2) -> str:
         job_id = self._enqueue(self._name, max_retries)
-        taken = self.duck.DequeueJob(sd.DequeueJobRequest(queue_name=self._name), timeout=ANSWER_SECONDS)
+        taken = self.duck.DequeueJob(sd.DequeueJobRequest(queue_name=self._name), timeout=DEADLINE_S)
         assert taken.job.id == job_id
         return job_id
 
@@ -42,22 +42,22 @@ class Holder:
         return job_id
 
     def complete(self, job_id: str) -> None:
-        assert self.duck.CompleteJob(sd.CompleteJobRequest(job_id=job_id), timeout=ANSWER_SECONDS).success
+        assert self.duck.CompleteJob(sd.CompleteJobRequest(job_id=job_id), timeout=DEADLINE_S).success
 
     def fail(self, job_id: str) -> None:
         request = sd.FailJobRequest(job_id=job_id, error_message="no")
-        assert self.duck.FailJob(request, timeout=ANSWER_SECONDS).success
+        assert self.duck.FailJob(request, timeout=DEADLINE_S).success
 
     def retry(self, job_id: str) -> None:
         request = sd.RetryJobRequest(job_id=job_id, error_message="no")
-        assert self.duck.RetryJob(request, timeout=ANSWER_SECONDS).success
+        assert self.duck.RetryJob(request, timeout=DEADLINE_S).success
 
 
 @pytest.mark.parametrize("change", ["transfer", "kill"])
 def test_jobs_and_streams_live_through_a_change_of_leader(tmp_path: Path, change: str) -> None:
     with ExitStack() as stack:
-        brokers = Brokers(tmp_path, stack, grpc=True)
-        leader, followers = brokers.leader(), brokers.followers()
+        brokers = start_cluster(tmp_path, stack, grpc=True)
+        leader, followers = brokers.wait_for_leader(), brokers.followers()
         holders = [
             Holder(stack.enter_context(grpc.insecure_channel(brokers.api_address(name, "grpc"))), name)
             for name in (followers if change == "kill" else [leader, *followers])
@@ -65,13 +65,8 @@ def test_jobs_and_streams_live_through_a_change_of_leader(tmp_path: Path, change
         if change == "kill":
             brokers.kill(leader)
         else:
-
-            def has_moved() -> bool:
-                """On a busy machine it may be told to ask again."""
-                brokers.ask(leader, "POST", "/cluster/transfer", {"node_id": followers[0]})
-                return brokers.leader() != leader
-
-            wait_until(has_moved, ANSWER_SECONDS, what=lambda: "a successor")
+            _, cluster = brokers.ask(leader, "POST", "/cluster/transfer", {"node_id": followers[0]})
+            assert cluster["leader"] == followers[0]
 
         def shown(job_id: str) -> tuple[bool, int, int]:
             task = brokers.ask(followers[0], "GET", f"/tasks/{job_id}")[1]
@@ -89,11 +84,10 @@ def test_jobs_and_streams_live_through_a_change_of_leader(tmp_path: Path, change
 
 def test_job_is_ended_at_any_node(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        brokers = Brokers(tmp_path, stack, grpc=True)
-        brokers.leader()
+        brokers = start_cluster(tmp_path, stack, grpc=True)
         holders = [
             Holder(stack.enter_context(grpc.insecure_channel(brokers.api_address(name, "grpc"))), name)
-            for name in brokers.running
+            for name in brokers.processes
         ]
 
         def shown(job_id: str) -> tuple[str, int, list[str | None]]:

@@ -7,10 +7,9 @@ from contextlib import ExitStack
 import httpx
 
 from lab.processes import start_worker
+from tests.support.brokers import start_cluster
 from tests.support.waiting import wait_until
-from tests.system.broker.replication.brokers import Brokers
 from tq import App
-from tq.broker.machine.versions import SUPPORTED_VERSION
 
 SECONDS = 90
 JOBS = """
@@ -39,13 +38,9 @@ def test_a_failover_loses_and_repeats_nothing(tmp_path):
     (tmp_path / "jobs.py").write_text(JOBS)
     with ExitStack() as stack:
         pool = stack.enter_context(ThreadPoolExecutor(1))
-        brokers = Brokers(tmp_path, stack)
+        brokers = start_cluster(tmp_path, stack)
         app = App(brokers.addresses)
         stack.callback(app.close)
-        members = app.client.cluster
-        wait_until(
-            lambda: {each.cluster_version for each in members().members} == {SUPPORTED_VERSION}, SECONDS
-        )
         stack.enter_context(start_worker(tmp_path, brokers.addresses, "jobs:app", python_path=tmp_path))
         handle = app.handle(app.client.submit_task("jobs.count"))
         follower = brokers.api_address(brokers.followers()[0], "rest")
@@ -55,7 +50,7 @@ def test_a_failover_loses_and_repeats_nothing(tmp_path):
         for value in handle.stream(2 * SECONDS):
             seen.append(value)
             if value == 100:
-                brokers.kill(brokers.leader())
+                brokers.kill(brokers.wait_for_leader())
                 wait_until(lambda: handle.progress().text == "counting", SECONDS)
             if value == 300:
                 (tmp_path / "enough").touch()

@@ -9,10 +9,11 @@ from threading import Event
 
 import pytest
 
+from lab.cluster import Brokers
 from lab.processes import start_worker
+from tests.support.brokers import NAMES, define_cluster, start_cluster
 from tests.support.release import RELEASES, extract_release
 from tests.support.waiting import wait_until
-from tests.system.broker.replication.brokers import NAMES, Brokers
 from tq import Client, Task
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.errors import Unsupported
@@ -58,9 +59,8 @@ def steady_load(brokers: Brokers) -> Iterator[dict[str, bytes]]:
 
 def replace(brokers: Brokers, name: str, command: Sequence[str]) -> None:
     """Restart a node with another program, and make it the leader once it has caught up."""
-    brokers.running[name].stop()
-    brokers.commands[name] = command
-    brokers.restart(name)
+    brokers.stop(name)
+    brokers.restart(name, command)
     wait_until(
         lambda: brokers.ask(name, "POST", "/cluster/transfer", {"node_id": name})[1].get("leader") == name,
         SECONDS,
@@ -71,7 +71,7 @@ def replace(brokers: Brokers, name: str, command: Sequence[str]) -> None:
 def logged(brokers: Brokers, event: str) -> set[str]:
     return {
         name
-        for name, broker in brokers.running.items()
+        for name, broker in brokers.processes.items()
         if any(line.get("event") == event for line in broker.events())
     }
 
@@ -82,7 +82,11 @@ def test_rolling_upgrade_under_load_with_a_hold_and_a_rollback(release: str, tmp
     old_version = CLUSTER_VERSIONS[release]
     held = (*CURRENT, "--max-cluster-version", str(old_version))
     with ExitStack() as stack:
-        brokers = Brokers(tmp_path, stack, commands=dict.fromkeys(NAMES, old))
+        # 0.1.0 has no cluster version to wait for.
+        brokers = define_cluster(tmp_path, stack)
+        for name in NAMES:
+            brokers.start(name, old)
+        brokers.wait_for_leader()
         client = stack.enter_context(Client(brokers.addresses, timeout=SECONDS))
         stack.enter_context(start_worker(tmp_path, brokers.addresses))
         scheduled = client.submit_task("echo", b"early", delay="1d")
@@ -103,7 +107,7 @@ def test_rolling_upgrade_under_load_with_a_hold_and_a_rollback(release: str, tmp
                         client.run_now(scheduled)
                 else:
                     client.kv.put("leaders", field=str(target), value=name.encode())
-                assert all(broker.is_running for broker in brokers.running.values())
+                assert all(broker.is_running for broker in brokers.processes.values())
                 assert not logged(brokers, "peer_refused")
                 assert versions("cluster_version") <= {0, None, old_version}  # 0.1.0 reports none
             replace(brokers, "n2", CURRENT)
@@ -122,19 +126,20 @@ def test_rolling_upgrade_under_load_with_a_hold_and_a_rollback(release: str, tmp
 
 def assert_cannot_return(brokers: Brokers, old: Sequence[str]) -> None:
     """Once the cluster version has risen, the release neither opens the data nor joins with none."""
-    brokers.running["n3"].stop()
-    brokers.commands["n3"] = old
-    too_old = brokers.start("n3")
+    brokers.processes["n3"].stop()
+    too_old = brokers.start("n3", old)
     wait_until(lambda: not too_old.is_running, SECONDS)
     assert "written by a newer tq" in too_old.log_tail()
 
-    brokers.data("n3").rename(brokers.data("n3").with_name("upgraded"))
-    assert "upgrade n3" in str(brokers.start("n3").wait_for_event("refused_by_peer"))
+    brokers.data_dir("n3").rename(brokers.data_dir("n3").with_name("upgraded"))
+    assert "upgrade n3" in str(brokers.start("n3", old).wait_for_event("refused_by_peer"))
 
 
 def test_node_that_applies_a_different_rule_is_reported_in_health(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        brokers = Brokers(tmp_path, stack, commands={"n3": DIFFERENT_RULE})
+        brokers = start_cluster(
+            tmp_path, stack, command=lambda name: DIFFERENT_RULE if name == "n3" else CURRENT
+        )
         client = stack.enter_context(Client(brokers.addresses, timeout=SECONDS))
         root = client.submit_task("root")
         client.submit_task("leaf", dependencies=[root])
@@ -142,13 +147,12 @@ def test_node_that_applies_a_different_rule_is_reported_in_health(tmp_path: Path
         client.cancel_task(root)
 
         wait_until(lambda: logged(brokers, "state_diverged") == set(NAMES), SECONDS)
-        with Client(brokers.tcp("n1")) as local:
+        with Client(brokers.address("n1")) as local:
             (problem,) = local.health().problems
         assert "differs from n3" in problem
 
-        brokers.running["n3"].stop()
-        brokers.data("n3").rename(tmp_path / "diverged")
-        brokers.commands.clear()
-        brokers.restart("n3")
-        with Client(brokers.tcp("n1")) as local:
+        brokers.processes["n3"].stop()
+        brokers.data_dir("n3").rename(tmp_path / "diverged")
+        brokers.restart("n3", CURRENT)
+        with Client(brokers.address("n1")) as local:
             wait_until(lambda: not local.health().problems, SECONDS, every=0.2)

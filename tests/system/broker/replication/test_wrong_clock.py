@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.broker.replication.brokers import Brokers
+from tests.support.brokers import start_cluster
 from tq import Client
 
 AHEAD = """
@@ -26,11 +26,10 @@ def test_leader_with_a_wrong_clock_goes_by_the_others_and_says_so(
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     soon = datetime.now(UTC) + timedelta(days=2)
     with ExitStack() as stack:
-        brokers = Brokers(tmp_path, stack)
+        brokers = start_cluster(tmp_path, stack)
         client = stack.enter_context(Client(brokers.addresses))
         before = client.submit_task("t", schedule_at=soon)
-        while brokers.leader() != "n3":  # on a busy machine it may be told to ask again
-            brokers.ask("n3", "POST", "/cluster/transfer", {"node_id": "n3"})
+        assert brokers.ask("n3", "POST", "/cluster/transfer", {"node_id": "n3"})[1]["leader"] == "n3"
         task_id = client.submit_task("t", schedule_at=soon)
 
         for each in (before, task_id):

@@ -17,9 +17,10 @@ import asyncpg
 import grpc
 
 from lab.ports import ReservedPort
-from lab.processes import Process, start_broker
+from lab.processes import Process
 from lab.servers import PostgresServer, RedisServer
 from tests.integration.broker.api.grpc.serving import Client
+from tests.support.brokers import SHORT_GRACE_S, start_broker
 from tq.broker.stackduck.stores.postgres_connection import UNAVAILABLE_ERRORS
 from tq.proto import stackduck_pb2 as duck
 
@@ -124,7 +125,7 @@ class Campaign:
         redis_url = repr(self._redis.url) if self._with_redis else "null"
         config.write_text(f"backend: {{redis_url: {redis_url}, database_url: '{self._postgres.url}'}}\n")
         flags = ("--config", str(config), "--grpc-port", str(self._port.number))
-        return start_broker(self._directory, *flags, command=self._command)
+        return start_broker(self._directory, *flags, command=self._command, grace_s=SHORT_GRACE_S)
 
     async def _break(self, fault: str) -> None:
         who, _, how = fault.partition(" ")

@@ -12,8 +12,9 @@ from typing import Any
 
 import pytest
 
-from lab.processes import TCP_ONLY, broker_address, program, start_broker
+from lab.processes import TCP_ONLY, broker_address, program
 from tests.support.admin import Admin
+from tests.support.brokers import start_broker
 from tests.system.broker.stackduck import rust
 from tests.system.broker.stackduck.serving import Deployment, Servers, deployed, until
 from tq.client.aio import AsyncClient

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from lab.processes import TCP_ONLY, broker_address, start_broker
+from lab.processes import TCP_ONLY, broker_address
+from tests.support.brokers import start_broker
 from tests.system.broker.stackduck import rust
 from tests.system.broker.stackduck.pace import PACE
 from tests.system.broker.stackduck.serving import Deployment, Servers, deployed, until

@@ -1,14 +1,14 @@
 """One broker for the package. It requires TLS and a key that has only the documented permissions."""
 
-import json
 from contextlib import contextmanager
 from typing import NamedTuple
 
 import bcrypt
 import pytest
 
-from lab.processes import TCP_ONLY, Process, broker_address, program, start_broker
+from lab.processes import TCP_ONLY, Process, broker_address, program
 from tests.integration.broker.auth.certificates import Authority
+from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 from tests.system.integrations.celery.shop import make_app
@@ -20,6 +20,8 @@ KEY, ADMIN_KEY, READER_KEY = "shop-key", "admin-key", "reader-key"
 PERMISSIONS = ["submit_tasks", "read_tasks", "work_tasks", "cancel_tasks", "read_kv", "write_kv"]
 PERMISSIONS += ["publish_topics", "subscribe_topics"]
 TIMEOUT_S = 60
+GRACE_S = 2
+"""Several tests kill a worker and wait for its tasks."""
 
 
 class Site(NamedTuple):
@@ -83,10 +85,9 @@ def site(tmp_path_factory):
     pair = authority.issue("broker")
     keys = [_key("shop", KEY, PERMISSIONS), _key("admin", ADMIN_KEY, ["admin"])]
     keys.append(_key("reader", READER_KEY, ["read_kv"]))
-    config = {"broker": {"session_grace_seconds": 2}, "auth": {"enabled": True, "api_keys": keys}}
-    (directory / "tq.yaml").write_text(json.dumps(config))
-    options = ("--config", str(directory / "tq.yaml"), "--tls-cert", pair.cert, "--tls-key", pair.key)
-    with start_broker(directory, *TCP_ONLY, *options) as broker:
+    settings = {"auth": {"enabled": True, "api_keys": keys}}
+    options = ("--tls-cert", pair.cert, "--tls-key", pair.key)
+    with start_broker(directory, *TCP_ONLY, *options, settings=settings, grace_s=GRACE_S) as broker:
         address = broker_address(broker)
         url = f"tq://:{KEY}@{address}?tls=1"
         with pytest.MonkeyPatch.context() as patch:

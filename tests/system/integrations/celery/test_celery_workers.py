@@ -10,7 +10,8 @@ from billiard.exceptions import TimeLimitExceeded, WorkerLostError
 from celery import chord, group
 from celery.exceptions import ChordError, NotRegistered, TaskRevokedError
 
-from lab.processes import TCP_ONLY, broker_address, start_broker
+from lab.processes import TCP_ONLY, broker_address
+from tests.support.brokers import start_broker
 from tests.support.waiting import wait_until
 from tests.system.integrations.celery.conftest import KEY, READER_KEY, SHOP, TIMEOUT_S
 from tests.system.integrations.celery.shop import make_app

@@ -19,9 +19,10 @@ from pathlib import Path
 from typing import NamedTuple
 from xml.etree import ElementTree
 
-from lab.processes import TCP_ONLY, Process, broker_address, start_broker, stop_on_signals
+from lab.processes import TCP_ONLY, Process, broker_address, stop_on_signals
 from lab.servers import RedisServer
 from tests.interop.environments import sdk_environment
+from tests.support.brokers import SHORT_GRACE_S, start_broker
 from tests.support.paths import ROOT
 
 BUILD = ROOT / "build" / "celery"
@@ -100,7 +101,9 @@ def fetch_source(release):
 def start_servers(stack, python):
     """Return the environment that points the suite at them. Its defaults are the usual local ports."""
     directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tq-celery-")))
-    url = "tq://" + broker_address(stack.enter_context(start_broker(directory, *TCP_ONLY)))
+    url = "tq://" + broker_address(
+        stack.enter_context(start_broker(directory, *TCP_ONLY, grace_s=SHORT_GRACE_S))
+    )
     redis = stack.enter_context(RedisServer(fsync="no"))
     return {
         "TEST_BROKER": url,

@@ -19,8 +19,9 @@ from django.db import connections
 from django.test import modify_settings
 from django.utils.functional import empty
 
-from lab.processes import TCP_ONLY, Process, broker_address, start_broker
+from lab.processes import TCP_ONLY, Process, broker_address
 from lab.servers import PostgresServer
+from tests.support.brokers import start_broker
 from tq import App, Client
 
 PROJECT = Path(__file__).with_name("project")

@@ -5,7 +5,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 from django_tasks import task_backends
 
-from lab.processes import TCP_ONLY, broker_address, start_broker
+from lab.processes import TCP_ONLY, broker_address
+from tests.support.brokers import start_broker
 from tq import App, Client, DecryptionFailed, Encryption
 from tq.payloads import encryption_key_id
 

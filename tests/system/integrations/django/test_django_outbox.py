@@ -16,8 +16,9 @@ from django.test import override_settings
 from django.utils import timezone
 
 from lab.ports import ReservedPort
-from lab.processes import TCP_ONLY, broker_address, start_broker
+from lab.processes import TCP_ONLY, broker_address
 from tests.support.bound_keys import broker_with_bound_keys
+from tests.support.brokers import start_broker
 from tests.support.waiting import wait_until
 from tq import App, BadRequest, Retry, Task, TaskNotFound, ids
 from tq.integrations.outbox import namespaces

@@ -16,8 +16,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from lab.ports import ReservedPort
-from lab.processes import TCP_ONLY, Process, broker_address, start_broker, stop_on_signals
+from lab.processes import TCP_ONLY, Process, broker_address, stop_on_signals
 from lab.servers import RabbitServer, RedisServer
+from tests.support.brokers import SHORT_GRACE_S, start_broker
 from tests.system.integrations.rustq.faults import History, Victim, run
 from tests.system.integrations.rustq.places import Place
 
@@ -30,14 +31,18 @@ class Broker:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._port = ReservedPort()
-        self._process: Process = start_broker(directory, *TCP_ONLY, port=self._port.number)
+        self._process: Process = start_broker(
+            directory, *TCP_ONLY, port=self._port.number, grace_s=SHORT_GRACE_S
+        )
         self.address = broker_address(self._process)
 
     def kill(self) -> None:
         self._process.kill()
 
     def start(self) -> None:
-        self._process = start_broker(self._directory, *TCP_ONLY, port=self._port.number)
+        self._process = start_broker(
+            self._directory, *TCP_ONLY, port=self._port.number, grace_s=SHORT_GRACE_S
+        )
         broker_address(self._process)
 
     def pause(self) -> None:

@@ -7,8 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from lab.processes import TCP_ONLY, broker_address, start_broker
+from lab.processes import TCP_ONLY, broker_address
 from lab.servers import RabbitServer, RedisServer
+from tests.support.brokers import SHORT_GRACE_S, start_broker
 from tests.system.integrations.rustq.places import Deployment, Place
 
 
@@ -27,7 +28,7 @@ def rabbit_server() -> Iterator[RabbitServer]:
 @pytest.fixture(scope="session")
 def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The address of a tq broker."""
-    with start_broker(tmp_path_factory.mktemp("broker"), *TCP_ONLY) as process:
+    with start_broker(tmp_path_factory.mktemp("broker"), *TCP_ONLY, grace_s=SHORT_GRACE_S) as process:
         yield broker_address(process)
 
 

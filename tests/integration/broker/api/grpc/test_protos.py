@@ -6,7 +6,7 @@ from pathlib import Path
 
 import grpc
 
-from lab.processes import start_broker
+from tests.support.brokers import start_broker
 from tq.proto import stackduck_pb2 as duck
 from tq.proto import stackduck_pb2_grpc as duck_stubs
 

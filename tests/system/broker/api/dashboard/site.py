@@ -15,7 +15,8 @@ from urllib.parse import urlsplit
 
 from playwright.sync_api import Browser, ConsoleMessage, Locator, Page, sync_playwright
 
-from lab.processes import Process, start_broker, start_worker, wait_until
+from lab.processes import Process, start_worker, wait_until
+from tests.support.brokers import start_broker
 from tq import Breaker, Cause, Client, Rate, ids
 from tq.messages import Claim, Deregister, Register, Settle, SettleItem
 

@@ -7,11 +7,11 @@ from pathlib import Path
 
 from playwright.sync_api import Browser, Locator
 
+from tests.support.brokers import start_cluster
 from tests.system.broker.api.dashboard.site import Tab
-from tests.system.broker.replication.brokers import Brokers
 
-SOON_MS = 20_000
-"""Covers a 2 s step-down, a 2 s polling interval and a slow browser."""
+SOON_MS = 30_000
+"""Covers a 10 s step-down, a 2 s polling interval and a slow browser."""
 
 
 def has_role(tab: Tab, node: str, role: str) -> Locator:
@@ -20,8 +20,8 @@ def has_role(tab: Tab, node: str, role: str) -> Locator:
 
 def test_leadership_transfer_and_node_failures(browser: Browser, tmp_path: Path) -> None:
     with ExitStack() as stack:
-        brokers = Brokers(tmp_path, stack)
-        first = brokers.leader()
+        brokers = start_cluster(tmp_path, stack)
+        first = brokers.wait_for_leader()
         second, third = brokers.followers()
         # Use a follower, which forwards the transfer request.
         tab = Tab(browser, f"http://{brokers.api_address(third, 'rest')}")

@@ -11,7 +11,7 @@ import pytest
 from playwright.sync_api import Browser, WebSocketRoute
 
 from lab.ports import ReservedPort
-from lab.processes import start_broker
+from tests.support.brokers import start_broker
 from tests.system.broker.api.dashboard.site import Site, Tab, eventually, serving
 from tq import Client
 

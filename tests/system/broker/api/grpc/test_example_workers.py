@@ -14,7 +14,8 @@ import grpc
 import pytest
 
 from lab.ports import ReservedPort
-from lab.processes import Process, start_broker, wait_until
+from lab.processes import Process, wait_until
+from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto import taskqueue_pb2_grpc as stubs

@@ -1,22 +1,18 @@
 """One cluster with keys, whose APIs are called at a follower."""
 
-import json
 from contextlib import ExitStack, closing, suppress
 from itertools import count
 
 import pytest
 
-from lab.processes import wait_until
 from tests.integration.broker.auth.keyring import hash_of
+from tests.support.brokers import start_cluster
 from tests.system.broker.api.namespaces.callers import Grpc, Refused, Rest, Tcp
 from tests.system.broker.api.namespaces.tenant import OURS, THEIRS, Tenant
-from tests.system.broker.replication.brokers import ANSWER_SECONDS, Brokers
 from tq import messages as m
 
 KEYS = {"any": "*", "plain": None, "shop": "shop", "small": "small", "orphan": "never-created"}
 """The `namespace` of each admin key, by its name, which is also its token."""
-ELECTION_MS = 5_000
-"""Long, so that a busy machine does not change the leader."""
 
 
 def _settings():
@@ -25,31 +21,26 @@ def _settings():
         | ({"namespace": namespace} if namespace else {})
         for name, namespace in KEYS.items()
     ]
-    return f"monitoring: {{prometheus_port: 0}}\nauth: {json.dumps({'enabled': True, 'api_keys': keys})}\n"
+    return {"monitoring": {"prometheus_port": 0}, "auth": {"enabled": True, "api_keys": keys}}
 
 
 class Cluster:
     def __init__(self, directory, stack):
-        self.brokers = Brokers(directory, stack, settings=_settings(), grpc=True, election_ms=ELECTION_MS)
-        for name in self.brokers.running:  # the last to stop would wait out the long election timeout
-            stack.callback(self.brokers.kill, name)
-        self.leader, self.follower = self.brokers.leader(), self.brokers.followers()[0]
+        settings = _settings()
+        self.brokers = start_cluster(directory, stack, sections=lambda _: settings, grpc=True)
+        self.leader, self.follower = self.brokers.wait_for_leader(), self.brokers.followers()[0]
         self.rest = stack.enter_context(closing(Rest(self.brokers.api_address(self.follower, "rest"))))
         self.grpc = stack.enter_context(closing(Grpc(self.brokers.api_address(self.follower, "grpc"))))
         self.admin = stack.enter_context(closing(self.tcp(self.leader, "any", "")))
         self.names = (f"n{number}" for number in count())
-        wait_until(self._create_shop, ANSWER_SECONDS, what=lambda: "cluster version 3")
+        self.admin.ask(m.CreateNamespace("shop"))
         self.others = [stack.enter_context(closing(self.fill(name, THEIRS))) for name in ("default", "shop")]
 
     def tcp(self, node, key, namespace):
-        return Tcp(self.brokers.tcp(node), key, namespace)
+        return Tcp(self.brokers.address(node), key, namespace)
 
     def fill(self, name, marker):
         return Tenant(name, marker, *(self.tcp(self.leader, "any", name) for _ in range(2)))
-
-    def _create_shop(self):
-        with suppress(Refused):
-            return self.admin.ask(m.CreateNamespace("shop"))
 
 
 @pytest.fixture(scope="module")

@@ -13,8 +13,9 @@ import httpx
 import pytest
 import trustme
 
-from lab.processes import Process, program, start_broker
+from lab.processes import Process, program
 from tests.integration.broker.api.rest.serving import TASKS
+from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
 from tq.ids import new_id, to_text
 
