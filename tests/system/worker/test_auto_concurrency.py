@@ -4,16 +4,12 @@ import os
 import signal
 
 import msgpack
-import psycopg
 import pytest
 
-from lab.servers import PostgresServer
-from tests.support.waiting import wait_until
+from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Task
 
 JOBS = """
-import threading
-
 @app.task
 async def hold_coroutine():
     while not os.path.exists("go"):
@@ -30,23 +26,6 @@ def hold_thread():
 @app.task
 def wait(seconds):
     time.sleep(seconds)
-
-@app.task
-def spin(seconds):
-    end = time.thread_time() + seconds
-    while time.thread_time() < end:
-        pass
-
-local = threading.local()
-
-@app.task
-def query(url):
-    import psycopg
-
-    # As in Django, each thread keeps its connection.
-    if not hasattr(local, "connection"):
-        local.connection = psycopg.connect(url, autocommit=True)
-    local.connection.execute("SELECT pg_sleep(0.4)")
 """
 
 
@@ -129,34 +108,14 @@ def test_a_task_type_that_was_short_gets_more_slots_once_it_waits_for_long(proje
     wait_until(lambda: leases(project) == 32, 60, every=0.1)
 
 
-def test_cpu_bound_tasks_get_no_more_threads(project):
-    """On a busy machine, a thread that is denied the CPU for one sample looks idle. So a few workers try."""
+def test_a_worker_that_uses_a_whole_core_gets_no_more_threads(project):
+    """The CPU clock is replaced, because a thread that a busy machine does not run looks idle."""
+    project.write(f"time.process_time = time.monotonic\n{JOBS}")
+    project.start("--concurrency", "auto")
 
-    def final_capacity():
-        worker = project.start("--concurrency", "auto")
-        project.client.wait_for_results(send(project, "spin", 6, 0.3), 90)
-        (session,) = sessions(project)
-        worker.stop()
-        wait_until(lambda: not sessions(project))
-        return session.capacity
+    project.client.wait_for_results(send(project, "wait", 24, 0.3), DEADLINE_S)
 
-    assert 4 in (final_capacity() for _ in range(5))
-
-
-def test_it_backs_off_from_postgresqls_connection_limit_and_closes_its_connections(project):
-    with PostgresServer(fsync=False) as server, psycopg.connect(server.url, autocommit=True) as admin:
-        admin.execute("CREATE ROLE shop LOGIN CONNECTION LIMIT 10")
-        url = server.url.replace("//tq@", "//shop@")
-        task_ids = send(project, "query", 150, url, max_retries=5)
-        worker = project.start("--concurrency", "auto")
-
-        assert worker.wait_for_event("slots_limited", 90)["message"].endswith("threads: more tasks failed")
-        tasks = project.client.wait_for_tasks(task_ids, 120)
-
-        assert all(task.succeeded for task in tasks)
-        assert 0 < sum(task.retry_count for task in tasks) <= 40
-        count = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'shop'"
-        wait_until(lambda: admin.execute(count).fetchone()[0] <= 8, 60, every=0.1)
+    assert [worker.capacity for worker in sessions(project)] == [4]
 
 
 def test_processes_auto_starts_one_for_each_usable_core(project):

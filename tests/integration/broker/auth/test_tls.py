@@ -6,11 +6,16 @@ import asyncio
 import json
 import shutil
 import ssl
-import subprocess
 from io import StringIO
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives.serialization import (
+    BestAvailableEncryption,
+    Encoding,
+    PrivateFormat,
+    load_pem_private_key,
+)
 
 from tests.integration.broker.api.serving import Serving, serving
 from tests.integration.broker.auth.certificates import Authority
@@ -185,18 +190,8 @@ def test_unusable_file_is_reported_and_its_reload_changes_nothing(
     broken = tmp_path / "broken.pem"
     broken.write_text("-----BEGIN CERTIFICATE-----\nbm90aGluZw==\n-----END CERTIFICATE-----\n")
     encrypted = tmp_path / "encrypted.pem"
-    command = [
-        "openssl",
-        "pkey",
-        "-in",
-        good.key_path,
-        "-aes128",
-        "-passout",
-        "pass:x",
-        "-out",
-        str(encrypted),
-    ]
-    subprocess.run(command, check=True, capture_output=True)
+    key = load_pem_private_key(Path(good.key_path).read_bytes(), None)
+    encrypted.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"x")))
     paths = {
         "key": good.key_path,
         "cert": good.cert_path,

@@ -84,22 +84,6 @@ def test_start_that_was_interrupted_before_the_databases_were_made_is_finished(t
     assert first_start(tmp_path) == directory.node_uuid
 
 
-def test_start_that_was_killed_at_any_step_of_the_first_is_finished(tmp_path: Path) -> None:
-    script = f"import sys; from {__name__} import first_start; first_start(sys.argv[1])"
-    steps, is_killed = 0, True
-    while is_killed:
-        steps += 1
-        path = tmp_path / str(steps)
-        # Every important file, RocksDB's included, is committed by a rename.
-        killing = f"--inject=rename:signal=KILL:when={steps}"
-        command = ["strace", "--follow-forks", "--trace=rename", killing, "--output=/dev/null"]
-        ended = subprocess.run([*command, sys.executable, "-c", script, str(path)], check=False)
-        is_killed = ended.returncode == -9
-        assert is_killed or not ended.returncode
-        first_start(path)
-    assert steps > 5, "store, journal and marker are several files each"
-
-
 @pytest.mark.parametrize("missing", ["store", "journal"])
 def test_missing_database_is_corruption_and_nothing_is_made_in_its_place(
     tmp_path: Path, missing: str

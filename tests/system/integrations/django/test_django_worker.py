@@ -1,12 +1,12 @@
 """Set-up, discovery and database connections in a worker."""
 
 import json
-import socket
 import textwrap
 import uuid
 
 import pytest
 
+from lab.ports import ReservedPort
 from lab.processes import program
 from tests.support.waiting import wait_until
 from tests.system.integrations.django.conftest import PROJECT
@@ -117,9 +117,16 @@ def test_the_command_exits_with_the_code_of_tq_worker(servers, store):
         assert "concurrency" in process.log_tail()
 
 
-def test_dev_starts_its_broker_with_the_address_and_namespace_in_tasks(servers, store, tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
-        address, elsewhere = (f"127.0.0.1:{each.getsockname()[1]}" for each in (first, second))
+@pytest.fixture
+def two_addresses():
+    with ReservedPort() as first, ReservedPort() as second:
+        yield first.address, second.address
+
+
+def test_dev_starts_its_broker_with_the_address_and_namespace_in_tasks(
+    servers, store, two_addresses, tmp_path
+):
+    address, elsewhere = two_addresses
     # If the URL were ignored, this file would keep the broker off the default port.
     (tmp_path / "tq.yaml").write_text(json.dumps({"worker": {"broker_addrs": [elsewhere]}}))
     env = {"STORE_BROKER": f"{address}/store", "TQ_REST_PORT": "0"}
