@@ -11,13 +11,16 @@ MINUTES ?= 5
 NODES ?= 3
 # Test processes: two for each core, because system tests wait about half of the time.
 TESTERS ?= 4
+# More options for pytest, such as --durations=15.
+OPTIONS ?=
+BASE ?= $(shell git merge-base HEAD '@{upstream}' 2>/dev/null || echo HEAD)
 
 BIN := $(VENV)/bin
+SUBMAKE = $(MAKE) --no-print-directory
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
 NPM_INSTALL := npm install --silent --no-audit --no-fund --no-package-lock
 DASHBOARD := tq/broker/api/dashboard
 BROWSER_TESTS := tests/system/broker/api/dashboard
-API_TESTS := tests/integration/broker/api
 SOURCES := tq lab benchmarks examples packaging scripts tests
 
 AS_ROOT := $(if $(filter 0,$(shell id -u)),,sudo -n)
@@ -30,27 +33,21 @@ debian = command -v $(1) >/dev/null \
 PYTEST_SERIAL := PYTHONHASHSEED=0 PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest
 # A module runs in one process, so that its broker starts once.
 PYTEST := $(PYTEST_SERIAL) -n $(TESTERS) --dist loadfile --no-loadscope-reorder
-DURATIONS := --durations=15
-FAST_TIERS := tests/integration tests/unit tests/static
-# Coverage slows tests two to four times, and the gates do not need these. Longest first.
-WITHOUT_COVERAGE := tests/system/e2e tests/faults/cluster tests/faults/app $(BROWSER_TESTS) tests/system/broker/replication \
-  tests/system/broker/api/rest tests/system/test_demo.py tests/system/proxies tests/system/deploy \
-  $(addprefix tests/faults/,rustq crash workflows storage sim) \
-  tests/unit/sim tests/integration/agreement tests/integration/scenarios $(addprefix $(API_TESTS)/rest/test_rest_,errors.py limits.py access.py) \
-  tests/integration/broker/auth/test_matrix.py tests/integration/worker/test_periodic.py \
-  tests/unit/broker/replication/test_catch_up.py tests/unit/worker/test_slot_controller.py \
-  $(addprefix tests/unit/broker/machine/test_workflow_,model.py requests.py) tests/static
-WITH_COVERAGE := tests/system tests/faults tests/integration tests/unit $(addprefix --ignore=,$(WITHOUT_COVERAGE))
+# tests/support/areas.py says which tests each of these runs.
+AREAS := test test-cluster test-integrations test-web test-guides
+PYTEST_AREA = $(PYTEST) --area $@ $(OPTIONS) </dev/null
 CHECKS := types style layers generated docs
 COVERAGE_DATA := COVERAGE_FILE=$(CURDIR)/build/coverage/data
+# With COVERAGE=1, the areas that run tq in the test process record coverage for `make coverage`.
+MEASURED := $(if $(COVERAGE),$(COVERAGE_DATA) COVERAGE_PROCESS_START=$(CURDIR)/pyproject.toml)
 # These need 100 % branch coverage.
 EXHAUSTIVE := tq/broker/machine/*,tq/protocol/*,tq/retry.py
 
 .DEFAULT_GOAL := help
-.PHONY: help setup node tools tracers h2load chromium servers demo test test-fast test-ranges test-celery interop bench-stackduck protoc bytecode collect check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim chaos chaos-app soak fuzz clean
+.PHONY: help setup node tools tracers h2load chromium servers demo $(AREAS) test-all test-changed coverage test-ranges test-celery interop bench-stackduck protoc bytecode collect check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim chaos chaos-app soak fuzz clean
 
 help:  ## list the targets
-	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 # Installation
 
@@ -102,22 +99,37 @@ servers:  ## install Redis, RabbitMQ, PostgreSQL, MariaDB and the proxies; tests
 demo: $(VENV)/.runtime  ## run a real job on two workers, kill one, and verify every result
 	@$(BIN)/python -m examples.demo
 
-test-fast: check bytecode  ## static checks, unit and integration tests; needs only Python
-	@$(PYTEST) $(FAST_TIERS) </dev/null
-
-test: setup tools node chromium servers tracers  ## checks, tests and coverage gates; not interop, test-celery or test-ranges
+test: setup  ## checks, unit and integration tests, and real brokers and workers; needs only Python
 	@rm -rf build/coverage && mkdir -p build/coverage
-	@$(MAKE) --no-print-directory --jobs=$(JOBS) --output-sync=target $(CHECKS) collect dashboard
+	@$(SUBMAKE) --jobs=$(JOBS) --output-sync=target $(CHECKS) collect
 	@echo "checks passed"
-	@status=0; \
-	$(COVERAGE_DATA) COVERAGE_PROCESS_START=$(CURDIR)/pyproject.toml $(PYTEST) $(DURATIONS) $(WITH_COVERAGE) </dev/null || status=1; \
-	$(PYTEST) $(DURATIONS) $(WITHOUT_COVERAGE) </dev/null || status=1; \
-	exit $$status
-	@$(COVERAGE_DATA) $(BIN)/coverage combine --quiet && rm -f build/coverage/data.*
+	@$(MEASURED) $(PYTEST_AREA)
+
+test-cluster: bytecode tracers servers  ## replication, upgrades, full disks, the simulator and fault campaigns
+	@$(PYTEST_AREA)
+
+test-integrations: bytecode servers  ## Celery, Django, SQLAlchemy, StackDuck, rustq, proxies and the releases' own tests
+	@$(MEASURED) $(PYTEST_AREA)
+
+test-web: bytecode dashboard node chromium servers  ## the dashboard in Chromium, the REST fuzzer and the Node example
+	@$(PYTEST_AREA)
+
+test-guides: bytecode chromium servers  ## installation, the production guide, deployments, examples and the demo
+	@$(PYTEST_AREA)
+
+test-all:  ## all five of the above, with the coverage gates; CI runs the same
+	@$(SUBMAKE) --jobs=1 --keep-going COVERAGE=1 $(AREAS) coverage
+
+test-changed: setup  ## make test, and the areas that changes since BASE (the upstream branch, or HEAD) touch
+	@areas=$$($(BIN)/python -m tests.support.areas $(BASE)) && echo "make $$areas" && $(SUBMAKE) --jobs=1 $$areas
+
+coverage: setup
+	@$(COVERAGE_DATA) $(BIN)/coverage combine --quiet --append && rm -f build/coverage/data.*
 	@for gate in '--fail-under=100 --include=$(EXHAUSTIVE)' '--fail-under=90'; do \
 	  $(COVERAGE_DATA) $(BIN)/coverage report --skip-covered --show-missing $$gate >build/coverage.txt \
 	    || { cat build/coverage.txt; echo "coverage gate missed: $$gate"; exit 1; }; \
 	done
+	@echo "coverage gates passed"
 
 test-ranges: setup servers  ## test on the lowest and newest dependencies and Python 3.11 to 3.14; part of interop
 	@$(PIP_INSTALL) --editable '.[dev,interop]' </dev/null
@@ -137,11 +149,11 @@ bytecode: setup
 
 # Likewise for the test modules, whose assertions pytest rewrites.
 collect: bytecode
-	@mkdir -p build && $(PYTEST_SERIAL) --collect-only tests >build/collected.txt </dev/null \
+	@mkdir -p build && $(PYTEST_SERIAL) --collect-only --area test >build/collected.txt </dev/null \
 	  || { tail -n 50 build/collected.txt; exit 1; }
 
 check: setup  ## style, types, import layers, generated files and the manual
-	@$(MAKE) --no-print-directory --jobs=$(JOBS) --output-sync=target $(CHECKS)
+	@$(SUBMAKE) --jobs=$(JOBS) --output-sync=target $(CHECKS)
 	@echo "checks passed"
 
 style: setup

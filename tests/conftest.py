@@ -10,6 +10,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 import tq.broker.api.grpc  # noqa: F401  sets variables that grpc reads when it is first imported
+from tests.support.areas import UNASSIGNED
 
 pytest_plugins = [
     "tests.support.async_tests",
@@ -17,7 +18,7 @@ pytest_plugins = [
     "tests.support.scheduling",
     "tests.support.watchdog",
 ]
-collect_ignore = ["interop", "sim"]  # these run only when named, as by `make interop` and `make sim`
+collect_ignore = list(UNASSIGNED)
 
 # No deadlines, because test machines are shared. `--hypothesis-profile random` draws new examples.
 settings.register_profile(

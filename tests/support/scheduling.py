@@ -1,9 +1,17 @@
-"""A pytest plugin that keeps tests with expensive shared fixtures in one xdist process."""
+"""A pytest plugin that selects one area's tests, and keeps those with shared servers in one xdist process."""
 
 import pytest
 from xdist.scheduler import LoadFileScheduling
 
-SHARED_SERVERS = ("tests/system/integrations/rustq/", "tests/system/integrations/django/")
+from tests.support.areas import AREAS, PATHS, area_of, listed_path
+from tests.support.paths import ROOT
+
+SHARED_SERVERS = (
+    "tests/system/integrations/celery/",
+    "tests/system/integrations/django/",
+    "tests/system/integrations/rustq/",
+    "tests/system/namespaces/",
+)
 """Directories whose modules share servers that take many seconds to start."""
 
 
@@ -14,11 +22,31 @@ class ServerScheduling(LoadFileScheduling):
         return next(filter(nodeid.startswith, SHARED_SERVERS), None) or super()._split_scope(nodeid)
 
 
+def pytest_addoption(parser):
+    targets = [area.target for area in AREAS]
+    parser.addoption("--area", choices=targets, help="run only the tests of this make target, slowest first")
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Leave out the modules of other areas, which saves importing them."""
+    target = config.getoption("area")
+    if target and collection_path.match("test_*.py"):
+        area = area_of(collection_path.relative_to(ROOT))
+        if area is None:
+            raise pytest.UsageError(f"{collection_path} is in no area; list it in tests/support/areas.py")
+        if area.target != target:
+            return True
+    return None
+
+
+def pytest_collection_modifyitems(config, items):
+    """Follow the order of the table, so that no slow module runs alone at the end."""
+    if config.getoption("area"):
+        ranks = {path: rank for rank, path in enumerate(PATHS)}
+        modules = {path: ranks[listed_path(path.relative_to(ROOT))] for path in {item.path for item in items}}
+        items.sort(key=lambda item: modules[item.path])
+
+
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config, log):
     return ServerScheduling(config, log) if config.getoption("dist") == "loadfile" else None
-
-
-def pytest_collection_modifyitems(items):
-    """Start those directories first, so that none of them runs alone at the end."""
-    items.sort(key=lambda item: not item.nodeid.startswith(SHARED_SERVERS))

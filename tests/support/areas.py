@@ -1,0 +1,126 @@
+"""Which `make` target runs each test module, and which targets a change calls for.
+
+`python -m tests.support.areas BASE` prints the targets for what differs from the commit BASE.
+"""
+
+import subprocess
+import sys
+from pathlib import PurePosixPath
+from typing import NamedTuple
+
+from tests.support.paths import ROOT
+
+
+class Area(NamedTuple):
+    """The tests of one `make` target.
+
+    tests: directories and modules below `tests/`. They start in this order, so the slowest come first.
+        A module belongs to the area with the longest path that matches it.
+    sources: paths in the repository whose changes call for this area.
+    """
+
+    target: str
+    tests: tuple[str, ...]
+    sources: tuple[str, ...] = ()
+
+
+CORE = Area(
+    "test",
+    (
+        *("system/namespaces", "system/worker", "system/broker/api", "system/broker/machine"),
+        # One test of each risk that the other areas cover in full.
+        *("faults/crash", "faults/storage", "system/broker/replication/test_brokers.py"),
+        *("system/e2e/test_readme.py", "system/e2e/test_tutorial.py"),
+        *("system/admin", "system/app", "system/client", "system/telemetry"),
+        *("system/broker/auth", "system/broker/rocksdb", "system/broker/storage"),
+        *("system/test_flow_control.py", "system/test_sdk.py"),
+        *("integration", "unit", "static"),
+    ),
+)
+"""Needs only Python, and runs after every change."""
+
+AREAS = (
+    CORE,
+    Area(
+        "test-cluster",
+        (
+            *("faults/cluster", "faults/app", "system/broker/replication/test_upgrade.py"),
+            *("system/broker/disk", "system/broker/replication", "faults/sim", "faults/workflows"),
+            *("system/broker/test_memory_budget.py", "system/broker/test_resource_limits.py"),
+            *("system/broker/rocksdb/test_syncing.py", "system/broker/storage/test_killed_start.py"),
+        ),
+        sources=(
+            *("tq/broker", "tq/protocol", "tq/messages", "tq/client/transport", "tq/app/steps"),
+            *("tests/sim", "examples/document_pipeline", "benchmarks/workflows"),
+        ),
+    ),
+    Area(
+        "test-integrations",
+        (
+            *("system/integrations/celery", "system/integrations/rustq", "system/integrations/django"),
+            *("system/releases", "faults/rustq", "system/broker/stackduck", "system/integrations"),
+            *("system/proxies", "system/worker/test_connection_limit.py"),
+        ),
+        sources=(
+            *("tq/integrations", "tq/broker/stackduck", "tq/broker/api/grpc", "tq/proto"),
+            *("tq/app", "tq/client", "tq/worker", "tq/testing", "deploy", "scripts/servers.sh"),
+        ),
+    ),
+    Area(
+        "test-web",
+        ("system/broker/api/rest", "system/broker/api/dashboard", "system/broker/api/grpc"),
+        sources=("tq/broker/api", "tq/broker/auth", "tq/json_views", "tq/proto", "examples/node"),
+    ),
+    Area(
+        "test-guides",
+        (
+            *("system/e2e/test_production_guide.py", "system/e2e/test_installation.py", "system/e2e"),
+            *("system/deploy", "system/test_demo.py"),
+        ),
+        sources=(
+            *("README.md", "docs", "examples", "deploy", "config", "packaging"),
+            *("tq/admin", "tq/config", "tq/broker/main.py", "tq/broker/node.py"),
+        ),
+    ),
+)
+SHARED_SOURCES = ("Makefile", "pyproject.toml", "constraints.txt", "lab", "tests/support")
+"""A change to one of these calls for every area."""
+UNASSIGNED = ("interop", "sim")
+"""`make interop` and `make sim` run these by name."""
+
+PATHS = {PurePosixPath("tests", path): area for area in AREAS for path in area.tests}
+
+
+def listed_path(module):
+    """The longest path of the table that matches a path relative to the repository, or None."""
+    module = PurePosixPath(module)
+    return next((path for path in (module, *module.parents) if path in PATHS), None)
+
+
+def area_of(module):
+    return PATHS.get(listed_path(module))
+
+
+def areas_for(changed):
+    """The areas to run after a change to these paths, in the order of the table."""
+    return [area for area in AREAS if area is CORE or any(_calls_for(area, path) for path in changed)]
+
+
+def changed_paths(base):
+    """The files that differ from the commit `base` in the working tree, untracked ones included."""
+    commands = (("diff", "--name-only", "--no-renames", base), ("ls-files", "--others", "--exclude-standard"))
+    outputs = [subprocess.check_output(["git", *each, "-z"], cwd=ROOT, text=True) for each in commands]
+    return [path for output in outputs for path in output.split("\0") if path]
+
+
+def _calls_for(area, changed):
+    path = PurePosixPath(changed)
+    if any(map(path.is_relative_to, (*SHARED_SOURCES, *area.sources))) or area_of(path) is area:
+        return True
+    # A fixture or another support module may serve any test in or below its directory.
+    is_support = path.is_relative_to("tests") and not path.name.startswith("test_")
+    return is_support and any(each.is_relative_to(path.parent) for each in PATHS if PATHS[each] is area)
+
+
+if __name__ == "__main__":
+    print(*(area.target for area in areas_for(changed_paths(sys.argv[1]))))
