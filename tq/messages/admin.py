@@ -107,7 +107,7 @@ class ForgetMany(NamedTuple):
     A member or child is deleted only with its top-level task.
 
     root_causes: the filter matches only root causes, and each is deleted with the failed or cancelled run
-    that it is part of. A fingerprint implies it.
+    that it is part of. A fingerprint also matches only root causes, but alone it skips members and children.
     """
 
     task_ids: _BulkIds = ()

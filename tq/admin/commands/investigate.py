@@ -178,20 +178,21 @@ def retry_all(
     options = options_of(context)
     retries = -1 if max_retries is None else max_retries
     request = messages.RetryMany((), DEAD_LETTER, task_type, queue, fingerprint=group, max_retries=retries)
-    # A type or queue may select callers and not their root causes, so only "all" is narrowed to those.
-    request = request._replace(restart=restart, root_causes=not (task_type or queue or group))
+    is_all = not (task_type or queue or group)
+    # A type or queue may select callers and not their root causes, so it is not narrowed to those.
+    request = request._replace(restart=restart, root_causes=is_all or bool(group))
     with connected_for_write(options) as client:
         check_names(client, queue, task_type)
         counted = messages.ListTasks(DEAD_LETTER, task_type, queue, 1, fingerprint=group, with_result=False)
         count = call(client, counted, messages.TaskPage).total
-        if request.root_causes:
+        if is_all:
             count = max(count - client.stats().propagated_count, 0)
         if not yes:
             what = f"{number(count)} dead letter{'s' if count != 1 else ''}"
             question = f"Restart {what}, discarding saved steps?" if restart else f"Retry {what}?"
             confirm(question, "nothing was retried", client.namespace())
         done, skipped, _, reason = _retry(client, request, count)
-        has_dependents = done and not request.root_causes and _has_dead_dependents(client)
+        has_dependents = done and not is_all and _has_dead_dependents(client)
     facts = KeyValues([("retried", number(done)), ("skipped", number(skipped))])
     show(Result({"done": done, "skipped": skipped}, [facts]), options)
     if skipped:

@@ -12,6 +12,7 @@ from tq import Client
 from tq.broker.engine.queries import filters
 from tq.json_views.stats import DEAD_LETTERS
 from tq.json_views.tasks import CHANGED, TASK_PAGE
+from tq.messages import ForgetMany
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
 
@@ -130,10 +131,28 @@ def test_retrying_every_level_of_a_run_skips_none(http):
     assert finished(http, run)["status"] == "completed"
 
 
-def test_deleting_a_group_deletes_its_failed_runs(http, client):
+@pytest.mark.parametrize("api", ["rest", "tcp"])
+def test_deleting_a_group_skips_the_members_of_runs(http, client, api):
+    run = submit(http, {"chain": [task("add", [1, 2]), failing(bad_key()) | {"input": "none"}]})
+    plain = submit(http, failing(bad_key()))
+    assert finished(http, run)["status"] == finished(http, plain)["status"] == "dead_letter"
+    fingerprint = only_group(http, 2)["fingerprint"]
+
+    if api == "rest":
+        done = bulk(http, "delete", filter={"fingerprint": fingerprint})
+    else:
+        done = client.call(ForgetMany(fingerprint=fingerprint))._asdict()
+
+    assert (done["done"], done["skipped"]) == (1, 1)
+    assert f"part of run {run}" in done["reason"]
+    assert http.get(f"/tasks/{plain}").status_code == 404
+    assert client.list_tasks().total == 3
+
+
+def test_deleting_a_group_by_root_causes_deletes_its_failed_runs(http, client):
     failed_run(http, bad_pages=2)
     group = only_group(http, 2)
-    done = bulk(http, "delete", filter={"fingerprint": group["fingerprint"]})
+    done = bulk(http, "delete", filter={"fingerprint": group["fingerprint"]}, root_causes=True)
     assert (done["done"], done["skipped"]) == (2, 0)
     wait_until(lambda: not client.list_tasks().total)
 
@@ -148,7 +167,7 @@ def test_a_member_named_by_id_takes_its_run_along_only_on_request(http):
 
 def test_the_root_cause_of_an_unfinished_run_is_kept_with_a_reason(http):
     run = submit(http, {"group": [failing(bad_key()), task("add", [1], queue="idle")]})
-    done = bulk(http, "delete", filter={"fingerprint": only_group(http)["fingerprint"]})
+    done = bulk(http, "delete", filter={"fingerprint": only_group(http)["fingerprint"]}, root_causes=True)
     assert (done["done"], done["skipped"]) == (0, 1)
     assert f"run {run}, which is unfinished" in done["reason"]
 

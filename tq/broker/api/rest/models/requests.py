@@ -227,7 +227,7 @@ RootCauses: TypeAlias = Annotated[
     bool,
     Field(
         description="The filter matches only root causes, and a deletion takes the whole failed run of "
-        "each task. A fingerprint implies it."
+        "each task. Without it, a deletion by fingerprint skips members and children."
     ),
 ]
 
