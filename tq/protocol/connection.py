@@ -47,7 +47,7 @@ from tq.protocol.frames import LENGTH_BYTES, FrameReader
 from tq.protocol.operations import KNOWN_TYPES, PUSH_OF_TYPE, REPLY_OF, REQUEST_OF_TYPE, FrameType
 from tq.protocol.split import payloads_exceed, split_push, split_reply
 from tq.protocol.validate import validation_error
-from tq.protocol.versions import check_supported
+from tq.protocol.versions import adapt_reply, check_supported
 from tq.task import PAYLOAD_BYTES_MAX
 
 
@@ -365,6 +365,8 @@ class Connection:
             self._queue(self._encoder.error_reply(request_id, reply))
             return
         assert type(reply) is expected, f"{type(reply).__name__} does not answer request {request_id}"
+        if self._version < limits.PROTOCOL_VERSION:
+            reply = adapt_reply(reply, self._version)
         self._queue_reply(request_id, reply)
 
     def send_push(self, push: Push) -> None:

@@ -1,4 +1,4 @@
-"""Rejects requests that an older broker would not understand.
+"""Rejects requests that an older broker would not understand, and adapts replies for older clients.
 
 A broker ignores trailing fields that it does not know, so only the sender can keep an option from being
 dropped silently.
@@ -12,8 +12,18 @@ from typing import Any, get_args, get_type_hints
 
 from tq.bounds import Since, marker_of
 from tq.errors import Unsupported
-from tq.messages import Request
+from tq.messages import Health, Reply, Request
 from tq.protocol.operations import OPERATIONS
+
+READINESS_VERSION = 3
+"""It added `Health.is_ready`. Before it, `takes_tasks` had that meaning: a full broker did not clear it."""
+
+
+def adapt_reply(reply: Reply, version: int) -> Reply:
+    """Give the reply's fields the meaning that they have in protocol `version`."""
+    if type(reply) is Health and version < READINESS_VERSION:
+        return reply._replace(takes_tasks=reply.takes_tasks or reply.is_ready)
+    return reply
 
 
 def check_supported(request: Request, version: int) -> None:

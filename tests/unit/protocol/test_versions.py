@@ -10,7 +10,7 @@ from tests.unit.protocol.cases import CASES, A
 from tests.unit.protocol.pairs import Pair
 from tq.bounds import Since
 from tq.errors import Unsupported
-from tq.messages import Submit, UpdateTask
+from tq.messages import GetHealth, Health, Submit, UpdateTask
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import RequestReceived
 from tq.protocol.operations import OPERATIONS
@@ -69,3 +69,23 @@ def test_new_field_is_rejected_only_when_set(
     check_supported(Batch((*defaults, row)), since)
     with pytest.raises(Unsupported, match=rf"Batch.rows\[2\].{path} requires protocol version {since}"):
         check_supported(Batch((*defaults, row)), since - 1)
+
+
+@pytest.mark.parametrize(
+    ("version", "is_ready", "expected"),
+    [(1, True, True), (2, True, True), (2, False, False), (3, True, False)],
+)
+def test_a_full_broker_takes_tasks_for_a_client_before_version_3(version, is_ready, expected) -> None:
+    pair = Pair(Connection(Role.BROKER), Connection(Role.PEER, version=version))
+    pair.peer.start_hello("client")
+    pair.to_broker()
+    pair.broker.accept_hello("node1")
+    pair.to_peer()
+    request_id = pair.peer.send_request(GetHealth())
+    pair.to_broker()
+
+    full = Health("healthy", True, "node1", 0, 1, "strict", takes_tasks=False, is_ready=is_ready)
+    pair.broker.send_reply(request_id, full)
+
+    (received,) = pair.to_peer()
+    assert received.reply == full._replace(takes_tasks=expected)
