@@ -36,7 +36,8 @@ def hoist_global_options(arguments: Sequence[str]) -> list[str]:
     """Move global options before the command name, where Typer requires them.
 
     This lets `tq-admin stats --format json` work. Values of other options stay in place even if they look
-    like global options, and so does everything after `--`. Repeated `--broker-addr` options become one list.
+    like global options, and so does everything after `--`. Repeated `--broker-addr` options become one list,
+    the last one first, so that it overrides an alias.
     """
     front: list[str] = []
     rest: list[str] = []
@@ -61,8 +62,12 @@ def hoist_global_options(arguments: Sequence[str]) -> list[str]:
         else:
             rest.append(word)
     if addresses:
-        front = ["--broker-addr", ",".join(filter(None, addresses)), *front]
+        front = ["--broker-addr", ",".join(filter(None, reversed(addresses))), *front]
     return front + rest
+
+
+def repeats_broker_addr(arguments: Sequence[str]) -> bool:
+    return sum(word.partition("=")[0] == "--broker-addr" for word in arguments) > 1
 
 
 def _pop_interval(words: list[str]) -> str:

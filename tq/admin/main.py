@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from tq.admin import values
-from tq.admin.arguments import hoist_global_options
+from tq.admin.arguments import hoist_global_options, repeats_broker_addr
 from tq.admin.commands import (
     Command,
     backup,
@@ -68,9 +68,9 @@ GROUPS = {
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command. Returns the exit code."""
-    words = hoist_global_options(sys.argv[1:] if arguments is None else arguments)
+    given = sys.argv[1:] if arguments is None else arguments
     try:
-        make_app()(args=words, prog_name="tq-admin")
+        make_app()(args=hoist_global_options(given), prog_name="tq-admin", obj=repeats_broker_addr(given))
     except SystemExit as end:
         return end.code if isinstance(end.code, int) else EXIT_DONE
     except TqError as error:
@@ -124,7 +124,8 @@ def global_options(
         typer.Option(
             envvar="TQ_BROKER_ADDR",
             metavar="HOST:PORT[,...]",
-            help="Broker addresses. Repeatable. A path names a namespace: HOST:PORT/NAME.",
+            help="Broker addresses. Repeatable, and the last is tried first. "
+            "A path names a namespace: HOST:PORT/NAME.",
         ),
     ] = "127.0.0.1:6379",
     api_key: Annotated[
@@ -202,6 +203,7 @@ def global_options(
         tls_cert=tls_cert,
         tls_key=tls_key,
         timeout_s=timeout,
+        is_address_repeated=bool(context.obj),  # from `main`
     )
 
 

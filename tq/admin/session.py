@@ -52,6 +52,7 @@ class Options:
     tls_cert: str | None
     tls_key: str | None
     timeout_s: float
+    is_address_repeated: bool = False
 
 
 def options_of(context: typer.Context) -> Options:
@@ -63,19 +64,22 @@ def options_of(context: typer.Context) -> Options:
 @contextmanager
 def connected(options: Options) -> Iterator[Client]:
     """Yield a connected client. Raises BrokerUnavailable or AuthenticationFailed."""
+    from tq.client.clusters import mixed_clusters_warning
     from tq.client.sync import Client
 
     with usage_errors():
-        address_count = len(parse_location(options.addresses).addresses)
-        connect_s = max(CONNECT_SECONDS, address_count * CONNECT_SECONDS_PER_ADDRESS)
+        addresses, tls = parse_location(options.addresses).addresses, _tls(options)
+        connect_s = max(CONNECT_SECONDS, len(addresses) * CONNECT_SECONDS_PER_ADDRESS)
         client = Client(
             options.addresses,
             api_key=options.api_key,
             timeout=options.timeout_s,
-            tls=_tls(options),
+            tls=tls or False,
             name="tq-admin",
-            connect_timeout=connect_s / address_count,
+            connect_timeout=connect_s / len(addresses),
         )
+    if options.is_address_repeated and (warning := mixed_clusters_warning(addresses, options.api_key, tls)):
+        print_message(f"tq-admin: {warning}")
     try:
         client.ping(call_timeout=connect_s)
         hint = Timer(NO_LEADER_HINT_SECONDS, _report_missing_leader, (client,))
@@ -157,9 +161,9 @@ def require_libraries(command: str, *modules: str) -> None:
         raise failure(broker_required(f"`{command}`", missing))
 
 
-def _tls(options: Options) -> ssl.SSLContext | bool:
+def _tls(options: Options) -> ssl.SSLContext | None:
     if not (options.tls or options.tls_insecure or options.tls_ca or options.tls_cert or options.tls_key):
-        return False
+        return None
     from tq.client.tls import client_context
 
     return client_context(

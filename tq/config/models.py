@@ -334,7 +334,7 @@ class WorkerSection:
     broker_addrs: tuple[str, ...] = setting(
         (),
         Listed(BrokerAddress()),
-        "Broker addresses, tried in order; a repeated flag adds more. A path names a namespace. "
+        "Broker addresses, tried in order; a repeated flag adds its own in front. A path names a namespace. "
         "Default: the App's addresses, or 127.0.0.1:6379.",
         flag="broker-addr HOST:PORT[,...]",
     )

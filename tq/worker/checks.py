@@ -87,6 +87,13 @@ def green_thread_patch() -> str:
     return ""
 
 
+def warn_about_mixed_clusters(connect: ConnectOptions) -> None:
+    from tq.client.clusters import mixed_clusters_warning  # deferred: most workers need no blocking client
+
+    if warning := mixed_clusters_warning(connect.addresses, connect.api_key, connect.tls):
+        log.warning("mixed_clusters", warning)
+
+
 def warn_about_mistakes(app: App, queues: Sequence[str]) -> None:
     declared = {each.options.queue for each in app.definitions}
     for queue in queues:

@@ -56,7 +56,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     app_path = flags.pop("app") or os.environ.get("TQ_APP", "")
     file, check, dev, brokers = (flags.pop(name) for name in ("config", "check", "dev", "broker"))
-    if given := [*(flags["broker_addr"] or ()), *(brokers or ())]:
+    lists = flags["broker_addr"] or ()
+    if given := [*reversed(lists), *(brokers or ())]:  # the last flag overrides an alias or a wrapper
         flags["broker_addr"] = ",".join(filter(None, given))
     env = {**DEV_DEFAULTS, **os.environ} if dev else os.environ
     try:
@@ -71,7 +72,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     needs_supervisor = dev or section.processes != 1 or section.max_tasks or section.max_memory
     if needs_supervisor and link is None and not check:
         return _supervise(section, arguments, dev=dev)
-    return serve(app_path or section.app or BUILTIN_APP, config, link, check=check, dev=dev)
+    app_path = app_path or section.app or BUILTIN_APP
+    return serve(app_path, config, link, check=check, dev=dev, is_address_repeated=len(lists) > 1 and not dev)
 
 
 def _parser() -> argparse.ArgumentParser:

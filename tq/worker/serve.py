@@ -35,7 +35,15 @@ SWITCH_INTERVAL_S = 0.0005
 _LOADER_MODULES = ("tq.", "importlib", "contextlib")
 
 
-def serve(app_path: str, config: WorkerConfig, link: socket.socket | None, *, check: bool, dev: bool) -> int:
+def serve(
+    app_path: str,
+    config: WorkerConfig,
+    link: socket.socket | None,
+    *,
+    check: bool,
+    dev: bool,
+    is_address_repeated: bool = False,
+) -> int:
     """Return the exit code. `link` is the connection to the supervisor, if there is one."""
     startup = startup_settings(config, app_path)
     try:
@@ -61,6 +69,8 @@ def serve(app_path: str, config: WorkerConfig, link: socket.socket | None, *, ch
             options = replace(options, is_log_throttled=False)
             _warn_about_other_broker(app, (*startup.broker_addrs, DEFAULT_BROKER)[0])
         connect = connect_options(startup.share_connection(app))
+        if is_address_repeated:
+            checks.warn_about_mixed_clusters(connect)
         if dev and connect.namespace:
             _create_dev_namespace(connect)
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
@@ -84,7 +94,7 @@ def _trimmed(error: Exception) -> Exception:
 def _warn_about_other_broker(app: App, address: str) -> None:
     own = str(parse_location(app.dialing()["addresses"]).addresses[0])
     address = address.partition("/")[0]
-    if own.replace("localhost:", "127.0.0.1:") != address:
+    if own.replace("localhost:", "127.0.0.1:") != address.replace("localhost:", "127.0.0.1:"):
         remedy = f"set TQ_BROKER_ADDR={address} for it and leave the address out of App(...)"
         log.warning("other_broker", f"your application sends to {own}, not to this broker; {remedy}")
 

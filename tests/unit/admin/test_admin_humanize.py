@@ -95,7 +95,7 @@ def test_a_bar_is_proportional_and_visible_for_any_positive_value() -> None:
         ("stats --format=json", "--format=json stats"),
         ("--format json stats", "--format json stats"),
         ("list --limit 5 --broker-addr a:1 --queue q", "--broker-addr a:1 list --limit 5 --queue q"),
-        ("--broker-addr a:1 stats --broker-addr=b,c --tls", "--broker-addr a:1,b,c --tls stats"),
+        ("--broker-addr a:1 stats --broker-addr=b,c --tls", "--broker-addr b,c,a:1 --tls stats"),
         ("stats --broker-addr", "--broker-addr stats"),
         ("stats --watch", "--watch=2.0 stats"),
         ("stats --watch 5", "--watch=5 stats"),
