@@ -1,68 +1,69 @@
-"""Keeps two applications that rely on a key prefix or on `broker_vhost` from sharing one namespace.
+"""Warns when two applications that a key prefix or `broker_vhost` used to keep apart share a queue.
 
 Only the URL selects a namespace: applying these settings now would strand the tasks of those who have them.
-So the namespace records the first value of each, and a process with another value is refused. A process
-without the setting is not checked.
+So the namespace records the first value of each for every queue, and a process with another value logs a
+warning. A process without the setting is not checked.
 """
 
 from __future__ import annotations
 
 import logging
-import threading
+from contextlib import suppress
+from functools import lru_cache
 from typing import Any
 
-from celery.exceptions import ImproperlyConfigured
-
 from tq import Client, Outcome, RateLimited, TqError
-from tq.integrations.celery.endpoint import endpoint_of, is_tq_url
 from tq.integrations.celery.settings import PREFIX_OPTIONS
 
 KEY = "celery:application"
-"""It has a sealed field for each setting."""
-RETRY_SECONDS = 2.0
+"""It has a sealed field `SETTING QUEUE` for each pair. The fields without a queue are those of tq 0.3.0."""
+CALL_SECONDS = 2.0
+CHECKS_REMEMBERED_MAX = 1_024
 
 log = logging.getLogger("tq.celery")
 
 
-def check_separation(connection: Any, client: Client, timeout_s: float | None) -> None:
-    """Check a kombu connection's settings. Raises ImproperlyConfigured, or TqError if it cannot tell."""
-    for name, value in _settings_of(connection).items():
-        recorded = client.kv.get(KEY, field=name, call_timeout=timeout_s)
-        if recorded is None:
-            client.kv.put(KEY, value, field=name, seal=True, call_timeout=timeout_s)
-            recorded = client.kv.get(KEY, field=name, call_timeout=timeout_s)  # another may have been first
-        if recorded not in (value, None):
-            raise ImproperlyConfigured(
-                f"{name} is {_shown(value)}, but this tq namespace is used by a Celery application with"
-                f" {_shown(recorded)}. tq ignores {name}, so the two would run each other's tasks; run"
-                " `tq-admin namespaces create NAME` and end broker_url with /NAME. If the setting has only"
-                f" changed, reset the record with `tq-admin kv delete {KEY}`"
-            )
+class SharedQueueCheck:
+    """Compares the settings of one kombu connection with the record."""
+
+    def __init__(self, connection: Any, client: Client) -> None:
+        self._client = client
+        self._settings = _settings_of(connection)
+
+    def warn(self, *queues: str) -> None:
+        """Check each queue once per process. Never raises TqError."""
+        if not self._settings:
+            return
+        with suppress(TqError):  # the next use of the queue checks again
+            for queue in queues:
+                for name, value in self._settings.items():
+                    _check(self._client, name, value, queue)
 
 
-def check_app_separation(app: Any, *, waits: bool) -> None:
-    """The same at start-up, for a Celery application. It connects only if there is something to check.
+@lru_cache(CHECKS_REMEMBERED_MAX)
+def _check(client: Client, name: str, value: bytes, queue: str) -> None:
+    try:
+        recorded = _record_first(client, f"{name} {queue}", value)
+    except TqError as error:
+        if error.outcome is Outcome.REJECTED and not isinstance(error, RateLimited):
+            return  # it would be refused every time, as for a key without write_kv
+        raise
+    if recorded not in (value, None):
+        log.warning(
+            f"{name} is {_shown(value)}, but the queue {queue!r} is also used by a Celery application with"
+            f" {_shown(recorded)}. tq ignores {name}, so the two run each other's tasks; use separate queues,"
+            " or run `tq-admin namespaces create NAME` and end broker_url with /NAME. If the setting has only"
+            f" changed, reset the record with `tq-admin kv delete {KEY}`"
+        )
 
-    waits: wait until the broker can be reached. Otherwise the check is left to the first connection.
-    """
-    while True:
-        try:
-            return _check_brokers(app)
-        except TqError as error:
-            if not waits:
-                return None
-            if error.outcome is Outcome.REJECTED and not isinstance(error, RateLimited):
-                raise ImproperlyConfigured(f"cannot check the key prefix or virtual host: {error}") from None
-            log.warning("waiting for the broker, to check the key prefix or virtual host: %s", error)
-            threading.Event().wait(RETRY_SECONDS)
 
-
-def _check_brokers(app: Any) -> None:
-    for url in dict.fromkeys((app.conf.broker_read_url, app.conf.broker_write_url)):
-        if is_tq_url(url := url or app.conf.broker_url):
-            connection = app.connection_for_read(url)
-            client = endpoint_of(url, app.conf.broker_password).client
-            check_separation(connection, client, connection.connect_timeout or None)
+def _record_first(client: Client, field: str, value: bytes) -> bytes | None:
+    """Store the value unless the field has one, and return what it has."""
+    recorded = client.kv.get(KEY, field=field, call_timeout=CALL_SECONDS)
+    if recorded is not None:
+        return recorded
+    client.kv.put(KEY, value, field=field, seal=True, call_timeout=CALL_SECONDS)
+    return client.kv.get(KEY, field=field, call_timeout=CALL_SECONDS)  # another may have been first
 
 
 def _settings_of(connection: Any) -> dict[str, bytes]:

@@ -17,11 +17,10 @@ from tq.integrations.celery.channels.exchanges import Binding, Exchanges
 from tq.integrations.celery.channels.inbox import Inbox
 from tq.integrations.celery.channels.priorities import PriorityOrders
 from tq.integrations.celery.endpoint import endpoint_of, split_key, with_key
-from tq.integrations.celery.separation import check_separation
+from tq.integrations.celery.separation import SharedQueueCheck
 
 # Celery resolves its transport before it sends `worker_init`, but may create no instance until later.
 signals.worker_init.connect(stock_worker.on_worker_init)
-signals.beat_init.connect(stock_worker.on_beat_init)
 
 
 class Transport(base.Transport):  # type: ignore[misc]
@@ -53,6 +52,7 @@ class Transport(base.Transport):  # type: ignore[misc]
         self.exchange_types: dict[str, str] = {}
         self.bindings: set[Binding] = set()
         self.priorities = PriorityOrders(self.endpoint.client, self.endpoint.priority_order)
+        self.shared_queues = SharedQueueCheck(client, self.endpoint.client)
         self.channels: set[Channel] = set()
         self._channel_ids = count(1)
         self._hub: Any = None
@@ -69,9 +69,7 @@ class Transport(base.Transport):  # type: ignore[misc]
         return with_key(split_key(uri)[0], key if include_password else key and mask)
 
     def establish_connection(self) -> Transport:
-        timeout_s = self.client.connect_timeout or None
-        self.endpoint.client.ping(call_timeout=timeout_s)
-        check_separation(self.client, self.endpoint.client, timeout_s)
+        self.endpoint.client.ping(call_timeout=self.client.connect_timeout or None)
         return self
 
     def close_connection(self, connection: Transport) -> None:

@@ -151,6 +151,8 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         for queue in self._transport.exchanges.route(message):
             is_high_first = has_priority and self._transport.priorities.is_high_first(queue)
             submit(self._client, message, queue, is_high_first=is_high_first)
+            if "task" in message.headers:  # replies go to a new queue for every caller
+                self._transport.shared_queues.warn(queue)
         if revoked:
             free_places(self._client, revoked)
 
@@ -176,6 +178,8 @@ class Channel(base.StdChannel):  # type: ignore[misc]
             # Deferred: producers need none of the worker's modules.
             from tq.integrations.celery.channels.consumer import Handler, QueueConsumer
 
+            if queue not in self._temporary_queues:
+                self._transport.shared_queues.warn(queue)
             if self._consumer is None:
                 transport = self._transport
                 self._consumer = QueueConsumer(

@@ -1,4 +1,4 @@
-"""Checks and controls the `celery worker` or `celery beat` of this process."""
+"""Checks and controls the `celery worker` of this process."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from celery.exceptions import ImproperlyConfigured
 from tq.client.role import declare_worker_process
 from tq.integrations.celery.endpoint import is_tq_url
 from tq.integrations.celery.results.recorder import POLL_SECONDS, EndingRecorder
-from tq.integrations.celery.separation import check_app_separation
 from tq.integrations.celery.settings import check_settings
 
 log = logging.getLogger("tq.celery")
@@ -31,13 +30,6 @@ def on_worker_init(sender: Any, **_: Any) -> None:
         _workers[:] = [weakref.ref(sender)]
         with _refusing_to_start():
             check_settings(sender.app)
-            check_app_separation(sender.app, waits=False)
-
-
-def on_beat_init(sender: Any, **_: Any) -> None:
-    if is_tq_url(sender.app.conf.broker_write_url or sender.app.conf.broker_url):
-        with _refusing_to_start():
-            check_app_separation(sender.app, waits=False)
 
 
 def node_name() -> str:

@@ -18,7 +18,7 @@ from tq.app.connection import ConnectionSettings
 from tq.app.hints import warn_once
 from tq.integrations.celery.endpoint import endpoint_of, is_tq_url
 from tq.integrations.celery.results.recorder import EndingRecorder
-from tq.integrations.celery.separation import check_app_separation
+from tq.integrations.celery.separation import SharedQueueCheck
 from tq.integrations.celery.settings import check_settings
 from tq.integrations.celery.tq_worker.bootsteps import run_bootsteps
 from tq.integrations.celery.tq_worker.events import EventPublisher
@@ -89,7 +89,7 @@ class CeleryApp(FrameworkApp):
                 plan = plan_worker(node.app, flags)
                 if not flags.is_child:
                     check_settings(node.app)
-                    check_app_separation(node.app, waits=True)
+                    _warn_about_shared_queues(node.app, plan.queues)
                     check_strategies(node, plan.queues, has_children=plan.kind == "process")
                     check_request_classes(node)
                     warn_about_ignored(node.app, flags)
@@ -196,3 +196,9 @@ def _options(node: Node, flags: WorkerFlags) -> dict[str, Any]:
         "loglevel": flags.log_level.upper(),
         "logfile": None,
     }
+
+
+def _warn_about_shared_queues(celery: Any, queues: Iterable[str]) -> None:
+    url = celery.conf.broker_read_url or celery.conf.broker_url
+    client = endpoint_of(url, celery.conf.broker_password).client
+    SharedQueueCheck(celery.connection_for_read(url), client).warn(*queues)

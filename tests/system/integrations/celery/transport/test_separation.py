@@ -1,13 +1,15 @@
-"""Two applications that a prefix or a virtual host kept apart do not share a namespace unnoticed."""
+"""Two applications that a prefix or a virtual host kept apart do not share a queue unnoticed."""
 
 import json
 
 import pytest
-from celery.exceptions import ImproperlyConfigured
 
+from tests.support.waiting import wait_until
 from tests.system.integrations.celery.conftest import SHOP, TIMEOUT_S
 from tests.system.integrations.celery.shop import make_app
 from tq.integrations.celery.separation import KEY
+
+NAMES = ["global_keyprefix", "queue_name_prefix", "broker_vhost"]
 
 
 @pytest.fixture(autouse=True)
@@ -20,42 +22,48 @@ def settings(name, value):
     return {name: value} if name == "broker_vhost" else {"broker_transport_options": {name: value}}
 
 
-def send(site, **settings):
-    with make_app(site.url, "separated") as app:
+def send(site, queue, **settings):
+    with make_app(site.url, queue) as app:
         app.conf.update(settings)
         return site.admin.get_task(app.send_task("add").id)
 
 
-@pytest.mark.parametrize("name", ["global_keyprefix", "queue_name_prefix", "broker_vhost"])
-def test_a_producer_with_a_second_value_is_refused_until_the_record_is_reset(site, name):
-    assert send(site, **settings(name, "staging")).queue == "separated"
+def warnings(caplog):
+    return [record.getMessage() for record in caplog.records if record.name == "tq.celery"]
 
-    with pytest.raises(ImproperlyConfigured, match=f"{name} is 'prod'.*'staging'.*namespaces.*delete {KEY}"):
-        send(site, **settings(name, "prod"))
 
-    assert send(site) and send(site, **settings(name, "staging"))
-    site.admin.kv.delete(KEY)
-    assert send(site, **settings(name, "prod"))
+@pytest.mark.parametrize("name", NAMES)
+def test_applications_with_separate_queues_both_send(site, caplog, name):
+    site.admin.kv.put(KEY, b"shop:", field=name, seal=True)  # as 0.3.0 recorded it
+
+    assert send(site, "shop", **settings(name, "shop:")).queue == "shop"
+    assert send(site, "billing", **settings(name, "billing:")).queue == "billing"
+    assert not warnings(caplog)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_second_value_on_the_same_queue_sends_with_one_warning(site, caplog, name):
+    assert send(site, "shared", **settings(name, "staging")) and send(site, "shared")
+    assert not warnings(caplog)
+
+    for _ in range(2):
+        assert send(site, "shared", **settings(name, "prod")).queue == "shared"
+
+    (warning,) = warnings(caplog)
+    assert f"{name} is 'prod', but the queue 'shared'" in warning
+    assert "'staging'" in warning and f"delete {KEY}" in warning
 
 
 @pytest.mark.parametrize(
     "command",
-    [
-        ("celery", "-A", SHOP, "worker", "-P", "solo"),
-        ("celery", "-A", SHOP, "beat", "--scheduler", "celery.beat:Scheduler"),
-        ("tq-worker", f"{SHOP}:app"),
-    ],
-    ids=["worker", "beat", "tq-worker"],
+    [("celery", "-A", SHOP, "worker", "-P", "solo"), ("tq-worker", f"{SHOP}:app")],
+    ids=["worker", "tq-worker"],
 )
-def test_a_program_with_a_second_prefix_does_not_start(site, command):
-    task = send(site)
-    site.admin.kv.put(KEY, b"staging:", field="global_keyprefix")
+def test_a_worker_with_a_second_prefix_warns_and_runs_tasks(site, command):
+    queue = f"separated-{command[0]}"
+    task = send(site, queue, **settings("global_keyprefix", "staging:"))
     env = {"SHOP_SETTINGS": json.dumps(settings("global_keyprefix", "prod:"))}
-    (site.directory / "separated.log").unlink(missing_ok=True)
 
-    with site.start("separated", *command, env=env) as process:
-        assert process.wait(TIMEOUT_S) != 0
-
-    log = process.log_path.read_text()
-    assert "global_keyprefix is 'prod:'" in log and "Traceback" not in log
-    assert site.admin.get_task(task.task_id).status == "pending"
+    with site.start(queue, *command, env=env) as process:
+        wait_until(lambda: site.admin.get_task(task.task_id).status != "pending", TIMEOUT_S)
+        wait_until(lambda: f"'prod:', but the queue '{queue}'" in process.log_path.read_text(), TIMEOUT_S)
