@@ -4,7 +4,8 @@ import msgpack
 import pytest
 
 from tests.integration.broker.engine.harness import FakePeer, spec
-from tests.integration.broker.test_declared_resources import CASES, Broker, every_operation
+from tests.integration.broker.test_declared_resources import Broker, every_operation
+from tests.support.samples import SAMPLES
 from tq import messages as m
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.output.budget import SMALL_BYTES
@@ -19,16 +20,6 @@ from tq.workflow import Call, Composite, plan
 VALUE = bytes(2 * SMALL_BYTES)
 NAMES = tuple(f"{number:03}{'n' * 100}" for number in range(60))
 
-LARGE_CASES = CASES | {
-    m.GetTask: lambda s: m.GetTask(s.completed),
-    m.Watch: lambda s: m.Watch((s.completed,)),
-    m.GetWorkflow: lambda s: m.GetWorkflow(s.group, members_max=len(NAMES)),
-    m.ListSteps: lambda s: m.ListSteps(s.lease[0], value_bytes_max=len(VALUE)),
-    m.GetTimeline: lambda s: m.GetTimeline(s.lease[0]),
-    m.ReadStream: lambda s: m.ReadStream(s.lease[0]),
-    m.SearchTasks: lambda s: m.SearchTasks("nnn"),
-}
-
 
 async def grow(broker):
     """Store many items, or large ones, of every kind."""
@@ -39,9 +30,9 @@ async def grow(broker):
     done, *failed = await worker.delivered(len(NAMES) + 1)
     items = [m.SettleItem(task.task_id, task.token, Cause.ERROR, error=task.queue) for task in failed]
     await engine.call(m.Settle((m.SettleItem(done.task_id, done.token, result=VALUE), *items)), worker)
-    state.completed = done.task_id
+    state.completed, state.value_bytes = done.task_id, len(VALUE)
     (part,) = plan(Composite(GROUP, tuple(Call(spec(task_type=name)) for name in NAMES)), new_id)
-    state.group = (await call(part)).task_id
+    state.group, state.group_size = (await call(part)).task_id, len(NAMES)
     for name in NAMES:
         await call(m.SetLimit("queue", name, 1))
         await call(m.SetSchedule(m.ScheduleSpec(name, spec(), "@daily")))
@@ -68,11 +59,13 @@ async def broker(monkeypatch, tmp_path):
 @every_operation
 async def test_declaration_says_whether_the_reply_can_be_large(broker, operation):
     try:
-        reply = await broker.call(LARGE_CASES[operation.request](broker.state))
+        reply = await broker.call(SAMPLES[operation.request].for_large_reply(broker.state))
     except TqError as error:
         assert isinstance(error, Unsupported) or operation.request is m.Backup, error
         reply = m.Done()
 
     encoded_bytes = len(msgpack.packb(reply))
     assert encoded_bytes // 2 <= message_bytes(reply) <= 5 * encoded_bytes
-    assert (message_bytes(reply) > SMALL_BYTES) == (Resource.LARGE_REPLY in operation.uses)
+    assert (message_bytes(reply) > SMALL_BYTES) == (Resource.LARGE_REPLY in operation.uses), (
+        "correct the declaration, or store more in `grow` and give the sample `large`"
+    )

@@ -1,4 +1,4 @@
-"""Every operation does what its row declares, and is admitted accordingly. One without a case fails."""
+"""Every operation does what its row declares, and is admitted accordingly."""
 
 import shutil
 from types import SimpleNamespace
@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.integration.broker.engine.harness import Engine, spec
+from tests.support.samples import SAMPLES
 from tq import messages as m
 from tq.broker.admission.disk_reserve import MIB, DiskReserve
 from tq.broker.admission.limits import Admission, Limits
@@ -19,75 +20,10 @@ from tq.broker.storage.memory import MemoryStore
 from tq.clock import ManualClock
 from tq.errors import BrokerUnavailable, QueueFull, TqError, Unsupported
 from tq.ids import new_id
-from tq.messages.workflows import SIGNAL
 from tq.protocol.operations import OPERATIONS, Resource, Route
-from tq.task import CANCELLED, COMPLETED, EndedTask
 
 RESERVE_MIB = 100
 STORES = Resource.NEW_DATA | Resource.RESERVE | Resource.UPKEEP
-
-CASES = {
-    m.Submit: lambda s: m.Submit((spec(),)),
-    m.SubmitWorkflow: lambda s: m.SubmitWorkflow(s.new.task_id, (m.WorkflowNode(s.new),), 0, 1),
-    m.Import: lambda s: m.Import((EndedTask(new_id(), "echo", COMPLETED),)),
-    m.GetTask: lambda s: m.GetTask(s.waiting),
-    m.GetStack: lambda s: m.GetStack(s.lease[0]),
-    m.ReportStack: lambda s: m.ReportStack(*s.revoked, "Stack"),
-    m.Watch: lambda s: m.Watch((s.waiting,)),
-    m.Cancel: lambda s: m.Cancel(s.waiting),
-    m.CancelMany: lambda s: m.CancelMany((s.waiting,)),
-    m.Retry: lambda s: m.Retry(s.cancelled),
-    m.RetryMany: lambda s: m.RetryMany(queue="default"),
-    m.ForgetMany: lambda s: m.ForgetMany((s.cancelled,)),
-    m.Purge: lambda s: m.Purge(CANCELLED),
-    m.UpdateTask: lambda s: m.UpdateTask(s.waiting, priority=1),
-    m.PauseQueue: lambda s: m.PauseQueue("default"),
-    m.ResumeQueue: lambda s: m.ResumeQueue("default"),
-    m.ReopenLimit: lambda s: m.ReopenLimit("vendor"),
-    m.SetLimit: lambda s: m.SetLimit("queue", "default", 1),
-    m.DrainWorker: lambda s: m.DrainWorker("w"),
-    m.SetSchedule: lambda s: m.SetSchedule(m.ScheduleSpec("other", s.new, "@daily")),
-    m.DeclareSchedules: lambda s: m.DeclareSchedules(
-        s.session, 1, (m.ScheduleSpec("code", s.new, "@daily"),)
-    ),
-    m.PauseSchedule: lambda s: m.PauseSchedule("daily"),
-    m.TriggerSchedule: lambda s: m.TriggerSchedule("daily", new_id()),
-    m.DeleteSchedule: lambda s: m.DeleteSchedule("daily"),
-    m.KvPut: lambda s: m.KvPut("key", "", b"value"),
-    m.KvGet: lambda s: m.KvGet(("key",)),
-    m.KvDelete: lambda s: m.KvDelete("key"),
-    m.KvWatch: lambda s: m.KvWatch(("key",)),
-    m.KvUnwatch: lambda s: m.KvUnwatch(("key",)),
-    m.Publish: lambda s: m.Publish("topic", b""),
-    m.Subscribe: lambda s: m.Subscribe(("topic",)),
-    m.Unsubscribe: lambda s: m.Unsubscribe(("topic",)),
-    m.GetWorkflow: lambda s: m.GetWorkflow(s.waiting),
-    m.SaveStep: lambda s: m.SaveStep(m.StepRef(*s.lease, "step"), b"value"),
-    m.AwaitStep: lambda s: m.AwaitStep(m.StepRef(*s.lease, "signal"), SIGNAL),
-    m.LoadSteps: lambda s: m.LoadSteps(*s.lease),
-    m.Emit: lambda s: m.Emit(*s.lease, 0, (b"value",)),
-    m.ReadStream: lambda s: m.ReadStream(s.waiting),
-    m.ListSteps: lambda s: m.ListSteps(s.waiting),
-    m.GetTimeline: lambda s: m.GetTimeline(s.waiting),
-    m.Signal: lambda s: m.Signal(s.waiting, "signal", new_id()),
-    m.Register: lambda s: m.Register(s.session, "w", ("default",), ("echo",), 1, (s.lease,)),
-    m.SetCapacity: lambda s: m.SetCapacity(0),
-    m.Prefetch: lambda s: m.Prefetch(0),
-    m.Settle: lambda s: m.Settle((m.SettleItem(*s.lease, result=b"result"),)),
-    m.Extend: lambda s: m.Extend(((*s.lease, 60_000),)),
-    m.Backup: lambda s: m.Backup("/no/such/directory"),
-    m.AddNode: lambda s: m.AddNode("n2", "n2:7379"),
-    m.RemoveNode: lambda s: m.RemoveNode("n2"),
-    m.CreateNamespace: lambda s: m.CreateNamespace("new"),
-    m.UpdateNamespace: lambda s: m.UpdateNamespace("other", max_waiting=1),
-    m.DeleteNamespace: lambda s: m.DeleteNamespace("other"),
-} | {
-    # These need no arguments.
-    request: lambda s, request=request: request()
-    for request in OPERATIONS
-    if len(request._fields) == len(request._field_defaults) and request is not m.RetryMany
-    if request not in (m.CancelMany, m.ForgetMany)
-}
 
 every_operation = pytest.mark.parametrize(
     "operation", OPERATIONS.values(), ids=lambda each: each.request.__name__
@@ -143,9 +79,9 @@ class Broker:
         )
 
     async def refusal_of(self, operation, **options):
-        """Return the retryable error of the operation's case, or None."""
+        """Return the retryable error of the operation's sample, or None."""
         try:
-            await self.call(CASES[operation.request](self.state), **options)
+            await self.call(SAMPLES[operation.request].for_engine(self.state), **options)
         except (BrokerUnavailable, QueueFull) as error:
             return error
         except TqError as error:

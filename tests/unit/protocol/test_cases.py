@@ -165,4 +165,4 @@ def test_fields_from_the_future_are_ignored(case: Case) -> None:
 
 
 def test_cases_cover_every_frame_type() -> None:
-    assert {case.data[4] for case in CASES} == set(FrameType)
+    assert {case.data[4] for case in CASES} == set(FrameType), "add its bytes to cases.py"

@@ -4,18 +4,15 @@ from contextlib import suppress
 
 import msgpack
 
-from tests.support.samples import TASK_ID
+from tests.support.samples import DEAD, DONE, HOUR_MS, OURS, RUNNING, SESSION, TASK_ID
 from tests.system.broker.api.namespaces.callers import Refused
 from tq import messages as m
 from tq.ids import new_id
 from tq.limits import HEARTBEAT_MS_MAX
 from tq.task import BreakerSpec, Cause, FlowSpec, TaskSpec
 
-OURS, THEIRS = "our-data", "their-data"
-DEAD, DONE, RUNNING, READY, SESSION = (new_id() for _ in range(5))
-HOUR_MS = 3_600_000
-PENDING_TASKS, SUBMITTED_TASKS = 3, 6
-"""Those of a namespace marked OURS. The others have more."""
+THEIRS = "their-data"
+READY = new_id()
 
 
 class Tenant:

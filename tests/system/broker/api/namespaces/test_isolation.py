@@ -14,19 +14,23 @@ from prometheus_client.parser import text_string_to_metric_families
 from websockets.exceptions import ConnectionClosed
 
 from lab.processes import wait_until
-from tests.support.samples import SAMPLES, TASK, TASK_ID, Http, Rpc
-from tests.system.broker.api.namespaces.callers import Grpc, Refused
-from tests.system.broker.api.namespaces.cases import (
+from tests.support.samples import (
     CHANGES,
+    OURS,
+    PENDING_TASKS,
     REFUSES,
+    RUNNING,
+    SAMPLES,
     SHOWS,
     SUCCEEDS,
-    Case,
-    cases,
+    TASK,
+    TASK_ID,
+    Http,
+    Rpc,
     registration,
 )
-from tests.system.broker.api.namespaces.tenant import OURS, PENDING_TASKS, RUNNING, THEIRS
-from tests.system.broker.replication.brokers import ANSWER_SECONDS
+from tests.system.broker.api.namespaces.callers import Grpc, Refused
+from tests.system.broker.api.namespaces.tenant import THEIRS
 from tq import messages as m
 from tq.ids import new_id, to_text
 from tq.proto import stackduck_pb2 as duck
@@ -35,7 +39,7 @@ from tq.protocol.operations import OPERATIONS, Route, Scope
 from tq.task import TaskSpec
 
 APIS = ("tcp", "rest", "grpc")
-SUBMIT = cases("", 0)[m.Submit]
+SUBMIT = SAMPLES[m.Submit].for_tenant(None)
 UPDATES = Rpc("StreamTaskUpdates", pb.StreamTaskUpdatesRequest(task_id=TASK))
 WORK = Rpc("Work", pb.WorkRequest(request_id=1))
 CONSUME = Rpc("ConsumeJobs", duck.ConsumeJobsRequest(worker_id="w", job_types=["duck"]))
@@ -97,31 +101,31 @@ def fields_of(reply):
 
 @pytest.mark.parametrize(("request_type", "api"), offered(Scope.NAMESPACE, Scope.DIRECTORY))
 def test_operation_acts_on_the_callers_namespace_alone(cluster, own, request_type, api):
-    case = cases(own.name, own.token).get(request_type)
-    assert getattr(case, api, None) is not None, "add a case for this operation and API to cases.py"
+    case, evidence = SAMPLES[request_type].for_tenant(own), SAMPLES[request_type].evidence
+    assert evidence is not None, "give its row in tests/support/samples.py `evidence`"
     with ExitStack() as stack:
         call = prepare(cluster, own, api, case, stack)
-        if case.evidence is REFUSES:
+        if evidence is REFUSES:
             with pytest.raises(Refused, match="worker w "):
                 call()
             return
-        before = own.state() if case.evidence is CHANGES else None
+        before = own.state() if evidence is CHANGES else None
 
         reply = call()
 
         assert THEIRS not in repr(reply)
-        if case.evidence is SHOWS:
+        if evidence is SHOWS:
             assert OURS in repr(reply)
-        elif case.evidence is CHANGES:
+        elif evidence is CHANGES:
             assert own.state() != before
-        elif case.evidence is not SUCCEEDS:
-            assert case.evidence(fields_of(reply))
+        elif evidence is not SUCCEEDS:
+            assert evidence(fields_of(reply))
 
 
 @pytest.mark.parametrize(("request_type", "api"), offered(Scope.CLUSTER, Scope.DIRECTORY))
 def test_bound_key_cannot_act_beyond_its_namespace(cluster, request_type, api):
     with pytest.raises(Refused, match="PERMISSION_DENIED.*reaches only the namespace 'shop'"):
-        send(cluster, api, "shop", "", Case(SUCCEEDS, *SAMPLES[request_type][:3]))
+        send(cluster, api, "shop", "", SAMPLES[request_type].forms)
 
 
 @pytest.mark.parametrize(("key", "name"), [("shop", "shop"), ("plain", "default")])
