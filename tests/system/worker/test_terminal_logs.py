@@ -6,6 +6,8 @@ import select
 import subprocess
 from contextlib import contextmanager
 
+import pytest
+
 from lab.processes import TCP_ONLY, program
 
 WAIT_S = 90
@@ -45,6 +47,17 @@ def test_a_supervised_worker_and_its_process_executor_log_text(project):
     with on_terminal(project.directory, "tq-worker", "jobs:app", *flags, "--max-tasks", "9") as line_with:
         assert "task: \\x1b[2Jcleared [task_output]" in line_with("cleared")
         assert f"task_id={task_id}" in line_with("INFO     worker: Task completed [task_completed]")
+
+
+@pytest.mark.parametrize("way", ["flag", "variable", "file"])
+def test_a_worker_logs_json_on_request(project, monkeypatch, way):
+    (project.directory / "tq.yaml").write_text("monitoring: {log_format: json}")
+    if way == "variable":
+        monkeypatch.setenv("TQ_LOG_FORMAT", "json")
+    flags = {"flag": ("--log-format", "json"), "variable": (), "file": ("--config", "tq.yaml")}[way]
+    arguments = ("--check", "--broker-addr", project.address, *flags)
+    with on_terminal(project.directory, "tq-worker", *arguments) as line_with:
+        assert line_with("checked").startswith('{"timestamp"')
 
 
 def test_a_broker_logs_text_unless_its_file_sets_a_format(tmp_path):

@@ -86,6 +86,17 @@ def test_decode_wins():
     assert argument_of(taking(Mail), MAIL, decode=len) == 1
 
 
+def serializes(job: Mail):
+    return json.dumps(job)
+
+
+def test_an_identity_decoder_gives_an_annotated_handler_the_json_value():
+    with pytest.raises(TypeError, match="not JSON serializable"):
+        serializes(argument_of(serializes, MAIL))
+
+    assert serializes(argument_of(serializes, MAIL, decode=lambda data: data)) == '{"to": "a"}'
+
+
 def subscripts(job: Mail):
     return job["to"]
 
