@@ -20,7 +20,7 @@ from statistics import median
 from benchmarks.harness import ROOT, SCRATCH
 from benchmarks.pages import rounded
 
-LAST_RELEASE = "20dd497"
+LAST_RELEASE = "13bb5fc"
 MEASURES = {
     "single": (("submit one at a time, per second",), "rates_of(submit_single.measure(quick=True))"),
     "many": (
