@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,8 +19,14 @@ from tests.support.paths import ROOT
 RELEASES = {
     "0.1.0": "96fd3da7c12f24f7fb679aab85b38e8d12ff1186",
     "0.2.0": "20dd497abbccc89a3a8a378930586b960d570ce8",  # reports its version as 0.1.0
+    "0.3.0": "13bb5fc64cb2f215f6973efabd75079e79cec040",
 }
 LAST_RELEASE = list(RELEASES)[-1]
+
+
+def releases_since(version: str) -> list[str]:
+    """The release `version` and all later ones."""
+    return list(RELEASES)[list(RELEASES).index(version) :]
 
 
 class Release(NamedTuple):
@@ -39,10 +46,10 @@ class Release(NamedTuple):
         return (*self.python, "-m", module)
 
 
-def extract_release(directory: Path, version: str) -> Release:
-    """Extract a release into `directory`. Skips the test in a shallow clone or a source archive."""
+def extract_release(directory: Path, version: str, paths: Sequence[str] = ("tq",)) -> Release:
+    """Extract `paths` of a release. Skips the test in a shallow clone or a source archive."""
     commit = RELEASES[version]
-    archive = subprocess.run(["git", "archive", commit, "tq"], cwd=ROOT, capture_output=True, check=False)
+    archive = subprocess.run(["git", "archive", commit, *paths], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
         pytest.skip(f"needs commit {commit[:7]} in the git history: {archive.stderr.decode().strip()}")
     directory.mkdir(parents=True, exist_ok=True)

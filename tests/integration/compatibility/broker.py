@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,8 @@ from tq.config import load_broker
 
 RECORDED_AT_MS = 1_790_000_000_000
 """The time in the recorded data. On a real clock, retention would delete its finished tasks."""
+NAMESPACE = "team"
+"""From 0.3.0, it holds the same state as `default`, except for that of the applications."""
 KV_KEYS = tuple(f"{queue}-{name}" for queue in ("one", "two") for name in ("fields", "deleted"))
 
 
@@ -27,6 +30,8 @@ async def serving(data_dir: Path, clock: ManualClock, *, rest: bool = False) -> 
     """Run a broker and yield its addresses."""
     ports = {"port": 0, "rest-port": 0 if rest else "null", "grpc-port": "null"}
     config = load_broker(flags={"host": "127.0.0.1", "data-dir": data_dir, **ports})
+    # The grace period is in real time, and the recorded workers must keep their leases on a slow machine.
+    config = replace(config, broker=replace(config.broker, session_grace_seconds=300))
     node = Node(config, clock, Fatal(), tls=None)
     addresses = await node.start()
     try:
@@ -43,8 +48,47 @@ async def read_openapi(data_dir: Path) -> Any:
         return (await http.get(f"http://{addresses['rest']}/openapi.json")).json()
 
 
-async def read_contents(client: AsyncClient) -> dict[str, set[str]]:
-    """Every stored field that a request can read, as a surface description."""
+def address_of(addresses: dict[str, str], namespace: str) -> str:
+    return f"tq://{addresses['tcp']}/{namespace}"
+
+
+async def read_contents(addresses: dict[str, str]) -> dict[str, set[str]]:
+    """Every stored field that a request can read, as a surface description. Names start with their kind."""
+    async with AsyncClient(addresses["tcp"]) as client:
+        namespaces = (await client.call(messages.ListNamespaces())).namespaces
+    contents = {f"namespace/{each.name}": _facts("", each._replace(workers=0)) for each in namespaces}
+    for namespace in namespaces:
+        suffix = "" if namespace.name == "default" else f"@{namespace.name}"
+        async with AsyncClient(address_of(addresses, namespace.name)) as client:
+            found = await _read_namespace(client) | await _read_history(client)
+        contents |= {name + suffix: facts for name, facts in found.items()}
+    return contents
+
+
+async def _read_history(client: AsyncClient) -> dict[str, set[str]]:
+    contents = {}
+    for minutes in (5, 24 * 60, 7 * 24 * 60):  # one for each length of step
+        series = await client.call(messages.GetSeries(minutes))
+        counts = {
+            name: sum(max(0, each) for each in getattr(series, name)) for name in ("completed", "failed")
+        }
+        contents[f"series/{minutes}"] = _facts(".deploys", series.deploys) | _facts(".counts", counts)
+    for timings in (await client.call(messages.GetTimings())).types:
+        contents[f"timings/{timings.task_type}"] = _facts("", timings)
+    for release in (await client.call(messages.ListReleases())).releases:
+        contents[f"release/{release.release}"] = _facts("", release)
+    return contents
+
+
+async def _read_stream(client: AsyncClient, task_id: bytes) -> tuple[messages.StreamPage, ...]:
+    pages, after = [], 0
+    while (page := await client.call(messages.ReadStream(task_id, after))).item_count:
+        pages.append(page)
+        after += page.item_count
+    return tuple(pages)
+
+
+async def _read_namespace(client: AsyncClient) -> dict[str, set[str]]:
     contents = {}
     for listed in (await client.call(messages.ListTasks(limit=1000))).tasks:
         task = await client.call(messages.GetTask(listed.task_id, with_payload=True))
@@ -54,6 +98,10 @@ async def read_contents(client: AsyncClient) -> dict[str, set[str]]:
         if steps.total or tree.parent_id or len(tree.nodes) > 1:
             nodes = tuple(node._replace(state_reason="") for node in tree.nodes)
             facts |= _facts(".steps", steps) | _facts(".tree", tree._replace(nodes=nodes))
+        if task.task_type not in ("tq.chain", "tq.group"):
+            facts |= _facts(".stream", await _read_stream(client, task.task_id))
+        if steps.total or len(task.attempts) > 1:
+            facts |= _facts(".timeline", await client.call(messages.GetTimeline(task.task_id)))
         is_named = task.task_id.startswith((b"one-", b"two-"))
         contents[f"task/{task.task_id.decode() if is_named else task.task_id.hex()}"] = facts
     stats = await client.stats()
@@ -67,6 +115,7 @@ async def read_contents(client: AsyncClient) -> dict[str, set[str]]:
     for override in limits.overrides:
         contents[f"override/{override.scope}/{override.name}"] = _facts("", override)
     for key in limits.keys:
+        key = key._replace(last_error="", last_task_id=None)  # only in the memory of the node that saw it
         contents[f"limit/{key.role}/{key.name}/{key.key}"] = _facts("", key)
     for schedule in (await client.call(messages.ListSchedules())).schedules:
         contents[f"schedule/{schedule.name}"] = _facts("", schedule)

@@ -11,6 +11,7 @@ import ast
 import asyncio
 import inspect
 import pkgutil
+import runpy
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -18,9 +19,9 @@ from functools import partial
 from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
-from tests.integration.compatibility import surface
+from tests.integration.compatibility import rows, surface
 from tests.integration.compatibility.broker import read_openapi
 from tests.integration.compatibility.stored_state import DIRECTORIES, write_directories
 from tests.support.paths import ROOT
@@ -30,7 +31,7 @@ PUBLIC_MODULES = """
     tq tq.errors tq.task tq.retry tq.ids tq.clock tq.config tq.logs tq.verbs tq.client.rustq tq.testing
     tq.worker.app tq.worker.middleware tq.worker.cron tq.worker.task_function tq.worker.definition
     tq.messages tq.workflow tq.timing tq.client.tls tq.client.info tq.client.schedule_info tq.worker.session
-    tq.integrations.rustq tq.testing.app_under_test
+    tq.integrations.rustq tq.testing.app_under_test tq.integrations.sqlalchemy
 """
 PUBLIC_OBJECTS = """
     tq.testing.memory_broker:MemoryBroker tq.app.schedules:AppSchedules
@@ -45,7 +46,8 @@ LOG_CALLS = r"\b(debug|info|warning|error|critical|warn|exception|emit|_emit)\)?
 save = partial(surface.save, LAST_RELEASE)
 
 
-def public_paths() -> Iterator[str]:
+def public_paths(reference: dict[str, Any]) -> Iterator[str]:
+    """`reference` holds the globals of the script that writes the release's API page."""
     for name in PUBLIC_MODULES.split():
         module = import_module(name)
         defined = [
@@ -56,12 +58,19 @@ def public_paths() -> Iterator[str]:
         names = getattr(module, "__all__", [each for each in defined if each[0] != "_"])
         yield from (f"{name}:{each}" for each in names)
     yield from PUBLIC_OBJECTS.split()
+    for entry in reference["ENTRIES"]:
+        module, _, name = entry.rpartition(".")
+        yield f"{module or reference['resolve'](name).__module__}:{name}"
 
 
 def record_python() -> None:
-    """Describe each object once, under its first path, and list its other paths as aliases."""
+    """Describe each object once, under its first path, and list its other paths as aliases.
+
+    Members that the API page leaves out as internal are not recorded.
+    """
     described, aliases, first_paths = {}, {}, {}
-    for path in public_paths():
+    reference = runpy.run_path("scripts/reference.py")
+    for path in public_paths(reference):
         value = pkgutil.resolve_name(path)
         if isinstance(value, TypeVar | ParamSpec):
             continue
@@ -71,10 +80,15 @@ def record_python() -> None:
                 aliases.setdefault(first, set()).update(others)
             if first != path:
                 continue
-        described[path] = surface.of_object(value)
+        internal = reference["INTERNAL"].get(path.partition(":")[2], "").split()
+        described[path] = {
+            fact
+            for fact in surface.of_object(value)
+            if fact[0] == "!" or (fact[1:] if fact[0] == "." else "__init__") not in internal
+        }
         for name, member in surface.own_members(value) if inspect.isclass(value) else ():
             is_method = inspect.isfunction(member) or isinstance(member, classmethod | staticmethod)
-            if is_method and (name[0] != "_" or name in PUBLIC_SPECIAL_METHODS):
+            if is_method and name not in internal and (name[0] != "_" or name in PUBLIC_SPECIAL_METHODS):
                 described[f"{path}.{name}"] = surface.of_object(getattr(value, name))
     save("python", described)
     save("aliases", aliases)
@@ -98,12 +112,13 @@ def record() -> None:
     save("metrics", surface.of_metrics())
     save("log_events", surface.of_log_events(LOG_CALLS))
     save("openapi", surface.of_openapi(asyncio.run(read_openapi(Path("empty")))))
+    save("rows", {kind: set() for kind in rows.declared_kinds()})
     record_data()
 
 
 def main() -> int:
     with TemporaryDirectory() as directory:
-        release = extract_release(Path(directory), LAST_RELEASE)
+        release = extract_release(Path(directory), LAST_RELEASE, ("tq", "scripts"))
         (release.path / "tests").symlink_to(ROOT / "tests")
         anonymous = [
             "unshare",

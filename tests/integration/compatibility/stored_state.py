@@ -4,26 +4,47 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from contextlib import AsyncExitStack
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+from msgpack import packb
+
 from tests.integration.compatibility import frameworks, surface
 from tests.integration.compatibility.application import Shop
-from tests.integration.compatibility.broker import RECORDED_AT_MS, read_contents, serving
+from tests.integration.compatibility.broker import (
+    NAMESPACE,
+    RECORDED_AT_MS,
+    address_of,
+    read_contents,
+    serving,
+)
+from tests.integration.compatibility.travel import Travel
 from tests.support.release import LAST_RELEASE
-from tq import AsyncClient, Cause, RetryPolicy, State, messages
+from tq import AsyncClient, Cause, OutcomeUnknown, RetryPolicy, State, messages
+from tq.broker.engine.reporting.history.recorder import SAVE_SECONDS
 from tq.broker.machine.commands import COMMAND_CODES
 from tq.broker.machine.machine import Machine
 from tq.clock import ManualClock
-from tq.task import EndedTask, FlowSpec, TaskSpec
+from tq.parameters import Parameters
+from tq.task import BreakerSpec, ConcurrencySpec, EndedTask, FlowSpec, RateSpec, TaskSpec
 
 DIRECTORIES = ("stopped", "crashed", "backup", "interrupted", "application")
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
 BACKLOG = 2_500
 """More dependents and members than two log entries handle."""
+LOWERED_THRESHOLDS = {
+    "namespace_backend.RETENTION_INTERVAL_SECONDS": 0.2,
+    "handlers.staging.KEYED_TASKS_MAX": 2,
+    "handlers.tasks.KEYED_TASKS_MAX": 2,
+    "handlers.workers.RELEASE_TASKS_MAX": 1,
+    "workflows.stopping.STOPPING_MS_MAX": 0,
+    "lease_limit.LeaseLimiter._wanted_limit": lambda _: 1_024,
+}
+"""They make the leader log its rare commands for a small state. The state machine is not patched."""
 
 
 def named_id(queue: str, name: str) -> bytes:
@@ -135,8 +156,96 @@ async def write_schedules(client: AsyncClient, name: str) -> None:
         await client.call(messages.DeclareSchedules(session_id, 1, specs))
 
 
+async def write_closures(client: AsyncClient, name: str) -> None:
+    """Leave a broken, a paused, a reopened and a reserved key, each with a pending task."""
+    queue, task_id = f"{name}-closed", partial(named_id, f"{name}-key")
+    await client.call(messages.Register(task_id("worker"), queue, (queue,), ("closed",), 0))
+
+    async def run(key: str, flow: FlowSpec, cause: Cause, **outcome: Any) -> None:
+        specs = (
+            TaskSpec(task_id(f"{key}{n}"), "closed", b"", queue, max_retries=0, flow=flow) for n in (1, 2)
+        )
+        await client.call(messages.Submit(tuple(specs)))
+        (task,) = (await client.call(messages.Claim(1))).tasks
+        await client.call(messages.Settle((messages.SettleItem(task.task_id, task.token, cause, **outcome),)))
+
+    await run("broken", FlowSpec(breaker=BreakerSpec(1, HOUR_MS, name, "host")), Cause.ERROR, error="down")
+    several = FlowSpec().with_limits(
+        [ConcurrencySpec(5, name, "vendor"), ConcurrencySpec(2, name, "tenant")],
+        [RateSpec(9, 1_000, 9, name, "calls"), RateSpec(10, HOUR_MS, 10, name, "tokens", 8_000)],
+    )
+    await run("costly", several, Cause.DONE)
+    await client.call(messages.Claim(1))  # the second task reserves the key
+    for key in ("paused", "opened"):
+        flow = FlowSpec(concurrency=3, concurrency_key=name, concurrency_name=key)
+        await run(key, flow, Cause.SNOOZED, delay_ms=HOUR_MS, pause=key)
+    await client.call(messages.Deregister())
+    await client.call(messages.ReopenLimit("opened", name))
+
+
+async def write_diagnostics(client: AsyncClient, name: str) -> None:
+    """Leave releases, parameter names, a stream, logs, a late stack, and a task that has crashed twice."""
+    queue, task_id = f"{name}-debug", partial(named_id, name)
+    parameters = (("debug", Parameters(("order_id", f"added_in_{name}"), 1)),)
+    worker = messages.Register(
+        task_id("labelled"), queue, (queue,), ("debug",), 0, release=f"v-{name}", parameters=parameters
+    )
+    await client.call(worker)
+
+    async def claim(*names: str) -> tuple[messages.Delivery, ...]:
+        for each in names:
+            await client.call(
+                messages.Submit((TaskSpec(task_id(each), "debug", b"\x92\x91\x07\x80", queue),))
+            )
+        return (await client.call(messages.Claim(len(names) or 1))).tasks
+
+    (task,) = await claim("logged")
+    await client.call(messages.Emit(task.task_id, task.token, 0, (packb("first"), packb("second"))))
+    failure = messages.SettleItem(task.task_id, task.token, Cause.FATAL, error="Fatal", logs="INFO last line")
+    await client.call(messages.Settle((failure,)))
+    (task,) = await claim("stalled")
+    await cancel_with_compensation(client, task, task_id("undo"))
+    await client.call(
+        messages.ReportStack(task.task_id, task.token, 'File "shop.py", line 7', "INFO stalled")
+    )
+    await eventually(partial(client.list_tasks, task_type="undo", queue=queue, status="pending"))
+    await claim("handed1", "handed2")
+    await client.call(messages.Deregister())
+    await client.call(worker._replace(session_id=task_id("crashing")))
+    for each in ("handed1", "handed2"):
+        await client.call(messages.Cancel(task_id(each)))
+    for names in (["crasher"], []):
+        (task,) = await claim(*names)
+        crash = messages.SettleItem(task.task_id, task.token, Cause.CRASH, error="killed by SIGKILL")
+        await client.call(messages.Settle((crash,)))
+
+
+async def cancel_with_compensation(client: AsyncClient, task: messages.Delivery, undo_id: bytes) -> None:
+    """Cancel a running task. Its compensation, of the type `undo`, waits until the attempt has stopped."""
+    undo = (messages.WorkflowNode(TaskSpec(undo_id, "undo", queue=task.queue)),)
+    step = messages.StepRef(task.task_id, task.token, "undo")
+    await client.call(messages.SubmitWorkflow(undo_id, undo, 0, 1, step, is_compensation=True))
+    await client.call(messages.Cancel(task.task_id, force=True))
+
+
+async def eventually(list_tasks: Callable[[], Awaitable[Any]]) -> None:
+    async with asyncio.timeout(60):
+        while not (await list_tasks()).total:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+
+async def write_namespaces(client: AsyncClient, name: str) -> None:
+    if name == "one":
+        await client.call(messages.CreateNamespace(NAMESPACE, messages.NamespaceSettings(max_waiting=5_000)))
+    else:
+        await client.call(messages.UpdateNamespace(NAMESPACE, submit_limit=9_000, retention_ms=48 * HOUR_MS))
+    for suffix in ("empty", "deleted"):
+        await client.call(messages.CreateNamespace(f"{name}-{suffix}"))
+    await client.call(messages.DeleteNamespace(f"{name}-deleted"))
+
+
 async def write_directories() -> None:
-    """Write DIRECTORIES, and check that their logs use every command.
+    """Write DIRECTORIES, and check that the log of `stopped` uses every command.
 
     `stopped`, `backup` and `crashed` have the same contents. `crashed` is what a power failure leaves: the
     state named `one` is in its store, and `two` only in its journal.
@@ -147,34 +256,48 @@ async def write_directories() -> None:
         used.update(map(type, commands))
         return apply(machine, index, now_ms, commands)
 
-    with (
-        patch.object(Machine, "apply", note_commands),
-        patch("tq.broker.engine.backend.RETENTION_INTERVAL_SECONDS", 0.2),
-    ):
+    with patch.object(Machine, "apply", note_commands), ExitStack() as stack:
+        for target, value in LOWERED_THRESHOLDS.items():
+            stack.enter_context(patch(f"tq.broker.engine.{target}", value))
         await write_twice(Path("stopped"), Path("crashed"))
-        await write_application(Path("application"))
-        await write_interrupted(Path("interrupted"))
     assert used == COMMAND_CODES.keys(), COMMAND_CODES.keys() - used
+    await write_application(Path("application"))
+    await write_interrupted(Path("interrupted"))
+
+
+async def write_namespace(address: str, name: str, stack: AsyncExitStack) -> None:
+    for write in (
+        write_tasks,
+        write_flow_control,
+        write_closures,
+        write_diagnostics,
+        write_keys,
+        write_schedules,
+    ):
+        client = await stack.enter_async_context(AsyncClient(address))  # one session each
+        await write(client, name)
+    await client.submit_task("unused", queue=f"{name}-unused")
+    await client.purge(status="pending", queue=f"{name}-unused")
+    await client.submit_task("delayed", queue=name, delay="1s")
 
 
 async def write_twice(stopped: Path, crashed: Path) -> None:
     for name, now_ms in (("one", RECORDED_AT_MS - 2 * MINUTE_MS), ("two", RECORDED_AT_MS)):
         clock = ManualClock(now_ms - 3_000)
         async with serving(stopped, clock) as at, AsyncExitStack() as stack:
-            for write in (write_tasks, write_flow_control, write_keys, write_schedules):
-                client = await stack.enter_async_context(AsyncClient(at["tcp"]))  # one session each
-                await write(client, name)
-            await client.submit_task("unused", queue=f"{name}-unused")
-            await client.purge(status="pending", queue=f"{name}-unused")
-            with Shop(at["tcp"], clock) as shop:
-                await asyncio.to_thread(shop.start_work, name)
-            await client.submit_task("delayed", queue=name, delay="1s")
+            client = await stack.enter_async_context(AsyncClient(at["tcp"]))
+            await write_namespaces(client, name)
+            for namespace in ("default", NAMESPACE):
+                await write_namespace(address_of(at, namespace), name, stack)
+            for application in (Shop, Travel):
+                with application(at["tcp"], clock) as running:
+                    await asyncio.to_thread(running.start_work, name)
             clock.advance(3_000)
-            await asyncio.sleep(2)  # for the leader's periodic jobs
+            await asyncio.sleep(SAVE_SECONDS + 2)  # for the leader's periodic jobs
             if name == "two":
                 shutil.copytree(stopped / "journal", crashed / "journal")
                 await client.backup(str(Path.cwd() / "backup"))
-                surface.save(LAST_RELEASE, "contents", await read_contents(client))
+                surface.save(LAST_RELEASE, "contents", await read_contents(at))
         if name == "one":
             shutil.copytree(stopped, crashed, ignore=shutil.ignore_patterns("journal"))
 
@@ -186,24 +309,89 @@ async def write_application(directory: Path) -> None:
 
 
 async def write_interrupted(directory: Path) -> None:
-    """Stop a broker while it starts a large group and cancels a task with many dependents."""
-    root, group = named_id("one", "root"), named_id("one", "group")
-    dependents = [
-        TaskSpec(named_id("dependent", str(number)), "dependent", dependencies=(root,))
-        for number in range(BACKLOG)
-    ]
+    """Stop a broker in the middle of each kind of work that spans several entries, one per namespace."""
+    writers = {
+        "default": start_group_and_cancel_dependents,
+        "collecting": collect_results,
+        "resizing": resize_keys,
+        "staged": stage_batch,
+        "stopping": stop_attempt,
+    }
+    with (
+        patch("tq.broker.engine.ticker.Ticker.reschedule"),
+        patch("tq.broker.engine.handlers.staging.BatchStager._propose"),
+        patch("tq.broker.engine.reporting.history.recorder.HistoryRecorder.save_now"),
+    ):
+        async with AsyncExitStack() as clients, serving(directory, ManualClock(RECORDED_AT_MS)) as at:
+            for namespace, write in writers.items():
+                if namespace != "default":
+                    async with AsyncClient(at["tcp"]) as admin:
+                        await admin.call(messages.CreateNamespace(namespace))
+                await write(await clients.enter_async_context(AsyncClient(address_of(at, namespace))))
+
+
+async def submit_in_parts(client: AsyncClient, specs: list[TaskSpec]) -> None:
+    for start in range(0, len(specs), 500):
+        await client.call(messages.Submit(tuple(specs[start : start + 500])))
+
+
+async def submit_group(client: AsyncClient) -> None:
+    group = named_id("one", "group")
     nodes = [messages.WorkflowNode(TaskSpec(group, "tq.group", queue="tq.workflows"), role=2)] + [
         messages.WorkflowNode(TaskSpec(named_id("member", str(number)), "member"), parent_id=group)
         for number in range(BACKLOG)
     ]
-    with patch("tq.broker.engine.ticker.Ticker.reschedule"):
-        async with serving(directory, ManualClock(RECORDED_AT_MS)) as at, AsyncClient(at["tcp"]) as client:
-            await client.call(messages.Submit((TaskSpec(root, "root"),)))
-            for start in range(0, BACKLOG, 500):
-                await client.call(messages.Submit(tuple(dependents[start : start + 500])))
-            for offset in range(0, len(nodes), 1000):
-                part = tuple(nodes[offset : offset + 1000])
-                await client.call(messages.SubmitWorkflow(group, part, offset, len(nodes)))
-            await client.call(messages.Cancel(root))
-            for task_type in ("dependent", "member"):
-                assert (await client.list_tasks(task_type=task_type, status="blocked")).total, task_type
+    for offset in range(0, len(nodes), 1000):
+        await client.call(
+            messages.SubmitWorkflow(group, tuple(nodes[offset : offset + 1000]), offset, len(nodes))
+        )
+
+
+def keyed_tasks(count: int) -> list[TaskSpec]:
+    return [
+        TaskSpec(named_id("keyed", str(n)), "keyed", flow=FlowSpec(concurrency=1, concurrency_key=str(n)))
+        for n in range(count)
+    ]
+
+
+async def start_group_and_cancel_dependents(client: AsyncClient) -> None:
+    root = named_id("one", "root")
+    dependents = [
+        TaskSpec(named_id("dependent", str(number)), "dependent", dependencies=(root,))
+        for number in range(BACKLOG)
+    ]
+    await submit_in_parts(client, [TaskSpec(root, "root"), *dependents])
+    await submit_group(client)
+    await client.call(messages.Cancel(root))
+    for task_type in ("dependent", "member"):
+        assert (await client.list_tasks(task_type=task_type, status="blocked")).total, task_type
+
+
+async def collect_results(client: AsyncClient) -> None:
+    """Each member's result is its number."""
+    await submit_group(client)
+    await client.call(messages.Register(named_id("one", "worker"), "worker", ("default",), ("member",), 0))
+    for _ in range(0, BACKLOG, 100):
+        items = (
+            messages.SettleItem(task.task_id, task.token, result=packb(int(task.task_id[7:].rstrip(b"."))))
+            for task in (await client.call(messages.Claim(100))).tasks
+        )
+        await client.call(messages.Settle(tuple(items)))
+
+
+async def resize_keys(client: AsyncClient) -> None:
+    await submit_in_parts(client, keyed_tasks(2 * BACKLOG))
+    await client.set_limit(name="keyed", concurrency=2)
+
+
+async def stage_batch(client: AsyncClient) -> None:
+    """The batch is accepted, but gets no reply because its parts are not proposed."""
+    with suppress(OutcomeUnknown):
+        await client.call(messages.Submit(tuple(keyed_tasks(600))), call_timeout=2)
+
+
+async def stop_attempt(client: AsyncClient) -> None:
+    await client.call(messages.Submit((TaskSpec(named_id("one", "stopping"), "run"),)))
+    await client.call(messages.Register(named_id("one", "worker"), "worker", ("default",), ("run",), 0))
+    (task,) = (await client.call(messages.Claim(1))).tasks
+    await cancel_with_compensation(client, task, named_id("one", "undo"))

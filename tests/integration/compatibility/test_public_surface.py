@@ -20,7 +20,7 @@ from tests.integration.broker.api.rest.test_rest_openapi import described_defaul
 from tests.integration.compatibility import surface
 from tests.integration.compatibility.broker import read_openapi
 from tests.support.paths import ROOT
-from tests.support.release import RELEASES
+from tests.support.release import RELEASES, releases_since
 
 every_release = pytest.mark.parametrize("release", RELEASES)
 
@@ -71,6 +71,13 @@ def openapi(tmp_path_factory: pytest.TempPathFactory) -> dict:
 def with_integer_bounds(described: surface.Surface) -> surface.Surface:
     """FastAPI writes a bound as 1 or as 1.0, depending on the rest of the route."""
     return {name: {fact.removesuffix(".0") for fact in facts} for name, facts in described.items()}
+
+
+@pytest.mark.parametrize("release", releases_since("0.3.0"))
+def test_openapi_keeps_the_released_routes_and_models(openapi: dict, release: str) -> None:
+    released, current = surface.load(release, "openapi"), surface.of_openapi(openapi)
+    changes = surface.breaking_changes(with_integer_bounds(released), with_integer_bounds(current))
+    assert not changes, "\n".join(changes)
 
 
 def test_openapi_keeps_the_routes_and_models_of_0_2_0(openapi: dict) -> None:

@@ -6,13 +6,21 @@ import asyncio
 import subprocess
 from pathlib import Path
 
+import msgpack
 import pytest
 
-from tests.integration.compatibility import frameworks, surface
+from tests.integration.compatibility import frameworks, rows, surface
 from tests.integration.compatibility.application import ORDER, Shop
-from tests.integration.compatibility.broker import RECORDED_AT_MS, read_contents, serving
-from tests.support.release import RELEASES
-from tq import AsyncClient, verbs
+from tests.integration.compatibility.broker import (
+    NAMESPACE,
+    RECORDED_AT_MS,
+    address_of,
+    read_contents,
+    serving,
+)
+from tests.integration.compatibility.travel import GUEST, Travel
+from tests.support.release import RELEASES, releases_since
+from tq import AsyncClient, Restarted, TaskFailed, messages, verbs
 from tq.admin.main import main as admin
 from tq.broker.storage.rocks import RocksStore
 from tq.broker.tables import Table
@@ -20,7 +28,8 @@ from tq.clock import ManualClock
 from tq.task import FlowSpec, TaskSpec
 
 pytestmark = pytest.mark.anyio
-since_0_2_0 = pytest.mark.parametrize("release", list(RELEASES)[1:])
+since_0_2_0 = pytest.mark.parametrize("release", releases_since("0.2.0"))
+since_0_3_0 = pytest.mark.parametrize("release", releases_since("0.3.0"))
 
 
 @pytest.fixture
@@ -40,10 +49,11 @@ def recorded(release: str, tmp_path: Path) -> Path:
     return tmp_path
 
 
-async def assert_intact(client: AsyncClient, release: str) -> None:
-    expected, found = surface.load(release, "contents"), await read_contents(client)
+async def assert_intact(addresses: dict[str, str], release: str) -> None:
+    expected, found = surface.load(release, "contents"), await read_contents(addresses)
     assert surface.breaking_changes(expected, found) == []
-    assert found.keys() == expected.keys()
+    kinds = {name.partition("/")[0] for name in expected}  # an earlier release could not report the others
+    assert {name for name in found if name.partition("/")[0] in kinds} == expected.keys()
 
 
 async def assert_work_continues(client: AsyncClient) -> None:
@@ -58,13 +68,21 @@ async def assert_work_continues(client: AsyncClient) -> None:
     assert [task.payload for task in (await client.call(verbs.Claim(10))).tasks] == [b"\x00\xffblocked"]
 
 
+async def until_count(client: AsyncClient, count: int, **filters: str) -> None:
+    async with asyncio.timeout(120):
+        while (await client.list_tasks(limit=1, **filters)).total != count:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+
 async def open_twice(data_dir: Path, release: str) -> None:
     """The second start reads what this version wrote on top of the release's data."""
+    namespaces = ("default", NAMESPACE) if release in releases_since("0.3.0") else ("default",)
     for is_second_start in (False, True):
-        async with serving(data_dir, ManualClock(RECORDED_AT_MS)) as at, AsyncClient(at["tcp"]) as client:
-            await assert_intact(client, release)
-            if is_second_start:
-                await assert_work_continues(client)
+        async with serving(data_dir, ManualClock(RECORDED_AT_MS)) as at:
+            await assert_intact(at, release)
+            for namespace in namespaces if is_second_start else ():
+                async with AsyncClient(address_of(at, namespace)) as client:
+                    await assert_work_continues(client)
 
 
 def test_a_data_directory_verifies_and_opens(recorded: Path, release: str) -> None:
@@ -116,9 +134,7 @@ async def test_flow_control_and_sealed_fields_still_hold(recorded: Path) -> None
 async def test_work_that_spans_several_log_entries_resumes(recorded: Path) -> None:
     clock = ManualClock(RECORDED_AT_MS)
     async with serving(recorded / "interrupted", clock) as at, AsyncClient(at["tcp"]) as client:
-        async with asyncio.timeout(60):
-            while (await client.list_tasks(status="blocked", queue="default", limit=1)).total:  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
+        await until_count(client, 0, status="blocked", queue="default")
         for task_type, status in (("member", "pending"), ("dependent", "dead_letter")):
             assert (await client.list_tasks(task_type=task_type, status=status, limit=1)).total == 2_500
 
@@ -131,3 +147,75 @@ async def test_celery_messages_and_results_and_outbox_rows_are_read(recorded: Pa
         relayed = await client.get_task(frameworks.OUTBOX_TASK_ID, with_payload=True)
         assert (relayed.queue, relayed.priority, relayed.payload) == ("mail", 7, b"\x92\x91\x2a\x80")
         assert [(key.name, key.concurrency) for key in (await client.limits()).keys] == [("receipt", 2)]
+
+
+@since_0_3_0
+def test_the_recording_has_every_kind_of_row_that_the_release_declares(recorded: Path, release: str) -> None:
+    stored = rows.stored_kinds(recorded / "stopped") | rows.stored_kinds(recorded / "interrupted")
+    assert stored == surface.load(release, "rows").keys()
+    assert (recorded / "interrupted/history.unsaved").exists()
+
+
+@since_0_3_0
+@pytest.mark.parametrize("directory", ["stopped", "crashed"])
+async def test_encrypted_durable_tasks_and_their_streams_continue(recorded: Path, directory: str) -> None:
+    clock, room = ManualClock(RECORDED_AT_MS + 31 * 60_000), f"room of {GUEST}"
+    async with serving(recorded / directory, clock) as at:
+        with Travel(at["tcp"], clock) as travel:
+            for prefix in ("one", "two"):
+                results = await asyncio.to_thread(travel.finish_work, prefix)
+                failure, quote = results.pop("tolerant")
+                assert (type(failure), quote) == (TaskFailed, 20)
+                assert results == {
+                    "paid": [room, "card"],
+                    "restarted": [room, "cash"],
+                    "successor": [room, "forwarded"],
+                    "asking": "timed out",
+                    "scheduled": 2,
+                }
+                items = await asyncio.to_thread(travel.stream, prefix, "paid")
+                one_pass = ["searching", "reserved"]
+                assert items == [*one_pass, Restarted(2), *one_pass, "booked"]
+    # No saved step is called again, whether it returned or raised, and only a cancelled booking is released.
+    assert sorted(travel.calls) == sorted(2 * ["quote 2", "quote 5", "quote 50", f"release {room}"])
+
+
+@since_0_3_0
+@pytest.mark.parametrize("namespace", ["default", NAMESPACE])
+async def test_closed_keys_hold_their_tasks_until_their_time(recorded: Path, namespace: str) -> None:
+    clock = ManualClock(RECORDED_AT_MS)
+    async with serving(recorded / "stopped", clock) as at, AsyncClient(address_of(at, namespace)) as client:
+
+        async def claim() -> set[bytes]:
+            return {task.task_id.rstrip(b".") for task in (await client.call(messages.Claim(10))).tasks}
+
+        await client.call(messages.Register(b"a-new-session...", "new", ("two-closed",), ("closed",), 0))
+        assert await claim() == {b"two-key-opened2"}
+        clock.advance(3_600_000)
+        claimed = set()
+        async with asyncio.timeout(120):
+            while len(claimed) < 5:
+                claimed |= await claim()
+        assert claimed == {b"two-key-" + key for key in b"broken2 costly2 opened1 paused1 paused2".split()}
+
+
+@since_0_3_0
+async def test_interrupted_work_in_namespaces_resumes(recorded: Path) -> None:
+    clock = ManualClock(RECORDED_AT_MS)
+    async with serving(recorded / "interrupted", clock) as at:
+        async with AsyncClient(address_of(at, "collecting")) as client:
+            group = await client.call(messages.GetTask(b"one-group.......", wait_ms=30_000))
+            assert msgpack.unpackb(group.result) == list(range(2_500))
+        async with AsyncClient(address_of(at, "staged")) as client:
+            await until_count(client, 600, status="pending")
+        async with AsyncClient(address_of(at, "resizing")) as client:
+            # The last key in the order of the slices, which the release had not reached.
+            flow = FlowSpec(concurrency=1, concurrency_key="999")
+            specs = tuple(TaskSpec(bytes([n]) * 16, "keyed", b"", "other", flow=flow) for n in (1, 2, 3))
+            await client.call(messages.Submit(specs))
+            await client.call(messages.Register(b"a-new-session...", "new", ("other",), ("keyed",), 0))
+            assert len((await client.call(messages.Claim(10))).tasks) == 2
+        async with AsyncClient(address_of(at, "stopping")) as client:
+            assert not (await client.list_tasks(task_type="undo", status="pending")).total
+            clock.advance(61_000)  # the cancelled attempt is awaited for a minute
+            await until_count(client, 1, task_type="undo", status="pending")

@@ -22,7 +22,7 @@ from tq.version import VERSION
 SECONDS = 90
 BATCHES_MAX = 5_000
 CURRENT = (sys.executable, "-m", "tq.broker")
-CLUSTER_VERSIONS = {"0.1.0": 1, "0.2.0": 2}
+CLUSTER_VERSIONS = {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3}
 DIFFERENT_RULE = (
     sys.executable,
     "-c",
