@@ -1,11 +1,14 @@
-"""A 0.2.0 worker on today's broker, as during a rolling upgrade."""
+"""Released workers on today's broker, as during a rolling upgrade."""
 
 import pytest
+from msgpack import packb
 
 from lab.processes import Process
-from tests.support.release import extract_release
+from tests.support.release import LAST_RELEASE, extract_release
 from tests.support.waiting import wait_until
+from tq import ids
 from tq.errors import Unsupported
+from tq.messages import ReadStream
 from tq.task import Cause
 
 JOBS = """
@@ -21,14 +24,35 @@ JOBS = """
     def poison():
         os._exit(7)
 """
+DURABLE_JOB = """
+    @app.task
+    def durable():
+        current().emit("before")
+        number = current().step("number", int, "7")
+        current().sleep("pause", 0.01)
+        current().emit(number)
+"""
+
+
+def start_released_worker(project, directory, version):
+    flags = ("jobs:app", "--broker-addr", project.address, "--queues", project.queue, "--concurrency", "2")
+    command = (*extract_release(directory, version).command("tq.worker.main"), *flags)
+    return Process(command, log_path=project.directory / "old.log", directory=project.directory)
+
+
+def test_a_worker_of_the_last_release_runs_a_durable_task(project, tmp_path_factory):
+    project.write(DURABLE_JOB)
+    with start_released_worker(project, tmp_path_factory.mktemp("release"), LAST_RELEASE):
+        task_id = project.send("durable")
+        assert project.finished(task_id).status == "completed"
+    assert [step.name for step in project.client.list_steps(task_id)] == ["number", "pause"]
+    assert project.client.call(ReadStream(ids.from_text(task_id))).values == (packb("before"), packb(7))
 
 
 def test_an_old_worker_gives_no_stack_and_runs_a_last_attempt_alone(project, tmp_path_factory):
     project.write(JOBS)
-    client, release = project.client, extract_release(tmp_path_factory.mktemp("release"), "0.2.0")
-    flags = ("jobs:app", "--broker-addr", project.address, "--queues", project.queue, "--concurrency", "2")
-    command = (*release.command("tq.worker.main"), *flags)
-    with Process(command, log_path=project.directory / "old.log", directory=project.directory):
+    client = project.client
+    with start_released_worker(project, tmp_path_factory.mktemp("release"), "0.2.0"):
         healthy = project.send("healthy")
         wait_until((project.directory / healthy).exists, 60)
         with pytest.raises(Unsupported, match="cannot report stacks"):
