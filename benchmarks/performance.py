@@ -31,6 +31,11 @@ BEGIN = "<!-- `python -m benchmarks.performance` writes everything from here to 
 RIGHT = "--:"
 KEYS = 10_000
 GROUP_MEMBERS = 1_000
+OPTIONS_NOTE = "Each figure is a ratio to plain tasks, which were measured alongside."
+LATENCY_NOTE = (
+    "The handler's start is timed with `AsyncClient`, an empty `async def` task and 256 slots. The\n"
+    "[comparison](comparison.md#speed) times a blocking `send` to a `def` task in a default worker's thread."
+)
 
 OPTIONS: dict[str, Callable[[int], Task]] = {
     "A payload of 10 kB": lambda _: Task("noop", PAYLOAD * 50),
@@ -110,7 +115,7 @@ def throughput_and_latency(sizes: Sizes) -> str:
         ),
         align=RIGHT,
     )
-    return f"## Throughput\n\n{rates}\n\n## Latency\n\n{latencies}"
+    return f"## Throughput\n\n{rates}\n\n## Latency\n\n{latencies}\n\n{LATENCY_NOTE}"
 
 
 def failover(sizes: Sizes) -> str:
@@ -127,10 +132,13 @@ def failover(sizes: Sizes) -> str:
 
 
 def task_options(sizes: Sizes) -> str:
-    cases = {"None": cluster.plain_task, **OPTIONS}
-    rows = ([title, *map(rounded, uvloop.run(_measure_option(task, sizes)))] for title, task in cases.items())
-    header = ("Option", "Tasks per second, end to end", "Broker CPU per task, µs")
-    return f"## Cost of task options\n\n{table(header, rows, align=RIGHT)}"
+    plain_rate, plain_cpu_us = uvloop.run(_measure_option(cluster.plain_task, sizes))
+    rows = []
+    for title, task in OPTIONS.items():
+        rate, cpu_us = uvloop.run(_measure_option(task, sizes))
+        rows.append([title, rounded(rate / plain_rate), rounded(cpu_us / plain_cpu_us)])
+    header = ("Option", "End-to-end rate", "Broker CPU per task")
+    return f"## Cost of task options\n\n{OPTIONS_NOTE}\n\n{table(header, rows, align=RIGHT)}"
 
 
 def other_features(sizes: Sizes) -> str:
@@ -173,7 +181,7 @@ async def _measure_nodes(nodes: int, sizes: Sizes) -> Figures:
     found, rounds = Figures({}, {}), range(sizes.rounds)
     shapes = {
         f"Submit, {cluster.SUBMITTERS} requests in flight": (1, cluster.SUBMITTERS),
-        f"Submit in batches of {cluster.BATCH_TASKS}": (cluster.BATCH_TASKS, cluster.BATCHES_IN_FLIGHT),
+        f"Bulk submits of {cluster.BATCH_TASKS}": (cluster.BATCH_TASKS, cluster.BATCHES_IN_FLIGHT),
     }
     with _serving(nodes) as (_, addresses):
         async with AsyncClient(addresses) as client:

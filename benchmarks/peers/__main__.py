@@ -39,7 +39,11 @@ def main() -> None:
     results = run_rounds(report.plan(systems, workloads), arguments.rounds, redis_fsync=arguments.redis_fsync)
     sections = [conditions, report.results_table(systems, workloads, results)]
     if TQ in systems:
-        sections += ["### Where tq is slower", report.losses(systems, workloads, results)]
+        sections += [
+            report.LATENCY_NOTE,
+            "### Where tq is slower",
+            report.losses(systems, workloads, results),
+        ]
     sections += ["### Settings and guarantees", report.settings_table(systems)]
     print(text := "\n\n".join(sections))
     is_full = len(systems) == len(SYSTEMS) and not arguments.workload and arguments.rounds > 1

@@ -13,6 +13,10 @@ from benchmarks.peers.workloads import WORKLOADS
 
 Results = Mapping[Trial, Sequence[float]]
 BEGIN = "<!-- `make peers` writes everything from here to the next comment. -->"
+LATENCY_NOTE = (
+    "For tq, send to start times a blocking `send` to a `def` task in a default worker's thread.\n"
+    "[Performance](performance.md#latency) times `AsyncClient` and an empty `async def` task with 256 slots."
+)
 CHART_SERIES = ("default", "auto", "tuned")
 SINGLE_TASKS = {"send": "sent one at a time", "latency": "send to start, ms"}
 """Measures that are taken only with default settings, and their titles."""
@@ -49,7 +53,10 @@ def results_table(systems: Sequence[System], workloads: Sequence[str], results: 
 
 
 def losses(systems: Sequence[System], workloads: Sequence[str], results: Results) -> str:
-    """List every figure that is better than tq's with like settings. `auto` meets the others' defaults."""
+    """List the systems whose worst round beat tq's best, with like settings.
+
+    `auto` meets the others' defaults.
+    """
     others = [system for system in systems if system is not TQ]
     contests = {
         f"{WORKLOADS[name]}, {settings}": (
@@ -63,17 +70,17 @@ def losses(systems: Sequence[System], workloads: Sequence[str], results: Results
         contests[title] = (Trial(TQ.name, measure), [Trial(system.name, measure) for system in others])
     rows = []
     for contest, (ours, theirs) in contests.items():
-        ratios = [median(results[trial]) / median(results[ours]) for trial in theirs]
-        if ours.measure == "latency":
-            ratios = [1 / ratio for ratio in ratios]
+        our_speeds = _speeds(ours, results)
         faster = [
-            f"{system.title} ({ratio:.2f} times)"
-            for system, ratio in zip(others, ratios, strict=True)
-            if ratio > 1
+            f"{system.title} ({_ratio(trial, ours, results):.2f} times)"
+            for system, trial in zip(others, theirs, strict=True)
+            if min(_speeds(trial, results)) > max(our_speeds)
         ]
         if faster:
             rows.append((contest, "; ".join(faster)))
-    return table(("measure", "faster than tq"), rows) if rows else "No system was faster than tq in this run."
+    if not rows:
+        return "No system was faster than tq by more than the spread."
+    return table(("measure", "faster than tq by more than the spread"), rows)
 
 
 def settings_table(systems: Sequence[System]) -> str:
@@ -101,6 +108,16 @@ def draw_chart(systems: Sequence[System], results: Results) -> str:
 
 def _drain(system: System, settings: str, workload: str) -> Trial:
     return Trial(system.name, "drain", workload, system.workers(settings, workload))
+
+
+def _speeds(trial: Trial, results: Results) -> list[float]:
+    """The figures of its rounds, such that more is better."""
+    return [1 / value if trial.measure == "latency" else value for value in results[trial]]
+
+
+def _ratio(theirs: Trial, ours: Trial, results: Results) -> float:
+    ratio = median(results[theirs]) / median(results[ours])
+    return 1 / ratio if ours.measure == "latency" else ratio
 
 
 def _tuning(system: System) -> Iterator[str]:

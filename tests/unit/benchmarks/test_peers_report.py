@@ -29,6 +29,12 @@ def test_exactly_the_figures_better_than_tqs_are_losses():
     ]
 
 
+def test_a_better_median_within_the_spread_is_no_loss():
+    overlapping = {Trial("dramatiq", "send"): [115, 150, 160], Trial("repid", "latency"): [40, 50, 95]}
+
+    assert report.losses(ALL, NAMES, RESULTS | overlapping) == report.losses(ALL, NAMES, RESULTS)
+
+
 def test_the_chart_labels_every_drain():
     texts = list(ElementTree.fromstring(report.draw_chart(ALL, RESULTS)).itertext())
     assert (texts.count("100"), texts.count("2,500")) == ((2 * len(ALL) + 1) * len(NAMES) - 1, 1)
