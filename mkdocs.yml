@@ -14,9 +14,10 @@ nav:
   - Home: index.md
   - Start:
       - Tutorial: tutorial.md
+      - When to choose tq: comparison.md
+      - Moving to tq: migrating.md
       - Install: installation.md
-      - Task lifecycle: lifecycle.md
-      - Glossary: glossary.md
+      - Task lifecycle and glossary: lifecycle.md
   - Develop:
       - Write tasks: tasks.md
       - Run workers: worker.md
@@ -35,26 +36,26 @@ nav:
   - Integrate:
       - Run Celery applications: celery.md
       - Django: django.md
-      - SQLAlchemy: sqlalchemy.md
-      - FastAPI and SQLAlchemy: fastapi.md
+      - FastAPI and SQLAlchemy: sqlalchemy.md
       - StackDuck compatibility: stackduck.md
       - rustq compatibility: rustq.md
       - Interoperability: interop.md
   - Operate:
       - Deploy to production: production.md
-      - Kubernetes and Docker: kubernetes.md
       - Operate a cluster: cluster.md
       - Secure a broker: security.md
       - Encryption: encryption.md
       - Several teams and environments on one cluster: namespaces.md
       - Run behind a proxy: proxies.md
-      - Sizing: sizing.md
       - Use the dashboard: dashboard.md
-      - Compare releases and history: history.md
-      - Collect logs and traces: observability.md
+      - Logs, traces, releases and history: observability.md
       - Upgrade: upgrading.md
       - Troubleshooting: troubleshooting.md
   - Reference:
+      - Tasks: task-reference.md
+      - Workers: worker-reference.md
+      - Durable tasks: durable-reference.md
+      - Flow control: flow-control-reference.md
       - Python API: api.md
       - tq-admin: admin.md
       - Configuration: configuration.md
@@ -64,8 +65,7 @@ nav:
       - gRPC: grpc.md
       - TCP protocol: protocol.md
   - Project:
-      - Performance: performance.md
-      - Comparison: comparison.md
+      - Performance and sizing: performance.md
       - Architecture: architecture.md
       - Changelog: CHANGELOG.md
       - Contributing: CONTRIBUTING.md

@@ -1,6 +1,6 @@
 """The leader's CPU time per task, each submitted, leased and settled, and the ceiling that follows from it.
 
-`python -m benchmarks.broker_cpu` prints the table of docs/sizing.md.
+`python -m benchmarks.broker_cpu` prints the figures of "The ceiling of one leader" in docs/performance.md.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ async def _measure_traffic(nodes: int) -> dict[str, Load]:
             runs = [await steady_load(deployment, rate, SECONDS) for _ in range(RUNS)]
             loads[f"Separate requests, {title}"] = _median(runs)
         runs = [await _batched_load(deployment) for _ in range(RUNS)]
-        loads[f"Batches of {cluster.BATCH_TASKS}, as fast as possible"] = _median(runs)
+        loads[f"Bulk submits of {cluster.BATCH_TASKS}, as fast as possible"] = _median(runs)
     return loads
 
 

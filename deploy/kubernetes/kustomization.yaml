@@ -1,4 +1,4 @@
-# Three brokers, their workers and an autoscaler. See docs/kubernetes.md.
+# Three brokers, their workers and an autoscaler. See docs/production.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [broker.yaml, worker.yaml, autoscaler.yaml]

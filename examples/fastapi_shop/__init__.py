@@ -1,1 +1,1 @@
-"""A FastAPI and SQLAlchemy application that creates invoices in tq tasks. See docs/fastapi.md."""
+"""A FastAPI and SQLAlchemy application that creates invoices in tq tasks. See docs/sqlalchemy.md."""

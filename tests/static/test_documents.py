@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
 import yaml
 
 import tq
@@ -16,6 +17,9 @@ from tq.config.models import ApiKeySection, BrokerSection, PersistenceSection
 
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 MAKE_TARGET = re.compile(r"^([a-z-]+):.*## ", re.MULTILINE)
+GUIDE_WORDS_MAX = 1_300
+PAGES_WITH_A_VERSION_FIELD = ("admin", "configuration", "dashboard", "metrics", "protocol", "rest")
+"""They describe a setting, a column or a field that holds the cluster version."""
 
 
 def links_in(text: str) -> list[str]:
@@ -87,6 +91,42 @@ def test_the_upgrade_page_lists_every_cluster_version() -> None:
     listed = re.findall(r"(?m)^\| (\d+) \|", text_of(ROOT / "docs" / "upgrading.md"))
 
     assert list(map(int, listed)) == list(range(1, SUPPORTED_VERSION + 1))
+
+
+def test_only_the_upgrade_page_says_which_cluster_version_a_feature_needs() -> None:
+    """A new user always has the latest. The protocol's versions are those of its fields."""
+    pages = sources("README.md", "CHANGELOG.md", "docs/*.md")
+    numbered = [
+        path.name
+        for path in pages
+        if re.search(r"(?i)\bversion(\]\(\S+\))?\s+[1-4]\b(?!\.\d)", text_of(path))
+    ]
+    named = {path.stem for path in pages if re.search(r"(?i)cluster\s+version", text_of(path))}
+
+    assert numbered == ["protocol.md", "upgrading.md"]
+    assert named <= {"CHANGELOG", "architecture", "upgrading", *PAGES_WITH_A_VERSION_FIELD}
+
+
+@pytest.mark.parametrize("guide", ["tasks", "worker", "durable-tasks", "flow-control"])
+def test_a_guide_leaves_the_rare_cases_to_its_reference_page(guide: str) -> None:
+    assert len(text_of(ROOT / "docs" / f"{guide}.md").split()) <= GUIDE_WORDS_MAX
+
+
+def test_each_release_opens_with_highlights_and_leaves_its_actions_to_the_upgrade_page() -> None:
+    *releases, first = text_of(ROOT / "CHANGELOG.md").split("\n## ")[1:]
+
+    assert {re.findall(r"(?m)^### (.+)", text)[0] for text in (*releases, first)} == {"Highlights"}
+    assert all("[Action needed](docs/upgrading.md#for-" in text for text in releases)
+
+
+def test_every_page_that_the_code_names_exists() -> None:
+    files = sources("*.py", "*.js", "*.html", "*.proto", "*.yaml", "*.yml", "*.sh", "Makefile")
+    named = {
+        (name_of(path), page) for path in files for page in re.findall(r"\bdocs/[a-z-]+\.md", text_of(path))
+    }
+
+    assert named
+    assert {pair for pair in named if not (ROOT / pair[1]).exists()} == set()
 
 
 def test_the_lifecycle_diagram_has_every_status() -> None:

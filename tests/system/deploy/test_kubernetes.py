@@ -64,7 +64,7 @@ def test_grace_periods_cover_the_shutdowns_and_the_autoscaler_watches_the_worker
 
 def generate_secrets(directory):
     """Run the guide's commands."""
-    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "docs" / "kubernetes.md").read_text(), re.DOTALL)
+    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "docs" / "production.md").read_text(), re.DOTALL)
     script = next(block for block in blocks if "hash-key" in block)
     path = f"{Path(program('tq-admin')).parent}{os.pathsep}{os.environ['PATH']}"
 
