@@ -1,0 +1,85 @@
+"""The pytest plugin of a release's own test run. It is copied, because `tests` is the release's there."""
+
+import gc
+import json
+import sys
+from importlib import import_module
+from pathlib import Path
+from pkgutil import resolve_name
+from types import ModuleType
+
+import pytest
+
+import tq
+
+REPORT = "report.json"
+PRIVATE_NAMES = {
+    # 0.1.0
+    "tq.broker.access:Access": None,
+    "tq.broker.access:OpenAccess": None,
+    "tq.broker.access:Permission": "tq.broker.auth.permissions:Permission",
+    "tq.broker.access:Principal": "tq.broker.auth.permissions:Principal",
+    "tq.broker.access:principal": None,
+    "tq.broker.api.tcp:TcpDoor": None,
+    "tq.broker.backend:Answer": "tq.broker.backend:ReplyCallback",
+    "tq.broker.checks:Checks": None,
+    "tq.broker.keys:Key": None,
+    "tq.broker.keys:KeyAccess": None,
+    "tq.broker.observe:Observer": None,
+    # 0.1.0 and 0.2.0
+    "tq.broker.admission:Admission": None,
+    "tq.broker.admission:Limits": None,
+}
+"""Private names that the releases' test modules import, and where they are now.
+
+None is for a name that only tests which are not run here use. Never list a public name: it needs an alias.
+"""
+
+_outcomes = {}
+
+
+class Unavailable:
+    """Satisfies an import, and fails the test that uses it."""
+
+    def __init__(self, path):
+        self._path = path
+
+    def _fail(self, *_, **__):
+        raise AssertionError(f"{self._path} is used; give its new path in PRIVATE_NAMES")
+
+    __bool__ = __call__ = __eq__ = __getattr__ = _fail
+    __hash__ = None
+
+
+def pytest_sessionstart():
+    for path, new_path in PRIVATE_NAMES.items():
+        module_name, name = path.split(":")
+        try:
+            module = import_module(module_name)
+        except ModuleNotFoundError:
+            module = sys.modules[module_name] = ModuleType(module_name)
+        setattr(module, name, resolve_name(new_path) if new_path else Unavailable(path))
+
+
+def pytest_runtest_setup(item):
+    """A starting broker collects garbage, and 0.1.0's scenarios make it scan all of pytest each time."""
+    if "/scenarios/" in item.nodeid:
+        gc.freeze()
+
+
+def pytest_collectreport(report):
+    if not report.passed:
+        _outcomes[report.nodeid] = report.longreprtext
+
+
+def pytest_runtest_logreport(report):
+    """A test's outcome is None if it passed, or else the text of its first failure or skip."""
+    if _outcomes.get(report.nodeid) is None:
+        _outcomes[report.nodeid] = None if report.passed else f"{report.outcome}: {report.longreprtext}"
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_sessionfinish():
+    Path(REPORT).write_text(
+        json.dumps({"package": str(Path(tq.__file__).resolve().parent), "outcomes": _outcomes})
+    )

@@ -1,0 +1,84 @@
+"""Each release's own tests of behaviour pass, unchanged, against this tree."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.paths import ROOT
+from tests.support.release import RELEASES, extract_release
+from tests.system.releases import plugin
+from tests.system.releases.suites import SUITES, Difference, Suite
+
+RUN_SECONDS_MAX = 1_500
+
+
+def run_suite(directory, suite):
+    """Run the tests that were extracted to `directory`, and return the report of `plugin`."""
+    (directory / "tq").symlink_to(ROOT / "tq")
+    shutil.copy(plugin.__file__, directory / "release_plugin.py")
+    paths = [f"{suite.directory}/{path}" for path in suite.paths.split()]
+    options = ["-p", "release_plugin", "--basetemp=tmp", "--tb=short", "--continue-on-collection-errors"]
+    environment = {
+        name: value for name, value in os.environ.items() if not name.startswith(("PYTEST_", "COV"))
+    }
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", *options, *paths],
+        cwd=directory,
+        env=environment | {"PYTHONPATH": str(directory)},
+        capture_output=True,
+        text=True,
+        timeout=RUN_SECONDS_MAX,
+    )
+    # Any other code means that the run was cut short, or that it leaked a resource.
+    assert done.returncode in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED), done.stdout + done.stderr
+    assert (directory / plugin.REPORT).exists(), done.stdout + done.stderr
+    return json.loads((directory / plugin.REPORT).read_text())
+
+
+def surprises(suite, outcomes):
+    """Describe every way in which the outcomes differ from what the suite expects."""
+    expected = {f"{suite.directory}/{each.test}": each for each in suite.differences}
+    found = [
+        f"{test} no longer fails; remove it from the differences"
+        for test in expected
+        if not outcomes.get(test)
+    ]
+    found += [
+        f"{test} {failure}"
+        for test, failure in outcomes.items()
+        if failure and not (test in expected and expected[test].symptom in failure)
+    ]
+    if len(outcomes) < suite.tests_min:
+        found.append(f"only {len(outcomes)} of {suite.tests_min} tests ran")
+    return found
+
+
+@pytest.mark.timeout(RUN_SECONDS_MAX + 60)
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_releases_own_tests_pass(release, tmp_path_factory):
+    directory = extract_release(tmp_path_factory.mktemp("release"), release, (".", ":!tq")).path
+
+    report = run_suite(directory, SUITES[release])
+
+    assert report["package"] == str((ROOT / "tq").resolve())
+    found = surprises(SUITES[release], report["outcomes"])
+    assert not found, "\n\n".join(found)
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "expected"),
+    [
+        ({"t/same": None, "t/known": "failed: KeyError"}, []),
+        ({"t/same": "skipped: why", "t/known": "failed: KeyError"}, ["t/same skipped: why"]),
+        ({"t/same": None, "t/known": "failed: OSError"}, ["t/known failed: OSError"]),
+        ({"t/same": None, "t/known": None}, ["t/known no longer fails; remove it from the differences"]),
+        ({"t/known": "failed: KeyError"}, ["only 1 of 2 tests ran"]),
+    ],
+)
+def test_only_the_listed_differences_are_accepted(outcomes, expected):
+    suite = Suite("t", "", tests_min=2, differences=(Difference("known", "KeyError", "a reason"),))
+    assert surprises(suite, outcomes) == expected
