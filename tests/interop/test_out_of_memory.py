@@ -53,7 +53,7 @@ def group():
                 (directory / name).write_text("0")
         yield directory
     finally:
-        wait_until(remove, 60)
+        wait_until(remove)
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,7 @@ def test_an_attempt_says_that_it_ran_out_of_memory(group, project, name, flags):
     command = (*joining, *worker, "--concurrency", "1", *flags)
     with Process(command, log_path=project.directory / "worker.log", directory=project.directory):
         task_id = project.send(name)
-        wait_until(lambda: any(each.ended_ms for each in project.client.get_task(task_id).attempts), 90)
+        wait_until(lambda: any(each.ended_ms for each in project.client.get_task(task_id).attempts))
 
     attempt = project.client.get_task(task_id).attempts[0]
     assert attempt.cause == Cause.CRASH and "(SIGKILL): out of memory" in attempt.error

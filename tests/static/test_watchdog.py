@@ -10,8 +10,8 @@ import pytest
 
 from lab.processes import has_ended, wait_until
 from tests.static.sources import ROOT
+from tests.support.waiting import DEADLINE_S
 
-RUN_SECONDS_MAX = 120
 HANGING = """
 import asyncio, contextlib, pathlib, subprocess, pytest, uvloop
 
@@ -55,7 +55,7 @@ def test_hang_on_uvloop_is_named_its_servers_are_ended_and_the_other_tests_run(t
     assert "test_on_uvloop hangs" in done.stderr
     assert "in never_stops" in done.stderr
     pid = int((tmp_path / "pid").read_text())
-    wait_until(lambda: has_ended(pid), RUN_SECONDS_MAX, what=lambda: "the end of its server")
+    wait_until(lambda: has_ended(pid), DEADLINE_S, what=lambda: "the end of its server")
 
 
 def test_socket_left_open_on_uvloop_fails_the_run_and_does_not_hang_it(tmp_path: Path) -> None:
@@ -74,4 +74,4 @@ def run_pytest(directory: Path, source: str) -> subprocess.CompletedProcess[str]
         *("--disable-plugin-autoload", "-p", "timeout", "-p", "xdist", "-p", "tests.support.watchdog"),
         *("-n", "1", "--dist", "worksteal", "-o", "watchdog_grace=3", "--basetemp", str(directory / "temp")),
     ]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=RUN_SECONDS_MAX)
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=DEADLINE_S)

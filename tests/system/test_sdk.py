@@ -16,12 +16,11 @@ import pytest
 from lab.ports import ReservedPort
 from lab.processes import Process, has_ended, program, start_worker
 from tests.support.paths import ROOT
-from tests.support.waiting import wait_until
+from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Client
 from tq.admin.main import COMMANDS, GROUPS
 from tq.testing.memory_broker import MemoryBroker
 
-TIMEOUT_S = 120
 HIDDEN = (
     *("bcrypt", "cryptography", "fastapi", "fastapi_offline", "google", "grpc", "grpc_health"),
     *(
@@ -129,7 +128,7 @@ def python(tmp_path, env):
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=TIMEOUT_S,
+            timeout=DEADLINE_S,
         )
         assert done.returncode == exit_code, done.stdout + done.stderr
         return done.stdout + done.stderr
@@ -219,10 +218,10 @@ def test_dev_uses_the_broker_on_the_path_which_ends_with_it(env, free_address, t
     env |= {"PATH": str(Path(program("tq-broker")).parent), "TQ_REST_PORT": "0"}
     command = [program("tq-worker"), "jobs:app", "--dev", "--broker-addr", free_address]
     with Process(command, log_path=tmp_path / "dev.log", env=env, directory=tmp_path) as worker:
-        wait_until(lambda: "dashboard at" in worker.log_tail(), TIMEOUT_S, what=worker.log_tail)
+        wait_until(lambda: "dashboard at" in worker.log_tail(), what=worker.log_tail)
         with Client(free_address) as client:
-            wait_until(client.workers, TIMEOUT_S, what=worker.log_tail, every=0.05)
+            wait_until(client.workers, what=worker.log_tail, every=0.05)
         children = psutil.Process(worker.pid).children(recursive=True)
         worker.send(signal.SIGKILL)
 
-        wait_until(lambda: all(has_ended(child.pid) for child in children), TIMEOUT_S)
+        wait_until(lambda: all(has_ended(child.pid) for child in children))

@@ -15,6 +15,7 @@ from lab.network import Direct
 from lab.processes import program
 from tests.faults.cluster.sync_order import Unproven, answered_at, synced_at, unproven
 from tests.faults.cluster.syscalls import STRACE, Call, calls
+from tests.support.waiting import DEADLINE_S
 from tq import ids
 from tq.messages import Ping, Submit, Submitted
 from tq.protocol.connection import Connection, Role
@@ -28,7 +29,6 @@ IN_FLIGHT = 8
 """So that entries hold several tasks, and many entries are needed."""
 ELECTION_MS = 5_000
 """strace makes a loaded machine slow enough for elections, which are not the subject."""
-ANSWER_SECONDS_MAX = 60.0
 
 
 pytestmark = pytest.mark.timeout(300)
@@ -87,7 +87,7 @@ def _submit(address: str, count: int) -> tuple[str, dict[int, bytes]]:
     host, _, port = address.rpartition(":")
     sent: dict[int, bytes] = {}
     acknowledged = 0
-    with socket.create_connection((host, int(port)), ANSWER_SECONDS_MAX) as sock:
+    with socket.create_connection((host, int(port)), DEADLINE_S) as sock:
         connection = Connection(Role.PEER)
         connection.start_hello("client", "", "", "tests.faults.cluster")
         while acknowledged < count:

@@ -10,13 +10,11 @@ import pytest
 
 from tests.integration.broker.api.test_node import config, node
 from tests.support.logged import logged
-from tests.support.waiting import wait_until
+from tests.support.waiting import DEADLINE_S, wait_until
 from tq import App
 from tq.client.routing import parse_addresses
 from tq.worker.connection import ConnectOptions
 from tq.worker.runtime import Worker, WorkerOptions
-
-TIMEOUT_S = 60
 
 
 @contextmanager
@@ -26,7 +24,7 @@ def in_thread(serve):
     with ThreadPoolExecutor(1) as pool:
         serving = pool.submit(asyncio.run, serve(started.set_result, is_done))
         try:
-            yield started.result(TIMEOUT_S)
+            yield started.result(DEADLINE_S)
         finally:
             is_done.set()
             serving.result()
@@ -59,11 +57,11 @@ class RealWorld:
 
     def until(self, condition):
         self._start_worker()
-        wait_until(condition, TIMEOUT_S)
+        wait_until(condition)
 
     def finish(self, handle):
         self._start_worker()
-        return handle.result(TIMEOUT_S)
+        return handle.result(DEADLINE_S)
 
     def _start_worker(self):
         async def work(started, is_done):
@@ -91,7 +89,7 @@ class VirtualWorld:
         return self._tq_app.now
 
     def until(self, condition):
-        for _ in range(TIMEOUT_S):
+        for _ in range(DEADLINE_S):
             self._tq_app.drain()
             if condition():
                 return

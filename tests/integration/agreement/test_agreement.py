@@ -173,7 +173,7 @@ def test_compensations_run_newest_first_and_only_a_restart_follows(world, task, 
         if name == "b" and is_first_run and ending == "cancelled while running":
             ctx = current()
             world.app.handle(ctx.task_id).cancel(force=True)
-            wait_until(lambda: ctx.cancelled, 60)
+            wait_until(lambda: ctx.cancelled)
         effects(name)
 
     @task

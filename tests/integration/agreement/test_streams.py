@@ -8,12 +8,12 @@ from datetime import date
 
 import pytest
 
+from tests.support.waiting import DEADLINE_S
 from tq import BadRequest, Fatal, Restarted, Retry, Snooze, TaskFailed, current
 from tq.app.steps.emit_buffer import BUFFER_VALUES_MAX
 from tq.limits import STEP_BYTES_MAX
 
 SOON = 0.01
-TIMEOUT_S = 60
 
 
 @dataclass
@@ -34,7 +34,7 @@ def task(world, request):
 def streamed(world):
     def run(handle):
         world.finish(handle)
-        return list(handle.stream(TIMEOUT_S))
+        return list(handle.stream(DEADLINE_S))
 
     return run
 

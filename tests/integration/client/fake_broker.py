@@ -16,14 +16,12 @@ from types import TracebackType
 from typing import Self
 
 from lab.ports import ReservedPort
+from tests.support.waiting import DEADLINE_S
 from tq import messages
 from tq.errors import InvalidStatus, TaskNotFound, TqError, Unsupported, WorkerNotFound
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived, Failed, HelloReceived, RequestReceived
 from tq.task import CANCELLED, COMPLETED, PENDING, TaskSpec, TaskView
-
-WAIT_SECONDS = 60.0
-"""Timeout that only a failing test reaches."""
 
 
 class Fault(Enum):
@@ -79,9 +77,9 @@ class FakeBroker:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.stop()
-        asyncio.run_coroutine_threadsafe(self._finish_accepting(), self._loop).result(WAIT_SECONDS)
+        asyncio.run_coroutine_threadsafe(self._finish_accepting(), self._loop).result(DEADLINE_S)
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(WAIT_SECONDS)
+        self._thread.join(DEADLINE_S)
         self._loop.close()
         self._port.close()
 
@@ -103,7 +101,7 @@ class FakeBroker:
                 lambda: _Peer(self), "127.0.0.1", self._port.number, ssl=self._tls
             )
 
-        asyncio.run_coroutine_threadsafe(start(), self._loop).result(WAIT_SECONDS)
+        asyncio.run_coroutine_threadsafe(start(), self._loop).result(DEADLINE_S)
 
     def stop(self) -> None:
         """Stop listening and drop all connections."""
@@ -163,9 +161,9 @@ class FakeBroker:
         self._do(end)
 
     def wait_until(self, condition: Callable[[], object]) -> None:
-        """Wait up to WAIT_SECONDS for a condition, rechecked after every request and connection."""
+        """Wait up to DEADLINE_S for a condition, rechecked after every request and connection."""
         with self._changed:
-            assert self._changed.wait_for(condition, WAIT_SECONDS), "the condition did not come about in time"
+            assert self._changed.wait_for(condition, DEADLINE_S), "the condition did not come about in time"
 
     def count(self, kind: type[messages.Request]) -> int:
         return sum(isinstance(request, kind) for request in self.requests)
@@ -182,7 +180,7 @@ class FakeBroker:
         async def run() -> None:
             action()
 
-        asyncio.run_coroutine_threadsafe(run(), self._loop).result(WAIT_SECONDS)
+        asyncio.run_coroutine_threadsafe(run(), self._loop).result(DEADLINE_S)
 
     # ------------------------------------------------------------ requests
 

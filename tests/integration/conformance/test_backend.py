@@ -8,13 +8,9 @@ import asyncio
 
 import pytest
 
-from tests.integration.broker.engine.harness import (
-    WAIT_SECONDS,
-    FakePeer,
-    running_engine,
-    start_request,
-)
+from tests.integration.broker.engine.harness import FakePeer, running_engine, start_request
 from tests.support.samples import SAMPLES
+from tests.support.waiting import DEADLINE_S
 from tq import messages as m
 from tq.broker.stackduck.model.names import QUEUE
 from tq.errors import InvalidStatus, Outcome, TaskNotFound, TqError, Unsupported
@@ -41,7 +37,7 @@ class Connection(FakePeer):
         self.session_id = new_id()
 
     async def call(self, request):
-        return await asyncio.wait_for(start_request(self.backend, self, request), WAIT_SECONDS)
+        return await asyncio.wait_for(start_request(self.backend, self, request), DEADLINE_S)
 
     async def submit(self, task_type="echo", payload=b"{}", **fields):
         spec = TaskSpec(new_id(), task_type, payload, QUEUE, **fields)
@@ -246,7 +242,7 @@ async def every_request_gets_its_reply_type_or_is_rejected(client):
         if request_type is m.Backup and client.backend.capabilities.backup:
             continue  # would write to the working directory
         future = start_request(client.backend, client, request)  # must not raise
-        [reply] = await asyncio.wait_for(asyncio.gather(future, return_exceptions=True), WAIT_SECONDS)
+        [reply] = await asyncio.wait_for(asyncio.gather(future, return_exceptions=True), DEADLINE_S)
         if isinstance(reply, TqError):
             assert reply.outcome is Outcome.REJECTED, request
         else:

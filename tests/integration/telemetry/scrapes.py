@@ -10,11 +10,11 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families as parse_plain
 
 from tests.integration.broker.engine.harness import Engine
+from tests.support.waiting import DEADLINE_S
 from tq.broker.metrics.exporter import Exporter
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.metrics.samples import DISK_BOUNDS_NS, BackupSamples, Histogram, LogSamples
 
-WAIT_SECONDS = 60.0
 Values = dict[tuple[str, frozenset[tuple[str, str]]], float]
 
 
@@ -64,7 +64,7 @@ async def http_request(port: int, request: bytes) -> tuple[str, dict[str, str], 
 
 
 async def read_response(reader: asyncio.StreamReader) -> tuple[str, dict[str, str], bytes]:
-    async with asyncio.timeout(WAIT_SECONDS):
+    async with asyncio.timeout(DEADLINE_S):
         head = (await reader.readuntil(b"\r\n\r\n")).decode()
         status, *lines = head.strip().split("\r\n")
         headers = {name.lower(): text for name, _, text in (line.partition(": ") for line in lines)}

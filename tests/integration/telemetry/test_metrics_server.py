@@ -11,7 +11,8 @@ import pytest
 from prometheus_client import CollectorRegistry, Gauge
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_open_metrics
 
-from tests.integration.telemetry.scrapes import WAIT_SECONDS, http_request, read_response
+from tests.integration.telemetry.scrapes import http_request, read_response
+from tests.support.waiting import DEADLINE_S
 from tq.telemetry import metrics_server
 from tq.telemetry.metrics_server import (
     CONNECTIONS_MAX,
@@ -69,7 +70,7 @@ async def test_a_connection_serves_scrape_after_scrape(port: int) -> None:
         assert (status, headers["connection"]) == ("HTTP/1.1 200 OK", "keep-alive")
     writer.write(GET.replace(b"Host: x", b"Connection: close"))
     await read_response(reader)
-    assert await asyncio.wait_for(reader.read(), WAIT_SECONDS) == b""
+    assert await asyncio.wait_for(reader.read(), DEADLINE_S) == b""
     writer.close()
 
 
@@ -92,7 +93,7 @@ async def test_other_paths_and_methods_are_rejected(port: int, request_line: byt
 async def test_head_gets_the_headers_only(port: int) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(b"HEAD /metrics HTTP/1.0\r\n\r\n")
-    answer = await asyncio.wait_for(reader.read(), WAIT_SECONDS)
+    answer = await asyncio.wait_for(reader.read(), DEADLINE_S)
     assert answer.startswith(b"HTTP/1.1 200 OK")
     assert answer.endswith(b"\r\n\r\n")
     writer.close()
@@ -131,7 +132,7 @@ async def test_oversized_request_closes_the_connection(port: int) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(b"x" * (4 * REQUEST_BYTES_MAX))
     try:
-        rest = await asyncio.wait_for(reader.read(), WAIT_SECONDS)
+        rest = await asyncio.wait_for(reader.read(), DEADLINE_S)
     except ConnectionResetError:
         rest = b""
     assert rest == b""
@@ -145,7 +146,7 @@ async def test_incomplete_request_times_out(monkeypatch: pytest.MonkeyPatch) -> 
     async with serving() as port:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"GET /met")
-        assert await asyncio.wait_for(reader.read(), WAIT_SECONDS) == b""
+        assert await asyncio.wait_for(reader.read(), DEADLINE_S) == b""
         writer.close()
 
 
@@ -154,7 +155,7 @@ async def test_idle_connection_times_out(monkeypatch: pytest.MonkeyPatch) -> Non
 
     async with serving() as port:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
-        assert await asyncio.wait_for(reader.read(), WAIT_SECONDS) == b""
+        assert await asyncio.wait_for(reader.read(), DEADLINE_S) == b""
         writer.close()
 
 
@@ -168,7 +169,7 @@ async def test_idle_connections_are_evicted_for_a_new_scraper(port: int) -> None
     await read_response(held[0][0])
     assert (await http_request(port, GET))[0] == "HTTP/1.1 200 OK"
     with suppress(ConnectionResetError):
-        assert await asyncio.wait_for(held[1][0].read(), WAIT_SECONDS) == b""
+        assert await asyncio.wait_for(held[1][0].read(), DEADLINE_S) == b""
     for reader, writer in (held[0], held[2]):
         writer.write(GET)
         assert (await read_response(reader))[0] == "HTTP/1.1 200 OK"
@@ -198,5 +199,5 @@ async def test_loop_shutdown_with_an_open_connection_logs_no_error() -> None:
 
 async def test_closing_the_server_closes_connections() -> None:
     reader, writer = await closed_on()
-    assert await asyncio.wait_for(reader.read(), WAIT_SECONDS) == b""
+    assert await asyncio.wait_for(reader.read(), DEADLINE_S) == b""
     writer.close()

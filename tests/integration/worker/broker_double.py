@@ -9,6 +9,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
+from tests.support.waiting import DEADLINE_S
 from tq import ids
 from tq.errors import TqError
 from tq.messages import (
@@ -32,8 +33,6 @@ from tq.messages import (
 )
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived, Failed, HelloReceived, RequestReceived
-
-WAIT_S = 50.0
 
 
 class BrokerDouble:
@@ -120,7 +119,7 @@ class BrokerDouble:
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait until something a worker did makes this true."""
-        async with asyncio.timeout(WAIT_S), self._changed:
+        async with asyncio.timeout(DEADLINE_S), self._changed:
             await self._changed.wait_for(condition)
 
     async def settlement(self, key: tuple[bytes, int]) -> SettleItem:

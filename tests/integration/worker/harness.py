@@ -10,8 +10,8 @@ from contextlib import asynccontextmanager
 from time import monotonic
 from typing import TypeVar
 
-from tests.integration.worker.broker_double import WAIT_S, BrokerDouble
-from tests.support.waiting import async_wait_until
+from tests.integration.worker.broker_double import BrokerDouble
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.app.app import App
 from tq.client.routing import parse_addresses
 from tq.clock import Clock
@@ -34,7 +34,7 @@ class RunningWorker:
         self.ended = ended
 
     async def exit_code(self) -> int:
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(DEADLINE_S):
             return await asyncio.shield(self.ended)
 
 
@@ -57,7 +57,7 @@ async def running_worker(
     finally:
         broker.settle_gate.set()
         worker.stop_now()
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(DEADLINE_S):
             await ended
         await broker.stop()
 
@@ -75,7 +75,7 @@ async def worker_of_broker(app: App, address: str, **options: object) -> AsyncIt
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    await async_wait_until(condition, WAIT_S, every=POLL_S)
+    await async_wait_until(condition, every=POLL_S)
 
 
 async def seconds_of(waiting: Awaitable[T]) -> tuple[T, float]:

@@ -6,11 +6,10 @@ import threading
 import pytest
 
 from tests.integration.worker.harness import until, worker_of_broker
-from tests.support.waiting import async_wait_until
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq import App, Breaker, Concurrency, Rate, Snooze, TaskFailed, current
 from tq.testing.memory_broker import MemoryBroker
 
-WAIT_S = 60
 NEVER = "1h"
 
 
@@ -40,11 +39,11 @@ def items(count):
 
 
 async def results(handles):
-    return [await handle.aresult(WAIT_S) for handle in handles]
+    return [await handle.aresult(DEADLINE_S) for handle in handles]
 
 
 async def until_status(handles, status):
-    await async_wait_until(lambda: all(handle.status() == status for handle in handles), WAIT_S)
+    await async_wait_until(lambda: all(handle.status() == status for handle in handles))
 
 
 @pytest.mark.parametrize("concurrency", [1, 4, "auto"])
@@ -68,7 +67,7 @@ async def test_batches_are_full_whatever_the_concurrency(app, broker, concurrenc
 async def test_a_worker_with_batch_handlers_is_one_worker_with_its_own_slots(app, broker, gate, ordinary):
     @app.batch(name="big", size=50, wait=NEVER)
     def big(numbers):
-        gate.wait(WAIT_S)
+        gate.wait(DEADLINE_S)
         return numbers
 
     app.batch(name="small", size=3)(lambda numbers: numbers)
@@ -79,7 +78,7 @@ async def test_a_worker_with_batch_handlers_is_one_worker_with_its_own_slots(app
         handles = big.send_many(items(100))
         await until_status(handles, "in_progress")
         await async_wait_until(
-            lambda: sum(len(each.task_types) for each in client.workers()) == 2 + len(ordinary), WAIT_S
+            lambda: sum(len(each.task_types) for each in client.workers()) == 2 + len(ordinary)
         )
         (worker,) = client.workers()
         assert (worker.status, worker.busy_slots, worker.capacity) == ("active", 2, 4)
@@ -217,7 +216,7 @@ async def test_the_shortest_timeout_ends_the_batch_and_fails_only_its_own_items(
     hasty, patient = write.options(timeout=0.1).send("hasty"), write.send("patient")
     async with worker_of_broker(app, broker.address):
         with pytest.raises(TaskFailed, match="ran longer than its time limit"):
-            await hasty.aresult(WAIT_S)
+            await hasty.aresult(DEADLINE_S)
         assert await results([patient, write.send("late")]) == [None, None]
 
 

@@ -84,7 +84,7 @@ async def test_tasks_go_back_when_quick_work_turns_slow():
             statuses = [(await client.get_task(each)).status for each in slow_ids]
             return statuses == ["in_progress"] * SLOTS + ["pending"] * 4 and worker.counts.returned
 
-        await async_wait_until(only_the_slots_are_leased, 30)
+        await async_wait_until(only_the_slots_are_leased)
         await client.cancel_task(slow_ids.pop())
         handlers.release.set()
         assert set(await client.wait_for_results(slow_ids, 30)) == {b"1"}

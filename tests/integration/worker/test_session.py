@@ -186,7 +186,7 @@ async def test_task_delivered_after_deregistering_is_not_started() -> None:
 @pytest.mark.parametrize("is_hurried", [False, True])
 async def test_running_tasks_are_requeued_after_the_grace_period_or_a_second_signal(is_hurried: bool) -> None:
     gates = Gates()
-    async with running_worker(gates.app, WorkerOptions(grace_s=60.0 if is_hurried else 0.1)) as it:
+    async with running_worker(gates.app, WorkerOptions(grace_s=600.0 if is_hurried else 0.1)) as it:
         key = it.broker.submit("gated", NO_ARGUMENTS)
         await until(lambda: gates.runs == 1)
         it.worker.drain()

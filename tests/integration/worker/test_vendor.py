@@ -11,13 +11,12 @@ import pytest
 
 from tests.integration.worker.harness import until, worker_of_broker
 from tests.support.logged import logged
-from tests.support.waiting import async_wait_until
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq import App, Breaker, Concurrency, Rate, Snooze
 from tq.testing.memory_broker import MemoryBroker
 
 WORKERS, SLOTS = 2, 3
 RUNNING = WORKERS * SLOTS
-WAIT_S = 60
 
 
 class Vendor:
@@ -53,7 +52,7 @@ async def calling(app, broker, vendor, count, *, pause="llm", **options):
     """Send `count` tasks, and yield once each slot of two workers waits for the vendor."""
     async with await asyncio.start_server(vendor.answer, "127.0.0.1", 0) as server:
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        with httpx.Client(trust_env=False, verify=False, timeout=WAIT_S) as http:  # noqa: S501  no TLS
+        with httpx.Client(trust_env=False, verify=False, timeout=DEADLINE_S) as http:  # noqa: S501  no TLS
 
             @app.task(**options)
             def call() -> None:
@@ -74,7 +73,7 @@ async def calling(app, broker, vendor, count, *, pause="llm", **options):
 
 async def settled(app):
     """Wait until no task has a lease, so that none can call before the clock moves. Return the counts."""
-    await async_wait_until(lambda: not app.client.stats().in_progress_count, WAIT_S)
+    await async_wait_until(lambda: not app.client.stats().in_progress_count)
     return app.client.stats()
 
 

@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from lab.processes import TCP_ONLY, broker_address, start_worker
-from tests.support.admin import COMMAND_SECONDS_MAX, Admin
+from tests.support.admin import Admin
 from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
@@ -113,14 +113,12 @@ def test_a_running_task_is_cancelled_with_force_only(admin: Admin) -> None:
     task_id = admin.submit("--type", "sleep", "--payload", "60")
     wait_until(
         lambda: admin.document("status", task_id)["status"] == "in_progress",
-        COMMAND_SECONDS_MAX,
         what=lambda: "it does not start",
     )
     assert admin.run("cancel", task_id).exit_code == 1
     assert admin.run("cancel", task_id, "--force").exit_code == 0
     wait_until(
         lambda: admin.document("status", task_id)["status"] == "cancelled",
-        COMMAND_SECONDS_MAX,
         what=lambda: "it goes on",
     )
 
@@ -201,7 +199,6 @@ def test_a_drained_worker_finishes_its_tasks_and_exits(admin: Admin, address: st
         running = admin.submit("--type", "slow", "--queue", "drained")
         wait_until(
             lambda: admin.document("status", running)["status"] == "in_progress",
-            COMMAND_SECONDS_MAX,
             what=lambda: "it runs",
         )
         waiting = admin.submit("--type", "slow", "--queue", "drained")

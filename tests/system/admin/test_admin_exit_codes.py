@@ -11,7 +11,8 @@ import threading
 import pytest
 
 from tests.integration.client.fake_broker import FakeBroker
-from tests.support.admin import COMMAND_SECONDS_MAX, UNREACHABLE_ADDRESS, Admin
+from tests.support.admin import UNREACHABLE_ADDRESS, Admin
+from tests.support.waiting import DEADLINE_S
 from tq import messages
 from tq.admin import session
 from tq.admin.main import COMMANDS, main
@@ -97,9 +98,9 @@ def test_ctrl_c_in_the_middle_of_a_change_exits_4() -> None:
         FakeBroker(script=never) as broker,
         Admin(broker.address).start("submit", "--type", "t", stdout=subprocess.PIPE) as process,
     ):
-        assert asked.wait(COMMAND_SECONDS_MAX)
+        assert asked.wait(DEADLINE_S)
         process.send_signal(signal.SIGINT)
-        _, errors = process.communicate(timeout=COMMAND_SECONDS_MAX)
+        _, errors = process.communicate(timeout=DEADLINE_S)
     assert process.returncode == 4
     assert b"--task-id" in errors
 
@@ -114,9 +115,9 @@ def test_ctrl_c_during_a_query_exits_130() -> None:
         FakeBroker(script=never) as broker,
         Admin(broker.address).start("stats", stdout=subprocess.PIPE) as process,
     ):
-        assert asked.wait(COMMAND_SECONDS_MAX)
+        assert asked.wait(DEADLINE_S)
         process.send_signal(signal.SIGINT)
-        _, errors = process.communicate(timeout=COMMAND_SECONDS_MAX)
+        _, errors = process.communicate(timeout=DEADLINE_S)
     assert process.returncode == 130, errors
 
 
@@ -157,7 +158,7 @@ def test_unwritable_output_exits_4_and_says_that_the_request_succeeded(format: s
         open("/dev/full", "wb") as full,
         Admin(broker.address).start(*command, stdout=full) as process,
     ):
-        _, errors = process.communicate(timeout=COMMAND_SECONDS_MAX)
+        _, errors = process.communicate(timeout=DEADLINE_S)
     assert process.returncode == 4, errors
     assert errors.decode().splitlines() == [
         "tq-admin: the request succeeded, but the output could not be written: No space left on device",
@@ -293,7 +294,5 @@ def test_every_command_has_help_with_examples(command: str, capsys: pytest.Captu
 def test_help_imports_neither_rich_nor_the_client() -> None:
     slow = {"rich", "tq.client", "yaml", "bcrypt", "ssl"}
     code = f"import sys, tq.admin.main as m; m.main(['--help']); sys.exit(bool({slow} & set(sys.modules)))"
-    done = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, timeout=COMMAND_SECONDS_MAX, check=False
-    )
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, timeout=DEADLINE_S, check=False)
     assert done.returncode == 0, done.stderr

@@ -15,8 +15,9 @@ import pytest
 
 from lab.ports import ReservedPort
 from lab.processes import TCP_ONLY, broker_address
-from tests.support.admin import COMMAND_SECONDS_MAX, Admin
+from tests.support.admin import Admin
 from tests.support.brokers import start_broker
+from tests.support.waiting import DEADLINE_S
 from tq.admin.output.progress import progress
 
 
@@ -38,7 +39,7 @@ def test_on_a_terminal_there_are_colours(admin: Admin) -> None:
     with admin.start("health", stdout=follower, stdin=follower) as process:
         os.close(follower)
         shown = os.read(leader, 4096)
-        process.wait(timeout=COMMAND_SECONDS_MAX)
+        process.wait(timeout=DEADLINE_S)
     os.close(leader)
     assert b"\x1b[" in shown
 
@@ -48,7 +49,7 @@ def test_watch_prints_a_document_a_line_until_ctrl_c(admin: Admin) -> None:
         assert process.stdout is not None
         lines = [process.stdout.readline() for _ in range(3)]
         process.send_signal(signal.SIGINT)
-        assert process.wait(timeout=COMMAND_SECONDS_MAX) == 0
+        assert process.wait(timeout=DEADLINE_S) == 0
         assert process.stderr is not None
         assert process.stderr.read() == b""
     assert [json.loads(line)["status"] for line in lines] == ["healthy"] * 3
@@ -62,7 +63,7 @@ def test_watch_repaints_a_terminal_until_ctrl_c(admin: Admin) -> None:
         while shown.count(b"PRIORITY") < 3:
             shown += os.read(leader, 65536)
         process.send_signal(signal.SIGINT)
-        assert process.wait(timeout=COMMAND_SECONDS_MAX) == 0
+        assert process.wait(timeout=DEADLINE_S) == 0
     os.close(leader)
 
 
@@ -84,7 +85,7 @@ def test_watch_survives_a_broker_restart(tmp_path: Path) -> None:
                 while json.loads(process.stdout.readline())["status"] != "healthy":
                     pass
                 process.send_signal(signal.SIGINT)
-                assert process.wait(timeout=COMMAND_SECONDS_MAX) == 0
+                assert process.wait(timeout=DEADLINE_S) == 0
 
 
 def test_a_closed_pipe_is_not_an_error(admin: Admin) -> None:
@@ -92,7 +93,7 @@ def test_a_closed_pipe_is_not_an_error(admin: Admin) -> None:
         assert process.stdout is not None
         process.stdout.readline()
         process.stdout.close()
-        assert process.wait(timeout=COMMAND_SECONDS_MAX) == 0
+        assert process.wait(timeout=DEADLINE_S) == 0
         assert process.stderr is not None
         assert process.stderr.read() == b""
 
@@ -105,7 +106,7 @@ def test_purge_prompts_on_a_terminal(admin: Admin, answer: bytes, code: int, lef
     command = ("purge", "--status", "pending", "--older-than", "0", "--queue", queue)
     with admin.start(*command, stdin=follower, stdout=subprocess.PIPE) as process:
         os.write(leader, answer)
-        _, errors = process.communicate(timeout=COMMAND_SECONDS_MAX)
+        _, errors = process.communicate(timeout=DEADLINE_S)
     for descriptor in (leader, follower):
         os.close(descriptor)
     assert process.returncode == code, errors

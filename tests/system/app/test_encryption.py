@@ -12,13 +12,12 @@ from rocksdict import AccessType, Options, Rdict
 from lab.processes import broker_address, start_worker
 from tests.support.admin import Admin
 from tests.support.brokers import start_broker
-from tests.support.waiting import wait_until
+from tests.support.waiting import DEADLINE_S, wait_until
 from tests.system.app.clinic import KEY, SECRETS, make_app
 from tq import Debounce, group
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto import taskqueue_pb2_grpc as services
 
-TIMEOUT_S = 120
 SHOWN = {"encrypted": True, "key_id": "k1"}
 
 
@@ -32,7 +31,7 @@ def use_every_feature(app):
     plain, durable = echo.send(SECRETS["argument"], **{SECRETS["keyword"]: 1}), app.durable.send()
     durable.signal("go", SECRETS["signal"])
     app.schedules.set("set", echo.s(SECRETS["schedule"]), every="1000h")
-    wait_until(lambda: len(app.schedules.list()) == 2, TIMEOUT_S)
+    wait_until(lambda: len(app.schedules.list()) == 2)
     members = group(app.look_up.s("group"), app.raw.s(b""))
     expected = {
         plain: [SECRETS["argument"], 1],
@@ -49,7 +48,7 @@ def use_every_feature(app):
         echo.options(debounce=Debounce("1ms", key="{args}")).send(SECRETS["debounce"]): secrets("debounce"),
         app.submit_many([echo.prepare(SECRETS["prepared"])])[0]: secrets("prepared"),
     }
-    assert [handle.result(TIMEOUT_S) for handle in expected] == list(expected.values())
+    assert [handle.result(DEADLINE_S) for handle in expected] == list(expected.values())
     assert list(durable.stream()) == secrets("emitted")
     return plain, durable
 
@@ -70,17 +69,17 @@ def check_displays(app, addresses, plain, durable):
     admin = Admin(addresses["tcp"])
     assert admin.run("status", plain.id).out.count("encrypted with the key 'k1'") == 2
     with httpx.Client(
-        base_url=f"http://{addresses['rest']}/api/v1", timeout=TIMEOUT_S, trust_env=False
+        base_url=f"http://{addresses['rest']}/api/v1", timeout=DEADLINE_S, trust_env=False
     ) as rest:
         task = rest.get(f"/tasks/{plain.id}?with_payload=true").json()
         assert task["payload_decoded"] == task["result_decoded"] == {"format": "encrypted", "value": SHOWN}
         steps = rest.get(f"/tasks/{durable.id}/steps").json()["steps"]
         assert [step["value_decoded"]["value"] for step in steps if step["name"] == "read"] == [SHOWN]
         copy = rest.post("/tasks", json={"task_type": "echo", "payload": task["payload"]}).json()
-        assert app.handle(copy["task_id"]).result(TIMEOUT_S) == plain.result()
+        assert app.handle(copy["task_id"]).result(DEADLINE_S) == plain.result()
     with grpc.insecure_channel(addresses["grpc"]) as channel:
         request = pb.GetTaskStatusRequest(task_id=plain.id, with_payload=True)
-        task = services.TaskQueueStub(channel).GetTaskStatus(request, timeout=TIMEOUT_S)
+        task = services.TaskQueueStub(channel).GetTaskStatus(request, timeout=DEADLINE_S)
         assert json.loads(task.payload_json) == json.loads(task.result_json) == SHOWN
 
 

@@ -10,7 +10,7 @@ from functools import cache
 from types import CodeType, FrameType
 from typing import Any
 
-from tests.integration.client.fake_broker import WAIT_SECONDS
+from tests.support.waiting import DEADLINE_S
 from tq.client import sync
 
 PACKAGE = sync.__file__.removesuffix("client/sync.py")
@@ -57,7 +57,7 @@ def ends_in_time(call: Callable[[], object]) -> bool:
         done.set()
 
     threading.Thread(target=run, daemon=True).start()
-    return done.wait(WAIT_SECONDS)
+    return done.wait(DEADLINE_S)
 
 
 class _Strike:

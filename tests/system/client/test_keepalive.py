@@ -12,7 +12,8 @@ import pytest
 
 from lab.processes import wait_until
 from tests.integration.client.driver import FLAVOURS, ClientDriver
-from tests.integration.client.fake_broker import WAIT_SECONDS, FakeBroker, Fault
+from tests.integration.client.fake_broker import FakeBroker, Fault
+from tests.support.waiting import DEADLINE_S
 from tq import ids, messages
 from tq.client.transport.aio_connection import ClientConnection
 from tq.client.transport.send_buffer import SendBufferProbe
@@ -117,7 +118,7 @@ def far_broker() -> Iterator[str]:
         thread = threading.Thread(target=_serve, args=(listener,))
         thread.start()
         yield f"127.0.0.1:{listener.getsockname()[1]}"
-        thread.join(WAIT_SECONDS)
+        thread.join(DEADLINE_S)
 
 
 def _serve(listener: socket.socket) -> None:
@@ -161,4 +162,4 @@ def test_probe_reports_progress_only_while_the_peer_reads() -> None:
 
 
 def until(condition: Callable[[], bool]) -> None:
-    wait_until(condition, WAIT_SECONDS, what=lambda: "bytes that move, or that stop")
+    wait_until(condition, DEADLINE_S, what=lambda: "bytes that move, or that stop")

@@ -10,7 +10,7 @@ from celery import chord
 from lab.processes import TCP_ONLY, Process, broker_address, program
 from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
-from tests.support.waiting import wait_until
+from tests.support.waiting import DEADLINE_S, wait_until
 from tests.system.deploy.pods import resources
 from tests.system.integrations.celery.shop import make_app
 from tq import Client
@@ -19,7 +19,6 @@ from tq.admin.deployment import cluster_file
 from tq.admin.deployment.directory import API_KEYS
 
 SHOP = "tests.system.integrations.celery.shop"
-TIMEOUT_S = 90
 BEAT = """
 import os
 from tests.system.integrations.celery.shop import make_app
@@ -78,14 +77,14 @@ def test_beat_results_chords_and_control_work(address, tmp_path, command):
         worker = stack.enter_context(start("worker", *command))
         client = stack.enter_context(Client(address, api_key="app"))
         with start("app", "python", "-c", BEAT) as beat:
-            wait_until(lambda: client.list_tasks(queue=queue).tasks, TIMEOUT_S, what=beat.log_tail)
+            wait_until(lambda: client.list_tasks(queue=queue).tasks, what=beat.log_tail)
         app = stack.enter_context(make_app(f"tq://:app@{address}", queue))
         add, total = app.tasks["add"], app.tasks["total"]
 
-        assert chord([add.s(1, 2), add.s(3, 4)])(total.s()).get(TIMEOUT_S) == 10
-        wait_until(lambda: app.control.ping(limit=1), TIMEOUT_S, what=worker.log_tail)
+        assert chord([add.s(1, 2), add.s(3, 4)])(total.s()).get(DEADLINE_S) == 10
+        wait_until(lambda: app.control.ping(limit=1), what=worker.log_tail)
         started = tmp_path / "started"
         blocked = app.tasks["wait_for_removal"].delay(str(started))
-        wait_until(started.exists, TIMEOUT_S, what=worker.log_tail)
+        wait_until(started.exists, what=worker.log_tail)
         blocked.revoke(terminate=True)
-        wait_until(lambda: blocked.state == "REVOKED", TIMEOUT_S, what=worker.log_tail)
+        wait_until(lambda: blocked.state == "REVOKED", what=worker.log_tail)

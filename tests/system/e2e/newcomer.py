@@ -17,11 +17,11 @@ from urllib.request import Request, urlopen
 from lab.ports import ReservedPort
 from lab.processes import Process, broker_address, program, wait_until
 from tests.support.paths import ROOT
+from tests.support.waiting import DEADLINE_S
 
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 DEFAULT_ADDRESS = "127.0.0.1:6379"
 DEFAULT_REST = "localhost:8080"
-COMMAND_SECONDS_MAX = 120
 PROMPT = """
 import code, sys
 console = code.InteractiveConsole()
@@ -118,7 +118,7 @@ class Newcomer(ExitStack):
         body = given["-d"].encode() if "-d" in given else None
         headers = dict([given["-H"].split(": ", 1)]) if "-H" in given else {}
         request = Request(f"http://{url}".replace(DEFAULT_REST, self.rest), body, headers)
-        with urlopen(request, timeout=COMMAND_SECONDS_MAX) as response:
+        with urlopen(request, timeout=DEADLINE_S) as response:
             found: dict[str, object] = json.load(response)
         return found
 
@@ -129,7 +129,7 @@ class Newcomer(ExitStack):
         assert self._dev is not None
         wait_until(
             lambda: self._workers_started() >= count or None,
-            COMMAND_SECONDS_MAX,
+            DEADLINE_S,
             what=self._dev.log_tail,
             every=0.05,
         )
@@ -142,7 +142,7 @@ class Newcomer(ExitStack):
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=COMMAND_SECONDS_MAX,
+            timeout=DEADLINE_S,
             check=False,
         )
         assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"

@@ -15,13 +15,13 @@ import pytest
 
 from lab.processes import TCP_ONLY, Process, ProcessFailed, broker_address, program, wait_until
 from tests.support.brokers import start_broker
+from tests.support.waiting import DEADLINE_S
 from tq.messages import Draining, GetTask, Reply, Request, Submit, Submitted
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import PushReceived, ReplyReceived
 from tq.task import PENDING, TaskSpec, TaskView
 from tq.version import VERSION
 
-COMMAND_SECONDS_MAX = 90
 STOP_SECONDS_MAX = 10
 TASK_ID = bytes(range(16))
 
@@ -32,7 +32,7 @@ def command(*arguments: str, **env: str) -> subprocess.CompletedProcess[str]:
         [program("tq-broker"), *arguments],
         capture_output=True,
         text=True,
-        timeout=COMMAND_SECONDS_MAX,
+        timeout=DEADLINE_S,
         check=False,
         env=os.environ | env,
     )
@@ -50,7 +50,7 @@ class Client:
 
     def __init__(self, address: str) -> None:
         host, port = address.rsplit(":", 1)
-        self._socket = socket.create_connection((host, int(port)), timeout=COMMAND_SECONDS_MAX)
+        self._socket = socket.create_connection((host, int(port)), timeout=DEADLINE_S)
         self._core = Connection(Role.PEER)
         self._core.start_hello("client")
         self._socket.sendall(self._core.data_to_send())
@@ -196,7 +196,7 @@ def test_ready_is_one_json_line_with_the_addresses_that_are_served(broker: Proce
 def test_text_log_format(tmp_path: Path) -> None:
     log = tmp_path / "text.log"
     with start_broker(tmp_path, "--log-format", "text", log_path=log) as process:
-        wait_until(lambda: "[ready]" in log.read_text(), COMMAND_SECONDS_MAX, what=lambda: process.log_tail())
+        wait_until(lambda: "[ready]" in log.read_text(), DEADLINE_S, what=lambda: process.log_tail())
 
 
 def test_port_in_use_is_reported_with_a_remedy(tmp_path: Path) -> None:

@@ -35,11 +35,11 @@ def test_one_command_runs_the_service_on_sqlite(tmp_path, capsys):
 
         def publish_unless_declined():
             document_id = run("start", str(tmp_path / "report.txt"))
-            wait_until(lambda: '"received"' not in run("show", document_id), 120, every=0.2)
+            wait_until(lambda: '"received"' not in run("show", document_id), every=0.2)
             if '"declined"' in run("show", document_id):
                 return None
             run("approve", document_id)
-            wait_until(lambda: '"published"' in run("show", document_id), 120, every=0.2)
+            wait_until(lambda: '"published"' in run("show", document_id), every=0.2)
             return document_id
 
         wait_until(is_ready, READY_SECONDS_MAX, what=service.log_tail, every=0.1)

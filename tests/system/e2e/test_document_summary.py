@@ -13,8 +13,8 @@ from examples.document_pipeline.fake_vendor import FakeVendor
 from lab.ports import ReservedPort
 from lab.processes import READY_SECONDS_MAX, Process, start_worker
 from tests.support.paths import ROOT
-from tests.support.waiting import wait_until
-from tests.system.broker.api.dashboard.site import WAIT_S, Tab, browsing, serving
+from tests.support.waiting import DEADLINE_S, wait_until
+from tests.system.broker.api.dashboard.site import Tab, browsing, serving
 
 MARKUP = "<img src=x onerror=hacked=1>"
 PAGES = [f"first {MARKUP}", "second page"]
@@ -29,7 +29,7 @@ class GatedVendor(FakeVendor):
 
     def summarize(self, text):
         for word in super().summarize(text):
-            self.permits.acquire(timeout=WAIT_S)
+            self.permits.acquire(timeout=DEADLINE_S)
             if self.is_breaking:
                 self.is_breaking = False
                 raise ConnectionAbortedError
@@ -62,14 +62,14 @@ def test_a_browser_follows_a_summary_through_a_lost_connection_and_a_retry(tmp_p
             return web
 
         def wait_for_text(selector, text):
-            expect(tab.page.locator(selector)).to_have_text(text, timeout=WAIT_S * 1000)
+            expect(tab.page.locator(selector)).to_have_text(text, timeout=DEADLINE_S * 1000)
 
         web = start_web("web-1.log")
         stack.enter_context(
             start_worker(tmp_path, site.address, "examples.document_pipeline.tasks:app", env=env)
         )
         origin, path = f"http://127.0.0.1:{port}", f"/tenants/acme/documents/{uuid4()}"
-        httpx.put(origin + path, json={"pages": PAGES}, timeout=WAIT_S).raise_for_status()
+        httpx.put(origin + path, json={"pages": PAGES}, timeout=DEADLINE_S).raise_for_status()
         tab = stack.enter_context(closing(Tab(stack.enter_context(browsing()), origin)))
         tab.may_fail = True
         tab.page.goto(f"{origin}{path}/summary")
@@ -93,5 +93,5 @@ def test_a_browser_follows_a_summary_through_a_lost_connection_and_a_retry(tmp_p
         tab.check()
 
         events = f"{origin}{path}/summary/events"
-        assert httpx.get(events.replace("acme", "other"), timeout=WAIT_S).status_code == 404
-        assert httpx.get(events, headers={"Last-Event-ID": "x"}, timeout=WAIT_S).status_code == 422
+        assert httpx.get(events.replace("acme", "other"), timeout=DEADLINE_S).status_code == 404
+        assert httpx.get(events, headers={"Last-Event-ID": "x"}, timeout=DEADLINE_S).status_code == 422

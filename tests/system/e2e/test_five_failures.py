@@ -15,8 +15,8 @@ from examples.document_pipeline.fake_vendor import FakeVendor
 from lab.ports import ReservedPort
 from lab.processes import Process, start_worker
 from tests.support.paths import ROOT
-from tests.support.waiting import wait_until
-from tests.system.broker.api.dashboard.site import WAIT_S, Tab, browsing, serving
+from tests.support.waiting import DEADLINE_S, wait_until
+from tests.system.broker.api.dashboard.site import Tab, browsing, serving
 from tq import Cause
 
 PLANTED = "tests.system.e2e.planted_failures"
@@ -38,13 +38,13 @@ class Service:
         self.env = {
             "PYTHONPATH": str(ROOT),
             "TQ_BROKER_ADDR": self.site.address,
-            "DATABASE_URL": f"sqlite:///{directory}/documents.db?timeout={WAIT_S}",
+            "DATABASE_URL": f"sqlite:///{directory}/documents.db?timeout={DEADLINE_S}",
             "VENDOR_URL": stack.enter_context(self.vendor.serve()),
             "PLANTED_DIRECTORY": str(directory),
             "PLANTED_NEIGHBOURS": str(NEIGHBOURS),
         }
         port = stack.enter_context(ReservedPort()).number
-        self.http = stack.enter_context(httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=WAIT_S))
+        self.http = stack.enter_context(httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=DEADLINE_S))
         command = [sys.executable, "-m", "uvicorn", f"{PLANTED}:api", f"--port={port}"]
         self.web = stack.enter_context(Process(command, log_path=directory / "web.log", env=self.env))
 
@@ -120,7 +120,7 @@ class Operator:
 
     def reads(self, *texts):
         for text in texts:
-            expect(self.main).to_contain_text(text, use_inner_text=True, timeout=WAIT_S * 1000)
+            expect(self.main).to_contain_text(text, use_inner_text=True, timeout=DEADLINE_S * 1000)
 
 
 def frame(function, statement):

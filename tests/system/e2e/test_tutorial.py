@@ -5,7 +5,8 @@ from __future__ import annotations
 from urllib.request import urlopen
 
 from lab.processes import wait_until
-from tests.system.e2e.newcomer import COMMAND_SECONDS_MAX, Block, Newcomer, blocks_of
+from tests.support.waiting import DEADLINE_S
+from tests.system.e2e.newcomer import Block, Newcomer, blocks_of
 from tq import Client
 
 INSTALL, CHANGE_DIRECTORY, *STEPS = blocks_of("docs/tutorial.md")
@@ -19,7 +20,7 @@ def test_the_tutorial_installs_as_the_readme_does():
 def test_every_step_prints_what_the_page_shows(tmp_path):
     with Newcomer(tmp_path) as newcomer:
         outputs = follow(STEPS, newcomer)
-        with urlopen(f"http://{newcomer.rest}/", timeout=COMMAND_SECONDS_MAX) as dashboard:
+        with urlopen(f"http://{newcomer.rest}/", timeout=DEADLINE_S) as dashboard:
             assert dashboard.headers.get_content_type() == "text/html"
 
     tests, admin = outputs
@@ -50,7 +51,7 @@ def wait_until_the_order_waits(newcomer: Newcomer) -> None:
     with Client(newcomer.address) as client:
         wait_until(
             lambda: client.list_tasks(awaited_signal="shipped").tasks or None,
-            COMMAND_SECONDS_MAX,
+            DEADLINE_S,
             what=lambda: "no task waits for the signal",
             every=0.05,
         )

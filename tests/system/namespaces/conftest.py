@@ -9,11 +9,11 @@ from lab.processes import Process, program
 from tests.support.admin import Admin
 from tests.support.brokers import start_cluster
 from tests.support.paths import ROOT
+from tests.support.waiting import DEADLINE_S
 from tq import Client
 from tq.admin.roles import ROLES
 
 NAMESPACES = ("shop", "2")
-TIMEOUT_S = 90
 
 
 class Cluster:
@@ -42,7 +42,7 @@ class Cluster:
         return f"tq://{f':{key}@' if key else ''}{self.hosts}/{namespace}".removesuffix("/")
 
     def client(self, namespace):
-        return Client(self.url(namespace), api_key=self.root_key, timeout=TIMEOUT_S)
+        return Client(self.url(namespace), api_key=self.root_key, timeout=DEADLINE_S)
 
     def admin(self, *arguments, namespace="", key=""):
         return Admin(self.url(namespace)).document(*arguments, "--api-key", key or self.root_key)

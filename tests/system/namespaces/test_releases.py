@@ -8,7 +8,7 @@ from lab.processes import TCP_ONLY, broker_address
 from tests.integration.client.driver import FLAVOURS, ClientDriver
 from tests.support.brokers import start_broker
 from tests.support.release import extract_release
-from tests.system.namespaces.conftest import TIMEOUT_S
+from tests.support.waiting import DEADLINE_S
 from tq import Client, Unsupported
 
 SUBMIT = "import sys, tq; print(tq.Client(sys.argv[1], api_key=sys.argv[2]).submit_task('old', delay='1d'))"
@@ -34,6 +34,6 @@ def test_a_client_that_names_a_namespace_writes_nothing_to_a_released_broker(rel
 
 def test_a_bound_key_moves_a_released_client_to_its_namespace(release, cluster):
     command = [*release.python, "-c", SUBMIT, cluster.hosts, cluster.keys["producer", "shop"]]
-    task_id = subprocess.check_output(command, text=True, timeout=TIMEOUT_S).strip()
+    task_id = subprocess.check_output(command, text=True, timeout=DEADLINE_S).strip()
     with cluster.client("shop") as client:
         assert client.get_task(task_id).task_type == "old"

@@ -6,8 +6,7 @@ import pytest
 
 from tests.support.admin import Admin
 from tests.support.samples import SAMPLES
-from tests.support.waiting import wait_until
-from tests.system.namespaces.conftest import TIMEOUT_S
+from tests.support.waiting import DEADLINE_S, wait_until
 from tests.system.namespaces.jobs import make_app
 from tq import Client, PermissionDenied, Task
 from tq.proto import taskqueue_pb2 as pb
@@ -20,12 +19,12 @@ def test_a_producer_and_a_worker_run_workflows_and_schedules(cluster):
     with cluster.worker("shop", key=cluster.keys["worker", "shop"]) as worker, app.client:
         order = tasks["order"].send(300)  # more than the default rate limit
         order.signal("approved", "ops")
-        assert list(order.result(TIMEOUT_S)) == [300 * 299, "ops"]
+        assert list(order.result(DEADLINE_S)) == [300 * 299, "ops"]
         assert app.client.kv.get("note") == b"seen"
-        assert (tasks["double"].s(1) | tasks["double"].s()).send().result(TIMEOUT_S) == 4
+        assert (tasks["double"].s(1) | tasks["double"].s()).send().result(DEADLINE_S) == 4
 
-        wait_until(lambda: [each.name for each in app.schedules.list()] == ["nightly"], TIMEOUT_S, every=0.05)
-        assert app.schedules.trigger("nightly").result(TIMEOUT_S) == "shop"
+        wait_until(lambda: [each.name for each in app.schedules.list()] == ["nightly"], every=0.05)
+        assert app.schedules.trigger("nightly").result(DEADLINE_S) == "shop"
         app.schedules.set("report", tasks["double"].s(1), every="1d")
         app.schedules.pause("report")
         assert app.schedules.delete("report")
@@ -83,10 +82,12 @@ def test_a_request_through_a_follower_is_audited_once_with_its_key(cluster):
     with Client(cluster.brokers.address(follower), api_key=cluster.root_key) as client:
         client.cancel_task(task_ids[0])
     url = f"http://{cluster.brokers.api_address(follower, 'rest')}/api/v1/tasks/{task_ids[1]}"
-    assert httpx.delete(url, headers={"Authorization": bearer}, trust_env=False, timeout=TIMEOUT_S).is_success
+    assert httpx.delete(
+        url, headers={"Authorization": bearer}, trust_env=False, timeout=DEADLINE_S
+    ).is_success
     with grpc.insecure_channel(cluster.brokers.api_address(follower, "grpc")) as channel:
         request = pb.CancelTaskRequest(task_id=task_ids[2])
-        TaskQueueStub(channel).CancelTask(request, metadata=[("authorization", bearer)], timeout=TIMEOUT_S)
+        TaskQueueStub(channel).CancelTask(request, metadata=[("authorization", bearer)], timeout=DEADLINE_S)
 
     lines = [each for each in cluster.audited("Cancel") if each["target"]["task_id"] in task_ids]
     assert sorted((each["target"]["task_id"], each["key"], each["outcome"]) for each in lines) == [

@@ -4,8 +4,7 @@ import pytest
 
 from tests.integration.client.driver import FLAVOURS, ClientDriver
 from tests.support.admin import Admin
-from tests.support.waiting import wait_until
-from tests.system.namespaces.conftest import TIMEOUT_S
+from tests.support.waiting import DEADLINE_S, wait_until
 from tests.system.namespaces.jobs import make_app
 from tq import NamespaceNotFound, PermissionDenied, TaskNotFound
 from tq.worker.runtime import EXIT_REFUSED
@@ -34,18 +33,18 @@ def test_a_workers_children_and_lease_keeper_stay_in_its_namespace_until_it_is_d
     cluster.admin("namespaces", "create", "doomed", namespace="doomed")
     app, tasks = make_app(cluster.url("doomed"), api_key=cluster.root_key)
     with cluster.worker("doomed", "--max-tasks", "99", "--heartbeat-interval", "1") as worker, app.client:
-        namespace, sent_id = tasks["where"].send().result(TIMEOUT_S)
-        assert (namespace, app.handle(sent_id).result(TIMEOUT_S)) == ("doomed", 2)
+        namespace, sent_id = tasks["where"].send().result(DEADLINE_S)
+        assert (namespace, app.handle(sent_id).result(DEADLINE_S)) == ("doomed", 2)
 
         held = tasks["hold_gil"].send(str(tmp_path / "release"))
         worker.wait_for_event("worker_stalled")
         with cluster.client("") as default:
             assert not default.workers()
         (tmp_path / "release").touch()
-        held.result(TIMEOUT_S)
+        held.result(DEADLINE_S)
 
         cluster.admin("namespaces", "delete", "doomed", "--yes")
-        assert worker.wait(TIMEOUT_S) == EXIT_REFUSED
+        assert worker.wait(DEADLINE_S) == EXIT_REFUSED
         assert worker.wait_for_event("refused")["code"] == "NAMESPACE_NOT_FOUND"
         with pytest.raises(NamespaceNotFound):
             app.client.stats()
@@ -54,7 +53,7 @@ def test_a_workers_children_and_lease_keeper_stay_in_its_namespace_until_it_is_d
 @pytest.mark.parametrize("flags", [(), ("--check",)], ids=["start", "check"])
 def test_a_worker_for_an_unknown_namespace_does_not_start(cluster, flags):
     with cluster.worker("shpo", *flags, app="") as worker:
-        assert worker.wait(TIMEOUT_S) != 0
+        assert worker.wait(DEADLINE_S) != 0
         line = worker.wait_for_event("check_failed" if flags else "refused")
     assert "'shpo'" in line["message"]
 
@@ -67,10 +66,10 @@ def test_two_apps_with_the_same_names_keep_their_own_schedules(cluster, monkeypa
         cluster.admin("namespaces", "create", name)
     with cluster.client("production") as production, cluster.client("staging") as staging:
         with cluster.worker("production"):
-            wait_until(lambda: queues(production), TIMEOUT_S, every=0.05)
+            wait_until(lambda: queues(production), every=0.05)
             monkeypatch.setenv("JOBS_QUEUE", "staging")
             with cluster.worker("staging"):
-                wait_until(lambda: queues(staging), TIMEOUT_S, every=0.05)
+                wait_until(lambda: queues(staging), every=0.05)
         assert (queues(production), queues(staging)) == ({"nightly": "default"}, {"nightly": "staging"})
 
 

@@ -10,11 +10,11 @@ from lab.processes import Process, program, start_worker
 from lab.proxies import SNIPPETS, WITHOUT_LEADER_CHECK, hidden_cluster
 from tests.support.admin import Admin
 from tests.support.paths import ROOT
+from tests.support.waiting import DEADLINE_S
 from tests.system.integrations.celery.shop import make_app
 from tq import AsyncClient, Client
 from tq.errors import BrokerUnavailable
 
-SECONDS = 90
 SHOP = "tests.system.integrations.celery.shop"
 
 
@@ -43,20 +43,20 @@ def test_clients_and_workers_follow_a_failover(cluster, tmp_path, edits, fault):
         env = {"SHOP_URL": proxy.url, "SHOP_QUEUE": "proxied"}
         stack.enter_context(Process(command, log_path=tmp_path / "celery.log", env=env, directory=ROOT))
         shop = stack.enter_context(make_app(proxy.url, "proxied"))
-        client = stack.enter_context(Client(proxy.address, timeout=SECONDS))
+        client = stack.enter_context(Client(proxy.address, timeout=DEADLINE_S))
         runner = stack.enter_context(asyncio.Runner())
-        async_client = AsyncClient(proxy.address, timeout=SECONDS)
+        async_client = AsyncClient(proxy.address, timeout=DEADLINE_S)
         stack.callback(lambda: runner.run(async_client.close()))
 
         async def echo(payload):
             return await async_client.wait_for_result(
-                await async_client.submit_task("echo", payload), SECONDS
+                await async_client.submit_task("echo", payload), DEADLINE_S
             )
 
         def run_tasks(payload):
-            assert client.wait_for_result(client.submit_task("echo", payload), SECONDS) == payload
+            assert client.wait_for_result(client.submit_task("echo", payload), DEADLINE_S) == payload
             assert runner.run(echo(payload)) == payload
-            assert shop.tasks["add"].delay(len(payload), 1).get(SECONDS) == len(payload) + 1
+            assert shop.tasks["add"].delay(len(payload), 1).get(DEADLINE_S) == len(payload) + 1
 
         run_tasks(b"before")
         old = brokers.wait_for_leader()

@@ -63,12 +63,12 @@ def jobs(project):
 def test_coroutines_and_threads_have_separate_limits(project):
     project.start("--concurrency", "auto")
     coroutines = send(project, "hold_coroutine", 100)
-    wait_until(lambda: leases(project) == 100, 60, every=0.1)
+    wait_until(lambda: leases(project) == 100, every=0.1)
 
     threads = send(project, "hold_thread", 80)
-    wait_until(lambda: running_threads(project) == 32, 60, every=0.1)
+    wait_until(lambda: running_threads(project) == 32, every=0.1)
     # The tasks that came too early go back, for other workers.
-    wait_until(lambda: leases(project) == 132, 60, every=0.1)
+    wait_until(lambda: leases(project) == 132, every=0.1)
     assert running_threads(project) == 32
 
     assert set(finish(project, coroutines)) == {1}
@@ -78,7 +78,7 @@ def test_coroutines_and_threads_have_separate_limits(project):
 def test_max_concurrency_caps_all_executors_together(project):
     project.start("--concurrency", "auto", "--max-concurrency", "6")
     task_ids = send(project, "hold_coroutine", 5) + send(project, "hold_thread", 10)
-    wait_until(lambda: running_threads(project) == 1, 60, every=0.1)
+    wait_until(lambda: running_threads(project) == 1, every=0.1)
     assert [(worker.capacity, len(worker.task_ids)) for worker in sessions(project)] == [(6, 6)]
     assert set(finish(project, task_ids)) == {1}
 
@@ -86,13 +86,13 @@ def test_max_concurrency_caps_all_executors_together(project):
 def test_a_drain_requeues_the_tasks_that_wait_for_a_thread_and_takes_no_more(project):
     worker = project.start("--concurrency", "auto")
     coroutines = send(project, "hold_coroutine", 40)
-    wait_until(lambda: leases(project) == 40, 60, every=0.1)
+    wait_until(lambda: leases(project) == 40, every=0.1)
     threads = send(project, "hold_thread", 60)
-    wait_until(lambda: running_threads(project) >= 4, 60, every=0.02)
+    wait_until(lambda: running_threads(project) >= 4, every=0.02)
 
     worker.send(signal.SIGTERM)
     worker.wait_for_event("draining")
-    wait_until(lambda: leases(project) == 40 + running_threads(project), 60, every=0.1)
+    wait_until(lambda: leases(project) == 40 + running_threads(project), every=0.1)
     assert [worker.status for worker in sessions(project)] == ["draining"]
     finish(project, coroutines)
     assert worker.wait(60) == 0
@@ -105,7 +105,7 @@ def test_a_task_type_that_was_short_gets_more_slots_once_it_waits_for_long(proje
     for _ in range(20):
         project.result(project.send("wait", 0))
     send(project, "wait", 100, 1.0)
-    wait_until(lambda: leases(project) == 32, 60, every=0.1)
+    wait_until(lambda: leases(project) == 32, every=0.1)
 
 
 def test_a_worker_that_uses_a_whole_core_gets_no_more_threads(project):

@@ -46,7 +46,7 @@ def test_a_worker_that_dies_during_a_batch_loses_no_item(impatient_project):
     """)
     task_ids = send_items(project, "write", range(70))
     first = project.start("--concurrency", "1", "--heartbeat-interval", "1")
-    wait_until((project.directory / "started").exists, 60)
+    wait_until((project.directory / "started").exists)
     first.kill()
     project.start()
     assert [project.result(each) for each in task_ids] == list(range(70))

@@ -14,6 +14,7 @@ import pytest
 from lab.processes import TCP_ONLY, Process, broker_address, program, start_worker, wait_until
 from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
+from tests.support.waiting import DEADLINE_S
 from tests.system.worker import shop
 from tq import App, TaskFailed
 from tq.app.handle import Handle
@@ -21,8 +22,6 @@ from tq.app.task_function import TaskFunction
 from tq.errors import BrokerUnavailable
 
 SHOP = "tests.system.worker.shop:app"
-COMMAND_S_MAX = 90
-RESULT_S_MAX = 60
 
 
 @pytest.fixture(scope="module")
@@ -50,7 +49,7 @@ def command(*arguments: str, **env: str) -> subprocess.CompletedProcess[str]:
         [program("tq-worker"), *arguments],
         capture_output=True,
         text=True,
-        timeout=COMMAND_S_MAX,
+        timeout=DEADLINE_S,
         check=False,
         cwd=ROOT,
         env=os.environ | env,
@@ -62,9 +61,9 @@ def test_tasks_run_in_every_executor(app: App, address: str, tmp_path: Path) -> 
         text: Handle[str] = shop.greet.send("ann", loud=True)
         number: Handle[int] = shop.add.options(priority="high").send(1, b=2)
         sha: Handle[str] = shop.digest.send("x")
-        assert text.result(timeout=RESULT_S_MAX) == "HELLO ANN"
-        assert number.result(timeout=RESULT_S_MAX) == 3
-        assert sha.result(timeout=RESULT_S_MAX) == shop.digest("x")
+        assert text.result(timeout=DEADLINE_S) == "HELLO ANN"
+        assert number.result(timeout=DEADLINE_S) == 3
+        assert sha.result(timeout=DEADLINE_S) == shop.digest("x")
         assert text.status() == "completed"
 
 
@@ -74,7 +73,7 @@ def test_sigterm_to_a_handlers_subprocess_does_not_stop_the_worker(
     with worker(tmp_path, address, SHOP) as process:
         for _ in range(3):
             for task in (shop.end_helpers_in_thread, shop.end_helpers_in_process):
-                assert task.send().result(timeout=RESULT_S_MAX) == [3, -signal.SIGTERM]
+                assert task.send().result(timeout=DEADLINE_S) == [3, -signal.SIGTERM]
         assert all(event["event"] != "draining" for event in process.events())
 
 
@@ -96,7 +95,7 @@ def double(n: int) -> int: return 2 * n
 async def test_async_code_sends_and_waits_the_same_way(app: App, address: str, tmp_path: Path) -> None:
     with worker(tmp_path, address, SHOP):
         handles = [await shop.greet.asend("bob"), *await shop.add.asend_many([(1, 2), (3, 4)])]
-        results = [await handle.aresult(timeout=RESULT_S_MAX) for handle in handles]
+        results = [await handle.aresult(timeout=DEADLINE_S) for handle in handles]
         assert await handles[0].astatus() == "completed"
         await app.aclose()
 
@@ -106,14 +105,14 @@ async def test_async_code_sends_and_waits_the_same_way(app: App, address: str, t
 def test_calls_of_different_functions_go_in_one_batch(app: App, address: str, tmp_path: Path) -> None:
     with worker(tmp_path, address, SHOP):
         handles = app.submit_many([shop.greet.prepare("eve"), shop.add.prepare(20, 1)])
-        assert [handle.result(timeout=RESULT_S_MAX) for handle in handles] == ["hello eve", 21]
+        assert [handle.result(timeout=DEADLINE_S) for handle in handles] == ["hello eve", 21]
 
 
 def test_a_failed_task_raises_at_its_handle_with_the_handlers_error(
     app: App, address: str, tmp_path: Path
 ) -> None:
     with worker(tmp_path, address, SHOP), pytest.raises(TaskFailed, match="ValueError: bang"):
-        shop.explode.send().result(timeout=RESULT_S_MAX)
+        shop.explode.send().result(timeout=DEADLINE_S)
 
 
 def test_the_same_unique_key_gives_the_same_task(app: App) -> None:
@@ -130,10 +129,10 @@ def test_a_running_task_is_cancelled_by_force(
 ) -> None:
     with worker(tmp_path, address, SHOP):
         handle = function.send()
-        wait_until(lambda: handle.status() == "in_progress", RESULT_S_MAX, what=handle.status)
+        wait_until(lambda: handle.status() == "in_progress", DEADLINE_S, what=handle.status)
         handle.cancel(force=True)
         with pytest.raises(TaskFailed, match="cancelled"):
-            handle.result(timeout=RESULT_S_MAX)
+            handle.result(timeout=DEADLINE_S)
 
 
 def test_sending_without_a_broker_says_so() -> None:
@@ -155,7 +154,7 @@ def test_the_built_in_handlers_are_served_without_an_app(address: str, tmp_path:
         }.items()
     }
     with worker(tmp_path, address):
-        results = {name: handle.result(timeout=RESULT_S_MAX) for name, handle in handles.items()}
+        results = {name: handle.result(timeout=DEADLINE_S) for name, handle in handles.items()}
     assert results["echo"] == b"\x00x" and results["sleep"] == b"0.01"
     assert json.loads(results["compute"]) == {"result": 0.25}
     sender.close()
@@ -173,7 +172,7 @@ def test_ready_is_logged_once_registered_and_sigterm_drains(address: str, tmp_pa
 def test_second_signal_requeues_running_tasks(app: App, address: str, tmp_path: Path) -> None:
     with worker(tmp_path, address, SHOP) as process:
         handle = shop.block_long.send()
-        wait_until(lambda: handle.status() == "in_progress", RESULT_S_MAX, what=handle.status)
+        wait_until(lambda: handle.status() == "in_progress", DEADLINE_S, what=handle.status)
         process.terminate()
         process.wait_for_event("draining")
         process.terminate()
@@ -189,11 +188,11 @@ def test_a_worker_ends_though_a_thread_that_a_handler_started_does_not(
     pid_file = tmp_path / "pid"
     with worker(tmp_path, address, SHOP) as process:
         handle = shop.block_another_thread.send(str(pid_file))
-        wait_until(pid_file.exists, RESULT_S_MAX, what=process.log_tail)
+        wait_until(pid_file.exists, DEADLINE_S, what=process.log_tail)
         process.terminate()
         process.wait_for_event("draining")
         process.terminate()
-        assert process.wait(RESULT_S_MAX) == 0
+        assert process.wait(DEADLINE_S) == 0
     handle.cancel()
 
 
@@ -202,12 +201,10 @@ def test_a_child_at_work_ends_when_its_worker_is_killed(app: App, address: str, 
     with worker(tmp_path, address, SHOP) as process:
         handle = shop.tell_pid_and_block.send(str(pid_file))
         pid = wait_until(
-            lambda: pid_file.exists() and pid_file.read_text(), RESULT_S_MAX, what=process.log_tail
+            lambda: pid_file.exists() and pid_file.read_text(), DEADLINE_S, what=process.log_tail
         )
         process.kill()
-        wait_until(
-            lambda: not _is_alive(int(pid)), RESULT_S_MAX, what=lambda: f"process {pid} is still there"
-        )
+        wait_until(lambda: not _is_alive(int(pid)), DEADLINE_S, what=lambda: f"process {pid} is still there")
     handle.cancel(force=True)
 
 

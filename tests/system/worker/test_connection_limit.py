@@ -38,4 +38,4 @@ def test_it_backs_off_from_postgresqls_connection_limit_and_closes_its_connectio
         assert all(task.succeeded for task in tasks)
         assert 0 < sum(task.retry_count for task in tasks) <= 40
         count = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'shop'"
-        wait_until(lambda: admin.execute(count).fetchone()[0] <= 8, 60, every=0.1)
+        wait_until(lambda: admin.execute(count).fetchone()[0] <= 8, every=0.1)

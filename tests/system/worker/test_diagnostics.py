@@ -76,7 +76,7 @@ WHERE = {
 
 def start_stuck(project, name, **options):
     task_id = project.send(name, *([1] if name == "batch" else []), **options)
-    wait_until((project.directory / task_id).exists, 60)
+    wait_until((project.directory / task_id).exists)
     return task_id
 
 
@@ -85,7 +85,7 @@ def first_attempt(project, task_id, has=""):
         attempts = project.client.get_task(task_id).attempts
         return attempts and attempts[0].ended_ms and has in attempts[0].error and attempts[0]
 
-    wait_until(find, 60)
+    wait_until(find)
     return find()
 
 
@@ -97,7 +97,7 @@ def check_stack(text, name, function):
 
 def stack_in(project, task_id):
     """Wait until the task has come back from `announce`."""
-    wait_until(lambda: "in announce" not in project.client.get_stack(task_id), 60)
+    wait_until(lambda: "in announce" not in project.client.get_stack(task_id))
     return project.client.get_stack(task_id)
 
 
@@ -178,7 +178,7 @@ def test_a_task_on_a_blocked_loop_names_the_task_that_blocks_it(project, name):
     victim, blocker = start_stuck(project, "victim"), start_stuck(project, name)
     note = f" s by task {blocker} (jobs.{name}):\nStack"
 
-    wait_until(lambda: note in project.client.get_stack(victim), 60)
+    wait_until(lambda: note in project.client.get_stack(victim))
     assert "was blocked" not in project.client.get_stack(blocker)
     project.client.cancel_task(victim, force=True)
     own, _, other = first_attempt(project, victim, has="Stack").error.partition(note)
@@ -233,7 +233,7 @@ CRASHES = """
 
 
 def wait_until_started(project, count):
-    wait_until(lambda: len(list(project.directory.glob("started-*"))) >= count, 60)
+    wait_until(lambda: len(list(project.directory.glob("started-*"))) >= count)
 
 
 def test_the_crash_of_a_child_process_is_recorded(project):
@@ -278,7 +278,7 @@ def test_healthy_tasks_outlive_a_neighbour_that_kills_their_worker_without_a_tra
     (project.directory / "go").touch()
     poison = project.send("thread", "kill")
 
-    wait_until(lambda: "starts no other task" in project.client.get_task(healthy[0]).state_reason, 90)
+    wait_until(lambda: "starts no other task" in project.client.get_task(healthy[0]).state_reason)
     assert "must run alone" in project.client.get_task(poison).state_reason
     (project.directory / "finish").touch()
 

@@ -55,7 +55,7 @@ def test_workflows_share_one_slot_and_resume_on_another_worker(project):
     project.write(JOBS)
     task_ids = [project.send(name) for name in NAMES]
     first = project.start("--concurrency", "1")
-    wait_until(lambda: all("'go'" in project.client.get_task(each).state_reason for each in task_ids), 90)
+    wait_until(lambda: all("'go'" in project.client.get_task(each).state_reason for each in task_ids))
     first.kill()
 
     for task_id in task_ids:
@@ -116,7 +116,7 @@ def test_a_cancel_and_a_drain_let_the_current_step_finish_and_start_no_other(pro
 
     def start_steps():
         task_ids = [project.send(kind) for kind in ("thread", "process", "async")]
-        wait_until(lambda: all(map(effects, task_ids)), 90)
+        wait_until(lambda: all(map(effects, task_ids)))
         return task_ids
 
     project.write(GATED)
@@ -124,7 +124,7 @@ def test_a_cancel_and_a_drain_let_the_current_step_finish_and_start_no_other(pro
     cancelled = start_steps()
     for task_id in cancelled:
         project.client.cancel_task(task_id, force=True)
-    wait_until(lambda: all((project.directory / f"{each}.released").exists() for each in cancelled), 90)
+    wait_until(lambda: all((project.directory / f"{each}.released").exists() for each in cancelled))
 
     drained = start_steps()
     assert worker.stop() == 0

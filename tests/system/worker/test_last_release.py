@@ -54,12 +54,12 @@ def test_an_old_worker_gives_no_stack_and_runs_a_last_attempt_alone(project, tmp
     client = project.client
     with start_released_worker(project, tmp_path_factory.mktemp("release"), "0.2.0"):
         healthy = project.send("healthy")
-        wait_until((project.directory / healthy).exists, 60)
+        wait_until((project.directory / healthy).exists)
         with pytest.raises(Unsupported, match="cannot report stacks"):
             client.get_stack(healthy)
 
         poison = project.send("poison")
-        wait_until(lambda: "alone" in client.get_task(poison).state_reason, 90)
+        wait_until(lambda: "alone" in client.get_task(poison).state_reason)
         (project.directory / "finish").touch()
 
         neighbour, attempts = project.finished(healthy), project.finished(poison).attempts

@@ -16,9 +16,9 @@ import pytest
 
 from lab.processes import wait_until
 from tests.integration.worker import victim
-from tests.integration.worker.broker_double import WAIT_S
 from tests.integration.worker.harness import RunningWorker, running_worker, until
 from tests.support.paths import ROOT
+from tests.support.waiting import DEADLINE_S
 from tq.app.app import App
 from tq.app.context import current
 from tq.app.serialization import pack_arguments
@@ -192,7 +192,7 @@ async def test_a_child_that_is_killed_as_its_task_ends_gets_no_other(tmp_path: P
         await until(lambda: it.worker.counts.running == 2)
         # Block the worker while the result arrives, so that it sees the cancel first.
         (tmp_path / "end").touch()
-        wait_until((tmp_path / "ended").exists, WAIT_S, what=lambda: "the outcome was not sent")
+        wait_until((tmp_path / "ended").exists, DEADLINE_S, what=lambda: "the outcome was not sent")
         it.worker.on_abort(Abort(((*first, "by request"),)))
         assert (await it.broker.settlement(first)).cause == Cause.CANCELLED
         assert (await it.broker.settlement(second)).cause == Cause.DONE

@@ -13,9 +13,9 @@ import pytest
 
 from lab.processes import wait_until
 from tests.integration.worker import victim
-from tests.integration.worker.broker_double import WAIT_S
 from tests.integration.worker.harness import running_worker, until
 from tests.support.paths import ROOT
+from tests.support.waiting import DEADLINE_S
 from tq import App, ids
 from tq.app.serialization import pack_arguments
 from tq.clock import ManualClock
@@ -88,7 +88,7 @@ async def test_a_child_runs_its_queue_without_the_worker(tmp_path, tasks_stay_qu
         await it.broker.settlement(keys[0])
         assert it.worker.counts.running == 1
         (tmp_path / "end").touch()
-        wait_until((tmp_path / "log").exists, WAIT_S, what=lambda: "it did not run")  # blocks the worker
+        wait_until((tmp_path / "log").exists, DEADLINE_S, what=lambda: "it did not run")  # blocks the worker
         assert await causes(it, keys) == [Cause.DONE] * 3
 
 
@@ -144,7 +144,7 @@ async def test_cancelling_a_finished_task_does_not_kill_the_next(tmp_path, tasks
         keys = prefetch(it, ("pid",), ("exit_on_request", str(tmp_path)), ("append", str(log)))
         pid = msgpack.unpackb((await it.broker.settlement(keys[0])).result)
         (tmp_path / "end").touch()
-        wait_until(log.exists, WAIT_S, what=lambda: "it did not run")  # blocks the worker
+        wait_until(log.exists, DEADLINE_S, what=lambda: "it did not run")  # blocks the worker
         it.worker.on_abort(Abort(((*keys[1], "by request"),)))
         assert await causes(it, keys[1:]) == [Cause.CANCELLED, Cause.DONE]
         assert await pid_of(it) == pid

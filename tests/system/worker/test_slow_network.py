@@ -8,9 +8,10 @@ import pytest
 
 from lab.processes import TCP_ONLY, broker_address, start_worker
 from lab.slow_proxy import SlowProxies
-from tests.integration.worker.broker_double import WAIT_S, BrokerDouble
+from tests.integration.worker.broker_double import BrokerDouble
 from tests.integration.worker.harness import running_worker, until
 from tests.support.brokers import start_broker
+from tests.support.waiting import DEADLINE_S
 from tq import Client
 from tq.app.app import App
 from tq.task import PAYLOAD_BYTES_MAX
@@ -59,7 +60,7 @@ async def test_drain_waits_for_a_result_in_flight(app: App, monkeypatch: pytest.
     """The connection's own liveness check must not consume the progress that the drain looks for."""
     monkeypatch.setattr(runtime, "SETTLE_WAIT_S", 0.1)
     monkeypatch.setattr(connection, "PING_S", 0.001)
-    monkeypatch.setattr(connection, "PING_TIMEOUT_S", WAIT_S)
+    monkeypatch.setattr(connection, "PING_TIMEOUT_S", DEADLINE_S)
 
     with SlowProxies(BYTES_PER_S) as lines:
         async with running_worker(app, broker=FarBroker(lines)) as it:

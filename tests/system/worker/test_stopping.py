@@ -152,7 +152,7 @@ async def test_tasks_on_a_blocked_loop_are_requeued() -> None:
 async def test_heartbeats_go_on_while_a_handler_blocks_its_loop() -> None:
     beating = WorkerOptions(concurrency=2, app_path=victim.PATH, heartbeat_ms=100)
     async with running_worker(victim.make_app(), beating) as it:
-        it.broker.submit("async.spin_async", NO_ARGUMENTS, timeout_ms=60_000)
+        it.broker.submit("async.spin_async", NO_ARGUMENTS, timeout_ms=600_000)
         before = len(it.broker.of_type(Heartbeat))
         await it.broker.until(lambda: len(it.broker.of_type(Heartbeat)) >= before + 5)
         assert it.broker.of_type(Heartbeat)[-1].running == 1

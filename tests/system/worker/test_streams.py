@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tests.support.admin import Admin
-from tests.support.waiting import wait_until
+from tests.support.waiting import DEADLINE_S, wait_until
 from tq import App, Restarted, TaskFailed
 
 JOBS = """
@@ -52,7 +52,6 @@ JOBS = """
             current().emit("tick")
             time.sleep(0.01)
 """
-SECONDS = 90
 
 
 @pytest.fixture
@@ -68,14 +67,14 @@ def test_values_and_progress_arrive_while_the_task_runs(project, app, address):
 
     for name in ("plain_thread", "plain_process", "concurrent_async", "concurrent_process"):
         handle = app.handle(project.send(name))
-        stream = handle.stream(SECONDS)
+        stream = handle.stream(DEADLINE_S)
         assert next(stream) == "first"
-        wait_until(lambda handle=handle: handle.progress().text == "half", SECONDS)
+        wait_until(lambda handle=handle: handle.progress().text == "half")
         (project.directory / handle.id).touch()
         assert list(stream) == list(range(3_000))
 
     handle = app.handle(project.send("endless"))
-    stream = handle.stream(SECONDS)
+    stream = handle.stream(DEADLINE_S)
     assert next(stream) == "tick"
     handle.cancel(force=True)
     with pytest.raises(TaskFailed, match="cancelled"):
@@ -84,7 +83,7 @@ def test_values_and_progress_arrive_while_the_task_runs(project, app, address):
     assert failed.exit_code == 1 and "ValueError: \\x1b[2J" in failed.errors
 
     handle = app.handle(project.send("crashing"))
-    stream = handle.stream(SECONDS)
+    stream = handle.stream(DEADLINE_S)
     assert next(stream) == "attempt 1\x1b[2J"
     (project.directory / handle.id).touch()
     assert list(stream) == [Restarted(2), "attempt 2\x1b[2J", {"n": 1}]

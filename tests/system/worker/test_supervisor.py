@@ -34,12 +34,12 @@ def wait_for_events(worker, event, count):
         lines = [line for line in worker.events() if line["event"] == event]
         return len(lines) >= count and lines
 
-    return wait_until(found, 60, what=worker.log_tail, every=0.05)
+    return wait_until(found, what=worker.log_tail, every=0.05)
 
 
 def wait_for_text(worker, pattern):
     return wait_until(
-        lambda: re.search(pattern, worker.log_path.read_text()), 60, what=worker.log_tail, every=0.05
+        lambda: re.search(pattern, worker.log_path.read_text()), what=worker.log_tail, every=0.05
     )
 
 
@@ -52,7 +52,7 @@ def start_two_busy_processes(project):
     project.write(JOBS)
     worker = project.start("--processes", "2", "--concurrency", "1")
     tasks = [project.send("wait_for_file") for _ in range(2)]
-    wait_until(lambda: len(list(project.directory.glob("started-*"))) == 2, 60, every=0.05)
+    wait_until(lambda: len(list(project.directory.glob("started-*"))) == 2, every=0.05)
     return worker, tasks
 
 

@@ -9,8 +9,7 @@ from contextlib import contextmanager
 import pytest
 
 from lab.processes import TCP_ONLY, program
-
-WAIT_S = 90
+from tests.support.waiting import DEADLINE_S
 
 
 @contextmanager
@@ -24,7 +23,7 @@ def on_terminal(directory, name, *arguments):
     ):
 
         def line_with(text):
-            while select.select([screen], [], [], WAIT_S)[0]:
+            while select.select([screen], [], [], DEADLINE_S)[0]:
                 if text in (line := screen.readline().decode()):
                     return line
             raise TimeoutError(f"no line has {text!r}")

@@ -13,8 +13,8 @@ from select import select
 import pytest
 import uvloop
 
-from tests.integration.worker.broker_double import WAIT_S
 from tests.integration.worker.harness import running_worker
+from tests.support.waiting import DEADLINE_S
 from tq import App
 from tq.app.context import current
 from tq.task import Cause
@@ -26,13 +26,13 @@ LARGE_BYTES = 32 * 1024 * 1024
 @pytest.mark.parametrize("hook", ["settrace", "setprofile"])
 @pytest.mark.parametrize("executor", ["thread", "async"])
 def test_worker_survives_a_handler_that_blocks_right_after_a_stop(executor: str, hook: str) -> None:
-    subprocess.run([sys.executable, "-m", __name__, executor, hook], check=True, timeout=WAIT_S)
+    subprocess.run([sys.executable, "-m", __name__, executor, hook], check=True, timeout=DEADLINE_S)
 
 
 async def scenario(executor: str) -> None:
     app = App()
     near, far = socket.socketpair()
-    near.settimeout(WAIT_S)  # without one the kernel sends all of it in one call
+    near.settimeout(DEADLINE_S)  # without one the kernel sends all of it in one call
     fate: SimpleQueue[str] = SimpleQueue()
 
     @app.handler("thread")

@@ -124,7 +124,7 @@ async def test_an_async_resource_that_fails_at_start_up_recovers_for_callers_of_
         async with app.running():
             with pytest.raises(RuntimeError, match=r"http could not be opened: ConnectionError\('refused'\)"):
                 http.get()
-            await async_wait_until(lambda: len(events) == 2, 60)
+            await async_wait_until(lambda: len(events) == 2)
             assert http.get() == "http"
     assert len(log.lines("resource_failed")) == 1
 

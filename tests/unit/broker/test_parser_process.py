@@ -10,7 +10,6 @@ from functools import partial
 
 import pytest
 
-from tests.integration.broker.api.serving import WAIT_S
 from tests.support.waiting import async_wait_until
 from tq.broker.api.parser_process import ParserProcess
 from tq.errors import BadRequest, BrokerUnavailable
@@ -20,7 +19,7 @@ from tq.task import TaskSpec
 
 
 async def wait_for_exit(process_id: int) -> None:
-    await async_wait_until(lambda: not os.path.exists(f"/proc/{process_id}"), WAIT_S)
+    await async_wait_until(lambda: not os.path.exists(f"/proc/{process_id}"))
 
 
 async def test_function_runs_in_a_subprocess_and_returns_or_raises() -> None:

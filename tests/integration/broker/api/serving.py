@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TypeVar, cast
 
 from tests.integration.broker.api.double import MemoryBackend
-from tests.support.waiting import async_wait_until
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.admission.limits import Admission, Limits
 from tq.broker.api.tcp.server import TcpServer
 from tq.broker.auth.permissions import Access, OpenAccess
@@ -21,9 +21,6 @@ from tq.errors import TqError
 from tq.messages import Push, Reply, Request
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import CloseReceived, Event, PushReceived, ReplyReceived, Welcomed
-
-WAIT_S = 40.0
-"""Timeout for any wait. Only a failing test reaches it."""
 
 Found = TypeVar("Found", bound=Event)
 
@@ -41,7 +38,7 @@ class Serving:
     writers: list[asyncio.StreamWriter]
 
     async def until(self, condition: Callable[[], object]) -> None:
-        await async_wait_until(condition, WAIT_S)
+        await async_wait_until(condition)
 
     async def until_held(self, count: int) -> None:
         """Wait until the backend is holding `count` replies."""
@@ -161,7 +158,7 @@ class ProtocolClient:
     async def _read(self) -> None:
         if self.ended:
             raise ConnectionError(f"the connection ended; unread events: {self.events}")
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(DEADLINE_S):
             data = await self.reader.read(256 * 1024)
         if data:
             self.events += self.core.receive(data)

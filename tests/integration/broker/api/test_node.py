@@ -100,7 +100,7 @@ async def test_garbage_collections_scan_a_bounded_number_of_new_objects(tmp_path
 async def test_forced_stop_does_not_wait_for_requests(tmp_path: Path) -> None:
     broker = node(config(tmp_path))
     client = await dial(await broker.start())
-    waiting = client.send(GetTask(new_id(), wait_ms=60_000))
+    waiting = client.send(GetTask(new_id(), wait_ms=300_000))
     force_stop = asyncio.Event()
     force_stop.set()
 

@@ -98,7 +98,7 @@ def result(http, task_id):
 
 def awaiting_approval(http):
     task_id = submit(http, task("approve"))
-    wait_until(lambda: http.get(f"/tasks/{task_id}/steps").json()["total"] == 3, 60)
+    wait_until(lambda: http.get(f"/tasks/{task_id}/steps").json()["total"] == 3)
     return task_id
 
 

@@ -11,9 +11,8 @@ from pathlib import Path
 from lab.processes import Process, broker_address, wait_until
 from tests.integration.broker.auth.keyring import hash_of
 from tests.support.brokers import start_broker
+from tests.support.waiting import DEADLINE_S
 from tq.broker.auth.tls import TlsFiles
-
-RELOAD_SECONDS_MAX = 60.0
 
 TOKENS = {
     "ops": ("ops-token-1", "admin"),
@@ -62,7 +61,7 @@ def reload(broker: Process) -> list[dict[str, object]]:
     os.kill(broker.pid, signal.SIGHUP)
     wait_until(
         lambda: len(_reloads(broker)) > before,
-        RELOAD_SECONDS_MAX,
+        DEADLINE_S,
         what=lambda: f"no end of the reload\n{broker.log_tail()}",
     )
     return list(broker.events())[seen:]

@@ -268,7 +268,7 @@ async def test_checks_are_scheduled_fairly_between_hosts(held: BlockingBcrypt) -
     assert other_host == [True]
 
     held.release.set()
-    await async_wait_until(lambda: len(results) > THREADS + WAITING_PER_HOST_MAX, 60)
+    await async_wait_until(lambda: len(results) > THREADS + WAITING_PER_HOST_MAX)
 
     # Ahead of it: the checks already running, and at most one more per thread.
     assert held.order.index(b"good") <= 2 * THREADS

@@ -11,8 +11,7 @@ from io import StringIO
 
 import pytest
 
-from tests.integration.broker.api.serving import WAIT_S
-from tests.support.waiting import async_wait_until
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.reload import reload_when_asked
 from tq.config import BrokerConfig, ConfigProblems, Problem
 from tq.telemetry import logs
@@ -51,7 +50,7 @@ async def test_reload_requested_during_a_reload_runs_afterwards() -> None:
 
     def load() -> BrokerConfig:
         begun.append(None)
-        assert proceed.wait(WAIT_S)
+        assert proceed.wait(DEADLINE_S)
         return BrokerConfig()
 
     async with reloading(requested, load, used.append):

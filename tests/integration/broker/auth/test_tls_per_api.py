@@ -10,13 +10,13 @@ from typing import NamedTuple
 import pytest
 
 from lab.processes import broker_address
-from tests.integration.broker.api.serving import WAIT_S
 from tests.integration.broker.auth.api_clients import APIS, Recorder, server_parts
 from tests.integration.broker.auth.certificates import Authority
 from tests.integration.broker.auth.keyring import hash_of, key, keyring
 from tests.integration.broker.auth.test_tls import logged, make_tls
 from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
+from tests.support.waiting import DEADLINE_S
 from tq import Client
 from tq.client.tls import client_context
 from tq.protocol.connection import Connection, Role
@@ -68,7 +68,7 @@ class TlsStream:
     async def is_answered(self, data: bytes) -> bool:
         try:
             self._writer.write(data)
-            async with asyncio.timeout(WAIT_S):
+            async with asyncio.timeout(DEADLINE_S):
                 return bool(await self._reader.read(65_536))
         except OSError:
             return False

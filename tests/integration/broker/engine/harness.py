@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
+from tests.support.waiting import DEADLINE_S
 from tq.broker.backend import Backend, Peer
 from tq.broker.engine.backend import EngineSettings, NativeBackend
 from tq.broker.events import EventBus
@@ -20,7 +21,6 @@ from tq.ids import new_id
 from tq.messages import Deliver, Delivery, Push, Register, Reply, Request, Submit
 from tq.task import TaskSpec
 
-WAIT_SECONDS = 60.0
 FEED_EVENTS = 1_000
 
 
@@ -43,7 +43,7 @@ class FakePeer:
         """The next push, taken off."""
         while not self.pushes:
             self._arrived.clear()
-            await asyncio.wait_for(self._arrived.wait(), WAIT_SECONDS)
+            await asyncio.wait_for(self._arrived.wait(), DEADLINE_S)
         return self.pushes.pop(0)
 
     async def delivered(self, count: int) -> list[Delivery]:
@@ -74,7 +74,7 @@ class Engine:
 
     async def call(self, request: Request, peer: FakePeer | None = None) -> Reply:
         """The reply; raises the error it was answered with."""
-        return await asyncio.wait_for(self.begin(request, peer), WAIT_SECONDS)
+        return await asyncio.wait_for(self.begin(request, peer), DEADLINE_S)
 
     def begin(self, request: Request, peer: FakePeer | None = None) -> asyncio.Future[Reply]:
         return start_request(self.backend, peer or self.peer, request)

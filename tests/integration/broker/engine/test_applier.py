@@ -6,13 +6,8 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from tests.integration.broker.engine.harness import (
-    WAIT_SECONDS,
-    Engine,
-    FakePeer,
-    running_engine,
-    spec,
-)
+from tests.integration.broker.engine.harness import Engine, FakePeer, running_engine, spec
+from tests.support.waiting import DEADLINE_S
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.broker.tables import Table
@@ -59,7 +54,7 @@ async def test_buffer_is_flushed_when_idle(engine: Engine) -> None:
 
     engine.store.__class__ = NotifyingStore
     await engine.submit(spec())
-    await asyncio.wait_for(written.wait(), WAIT_SECONDS)
+    await asyncio.wait_for(written.wait(), DEADLINE_S)
     assert list(engine.store.scan(Table.LIVE))
 
 

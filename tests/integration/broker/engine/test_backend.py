@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from tests.integration.broker.engine.harness import WAIT_SECONDS, Engine, running_engine, spec
+from tests.integration.broker.engine.harness import Engine, running_engine, spec
+from tests.support.waiting import DEADLINE_S
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.clock import ManualClock
@@ -181,7 +182,7 @@ async def test_a_failed_attempt_is_retried_and_then_dead_lettered_with_its_histo
     await engine.call(
         Settle((SettleItem(task_id, second.token, Cause.ERROR, error="ValueError: two"),)), worker
     )
-    view = await asyncio.wait_for(waiting, WAIT_SECONDS)
+    view = await asyncio.wait_for(waiting, DEADLINE_S)
     assert view.state == DEAD_LETTER
     assert [attempt.error for attempt in view.attempts] == [
         "Traceback\nValueError: one",
@@ -207,8 +208,8 @@ async def test_stop_completes_long_polls(engine: Engine) -> None:
     worker = await engine.worker(capacity=0, types=("other",))
     claiming = engine.begin(Claim(wait_ms=30_000), worker)
     await engine.backend.stop()
-    assert (await asyncio.wait_for(waiting, WAIT_SECONDS)).state == PENDING
-    assert await asyncio.wait_for(claiming, WAIT_SECONDS) == Claimed(())
+    assert (await asyncio.wait_for(waiting, DEADLINE_S)).state == PENDING
+    assert await asyncio.wait_for(claiming, DEADLINE_S) == Claimed(())
 
 
 async def test_an_unknown_task_is_not_found_and_watching_it_says_so(engine: Engine) -> None:

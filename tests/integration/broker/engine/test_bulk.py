@@ -8,6 +8,7 @@ import pytest
 
 from tests.integration.broker.engine.failing import fail
 from tests.integration.broker.engine.harness import Engine, FakePeer, running_engine, spec
+from tests.support.waiting import DEADLINE_S
 from tq.broker.engine.queries import dead_letters
 from tq.broker.engine.queries import dead_letters as dead_groups
 from tq.broker.engine.queries import dead_letters as dead_rows
@@ -26,7 +27,6 @@ from tq.messages import (
 )
 from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, IN_PROGRESS, PENDING, SCHEDULED
 
-WAIT_S = 60.0
 WALK_STEPS_MAX = 10
 
 
@@ -85,7 +85,7 @@ def few(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def fully_scanned(engine: Engine, scanned: int) -> DeadLetters:
     """Return the groups once `scanned` rows are covered."""
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(DEADLINE_S):
         # A full scan has no completion signal, so poll.
         while (found := await groups(engine)).scanned != scanned:  # noqa: ASYNC110
             await asyncio.sleep(0)

@@ -6,12 +6,8 @@ import asyncio
 
 import pytest
 
-from tests.integration.broker.engine.harness import (
-    WAIT_SECONDS,
-    Engine,
-    FakePeer,
-    spec,
-)
+from tests.integration.broker.engine.harness import Engine, FakePeer, spec
+from tests.support.waiting import DEADLINE_S
 from tq.broker.engine.dispatcher import CHUNK_BYTES, RENEW_MS
 from tq.ids import new_id
 from tq.messages import (
@@ -141,7 +137,7 @@ async def test_leases_are_renewed_while_sending_is_blocked(engine: Engine) -> No
     for _ in range(4):
         known = engine.log.last_index
         engine.clock.advance(lease_ms(1_000) // 2)
-        async with asyncio.timeout(WAIT_SECONDS):
+        async with asyncio.timeout(DEADLINE_S):
             while engine.log.last_index == known:  # noqa: ASYNC110  the log has no signal
                 await asyncio.sleep(0)
         await engine.backend.catch_up()
@@ -209,8 +205,8 @@ async def test_waiting_claim_survives_cleanup_of_the_previous_claim(engine: Engi
     worker = await engine.worker(capacity=0)
     before = engine.begin(Claim(), worker)
     claim = engine.begin(Claim(wait_ms=10_000), worker)
-    assert await asyncio.wait_for(before, WAIT_SECONDS) == Claimed(())
+    assert await asyncio.wait_for(before, DEADLINE_S) == Claimed(())
     await engine.submit(spec("other"))
     [task_id] = await engine.submit(spec())
-    claimed = await asyncio.wait_for(claim, WAIT_SECONDS)
+    claimed = await asyncio.wait_for(claim, DEADLINE_S)
     assert [task.task_id for task in claimed.tasks] == [task_id]

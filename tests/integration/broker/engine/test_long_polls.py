@@ -7,12 +7,8 @@ from threading import Event
 
 import pytest
 
-from tests.integration.broker.engine.harness import (
-    WAIT_SECONDS,
-    Engine,
-    FakePeer,
-    spec,
-)
+from tests.integration.broker.engine.harness import Engine, FakePeer, spec
+from tests.support.waiting import DEADLINE_S
 from tq.errors import BrokerUnavailable, TaskNotFound
 from tq.messages import (
     Cancel,
@@ -50,10 +46,10 @@ async def test_disconnect_fails_the_peers_polls(engine: Engine) -> None:
 
     for wait in waits:
         with pytest.raises(BrokerUnavailable, match="disconnected"):
-            await asyncio.wait_for(wait, WAIT_SECONDS)
+            await asyncio.wait_for(wait, DEADLINE_S)
     assert not other.done()
     await engine.backend.stop()
-    assert (await asyncio.wait_for(other, WAIT_SECONDS)).state == PENDING  # type: ignore[union-attr]
+    assert (await asyncio.wait_for(other, DEADLINE_S)).state == PENDING  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize("together", [True, False])
@@ -65,7 +61,7 @@ async def test_poll_continues_if_the_task_is_retried_before_notification(
     [delivery] = await worker.delivered(1)
     wait = engine.begin(GetTask(task_id, wait_ms=WAIT_MS))
     may_read = Event()
-    engine.disk.run(lambda: may_read.wait(WAIT_SECONDS))
+    engine.disk.run(lambda: may_read.wait(DEADLINE_S))
     engine.log.holds = together
     ended = engine.begin(Settle((SettleItem(task_id, delivery.token, Cause.ERROR),)), worker)
     if not together:
@@ -79,7 +75,7 @@ async def test_poll_continues_if_the_task_is_retried_before_notification(
 
     assert not wait.done()
     await engine.call(Settle((SettleItem(task_id, delivery.token, Cause.DONE),)), worker)
-    await asyncio.wait([wait], timeout=WAIT_SECONDS)
+    await asyncio.wait([wait], timeout=DEADLINE_S)
     assert wait.done() and wait.result().state == COMPLETED  # type: ignore[union-attr]
 
 
@@ -90,7 +86,7 @@ async def test_poll_ends_if_the_task_is_deleted_before_notification(engine: Engi
     cancelled, forgotten = engine.begin(Cancel(task_id)), engine.begin(ForgetMany((task_id,)))
 
     await asyncio.gather(cancelled, forgotten)
-    await asyncio.wait([wait], timeout=WAIT_SECONDS)
+    await asyncio.wait([wait], timeout=DEADLINE_S)
     assert wait.done() and isinstance(wait.exception(), TaskNotFound)
 
 
@@ -106,7 +102,7 @@ async def test_poll_that_times_out_during_the_read_gets_one_reply(engine: Engine
     await asyncio.sleep(0)
     may_read.set()
     await stopping
-    view = await asyncio.wait_for(wait, WAIT_SECONDS)
+    view = await asyncio.wait_for(wait, DEADLINE_S)
     assert isinstance(view, TaskView)
     assert (view.state, view.result) == (COMPLETED, b"r")
 

@@ -102,7 +102,7 @@ async def test_prefetched_tasks_that_cannot_be_sent_in_time_are_returned():
         async def is_pending():
             return (await engine.call(GetTask(second))).state == PENDING
 
-        await async_wait_until(is_pending, 30)
+        await async_wait_until(is_pending)
 
 
 async def test_a_cluster_at_version_1_rejects_prefetch_by_name():

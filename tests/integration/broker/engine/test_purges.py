@@ -6,12 +6,8 @@ import asyncio
 
 import pytest
 
-from tests.integration.broker.engine.harness import (
-    WAIT_SECONDS,
-    Engine,
-    FakePeer,
-    spec,
-)
+from tests.integration.broker.engine.harness import Engine, FakePeer, spec
+from tests.support.waiting import DEADLINE_S
 from tq.broker.engine.admin.retention import DELETE_CHUNK_TASKS, STEP_ROWS
 from tq.broker.engine.codec import unpack_entry
 from tq.broker.machine.commands import DeleteTasks
@@ -42,8 +38,8 @@ async def completed_meanwhile(
     await engine.call(ListTasks())  # behind the search
     assert not changing.done()
     engine.log.commit_held()
-    await asyncio.wait_for(asyncio.gather(leasing, completing), WAIT_SECONDS)
-    return await asyncio.wait_for(changing, WAIT_SECONDS)
+    await asyncio.wait_for(asyncio.gather(leasing, completing), DEADLINE_S)
+    return await asyncio.wait_for(changing, DEADLINE_S)
 
 
 async def assert_kept(engine: Engine, task_id: bytes) -> None:
@@ -116,5 +112,5 @@ async def test_interrupted_purge_reports_its_progress(engine: Engine) -> None:
     engine.log.commit_held()
     engine.log.fails_next = True
 
-    assert await asyncio.wait_for(purge, WAIT_SECONDS) == Purged(DELETE_CHUNK_TASKS, True)
+    assert await asyncio.wait_for(purge, DEADLINE_S) == Purged(DELETE_CHUNK_TASKS, True)
     assert await engine.call(Purge(PENDING)) == Purged(1, False)

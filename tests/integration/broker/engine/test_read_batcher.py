@@ -8,12 +8,11 @@ from threading import Event
 import pytest
 
 from tests.integration.broker.engine.harness import Engine, FakePeer, spec
+from tests.support.waiting import DEADLINE_S
 from tq.broker.engine.queries.batcher import BATCH_NS_MAX, CLOSE_NS_MAX, READS_MAX, ReadBatcher
 from tq.broker.storage.disk import DiskThread
 from tq.errors import BrokerUnavailable
 from tq.messages import ListTasks, TaskPage
-
-WAIT_SECONDS = 60.0
 
 
 class Reader:
@@ -39,7 +38,7 @@ class Reader:
         self.reads.call(job, lambda result: self.done.append((name, result)), requester)
 
     async def until(self, count: int) -> None:
-        async with asyncio.timeout(WAIT_SECONDS):
+        async with asyncio.timeout(DEADLINE_S):
             while len(self.done) < count:
                 turned = asyncio.get_running_loop().create_future()
                 self.disk.call(lambda: None, turned.set_result)
@@ -91,7 +90,7 @@ async def test_close_waits_for_reads_and_leaves_the_disk_idle(reader: Reader) ->
     count = 2 * READS_MAX
     for number in range(count):
         reader.ask(str(number), "many")
-    await asyncio.wait_for(reader.reads.close(), WAIT_SECONDS)
+    await asyncio.wait_for(reader.reads.close(), DEADLINE_S)
     assert reader.done == [(str(number), str(number)) for number in range(count)]
     batches = reader.batches
     reader.ask("late", "many")
@@ -107,7 +106,7 @@ async def test_reads_past_the_close_deadline_fail_as_unavailable(reader: Reader)
     closing = asyncio.ensure_future(reader.reads.close())
     await asyncio.sleep(0)
     may_read.set()
-    await asyncio.wait_for(closing, WAIT_SECONDS)
+    await asyncio.wait_for(closing, DEADLINE_S)
     assert [name for name, result in reader.done if result == name] == ["0", "1"]
     assert reader.order == ["0", "1", "2", "3", "4"]
     assert all(isinstance(result, BrokerUnavailable) for _, result in reader.done[2:])
@@ -118,6 +117,6 @@ async def test_disconnect_drops_queued_reads(engine: Engine) -> None:
     flood = FakePeer()
     pages = [engine.begin(ListTasks(0, "", "", 100, 0, 0), flood) for _ in range(500)]
     engine.backend.disconnected(flood)
-    ended = await asyncio.wait_for(asyncio.gather(*pages, return_exceptions=True), WAIT_SECONDS)
+    ended = await asyncio.wait_for(asyncio.gather(*pages, return_exceptions=True), DEADLINE_S)
     assert sum(isinstance(each, TaskPage) for each in ended) <= 1
     assert isinstance(await engine.call(ListTasks(0, "", "", 100, 0, 0)), TaskPage)

@@ -6,13 +6,8 @@ import asyncio
 
 import pytest
 
-from tests.integration.broker.engine.harness import (
-    WAIT_SECONDS,
-    Engine,
-    FakePeer,
-    running_engine,
-    spec,
-)
+from tests.integration.broker.engine.harness import Engine, FakePeer, running_engine, spec
+from tests.support.waiting import DEADLINE_S
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.clock import ManualClock
@@ -198,7 +193,7 @@ async def test_a_waiting_claim_is_answered_by_the_next_submit(engine: Engine) ->
     worker = await engine.worker(capacity=0)
     claim = engine.begin(Claim(limit=5, wait_ms=10_000), worker)
     [task_id] = await engine.submit(spec())
-    claimed = await asyncio.wait_for(claim, WAIT_SECONDS)
+    claimed = await asyncio.wait_for(claim, DEADLINE_S)
     assert [task.task_id for task in claimed.tasks] == [task_id]
 
 

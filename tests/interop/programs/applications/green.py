@@ -19,7 +19,7 @@ import threading
 
 from celery import Celery, chord
 
-TIMEOUT_S = 120
+from tests.support.waiting import DEADLINE_S
 
 app = Celery("green", broker=os.environ["BROKER_URL"], backend=os.environ["BROKER_URL"])
 arrived = set()
@@ -48,9 +48,9 @@ def retry_once(self):
 
 if __name__ == "__main__":
     outcomes = [
-        sum(green_map(lambda number: meet.delay(number, 20).get(TIMEOUT_S), range(20))),
-        chord([total.s([n, n]) for n in range(5)], total.s()).delay().get(TIMEOUT_S),
-        retry_once.delay().get(TIMEOUT_S),
-        len(app.control.ping(timeout=TIMEOUT_S, limit=1)),
+        sum(green_map(lambda number: meet.delay(number, 20).get(DEADLINE_S), range(20))),
+        chord([total.s([n, n]) for n in range(5)], total.s()).delay().get(DEADLINE_S),
+        retry_once.delay().get(DEADLINE_S),
+        len(app.control.ping(timeout=DEADLINE_S, limit=1)),
     ]
     sys.stdout.write(str(outcomes))

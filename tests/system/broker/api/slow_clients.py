@@ -26,12 +26,12 @@ import uvloop
 
 from lab.processes import Process
 from tests.support.brokers import start_broker
+from tests.support.waiting import DEADLINE_S
 from tq import AsyncClient
 from tq.proto import taskqueue_pb2 as pb
 
 MEASURE_S = 10.0
 """Length of one measurement. Longer than any server's handshake timeout."""
-REQUEST_S_MAX = 60.0
 LOAD_S_MAX = 120.0
 """The load process exits after this long even if its parent was killed."""
 CONNECT_BATCH = 200
@@ -163,7 +163,7 @@ async def call_grpc(address: str, *, times: int) -> None:
     async with grpc.aio.insecure_channel(address, options=own) as channel:
         call = channel.unary_unary("/taskqueue.v1.TaskQueue/GetStats")
         for _ in range(times):
-            await call(pb.GetStatsRequest().SerializeToString(), wait_for_ready=True, timeout=REQUEST_S_MAX)
+            await call(pb.GetStatsRequest().SerializeToString(), wait_for_ready=True, timeout=DEADLINE_S)
 
 
 CALLERS: dict[str, Callable[..., Awaitable[None]]] = {"tcp": call_tcp, "rest": call_rest, "grpc": call_grpc}

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.brokers import start_broker
+from tests.support.waiting import DEADLINE_S
 from tests.system.broker.api.slow_clients import (
     CALLERS,
-    REQUEST_S_MAX,
     address_of,
     allow_files,
     call_with_retries,
@@ -34,7 +34,7 @@ async def test_slow_clients_do_not_block_others_and_use_little_memory(api: str, 
         address = address_of(broker, api)
         await CALLERS[api](address, times=1)
         before_mb = memory_mb(broker)
-        async with slow_clients(api, address, count), asyncio.timeout(REQUEST_S_MAX):
+        async with slow_clients(api, address, count), asyncio.timeout(DEADLINE_S):
             # New connections cannot be evicted for 250 ms, so only the first call may be refused.
             await call_with_retries(api, address)
             for _ in range(5):

@@ -8,14 +8,9 @@ from time import monotonic
 import pytest
 
 from lab.processes import wait_until
-from tests.integration.broker.auth.broker_files import (
-    RELOAD_SECONDS_MAX,
-    TOKENS,
-    reload,
-    running,
-    write_config,
-)
+from tests.integration.broker.auth.broker_files import TOKENS, reload, running, write_config
 from tests.integration.broker.auth.certificates import Authority
+from tests.support.waiting import DEADLINE_S
 from tq import Client
 from tq.client.tls import client_context
 from tq.client.transport.sync_connection import ClientConnection
@@ -72,7 +67,7 @@ def test_invalid_file_logs_every_problem_and_changes_nothing(tmp_path: Path, aut
         wrong = {"auth.api_keys[1].nmae", "auth.api_keys[1].name", "auth.api_keys[0].permissions[0]"}
         wait_until(
             lambda: wrong <= {line.get("path") for line in broker.events()},
-            RELOAD_SECONDS_MAX,
+            DEADLINE_S,
             what=broker.log_tail,
         )
 

@@ -70,7 +70,7 @@ def test_large_results_stop_leasing_on_three_nodes_until_a_purge(tmp_path):
         client.submit_tasks([call("produce", 1_000_000) for _ in range(300)])
         stack.enter_context(start_writers(tmp_path, brokers.addresses, 300))
 
-        wait_until(lambda: has_stopped_leasing(client), 120, every=0.2)
+        wait_until(lambda: has_stopped_leasing(client), every=0.2)
         (waiting,) = client.list_tasks(status="pending", limit=1).tasks
         assert "to leave disk space for results" in waiting.state_reason
         for address in brokers.addresses.split(","):
@@ -97,8 +97,8 @@ def test_tasks_stop_between_steps_and_repeat_none(disk, address, client, tmp_pat
         return has_stopped_leasing(client)
 
     with start_writers(tmp_path, address, 8):
-        wait_until(lambda: journal.exists() and client.stats().in_progress_count < 8, 120, every=0.1)
-        wait_until(has_stopped_on_a_full_disk, 120, every=0.2)
+        wait_until(lambda: journal.exists() and client.stats().in_progress_count < 8, every=0.1)
+        wait_until(has_stopped_on_a_full_disk, every=0.2)
 
     tasks = client.list_tasks().tasks
     ended = [task for task in tasks if task.has_ended]
@@ -111,14 +111,14 @@ def test_schedules_are_postponed(disk, client):
     for number in range(200):
         client.schedules.set(f"s{number}", Task("echo", os.urandom(8000)), every="1s", missed="all")
 
-    wait_until(lambda: not client.health().takes_tasks, 60, every=0.2)
+    wait_until(lambda: not client.health().takes_tasks, every=0.2)
     disk.fill(leave_bytes=80 * MIB)
     due_at = client.schedules.get("s0").next_run_at.timestamp()
     wait_until(lambda: time.time() > due_at + 2.5)
     assert client.schedules.get("s0").next_run_at.timestamp() <= due_at + 1
 
     (disk.outside / "filler").unlink()
-    wait_until(lambda: client.schedules.get("s0").next_run_at.timestamp() > due_at + 1, 60, every=0.2)
+    wait_until(lambda: client.schedules.get("s0").next_run_at.timestamp() > due_at + 1, every=0.2)
 
 
 def test_a_group_that_does_not_fit_is_refused_whole(client):

@@ -10,11 +10,11 @@ import pytest
 from lab.processes import Process, start_worker, wait_until
 from tests.support.brokers import start_cluster
 from tests.support.paths import ROOT
+from tests.support.waiting import DEADLINE_S
 from tests.system.broker.replication.slow_tasks import VARIABLE
 from tq import Client, Task
 
 COUNT = 4
-SECONDS = 90.0
 
 
 def test_running_tasks_are_not_restarted_by_transfer_pause_or_death_of_the_leader(
@@ -31,7 +31,7 @@ def test_running_tasks_are_not_restarted_by_transfer_pause_or_death_of_the_leade
         worker = stack.enter_context(start_worker(tmp_path, brokers.addresses, *arguments, python_path=ROOT))
         ids = client.submit_tasks([Task("slow", payload, timeout=120) for payload in payloads])
         wait_until(
-            lambda: len(began.read_bytes().splitlines()) == COUNT or None, SECONDS, what=worker.log_tail
+            lambda: len(began.read_bytes().splitlines()) == COUNT or None, DEADLINE_S, what=worker.log_tail
         )
 
         second = brokers.followers()[0]
@@ -47,7 +47,7 @@ def test_running_tasks_are_not_restarted_by_transfer_pause_or_death_of_the_leade
         brokers.kill(third)
         until_served_by(worker, brokers.address(brokers.wait_for_leader()))
         (tmp_path / "go").touch()
-        assert client.wait_for_results(ids, timeout=SECONDS) == payloads
+        assert client.wait_for_results(ids, timeout=DEADLINE_S) == payloads
         assert sorted(began.read_bytes().splitlines()) == payloads
         tasks = [client.get_task(task_id) for task_id in ids]
         assert [(task.status, len(task.attempts)) for task in tasks] == [("completed", 1)] * COUNT
@@ -60,4 +60,4 @@ def until_served_by(worker: Process, address: str) -> None:
         found = [event for event in worker.events() if event.get("event") in ("ready", "reconnected")]
         return (bool(found) and found[-1]["address"] == address) or None
 
-    wait_until(is_there, SECONDS, what=worker.log_tail)
+    wait_until(is_there, DEADLINE_S, what=worker.log_tail)

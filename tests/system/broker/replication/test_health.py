@@ -41,7 +41,7 @@ def test_only_the_leader_passes_the_leader_probe(brokers):
         passing = [name for name in brokers.processes if probe(brokers, name, "/leaderz") == 200]
         return passing == [brokers.wait_for_leader()]
 
-    wait_until(is_exact, DEADLINE_S, every=0.1)
+    wait_until(is_exact, every=0.1)
 
 
 @pytest.mark.parametrize("is_hung", [False, True], ids=["killed", "hung"])
@@ -57,7 +57,7 @@ def test_a_missing_node_is_named_while_health_stays_200(brokers, is_hung):
         code, health = brokers.ask(name, "GET", "/health")
         return (code, health["status"], health["problems"]) == (200, "degraded", [problem])
 
-    wait_until(lambda: is_named_by(brokers.wait_for_leader()) and is_named_by(other), DEADLINE_S, every=0.1)
+    wait_until(lambda: is_named_by(brokers.wait_for_leader()) and is_named_by(other), every=0.1)
     brokers.kill(missing)
     admin = Admin(brokers.address(other))
     health = admin.run("health")
@@ -78,7 +78,7 @@ def test_restarted_node_is_ready_only_once_it_has_caught_up(brokers):
     brokers.restart(behind)
 
     with Client(brokers.address(behind)) as local:
-        health = wait_until(lambda: (found := local.health()).is_ready and found, DEADLINE_S)
+        health = wait_until(lambda: (found := local.health()).is_ready and found)
 
     assert health.pending_tasks == 20_000
     assert probe(brokers, behind, "/readyz") == 200

@@ -4,17 +4,16 @@ from contextlib import ExitStack
 from datetime import timedelta
 
 from tests.support.brokers import start_cluster
-from tests.support.waiting import wait_until
+from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Client, Task
 
-SECONDS = 90
 SCHEDULES, DUE_TIMES, KILLS = 50, 20, 3
 
 
 def test_1000_due_times_give_1000_tasks_across_leader_kills(tmp_path):
     with ExitStack() as stack:
         brokers = start_cluster(tmp_path, stack)
-        client = stack.enter_context(Client(brokers.addresses, timeout=SECONDS))
+        client = stack.enter_context(Client(brokers.addresses, timeout=DEADLINE_S))
         names = [f"s{number}" for number in range(SCHEDULES)]
         for name in names:
             client.schedules.set(name, Task(name), every="1s", missed="all")
@@ -22,15 +21,13 @@ def test_1000_due_times_give_1000_tasks_across_leader_kills(tmp_path):
 
         for _ in range(KILLS):
             count = client.list_tasks(limit=1).total
-            wait_until(lambda count=count: client.list_tasks(limit=1).total > count, SECONDS, every=0.02)
+            wait_until(lambda count=count: client.list_tasks(limit=1).total > count, every=0.02)
             leader = brokers.wait_for_leader()
             brokers.kill(leader)
             brokers.restart(leader)
 
         end = max(first.values()) + timedelta(seconds=DUE_TIMES)
-        wait_until(
-            lambda: all(each.next_run_at > end for each in client.schedules.list()), SECONDS, every=0.5
-        )
+        wait_until(lambda: all(each.next_run_at > end for each in client.schedules.list()), every=0.5)
         for name in names:
             last = client.schedules.pause(name).last_run_at
             found = due_times(client, name)
@@ -39,7 +36,7 @@ def test_1000_due_times_give_1000_tasks_across_leader_kills(tmp_path):
 
 
 def first_due_time(client, name):
-    return wait_until(lambda: due_times(client, name), SECONDS, every=0.1)[0]
+    return wait_until(lambda: due_times(client, name), every=0.1)[0]
 
 
 def due_times(client, name):

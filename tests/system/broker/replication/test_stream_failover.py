@@ -8,10 +8,9 @@ import httpx
 
 from lab.processes import start_worker
 from tests.support.brokers import start_cluster
-from tests.support.waiting import wait_until
+from tests.support.waiting import DEADLINE_S, wait_until
 from tq import App
 
-SECONDS = 90
 JOBS = """
 import itertools, os, time
 from tq import App, current
@@ -29,7 +28,7 @@ def count():
 
 
 def read_events(url):
-    with httpx.stream("GET", url, timeout=SECONDS) as response:
+    with httpx.stream("GET", url, timeout=DEADLINE_S) as response:
         data = [json.loads(line[6:]) for line in response.iter_lines() if line.startswith("data: ")]
     return [each for each in data if isinstance(each, int) or "fraction" not in each]
 
@@ -47,13 +46,13 @@ def test_a_failover_loses_and_repeats_nothing(tmp_path):
         events = pool.submit(read_events, f"http://{follower}/api/v1/tasks/{handle.id}/stream")
 
         seen = []
-        for value in handle.stream(2 * SECONDS):
+        for value in handle.stream(DEADLINE_S):
             seen.append(value)
             if value == 100:
                 brokers.kill(brokers.wait_for_leader())
-                wait_until(lambda: handle.progress().text == "counting", SECONDS)
+                wait_until(lambda: handle.progress().text == "counting")
             if value == 300:
                 (tmp_path / "enough").touch()
 
-        assert seen == list(range(handle.result(SECONDS)))
-        assert events.result(SECONDS) == [*seen, {"status": "completed", "reason": None}]
+        assert seen == list(range(handle.result(DEADLINE_S)))
+        assert events.result(DEADLINE_S) == [*seen, {"status": "completed", "reason": None}]

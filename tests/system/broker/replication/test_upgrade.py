@@ -13,13 +13,12 @@ from lab.cluster import Brokers
 from lab.processes import start_worker
 from tests.support.brokers import NAMES, define_cluster, start_cluster
 from tests.support.release import RELEASES, extract_release
-from tests.support.waiting import wait_until
+from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Client, Task
 from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.errors import Unsupported
 from tq.version import VERSION
 
-SECONDS = 90
 BATCHES_MAX = 5_000
 CURRENT = (sys.executable, "-m", "tq.broker")
 CLUSTER_VERSIONS = {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3}
@@ -40,7 +39,7 @@ def steady_load(brokers: Brokers) -> Iterator[dict[str, bytes]]:
     acknowledged, stop = {}, Event()
 
     def submit() -> None:
-        with Client(brokers.addresses, timeout=SECONDS) as client:
+        with Client(brokers.addresses, timeout=DEADLINE_S) as client:
             for batch in range(BATCHES_MAX):
                 payloads = [b"%d.%d" % (batch, number) for number in range(4)]
                 ids = client.submit_tasks([Task("echo", payload) for payload in payloads])
@@ -63,7 +62,6 @@ def replace(brokers: Brokers, name: str, command: Sequence[str]) -> None:
     brokers.restart(name, command)
     wait_until(
         lambda: brokers.ask(name, "POST", "/cluster/transfer", {"node_id": name})[1].get("leader") == name,
-        SECONDS,
         every=0.2,
     )
 
@@ -87,7 +85,7 @@ def test_rolling_upgrade_under_load_with_a_hold_and_a_rollback(release: str, tmp
         for name in NAMES:
             brokers.start(name, old)
         brokers.wait_for_leader()
-        client = stack.enter_context(Client(brokers.addresses, timeout=SECONDS))
+        client = stack.enter_context(Client(brokers.addresses, timeout=DEADLINE_S))
         stack.enter_context(start_worker(tmp_path, brokers.addresses))
         scheduled = client.submit_task("echo", b"early", delay="1d")
 
@@ -95,13 +93,13 @@ def test_rolling_upgrade_under_load_with_a_hold_and_a_rollback(release: str, tmp
             return {member.get(field) for member in brokers.members("n1").values()}
 
         if old_version > 1:
-            wait_until(lambda: versions("cluster_version") == {old_version}, SECONDS, every=0.2)
+            wait_until(lambda: versions("cluster_version") == {old_version}, every=0.2)
         with steady_load(brokers) as acknowledged:
             for name, command in (("n1", CURRENT), ("n2", held), ("n3", CURRENT), ("n2", old)):
                 replace(brokers, name, command)
                 # At least two seconds of writes: time enough for a wrong raise, and for a digest.
                 target = len(acknowledged) + 170
-                wait_until(lambda target=target: len(acknowledged) >= target, SECONDS)
+                wait_until(lambda target=target: len(acknowledged) >= target)
                 if old_version == 1:
                     with pytest.raises(Unsupported, match="UpdateTask"):
                         client.run_now(scheduled)
@@ -111,12 +109,12 @@ def test_rolling_upgrade_under_load_with_a_hold_and_a_rollback(release: str, tmp
                 assert not logged(brokers, "peer_refused")
                 assert versions("cluster_version") <= {0, None, old_version}  # 0.1.0 reports none
             replace(brokers, "n2", CURRENT)
-            wait_until(lambda: versions("cluster_version") == {SUPPORTED_VERSION}, SECONDS, every=0.2)
+            wait_until(lambda: versions("cluster_version") == {SUPPORTED_VERSION}, every=0.2)
 
         assert versions("version") == {VERSION}
         client.run_now(scheduled)
         acknowledged[scheduled] = b"early"
-        assert client.wait_for_results(list(acknowledged), timeout=SECONDS) == list(acknowledged.values())
+        assert client.wait_for_results(list(acknowledged), timeout=DEADLINE_S) == list(acknowledged.values())
         assert client.kv.count("leaders") == (0 if old_version == 1 else 4)
         assert not logged(brokers, "state_diverged")
         if old_version < SUPPORTED_VERSION:
@@ -128,7 +126,7 @@ def assert_cannot_return(brokers: Brokers, old: Sequence[str]) -> None:
     """Once the cluster version has risen, the release neither opens the data nor joins with none."""
     brokers.processes["n3"].stop()
     too_old = brokers.start("n3", old)
-    wait_until(lambda: not too_old.is_running, SECONDS)
+    wait_until(lambda: not too_old.is_running)
     assert "written by a newer tq" in too_old.log_tail()
 
     brokers.data_dir("n3").rename(brokers.data_dir("n3").with_name("upgraded"))
@@ -140,13 +138,13 @@ def test_node_that_applies_a_different_rule_is_reported_in_health(tmp_path: Path
         brokers = start_cluster(
             tmp_path, stack, command=lambda name: DIFFERENT_RULE if name == "n3" else CURRENT
         )
-        client = stack.enter_context(Client(brokers.addresses, timeout=SECONDS))
+        client = stack.enter_context(Client(brokers.addresses, timeout=DEADLINE_S))
         root = client.submit_task("root")
         client.submit_task("leaf", dependencies=[root])
 
         client.cancel_task(root)
 
-        wait_until(lambda: logged(brokers, "state_diverged") == set(NAMES), SECONDS)
+        wait_until(lambda: logged(brokers, "state_diverged") == set(NAMES))
         with Client(brokers.address("n1")) as local:
             (problem,) = local.health().problems
         assert "differs from n3" in problem
@@ -155,4 +153,4 @@ def test_node_that_applies_a_different_rule_is_reported_in_health(tmp_path: Path
         brokers.data_dir("n3").rename(tmp_path / "diverged")
         brokers.restart("n3", CURRENT)
         with Client(brokers.address("n1")) as local:
-            wait_until(lambda: not local.health().problems, SECONDS, every=0.2)
+            wait_until(lambda: not local.health().problems, every=0.2)

@@ -13,7 +13,7 @@ import redis.asyncio as aioredis
 
 from lab.servers import PostgresServer, RedisServer
 from tests.integration.broker.api.grpc.serving import Client
-from tests.support.waiting import async_wait_until
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tests.system.broker.stackduck.pace import PACE
 from tq.broker.admission.limits import Admission, Limits
 from tq.broker.api.grpc.server import GrpcServer
@@ -29,8 +29,6 @@ from tq.ids import new_id
 from tq.messages import Reply, Request
 from tq.proto import stackduck_pb2 as duck
 
-WAIT_S = 60.0
-"""Timeout that only a failing test reaches."""
 GRACE_MS = 300
 DATABASE = "deployment"
 
@@ -194,5 +192,5 @@ async def deployed(servers: Servers, *, with_redis: bool = True) -> AsyncIterato
         assert each.defects == [], each.defects
 
 
-async def until(condition: Callable[[], Coroutine[Any, Any, object]], seconds: float = WAIT_S) -> None:
+async def until(condition: Callable[[], Coroutine[Any, Any, object]], seconds: float = DEADLINE_S) -> None:
     await async_wait_until(condition, seconds, every=0.01)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.support.waiting import async_wait_until
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import WAIT_S, Servers, deployed
+from tests.system.broker.stackduck.serving import Servers, deployed
 from tq.task import CRASH_LIMIT
 
 
@@ -37,7 +37,7 @@ async def test_jobs_finished_at_another_broker_free_the_window_without_the_reape
         first, second = await deployment.broker(without_reaper), await deployment.broker(without_reaper)
         ids = {await first.enqueue(max_retries=1, delay=3_600) for _ in range(120)}
         stream = first.client.consume("mail")
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(DEADLINE_S):
             while ids:
                 job_id = (await stream.read()).job.id
                 ids.remove(job_id)

@@ -7,9 +7,10 @@ import asyncio
 import asyncpg
 import pytest
 
+from tests.support.waiting import DEADLINE_S
 from tests.system.broker.stackduck.cutting import cutter
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import WAIT_S, Servers, deployed, until
+from tests.system.broker.stackduck.serving import Servers, deployed, until
 from tests.system.broker.stackduck.test_outages import degraded, healthy
 from tests.system.broker.stackduck.workers import Worker, at_work
 from tq.errors import BrokerUnavailable, TqError
@@ -39,7 +40,7 @@ async def test_job_released_while_both_stores_are_down_runs_afterwards(servers: 
         await until(lambda: healthy(broker))
         other = Worker(broker, "mail")
         await other.register(1)
-        assert (await other.task(WAIT_S)).task_id == task.task_id
+        assert (await other.task(DEADLINE_S)).task_id == task.task_id
 
 
 async def test_job_that_failed_after_losing_its_lease_is_completed_by_the_new_holder(
@@ -62,7 +63,7 @@ async def test_job_that_failed_after_losing_its_lease_is_completed_by_the_new_ho
         await until(lambda: degraded(first))
         other = Worker(second, "mail")
         await other.register(1)
-        again = await other.task(WAIT_S)
+        again = await other.task(DEADLINE_S)
         assert (again.task_id, again.token != task.token) == (task.task_id, True)
         way.mark = sql_way.mark = b""
         await until(lambda: healthy(first))

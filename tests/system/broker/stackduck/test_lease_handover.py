@@ -6,9 +6,10 @@ import asyncio
 
 import pytest
 
+from tests.support.waiting import DEADLINE_S
 from tests.system.broker.stackduck.cutting import Cutter, cutter
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import WAIT_S, Broker, Servers, deployed, until
+from tests.system.broker.stackduck.serving import Broker, Servers, deployed, until
 from tests.system.broker.stackduck.test_orphans import NO_ORPHANS, brokers_alive
 from tests.system.broker.stackduck.test_outages import degraded, healthy
 from tests.system.broker.stackduck.workers import Worker, at_work, submit
@@ -215,7 +216,7 @@ async def test_a_claim_ends_when_its_worker_registers_again(servers: Servers) ->
         await asyncio.sleep(0)  # it is asked
         await again.register(1)
         await submit(broker, "mail", 1)
-        await again.task(WAIT_S)
+        await again.task(DEADLINE_S)
         assert await claim == Claimed(())
 
 

@@ -6,7 +6,8 @@ import asyncio
 
 import asyncpg
 
-from tests.system.broker.stackduck.serving import WAIT_S, Servers, deployed, until
+from tests.support.waiting import DEADLINE_S
+from tests.system.broker.stackduck.serving import Servers, deployed, until
 from tests.system.broker.stackduck.test_without_redis import redis_outage
 from tests.system.broker.stackduck.workers import Worker
 from tq.broker.stackduck.stores.postgres_connection import LOCK_S
@@ -62,7 +63,7 @@ async def test_locked_row_keeps_no_other_from_being_marked_and_no_ended_job_runs
         try:
             await holder.execute(f"BEGIN; SELECT FROM jobs WHERE id = '{locked}' FOR UPDATE")
             await worker.register(3)
-            await worker.task(WAIT_S)
+            await worker.task(DEADLINE_S)
             assert {to_text(task.task_id) for task in worker.tasks} == {locked, free}
             assert await deployment.status(free) == "running"
         finally:

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from tests.support.logged import logged
-from tests.support.waiting import async_wait_until
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import WAIT_S, deployed, until
+from tests.system.broker.stackduck.serving import deployed, until
 from tests.system.broker.stackduck.test_outages import degraded, healthy
 from tests.system.broker.stackduck.workers import Worker, at_work, submit
 from tq.errors import TqError
@@ -28,7 +28,7 @@ async def deployment(servers):
 
 
 async def nth_task(worker, count):
-    await async_wait_until(lambda: len(worker.tasks) >= count, WAIT_S)
+    await async_wait_until(lambda: len(worker.tasks) >= count)
     return worker.tasks[count - 1]
 
 
@@ -66,7 +66,7 @@ async def test_two_brokers_dispatch_each_job_once(deployment):
         await worker.register(10)
         count = 0
         while len(settled) < 300:
-            await async_wait_until(lambda n=count: len(worker.tasks) > n or len(settled) == 300, WAIT_S)
+            await async_wait_until(lambda n=count: len(worker.tasks) > n or len(settled) == 300)
             tasks, count = worker.tasks[count:], len(worker.tasks)
             await asyncio.gather(*map(worker.settle, tasks))
             settled.update(task.task_id for task in tasks)
@@ -116,7 +116,7 @@ async def test_job_of_a_dead_broker_runs_again_with_a_higher_token_and_no_retry_
     second = await deployment.broker()
     worker = Worker(second, "mail")
     await worker.register(1)
-    after = await worker.task(WAIT_S)
+    after = await worker.task(DEADLINE_S)
     assert (after.task_id, after.attempt) == (before.task_id, 1)
     assert after.token > before.token
     await late.move(second, 0)

@@ -11,9 +11,8 @@ import asyncpg
 
 from lab.processes import wait_until
 from lab.servers import PostgresServer
+from tests.support.waiting import DEADLINE_S
 
-SECONDS_MAX = 30.0
-"""How long to check that it is still waiting. Too short a time could only hide a bug."""
 LOOK_SECONDS = 0.5
 
 
@@ -29,8 +28,8 @@ async def test_killed_postgres_is_gone_with_all_its_processes_and_starts_again_a
             assert killing.is_alive(), "a process of the killed server is left, and holds its memory"
         finally:
             os.kill(backend, signal.SIGCONT)
-        await asyncio.to_thread(killing.join, SECONDS_MAX)
+        await asyncio.to_thread(killing.join, DEADLINE_S)
         assert not killing.is_alive()
         connection.terminate()
         await asyncio.to_thread(server.start)
-        wait_until(server._is_ready, SECONDS_MAX, what=lambda: "it does not answer")
+        wait_until(server._is_ready, DEADLINE_S, what=lambda: "it does not answer")

@@ -16,9 +16,10 @@ from lab.ports import ReservedPort
 from lab.processes import Process, broker_address
 from tests.integration.broker.api.grpc.serving import Client
 from tests.support.paths import ROOT
+from tests.support.waiting import DEADLINE_S
 from tests.system.broker.stackduck.cutting import cutter
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import WAIT_S, Broker, Deployment, Servers, deployed, until
+from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, until
 from tests.system.broker.stackduck.test_lease_handover import has_none
 from tests.system.broker.stackduck.test_outages import degraded, healthy
 from tests.system.broker.stackduck.workers import at_work, submit
@@ -70,7 +71,7 @@ async def test_two_brokers_share_old_and_new_jobs_and_none_runs_again(servers: S
                     taken.append(job.id)
                     assert await broker.complete(job.id)
 
-        async with redis_down(deployment), asyncio.timeout(WAIT_S):
+        async with redis_down(deployment), asyncio.timeout(DEADLINE_S):
             await submit(second, "mail", 40)
             await asyncio.gather(*map(consume, (first, first, second, second)))
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.system.broker.stackduck.serving import WAIT_S, Servers, deployed
+from tests.support.waiting import DEADLINE_S
+from tests.system.broker.stackduck.serving import Servers, deployed
 from tq.broker.auth.permissions import Permission, principal
 from tq.broker.service import Caller, NullPeer
 from tq.ids import from_text
@@ -17,10 +18,10 @@ async def test_wait_is_over_when_its_peer_is_gone_and_no_other_is(servers: Serve
         job_id = from_text(await broker.enqueue())
         gone, stays = (Caller(NullPeer(), principal("tests", (Permission.ADMIN,))) for _ in range(2))
         over, other = asyncio.Event(), asyncio.Event()
-        broker.service.handle(stays, GetTask(job_id, 60_000), lambda _: other.set())
-        broker.service.handle(gone, GetTask(job_id, 60_000), lambda _: over.set())
+        broker.service.handle(stays, GetTask(job_id, 300_000), lambda _: other.set())
+        broker.service.handle(gone, GetTask(job_id, 300_000), lambda _: over.set())
         broker.service.disconnected(gone.peer)
-        await asyncio.wait_for(over.wait(), WAIT_S / 2)
+        await asyncio.wait_for(over.wait(), DEADLINE_S)
         assert not other.is_set()
 
 
@@ -28,8 +29,8 @@ async def test_watch_that_is_first_to_see_an_end_tells_those_who_waited(servers:
     async with deployed(servers) as deployment:
         broker = await deployment.broker()
         job_id = from_text(await broker.enqueue())
-        waiting = asyncio.ensure_future(broker.ask(GetTask(job_id, 60_000)))
+        waiting = asyncio.ensure_future(broker.ask(GetTask(job_id, 300_000)))
         await broker.ask(GetTask(job_id, 1))
         await deployment.sql("UPDATE jobs SET status = 'completed'")
         await broker.ask(Watch((job_id,)))
-        await asyncio.wait_for(waiting, WAIT_S / 2)
+        await asyncio.wait_for(waiting, DEADLINE_S)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.system.broker.stackduck.serving import WAIT_S, Broker
+from tests.support.waiting import DEADLINE_S
+from tests.system.broker.stackduck.serving import Broker
 from tq.broker.auth.permissions import Permission, principal
 from tq.broker.service import Caller
 from tq.errors import TqError
@@ -71,4 +72,4 @@ async def at_work(broker: Broker, task_type: str) -> tuple[Worker, Delivery]:
     worker = Worker(broker, task_type)
     await worker.register(1)
     await submit(broker, task_type, 1)
-    return worker, await worker.task(WAIT_S)
+    return worker, await worker.task(DEADLINE_S)

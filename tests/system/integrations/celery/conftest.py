@@ -10,7 +10,7 @@ from lab.processes import TCP_ONLY, Process, broker_address, program
 from tests.integration.broker.auth.certificates import Authority
 from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
-from tests.support.waiting import wait_until
+from tests.support.waiting import DEADLINE_S, wait_until
 from tests.system.integrations.celery.shop import make_app
 from tq import Client
 from tq.integrations.celery.endpoint import endpoint_of
@@ -19,7 +19,6 @@ SHOP = "tests.system.integrations.celery.shop"
 KEY, ADMIN_KEY, READER_KEY = "shop-key", "admin-key", "reader-key"
 PERMISSIONS = ["submit_tasks", "read_tasks", "work_tasks", "cancel_tasks", "read_kv", "write_kv"]
 PERMISSIONS += ["publish_topics", "subscribe_topics"]
-TIMEOUT_S = 60
 GRACE_S = 2
 """Several tests kill a worker and wait for its tasks."""
 
@@ -47,7 +46,7 @@ class Site(NamedTuple):
             self.start(queue, *command, env={"SHOP_BACKEND": backend}) as process,
             make_app(self.url, queue, backend) as app,
         ):
-            wait_until(lambda: self.worker_of(process), TIMEOUT_S, what=process.log_tail, every=0.05)
+            wait_until(lambda: self.worker_of(process), what=process.log_tail, every=0.05)
             yield Shop(app, process, self.admin, queue)
 
     def worker_of(self, process):
@@ -65,11 +64,11 @@ class Shop(NamedTuple):
 
     def ended(self, result):
         """Return the tq task of a result once it has ended."""
-        return self.admin.wait_for_tasks([getattr(result, "id", result)], TIMEOUT_S)[0]
+        return self.admin.wait_for_tasks([getattr(result, "id", result)], DEADLINE_S)[0]
 
     def start_blocking(self, name, path, **options):
         result = self.send(name, str(path), **options)
-        wait_until(lambda: path.exists() and path.read_text(), TIMEOUT_S, what=self.worker.log_tail)
+        wait_until(lambda: path.exists() and path.read_text(), what=self.worker.log_tail)
         return result
 
 

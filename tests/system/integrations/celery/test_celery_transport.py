@@ -13,7 +13,8 @@ from kombu import Connection, Exchange, Queue
 from kombu.exceptions import EncodeError, OperationalError
 
 from lab.ports import ReservedPort
-from tests.system.integrations.celery.conftest import ADMIN_KEY, KEY, TIMEOUT_S
+from tests.support.waiting import DEADLINE_S
+from tests.system.integrations.celery.conftest import ADMIN_KEY, KEY
 from tests.system.integrations.celery.shop import make_app
 from tq import AuthenticationFailed, BadRequest
 from tq.integrations.celery.channels.exchanges import Binding
@@ -91,7 +92,7 @@ def test_a_waiting_task_cancelled_through_tq_is_revoked_until_it_is_retried(site
     site.admin.cancel_task(task.task_id)
 
     with pytest.raises(TaskRevokedError, match="cancelled through tq"):
-        result.get(TIMEOUT_S)
+        result.get(DEADLINE_S)
     assert app.AsyncResult(result.id).state == states.REVOKED
     site.admin.retry_task(task.task_id)
     assert app.AsyncResult(result.id).state == states.PENDING
@@ -112,7 +113,7 @@ def test_a_cancelled_member_fails_its_group_or_chord(site, app, is_chord):
     site.admin.cancel_task(waiting(site, app)[1].task_id)
 
     with pytest.raises(TaskRevokedError):
-        result.get(TIMEOUT_S)
+        result.get(DEADLINE_S)
 
 
 def test_unsupported_settings_are_named(app, caplog):
@@ -170,14 +171,14 @@ def test_plain_kombu_messages_are_requeued_rejected_and_acknowledged(site):
         connection.SimpleQueue(Queue("plain", Exchange("plain"))) as queue,
     ):
         queue.put({"n": 1})
-        queue.get(timeout=TIMEOUT_S).requeue()
-        again = queue.get(timeout=TIMEOUT_S)
+        queue.get(timeout=DEADLINE_S).requeue()
+        again = queue.get(timeout=DEADLINE_S)
         assert (again.payload, again.delivery_info["redelivered"]) == ({"n": 1}, True)
         again.reject()
         queue.put(b"\xff")
-        queue.get(timeout=TIMEOUT_S).ack()
+        queue.get(timeout=DEADLINE_S).ack()
         queue.put("held")
-        queue.get(timeout=TIMEOUT_S)
+        queue.get(timeout=DEADLINE_S)
 
     statuses = [task.status for task in site.admin.list_tasks(queue="plain").tasks]
     assert statuses == ["pending", "completed", "dead_letter"]

@@ -12,8 +12,8 @@ from celery.exceptions import ChordError, NotRegistered, TaskRevokedError
 
 from lab.processes import TCP_ONLY, broker_address
 from tests.support.brokers import start_broker
-from tests.support.waiting import wait_until
-from tests.system.integrations.celery.conftest import KEY, READER_KEY, SHOP, TIMEOUT_S
+from tests.support.waiting import DEADLINE_S, wait_until
+from tests.system.integrations.celery.conftest import KEY, READER_KEY, SHOP
 from tests.system.integrations.celery.shop import make_app
 
 
@@ -28,13 +28,13 @@ def node_of(shop):
         queues = shop.app.control.inspect(timeout=0.2).active_queues() or {}
         return next((node for node, each in queues.items() if shop.queue in str(each)), None)
 
-    return wait_until(find, TIMEOUT_S)
+    return wait_until(find)
 
 
 def test_a_task_shows_with_its_name_arguments_and_result(shop):
     result = shop.send("add", 2, 3)
 
-    assert result.get(TIMEOUT_S) == 5
+    assert result.get(DEADLINE_S) == 5
     task = shop.ended(result)
     assert (task.task_type, task.queue, task.status, task.result) == ("add", shop.queue, "completed", b"5")
     assert json.loads(shop.admin.get_task(result.id, with_payload=True).payload)["body"][0] == [2, 3]
@@ -48,7 +48,7 @@ def test_other_serializers_compression_and_ids_work(shop, options):
         name: f"{value}-{shop.queue}" if name == "task_id" else value for name, value in options.items()
     }
 
-    assert shop.send("add", 1, 2, **options).get(TIMEOUT_S) == 3
+    assert shop.send("add", 1, 2, **options).get(DEADLINE_S) == 3
 
 
 def test_a_failure_is_a_dead_letter_that_can_be_retried(shop, tmp_path):
@@ -56,7 +56,7 @@ def test_a_failure_is_a_dead_letter_that_can_be_retried(shop, tmp_path):
     result = shop.send("read", str(path))
 
     with pytest.raises(FileNotFoundError):
-        result.get(TIMEOUT_S)
+        result.get(DEADLINE_S)
     task = shop.ended(result)
     assert task.status == "dead_letter"
     assert task.error.startswith("FileNotFoundError: [Errno 2]") and "in read" in task.error
@@ -64,29 +64,29 @@ def test_a_failure_is_a_dead_letter_that_can_be_retried(shop, tmp_path):
     path.write_text("here")
     shop.admin.retry_task(result.id)
     assert shop.ended(result).status == "completed"
-    assert shop.app.AsyncResult(result.id).get(TIMEOUT_S) == "here"
+    assert shop.app.AsyncResult(result.id).get(DEADLINE_S) == "here"
 
 
 def test_retry_ignore_and_requeue_are_not_failures(shop):
     results = [shop.send(name) for name in ("retry_twice", "requeue_once", "ignore")]
 
-    assert [result.get(TIMEOUT_S) for result in results[:2]] == [2, "again"]
+    assert [result.get(DEADLINE_S) for result in results[:2]] == [2, "again"]
     assert [shop.ended(result).status for result in results] == ["completed"] * 3
 
 
 def test_canvas(shop):
     add, total, fan_out = (shop.app.tasks[name] for name in ("add", "total", "fan_out"))
 
-    assert (add.s(1, 1) | group(add.s(1), add.s(2)) | total.s()).delay().get(TIMEOUT_S) == 7
-    assert group(add.s(n, n) for n in range(12)).delay().get(TIMEOUT_S) == list(range(0, 24, 2))
-    assert chord([fan_out.s(4), add.s(1, 0)], total.s()).delay().get(TIMEOUT_S) == 13
+    assert (add.s(1, 1) | group(add.s(1), add.s(2)) | total.s()).delay().get(DEADLINE_S) == 7
+    assert group(add.s(n, n) for n in range(12)).delay().get(DEADLINE_S) == list(range(0, 24, 2))
+    assert chord([fan_out.s(4), add.s(1, 0)], total.s()).delay().get(DEADLINE_S) == 13
 
 
 def test_retrying_the_failed_member_completes_a_failed_chord(shop, tmp_path):
     path = tmp_path / "late"
     result = chord([shop.app.tasks["read"].s(str(path))], shop.app.tasks["add"].s(["!"])).delay()
     with pytest.raises(ChordError):
-        shop.app.AsyncResult(result.id).get(TIMEOUT_S)
+        shop.app.AsyncResult(result.id).get(DEADLINE_S)
     member = shop.ended(result.parent.results[0])
 
     path.write_text("here")
@@ -94,7 +94,7 @@ def test_retrying_the_failed_member_completes_a_failed_chord(shop, tmp_path):
 
     shop.ended(member.task_id)
     assert shop.ended(result).status == "completed"
-    assert shop.app.AsyncResult(result.id).get(TIMEOUT_S) == ["here", "!"]
+    assert shop.app.AsyncResult(result.id).get(DEADLINE_S) == ["here", "!"]
 
 
 def test_the_broker_holds_a_task_until_its_eta_or_run_now(shop):
@@ -103,7 +103,7 @@ def test_the_broker_holds_a_task_until_its_eta_or_run_now(shop):
 
     shop.admin.run_now(result.id)
 
-    assert result.get(TIMEOUT_S) == 2
+    assert result.get(DEADLINE_S) == 2
 
 
 def test_protocol_1_keeps_its_countdown(site, shop):
@@ -111,7 +111,7 @@ def test_protocol_1_keeps_its_countdown(site, shop):
         app.conf.task_protocol = 1
         before_s = app.now().timestamp()
 
-        started_s = app.tasks["limited"].apply_async(countdown=0.5).get(TIMEOUT_S)
+        started_s = app.tasks["limited"].apply_async(countdown=0.5).get(DEADLINE_S)
 
     assert started_s >= before_s + 0.5
 
@@ -126,13 +126,13 @@ def test_revoked_and_expired_tasks_are_cancelled(shop):
     for result in (revoked, expired):
         assert shop.ended(result).status == "cancelled"
         with pytest.raises(TaskRevokedError):
-            result.get(TIMEOUT_S)
+            result.get(DEADLINE_S)
 
 
 def test_a_running_task_is_listed_and_can_be_terminated(shop, tmp_path):
     node = node_of(shop)
     result = shop.start_blocking("block", tmp_path / "runs")
-    inspect = shop.app.control.inspect([node], timeout=TIMEOUT_S)
+    inspect = shop.app.control.inspect([node], timeout=DEADLINE_S)
     wait_until(lambda: [each["id"] for each in inspect.active()[node]] == [result.id])
 
     def terminate():  # a child of tq-worker may not be listening yet
@@ -141,7 +141,7 @@ def test_a_running_task_is_listed_and_can_be_terminated(shop, tmp_path):
 
     wait_until(terminate, every=0.2)
     with pytest.raises(TaskRevokedError):
-        result.get(TIMEOUT_S)
+        result.get(DEADLINE_S)
 
 
 def test_a_running_task_cancelled_through_tq_is_revoked(shop, tmp_path):
@@ -150,7 +150,7 @@ def test_a_running_task_cancelled_through_tq_is_revoked(shop, tmp_path):
     shop.admin.cancel_task(result.id, force=True)
 
     with pytest.raises(TaskRevokedError):
-        result.get(TIMEOUT_S)
+        result.get(DEADLINE_S)
 
 
 def test_a_retry_cancelled_through_tq_is_revoked(shop):
@@ -161,7 +161,7 @@ def test_a_retry_cancelled_through_tq_is_revoked(shop):
     shop.admin.cancel_task(retry.task_id)
 
     with pytest.raises(TaskRevokedError):
-        result.get(TIMEOUT_S)
+        result.get(DEADLINE_S)
 
 
 def test_a_cancel_through_tq_reaches_the_end_of_a_chain(shop):
@@ -171,23 +171,23 @@ def test_a_cancel_through_tq_reaches_the_end_of_a_chain(shop):
     shop.admin.cancel_task(last.parent.id)
 
     with pytest.raises(TaskRevokedError, match="cancelled through tq"):
-        shop.app.AsyncResult(last.id).get(TIMEOUT_S)
+        shop.app.AsyncResult(last.id).get(DEADLINE_S)
 
 
 def test_time_limits(shop, tmp_path):
     soft = shop.send("catch_soft_limit", str(tmp_path / "soft"), soft_time_limit=0.5)
     hard = shop.send("block", str(tmp_path / "hard"), time_limit=0.5)
 
-    assert soft.get(TIMEOUT_S) == "caught"
+    assert soft.get(DEADLINE_S) == "caught"
     with pytest.raises(TimeLimitExceeded):
-        hard.get(TIMEOUT_S)
+        hard.get(DEADLINE_S)
     assert shop.ended(hard).status == "dead_letter"
 
 
 def test_a_rate_limit_spaces_tasks(shop):
     before_s = shop.app.now().timestamp()
 
-    starts_s = group(shop.app.tasks["limited"].s() for _ in range(5)).delay().get(TIMEOUT_S)
+    starts_s = group(shop.app.tasks["limited"].s() for _ in range(5)).delay().get(DEADLINE_S)
 
     assert max(starts_s) - before_s >= 0.3
 
@@ -196,7 +196,7 @@ def test_a_task_that_kills_its_process_fails(shop):
     result = shop.send("crash")
 
     with pytest.raises(WorkerLostError):
-        result.get(TIMEOUT_S)
+        result.get(DEADLINE_S)
     assert shop.ended(result).status == "dead_letter"
 
 
@@ -204,7 +204,7 @@ def test_an_unknown_task_fails_as_not_registered(shop):
     result = shop.app.send_task("missing")
 
     with pytest.raises(NotRegistered):
-        result.get(TIMEOUT_S)
+        result.get(DEADLINE_S)
     assert shop.ended(result).error.startswith("NotRegistered")
 
 
@@ -243,7 +243,7 @@ def test_a_topic_exchange_routes_by_pattern(shop):
 
 def test_inspection_does_not_reveal_the_key(shop):
     node = node_of(shop)
-    inspect = shop.app.control.inspect([node], timeout=TIMEOUT_S)
+    inspect = shop.app.control.inspect([node], timeout=DEADLINE_S)
 
     replies = [inspect.stats(), inspect.conf(), inspect.report()]
 
@@ -260,12 +260,12 @@ def test_events_report_a_task(shop):
 
             def has_event():
                 shop.app.control.enable_events([node], reply=True)
-                shop.send("add", 20, 22).get(TIMEOUT_S)
+                shop.send("add", 20, 22).get(DEADLINE_S)
                 with suppress(TimeoutError):
                     listening.drain_events(timeout=0.5)
                 return seen
 
-            wait_until(has_event, TIMEOUT_S)
+            wait_until(has_event)
 
     assert (seen[0]["type"], seen[0]["result"], seen[0]["hostname"]) == ("task-succeeded", "42", node)
 
@@ -276,7 +276,7 @@ def test_other_pools_run_tasks_and_drain(site, pool, tmp_path):
         revoked = app.tasks["add"].delay(1, 1)
         revoked.revoke()  # before its worker exists
     with site.shop(pool, pool) as shop:
-        assert shop.send("fan_out", 5).get(TIMEOUT_S) == 20
+        assert shop.send("fan_out", 5).get(DEADLINE_S) == 20
         assert shop.ended(shop.send("read", "missing")).error.startswith("FileNotFoundError")
         assert shop.ended(revoked).status == "cancelled"
         assert node_of(shop)
@@ -285,7 +285,7 @@ def test_other_pools_run_tasks_and_drain(site, pool, tmp_path):
         site.admin.drain_worker(site.worker_of(shop.worker).worker_id)
         (tmp_path / "flag").unlink()
 
-        assert shop.worker.wait(TIMEOUT_S) == 0
+        assert shop.worker.wait(DEADLINE_S) == 0
         assert site.admin.get_task(running.id).status == "completed"
         assert site.worker_of(shop.worker) is None
 
@@ -299,7 +299,7 @@ def test_a_thread_settles_a_task_only_once_its_result_is_stored(site, tmp_path):
         results.send(signal.SIGSTOP)
         try:
             result = shop.send("block", str(path))
-            wait_until(lambda: path.read_text().count("\n") == 2, TIMEOUT_S)
+            wait_until(lambda: path.read_text().count("\n") == 2)
             shop.ended(shop.send("add", 1, 1, ignore_result=True))
 
             assert site.admin.get_task(result.id).status == "in_progress"
@@ -328,9 +328,9 @@ def test_a_killed_worker_repeats_only_tasks_with_acks_late(site, tmp_path):
         os.kill(shop.worker.pid, signal.SIGKILL)
 
     with site.shop("killed", "solo", name="successor") as shop:
-        assert late.get(TIMEOUT_S) == "second run"
+        assert late.get(DEADLINE_S) == "second run"
         with pytest.raises(WorkerLostError):
-            early.get(TIMEOUT_S)
+            early.get(DEADLINE_S)
         assert shop.ended(early).status == "dead_letter"
         assert len((tmp_path / "early").read_text().split()) == 1
 
@@ -341,20 +341,20 @@ def test_a_killed_worker_repeats_only_tasks_with_acks_late(site, tmp_path):
 def test_the_stock_worker_takes_broadcasts_new_queues_and_cancels(site, tmp_path):
     with site.shop("stock", "prefork") as shop:
         node = node_of(shop)
-        assert shop.send("add", 1, 2, queue="stock.all").get(TIMEOUT_S) == 3
+        assert shop.send("add", 1, 2, queue="stock.all").get(DEADLINE_S) == 3
 
         running = shop.start_blocking("block_late", tmp_path / "runs")
         shop.app.control.add_consumer("stock.extra", destination=[node])
-        assert shop.send("add", 2, 2, queue="stock.extra").get(TIMEOUT_S) == 4
+        assert shop.send("add", 2, 2, queue="stock.extra").get(DEADLINE_S) == 4
         assert len(site.admin.get_task(running.id).attempts) == 1
 
         site.admin.cancel_task(running.id, force=True)
         with pytest.raises(TaskRevokedError):
-            running.get(TIMEOUT_S)
+            running.get(DEADLINE_S)
 
         last = shop.start_blocking("wait_for_removal", tmp_path / "flag")
         with site.start("stock", "celery", "-A", SHOP, "control", "-d", node, "shutdown") as control:
-            wait_until(lambda: site.worker_of(shop.worker).capacity == 0, TIMEOUT_S, what=control.log_tail)
+            wait_until(lambda: site.worker_of(shop.worker).capacity == 0, what=control.log_tail)
         (tmp_path / "flag").unlink()
-        assert shop.worker.wait(TIMEOUT_S) == 0
+        assert shop.worker.wait(DEADLINE_S) == 0
         assert site.admin.get_task(last.id).status == "completed"

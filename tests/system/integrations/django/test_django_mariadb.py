@@ -124,10 +124,10 @@ while not os.path.exists(QUEUE):
 call_command("tq_relay", "--burst")
 """
     with project.start(script) as process, project.connect() as other, other.cursor() as cursor:
-        wait_until(lambda: "sent" in process.log_tail(), 90, what=process.log_tail)
+        wait_until(lambda: "sent" in process.log_tail(), what=process.log_tail)
         cursor.execute("LOCK TABLES tq_outbox_outboxtask WRITE")
         (servers.directory / project.queue).touch()
-        wait_until(lambda: "Lock wait timeout" in process.log_tail(), 90, what=process.log_tail)
+        wait_until(lambda: "Lock wait timeout" in process.log_tail(), what=process.log_tail)
         cursor.execute("UNLOCK TABLES")
 
         assert process.wait() == 0, process.log_tail()

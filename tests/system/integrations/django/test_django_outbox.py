@@ -293,11 +293,11 @@ def test_two_relays_survive_a_database_restart_and_submit_each_task_once(servers
 
     with servers.manage("tq_relay") as first, servers.manage("tq_relay", "--interval", "10ms") as second:
         sent = send_batch()
-        wait_until(lambda: connected_relays() == 2, 90)
+        wait_until(lambda: connected_relays() == 2)
         sent += send_batch()
         servers.restart_postgres()
         sent += send_batch()
-        wait_until(lambda: connected_relays() == 2 and not rows().exists(), 90, every=0.02)
+        wait_until(lambda: connected_relays() == 2 and not rows().exists(), every=0.02)
 
         assert (first.stop(), second.stop()) == (0, 0)
     stored = servers.client.list_tasks(queue=queue, limit=1000).tasks

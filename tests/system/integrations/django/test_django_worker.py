@@ -101,12 +101,12 @@ def test_the_command_takes_automatic_concurrency(servers, store):
 
 def test_a_django_task_has_a_stack_logs_and_a_release(servers, store, worker):
     client, task_id = servers.client, store.hang_in_orm_thread.enqueue().id
-    wait_until(lambda: client.get_task(task_id).progress, 90)
+    wait_until(lambda: client.get_task(task_id).progress)
     stack = client.get_stack(task_id)
     assert stack.split("\n")[1].endswith("in hang_in_orm_thread") and "in wait_for_cancel" in stack, stack
 
     client.cancel_task(task_id, force=True)
-    wait_until(lambda: "in wait_for_cancel" in client.get_task(task_id).attempts[0].error, 90)
+    wait_until(lambda: "in wait_for_cancel" in client.get_task(task_id).attempts[0].error)
     attempt = client.get_task(task_id).attempts[0]
     assert "WARNING store: about to wait" in attempt.logs and attempt.release == "v41"
 
@@ -132,9 +132,9 @@ def test_dev_starts_its_broker_with_the_address_and_namespace_in_tasks(
     env = {"STORE_BROKER": f"{address}/store", "TQ_REST_PORT": "0"}
 
     with servers.manage("tq_worker", "--dev", "--config", str(tmp_path / "tq.yaml"), env=env) as process:
-        wait_until(lambda: "broker at" in process.log_path.read_text(), 90, what=process.log_tail)
+        wait_until(lambda: "broker at" in process.log_path.read_text(), what=process.log_tail)
         assert f"broker at {address}," in process.log_path.read_text()
-        wait_until(lambda: "registered with" in process.log_path.read_text(), 90, what=process.log_tail)
+        wait_until(lambda: "registered with" in process.log_path.read_text(), what=process.log_tail)
         with Client(f"{address}/store") as client:
             task_id = client.submit_task("billing.invoice")
             assert client.wait_for_tasks([task_id], 90)[0].succeeded

@@ -11,9 +11,9 @@ import aio_pika
 from redis.asyncio import Redis
 
 from lab.servers import RabbitServer, RedisServer
+from tests.support.waiting import DEADLINE_S
 from tq.integrations.rustq import AsyncQueue, AsyncWorker, JobStatus, WorkerOptions
 
-WAIT_SECONDS_MAX = 60.0
 POLL_SECONDS = 0.01
 T = TypeVar("T")
 
@@ -67,12 +67,12 @@ async def serving(
         yield worker
     finally:
         worker.close()
-        await asyncio.wait_for(running, WAIT_SECONDS_MAX)
+        await asyncio.wait_for(running, DEADLINE_S)
 
 
 async def until(condition: Callable[[], Awaitable[T]], *, what: str = "a condition") -> T:
     """Its first true value."""
-    async with asyncio.timeout(WAIT_SECONDS_MAX):
+    async with asyncio.timeout(DEADLINE_S):
         while not (value := await condition()):  # noqa: ASYNC110  what is in a server has no event here
             await asyncio.sleep(POLL_SECONDS)
         return value
@@ -100,7 +100,7 @@ class Seen:
 
     async def count(self, number: int) -> list[object]:
         """What was seen, as soon as there is so much."""
-        async with asyncio.timeout(WAIT_SECONDS_MAX):
+        async with asyncio.timeout(DEADLINE_S):
             while len(self.data) < number:
                 self._news.clear()
                 await self._news.wait()

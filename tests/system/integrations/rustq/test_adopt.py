@@ -11,8 +11,9 @@ from typing import Any
 
 from lab.processes import program
 from tests.support.admin import Admin
+from tests.support.waiting import DEADLINE_S
 from tests.system.integrations.rustq import rust
-from tests.system.integrations.rustq.places import WAIT_SECONDS_MAX, Deployment, Place, Seen, ended, serving
+from tests.system.integrations.rustq.places import Deployment, Place, Seen, ended, serving
 from tq.integrations.rustq import BackoffStrategy, JobOptions, JobStatus
 
 
@@ -224,7 +225,7 @@ def test_stores_that_cannot_be_reached_end_it_with_exit_code_3(deployment: Deplo
         [*command, "--broker-addr", broker, "--amqp-url", "amqp://127.0.0.1:1"],
         capture_output=True,
         text=True,
-        timeout=WAIT_SECONDS_MAX,
+        timeout=DEADLINE_S,
         check=False,
     )
     assert ended.returncode == 3

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 import aio_pika
 import pytest
 
+from tests.support.waiting import DEADLINE_S
 from tests.system.broker.stackduck.cutting import cutter
 from tests.system.integrations.rustq.places import Deployment, Seen, ended, serving
 from tq.integrations.rustq import AsyncQueue, Claim, JobStatus, Verdict, WorkerOptions
@@ -20,7 +21,6 @@ from tq.integrations.rustq.redis_storage import RedisStorage
 ACK = b"\x00\x3c\x00\x50"
 """What tells the frame: class 60, method 80."""
 JOBS = 200
-WAIT_S = 30.0
 
 
 async def test_a_worker_goes_on_when_its_connection_is_lost_amid_its_answers(deployment: Deployment) -> None:
@@ -53,7 +53,7 @@ async def test_what_is_handed_back_is_not_acknowledged_with_later_ones(
     """turns: of the loop, between the answers for the first messages and the one for the last."""
     bodies = {b"%d" % number for number in range(40)}
 
-    async with deployment.stores() as (_, channel), asyncio.timeout(WAIT_S):
+    async with deployment.stores() as (_, channel), asyncio.timeout(DEADLINE_S):
         main = await channel.declare_queue(deployment.name, durable=True)
         for body in bodies:
             await channel.default_exchange.publish(aio_pika.Message(body), deployment.name)
@@ -97,7 +97,7 @@ async def test_a_worker_that_is_closed_while_it_asks_for_a_job_leaves_none_that_
         async def work(_: object) -> None: ...
 
         async with serving(queue, work=work) as worker:
-            await asyncio.wait_for(has_asked.wait(), WAIT_S)
+            await asyncio.wait_for(has_asked.wait(), DEADLINE_S)
             worker.close()
             async with deployment.stores() as (_, channel):
                 main = await channel.get_queue(deployment.name)

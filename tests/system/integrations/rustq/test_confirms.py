@@ -12,12 +12,12 @@ from aiormq import exceptions
 from pamqp.common import FieldTable
 
 from lab.servers import RabbitServer
+from tests.support.waiting import DEADLINE_S
 from tests.system.integrations.rustq.places import Deployment
 from tq.integrations.rustq.rabbitmq.connection import AmqpConnection, close_channel
 from tq.integrations.rustq.rabbitmq.publisher import CONTENT_TYPE, PERSISTENT, ConfirmChannel
 
 FULL: FieldTable = {"x-max-length": 1, "x-overflow": "reject-publish"}
-WAIT_S = 30.0
 
 
 @asynccontextmanager
@@ -27,7 +27,7 @@ async def confirming(deployment: Deployment) -> AsyncIterator[ConfirmChannel]:
     channel = await link.channel(confirms=True)
     await channel.queue_declare(deployment.name, durable=True)
     try:
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(DEADLINE_S):
             yield ConfirmChannel(channel)
     finally:
         await close_channel(channel)

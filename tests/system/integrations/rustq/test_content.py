@@ -7,7 +7,8 @@ import random
 
 import aio_pika
 
-from tests.system.integrations.rustq.places import WAIT_SECONDS_MAX, Deployment
+from tests.support.waiting import DEADLINE_S
+from tests.system.integrations.rustq.places import Deployment
 from tq.integrations.rustq.names import names_of
 from tq.integrations.rustq.rabbitmq.connection import AmqpConnection
 from tq.integrations.rustq.rabbitmq.consumer import Delivery, Subscription
@@ -27,7 +28,7 @@ async def test_bodies_come_from_rabbitmq_as_they_were_published_and_calls_are_an
     link = AmqpConnection(deployment.amqp_url, "tests", random.Random(1))
     subscription = Subscription(link, names_of(deployment.name), "worker", [10], receive)
     source = await subscription.connect()
-    async with asyncio.timeout(WAIT_SECONDS_MAX), deployment.stores() as (_, channel):
+    async with asyncio.timeout(DEADLINE_S), deployment.stores() as (_, channel):
         for number, body in enumerate(bodies):
             message = aio_pika.Message(body, headers={"number": number})
             await channel.default_exchange.publish(message, deployment.name)

@@ -8,7 +8,8 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from tests.system.integrations.rustq.places import WAIT_SECONDS_MAX, Deployment, ended, serving
+from tests.support.waiting import DEADLINE_S
+from tests.system.integrations.rustq.places import Deployment, ended, serving
 from tq.integrations.rustq import AsyncQueue
 
 HEAD_BYTES = 7
@@ -45,7 +46,7 @@ async def cut_once(server_port: int, answers: int) -> AsyncIterator[int]:
 
     async with await asyncio.start_server(accept, "127.0.0.1", 0) as listener:
         yield listener.sockets[0].getsockname()[1]
-        await asyncio.wait_for(asyncio.gather(*ways), WAIT_SECONDS_MAX)
+        await asyncio.wait_for(asyncio.gather(*ways), DEADLINE_S)
 
 
 @pytest.mark.parametrize("answers", range(7))

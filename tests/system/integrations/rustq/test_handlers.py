@@ -8,7 +8,8 @@ import sys
 
 import pytest
 
-from tests.system.integrations.rustq.places import WAIT_SECONDS_MAX, Place, Seen, ended, serving, until
+from tests.support.waiting import DEADLINE_S
+from tests.system.integrations.rustq.places import Place, Seen, ended, serving, until
 from tq.errors import BadRequest
 from tq.integrations.rustq import Job, JobOptions, JobStatus, Queue
 
@@ -71,6 +72,6 @@ asyncio.run(main())
 
 def test_an_async_handler_that_exits_ends_only_its_job(place: Place) -> None:
     command = [sys.executable, "-c", EXITING, place.name, place.redis_url, place.amqp_url]
-    run = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_SECONDS_MAX, check=False)
+    run = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     assert run.returncode == 0, run.stderr
     assert run.stdout.startswith("Failed 1 Handler error: SystemExit: 3")

@@ -8,8 +8,9 @@ from collections.abc import AsyncIterator, Sequence
 import aio_pika
 import pytest
 
+from tests.support.waiting import DEADLINE_S
 from tests.system.integrations.rustq import rust
-from tests.system.integrations.rustq.places import WAIT_SECONDS_MAX, Deployment, Seen, ended, serving
+from tests.system.integrations.rustq.places import Deployment, Seen, ended, serving
 from tq.integrations.rustq import End, JobOptions, JobStatus, WorkerOptions, names
 from tq.integrations.rustq.rabbitmq import recovery
 from tq.integrations.rustq.rabbitmq import worker as deployment_worker
@@ -45,7 +46,7 @@ class Watched(RedisStorage):
 
     async def looked(self) -> None:
         """Return when there were LOOKS looks since the first job was overdue."""
-        await asyncio.wait_for(self._is_enough.wait(), WAIT_SECONDS_MAX)
+        await asyncio.wait_for(self._is_enough.wait(), DEADLINE_S)
 
 
 async def test_a_delayed_job_whose_message_was_lost_on_its_way_runs_all_the_same(
@@ -163,7 +164,7 @@ async def test_jobs_that_rust_workers_hold_are_queued_again_only_where_workers_o
             last = await queue.add("work", 2, JobOptions(priority="low"))
             await ended(queue, last)  # it consumes by now, and has looked before
         if was_served:
-            assert (await asyncio.wait_for(held.get(), WAIT_SECONDS_MAX)).body == first.body
+            assert (await asyncio.wait_for(held.get(), DEADLINE_S)).body == first.body
         assert held.empty()
         assert await queue.get_job_status(job_id) is JobStatus.PENDING
 
@@ -273,7 +274,7 @@ class Stuck(RedisStorage):
         return await super().get_documents(job_ids)
 
     async def stuck(self) -> None:
-        await asyncio.wait_for(self._is_stuck.wait(), WAIT_SECONDS_MAX)
+        await asyncio.wait_for(self._is_stuck.wait(), DEADLINE_S)
 
 
 @pytest.mark.parametrize("was_there", [False, True])

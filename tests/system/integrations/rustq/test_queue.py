@@ -10,7 +10,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.system.integrations.rustq.places import WAIT_SECONDS_MAX, Place, Seen, ended, serving, until
+from tests.support.waiting import DEADLINE_S
+from tests.system.integrations.rustq.places import Place, Seen, ended, serving, until
 from tq.errors import BadRequest
 from tq.integrations.rustq import BackoffStrategy, Job, JobOptions, JobStatus, WorkerOptions
 
@@ -155,7 +156,7 @@ async def test_a_job_past_its_timeout_is_stopped_and_has_failed(place: Place) ->
 
         async with serving(queue, hang=hang):
             await ended(queue, job_id, JobStatus.FAILED)
-            await asyncio.wait_for(stopped.wait(), WAIT_SECONDS_MAX)
+            await asyncio.wait_for(stopped.wait(), DEADLINE_S)
 
 
 async def test_a_plain_handler_runs_in_a_thread_and_an_async_one_on_the_callers_loop(place: Place) -> None:

@@ -8,7 +8,8 @@ from contextlib import suppress
 
 import pytest
 
-from tests.system.integrations.rustq.places import WAIT_SECONDS_MAX, Deployment, Seen, ended, serving
+from tests.support.waiting import DEADLINE_S
+from tests.system.integrations.rustq.places import Deployment, Seen, ended, serving
 from tq.errors import BrokerUnavailable, OutcomeUnknown
 from tq.integrations.rustq import (
     AsyncQueue,
@@ -33,7 +34,7 @@ class Watched(RedisStorage):
         self._has_refused = asyncio.Event()
 
     async def refused(self) -> None:
-        await asyncio.wait_for(self._has_refused.wait(), WAIT_SECONDS_MAX)
+        await asyncio.wait_for(self._has_refused.wait(), DEADLINE_S)
 
     async def begin_jobs(self, claims: Sequence[Claim], worker_id: str) -> Sequence[Verdict]:
         try:

@@ -11,11 +11,10 @@ import time
 
 import pytest
 
+from tests.support.waiting import DEADLINE_S
 from tests.system.integrations.rustq.places import Place
 from tq.errors import BadRequest, OutcomeUnknown
 from tq.integrations.rustq import BackoffStrategy, Job, JobOptions, JobStatus, Queue, WorkerOptions
-
-WAIT_SECONDS_MAX = 90.0
 
 
 def test_jobs_run_in_a_worker_that_blocks_until_a_handler_closes_it(place: Place) -> None:
@@ -48,11 +47,11 @@ def test_a_worker_runs_in_one_thread_while_others_add_and_ask(place: Place) -> N
         running = threading.Thread(target=worker.run)
         running.start()
         job_id = queue.add("work", {"a": 1}, JobOptions(backoff=BackoffStrategy.fixed("1s")))
-        deadline = time.monotonic() + WAIT_SECONDS_MAX
+        deadline = time.monotonic() + DEADLINE_S
         while queue.get_job_status(job_id) is not JobStatus.COMPLETED:
             assert time.monotonic() < deadline
         worker.close()
-        running.join(WAIT_SECONDS_MAX)
+        running.join(DEADLINE_S)
 
         assert not running.is_alive()
         job = queue.get_job(job_id)
@@ -79,7 +78,7 @@ def test_a_queue_goes_on_in_parent_and_child_after_a_fork(place: Place) -> None:
 
         child = context.Process(target=in_child)
         child.start()
-        child.join(WAIT_SECONDS_MAX)
+        child.join(DEADLINE_S)
         assert child.exitcode == 0
         jobs = [queue.get_job(job_id) for job_id in (parents, answers.get(), queue.add("work", "after"))]
 
@@ -88,7 +87,7 @@ def test_a_queue_goes_on_in_parent_and_child_after_a_fork(place: Place) -> None:
 
 def test_a_worker_made_before_a_fork_works_in_the_children_and_the_parent_goes_on(place: Place) -> None:
     context = multiprocessing.get_context("fork")
-    with Queue(place.name, place.redis_url, place.amqp_url, timeout=WAIT_SECONDS_MAX) as queue:
+    with Queue(place.name, place.redis_url, place.amqp_url, timeout=DEADLINE_S) as queue:
         ids = queue.add_many("work", range(20))
         worker = queue.create_worker(WorkerOptions(concurrency=2))
 
@@ -99,7 +98,7 @@ def test_a_worker_made_before_a_fork_works_in_the_children_and_the_parent_goes_o
         for child in children:
             child.start()
         try:
-            deadline = time.monotonic() + WAIT_SECONDS_MAX
+            deadline = time.monotonic() + DEADLINE_S
             while {queue.get_job_status(job_id) for job_id in ids} != {JobStatus.COMPLETED}:
                 assert time.monotonic() < deadline
         finally:
@@ -132,10 +131,10 @@ def test_closing_a_queue_ends_the_worker_that_still_runs_and_its_job_runs_elsewh
 
         running = threading.Thread(target=run, daemon=True)
         running.start()
-        assert started.wait(WAIT_SECONDS_MAX)
+        assert started.wait(DEADLINE_S)
         if is_draining:
             worker.close()
-    running.join(WAIT_SECONDS_MAX)
+    running.join(DEADLINE_S)
     go.set()
 
     assert not running.is_alive()
@@ -188,6 +187,6 @@ def test_ctrl_c_hands_back_what_runs_and_ends_the_worker(place: Place) -> None:
         assert program.stdout is not None
         assert program.stdout.readline() == "started\n"
         program.send_signal(signal.SIGINT)
-        out, _ = program.communicate(timeout=WAIT_SECONDS_MAX)
+        out, _ = program.communicate(timeout=DEADLINE_S)
 
     assert (out, program.returncode) == ("Pending\n", 0)

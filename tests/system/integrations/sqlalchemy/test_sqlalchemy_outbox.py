@@ -17,12 +17,11 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scop
 
 from lab.ports import ReservedPort
 from lab.servers import MariaDbServer, PostgresServer
-from tests.support.waiting import async_wait_until, wait_until
+from tests.support.waiting import DEADLINE_S, async_wait_until, wait_until
 from tq import App, AsyncClient, BadRequest, Breaker, Client, Concurrency, Encryption, Rate
 from tq.integrations.outbox import relay as shared_relay
 from tq.integrations.sqlalchemy import Outbox, relay
 
-TIMEOUT_S = 90
 DRIVERS = {
     "postgresql": ("psycopg", "asyncpg"),
     "mysql": ("pymysql", "aiomysql"),
@@ -114,7 +113,7 @@ class Shop:
 
 @pytest.fixture
 def shop(url, tq_broker, monkeypatch):
-    monkeypatch.setattr(shared_relay, "FIRST_TIMEOUT_S", TIMEOUT_S)
+    monkeypatch.setattr(shared_relay, "FIRST_TIMEOUT_S", DEADLINE_S)
     shop = Shop(url, tq_broker.address)
     shop.metadata.create_all(shop.engine)
     yield shop
@@ -202,7 +201,7 @@ async def test_an_async_relay_runs_as_a_burst_or_until_it_is_cancelled(shop, asy
 
     shop.leave(3)
     running = asyncio.create_task(shop.outbox.arelay(async_engine, interval="1h"))
-    await async_wait_until(lambda: not shop.rows() and not async_engine.pool.checkedout(), TIMEOUT_S)
+    await async_wait_until(lambda: not shop.rows() and not async_engine.pool.checkedout())
     running.cancel()
     with pytest.raises(asyncio.CancelledError):
         await running
@@ -224,11 +223,11 @@ def test_a_session_inside_an_outer_transaction_follows_that_one(shop):
 @pytest.mark.parametrize(("moment", "before_relay"), [("before", []), ("after", [1])])
 def test_a_kill_around_the_submit_gives_exactly_one_task(shop, moment, before_relay):
     command = [sys.executable, "-c", KILLED_PRODUCER, shop.url, shop.address, moment]
-    assert subprocess.run(command, timeout=TIMEOUT_S).returncode == -signal.SIGKILL
+    assert subprocess.run(command, timeout=DEADLINE_S).returncode == -signal.SIGKILL
     assert (shop.submitted(), len(shop.rows())) == (before_relay, 1)
 
     with shop.relaying():
-        wait_until(lambda: not shop.rows(), TIMEOUT_S)
+        wait_until(lambda: not shop.rows())
 
     assert shop.submitted() == [1]
 
@@ -242,7 +241,7 @@ def test_concurrent_relays_share_the_rows_and_block_no_producer(shop, monkeypatc
     def submit_together(self, rows):
         if not vars(seen):
             seen.has_waited = True
-            both.wait(TIMEOUT_S)
+            both.wait(DEADLINE_S)
         submit(self, rows)
 
     monkeypatch.setattr(relay.Relay, "_submit", submit_together)
@@ -312,7 +311,7 @@ def test_a_rejected_row_blocks_no_other_and_is_retried(shop, caplog):
 
     shop.note.options(task_id=missing).send(3)
     with shop.relaying():
-        wait_until(lambda: not shop.rows(), TIMEOUT_S)
+        wait_until(lambda: not shop.rows())
     assert shop.submitted() == [1, 2, 3, "dependent"]
 
 
@@ -333,10 +332,10 @@ def test_a_relay_outlasts_a_database_error_which_a_burst_raises(shop, caplog):
         shop.outbox.relay(shop.engine, burst=True)
 
     with shop.relaying():
-        wait_until(lambda: "cannot read the outbox" in caplog.text, TIMEOUT_S)
+        wait_until(lambda: "cannot read the outbox" in caplog.text)
         shop.outbox.table.create(shop.engine)
         shop.leave(1)
-        wait_until(lambda: shop.submitted() == [1], TIMEOUT_S)
+        wait_until(lambda: shop.submitted() == [1])
 
 
 @only_sqlite

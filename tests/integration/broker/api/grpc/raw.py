@@ -12,7 +12,8 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
 
-READ_S = 30.0
+from tests.support.waiting import DEADLINE_S
+
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, RESET, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
 END_STREAM, ACK, END_HEADERS = 1, 1, 4
@@ -34,7 +35,7 @@ class RawClient:
 
     def __init__(self, address: str, *, window: int = 65_535) -> None:
         host, _, port = address.rpartition(":")
-        self._socket = socket.create_connection((host, int(port)), timeout=READ_S)
+        self._socket = socket.create_connection((host, int(port)), timeout=DEADLINE_S)
         self._received = b""
         self._streams = 0
         self._pings = 0

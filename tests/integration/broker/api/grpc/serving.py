@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 from tests.integration.broker.api.grpc.raw import RawClient
 from tests.integration.broker.engine.harness import Engine
-from tests.support.waiting import async_wait_until
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.admission.limits import Admission, Limits
 from tq.broker.api.grpc.server import GrpcServer
 from tq.broker.auth.permissions import Access, OpenAccess
@@ -34,8 +34,6 @@ from tq.messages import PauseQueue
 from tq.proto import stackduck_pb2 as duck
 from tq.proto import taskqueue_pb2 as pb
 
-WAIT_S = 30.0
-"""Timeout for any wait. Only a failing test reaches it."""
 GRACE_MS = 50
 TASK_QUEUE, STACKDUCK = "taskqueue.v1.TaskQueue", "stackduck.StackDuckService"
 
@@ -59,7 +57,7 @@ class Client:
     key: str = ""
     headers: tuple[tuple[str, str], ...] = ()
 
-    async def ask(self, request: Message, service: str = TASK_QUEUE, timeout: float = WAIT_S) -> Any:
+    async def ask(self, request: Message, service: str = TASK_QUEUE, timeout: float = DEADLINE_S) -> Any:
         """Call the unary method for this request type. Raises AioRpcError."""
         method = request.DESCRIPTOR.name.removesuffix("Request")
         file = pb if service == TASK_QUEUE else duck
@@ -83,7 +81,7 @@ class Client:
         return cast(
             bytes,
             await self.channel.unary_unary(f"/{service}/{method}")(
-                data, timeout=WAIT_S, metadata=self.metadata
+                data, timeout=DEADLINE_S, metadata=self.metadata
             ),
         )
 
@@ -171,7 +169,7 @@ class Worker:
 
     async def until(self, condition: Callable[[], object]) -> None:
         """Read until the condition holds. Raises EOFError when the stream ends before."""
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(DEADLINE_S):
             while not condition():
                 message = await self.call.read()
                 if message is grpc.aio.EOF:
@@ -221,7 +219,7 @@ class Serving:
         return self.raws[-1]
 
     async def until(self, condition: Callable[[], object]) -> None:
-        await async_wait_until(condition, WAIT_S)
+        await async_wait_until(condition)
 
     async def until_due(self, task_id: str) -> None:
         """Wait until a scheduled task becomes pending."""
@@ -232,7 +230,7 @@ class Serving:
         await self._until_status(task_id, set(pb.TaskStatus.values()) - {pb.TASK_STATUS_IN_PROGRESS})
 
     async def _until_status(self, task_id: str, wanted: Collection[int]) -> None:
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(DEADLINE_S):
             while (await self.client.status(task_id)).status not in wanted:
                 await self.engine.call(PauseQueue("unused"))
 
@@ -258,7 +256,7 @@ async def serving(
     rates: RateLimiter | None = None,
     tls: TlsContext | None = None,
     backend: Backend | None = None,
-    idle_s: float = WAIT_S,
+    idle_s: float = DEADLINE_S,
     ahead_ms: int = 0,
 ) -> AsyncIterator[Serving]:
     """Run a server on a free port. Fails on exit if any exception went unhandled.

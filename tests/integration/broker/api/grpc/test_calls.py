@@ -8,7 +8,8 @@ from collections.abc import AsyncIterator
 import grpc
 import pytest
 
-from tests.integration.broker.api.grpc.serving import TASK_QUEUE, WAIT_S, refused, serving, trailing
+from tests.integration.broker.api.grpc.serving import TASK_QUEUE, refused, serving, trailing
+from tests.support.waiting import DEADLINE_S
 from tq.broker.api.grpc import server
 from tq.broker.api.grpc.runtime.cygrpc import ACCEPT_SLOTS
 from tq.broker.auth.permissions import AuthCallback, OpenAccess
@@ -84,7 +85,7 @@ async def test_server_closes_while_a_key_is_being_checked() -> None:
     async with serving(access=NoVerdict()) as api:
         waiting = asyncio.ensure_future(refused(api.client.ask(TASK)))
         await api.until(lambda: api.server.calls_count == 1)
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(DEADLINE_S):
             await api.server.close(0)
 
         assert (await waiting).code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
@@ -114,7 +115,7 @@ async def test_call_over_the_limit_is_rate_limited(monkeypatch: pytest.MonkeyPat
 )
 async def test_unknown_method_is_unimplemented(path: str) -> None:
     async with serving() as api:
-        error = await refused(api.client.channel.unary_unary(path)(b"", timeout=WAIT_S))
+        error = await refused(api.client.channel.unary_unary(path)(b"", timeout=DEADLINE_S))
 
         assert (error.code(), trailing(error)["tq-code"]) == (
             grpc.StatusCode.UNIMPLEMENTED,
@@ -130,7 +131,7 @@ async def test_call_without_a_request_is_an_invalid_argument(method: str) -> Non
 
     async with serving() as api:
         call = api.client.channel.stream_unary(f"/{TASK_QUEUE}/{method}")
-        error = await refused(call(nothing(), timeout=WAIT_S))
+        error = await refused(call(nothing(), timeout=DEADLINE_S))
 
         assert (error.code(), error.details()) == (
             grpc.StatusCode.INVALID_ARGUMENT,
@@ -143,7 +144,7 @@ async def test_unauthenticated_worker_that_keeps_writing_gets_the_real_status() 
 
     async with serving(access=RejectAll()) as api:
         for _ in range(5):
-            call = api.client.channel.stream_stream(f"/{TASK_QUEUE}/Work")(timeout=WAIT_S)
+            call = api.client.channel.stream_stream(f"/{TASK_QUEUE}/Work")(timeout=DEADLINE_S)
             await call.write(pb.WorkRequest(request_id=1, deregister=True).SerializeToString())
 
             assert await call.code() == grpc.StatusCode.UNAUTHENTICATED

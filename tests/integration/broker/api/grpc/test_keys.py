@@ -11,7 +11,6 @@ import pytest
 from tests.integration.broker.api.grpc.serving import (
     STACKDUCK,
     TASK_QUEUE,
-    WAIT_S,
     Client,
     methods,
     refused,
@@ -19,6 +18,7 @@ from tests.integration.broker.api.grpc.serving import (
     trailing,
 )
 from tests.integration.broker.auth.keyring import key, keyring
+from tests.support.waiting import DEADLINE_S
 from tq.broker.admission.limits import Limits
 from tq.broker.auth.permissions import Permission
 from tq.broker.auth.rate_limit import RateLimiter
@@ -90,7 +90,7 @@ async def outcome_of(client: Client, service: str, method: str) -> grpc.StatusCo
     path = f"/{service}/{method}"
     try:
         if method == "ConsumeJobs":
-            call = client.channel.unary_stream(path)(request, metadata=client.metadata, timeout=WAIT_S)
+            call = client.channel.unary_stream(path)(request, metadata=client.metadata, timeout=DEADLINE_S)
             await call.read()
             call.cancel()  # This stream never ends on its own.
         else:

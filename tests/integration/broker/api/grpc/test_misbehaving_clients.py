@@ -15,7 +15,6 @@ from grpc_health.v1 import health_pb2
 from tests.integration.broker.api.grpc.serving import (
     STACKDUCK,
     TASK_QUEUE,
-    WAIT_S,
     Client,
     refused,
     serving,
@@ -23,6 +22,7 @@ from tests.integration.broker.api.grpc.serving import (
 )
 from tests.integration.broker.api.grpc.test_calls import NoVerdict
 from tests.support.logged import logged
+from tests.support.waiting import DEADLINE_S
 from tq.broker.admission.limits import Limits
 from tq.broker.api.grpc import acceptor, server
 from tq.broker.api.grpc.runtime import completion_queue, response_limit
@@ -49,7 +49,7 @@ def log() -> Iterator[StringIO]:
 
 
 def watch(client: Client) -> grpc.aio.UnaryStreamCall[bytes, bytes]:
-    return client.channel.unary_stream(WATCH)(b"", timeout=WAIT_S)
+    return client.channel.unary_stream(WATCH)(b"", timeout=DEADLINE_S)
 
 
 # Cancellation
@@ -263,8 +263,8 @@ async def test_shutdown_does_not_wait_for_anonymous_streams(path: str) -> None:
         call = api.client.channel.stream_stream(path)()
         await call.write(b"")
         await call.read()
-        async with asyncio.timeout(WAIT_S / 2):
-            await api.server.close(60_000)
+        async with asyncio.timeout(DEADLINE_S):
+            await api.server.close(300_000)
         error = await refused(call.read())
 
         assert (error.code(), trailing(error)["tq-code"]) == (

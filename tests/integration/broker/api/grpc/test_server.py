@@ -12,15 +12,9 @@ import pytest
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
-from tests.integration.broker.api.grpc.serving import (
-    STACKDUCK,
-    TASK_QUEUE,
-    WAIT_S,
-    Client,
-    refused,
-    serving,
-)
+from tests.integration.broker.api.grpc.serving import STACKDUCK, TASK_QUEUE, Client, refused, serving
 from tests.integration.broker.auth.certificates import Authority
+from tests.support.waiting import DEADLINE_S
 from tq.broker.admission.limits import Limits
 from tq.broker.auth.tls import TlsContext, TlsFiles
 from tq.clock import SystemClock
@@ -170,7 +164,7 @@ async def test_incomplete_http2_preface_uses_the_preface_timeout() -> None:
         host, _, port = api.address.rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(b"PRI * HTTP/2.0\r\n")
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(DEADLINE_S):
             with suppress(ConnectionError):
                 await reader.read()  # the server's SETTINGS frame, then EOF
         writer.close()
@@ -189,7 +183,7 @@ async def test_idle_connections_time_out_and_free_their_slots() -> None:
         host, _, port = api.address.rpartition(":")
         silent = [await asyncio.open_connection(host, int(port)) for _ in range(6)]
         # Connections over the limit close at once, the rest at the handshake timeout.
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(DEADLINE_S):
             for reader, _ in silent:
                 with suppress(ConnectionError):
                     await reader.read()

@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 import pytest
 
-from tests.integration.broker.api.grpc.serving import STACKDUCK, WAIT_S, refused, serving
+from tests.integration.broker.api.grpc.serving import STACKDUCK, refused, serving
 from tests.integration.broker.api.grpc.stackduck_calls import (
     UNKNOWN,
     complete,
@@ -18,6 +18,7 @@ from tests.integration.broker.api.grpc.stackduck_calls import (
     fail,
     status_of,
 )
+from tests.support.waiting import DEADLINE_S
 from tq.broker.stackduck.grpc import servicer, window
 from tq.broker.storage.memory import MemoryStore
 from tq.broker.tables import Table
@@ -64,7 +65,7 @@ async def test_batched_writes_are_flushed() -> None:
     async with serving() as api:
         waiting = [await enqueue(api) for _ in range(3)]
         consumer = api.client.consume("mail")
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(DEADLINE_S):
             received = [(await consumer.read()).job.id for _ in waiting]
             fresh = await asyncio.gather(*(enqueue(api) for _ in range(3)))
             received_later = [(await consumer.read()).job.id for _ in fresh]

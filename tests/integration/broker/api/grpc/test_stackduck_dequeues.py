@@ -6,8 +6,9 @@ import asyncio
 
 import pytest
 
-from tests.integration.broker.api.grpc.serving import WAIT_S, Serving, serving
+from tests.integration.broker.api.grpc.serving import Serving, serving
 from tests.integration.broker.api.grpc.stackduck_calls import complete, dequeue, enqueue, status_of
+from tests.support.waiting import DEADLINE_S
 from tq.broker.stackduck.grpc import dequeues
 from tq.messages import Claim, Register
 from tq.proto import taskqueue_pb2 as pb
@@ -18,7 +19,7 @@ async def workers(api: Serving) -> int:
 
 
 async def until_workers(api: Serving, count: int) -> None:
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(DEADLINE_S):
         while await workers(api) > count:
             continue
 

@@ -7,9 +7,10 @@ import asyncio
 import grpc
 import pytest
 
-from tests.integration.broker.api.grpc.serving import WAIT_S, Serving, refused, serving
+from tests.integration.broker.api.grpc.serving import Serving, refused, serving
 from tests.integration.broker.api.grpc.stackduck_calls import complete, enqueue, status_of
 from tests.support.logged import logged
+from tests.support.waiting import DEADLINE_S
 from tq.broker.stackduck.grpc import servicer, window
 from tq.broker.stackduck.grpc.window import WINDOW_JOBS_MAX, WINDOW_JOBS_MIN, JobWindow
 from tq.task import CRASH_LIMIT
@@ -34,7 +35,7 @@ def test_window_follows_the_last_seconds_completions_up_to_its_limit() -> None:
 async def test_headers_arrive_before_the_first_job() -> None:
     async with serving() as api:
         consumer = api.client.consume("mail")
-        await asyncio.wait_for(consumer.initial_metadata(), WAIT_S)
+        await asyncio.wait_for(consumer.initial_metadata(), DEADLINE_S)
         job_id = await enqueue(api)
         message = await consumer.read()
         consumer.cancel()

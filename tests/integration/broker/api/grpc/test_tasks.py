@@ -8,7 +8,8 @@ import grpc
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from tests.integration.broker.api.grpc.serving import WAIT_S, refused, serving, trailing
+from tests.integration.broker.api.grpc.serving import refused, serving, trailing
+from tests.support.waiting import DEADLINE_S
 from tq.broker.admission.limits import Limits
 from tq.proto import taskqueue_pb2 as pb
 
@@ -198,7 +199,7 @@ async def test_largest_payload_goes_through() -> None:
 async def test_waiting_for_a_task_is_answered_when_it_ends() -> None:
     async with serving() as api:
         task_id = await api.client.submit()
-        waiting = asyncio.ensure_future(api.client.status(task_id, wait_seconds=60))
+        waiting = asyncio.ensure_future(api.client.status(task_id, wait_seconds=300))
         await api.until(lambda: api.server.open_stream_count)
         worker = await api.client.worker("echo")
         await worker.settle(await worker.delivery(), result=b"done")
@@ -210,9 +211,9 @@ async def test_waiting_for_a_task_is_answered_when_it_ends() -> None:
 
 async def test_waiting_ends_in_time_for_the_callers_deadline() -> None:
     # The server sees a deadline one second away, while the client allows the full timeout.
-    async with serving(ahead_ms=int(WAIT_S * 1000) - 1_000) as api:
-        request = pb.GetTaskStatusRequest(task_id=await api.client.submit(), wait_seconds=60)
-        found = await api.client.ask(request, timeout=WAIT_S)
+    async with serving(ahead_ms=int(DEADLINE_S * 1000) - 1_000) as api:
+        request = pb.GetTaskStatusRequest(task_id=await api.client.submit(), wait_seconds=300)
+        found = await api.client.ask(request, timeout=DEADLINE_S)
 
         assert found.status == pb.TASK_STATUS_PENDING
 
@@ -221,8 +222,8 @@ async def test_wait_returns_at_once_for_a_finished_or_unknown_task() -> None:
     async with serving() as api:
         task_id = await api.client.submit()
         await api.client.ask(pb.CancelTaskRequest(task_id=task_id))
-        ended = await api.client.status(task_id, wait_seconds=60)
-        unknown = await refused(api.client.status(ID, wait_seconds=60))
+        ended = await api.client.status(task_id, wait_seconds=300)
+        unknown = await refused(api.client.status(ID, wait_seconds=300))
 
         assert ended.status == pb.TASK_STATUS_CANCELLED
         assert unknown.code() == grpc.StatusCode.NOT_FOUND
@@ -231,7 +232,7 @@ async def test_wait_returns_at_once_for_a_finished_or_unknown_task() -> None:
 async def test_cancelled_wait_is_not_leaked() -> None:
     async with serving() as api:
         task_id = await api.client.submit()
-        waiting = asyncio.ensure_future(api.client.status(task_id, wait_seconds=60))
+        waiting = asyncio.ensure_future(api.client.status(task_id, wait_seconds=300))
         await api.until(lambda: api.server.open_stream_count == 1)
         waiting.cancel()
 

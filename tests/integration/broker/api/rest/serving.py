@@ -11,9 +11,9 @@ from pathlib import Path
 
 import httpx
 
-from tests.integration.broker.api.serving import WAIT_S, ProtocolClient
+from tests.integration.broker.api.serving import ProtocolClient
 from tests.support.samples import SAMPLES
-from tests.support.waiting import async_wait_until
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.admission.limits import Admission, Limits
 from tq.broker.api.rest.app import RestContext
 from tq.broker.api.rest.bodies import BodyReader
@@ -97,7 +97,7 @@ async def running(path: Path, more: str = "") -> AsyncIterator[RunningBroker]:
     addresses = await node.start()
     try:
         async with httpx.AsyncClient(
-            base_url=f"http://{addresses['rest']}", timeout=WAIT_S, verify=False
+            base_url=f"http://{addresses['rest']}", timeout=DEADLINE_S, verify=False
         ) as http:
             broker = RunningBroker(node, addresses, http)
             yield broker
@@ -167,7 +167,7 @@ class ScriptedServer:
         return reader, writer
 
     async def until(self, condition: Callable[[], object]) -> None:
-        await async_wait_until(condition, WAIT_S, every=0.002)
+        await async_wait_until(condition, every=0.002)
 
 
 @asynccontextmanager
@@ -178,8 +178,8 @@ async def scripted(
     rates: RateLimiter | None = None,
     event_bus: EventBus | None = None,
     bodies: BodyReader | None = None,
-    call_s_max: float = WAIT_S,
-    check_s: float = WAIT_S,
+    call_s_max: float = DEADLINE_S,
+    check_s: float = DEADLINE_S,
 ) -> AsyncIterator[ScriptedServer]:
     """Fails the test if any exception reaches the event loop."""
     backend, counters = ScriptedBackend(), RequestCounters()
@@ -202,7 +202,9 @@ async def scripted(
     server = RestServer(parts, admission)
     host, port = await server.open("127.0.0.1", 0)
     try:
-        async with httpx.AsyncClient(base_url=f"http://{host}:{port}", timeout=WAIT_S, verify=False) as http:
+        async with httpx.AsyncClient(
+            base_url=f"http://{host}:{port}", timeout=DEADLINE_S, verify=False
+        ) as http:
             api = ScriptedServer(server, backend, service.event_bus, parts, counters, host, port, http)
             yield api
     finally:
@@ -228,7 +230,7 @@ class RawResponse:
 
 
 async def read_response(reader: asyncio.StreamReader) -> RawResponse:
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(DEADLINE_S):
         head = (await reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")
         headers = {
             name.lower(): value.strip() for name, _, value in (line.partition(":") for line in head[1:-2])
@@ -239,7 +241,7 @@ async def read_response(reader: asyncio.StreamReader) -> RawResponse:
 
 async def read_to_end(reader: asyncio.StreamReader) -> bytes:
     """Read until the connection is closed or reset."""
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(DEADLINE_S):
         try:
             return await reader.read()
         except ConnectionError:

@@ -20,8 +20,8 @@ from tests.integration.broker.api.rest.serving import (
 )
 from tests.integration.broker.api.rest.test_rest_access import Keys
 from tests.integration.broker.api.rest.test_rest_reads import VIEW
-from tests.integration.broker.api.serving import WAIT_S
 from tests.support.logged import logged
+from tests.support.waiting import DEADLINE_S
 from tq.broker.api.rest.connection import HEAD_BYTES_MAX
 from tq.messages import GetTask
 
@@ -124,7 +124,7 @@ async def test_a_wait_may_be_a_fraction_of_a_second() -> None:
         took = asyncio.get_running_loop().time() - started
 
     assert answer.status_code == 200
-    assert 0.05 <= took < WAIT_S
+    assert 0.05 <= took < DEADLINE_S
 
 
 @pytest.mark.parametrize("wait", ["-1", "60.1", "1e1", "nan", "inf", ".5", "1.", "%201"])
@@ -188,7 +188,7 @@ async def test_a_stream_that_is_cut_when_the_broker_stops_is_no_error(log: Strin
         reader, writer = await server.dial()
         sent = [f"{name}: {value}" for name, value in HANDSHAKE.items()]
         writer.write(request_bytes("GET", EVENTS, b"", *sent))
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(DEADLINE_S):
             assert b" 101 " in await reader.readuntil(b"\r\n\r\n")
     assert [line["event"] for line in lines(log) if line["level"] not in ("debug", "info")] == []
 

@@ -15,7 +15,7 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus
 
 from tests.integration.broker.api.rest.serving import ScriptedServer, running, scripted
 from tests.integration.broker.api.rest.test_rest_access import Keys
-from tests.integration.broker.api.serving import WAIT_S
+from tests.support.waiting import DEADLINE_S
 from tq.broker.admission.limits import Limits
 from tq.broker.api.rest.routes.events import BEARER, SUBPROTOCOL
 from tq.broker.auth.permissions import Permission
@@ -29,7 +29,7 @@ def address(server: ScriptedServer, query: str = "") -> str:
 
 
 async def next_of(socket: ClientConnection) -> Any:
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(DEADLINE_S):
         return json.loads(await socket.recv())
 
 

@@ -16,7 +16,7 @@ from tests.integration.broker.api.rest.serving import (
     scripted,
 )
 from tests.integration.broker.api.rest.test_rest_reads import VIEW
-from tests.integration.broker.api.serving import WAIT_S
+from tests.support.waiting import DEADLINE_S
 from tq.broker.admission.limits import Limits
 from tq.broker.api.rest.bodies import BODY_BYTES_MAX, SUBMIT_BODY_BYTES_MAX, BodyReader
 from tq.broker.api.rest.connection import HttpConnection, Phase
@@ -243,7 +243,7 @@ async def test_a_request_in_one_piece_is_answered_like_the_same_in_two(name: str
                         each.phase in (Phase.HEAD, Phase.BODY) for each in server.server.state.connections
                     )
                 )
-        head = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), WAIT_S)
+        head = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), DEADLINE_S)
         writer.close()
         await server.until(lambda: not server.server.connections_held)
         seen, server.backend.seen = server.backend.seen, []

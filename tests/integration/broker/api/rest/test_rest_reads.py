@@ -123,7 +123,7 @@ async def test_wrong_parameter_is_named(query: str, name: str) -> None:
 async def test_a_wait_ends_with_the_task(tmp_path: Path, level: str) -> None:
     async with running(tmp_path) as broker:
         task_id = await broker.submit()
-        waiting = asyncio.ensure_future(broker.http.get(f"{TASKS}/{task_id}?wait=60&consistency={level}"))
+        waiting = asyncio.ensure_future(broker.http.get(f"{TASKS}/{task_id}?wait=300&consistency={level}"))
         await broker.work()
         shown = (await waiting).json()
 
@@ -132,7 +132,7 @@ async def test_a_wait_ends_with_the_task(tmp_path: Path, level: str) -> None:
 
 async def test_a_wait_for_an_unknown_task_ends_at_once(tmp_path: Path) -> None:
     async with running(tmp_path) as broker:
-        answer = await broker.http.get(f"{TASKS}/{to_text(new_id())}?wait=60")
+        answer = await broker.http.get(f"{TASKS}/{to_text(new_id())}?wait=300")
 
     assert (answer.status_code, answer.json()["code"]) == (404, "TASK_NOT_FOUND")
 
@@ -150,7 +150,7 @@ async def test_timed_out_wait_returns_the_current_task() -> None:
 async def test_a_wait_is_woken_by_the_push_and_asks_only_then() -> None:
     async with scripted() as server:
         server.backend.replies[GetTask] = VIEW
-        waiting = asyncio.ensure_future(server.http.get(f"{TASKS}/{to_text(new_id())}?wait=60"))
+        waiting = asyncio.ensure_future(server.http.get(f"{TASKS}/{to_text(new_id())}?wait=300"))
         await server.until(lambda: server.backend.peers)
         assert [type(verb) for verb in server.backend.seen] == [Watch]
 
@@ -164,13 +164,13 @@ async def test_a_task_that_ended_before_the_wait_is_shown_at_once() -> None:
     async with scripted() as server:
         server.backend.replies |= {GetTask: VIEW, Watch: Watching(ended=(VIEW,))}
 
-        assert (await server.http.get(f"{TASKS}/{to_text(new_id())}?wait=60")).status_code == 200
+        assert (await server.http.get(f"{TASKS}/{to_text(new_id())}?wait=300")).status_code == 200
 
 
 async def test_a_client_that_hangs_up_while_it_waits_leaves_nothing_behind() -> None:
     async with scripted() as server:
         _, writer = await server.dial()
-        writer.write(request_bytes("GET", f"{TASKS}/{to_text(new_id())}?wait=60"))
+        writer.write(request_bytes("GET", f"{TASKS}/{to_text(new_id())}?wait=300"))
         await server.until(lambda: server.backend.peers)
 
         writer.close()
@@ -182,7 +182,7 @@ async def test_a_client_that_hangs_up_while_it_waits_leaves_nothing_behind() -> 
 
 async def test_shutdown_ends_long_polls() -> None:
     async with scripted() as server:
-        waiting = asyncio.ensure_future(server.http.get(f"{TASKS}/{to_text(new_id())}?wait=60"))
+        waiting = asyncio.ensure_future(server.http.get(f"{TASKS}/{to_text(new_id())}?wait=300"))
         await server.until(lambda: server.backend.peers)
 
         server.server.stop_accepting()

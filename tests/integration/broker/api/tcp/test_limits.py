@@ -7,7 +7,8 @@ from contextlib import suppress
 
 import pytest
 
-from tests.integration.broker.api.serving import WAIT_S, ProtocolClient, Serving, serving
+from tests.integration.broker.api.serving import ProtocolClient, Serving, serving
+from tests.support.waiting import DEADLINE_S
 from tq.broker.admission.limits import Limits
 from tq.broker.api.tcp import server
 from tq.errors import BrokerUnavailable, TooManyConnections
@@ -58,7 +59,7 @@ async def test_only_connections_without_a_hello_are_evicted(monkeypatch: pytest.
 
 
 async def test_rejections_over_their_limit_are_aborted() -> None:
-    async with serving(Limits(connections_max=1, refusals_max=1, linger_ms=int(WAIT_S * 1000))) as api:
+    async with serving(Limits(connections_max=1, refusals_max=1, linger_ms=int(DEADLINE_S * 1000))) as api:
         kept = await api.dial()
         told, _ = await api.connect_raw()
         assert await told.read(-1)
@@ -125,7 +126,7 @@ async def test_long_poll_does_not_hold_bytes_in_flight() -> None:
         api.backend.hold = True
         task = TaskSpec(new_id(), "t", b"x" * 400_000)
         submit = client.core.send_request(Submit((task,)))
-        client.send(GetTask(task.task_id, wait_ms=60_000))
+        client.send(GetTask(task.task_id, wait_ms=300_000))
         await api.until_held(2)
         assert api.server.is_full
 

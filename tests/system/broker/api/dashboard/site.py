@@ -17,10 +17,10 @@ from playwright.sync_api import Browser, ConsoleMessage, Locator, Page, sync_pla
 
 from lab.processes import Process, start_worker, wait_until
 from tests.support.brokers import start_broker
+from tests.support.waiting import DEADLINE_S
 from tq import Breaker, Cause, Client, Rate, ids
 from tq.messages import Claim, Deregister, Register, Settle, SettleItem
 
-WAIT_S = 60.0
 WORKER = "worker-1"
 NETWORK_ERRORS = ("Failed to load resource", "WebSocket connection to")
 """Chromium's own console messages for failed requests. Allowed only when `Tab.may_fail` is set."""
@@ -46,7 +46,7 @@ class Site:
             headers["Authorization"] = f"Bearer {self.key}"
         data = None if body is None else json.dumps(body).encode()
         request = urllib.request.Request(f"{self.origin}/api/v1{path}", data, headers, method=method)
-        with urllib.request.urlopen(request, timeout=WAIT_S) as answer:
+        with urllib.request.urlopen(request, timeout=DEADLINE_S) as answer:
             text = answer.read()
         return json.loads(text) if text else None
 
@@ -60,7 +60,7 @@ class Site:
 
 
 def eventually(condition: Callable[[], T | None], what: str) -> T:
-    return wait_until(condition, WAIT_S, what=lambda: what, every=0.02)
+    return wait_until(condition, DEADLINE_S, what=lambda: what, every=0.02)
 
 
 @contextmanager
@@ -112,7 +112,7 @@ class Tab:
     def __init__(self, browser: Browser, origin: str, **context: Any) -> None:
         """context: as for Playwright's `new_context`."""
         self._context = browser.new_context(reduced_motion="reduce", **context)
-        self._context.set_default_timeout(WAIT_S * 1000)
+        self._context.set_default_timeout(DEADLINE_S * 1000)
         self.page: Page = self._context.new_page()
         self.origin = origin
         self.may_fail = False

@@ -5,7 +5,8 @@ from __future__ import annotations
 import subprocess
 
 from lab.processes import program
-from tests.system.broker.api.dashboard.site import WAIT_S, WORKER, Site, Tab
+from tests.support.waiting import DEADLINE_S
+from tests.system.broker.api.dashboard.site import WORKER, Site, Tab
 from tq import Task
 
 ADVICE = "1 worker has full slots and an idle CPU while tasks wait"
@@ -21,7 +22,9 @@ def test_the_advice_lasts_as_long_as_the_backlog(tab: Tab, site: Site) -> None:
     tab.page.get_by_role("row", name=WORKER).get_by_text("needs more").wait_for()
     for command in ("stats", "workers"):
         arguments = [program("tq-admin"), "--broker-addr", site.address, command]
-        shown = subprocess.run(arguments, capture_output=True, text=True, timeout=WAIT_S, check=True).stdout
+        shown = subprocess.run(
+            arguments, capture_output=True, text=True, timeout=DEADLINE_S, check=True
+        ).stdout
         assert ADVICE in shown and "--concurrency auto" in shown
 
     site.client.pause_queue("default")

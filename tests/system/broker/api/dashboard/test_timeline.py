@@ -6,7 +6,8 @@ from playwright.sync_api import expect
 from lab.processes import start_worker
 from tests.support.admin import Admin
 from tests.support.paths import ROOT
-from tests.system.broker.api.dashboard.site import WAIT_S, Tab, eventually
+from tests.support.waiting import DEADLINE_S
+from tests.system.broker.api.dashboard.site import Tab, eventually
 from tq import App, Fatal, RetryLater, current
 
 app = App()
@@ -94,7 +95,7 @@ def test_a_long_history_is_folded_and_unfolds_by_keyboard(tab, site):
 
     tab.find("fold").last.get_by_role("button").press("Enter")
     eventually(lambda: rows.count() > shown, "nothing was unfolded")
-    expect(tab.page.locator(".events > li:focus")).to_have_count(1, timeout=WAIT_S * 1000)
+    expect(tab.page.locator(".events > li:focus")).to_have_count(1, timeout=DEADLINE_S * 1000)
 
 
 def test_a_short_step_stays_visible_beside_a_long_wait(tab):

@@ -9,8 +9,9 @@ from lab.processes import start_worker
 from lab.servers import PostgresServer, RedisServer
 from tests.support.admin import Admin
 from tests.support.paths import ROOT
+from tests.support.waiting import DEADLINE_S
 from tests.support.workflow_jobs import APP
-from tests.system.broker.api.dashboard.site import WAIT_S, Tab, eventually, serving
+from tests.system.broker.api.dashboard.site import Tab, eventually, serving
 from tq.messages.workflows import DONE
 
 BACKEND = "backend:\n  redis_url: {}\n  database_url: {}\n"
@@ -51,7 +52,7 @@ def test_failed_workflow_is_collapsed_paged_and_resumed(tab, site):
     tab.page.get_by_role("heading", name="tq.chain").wait_for()
     tab.find("resume").click()
     tab.confirm()
-    expect(tab.find("result").locator("pre")).to_have_text("411", timeout=WAIT_S * 1000)
+    expect(tab.find("result").locator("pre")).to_have_text("411", timeout=DEADLINE_S * 1000)
 
 
 def test_graph_follows_its_members_and_cancels_them(tab, site):
@@ -97,7 +98,7 @@ def test_failed_run_is_one_dead_letter_that_resumes_or_deletes_it(tab, site):
     tab.open(f"/tasks/{run}", "task")
     assert tab.find("steps").locator(".badge").inner_text() == "failed"
     tab.open("/", "overview")
-    expect(tab.find("count-dead_letter").locator("b")).to_have_text("1", timeout=WAIT_S * 1000)
+    expect(tab.find("count-dead_letter").locator("b")).to_have_text("1", timeout=DEADLINE_S * 1000)
     tab.find("count-dead_letter").click()
     assert "KeyError" in tab.find("groups").inner_text() and len(tab.rows("groups")) == 1
     assert tab.find("groups").get_by_role("link", name="ingest").get_attribute("href").endswith(run)
@@ -135,10 +136,10 @@ def test_task_list_shows_top_level_tasks_or_those_that_await_a_signal(tab, site)
     tab.open("/tasks", "tasks")
     tab.page.locator("[name=top_level]").select_option("true")
     rows = tab.find("tasks").locator("[data-id]")
-    expect(rows.first).to_have_attribute("data-id", run, timeout=WAIT_S * 1000)
+    expect(rows.first).to_have_attribute("data-id", run, timeout=DEADLINE_S * 1000)
     tab.page.locator("[name=awaited_signal]").fill("approved")
     tab.page.keyboard.press("Enter")
-    expect(rows).to_have_count(1, timeout=WAIT_S * 1000)
+    expect(rows).to_have_count(1, timeout=DEADLINE_S * 1000)
     assert tab.rows("tasks") == [run]
 
 

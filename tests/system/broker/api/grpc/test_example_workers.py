@@ -17,10 +17,9 @@ from lab.ports import ReservedPort
 from lab.processes import Process, wait_until
 from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
+from tests.support.waiting import DEADLINE_S
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto import taskqueue_pb2_grpc as stubs
-
-WAIT_S = 30.0
 
 
 class ExampleWorker(NamedTuple):
@@ -62,7 +61,7 @@ def results(queue: stubs.TaskQueueStub, work: dict[str, tuple[bytes, bytes]], co
     submitted = queue.SubmitTasks(pb.SubmitTasksRequest(tasks=tasks)).tasks
     ended = [
         queue.GetTaskStatus(
-            pb.GetTaskStatusRequest(task_id=task.task_id, wait_seconds=WAIT_S), timeout=WAIT_S
+            pb.GetTaskStatusRequest(task_id=task.task_id, wait_seconds=DEADLINE_S), timeout=DEADLINE_S
         )
         for task in submitted
     ]
@@ -104,7 +103,7 @@ def test_worker_completes_tasks_and_survives_a_restart_of_the_broker(
                             queue.GetTaskStatus(pb.GetTaskStatusRequest(task_id=failing.task_id)).status
                             == pb.TASK_STATUS_DEAD_LETTER
                         ),
-                        WAIT_S,
+                        DEADLINE_S,
                         what=lambda: "the task that fails did not end",
                     )
 

@@ -10,7 +10,7 @@ from google.protobuf.message_factory import GetMessageClass
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
-from tests.system.broker.replication.brokers import ANSWER_SECONDS
+from tests.support.waiting import DEADLINE_S
 from tq.errors import TqError
 from tq.proto import schedules_pb2, stackduck_pb2, taskqueue_pb2, workflows_pb2
 from tq.protocol.connection import Connection, Role
@@ -33,7 +33,7 @@ class Tcp:
 
     def __init__(self, address, key, namespace):
         host, port = address.split(":")
-        self._socket = socket.create_connection((host, int(port)), ANSWER_SECONDS)
+        self._socket = socket.create_connection((host, int(port)), DEADLINE_S)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._core = Connection(Role.PEER)
         self._events = []
@@ -84,7 +84,7 @@ class Rest:
     def __init__(self, address):
         self._address = address
         self.http = httpx.Client(
-            base_url=f"http://{address}", timeout=ANSWER_SECONDS, trust_env=False, verify=False
+            base_url=f"http://{address}", timeout=DEADLINE_S, trust_env=False, verify=False
         )
 
     def send(self, key, namespace, call):
@@ -102,7 +102,7 @@ class Rest:
     def events(self, key, namespace, query="types=task_update,worker_update"):
         url = f"ws://{self._address}{_prefix(namespace)}/api/v1/events?{query}"
         try:
-            return connect(url, additional_headers=_bearer(key), proxy=None, open_timeout=ANSWER_SECONDS)
+            return connect(url, additional_headers=_bearer(key), proxy=None, open_timeout=DEADLINE_S)
         except InvalidStatus as error:
             document = httpx.Response(200, content=bytes(error.response.body)).json()
             raise Refused(f"{document['code']}: {document['error']}") from None
@@ -142,7 +142,7 @@ class GrpcStream:
     def __init__(self, start, metadata):
         self._requests = SimpleQueue()
         self.write = self._requests.put
-        self._call = start(iter(self._requests.get, None), timeout=ANSWER_SECONDS, metadata=metadata)
+        self._call = start(iter(self._requests.get, None), timeout=DEADLINE_S, metadata=metadata)
 
     @property
     def headers(self):

@@ -29,6 +29,7 @@ from tests.support.samples import (
     Rpc,
     registration,
 )
+from tests.support.waiting import DEADLINE_S
 from tests.system.broker.api.namespaces.callers import Grpc, Refused
 from tests.system.broker.api.namespaces.tenant import THEIRS
 from tq import messages as m
@@ -206,13 +207,13 @@ def test_streams_of_every_api_share_the_connection_quota(cluster):
 
     wait_until(
         lambda: not scrape(cluster, "rest", "small")["tq_namespace_connections"]["small"] or None,
-        ANSWER_SECONDS,
+        DEADLINE_S,
         what=lambda: "a free place",
     )
     with closing(cluster.grpc.open("small", "", WORK)) as work:
         answer_on(work)
         assert opened() is None
-    wait_until(opened, ANSWER_SECONDS, what=lambda: "a free place")
+    wait_until(opened, DEADLINE_S, what=lambda: "a free place")
 
 
 # ---------------------------------------------------------------- streams
@@ -234,7 +235,7 @@ def test_event_streams_carry_their_namespace_alone(cluster, own):
         shop.ask(m.ForgetMany((task_id,)))
 
         for stream, marker in ((ours, OURS), (theirs, THEIRS)):
-            events = [json.loads(stream.recv(ANSWER_SECONDS)) for _ in range(2)]
+            events = [json.loads(stream.recv(DEADLINE_S)) for _ in range(2)]
             assert [(it["task_type"], it["status"]) for it in events] == [
                 (marker, "pending"),
                 (marker, "cancelled"),
@@ -247,7 +248,7 @@ def test_statistics_events_are_relayed_per_namespace(cluster, own):
         cluster.rest.events("plain", "", "types=stats") as theirs,
     ):
         for stream, marker in ((ours, OURS), (theirs, THEIRS)):
-            assert set(re.findall(f"{OURS}|{THEIRS}", stream.recv(ANSWER_SECONDS))) == {marker}
+            assert set(re.findall(f"{OURS}|{THEIRS}", stream.recv(DEADLINE_S))) == {marker}
 
 
 def test_task_updates_follow_the_callers_task(cluster, own):
@@ -275,8 +276,8 @@ def test_stackduck_jobs_and_leases_stay_in_their_namespace(cluster, own):
 
 def test_deletion_ends_streams_and_waits(cluster, own):
     waits = [
-        (cluster.rest, Http("GET", f"/tasks/{TASK}?wait=60")),
-        (cluster.rest, Http("GET", f"/tasks/{TASK}?wait=60&consistency=local")),
+        (cluster.rest, Http("GET", f"/tasks/{TASK}?wait=300")),
+        (cluster.rest, Http("GET", f"/tasks/{TASK}?wait=300&consistency=local")),
         (cluster.grpc, Rpc("GetTaskStatus", pb.GetTaskStatusRequest(task_id=TASK, wait_seconds=120))),
     ]
     with ExitStack() as stack:
@@ -296,7 +297,7 @@ def test_deletion_ends_streams_and_waits(cluster, own):
         cluster.admin.ask(m.DeleteNamespace(own.name))
 
         with pytest.raises(ConnectionClosed, match="4004.*the namespace was deleted"):
-            socket.recv(ANSWER_SECONDS)
+            socket.recv(DEADLINE_S)
         for stream in streams:
             with pytest.raises(Refused, match=f"NAMESPACE_NOT_FOUND.*'{own.name}'"):
                 stream.read()
@@ -313,7 +314,7 @@ def scrape(cluster, port, key, prefix=""):
     """Return metric -> namespace -> value, of the last series of each."""
     url = f"http://{cluster.brokers.api_address(cluster.follower, port)}{prefix}/metrics"
     page = httpx.get(
-        url, headers={"Authorization": f"Bearer {key}"}, trust_env=False, verify=False, timeout=ANSWER_SECONDS
+        url, headers={"Authorization": f"Bearer {key}"}, trust_env=False, verify=False, timeout=DEADLINE_S
     )
     found = {}
     for family in text_string_to_metric_families(page.raise_for_status().text):
@@ -326,7 +327,7 @@ def await_follower(cluster, own):
     cluster.rest.ask("any", own.name, Http("GET", "/stats"))
     wait_until(
         lambda: scrape(cluster, "rest", "any")["tq_tasks_pending"][own.name] == PENDING_TASKS or None,
-        ANSWER_SECONDS,
+        DEADLINE_S,
         what=lambda: "the follower to apply the tasks",
     )
 

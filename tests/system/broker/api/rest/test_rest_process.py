@@ -17,9 +17,9 @@ from lab.processes import Process, program
 from tests.integration.broker.api.rest.serving import TASKS
 from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
+from tests.support.waiting import DEADLINE_S
 from tq.ids import new_id, to_text
 
-SECONDS_MAX = 60.0
 FUZZ_SECONDS_MAX = 250
 FUZZ_SEED = "20"
 FUZZ_EXAMPLES = "3"
@@ -68,12 +68,12 @@ def test_shutdown_ends_long_polls_and_exits_cleanly(tmp_path: Path) -> None:
     with start_broker(tmp_path) as broker, ThreadPoolExecutor() as pool:
         rest = f"http://{addresses(broker)['rest']}"
         task_id = httpx.post(f"{rest}{TASKS}", json={"task_type": "t"}).json()["task_id"]
-        waiting = pool.submit(httpx.get, f"{rest}{TASKS}/{task_id}?wait=60", timeout=SECONDS_MAX)
+        waiting = pool.submit(httpx.get, f"{rest}{TASKS}/{task_id}?wait=300", timeout=DEADLINE_S)
         _until_asked(rest)
 
         broker.terminate()
 
-        assert waiting.result(SECONDS_MAX).status_code == 503
+        assert waiting.result(DEADLINE_S).status_code == 503
         assert broker.wait() == 0
         assert not [line for line in broker.events() if line["level"] in ("error", "critical")]
 

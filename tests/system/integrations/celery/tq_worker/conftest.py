@@ -7,8 +7,7 @@ from typing import NamedTuple
 import pytest
 from celery import Celery
 
-from tests.support.waiting import wait_until
-from tests.system.integrations.celery.conftest import TIMEOUT_S
+from tests.support.waiting import DEADLINE_S, wait_until
 
 PROBE = "tests.system.integrations.celery.tq_worker.probe"
 
@@ -23,7 +22,7 @@ class Probe(NamedTuple):
         return self.app.send_task(name, args, kwargs, **options)
 
     def command(self, name, **arguments):
-        (reply,) = self.app.control.broadcast(name, arguments, [self.node], reply=True, timeout=TIMEOUT_S)
+        (reply,) = self.app.control.broadcast(name, arguments, [self.node], reply=True, timeout=DEADLINE_S)
         return reply[self.node]
 
     def records(self):
@@ -52,7 +51,6 @@ def start_probe(site):
             app.conf.task_default_queue = queue
             wait_until(
                 lambda: site.worker_of(worker) and '"worker_ready"' in log_path.read_text(),
-                TIMEOUT_S,
                 what=worker.log_tail,
                 every=0.05,
             )

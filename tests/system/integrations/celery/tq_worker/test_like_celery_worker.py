@@ -11,8 +11,7 @@ import psutil
 import pytest
 from celery.worker.control import Panel
 
-from tests.support.waiting import wait_until
-from tests.system.integrations.celery.conftest import TIMEOUT_S
+from tests.support.waiting import DEADLINE_S, wait_until
 
 WHILE_RUNNING = ("active", "reserved", "scheduled", "query_task", "running_names")
 SAME = {
@@ -61,7 +60,7 @@ def observe(probe, queue, flag, *, has_children):
                     wanted = {"type": kind, "hostname": probe.node, **fields}.items()
                     return any(wanted <= event.items() for event in events)
 
-                wait_until(has_arrived, TIMEOUT_S, what=f"{kind} {fields}")
+                wait_until(has_arrived, what=f"{kind} {fields}")
 
             replies |= {name: probe.command(name, **arguments) for name, arguments in SAME.items()}
             replies["revoke"] = probe.command("revoke", task_id=f"{queue}-revoked")
@@ -73,7 +72,7 @@ def observe(probe, queue, flag, *, has_children):
             replies["disable_events"] = probe.command("disable_events")
             probe.worker.terminate()
             wait_for_event("worker-offline")
-    assert probe.worker.wait(TIMEOUT_S) == 0
+    assert probe.worker.wait(DEADLINE_S) == 0
     events = [event for event in events if event["hostname"] == probe.node]
     assert {event["pid"] for event in events} == {probe.worker.pid} == {replies["stats"]["pid"]}
     clocks = [event["clock"] for event in events if event["type"].startswith("task-")]
@@ -107,7 +106,7 @@ def run_quick_tasks(probe, queue, wait_for_event):
 def inspect_running_task(probe, queue, flag, wait_for_event, has_children):
     task_id, sent_s = f"{queue}-blocked", time.time()
     probe.send("block", str(flag), kwargs={"mode": {"x": [1]}}, task_id=task_id, argsrepr="(hidden,)")
-    wait_until(flag.exists, TIMEOUT_S)
+    wait_until(flag.exists)
     wait_for_event("task-started", uuid=task_id)
     wait_for_event("worker-heartbeat", active=1, processed=9)
     replies = {
@@ -121,7 +120,7 @@ def inspect_running_task(probe, queue, flag, wait_for_event, has_children):
         assert [info.pop("worker_pid")] == (children if has_children else [probe.worker.pid])
     replies["terminate"] = probe.command("terminate", signal="SIGTERM", task_id=task_id)
     wait_for_event("task-revoked", uuid=task_id)
-    wait_until(lambda: probe.command("active") == probe.command("reserved") == [], TIMEOUT_S)
+    wait_until(lambda: probe.command("active") == probe.command("reserved") == [])
     return replies
 
 

@@ -7,8 +7,7 @@ import pytest
 from billiard.exceptions import TimeLimitExceeded
 from celery.exceptions import TaskRevokedError
 
-from tests.support.waiting import wait_until
-from tests.system.integrations.celery.conftest import TIMEOUT_S
+from tests.support.waiting import DEADLINE_S, wait_until
 from tests.system.integrations.celery.tq_worker.conftest import PROBE, probe_environment
 from tq.messages import ListTasks
 
@@ -30,7 +29,7 @@ def run_burst(site, tmp_path):
         (tmp_path / "extended.py").write_text(f"from {PROBE} import *\n{dedent(source)}")
         command = ("tq-worker", str(tmp_path / "extended.py"), "--burst", "--kind", "thread", *flags)
         with site.start(queue, *command, env=probe_environment(site, queue, settings)) as worker:
-            return worker.wait(TIMEOUT_S), "\n".join(str(line["message"]) for line in worker.events())
+            return worker.wait(DEADLINE_S), "\n".join(str(line["message"]) for line in worker.events())
 
     return run
 
@@ -45,7 +44,7 @@ def submit(site, name, args, queue):
 
 
 def pids_of(probe, count):
-    return [probe.send("pid").get(TIMEOUT_S) for _ in range(count)]
+    return [probe.send("pid").get(DEADLINE_S) for _ in range(count)]
 
 
 def test_a_child_is_replaced_after_max_tasks_per_child_and_the_next_one_knows_earlier_commands(start_probe):
@@ -56,23 +55,23 @@ def test_a_child_is_replaced_after_max_tasks_per_child_and_the_next_one_knows_ea
 
         assert first == second != third
         assert probe.command("stats")["pool"]["max-tasks-per-child"] == 2
-        wait_until(lambda: "worker_process_shutdown" in probe.log_path.read_text(), TIMEOUT_S)
+        wait_until(lambda: "worker_process_shutdown" in probe.log_path.read_text())
         with pytest.raises(TimeLimitExceeded):
-            probe.send("block", f"{probe.log_path}.flag").get(TIMEOUT_S)
-        assert probe.send("pid", task_id="two-each-revoked").get(TIMEOUT_S, propagate=False).args == (
+            probe.send("block", f"{probe.log_path}.flag").get(DEADLINE_S)
+        assert probe.send("pid", task_id="two-each-revoked").get(DEADLINE_S, propagate=False).args == (
             "revoked",
         )
 
         probe.command("rate_limit", task_name="echo", rate_limit="1/h")
         results = [probe.send("echo", "x") for _ in range(3)]
-        waiting, *_ = wait_until(lambda: results[0].ready() and probe.command("reserved"), TIMEOUT_S)
+        waiting, *_ = wait_until(lambda: results[0].ready() and probe.command("reserved"))
         assert (waiting["args"], waiting["time_start"], waiting["acknowledged"]) == (["x"], None, False)
         probe.command("revoke", task_id=[each.id for each in results], terminate=True)
         with pytest.raises(TaskRevokedError):
-            results[2].get(TIMEOUT_S)
+            results[2].get(DEADLINE_S)
 
         probe.app.control.shutdown([probe.node])
-        assert probe.worker.wait(TIMEOUT_S) == 0
+        assert probe.worker.wait(DEADLINE_S) == 0
 
 
 def test_a_child_is_replaced_above_max_memory_per_child(start_probe):
@@ -82,7 +81,7 @@ def test_a_child_is_replaced_above_max_memory_per_child(start_probe):
 
 def test_arguments_are_listed_by_parameter_name(site, start_probe):
     with start_probe("named") as probe:
-        probe.send("echo", "hello").get(TIMEOUT_S)
+        probe.send("echo", "hello").get(DEADLINE_S)
 
     (task,) = site.admin.call(ListTasks(queue="named", with_arguments=True)).tasks
     assert task.arguments == "text='hello'"
@@ -269,7 +268,7 @@ def test_a_chord_counts_a_member_whose_worker_died_after_storing_its_result(site
 @pytest.mark.parametrize(("level", "logged"), [("info", "Task completed"), ("debug", "succeeded in")])
 def test_a_success_is_logged_once_by_tq_or_by_celery(start_probe, level, logged):
     with start_probe(f"successes-{level}", "--kind", "thread", "--log-level", level) as probe:
-        probe.send("celery.accumulate", 1).get(TIMEOUT_S)
+        probe.send("celery.accumulate", 1).get(DEADLINE_S)
     log = probe.worker.log_path.read_text()
     assert [text for text in ("Task completed", "succeeded in") if text in log] == [logged]
 

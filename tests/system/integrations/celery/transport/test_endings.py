@@ -9,8 +9,7 @@ from celery import chord, group, states
 from celery.exceptions import ChordError, TaskError, TaskRevokedError
 from kombu import Connection
 
-from tests.support.waiting import wait_until
-from tests.system.integrations.celery.conftest import TIMEOUT_S
+from tests.support.waiting import DEADLINE_S, wait_until
 from tests.system.integrations.celery.shop import make_app
 from tests.system.integrations.celery.transport.conftest import extended_worker
 from tq.integrations.celery.endpoint import endpoint_of
@@ -28,7 +27,7 @@ def tasks_of(site, app, **filters):
 
 def record_endings(app, until):
     recorder = EndingRecorder(app, lambda: [app.conf.task_default_queue])
-    wait_until(lambda: recorder.poll() or until(), TIMEOUT_S)
+    wait_until(lambda: recorder.poll() or until())
 
 
 def test_a_task_that_kills_its_workers_fails_alone_and_ends_its_chord(site, app):
@@ -40,28 +39,28 @@ def test_a_task_that_kills_its_workers_fails_alone_and_ends_its_chord(site, app)
 
     for _ in range(2 * CRASH_LIMIT):  # on a busy machine, a start may go unreported
         with extended_worker(site, queue, "-P", "solo") as worker:
-            assert worker.wait(TIMEOUT_S) == -signal.SIGKILL
-        wait_until(lambda: not tasks_of(site, app, status="in_progress"), TIMEOUT_S)
+            assert worker.wait(DEADLINE_S) == -signal.SIGKILL
+        wait_until(lambda: not tasks_of(site, app, status="in_progress"))
         if tasks_of(site, app, status="dead_letter"):
             break
 
     assert [task.task_id for task in tasks_of(site, app, status="dead_letter")] == [poison.id]
     with pytest.raises(WorkerLostError, match="lost its worker 3 times"):
-        poison.get(TIMEOUT_S)
+        poison.get(DEADLINE_S)
     with extended_worker(site, queue, "-P", "solo"):
-        assert others.get(TIMEOUT_S) == [0, 2, 4, 6]
+        assert others.get(DEADLINE_S) == [0, 2, 4, 6]
         with pytest.raises(ChordError, match="WorkerLostError"):
-            app.AsyncResult(joined.id).get(TIMEOUT_S)
-        wait_until(lambda: site.admin.list_tasks(queue="errbacks").total == 1, TIMEOUT_S)
+            app.AsyncResult(joined.id).get(DEADLINE_S)
+        wait_until(lambda: site.admin.list_tasks(queue="errbacks").total == 1)
 
 
 def test_a_dead_letter_without_a_result_reads_as_a_failure_until_it_is_forgotten(site, app):
     result = app.tasks["add"].delay(1, 1)
     with Connection(site.url) as connection, connection.SimpleQueue(app.conf.task_default_queue) as queue:
-        queue.get(timeout=TIMEOUT_S).reject()
+        queue.get(timeout=DEADLINE_S).reject()
 
     with pytest.raises(TaskError, match="the consumer rejected the message"):
-        result.get(TIMEOUT_S)
+        result.get(DEADLINE_S)
     assert app.AsyncResult(result.id).state == states.FAILURE
     result.forget()
     assert app.AsyncResult(result.id).state == states.PENDING
@@ -79,7 +78,7 @@ def test_a_purged_task_is_revoked_for_a_process_that_sent_it_or_saw_it_waiting(s
     assert [each.state for each in (seen, unseen)] == [states.REVOKED, states.PENDING]
     for result in (sent, members):
         with pytest.raises(TaskRevokedError, match="purged through tq"):
-            result.get(TIMEOUT_S)
+            result.get(DEADLINE_S)
 
 
 @pytest.mark.parametrize("is_tq", [True, False], ids=["tq", "another-backend"])

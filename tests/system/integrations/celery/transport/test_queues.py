@@ -4,7 +4,7 @@ import pytest
 from kombu import Connection, Consumer, Exchange, Queue
 
 from tests.support.waiting import wait_until
-from tests.system.integrations.celery.conftest import ADMIN_KEY, KEY, TIMEOUT_S
+from tests.system.integrations.celery.conftest import ADMIN_KEY, KEY
 from tq.integrations.celery.endpoint import endpoint_of
 
 
@@ -45,5 +45,5 @@ def test_a_declaration_counts_waiting_messages_and_consumers(site, app, passive)
 
         assert counts() == (5, 0)
         with Consumer(connection, [Queue(name)], prefetch_count=2):
-            wait_until(lambda: counts() == (3, 1), TIMEOUT_S)
-        wait_until(lambda: counts()[1] == 0, TIMEOUT_S)
+            wait_until(lambda: counts() == (3, 1))
+        wait_until(lambda: counts()[1] == 0)

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tests.support.waiting import wait_until
-from tests.system.integrations.celery.conftest import SHOP, TIMEOUT_S
+from tests.system.integrations.celery.conftest import SHOP
 from tests.system.integrations.celery.shop import make_app
 from tq.integrations.celery.separation import KEY
 
@@ -65,5 +65,5 @@ def test_a_worker_with_a_second_prefix_warns_and_runs_tasks(site, command):
     env = {"SHOP_SETTINGS": json.dumps(settings("global_keyprefix", "prod:"))}
 
     with site.start(queue, *command, env=env) as process:
-        wait_until(lambda: site.admin.get_task(task.task_id).status != "pending", TIMEOUT_S)
-        wait_until(lambda: f"'prod:', but the queue '{queue}'" in process.log_path.read_text(), TIMEOUT_S)
+        wait_until(lambda: site.admin.get_task(task.task_id).status != "pending")
+        wait_until(lambda: f"'prod:', but the queue '{queue}'" in process.log_path.read_text())
