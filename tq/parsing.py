@@ -14,6 +14,7 @@ from datetime import UTC, datetime, timedelta
 from numbers import Real
 from typing import NamedTuple, TypeAlias
 
+from tq.credentials import mask_address
 from tq.errors import BadRequest
 from tq.namespaces import name_error
 from tq.task import (
@@ -293,8 +294,9 @@ def split_namespace(part: str) -> tuple[str, str]:
 
 
 def _address_parts(addresses: str | Sequence[str]) -> list[str]:
+    """Credentials are never valid here. They are masked first, so that no error can quote them."""
     texts = [addresses] if isinstance(addresses, str) else addresses
-    return [part.strip() for text in texts for part in text.split(",")]
+    return [part.strip() for text in texts for part in mask_address(text).split(",")]
 
 
 def parse_addresses(addresses: str | Sequence[str]) -> tuple[Address, ...]:
@@ -309,6 +311,7 @@ def parse_addresses(addresses: str | Sequence[str]) -> tuple[Address, ...]:
 
 def parse_address(part: str) -> Address:
     """One `host`, `host:port`, `[ipv6]` or `[ipv6]:port`, with or without `tq://` before it."""
+    part = mask_address(part)
     text = part.strip()
     if text.lower().startswith(SCHEME):
         text = text[len(SCHEME) :].removesuffix("/")
@@ -316,7 +319,12 @@ def parse_address(part: str) -> Address:
         raise BadRequest("a broker address is empty; check for an extra comma")
     if text.endswith("/") and text.count("/") == 1 and "@" not in text:
         raise BadRequest(f"broker address {part!r} {TRAILING_SLASH}")
-    if "/" in text or "@" in text or any(letter.isspace() for letter in text):
+    if "@" in text or "?" in text:
+        raise BadRequest(
+            f"broker address {part!r} is not host:port; it takes no credentials or options, so give an API"
+            " key as api_key, --api-key or TQ_API_KEY"
+        )
+    if "/" in text or any(letter.isspace() for letter in text):
         raise BadRequest(f"broker address {part!r} is not host:port; the only allowed prefix is {SCHEME}")
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")

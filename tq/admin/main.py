@@ -5,6 +5,7 @@ Slow imports (Rich, the client, YAML) are deferred so that `--help` is fast.
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Sequence
 from typing import Annotated
@@ -33,6 +34,7 @@ from tq.admin.commands import (
 from tq.admin.output.humanize import escape_lines
 from tq.admin.output.printer import FORMATS
 from tq.admin.session import EXIT_DONE, Options, exit_code_of, print_message
+from tq.credentials import ApiKey
 from tq.errors import TqError
 from tq.version import VERSION
 
@@ -194,7 +196,7 @@ def global_options(
         raise typer.BadParameter(f"--format {format!r} is not one of {', '.join(FORMATS)}")
     context.obj = Options(
         addresses=broker_addr,
-        api_key=api_key,
+        api_key=ApiKey(api_key, "TQ_API_KEY" if api_key == os.environ.get("TQ_API_KEY") else "--api-key"),
         format=format,
         watch_s=watch,
         tls=tls,

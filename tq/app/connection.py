@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, ClassVar, NamedTuple, TypedDict
 
 from tq.app.hints import warn_once
 from tq.app.mixing import Destination
+from tq.credentials import mask_address, optional_key
 from tq.errors import BadRequest, BrokerUnavailable
 from tq.namespaces import DEFAULT_NAMESPACE
 from tq.parsing import Duration, Location, duration_s, parse_location
@@ -73,8 +74,8 @@ class AppConnection:
         tls: ssl.SSLContext | bool | None = None,
         send_timeout: Duration | None = None,
     ) -> None:
-        self._broker_addr = broker_addr
-        self._api_key = api_key
+        self._broker_addr = mask_address(broker_addr) if isinstance(broker_addr, str) else broker_addr
+        self._api_key = optional_key(api_key)
         self._tls = tls
         self._send_timeout_s = None if send_timeout is None else duration_s(send_timeout, "send_timeout")
         self._client_lock = threading.Lock()
@@ -188,7 +189,7 @@ class AppConnection:
     def _addresses(self) -> str | Sequence[str]:
         if (worker := self._followed_worker()) is not None:
             return worker["addresses"]
-        return self._broker_addr or os.environ.get("TQ_BROKER_ADDR") or DEFAULT_BROKER
+        return self._broker_addr or mask_address(os.environ.get("TQ_BROKER_ADDR", "")) or DEFAULT_BROKER
 
     def _key(self) -> str | None:
         if (worker := self._followed_worker()) is None:
@@ -198,7 +199,7 @@ class AppConnection:
         return worker["api_key"] if is_replaced else self._api_key or worker["api_key"]
 
     def _own_key(self) -> str | None:
-        return self._api_key or os.environ.get("TQ_API_KEY") or None
+        return self._api_key or optional_key(os.environ.get("TQ_API_KEY"), "TQ_API_KEY")
 
     def _followed_worker(self) -> ConnectionSettings | None:
         """Return the connection of this process's worker, if the App uses that one."""

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 KEY_BYTES = 32
 KEY_ID_CHARS_MAX = 64
 
+_SHOWN_ID_CHARS_MAX = 8
+"""A longer id may be a key that was passed in its place."""
 _CHECK_BYTES, _NONCE_BYTES, _DIGEST_BYTES = 4, 16, 16
 _HEADER_BYTES = _CHECK_BYTES + _NONCE_BYTES
 _VALUE, _CALL = b"v", b"c"
@@ -186,8 +188,9 @@ def _check_keys(keys: object) -> None:
                 "decode text with bytes.fromhex or base64.b64decode"
             )
         if len(secret) != KEY_BYTES:
+            name = repr(key_id) if len(key_id) <= _SHOWN_ID_CHARS_MAX else position
             raise BadRequest(
-                f"the encryption key {key_id!r} has {len(secret)} bytes, not {KEY_BYTES}; "
+                f"the encryption key {name} has {len(secret)} bytes, not {KEY_BYTES}; "
                 f"create one with os.urandom({KEY_BYTES})"
             )
 

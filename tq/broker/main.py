@@ -52,9 +52,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         sys.stdout.write(f"tq-broker {VERSION}\n")
         return 0
     from tq.config import ConfigProblems, load_broker
+    from tq.config.flags import parse_flags
     from tq.config.load import terminal_defaults
 
-    flags = vars(_parser().parse_args(arguments))
+    flags = parse_flags(_parser(), arguments)
     if missing := missing_libraries(*BROKER_LIBRARIES):
         sys.stderr.write(f"{broker_required('the broker', missing)}\n")
         return USAGE

@@ -36,6 +36,7 @@ from tq.client.transport.aio_transport import ClientTransport
 from tq.client.transport.aio_waits import clock, current_scope, is_scope_closed
 from tq.client.workflows import part_error, traced
 from tq.clock import SystemClock
+from tq.credentials import ApiKey
 from tq.errors import BadRequest, OutcomeUnknown, TqError
 from tq.namespaces import DEFAULT_NAMESPACE
 from tq.parsing import Duration, Timestamp, duration_ms, duration_s, parse_location, to_epoch_ms
@@ -108,7 +109,7 @@ class AsyncClient:
         self._options = PoolOptions(
             addresses=location.addresses,
             namespace=location.namespace,
-            api_key=api_key or "",
+            api_key=ApiKey(api_key or ""),
             name=name,
             tls=client_context() if tls is True else tls or None,
             pool_size=pool_size,

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
+from collections.abc import Sequence
 from functools import reduce
 from typing import Any
 
 from tq.config.settings import Setting, flags_of
+from tq.credentials import mask_address
 
 
 def add_flags(parser: ArgumentParser, model: type[Any], *, repeatable: tuple[str, ...] = ()) -> None:
@@ -23,6 +25,17 @@ def add_flags(parser: ArgumentParser, model: type[Any], *, repeatable: tuple[str
         else:
             action = "append" if name in repeatable else "store"
             parser.add_argument(f"--{name}", action=action, metavar=flag.setting.metavar, help=text)
+
+
+def parse_flags(parser: ArgumentParser, arguments: Sequence[str]) -> dict[str, Any]:
+    """Like `parse_args`, but the error hides the values of unknown flags, such as a misspelled --api-key."""
+    flags, unknown = parser.parse_known_args(arguments)
+    if (app := getattr(flags, "app", None)) and app.startswith("--"):  # any word with a space is positional
+        unknown.append(app)
+    if unknown:
+        names = [word.partition("=")[0] for word in unknown if word.startswith("-")]
+        parser.error(f"unrecognized arguments: {' '.join(names or map(mask_address, unknown))}")
+    return vars(flags)
 
 
 def _help(setting: Setting, default: object) -> str:

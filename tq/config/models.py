@@ -21,6 +21,7 @@ from tq.config.values import (
     Host,
     Integer,
     IntegerOrAuto,
+    Key,
     Listed,
     Number,
     Optional,
@@ -55,7 +56,6 @@ _CERTIFICATE = Optional(PATH, "none")
 _KEY_NAMESPACE = Text(f'a namespace ({NAME_RULE}) or "*"', rf"\*|{NAME_PATTERN}")
 """Not `Optional`: an empty variable, or a namespace named `none`, must not give a key to `default`."""
 _RATE = Optional(Number(0.001, 1_000_000), "unlimited")
-_TOKEN = Text("a key without spaces", r"[\x21-\x7e]+", secret=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -340,7 +340,7 @@ class WorkerSection:
     )
     api_key: str | None = setting(
         None,
-        Optional(_TOKEN, "none"),
+        Optional(Key(), "none"),
         "API key with the `work_tasks` permission.",
         flag="api-key KEY",
         secret=True,

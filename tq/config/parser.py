@@ -31,6 +31,7 @@ from tq.config.values import (
     expand_variables,
     quoted,
 )
+from tq.credentials import MASK, UTF_16_MARKS
 from tq.telemetry.logs import get_logger
 
 Path: TypeAlias = tuple[str, ...]
@@ -47,6 +48,13 @@ _HIDDEN = "".join(chr(0xE000 + position) for position in range(len(_YAML_SYNTAX)
 _HIDE = str.maketrans(_YAML_SYNTAX, _HIDDEN)
 _SHOW = str.maketrans(_HIDDEN, _YAML_SYNTAX)
 _REFERENCE = re.compile(r"\$\{[A-Za-z_][A-Za-z0-9_]*(?::-[^}\n\"']*)?\}")
+_RESERVED_START = re.compile(
+    r"(?::[ ]+|-[ ]+|[\[,][ ]*)(\[[0-9A-Fa-f:.]+\]:[0-9]+|[*&!|>%@`][^\s,\]}]*|[?-](?!\S))"
+)
+"""Finds a value that needs quotes: an IPv6 address with a port, or one that starts with an indicator."""
+_QUOTED_NAME = re.compile(r"(?:(?<=alias)|(?<=anchor)|(?<=handle)) '[^']*'")
+"""The text that PyYAML's messages quote from the file. It may be a key."""
+_JOINED_VALUE = re.compile(r"([:=]).+", re.DOTALL)
 _UNICODE_SPACE = re.compile(r"(?:^ *-?|^[^#\n]*?:) *([\u00a0\u2000-\u200b\u202f\u3000])", re.MULTILINE)
 
 
@@ -75,8 +83,12 @@ def parse_document(text: str, file: str) -> yaml.Node | None:
     try:
         return loader.get_single_node()
     except yaml.MarkedYAMLError as error:
-        raise ConfigProblems(_syntax_problems(error, text, file)) from error
+        raise ConfigProblems(_syntax_problems(error, text, file)) from None  # the cause quotes the line
     finally:
+        for mark in loader.empty_anchors:
+            place = Place(file, mark.line + 1, mark.column + 1)
+            message = f"{place}: this value is empty, because & starts a YAML anchor; put quotes around it"
+            get_logger("config").warning("empty_anchor", message, file=file)
         loader.dispose()
 
 
@@ -99,6 +111,8 @@ class _Loader(yaml.SafeLoader):
 
     def __init__(self, text: str) -> None:
         super().__init__(text)
+        self.empty_anchors: list[Any] = []
+        """The marks of anchors without a value. Each is probably text that starts with &."""
         self._aliases = 0
         self._depth = 0
 
@@ -115,9 +129,10 @@ class _Loader(yaml.SafeLoader):
                 f"nested deeper than {DEPTH_MAX}", event.start_mark, "settings need only a few levels"
             )
         if getattr(event, "tag", None) not in (None, "!"):
-            raise _UnsupportedYaml(
-                f"the tag {event.tag}", event.start_mark, "remove the tag; the type follows from the key"
-            )
+            remedy = "remove the tag, or put quotes around a value that starts with !"
+            raise _UnsupportedYaml("a tag", event.start_mark, remedy)
+        if isinstance(event, yaml.ScalarEvent) and event.anchor and not (event.value or event.style):
+            self.empty_anchors.append(event.start_mark)
         self._depth += 1
         try:
             return super().compose_node(parent, index)
@@ -145,11 +160,13 @@ def read_text(file: str) -> str:
         raise _file_error(
             Place(file), f"is larger than {FILE_BYTES_MAX} bytes", "check that this is the right file"
         )
+    if content.startswith(UTF_16_MARKS) or content[:4].count(0) == 2:
+        raise _file_error(Place(file, 1, 1), "is UTF-16, not UTF-8 text", "save the file as UTF-8")
     try:
         return content.decode("utf-8-sig")
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
-        raise _file_error(Place(file, line, 1), "is not UTF-8 text", "save the file as UTF-8") from error
+        raise _file_error(Place(file, line, 1), "is not UTF-8 text", "save the file as UTF-8") from None
 
 
 def _file_error(place: Place, text: str, remedy: str) -> ConfigProblems:
@@ -168,8 +185,24 @@ def _syntax_problems(error: yaml.MarkedYAMLError, text: str, file: str) -> list[
         return _tab_problems(text, file) or [problem_at(place, "", "a tab", "indent with spaces")]
     if isinstance(error, _UnsupportedYaml):
         return [problem_at(place, "", message, error.remedy)]
+    if mark and (unquoted := _unquoted_value(text, mark, file)):
+        return [unquoted]
     context = f" ({error.context.translate(_SHOW)})" if error.context else ""
-    return [problem_at(place, "", f"invalid YAML: {message}{context}", _syntax_remedy(message + context))]
+    shown = _QUOTED_NAME.sub("", message + context)
+    return [problem_at(place, "", f"invalid YAML: {shown}", _syntax_remedy(shown))]
+
+
+def _unquoted_value(text: str, mark: yaml.Mark, file: str) -> Problem | None:
+    """Explain a syntax error in a value that starts with a character that YAML reserves."""
+    start = text.rfind("\n", 0, mark.index) + 1
+    line = text[start:].partition("\n")[0]
+    for match in _RESERVED_START.finditer(line):
+        if match.start(1) <= mark.index - start <= match.end(1):
+            first = match[1][0]
+            remedy = f'write "{first}", with the quotes' if match[1] == first else "put quotes around it"
+            what = f"invalid YAML: a value that starts with {first} is read as YAML syntax"
+            return problem_at(_place_at(text, start + match.start(1), file), "", what, remedy)
+    return None
 
 
 def _space_problems(text: str, file: str) -> list[Problem]:
@@ -262,11 +295,12 @@ class SettingsReader:
                 )
                 continue
             name = text_of(key)
+            shown = (*path, name if name in fields else _shown_unknown(name, path))
             if name in seen:
                 first = seen[name]
-                self._report(key, (*path, name), f"duplicate of the key on line {first}", "keep one of them")
+                self._report(key, shown, f"duplicate of the key on line {first}", "keep one of them")
             elif name not in fields:
-                self._report(key, (*path, name), "unknown key", self._remedy(name, path, fields))
+                self._report(key, shown, "unknown key", self._remedy(name, path, fields))
             else:
                 yield name, key, value
             seen.setdefault(name, key.start_mark.line + 1)
@@ -337,7 +371,9 @@ class SettingsReader:
         if isinstance(value_type, Listed) and isinstance(node, yaml.SequenceNode):
             return self._list(value_type, node, path)
         if not isinstance(node, yaml.ScalarNode):
-            self._report(node, path, f"found {_described(node)}", f"expected {value_type.expected}")
+            assert isinstance(node, yaml.CollectionNode)
+            hint = "; put quotes around a value that starts with a bracket" if node.flow_style else ""
+            self._report(node, path, f"found {_described(node)}", f"expected {value_type.expected}{hint}")
             return _INVALID
         return self._scalar(value_type.read, node, path)
 
@@ -410,6 +446,13 @@ def _section_of(model: type[Any]) -> dict[str, Path]:
         homes[name] = tuple(home)
     homes.update({field.name: () for field in dataclasses.fields(model)})
     return {name: home for name, home in homes.items() if name not in twice and "[" not in "".join(home)}
+
+
+def _shown_unknown(name: str, path: Path) -> str:
+    """Mask what may be an API key: a value joined to its name, or an odd name in a key's entry."""
+    name = _JOINED_VALUE.sub(rf"\1{MASK}", name)
+    is_in_key_entry = bool(path) and path[-1].startswith("api_keys[")
+    return MASK if is_in_key_entry and not re.fullmatch(r"[A-Za-z_<-]{1,24}([:=].*)?", name) else name
 
 
 def _described(node: yaml.Node) -> str:

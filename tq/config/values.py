@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
+from tq.credentials import ApiKey, damage_of, mask_address
 from tq.errors import BadRequest
 from tq.parsing import SCHEME, TRAILING_SLASH, duration_ms, parse_bool, split_namespace
 from tq.telemetry.logs import get_logger
@@ -181,9 +182,24 @@ class Text:
         if len(text) > self.chars_max:
             raise InvalidSetting(f"found {len(text)} characters", f"expected at most {self.chars_max}")
         if not re.fullmatch(self.pattern, text):
+            if self.secret and (damage := damage_of(text)):
+                problem, _, remedy = damage.partition("; ")
+                raise InvalidSetting(f"the value {problem}", remedy)
             what = "the value" if self.secret else quoted(text)
             raise InvalidSetting(f"{what} is invalid", f"expected {self.expected}")
         return text
+
+
+@dataclass(frozen=True)
+class Key:
+    """An API key."""
+
+    expected: str = "a key without spaces"
+
+    def read(self, text: str) -> ApiKey:
+        key = ApiKey(text)
+        Text(self.expected, r"[\x21-\x7e]+", secret=True).read(key)
+        return key
 
 
 @dataclass(frozen=True)
@@ -253,6 +269,10 @@ class BrokerAddress:
     expected: str = "host:port or tq://host:port/namespace"
 
     def read(self, text: str) -> str:
+        text = mask_address(text)
+        if "@" in text or "?" in text:
+            remedy = f"expected {self.expected}; give an API key as api_key, --api-key or TQ_API_KEY"
+            raise InvalidSetting(f"{quoted(text)} is not an address", remedy)
         try:
             text, namespace = split_namespace(text)
         except BadRequest as error:
@@ -339,7 +359,8 @@ def is_service_link(text: str) -> bool:
 
 
 def quoted(text: str) -> str:
-    """Quote a value for a message, truncating it if long."""
+    """Quote a value for a message, truncating it if long and masking the credentials of a URL."""
+    text = mask_address(text) if "://" in text else text
     return repr(text) if len(text) <= 60 else f"{text[:57]!r}..."
 
 
@@ -361,7 +382,7 @@ def expand_variables(text: str, env: Mapping[str, str]) -> str:
             return "${"
         if name is None:
             raise InvalidSetting(
-                f"{quoted(match[0])} is not a reference",
+                "what follows ${ is not a reference",  # not quoted, because it may be part of a key
                 "write ${NAME} or ${NAME:-default}, or $${ for a plain ${",
             )
         value = env.get(name)

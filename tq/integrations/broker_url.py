@@ -9,6 +9,7 @@ from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote
 
 from tq.client.tls import context_of_environment
+from tq.credentials import optional_key
 from tq.errors import BadRequest
 from tq.namespaces import NAME_RULE, name_error
 from tq.parsing import FALSE_WORDS, SCHEME, TRUE_WORDS, Location, parse_addresses
@@ -47,7 +48,8 @@ def parse_broker_url(url: str, options: Collection[str] = ()) -> BrokerUrl:
         valid = ", ".join(sorted({"tls", *options}))
         raise BadRequest(f"the broker URL has no option {unknown[0]!r}; valid options: {valid}")
     tls = _tls(given.pop("tls", None))
-    return BrokerUrl(Location(parse_addresses(hosts), namespace).urls, unquote(key) or None, tls, given)
+    api_key = optional_key(unquote(key), "the key in the broker URL")
+    return BrokerUrl(Location(parse_addresses(hosts), namespace).urls, api_key, tls, given)
 
 
 def _tls(word: str | None) -> ssl.SSLContext | bool | None:

@@ -21,7 +21,7 @@ from tq.errors import (
 )
 from tq.messages import Reply
 from tq.protocol.events import HelloReceived, Welcomed
-from tq.protocol.fields import FieldError, Int, Line, Text, describe_value
+from tq.protocol.fields import FieldError, Int, Line, Secret, Text, describe_value
 from tq.protocol.records import Record
 from tq.protocol.schemas import REPLIES
 
@@ -47,7 +47,7 @@ _HELLO = Record(
     HelloReceived,
     version=Int(1),
     role=_LABEL,
-    token=Line(limits.TOKEN_CHARS_MAX),
+    token=Secret(limits.TOKEN_CHARS_MAX),
     name=_LABEL,
     software=_LABEL,
     namespace=_LABEL,

@@ -16,6 +16,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol, runtime_checkable
 
+from tq.credentials import damage_of
 from tq.errors import BadRequest, PayloadTooLarge, TqError
 from tq.ids import ID_BYTES
 from tq.limits import INT_MAX, METADATA_ITEMS_MAX
@@ -126,6 +127,23 @@ class Line:
 
     def _range(self) -> str:
         return f"{self._chars_min} to {self._chars_max} characters"
+
+
+class Secret:
+    """A `Line` whose errors never quote it."""
+
+    def __init__(self, chars_max: int) -> None:
+        self._chars_max = chars_max
+
+    def read(self, value: object) -> str:
+        if not isinstance(value, str) or len(value) > self._chars_max:
+            raise FieldError(f"the key is not a string of 0 to {self._chars_max} characters")
+        if damage := damage_of(value):
+            raise FieldError(f"the key {damage}")
+        return value
+
+    def read_column(self, column: Sequence[object]) -> Sequence[object]:
+        return read_each(self, column)
 
 
 class Text:

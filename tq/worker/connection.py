@@ -18,6 +18,7 @@ from typing import NamedTuple, Protocol
 from tq.client.routing import Address, NodeSelector, back_off_s
 from tq.client.transport.aio_connection import ClientConnection
 from tq.client.transport.send_buffer import SendBufferProbe
+from tq.credentials import masked_repr
 from tq.errors import NamespaceNotFound, NotLeader, Outcome, OutcomeUnknown, TqError
 from tq.limits import BATCH_ITEMS_MAX, CAPACITY_MAX
 from tq.messages import (
@@ -83,6 +84,9 @@ class ConnectOptions(NamedTuple):
     api_key: str
     tls: ssl.SSLContext | None
     namespace: str = ""
+
+    def __repr__(self) -> str:
+        return masked_repr(self)
 
     @property
     def urls(self) -> tuple[str, ...]:

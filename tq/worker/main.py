@@ -45,7 +45,9 @@ exit codes:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command and return its exit code."""
     arguments = sys.argv[1:] if arguments is None else arguments
-    flags = vars(_parser().parse_args(arguments))
+    from tq.config.flags import parse_flags
+
+    flags = parse_flags(_parser(), arguments)
 
     from tq.config import ConfigProblems, load_worker
     from tq.config.load import terminal_defaults

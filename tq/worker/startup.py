@@ -13,6 +13,7 @@ from tq.app.app import App
 from tq.app.connection import ConnectionSettings
 from tq.client.role import declare_worker_process
 from tq.client.tls import client_context
+from tq.credentials import masked_repr
 from tq.parsing import namespace_in, parse_location
 from tq.worker.loading import load_app
 from tq.worker.output import application_logging
@@ -32,6 +33,9 @@ class StartupSettings(NamedTuple):
     tls_cert: str | None
     tls_key: str | None
     keep_task_logs: bool = True
+
+    def __repr__(self) -> str:
+        return masked_repr(self)
 
     def load_app(self) -> App:
         """Import the App from the working directory and set up logging. Call once per process."""

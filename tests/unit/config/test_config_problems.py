@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.support.logged import logged
 from tq.config import ConfigProblems, Problem, load_broker, load_worker
 from tq.config.models import File
 from tq.config.parser import ALIASES_MAX, DEPTH_MAX, FILE_BYTES_MAX, SettingsReader, parse_document
@@ -178,6 +179,21 @@ BAD = {
         "write the values out",
     ),
     "too deep": ("a: " + "[" * (DEPTH_MAX + 1), "", 1, 23, "deeper", "levels"),
+    "UTF-16": ("broker: {}".encode("utf-16"), "", 1, 1, "UTF-16", "UTF-8"),
+    "UTF-16 without a mark": ("broker: {}".encode("utf-16-le"), "", 1, 1, "UTF-16", "UTF-8"),
+    "a star": ("auth:\n  api_keys:\n  - namespace: *\n", "", 3, 16, "starts with *", 'write "*"'),
+    "a star in braces": ("auth: {api_keys: [{namespace: *}]}", "", 1, 31, "starts with *", 'write "*"'),
+    "a star before CRLF": (b"worker:\r\n  queues: *\r\n", "", 2, 11, "starts with *", 'write "*"'),
+    "a star in a list": ("worker:\n  queues:\n  - *  # all\n", "", 3, 5, "starts with *", 'write "*"'),
+    **{
+        f"a value that starts with {first}": (f"raft:\n  secret: {first}abc\n", "", 2, 11, first, "quotes")
+        for first in "*@`%|>"
+    },
+    "a value that starts with !": ("raft:\n  secret: !abc\n", "", 2, 11, "tag", "quotes"),
+    "a lone dash": ("worker:\n  release: -\n", "", 2, 12, "starts with -", 'write "-"'),
+    "an IPv6 address": ("raft:\n  bind: [fe80::1]:7379\n", "", 2, 9, "starts with [", "quotes"),
+    "an IPv6 host": ("broker:\n  host: [fe80::1]\n", "broker.host", 2, 9, "found a list", "quotes"),
+    "an IPv6 loopback": ("raft:\n  bind: [::1]:7379\n", "", 2, 9, "starts with [", "quotes"),
     "a Latin-1 byte": (b"broker: {}\n# \xe9", "", 2, 1, "UTF-8", "UTF-8"),
 }
 
@@ -503,3 +519,13 @@ def test_any_text_gives_values_or_problems_and_nothing_else(text: str) -> None:
 def test_a_no_break_space_is_named_with_its_position(rest: str, tmp_path: Path) -> None:
     found = problems_of(f"broker:\n  port:\u00a07000\n{rest}", tmp_path)
     assert [(each.line, each.column) for each in found if "no-break space" in each.text] == [(2, 8)]
+
+
+def test_a_value_that_yaml_reads_as_an_anchor_is_reported(tmp_path: Path) -> None:
+    (tmp_path / "tq.yaml").write_text("worker:\n  api_key: &abc\n")
+
+    with logged() as log:
+        assert load_worker(str(tmp_path / "tq.yaml")).worker.api_key is None
+
+    (line,) = log.lines("empty_anchor")
+    assert "tq.yaml:2:12" in line["message"] and "quotes" in line["message"]

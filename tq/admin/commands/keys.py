@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import re
 import sys
 from typing import Annotated
@@ -13,6 +14,7 @@ from tq.admin.commands import Command
 from tq.admin.output.model import TextBlock
 from tq.admin.output.printer import Result, show
 from tq.admin.session import options_of, reject_watch, require_libraries
+from tq.credentials import BYTE_ORDER_MARK, damage_of, decode_key_file
 from tq.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE
 from tq.parsing import namespace_in
 
@@ -94,8 +96,11 @@ def hash_key(
 
 def _key(given: str | None) -> bytes:
     if given is None:
-        given = _prompt() if sys.stdin.isatty() else sys.stdin.readline(KEY_BYTES_MAX * 8).rstrip("\r\n")
-    content = given.encode(errors="surrogateescape")
+        given = _prompt() if sys.stdin.isatty() else _first_line(sys.stdin.buffer.readline(KEY_BYTES_MAX * 8))
+    given = given.removeprefix(BYTE_ORDER_MARK)
+    if damage := damage_of(given):
+        raise typer.BadParameter(f"the key {damage}")
+    content = given.encode()
     if not content:
         raise typer.BadParameter("the key is empty")
     if len(content) > KEY_BYTES_MAX:
@@ -107,6 +112,12 @@ def _key(given: str | None) -> bytes:
             "a key must be printable ASCII without spaces, because it is sent in a header"
         )
     return content
+
+
+def _first_line(content: bytes) -> str:
+    """In little-endian UTF-16, `readline` stops before the second byte of the line feed."""
+    is_cut = content.startswith(codecs.BOM_UTF16_LE) and len(content) % 2
+    return decode_key_file(content + b"\x00" if is_cut else content).rstrip(" \t\r\n")
 
 
 def _prompt() -> str:

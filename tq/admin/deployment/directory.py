@@ -23,6 +23,7 @@ from tq.admin.deployment.errors import InitFailed
 from tq.admin.deployment.files import EXECUTABLE, PRIVATE, PUBLIC, Writer, template
 from tq.admin.deployment.nodes import node_id_of, parse_hosts, parse_proxies
 from tq.config import BrokerConfig
+from tq.credentials import UTF_16_MARKS
 
 RAFT_SECRET = "raft"
 FOUNDERS = "founders"
@@ -146,7 +147,10 @@ def _hash_of(key: str) -> str:
 def _read_secret(path: Path) -> str:
     if not path.exists():
         raise InitFailed(f"{path} is missing; restore it. init never replaces a secret that may be in use")
-    secret = path.read_text(encoding="utf-8-sig", errors="replace").strip()
+    content = path.read_bytes()
+    if content.startswith(UTF_16_MARKS) or b"\x00" in content:
+        raise InitFailed(f"{path} looks like UTF-16 text; save it as UTF-8")
+    secret = content.decode("utf-8-sig", "replace").strip()
     if not _SECRET.fullmatch(secret):
         raise InitFailed(f"{path} must hold one line of 16 to 72 letters, digits or ._+/=- in UTF-8")
     if path.stat().st_mode & 0o077:

@@ -26,6 +26,7 @@ from typing import NamedTuple, TypeAlias
 import bcrypt
 
 from tq.broker.auth.permissions import BUSY_RETRY_MS, AuthCallback, Principal
+from tq.credentials import masked_repr
 from tq.errors import AuthenticationFailed, BrokerUnavailable, TqError
 from tq.telemetry.logs import get_logger
 
@@ -46,6 +47,9 @@ class KeyCheck(NamedTuple):
     token: bytes
     hashes: Sequence[bytes]
     on_done: Callable[[int], None]
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "token")
 
 
 class KeyCheckQueue:

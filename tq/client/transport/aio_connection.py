@@ -16,6 +16,7 @@ from tq.client.routing import Address, parse_address
 from tq.client.tls import explained, hung_up, unanswered
 from tq.client.transport.inflight import InflightRequests, TaskWatch
 from tq.client.transport.send_buffer import SendBufferProbe
+from tq.credentials import check_sendable
 from tq.errors import BrokerUnavailable, OutcomeUnknown, TqError
 from tq.messages import Done, Ping, Push, Reply, Request
 from tq.protocol.events import Welcomed
@@ -96,6 +97,7 @@ class ClientConnection(asyncio.Protocol):
         Raises BrokerUnavailable (unreachable or full), AuthenticationFailed (bad key or certificate),
         ProtocolError (not a tq broker), or the broker's rejection of the namespace.
         """
+        check_sendable(token)
         target = parse_address(address) if isinstance(address, str) else address
         connection = cls(target, keepalive_s=keepalive_s, on_push=on_push)
         is_connected, reach_s = False, min(reach_s, timeout_s)

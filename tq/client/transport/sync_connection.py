@@ -31,6 +31,7 @@ from tq.client.routing import Address, parse_address
 from tq.client.tls import explained, hung_up, unanswered
 from tq.client.transport.inflight import InflightRequests, TaskWatch
 from tq.client.transport.send_buffer import SendBufferProbe
+from tq.credentials import check_sendable
 from tq.errors import BrokerUnavailable, OutcomeUnknown, TqError
 from tq.messages import Ping, Push, Reply, Request
 from tq.protocol.events import Welcomed
@@ -148,6 +149,7 @@ class ClientConnection:
         Raises BrokerUnavailable (unreachable or full), AuthenticationFailed (bad key or certificate),
         ProtocolError (not a tq broker), or the broker's rejection of the namespace.
         """
+        check_sendable(token)
         target = parse_address(address) if isinstance(address, str) else address
         deadline = time.monotonic() + timeout_s
         connection = cls(target, dial(target, tls, min(reach_s, timeout_s)), keepalive_s)

@@ -89,4 +89,4 @@ def split_key(url: str) -> tuple[str, str]:
 
 def with_key(url: str, key: str | None) -> str:
     """Put an API key, or a mask for one, into a URL that has none."""
-    return url.replace("://", f"://:{quote(key, safe='*')}@", 1) if key else url
+    return url.replace("://", f"://:{quote(key, safe='*', errors='replace')}@", 1) if key else url

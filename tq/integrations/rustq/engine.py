@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from tq.integrations.rustq.handlers import Handlers
@@ -27,10 +27,10 @@ class EngineOptions:
     """The arguments of a Queue. If `storage` is None, `redis_url` selects the store."""
 
     name: str
-    redis_url: str
-    amqp_url: str
+    redis_url: str = field(repr=False)
+    amqp_url: str = field(repr=False)
     storage: JobStorage | None
-    api_key: str | None
+    api_key: str | None = field(repr=False)
     tls: ssl.SSLContext | None
     timeout_s: float
 

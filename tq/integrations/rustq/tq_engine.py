@@ -12,6 +12,7 @@ from tq.app.control import Fatal
 from tq.client.aio import AsyncClient
 from tq.client.info import TaskInfo
 from tq.client.task import Task
+from tq.credentials import optional_key
 from tq.errors import BadRequest, BrokerUnavailable, TaskNotFound, Unsupported
 from tq.integrations.rustq.backoff import BackoffStrategy
 from tq.integrations.rustq.engine import EngineOptions, NewJob, WorkerMetrics
@@ -64,7 +65,7 @@ class BrokerEngine:
             raise BadRequest("the two addresses name different brokers; one tq:// address is enough")
         self._queue = names_of(options.name).main
         self._address = options.redis_url or options.amqp_url
-        self._api_key = options.api_key
+        self._api_key = optional_key(options.api_key)
         self._tls = options.tls
         self._client = AsyncClient(
             self._address,

@@ -1,0 +1,90 @@
+"""Keeps API keys out of errors, logs and reprs, and explains keys that a file or a shell has damaged."""
+
+from __future__ import annotations
+
+import codecs
+import re
+from typing import Any, Self
+
+from tq.errors import AuthenticationFailed, BadRequest
+from tq.limits import TOKEN_CHARS_MAX
+
+MASK = "***"
+BYTE_ORDER_MARK = "\ufeff"
+UTF_16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+
+_UTF_16_STARTS = tuple(mark.decode(errors="surrogateescape") for mark in UTF_16_MARKS)
+"""The marks as they appear in an environment variable or an argument."""
+_CONTROL = re.compile("[\x00-\x1f\x7f-\x9f]")
+_NOT_UTF_8 = re.compile("[\ud800-\udfff]")
+_USER_INFO = re.compile(r"^(\s*[a-z][a-z0-9+]*://)?.*@", re.IGNORECASE | re.DOTALL)
+_KEY_WITHOUT_HOST = re.compile(r"://:(?!:|[0-9]{1,5}\Z).+", re.DOTALL)
+_QUERY = re.compile(r"\?.+", re.DOTALL)
+
+
+class ApiKey(str):
+    """A key whose repr is masked, so that no object that holds it can show it.
+
+    `source` names where it was given, for errors. A leading byte-order mark is dropped.
+    """
+
+    source: str
+
+    def __new__(cls, text: str, source: str = "api_key") -> Self:
+        """Raises BadRequest if `text` is not a string."""
+        if not isinstance(text, str):
+            raise BadRequest(f"{source} must be a string, not {type(text).__name__}")
+        key = super().__new__(cls, text.removeprefix(BYTE_ORDER_MARK))
+        key.source = text.source if isinstance(text, ApiKey) else source
+        return key
+
+    def __repr__(self) -> str:
+        return repr(MASK if self else "")
+
+
+def optional_key(text: str | None, source: str = "api_key") -> ApiKey | None:
+    return ApiKey(text, source) if text else None
+
+
+def check_sendable(key: str) -> None:
+    """Raise AuthenticationFailed, naming the key's source, if no broker would read a HELLO with this key."""
+    problem = damage_of(key)
+    if not problem and len(key) > TOKEN_CHARS_MAX:
+        problem = f"has {len(key)} characters; a key has at most {TOKEN_CHARS_MAX}"
+    if problem:
+        raise AuthenticationFailed(f"{key.source if isinstance(key, ApiKey) else 'the API key'} {problem}")
+
+
+def damage_of(secret: str) -> str:
+    """Name the invisible characters that make a secret unusable, without quoting it. Empty if it has none."""
+    if secret.startswith(_UTF_16_STARTS) or "\x00" in secret:
+        return "looks like UTF-16 text; save its file as UTF-8"
+    if secret.endswith(("\r", "\r\n")):
+        return "ends in a carriage return, as from a file with CRLF line ends; remove the line end"
+    if secret.endswith("\n"):
+        return "ends in a line feed; remove the line end"
+    if found := _CONTROL.search(secret):
+        return f"has the control character U+{ord(found[0]):04X}; remove it"
+    return "is not valid UTF-8; save its file as UTF-8" if _NOT_UTF_8.search(secret) else ""
+
+
+def decode_key_file(content: bytes) -> str:
+    """Decode UTF-8, or UTF-16 with a byte-order mark, as Windows programs write them."""
+    if content.startswith(UTF_16_MARKS):
+        return content.decode("utf-16", "replace")
+    return content.decode("utf-8-sig", "surrogateescape")
+
+
+def mask_address(address: str) -> str:
+    """Mask the parts of an address or URL that may hold a key: the user information and the query."""
+    if "@" in address:
+        address = _USER_INFO.sub(rf"\1{MASK}@", address)
+    elif "://:" in address:
+        address = _KEY_WITHOUT_HOST.sub(f"://:{MASK}", address)
+    return _QUERY.sub(f"?{MASK}", address) if "?" in address else address
+
+
+def masked_repr(settings: Any, secret: str = "api_key") -> str:
+    """The repr of a NamedTuple with one field masked, for those that may be built from a plain string."""
+    shown = settings._asdict() | ({secret: MASK} if getattr(settings, secret) else {})
+    return f"{type(settings).__name__}({', '.join(f'{name}={value!r}' for name, value in shown.items())})"
