@@ -17,7 +17,8 @@ BASE ?= $(shell git merge-base HEAD '@{upstream}' 2>/dev/null || echo HEAD)
 
 BIN := $(VENV)/bin
 SUBMAKE = $(MAKE) --no-print-directory
-PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
+# Compiling every installed module takes as long as installing it, and most are never imported.
+PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --constraint constraints.txt
 NPM_INSTALL := npm install --silent --no-audit --no-fund --no-package-lock
 DASHBOARD := tq/broker/api/dashboard
 BROWSER_TESTS := tests/system/broker/api/dashboard
@@ -29,8 +30,9 @@ debian = command -v $(1) >/dev/null \
   || { $(AS_ROOT) apt-get update -qq && $(AS_ROOT) apt-get install -y -qq --no-install-recommends $(2); } >/dev/null \
   || { echo "$(1) is required (Debian: apt install $(2))" >&2; exit 1; }
 
-# Without cached bytecode, every test process would rewrite the assertions of every test module again.
-PYTEST_SERIAL := PYTHONHASHSEED=0 PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest
+# Without cached bytecode, every process would compile its imports, and pytest would rewrite every assertion again.
+unexport PYTHONDONTWRITEBYTECODE
+PYTEST_SERIAL := PYTHONHASHSEED=0 $(BIN)/python -m pytest
 # A module runs in one process, so that its broker starts once.
 PYTEST := $(PYTEST_SERIAL) -n $(TESTERS) --dist loadfile --no-loadscope-reorder
 # tests/support/areas.py says which tests each of these runs.
@@ -105,7 +107,7 @@ test: setup  ## checks, unit and integration tests, and real brokers and workers
 	@echo "checks passed"
 	@$(MEASURED) $(PYTEST_AREA)
 
-test-cluster: bytecode tracers servers  ## replication, upgrades, full disks, the simulator and fault campaigns
+test-cluster: bytecode tracers servers  ## replication, upgrades, namespaces, full disks, the simulator and fault campaigns
 	@$(PYTEST_AREA)
 
 test-integrations: bytecode servers  ## Celery, Django, SQLAlchemy, StackDuck, rustq, proxies and the releases' own tests

@@ -27,7 +27,7 @@ class Area(NamedTuple):
 CORE = Area(
     "test",
     (
-        *("system/namespaces", "system/worker", "system/broker/api", "system/broker/machine"),
+        *("system/worker", "system/broker/api", "system/broker/machine"),
         # One test of each risk that the other areas cover in full.
         *("faults/crash", "faults/storage", "system/broker/replication/test_brokers.py"),
         *("system/e2e/test_readme.py", "system/e2e/test_tutorial.py"),
@@ -46,11 +46,12 @@ AREAS = (
         (
             *("faults/cluster", "faults/app", "system/broker/replication/test_upgrade.py"),
             *("system/broker/disk", "system/broker/replication", "faults/sim", "faults/workflows"),
+            *("system/broker/api/namespaces", "system/namespaces", "faults/storage/test_preallocation.py"),
             *("system/broker/test_memory_budget.py", "system/broker/test_resource_limits.py"),
             *("system/broker/rocksdb/test_syncing.py", "system/broker/storage/test_killed_start.py"),
         ),
         sources=(
-            *("tq/broker", "tq/protocol", "tq/messages", "tq/client/transport", "tq/app/steps"),
+            *("tq/broker", "tq/protocol", "tq/messages", "tq/client", "tq/app/steps", "tq/admin/roles.py"),
             *("tests/sim", "examples/document_pipeline", "benchmarks/workflows"),
         ),
     ),

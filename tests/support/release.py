@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import tarfile
 from collections.abc import Sequence
+from io import BytesIO
 from pathlib import Path
 from typing import NamedTuple
 
@@ -53,5 +55,12 @@ def extract_release(directory: Path, version: str, paths: Sequence[str] = ("tq",
     if archive.returncode:
         pytest.skip(f"needs commit {commit[:7]} in the git history: {archive.stderr.decode().strip()}")
     directory.mkdir(parents=True, exist_ok=True)
-    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=directory, check=True)
+    unpack(archive.stdout, directory)
     return Release(directory)
+
+
+def unpack(archive: bytes, directory: Path) -> None:
+    """Extract a tar archive, which may be compressed."""
+    with tarfile.open(fileobj=BytesIO(archive)) as files:
+        files.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+        files.extractall(directory)

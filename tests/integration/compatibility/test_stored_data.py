@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import subprocess
 from pathlib import Path
 
 import msgpack
@@ -19,7 +18,7 @@ from tests.integration.compatibility.broker import (
     serving,
 )
 from tests.integration.compatibility.travel import GUEST, Travel
-from tests.support.release import RELEASES, releases_since
+from tests.support.release import RELEASES, releases_since, unpack
 from tq import AsyncClient, Restarted, TaskFailed, messages, verbs
 from tq.admin.main import main as admin
 from tq.broker.storage.rocks import RocksStore
@@ -45,7 +44,7 @@ def release(request: pytest.FixtureRequest) -> str:
 @pytest.fixture
 def recorded(release: str, tmp_path: Path) -> Path:
     archive = surface.directory_of(release) / "directories.tar.xz"
-    subprocess.run(["tar", "-xmf", archive], cwd=tmp_path, check=True)
+    unpack(archive.read_bytes(), tmp_path)
     return tmp_path
 
 
