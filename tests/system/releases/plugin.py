@@ -14,7 +14,6 @@ import tq
 
 REPORT = "report.json"
 PRIVATE_NAMES = {
-    # 0.1.0
     "tq.broker.access:Access": None,
     "tq.broker.access:OpenAccess": None,
     "tq.broker.access:Permission": "tq.broker.auth.permissions:Permission",
@@ -26,7 +25,6 @@ PRIVATE_NAMES = {
     "tq.broker.keys:Key": None,
     "tq.broker.keys:KeyAccess": None,
     "tq.broker.observe:Observer": None,
-    # 0.1.0 and 0.2.0
     "tq.broker.admission:Admission": None,
     "tq.broker.admission:Limits": None,
 }

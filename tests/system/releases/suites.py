@@ -45,8 +45,9 @@ SUITES = {
     ),
     "0.2.0": Suite(
         "tests/integration",
-        "scenarios app testing client/test_methods.py client/test_update_task.py",
-        tests_min=307,
+        # Its scenarios and their drivers are the same as those of 0.3.0.
+        "app testing client/test_methods.py client/test_update_task.py",
+        tests_min=237,
         differences=(
             Difference(
                 "testing/test_tq_app.py::test_app_class_is_restored_after_the_test",
