@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from fastapi import APIRouter, Depends, FastAPI
+from fastapi import Depends, FastAPI
 from fastapi.exceptions import RequestValidationError
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, HTTPConnection, Request
@@ -112,8 +112,8 @@ def make_fastapi(
     docs = ApiDocs(app)
     for cls, handler in _exception_handlers(context.service, responder, docs).items():
         app.add_exception_handler(cls, handler)
-    versioned = APIRouter(prefix=API)
-    api = Router(versioned, dispatcher, context.bodies)
+    # FastAPI would analyse the routes of an included router a second time, during the first request.
+    api = Router(app.router, dispatcher, context.bodies, prefix=API)
     for path in ("/tasks/batch", "/tasks/purge"):
         api.reserve(path, "GET", "PATCH", "DELETE")
     add_admin_routes(api)
@@ -128,8 +128,7 @@ def make_fastapi(
     add_read_routes(api, pages, context.stopping)
     add_workflow_routes(api, context.parser, context.new_id)
     add_stream_routes(api, responder, context.stopping)
-    add_event_routes(versioned, dispatcher, responder, context.stopping, context.check_s)
-    app.include_router(versioned)
+    add_event_routes(api, responder, context.stopping, context.check_s)
     root = Router(app.router, dispatcher, context.bodies)
     add_health_routes(root, context.stopping, context.render_metrics)
     docs.add_pages()

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 from typing import Annotated, Any, TypeAlias, Unpack
 
-from fastapi import APIRouter, Query
+from fastapi import APIRouter, Query, WebSocket
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
@@ -43,8 +43,11 @@ class Router:
     A function's name is the operation id, which generated clients use, and its docstring the description.
     """
 
-    def __init__(self, router: APIRouter, dispatcher: RestDispatcher, bodies: BodyReader) -> None:
+    def __init__(
+        self, router: APIRouter, dispatcher: RestDispatcher, bodies: BodyReader, *, prefix: str = ""
+    ) -> None:
         self._router = router
+        self._prefix = prefix
         self.dispatcher = dispatcher
         self.bodies = bodies
 
@@ -96,14 +99,24 @@ class Router:
             operation_id = name or handler.__name__
             summary = operation_id.replace("_", " ").capitalize()
             self._router.add_api_route(
-                path, handler, methods=[method], operation_id=operation_id, summary=summary, **spec
+                self._prefix + path,
+                handler,
+                methods=[method],
+                operation_id=operation_id,
+                summary=summary,
+                **spec,
             )
 
         return add
 
+    def websocket(self, path: str) -> Callable[[Callable[[WebSocket], Awaitable[None]]], object]:
+        return self._router.websocket(self._prefix + path)
+
     def reserve(self, path: str, *methods: str) -> None:
         """Respond 405 to these methods, so that a later route does not match the path as a name or id."""
-        self._router.add_api_route(path, _refuse_method, methods=list(methods), include_in_schema=False)
+        self._router.add_api_route(
+            self._prefix + path, _refuse_method, methods=list(methods), include_in_schema=False
+        )
 
 
 def _endpoint_signature(annotations: dict[str, Any]) -> inspect.Signature:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from starlette.routing import BaseRoute
 
 from tests.integration.broker.api.rest.serving import JSON, ScriptedServer, scripted
 from tests.integration.broker.api.rest.test_rest_reads import VIEW
@@ -83,19 +82,12 @@ async def test_every_route_declares_its_request_type_and_permission() -> None:
 
 
 async def test_openapi_lists_every_route_except_the_docs() -> None:
-    def paths_of(routes: list[BaseRoute]) -> set[str]:
-        found: set[str] = set()
-        for route in routes:
-            inner = getattr(route, "original_router", None)
-            found |= paths_of(inner.routes) if inner is not None else {getattr(route, "path", "")}
-        return found
-
     async with scripted() as server:
         document = (await server.http.get("/openapi.json")).json()
         app = server.server.config.loaded_app._app
         hidden = {
             path.replace(":path", "")
-            for path in paths_of(app.routes)
+            for path in {route.path for route in app.routes}
             if not any(known.endswith(path.replace(":path", "")) for known in document["paths"])
         }
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import posixpath
 import re
 from collections.abc import Iterator, Mapping
+from functools import cache
 from hashlib import blake2b
 from importlib.resources import files
 from importlib.resources.abc import Traversable
@@ -156,8 +157,9 @@ class DashboardFiles:
         return "." not in path and "text/html" in headers.get("accept", "")
 
 
+@cache
 def load_dashboard() -> DashboardFiles:
-    """Load the installed files. Raises OSError if they are missing."""
+    """Load the installed files, once per process. Raises OSError if they are missing."""
     root = files("tq.broker.api").joinpath("dashboard")
     return DashboardFiles(dict(_walk(root, "", DEPTH_MAX)))
 

@@ -13,7 +13,6 @@ from base64 import urlsafe_b64decode
 from typing import Annotated, Any, Literal
 from weakref import WeakKeyDictionary
 
-from fastapi import APIRouter
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
@@ -23,6 +22,7 @@ from tq.broker.api.rest.errors import ErrorResponder, validation_error
 from tq.broker.api.rest.models.requests import Status
 from tq.broker.api.rest.models.types import Name, TaskIdText
 from tq.broker.api.rest.origins import check_origin
+from tq.broker.api.rest.router import Router
 from tq.broker.api.stream_peer import StreamPeer
 from tq.broker.events import BrokerEvent, EventBus, Subscription
 from tq.broker.service import Caller
@@ -199,13 +199,10 @@ class EventStream:
 
 
 def add_event_routes(
-    router: APIRouter,
-    dispatcher: RestDispatcher,
-    responder: ErrorResponder,
-    stopping: asyncio.Event,
-    check_s: float,
+    router: Router, responder: ErrorResponder, stopping: asyncio.Event, check_s: float
 ) -> None:
     """Streams check for a revoked key every `check_s` seconds."""
+    dispatcher = router.dispatcher
     # Sequence numbers, which key the cache, repeat between namespaces.
     encoders: WeakKeyDictionary[EventBus, EventEncoder] = WeakKeyDictionary()
 
