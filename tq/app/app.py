@@ -475,7 +475,7 @@ class App(AppConnection):
     def submit_many(self, calls: Iterable[Prepared[R]]) -> list[Handle[R]]:
         """Submit calls built with `.prepare(...)`, in order and in as few requests as possible.
 
-        Up to 10,000 calls are atomic. For larger batches, an error reports how many were accepted. Raises the
+        Up to 10,000 calls are atomic. For more, an error reports how many were accepted. Raises the
         same errors as `send`.
         """
         prepared = list(calls)

@@ -158,7 +158,7 @@ class Sender(Generic[P, R]):
     @overload
     def send_many(self: _TakesAll[R, *Ts], calls: Iterable[tuple[*Ts]]) -> list[Handle[R]]: ...
     def send_many(self, calls: Iterable[tuple[Any, ...]]) -> list[Handle[R]]:
-        """Submit one task per tuple of positional arguments, as one batch.
+        """Submit one task per tuple of positional arguments, in one bulk submit.
 
         For keyword arguments or several functions, use `app.submit_many([f.prepare(...), ...])`.
         """

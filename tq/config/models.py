@@ -284,7 +284,7 @@ class ApiKeySection:
     rate_limit_per_second: float | None = setting(
         100.0,
         _RATE,
-        "Requests per second, with a one-second burst. Each task in a batch counts.",
+        "Requests per second, with a one-second burst. Each task of a bulk submit counts.",
     )
     namespace: str | None = setting(
         None,
