@@ -72,6 +72,13 @@ def _restore_gc_threshold():
     gc.set_threshold(*threshold)
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _collect_garbage():
+    """Fail the module that leaked a socket or a file, not whichever test runs during the next collection."""
+    yield
+    gc.collect()
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_sessionfinish():
     # Python 3.11's parser fails if unfinished coroutines are collected while schemathesis imports here.

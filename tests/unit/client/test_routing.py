@@ -81,7 +81,7 @@ def test_address_list_is_read_in_order(text: str | list[str], expected: list[tup
         ("[::1]x", "[address]:port"),
         ("[]:5", "no host"),
         ("redis://a:1", "redis://a:1"),
-        ("user@a:1", "user@a:1"),
+        ("user@a:1", "***@a:1"),
         ("a b:1", "a b:1"),
         (["a"] * (ADDRESSES_MAX + 1), str(ADDRESSES_MAX)),
     ],

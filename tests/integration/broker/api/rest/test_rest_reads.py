@@ -8,10 +8,13 @@ from pathlib import Path
 import pytest
 
 from tests.integration.broker.api.rest.serving import TASKS, request_bytes, running, scripted
+from tests.support.waiting import async_wait_until
 from tq.ids import new_id, to_text
 from tq.messages import GetHealth, GetTask, Health, TaskEnded, Watch, Watching
 from tq.task import PENDING, TaskView
 
+HALF_THE_WAIT_S = 30
+"""REST waits 60 s at most, which the usual deadline would outlast."""
 VIEW = TaskView(bytes(16), "t", "default", PENDING, "", 150, 1, 1, 0, 1_000, 3, 0, "")
 
 
@@ -123,7 +126,9 @@ async def test_wrong_parameter_is_named(query: str, name: str) -> None:
 async def test_a_wait_ends_with_the_task(tmp_path: Path, level: str) -> None:
     async with running(tmp_path) as broker:
         task_id = await broker.submit()
-        waiting = asyncio.ensure_future(broker.http.get(f"{TASKS}/{task_id}?wait=300&consistency={level}"))
+        waiting = asyncio.ensure_future(
+            broker.http.get(f"{TASKS}/{task_id}?wait=60&consistency={level}", timeout=HALF_THE_WAIT_S)
+        )
         await broker.work()
         shown = (await waiting).json()
 
@@ -132,7 +137,7 @@ async def test_a_wait_ends_with_the_task(tmp_path: Path, level: str) -> None:
 
 async def test_a_wait_for_an_unknown_task_ends_at_once(tmp_path: Path) -> None:
     async with running(tmp_path) as broker:
-        answer = await broker.http.get(f"{TASKS}/{to_text(new_id())}?wait=300")
+        answer = await broker.http.get(f"{TASKS}/{to_text(new_id())}?wait=60", timeout=HALF_THE_WAIT_S)
 
     assert (answer.status_code, answer.json()["code"]) == (404, "TASK_NOT_FOUND")
 
@@ -150,7 +155,9 @@ async def test_timed_out_wait_returns_the_current_task() -> None:
 async def test_a_wait_is_woken_by_the_push_and_asks_only_then() -> None:
     async with scripted() as server:
         server.backend.replies[GetTask] = VIEW
-        waiting = asyncio.ensure_future(server.http.get(f"{TASKS}/{to_text(new_id())}?wait=300"))
+        waiting = asyncio.ensure_future(
+            server.http.get(f"{TASKS}/{to_text(new_id())}?wait=60", timeout=HALF_THE_WAIT_S)
+        )
         await server.until(lambda: server.backend.peers)
         assert [type(verb) for verb in server.backend.seen] == [Watch]
 
@@ -164,25 +171,29 @@ async def test_a_task_that_ended_before_the_wait_is_shown_at_once() -> None:
     async with scripted() as server:
         server.backend.replies |= {GetTask: VIEW, Watch: Watching(ended=(VIEW,))}
 
-        assert (await server.http.get(f"{TASKS}/{to_text(new_id())}?wait=300")).status_code == 200
+        assert (
+            await server.http.get(f"{TASKS}/{to_text(new_id())}?wait=60", timeout=HALF_THE_WAIT_S)
+        ).status_code == 200
 
 
 async def test_a_client_that_hangs_up_while_it_waits_leaves_nothing_behind() -> None:
     async with scripted() as server:
         _, writer = await server.dial()
-        writer.write(request_bytes("GET", f"{TASKS}/{to_text(new_id())}?wait=300"))
+        writer.write(request_bytes("GET", f"{TASKS}/{to_text(new_id())}?wait=60"))
         await server.until(lambda: server.backend.peers)
 
         writer.close()
 
-        await server.until(lambda: server.backend.gone == server.backend.peers)
+        await async_wait_until(lambda: server.backend.gone == server.backend.peers, HALF_THE_WAIT_S)
         await server.until(lambda: not server.server.state.tasks)
         assert not server.counters.rejections, "nobody was refused"
 
 
 async def test_shutdown_ends_long_polls() -> None:
     async with scripted() as server:
-        waiting = asyncio.ensure_future(server.http.get(f"{TASKS}/{to_text(new_id())}?wait=300"))
+        waiting = asyncio.ensure_future(
+            server.http.get(f"{TASKS}/{to_text(new_id())}?wait=60", timeout=HALF_THE_WAIT_S)
+        )
         await server.until(lambda: server.backend.peers)
 
         server.server.stop_accepting()

@@ -276,8 +276,8 @@ def test_stackduck_jobs_and_leases_stay_in_their_namespace(cluster, own):
 
 def test_deletion_ends_streams_and_waits(cluster, own):
     waits = [
-        (cluster.rest, Http("GET", f"/tasks/{TASK}?wait=300")),
-        (cluster.rest, Http("GET", f"/tasks/{TASK}?wait=300&consistency=local")),
+        (cluster.rest, Http("GET", f"/tasks/{TASK}?wait=60")),
+        (cluster.rest, Http("GET", f"/tasks/{TASK}?wait=60&consistency=local")),
         (cluster.grpc, Rpc("GetTaskStatus", pb.GetTaskStatusRequest(task_id=TASK, wait_seconds=120))),
     ]
     with ExitStack() as stack:

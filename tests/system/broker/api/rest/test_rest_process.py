@@ -68,7 +68,7 @@ def test_shutdown_ends_long_polls_and_exits_cleanly(tmp_path: Path) -> None:
     with start_broker(tmp_path) as broker, ThreadPoolExecutor() as pool:
         rest = f"http://{addresses(broker)['rest']}"
         task_id = httpx.post(f"{rest}{TASKS}", json={"task_type": "t"}).json()["task_id"]
-        waiting = pool.submit(httpx.get, f"{rest}{TASKS}/{task_id}?wait=300", timeout=DEADLINE_S)
+        waiting = pool.submit(httpx.get, f"{rest}{TASKS}/{task_id}?wait=60", timeout=DEADLINE_S)
         _until_asked(rest)
 
         broker.terminate()
