@@ -76,21 +76,23 @@ class Proposer:
         size, self._largest_output = self._largest_output, 0
         return size
 
-    def _check_command(self, command: Command) -> Unsupported | None:
+    def _check_command(self, command: Command) -> TqError | None:
         if error := self.check_version(*COMMANDS[type(command)][1:]):
             return error
         gate = find_gated_field(command, self._version())
         return None if gate is None else self.check_version(*gate)
 
-    def check_version(self, required: int, feature: str) -> Unsupported | None:
-        """Return the error that keeps a feature out of the log while an older member could fail on it."""
+    def check_version(self, required: int, feature: str) -> TqError | None:
+        """Return the error that keeps a feature out of the log while an older member could fail on it.
+
+        If no member holds the version back, as in a new cluster's first second, clients retry the error.
+        """
         if self._version() >= required:
             return None
-        causes = "; ".join(self._version_obstacles(required)) or "it is about to rise, so try again"
-        return Unsupported(
-            f"{feature} needs cluster version {required}, but the current version is {self._version()}:"
-            f" {causes}"
-        )
+        text = f"{feature} needs cluster version {required}, but the current version is {self._version()}"
+        if obstacles := self._version_obstacles(required):
+            return Unsupported(f"{text}: {'; '.join(obstacles)}")
+        return BrokerUnavailable(f"{text}: it is about to rise, so try again")
 
 
 def _stopping_error() -> BrokerUnavailable:

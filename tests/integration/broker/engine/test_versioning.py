@@ -11,7 +11,7 @@ from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.broker.tables import Table
-from tq.errors import BadRequest, Unsupported
+from tq.errors import BadRequest, BrokerUnavailable, Unsupported
 from tq.messages import Cancel, Done, GetHealth, GetTask, ListSchedules, UpdateTask
 from tq.protocol.operations import OPERATIONS
 from tq.task import CANCELLED, PENDING
@@ -79,6 +79,19 @@ async def test_member_raises_the_version_only_when_asked() -> None:
         engine.backend.versions.raise_to(2)
         await engine.submit(spec())
         assert engine.backend.versions.current == 2
+
+
+async def test_a_request_is_retriable_while_the_version_is_about_to_rise() -> None:
+    async with running_engine(cluster=MEMBER) as engine:
+        (task_id,) = await engine.submit(spec())
+        with pytest.raises(BrokerUnavailable, match="about to rise"):
+            await engine.call(UpdateTask(task_id, 7))
+
+        engine.backend.versions.raise_to(2)
+        await engine.submit(spec())
+
+        await engine.call(UpdateTask(task_id, 7))
+        assert (await engine.call(GetTask(task_id))).priority == 7
 
 
 @pytest.mark.parametrize("keeps_store", [True, False])
