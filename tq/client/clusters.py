@@ -13,7 +13,7 @@ from itertools import combinations
 from typing import cast
 
 from tq.client.transport.sync_connection import ClientConnection
-from tq.errors import TqError
+from tq.errors import BrokerUnavailable, TqError
 from tq.messages import Cluster, GetCluster
 from tq.parsing import Address
 
@@ -22,9 +22,9 @@ PROBE_SECONDS = 1.0
 
 
 def mixed_clusters_warning(addresses: Sequence[Address], api_key: str, tls: ssl.SSLContext | None) -> str:
-    """Describe the first two addresses that are different clusters, or return an empty string."""
+    """Say why requests may not reach the cluster of the first address, or return an empty string."""
     with ThreadPoolExecutor(len(addresses)) as pool:
-        found = pool.map(partial(_nodes_at, api_key=api_key, tls=tls), addresses)
+        found = list(pool.map(partial(_nodes_at, api_key=api_key, tls=tls), addresses))
     known = [(address, nodes) for address, nodes in zip(addresses, found, strict=True) if nodes]
     for (first, first_nodes), (second, second_nodes) in combinations(known, 2):
         if first_nodes.isdisjoint(second_nodes):
@@ -32,11 +32,16 @@ def mixed_clusters_warning(addresses: Sequence[Address], api_key: str, tls: ssl.
                 f"--broker-addr names different clusters: {first} is tried first, and {second} is used if"
                 " that fails. A repeated flag adds addresses; to replace them, pass it only once"
             )
+    if found[0] is None and known:
+        return (
+            f"{addresses[0]}, from the last --broker-addr, does not answer, so {known[0][0]} may be used"
+            " instead. A repeated flag adds addresses; to replace them, pass it only once"
+        )
     return ""
 
 
-def _nodes_at(address: Address, api_key: str, tls: ssl.SSLContext | None) -> set[tuple[object, ...]]:
-    """Identify the members of the broker's cluster. Empty if it is unreachable or refuses the request."""
+def _nodes_at(address: Address, api_key: str, tls: ssl.SSLContext | None) -> set[tuple[object, ...]] | None:
+    """Identify the members of the broker's cluster. None if it is unreachable, and empty if it refuses."""
     try:
         connection = ClientConnection.open(address, token=api_key, tls=tls, timeout_s=PROBE_SECONDS)
         with closing(connection):
@@ -45,5 +50,7 @@ def _nodes_at(address: Address, api_key: str, tls: ssl.SSLContext | None) -> set
             return {(member.node_id, member.address) for member in members}
         # A single broker has no peer address, and usually the default node id.
         return {entry[4][:2] for entry in socket.getaddrinfo(*address, type=socket.SOCK_STREAM)}
-    except (TqError, OSError):
+    except (BrokerUnavailable, OSError):
+        return None
+    except TqError:
         return set()

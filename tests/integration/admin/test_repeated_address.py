@@ -47,8 +47,8 @@ def test_the_last_flag_gets_the_task_and_another_cluster_is_reported(brokers):
     assert (task_count(alias), task_count(override)) == (0, 1)
 
 
-def test_an_earlier_flag_is_used_if_the_last_is_unreachable(brokers):
-    assert WARNING not in submit(brokers[0], UNREACHABLE_ADDRESS)
+def test_an_earlier_flag_is_used_with_a_warning_if_the_last_is_unreachable(brokers):
+    assert f"does not answer, so {brokers[0]} may be used" in submit(brokers[0], UNREACHABLE_ADDRESS)
     assert task_count(brokers[0]) == 1
 
 
