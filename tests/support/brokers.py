@@ -16,6 +16,8 @@ GRACE_S = 120
 SHORT_GRACE_S = 5
 """The broker's default, for tests that wait for the grace period to end."""
 ELECTION_MS = 5_000
+SHORT_ELECTION_MS = 2_000
+"""For tests that wait until a node gives up on finding a leader, which takes several election timeouts."""
 
 
 def start_broker(directory, *arguments, grace_s=GRACE_S, settings=None, **options):

@@ -14,7 +14,7 @@ from examples.document_pipeline.database import Base, outbox
 from examples.document_pipeline.fake_vendor import FakeVendor
 from lab.ports import ReservedPort
 from lab.processes import Process, program, start_worker
-from tests.faults.app.cluster import NODES, Access, Cluster
+from tests.faults.app.cluster import Access, Cluster
 from tests.faults.app.releases import AUDITS, write_release
 from tests.support.paths import ROOT
 
@@ -104,7 +104,7 @@ class Deployment:
 
     def find_exits(self) -> list[str]:
         """Describe the programs that have ended by themselves."""
-        programs = (self.web, *self.workers, *map(self.cluster.brokers.process, NODES))
+        programs = (self.web, *self.workers, *self.cluster.brokers.processes.values())
         return [
             f"{each.log_path} ends with an exit:\n{each.log_tail()}"
             for each in programs

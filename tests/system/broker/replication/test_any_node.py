@@ -14,7 +14,7 @@ import pytest
 
 from lab.cluster import Brokers
 from lab.processes import start_worker, wait_until
-from tests.support.brokers import start_cluster
+from tests.support.brokers import SHORT_ELECTION_MS, start_cluster
 from tests.support.waiting import DEADLINE_S
 from tq.ids import new_id, to_text
 from tq.proto import stackduck_pb2 as sd
@@ -206,9 +206,16 @@ def test_local_wait_finds_a_task_that_is_still_on_its_way_to_the_follower(broker
         assert TaskQueueStub(channel).GetTaskStatus(asked).status == pb.TASK_STATUS_PENDING
 
 
+@pytest.fixture
+def impatient_brokers(tmp_path: Path) -> Iterator[Brokers]:
+    with ExitStack() as stack:
+        yield start_cluster(tmp_path, stack, grpc=True, election_ms=SHORT_ELECTION_MS)
+
+
 def test_node_that_hears_no_leader_says_that_it_is_degraded_and_still_shows_what_it_has(
-    brokers: Brokers,
+    impatient_brokers: Brokers,
 ) -> None:
+    brokers = impatient_brokers
     leader, (first, second) = brokers.wait_for_leader(), brokers.followers()
     _, made = brokers.ask(leader, "POST", "/tasks", {**TASK, "queue": "alone"})
     path = f"/tasks/{made['task_id']}?consistency=local"
@@ -240,5 +247,3 @@ def test_node_that_hears_no_leader_says_that_it_is_degraded_and_still_shows_what
     status, refused = brokers.ask(second, "POST", "/tasks", TASK)
     assert (status, refused["code"], refused["outcome"]) == (503, "BROKER_UNAVAILABLE", "unavailable")
     assert brokers.members(second)[leader]["role"] == "unreachable"
-    brokers.restart(leader)
-    brokers.restart(first)

@@ -11,7 +11,7 @@ import pytest
 from lab.cluster import Brokers
 from lab.processes import ProcessFailed, wait_until
 from tests.support.admin import Admin
-from tests.support.brokers import start_cluster
+from tests.support.brokers import SHORT_ELECTION_MS, start_cluster
 from tests.support.waiting import DEADLINE_S
 from tq import Client
 
@@ -38,7 +38,7 @@ def test_wiped_majority_forms_no_cluster_and_is_restored_from_the_survivor(
     tmp_path: Path,
 ) -> None:
     with ExitStack() as stack:
-        brokers = start_cluster(tmp_path, stack)
+        brokers = start_cluster(tmp_path, stack, election_ms=SHORT_ELECTION_MS)
         with Client(brokers.addresses) as client:
             task_id = client.submit_task("echo", b"kept")
         keeper, *wiped = brokers.processes
@@ -114,7 +114,7 @@ def test_node_whose_record_of_its_peers_is_corrupt_takes_them_from_the_log(tmp_p
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_without_a_majority_it_is_said_who_is_missing(tmp_path: Path, role: str) -> None:
     with ExitStack() as stack:
-        brokers = start_cluster(tmp_path, stack)
+        brokers = start_cluster(tmp_path, stack, election_ms=SHORT_ELECTION_MS)
         left = brokers.wait_for_leader() if role == "leader" else brokers.followers()[0]
         gone = [name for name in brokers.processes if name != left]
         for name in gone:
