@@ -50,6 +50,7 @@ EXHAUSTIVE := tq/broker/machine/*,tq/protocol/*,tq/retry.py
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@echo; echo "Words in capitals are variables, with their defaults in parentheses: make crash KILLS=10"
 
 # Installation
 
@@ -113,7 +114,7 @@ test-cluster: bytecode tracers servers  ## replication, upgrades, namespaces, fu
 test-integrations: bytecode servers  ## Celery, Django, SQLAlchemy, StackDuck, rustq, proxies and the releases' own tests
 	@$(MEASURED) $(PYTEST_AREA)
 
-test-web: bytecode dashboard node chromium servers  ## the dashboard in Chromium, the REST fuzzer and the Node example
+test-web: bytecode dashboard node chromium servers  ## the dashboard in Chromium, the REST fuzzer and the gRPC example workers
 	@$(PYTEST_AREA)
 
 test-guides: bytecode chromium servers  ## installation, the production guide, deployments, examples and the demo
