@@ -31,6 +31,8 @@ settings.load_profile("tq")
 for name in [name for name in os.environ if name.startswith("TQ_")]:
     del os.environ[name]
 
+os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # as in the broker; its threads write past pytest's capture
+
 # A shell's background jobs ignore SIGINT, and their children inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 

@@ -41,6 +41,7 @@ from tq.broker.auth import api_keys
 from tq.config import ConfigProblems, load_broker, load_worker
 from tq.integrations import rustq
 from tq.integrations.broker_url import parse_broker_url
+from tq.integrations.celery import endpoint
 from tq.integrations.outbox.namespaces import Selection
 from tq.parsing import parse_address
 from tq.proto import taskqueue_pb2 as pb
@@ -168,12 +169,14 @@ def rustq_queue(address, key=None):
 
 
 def celery(url, **settings):
+    endpoint._resolve.cache_clear()  # it may have the client that an earlier test closed
     with Celery(broker=url, backend=url, set_as_current=False) as found:
         found.conf.update(settings)
         yield from outcome_of(each.backend.as_uri() for each in [found])
         with found.connection_for_write() as connection:
             yield connection, connection.as_uri(), connection.transport.endpoint
-            yield connection.connect()
+            with closing(connection.transport.endpoint.client):
+                yield connection.connect()
 
 
 DJANGO = """

@@ -133,10 +133,11 @@ def test_callback_may_call_the_client_and_may_raise(client, key):
     seen = queue.SimpleQueue()
 
     def on_change(change):
-        seen.put(change.key)
         watch.add(key + "/next")
         client.kv.put(key + "/next", b"", seal=True)
-        raise RuntimeError
+        seen.put(change.key)
+        if change.key == key:
+            raise RuntimeError
 
     watch = client.kv.watch(key, on_change)
     client.kv.put(key, b"")
