@@ -12,7 +12,8 @@ from tq.bounds import Since
 from tq.errors import Unsupported
 from tq.messages import GetHealth, Health, Submit, UpdateTask
 from tq.protocol.connection import Connection, Role
-from tq.protocol.events import RequestReceived
+from tq.protocol.encoder import Encoder
+from tq.protocol.events import Failed, RequestReceived, Welcomed
 from tq.protocol.operations import OPERATIONS
 from tq.protocol.versions import check_supported
 
@@ -46,6 +47,17 @@ def test_new_request_is_not_sent_to_an_old_broker(old: Pair) -> None:
         old.peer.send_request(UpdateTask(A, 200))
 
     assert (old.peer.data_to_send(), old.peer.awaited_request_ids, old.peer.is_open) == (b"", [], True)
+
+
+def test_broker_that_ignores_the_namespace_is_not_used() -> None:
+    peer = Connection(Role.PEER)
+    peer.start_hello("client", namespace="billing")
+
+    (event,) = peer.receive(Encoder().welcome(Welcomed(2, "node1")))
+
+    assert isinstance(event, Failed) and isinstance(event.error, Unsupported)
+    assert "did not select the namespace 'billing'" in str(event.error)
+    assert not peer.is_open
 
 
 def test_old_requests_are_sent_to_an_old_broker(old: Pair) -> None:
