@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-PROTOCOL_VERSION = 3
+PROTOCOL_VERSION = 4
 """Highest version this side speaks. Raise it in each release that adds a request or a request field."""
 
 HELLO_ROLES = ("client", "worker")
@@ -97,6 +97,10 @@ STEPS_MAX = 10_000
 """Steps, sleeps, calls and waits per task."""
 SIGNALS_MAX = 10_000
 """Signals per task."""
+SELECT_SIGNALS_MAX = 100
+"""Signal names that one wait accepts."""
+WAITS_MAX = 100
+"""Steps that can wake a task at one time. It asks for any others again when it resumes."""
 STEP_BYTES_MAX = 1024 * 1024
 """Size of a step's result or a signal's value."""
 STEP_ERROR_CHARS_MAX = 1_000

@@ -10,7 +10,7 @@ from tq.errors import Unsupported
 
 BASE_VERSION = 1
 """The version of tq 0.1.0, and of any log that has not raised it."""
-SUPPORTED_VERSION = 3
+SUPPORTED_VERSION = 4
 """The highest version that this release can apply."""
 
 # ---------------------------------------------------------------- version 2 (tq 0.2.0)
@@ -88,6 +88,8 @@ STOPPING_LEASE_VERSION = 3
 """A forced cancellation did not hold back compensations until the revoked lease was settled."""
 WIND_DOWN_VERSION = 3
 """Neither a parent nor a deletion waited for an ended owner's members to stop and be compensated."""
+
+# ---------------------------------------------------------------- version 4 (tq 0.4.0)
 
 
 def require_supported(version: int) -> None:

@@ -8,9 +8,9 @@ from tq.broker.machine.workflows.members import cancel_member
 from tq.broker.machine.workflows.resume import revive_member
 from tq.broker.machine.workflows.rows import Durable, StepRecord
 from tq.broker.machine.workflows.steps import step_view
-from tq.broker.machine.workflows.waits import WAITS_MAX
 from tq.errors import TqError
 from tq.ids import to_text
+from tq.limits import WAITS_MAX
 from tq.messages import Step
 from tq.messages.workflows import CALL, DONE, FAILED, TIMED_OUT, WAITING
 from tq.task import COMPLETED

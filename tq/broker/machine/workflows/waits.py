@@ -6,11 +6,9 @@ from tq.broker.machine.journal import note_suspension
 from tq.broker.machine.records import Lease, LiveTask
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.rows import Durable
+from tq.limits import WAITS_MAX
 from tq.messages.workflows import CALL, SLEEP
 from tq.task import BLOCKED, SCHEDULED
-
-WAITS_MAX = 100
-"""Steps that can wake a task at one time. It asks for any others again when it resumes."""
 
 
 def open_wait(owner: Durable, token: int, number: int) -> None:
