@@ -115,6 +115,14 @@ class TaskContext:
         return self._delivery.attempt
 
     @property
+    def restarts(self) -> int:
+        """How often the task was retried with `restart=True`. Other retries and waits do not change it.
+
+        With `task_id` it makes an idempotency key that is new whenever the task starts over.
+        """
+        return self._delivery.restarts
+
+    @property
     def max_retries(self) -> int:
         return self._delivery.max_retries
 
@@ -176,7 +184,10 @@ class TaskContext:
             raise Stopped(self._stop_reason)
 
     def progress(self, fraction: float, text: str = "") -> None:
-        """Report progress from 0.0 to 1.0. Callers see the latest report within a second."""
+        """Report progress from 0.0 to 1.0. Callers see the latest report within a second.
+
+        It stays visible through waits and failures, until the task reports again, completes or is restarted.
+        """
         permille = min(1000, max(0, round(fraction * 1000)))
         # Replace lone surrogates now; they would make the heartbeat impossible to encode.
         sendable = text[:PROGRESS_CHARS_MAX].encode("utf-8", "replace").decode()

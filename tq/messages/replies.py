@@ -294,6 +294,7 @@ class Delivery(NamedTuple):
     is_blocking: a limit admits no further task until this one or another ends, so waiting for more is futile.
     is_isolated: it may have killed a worker. The session gets no other task for a moment or, if this is its
     last attempt, until it ends.
+    restarts: how often it was retried with `Retry.restart`, itself or through its chain or group.
     """
 
     task_id: Uuid
@@ -314,6 +315,7 @@ class Delivery(NamedTuple):
     expires_in_ms: Annotated[int, Since(3)] = 0
     is_blocking: Annotated[bool, Since(3)] = False
     is_isolated: Annotated[bool, Since(3)] = False
+    restarts: Annotated[int, Since(4)] = 0
 
 
 class Claimed(NamedTuple):
