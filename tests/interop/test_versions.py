@@ -28,7 +28,7 @@ APPLICATION_TESTS = (
     *(f"tests/unit/app/test_{name}.py" for name in ("app", "values", "json_arguments", "cron")),
     *(f"tests/integration/app/test_{name}.py" for name in ("functions", "step_timeouts", "step_failures")),
     *(f"tests/integration/worker/test_{name}.py" for name in ("session", "results", "metrics")),
-    "tests/unit/worker/test_awaits.py",
+    "tests/unit/app/test_asyncio_internals.py",
     "tests/integration/client/test_methods.py",
     "tests/integration/testing/test_tq_app.py",
     "tests/system/test_sdk.py",

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import platform
 import random
 import socket
 from collections.abc import Mapping
@@ -21,6 +22,7 @@ import psutil
 
 from tq import ids
 from tq.app.app import App
+from tq.app.asyncio_internals import self_check
 from tq.app.definition import ExecutorKind, Registry
 from tq.clock import Clock, SystemClock
 from tq.errors import BadRequest, Outcome, TqError
@@ -420,6 +422,8 @@ class Worker:
         return SessionGroup(members), sharing
 
     async def _open(self) -> None:
+        for problem in await self_check():
+            log.warning("asyncio_unsupported", f"on Python {platform.python_version()}, {problem}")
         if isinstance(self._app, FrameworkApp):
             pool = cast("ProcessExecutor | None", self._executors.get("process"))
             self._app.attach(

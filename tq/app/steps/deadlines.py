@@ -1,7 +1,8 @@
-"""Converts the argument of a wait, which is a duration or a time, to a timeout."""
+"""Converts the argument of a wait, which is a duration or a time, to a timeout, and times steps."""
 
 from __future__ import annotations
 
+import time
 from datetime import UTC, datetime, timedelta
 from typing import TypeAlias
 
@@ -45,3 +46,8 @@ def describe(deadline: Deadline) -> str:
     if deadline is None:  # it had one when it was saved
         return "in time"
     return f"within {deadline} s" if isinstance(deadline, int | float) else f"within {deadline}"
+
+
+def elapsed_ms(began_s: float) -> int:
+    """Return the time since a reading of the monotonic clock. It is at least 1, since 0 means unknown."""
+    return min(max(1, round((time.monotonic() - began_s) * 1000)), DELAY_MS_MAX)

@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 
 from tq.app.encryption import encrypt
 from tq.app.running import RunningTask
+from tq.app.steps.deadlines import elapsed_ms
 from tq.app.steps.exceptions import pack_exception, safe_text, summary, unpack_exception
 from tq.app.steps.exchanges import Exchange, request
 from tq.app.steps.handling import Handling, Owner, Raised, members, origins
 from tq.app.steps.history import History, listed
 from tq.app.steps.keys import Key
-from tq.app.steps.timers import elapsed_ms
 from tq.app.value_types import ValueTypes
 from tq.errors import Unsupported
 from tq.limits import STEP_BYTES_MAX

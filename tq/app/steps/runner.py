@@ -11,13 +11,14 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
+from tq.app.asyncio_internals import check_soon, has_expired
 from tq.app.control import Drained, ReplayFailed, Stopped, Suspended, mark_final
 from tq.app.encryption import encrypt
 from tq.app.running import RUNNING, RunningTask
 from tq.app.serialization import pack_step_value
-from tq.app.steps import timers
 from tq.app.steps.branches import Branches
 from tq.app.steps.children import Children
+from tq.app.steps.deadlines import elapsed_ms
 from tq.app.steps.emitter import Emitter
 from tq.app.steps.ending import Ending
 from tq.app.steps.exchanges import POSTPONE_MS, EndRun, Exchange, Exchanges, StepApp, request, waiting_for
@@ -177,7 +178,7 @@ class Steps:
                     raise
                 except asyncio.CancelledError as error:
                     # The task is about to see a TimeoutError, and may handle it like any other failure.
-                    if not self._context.cancelled and await timers.has_expired():
+                    if not self._context.cancelled and await has_expired():
                         self._failures.record(key, error, identity, types, TimeoutError(), began_s)
                     raise
                 finally:
@@ -248,7 +249,7 @@ class Steps:
             # Deliver it at the next await, so that a compensation for this step can still be registered.
             task.uncancel()
             task.get_loop().call_soon(task.cancel)
-        elif not await timers.has_expired():  # a timeout is too late: later runs will see the result
+        elif not await has_expired():  # a timeout is too late: later runs will see the result
             raise cancels[0]
         return value
 
@@ -261,7 +262,7 @@ class Steps:
                 f"an asyncio timeout around {key} cannot fire, because a wait ends the run; pass timeout= to"
                 " the call or the wait for a signal instead"
             )
-            timers.check_soon(lambda _: self.history.warn("wait_inside_timeout", text))
+            check_soon(lambda _: self.history.warn("wait_inside_timeout", text))
         await branches.until_quiet()
         if self._failures.unsaved:  # of branches that have ended since this wait began
             with suppress(EndRun):
@@ -366,7 +367,7 @@ class Steps:
             self._failures.forget_inside(key)
         emitted = yield from self._emitter.store_step(key)
         saving = SaveStep(
-            self.history.ref(key), packed, function, emitted=emitted, duration_ms=timers.elapsed_ms(began_s)
+            self.history.ref(key), packed, function, emitted=emitted, duration_ms=elapsed_ms(began_s)
         )
         step = yield request(saving)
         self._must_yield, self.history.unread_signals = step.must_yield, step.unread_signals

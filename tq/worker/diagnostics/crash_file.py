@@ -21,7 +21,7 @@ import threading
 from contextlib import suppress
 from typing import NamedTuple
 
-from tq.worker.diagnostics.awaits import Frame
+from tq.app.asyncio_internals import Frame
 
 STACK_SIGNAL = signal.SIGRTMAX - 3 if hasattr(signal, "SIGRTMAX") else signal.SIGURG
 """Applications and Celery use SIGUSR1 and SIGUSR2."""

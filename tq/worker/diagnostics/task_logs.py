@@ -14,11 +14,11 @@ from collections import deque
 from collections.abc import Iterable
 from traceback import walk_tb
 
+from tq.app.asyncio_internals import Frame
 from tq.app.context import CURRENT, TaskContext
 from tq.app.definition import Registry
 from tq.task import LOG_CHARS_MAX, LOG_LINES_MAX
 from tq.telemetry.task_logger import TaskLogger
-from tq.worker.diagnostics.awaits import Frame
 from tq.worker.diagnostics.crash_file import CrashRecorder
 from tq.worker.diagnostics.stacks import format_frame
 

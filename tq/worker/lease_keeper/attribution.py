@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from tq.app.asyncio_internals import Frame
 from tq.ids import to_text
 from tq.messages import Delivery, SettleItem
 from tq.task import Cause
-from tq.worker.diagnostics.awaits import Frame
 from tq.worker.diagnostics.crash_file import CrashFile, Dump
 from tq.worker.diagnostics.stacks import format_stack
 

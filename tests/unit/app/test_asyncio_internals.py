@@ -1,14 +1,16 @@
-"""A task's stack leads through whatever it awaits. Also the contract test for asyncio's internals."""
+"""The contract test for asyncio's internals: what a task awaits, and which timeouts are around it."""
 
 import asyncio
 import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing, suppress
+from types import SimpleNamespace
 
 import pytest
 
-from tq.worker.diagnostics.awaits import TASKS_MAX
+from tq.app import asyncio_internals
+from tq.app.asyncio_internals import TASKS_MAX, check_soon, has_expired, self_check
 from tq.worker.diagnostics.stacks import BRANCHES_MAX, FRAMES_MAX, task_stack, thread_stack
 from tq.worker.loops import new_event_loop
 
@@ -29,9 +31,15 @@ class Gate:
 
 
 @pytest.fixture(params=[asyncio.SelectorEventLoop, new_event_loop], ids=["asyncio", "uvloop"])
-def stack_of(request):
+def runner(request):
+    with closing(asyncio.Runner(loop_factory=request.param)) as runner:
+        yield runner
+
+
+@pytest.fixture
+def stack_of(runner):
     """Run a handler in another thread until `count` calls have reached the gate."""
-    gate, runner, tasks = Gate(), asyncio.Runner(loop_factory=request.param), []
+    gate, tasks = Gate(), []
 
     def run(handler):
         async def main():
@@ -220,3 +228,81 @@ def test_a_stack_ends_where_an_internal_is_missing(stack_of):
         await asyncio.wait([gathering])
 
     assert functions(stack_of(handler, expected="handler")) == ["handler"]
+
+
+async def in_timeout(awaitable, seconds):
+    async with asyncio.timeout(seconds):
+        await awaitable
+
+
+async def in_wait_for(awaitable, seconds):
+    await asyncio.wait_for(awaitable, seconds)
+
+
+async def directly(gate):
+    await gate.stuck()
+
+
+CANCELLING = [directly, iterates, enters, gathers, groups, waits_for, awaits_task, awaits_object]
+"""The ways to await a function that pass a cancellation on to it."""
+
+
+@pytest.mark.parametrize("limit", [in_timeout, in_wait_for])
+@pytest.mark.parametrize("handler", [*CANCELLING, waits, shields])
+def test_a_timeout_is_found_from_whatever_it_awaits(runner, limit, handler):
+    def count_timeouts(seconds):
+        found = []
+
+        async def look():
+            check_soon(found.append)
+            await asyncio.sleep(0)
+
+        runner.run(limit(handler(SimpleNamespace(stuck=look)), seconds))
+        assert not any(found)
+        return len(found)
+
+    assert count_timeouts(600) > count_timeouts(None)
+    assert count_timeouts(None) == 0 or handler is waits_for
+
+
+@pytest.mark.parametrize("by_timeout", [True, False])
+@pytest.mark.parametrize("handler", CANCELLING)
+def test_a_cancelled_function_can_tell_whether_a_timeout_expired(runner, handler, by_timeout):
+    answers = []
+
+    async def main():
+        task = asyncio.current_task()
+
+        async def stuck():
+            timeout.reschedule(0) if by_timeout else task.get_loop().call_soon(task.cancel)
+            try:
+                await asyncio.Event().wait()
+            finally:
+                answers.append(await has_expired())
+
+        with suppress(TimeoutError, asyncio.CancelledError):
+            async with asyncio.timeout(600) as timeout:
+                await handler(SimpleNamespace(stuck=stuck))
+
+    runner.run(main())
+    assert answers == [by_timeout]
+
+
+def test_the_self_check_passes_and_leaves_no_task(runner):
+    assert runner.run(self_check()) == []
+    assert not asyncio.all_tasks(runner.get_loop())
+
+
+@pytest.mark.parametrize(
+    ("internal", "replacement", "lost"),
+    [
+        ("_callbacks", lambda future: [], ["find asyncio's timeouts", "follow awaits"]),
+        ("_waiters", lambda future: [], ["find asyncio's timeouts"]),
+        ("_members", lambda links: [], ["follow awaits"]),
+    ],
+)
+def test_the_self_check_says_what_a_changed_internal_breaks(runner, monkeypatch, internal, replacement, lost):
+    monkeypatch.setattr(asyncio_internals, internal, replacement)
+    assert [problem.partition(",")[0] for problem in runner.run(self_check())] == [
+        f"tq cannot {each}" for each in lost
+    ]
