@@ -8,9 +8,10 @@ from types import TracebackType
 from typing import NamedTuple
 
 from tq.app.context import TaskContext
-from tq.app.control import Fatal, RetryLater, Snooze, Stopped, is_final
+from tq.app.control import Snooze
 from tq.app.definition import Definition
 from tq.app.encryption import encrypt
+from tq.app.outcomes import Meaning, decide
 from tq.app.serialization import checked_result, pack_result
 from tq.errors import TaskFailed, TqError
 from tq.messages import Delivery
@@ -28,7 +29,7 @@ _CANCELLED_ERROR = "asyncio.exceptions.CancelledError"
 class AttemptResult(NamedTuple):
     """The outcome to settle. `cause` is a `tq.task.Cause`; a `delay_ms` of -1 uses the retry policy.
 
-    Its fields are those of a `SettleItem` after the token.
+    Its fields are those of a `SettleItem` between the token and the progress.
     """
 
     cause: int
@@ -59,29 +60,32 @@ def result_from_value(definition: Definition, value: object) -> AttemptResult:
 
 def result_from_exception(error: BaseException, definition: Definition | None = None) -> AttemptResult:
     """Convert a handler's exception. Even SystemExit and KeyboardInterrupt fail only the attempt."""
-    if isinstance(error, Snooze):
-        return AttemptResult(SNOOZED, delay_ms=error.delay_ms, pause=error.pause)
-    if isinstance(error, Stopped):
+    meaning, member, delay_ms, pause, is_unexpected = decide(error, definition)
+    if meaning is Meaning.SNOOZE:
+        return AttemptResult(SNOOZED, delay_ms=delay_ms, pause=pause)
+    if meaning is Meaning.STOPPED:
         # If this attempt was the target, the consumer replaces the cause. If the stop was meant for another
         # task on the same loop, this one is requeued without using a retry.
-        return AttemptResult(RELEASED, error=f"stopped: {error}", delay_ms=0)
-    if isinstance(error, GeneratorExit):
+        return AttemptResult(RELEASED, error=f"stopped: {member}", delay_ms=0)
+    if meaning is Meaning.CLOSED:
         # The garbage collector can close an abandoned coroutine at any time. Formatting a traceback calls
         # `ast.parse`, which on Python 3.11 corrupts a parse in progress (CPython issue 106905).
         return AttemptResult(ERROR, error="GeneratorExit")
-    text = error_text(error)
-    if isinstance(error, RetryLater):
-        return AttemptResult(ERROR, error=text, delay_ms=error.delay_ms, pause=error.pause)
-    sentry.report_exception(error)
-    is_retryable = definition is None or definition.is_retryable(error)
-    is_fatal = isinstance(error, Fatal) or is_final(error) or not is_retryable
-    return AttemptResult(FATAL if is_fatal else ERROR, error=text)
+    text = error_text(error, member)
+    if is_unexpected:
+        sentry.report_exception(error)
+    if meaning is Meaning.RETRY:
+        return AttemptResult(ERROR, error=text, delay_ms=delay_ms, pause=pause)
+    return AttemptResult(FATAL, error=text)  # the broker refuses a pause with this cause
 
 
-def error_text(error: BaseException) -> str:
-    """Format the error stored with a task: type and message first, then the handler's traceback."""
+def error_text(error: BaseException, member: BaseException | None = None) -> str:
+    """Format the error stored with a task: type and message first, then the handler's traceback.
+
+    member: the exception of a group that decided the outcome, and so gives the first line.
+    """
     try:
-        headline = _headline(error)
+        headline = _headline(decide(error).error if member is None else member)
         frames = "".join(traceback.format_exception(type(error), error, _own_frames(error.__traceback__)))
     except Exception as broken:  # noqa: BLE001  the exception's __str__ may raise
         return f"{type(error).__name__} (its text cannot be shown: {type(broken).__name__})"
@@ -89,12 +93,10 @@ def error_text(error: BaseException) -> str:
 
 
 def _headline(error: BaseException) -> str:
-    """Return the type and message of the exception, or of a group's first member, without notes.
+    """Return the type and message of the exception, without notes.
 
     For a failed child, it is the child's own error, which is what an operator needs to see first.
     """
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
     if isinstance(error, TaskFailed) and error.status != "cancelled" and error.error.strip():
         return error.error.strip().partition("\n")[0]
     summary = traceback.TracebackException(type(error), error, None, compact=True)

@@ -14,6 +14,7 @@ from django.utils import timezone
 
 from tq import BadRequest, Fatal, Snooze, TqError, current
 from tq.app.context import TaskContext
+from tq.app.outcomes import is_snooze
 from tq.integrations.django import results
 from tq.integrations.django.backend import Backend
 from tq.integrations.django.results import TaskResult
@@ -38,10 +39,8 @@ def run_task(payload: bytes) -> bytes:
     send_signal("task_started", sender, result)
     try:
         encoded = _call(result)
-    except Snooze:
-        raise
     except BaseException as error:
-        if context.suspension is not None:  # a durable wait
+        if is_snooze(error) or context.suspension is not None:  # it will run again
             raise
         _mark_failed(result, error)
         # Inside the handler, because Django's receiver logs the exception that is being handled.

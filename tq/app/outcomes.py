@@ -1,0 +1,91 @@
+"""Decides what a handler's exception means for its task. A group means what its strongest member does."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from enum import IntEnum
+from typing import TYPE_CHECKING, NamedTuple
+
+from tq.app.control import Fatal, RetryLater, Snooze, Stopped, is_final
+from tq.task import PAUSE_ALL
+
+if TYPE_CHECKING:
+    from tq.app.definition import Definition
+
+
+class Meaning(IntEnum):
+    """What one exception asks for, weakest first."""
+
+    STOPPED = 0
+    SNOOZE = 1
+    NOT_RETRYABLE = 2
+    """By `retry_on` or `no_retry_on`. It dead-letters the task, unless another member is retried."""
+    RETRY = 3
+    FATAL = 4
+    CLOSED = 5
+    """GeneratorExit: the coroutine was abandoned."""
+
+
+class Decision(NamedTuple):
+    """The outcome of an exception.
+
+    error: the first member that has this meaning, or the exception itself if it is no group.
+    delay_ms: the longest that any member asks for, or -1.
+    pause: as in `SettleItem`. Members that name different limits pause all the task's rates.
+    is_unexpected: some member is neither a Snooze, a RetryLater nor a stop.
+    """
+
+    meaning: Meaning
+    error: BaseException
+    delay_ms: int
+    pause: str
+    is_unexpected: bool
+
+
+def decide(error: BaseException, definition: Definition | None = None) -> Decision:
+    """Without a definition, every ordinary error is retryable."""
+    members = list(_members(error, definition))
+    meaning, strongest = max(members, key=lambda member: member[0])
+    requests = [each for _, each in members if isinstance(each, Snooze | RetryLater)]
+    pauses = {each.pause for each in requests if each.pause}
+    return Decision(
+        meaning,
+        strongest,
+        delay_ms=max((each.delay_ms for each in requests), default=-1),
+        pause=PAUSE_ALL if len(pauses) > 1 else next(iter(pauses), ""),
+        is_unexpected=not all(isinstance(each, Snooze | RetryLater | Stopped) for _, each in members),
+    )
+
+
+def is_snooze(error: BaseException) -> bool:
+    """Whether it is a Snooze, or a group that acts as one."""
+    return decide(error).meaning is Meaning.SNOOZE
+
+
+def _members(error: BaseException, definition: Definition | None) -> Iterator[tuple[Meaning, BaseException]]:
+    """Yield the exceptions at any depth, in order. A group that the options name stands for its members."""
+    pending = [(error, True if definition is None else None)]
+    while pending:
+        each, is_retryable = pending.pop()
+        if is_retryable is None and definition is not None:
+            is_named = isinstance(each, definition.no_retry_on) or type(each) in definition.retry_on
+            if is_named or not isinstance(each, BaseExceptionGroup):
+                is_retryable = definition.is_retryable(each)
+        if isinstance(each, BaseExceptionGroup):
+            pending += [(member, is_retryable) for member in reversed(each.exceptions)]
+        else:
+            yield _meaning(each, is_retryable=bool(is_retryable)), each
+
+
+def _meaning(error: BaseException, *, is_retryable: bool) -> Meaning:
+    if isinstance(error, Snooze):
+        return Meaning.SNOOZE
+    if isinstance(error, Stopped):
+        return Meaning.STOPPED
+    if isinstance(error, GeneratorExit):
+        return Meaning.CLOSED
+    if isinstance(error, RetryLater):
+        return Meaning.RETRY
+    if isinstance(error, Fatal) or is_final(error):
+        return Meaning.FATAL
+    return Meaning.RETRY if is_retryable else Meaning.NOT_RETRYABLE
