@@ -396,7 +396,7 @@ class TaskView(NamedTuple):
     retry_count: retries used so far.
     result, payload: None if absent or not requested.
     payload_bytes, result_bytes: sizes, even if the data was not requested; -1 if absent or not loaded.
-    progress: the latest report of a running task.
+    progress: the task's latest report, until it completes or is restarted.
     metadata: empty in lists.
     result_ttl_ms: 0 if the broker's retention applies.
     arguments: a one-line summary of the payload, in search results and in lists that ask for it.

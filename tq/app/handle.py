@@ -11,8 +11,9 @@ from tq.app.mixing import Origin, check_reference
 from tq.app.running import RUNNING
 from tq.app.serialization import STANDARD_TYPES, pack_step_value, unpack_result
 from tq.app.value_types import ValueTypes
+from tq.messages.workflows import TASK
 from tq.parsing import Duration
-from tq.task import IN_PROGRESS
+from tq.task import COMPLETED
 
 if TYPE_CHECKING:
     from tq.app.typed_values import Unpack
@@ -49,14 +50,14 @@ class Progress(_Counts):
 
     @property
     def fraction(self) -> float:
-        """From 0.0 to 1.0: a running task's latest `ctx.progress`, or else the share of completed tasks."""
+        """From 0.0 to 1.0: a task's latest `ctx.progress`, or else the share of completed tasks."""
         if self._report is not None:
             return self._report[0]
         return self.done / self.total if self.total else 1.0
 
     @property
     def text(self) -> str:
-        """The text of a running task's latest `ctx.progress`."""
+        """The text of a task's latest `ctx.progress`."""
         return "" if self._report is None else self._report[1]
 
     def __repr__(self) -> str:
@@ -144,14 +145,14 @@ class Handle(Generic[R]):
         await self._app.async_client.retry_task(self._id, restart=restart)
 
     def progress(self) -> Progress:
-        """Return a running task's latest report, or count the completed tasks of a chain or group."""
+        """Return a task's latest report, or count the completed tasks of a chain or group."""
         tree = self._app.client.get_workflow(self._id, members_max=0)
-        return _progress(tree, self.info() if tree.nodes[0].state == IN_PROGRESS else None)
+        return _progress(tree, self.info() if _may_have_report(tree) else None)
 
     async def aprogress(self) -> Progress:
         """`progress` for async code."""
         tree = await self._app.async_client.get_workflow(self._id, members_max=0)
-        return _progress(tree, await self.ainfo() if tree.nodes[0].state == IN_PROGRESS else None)
+        return _progress(tree, await self.ainfo() if _may_have_report(tree) else None)
 
     def stream(self, timeout: Duration | None = None, *, after: int = 0) -> Iterator[Any]:
         """Yield every value that the task emits, from the first, until it ends.
@@ -216,11 +217,15 @@ def check_handle(sender: Origin, task: object, role: str) -> None:
         check_reference(sender, task._app, f"{role} {task.id}")
 
 
-def _progress(tree: WorkflowTree, running: TaskInfo | None) -> Progress:
-    if running is not None and running.succeeded:  # since the tree was read
+def _may_have_report(tree: WorkflowTree) -> bool:
+    return tree.nodes[0].role == TASK and tree.nodes[0].state != COMPLETED
+
+
+def _progress(tree: WorkflowTree, task: TaskInfo | None) -> Progress:
+    if task is not None and task.succeeded:  # since the tree was read
         return Progress(1, 1)
     progress = Progress(tree.nodes[0].done, tree.nodes[0].total)
-    progress._report = None if running is None else running.progress
+    progress._report = None if task is None else task.progress
     return progress
 
 

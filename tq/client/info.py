@@ -112,7 +112,7 @@ class TaskInfo(NamedTuple):
 
     @property
     def progress(self) -> tuple[float, str] | None:
-        """The latest progress report of a running task: a fraction from 0 to 1 and a message."""
+        """The last progress report, until the task completes: a fraction from 0 to 1 and a message."""
         report = self.view.progress
         return (report[0] / 1000, report[1]) if report is not None else None
 

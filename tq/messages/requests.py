@@ -40,6 +40,7 @@ _ProgressText: TypeAlias = Annotated[str, Bounds(0, limits.PROGRESS_CHARS_MAX, m
 _Progress: TypeAlias = Annotated[
     tuple[Uuid, _Permille, _ProgressText], Columns("task_id", "permille", "text")
 ]
+_Report: TypeAlias = Annotated[tuple[_Permille, _ProgressText], Columns("permille", "text")]
 _Extension: TypeAlias = Annotated[tuple[Uuid, int, TimeoutMs], Columns("task_id", "token", "ms")]
 
 
@@ -311,6 +312,7 @@ class SettleItem(NamedTuple):
     pause: for ERROR and SNOOZED, the name of one of the task's limits, or `tq.task.PAUSE_ALL`. No task of its
     key starts until the delay has passed.
     logs: the last lines that a failed attempt logged.
+    progress: for any cause but DONE, the attempt's last report, which is stored with the task.
     """
 
     task_id: Uuid
@@ -321,6 +323,7 @@ class SettleItem(NamedTuple):
     delay_ms: Annotated[int, Bounds(-1, DELAY_MS_MAX)] = -1
     pause: Annotated[NameOrEmpty, Since(3, cluster_version=3)] = ""
     logs: Annotated[LogText, Since(3, cluster_version=3, is_hint=True)] = ""
+    progress: Annotated[_Report | None, Since(4, cluster_version=4, is_hint=True)] = None
 
 
 class Settle(NamedTuple):

@@ -14,7 +14,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 from tq import ids
 from tq.app.app import App
 from tq.app.connection import AppConnection
-from tq.app.context import NullReporter, TaskContext
+from tq.app.context import TaskContext
 from tq.app.definition import FALLBACK_NAME, Definition, Registry
 from tq.app.handle import Handle
 from tq.app.schedules import AppSchedules, declared_spec
@@ -357,7 +357,7 @@ class AppUnderTest:
                 return ran
             entry = registry.get(deliveries[0].task_type) or registry[FALLBACK_NAME]
             results = await self._invoke(*entry, deliveries, call_sync)
-            await claimer.settle(deliveries, results)
+            await claimer.settle(deliveries, results, self._progress.take(deliveries))
             self._namespace.check()
             for delivery, result in zip(deliveries, results, strict=True):
                 ran.append(self._history.read(ids.to_text(delivery.task_id)))
@@ -404,7 +404,7 @@ class AppUnderTest:
             context: TaskContext = PollingContext(deliveries[0], self._progress, self.clock, self.client)
         else:
             context = TaskContext(
-                pack_batch(deliveries), NullReporter(), self.clock, self.clock.monotonic_ms()
+                pack_batch(deliveries), self._progress, self.clock, self.clock.monotonic_ms()
             )
         capture_task_logs()
         payload = context.delivery.payload

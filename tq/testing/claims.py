@@ -27,7 +27,7 @@ from tq.messages import (
     SettleItem,
 )
 from tq.version import VERSION
-from tq.worker.attempt import AttemptResult
+from tq.worker.attempt import DONE, AttemptResult
 from tq.worker.batches.backlog import Backlog
 from tq.worker.result_sender import describe_unknown_limit
 
@@ -70,10 +70,14 @@ class Claimer:
             await self._connection.request(Deregister())
         return []
 
-    async def settle(self, deliveries: list[Delivery], results: list[AttemptResult]) -> None:
+    async def settle(
+        self, deliveries: list[Delivery], results: list[AttemptResult], progress: tuple[int, str] | None
+    ) -> None:
         """Sends one request each, because together they may exceed a frame."""
         for delivery, result in zip(deliveries, results, strict=True):
-            item = SettleItem(delivery.task_id, delivery.token, *result)
+            item = SettleItem(
+                delivery.task_id, delivery.token, *result, None if result.cause == DONE else progress
+            )
             if await self._connection.request(Settle((item,))) == Settled(bytes([SETTLED_UNKNOWN_LIMIT])):
                 warnings.warn(f"{delivery.task_type}: {describe_unknown_limit(item.pause)}", stacklevel=1)
         await self._connection.request(Deregister())

@@ -29,6 +29,10 @@ class ProgressReports(NullReporter):
     def report_progress(self, delivery: Delivery, permille: int, text: str) -> None:
         self._latest[delivery.task_id, delivery.token] = permille, text
 
+    def take(self, deliveries: Sequence[Delivery]) -> tuple[int, str] | None:
+        """Remove and return the last report of a task or batch that has ended."""
+        return self._latest.pop((deliveries[0].task_id, max(each.token for each in deliveries)), None)
+
     def add_to(self, task: TaskInfo) -> TaskInfo:
         view = task.view
         report = self._latest.get((view.task_id, view.token)) if view.state == IN_PROGRESS else None

@@ -435,7 +435,6 @@ class Consumer:
     def _end(self, run: RunningAttempt, result: AttemptResult) -> None:
         run.ended = True
         del self._runs[run.key]
-        self._heartbeats.discard(run.key)
         successor, run.successor = run.successor, None
         took_ms = (successor.started_ms if successor else self._clock.monotonic_ms()) - run.started_ms
         name = run.definition.name
@@ -456,7 +455,9 @@ class Consumer:
                 self._report(run, result, took_ms)
             # Settle lost leases too: the broker counts a revoked task's slot as busy until then.
             task_id, token = run.key
-            self._results.add(SettleItem(task_id, token, *result))
+            progress = None if result.cause == DONE else self._heartbeats.last_progress(task_id)
+            self._results.add(SettleItem(task_id, token, *result, progress))
+            self._heartbeats.discard(run.key)
         if result.pause and not self.buffer.is_held:
             self.buffer.hold()
             self._loop.call_later(HOLD_POLL_S, self._end_hold)

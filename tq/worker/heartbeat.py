@@ -73,6 +73,10 @@ class HeartbeatSender:
     def disconnect(self) -> None:
         self._connection = None
 
+    def last_progress(self, task_id: bytes) -> tuple[int, str] | None:
+        """Return a running task's last report, sent or not."""
+        return self._progress.get(task_id) or self._sent_progress.get(task_id)
+
     def discard(self, key: LeaseKey) -> None:
         """Drop the pending progress and extension of a finished attempt."""
         if self._progress or self._sent_progress:

@@ -248,4 +248,5 @@ def describe_unknown_limit(name: str) -> str:
 
 def _bytes_max(item: SettleItem) -> int:
     """Return an upper bound on the item's size, assuming four bytes per character."""
-    return len(item.result) + 4 * (len(item.error) + len(item.pause) + len(item.logs))
+    report = "" if item.progress is None else item.progress[1]
+    return len(item.result) + 4 * (len(item.error) + len(item.pause) + len(item.logs) + len(report))

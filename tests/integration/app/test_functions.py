@@ -57,6 +57,7 @@ def test_callable_runs_from_python_and_json(app, tq_app, function) -> None:
 
 def test_direct_call_has_a_context_only_while_it_runs(app) -> None:
     assert app.task("sync")(lambda: current().progress(0.5) or current().task_type)() == "sync"
+    assert app.task("restarts")(lambda: current().restarts)() == 0
     assert asyncio.run(app.task(add)(1, 2)) == 4
     with pytest.raises(RuntimeError):
         current()

@@ -29,6 +29,15 @@ JOBS = """
         for number in range(3_000):
             await current().aemit(number)
 
+    def stuck():
+        current().progress(0.7, f"restart {current().restarts}")
+        raise KeyError
+
+    async def astuck():
+        stuck()
+
+    for kind, function in (("thread", stuck), ("async", astuck), ("process", stuck)):
+        app.task(name=f"jobs.stuck_{kind}", kind=kind)(function)
     for kind in ("thread", "process"):
         app.task(name=f"jobs.plain_{kind}", kind=kind)(plain)
     for kind in ("async", "process"):
@@ -72,6 +81,15 @@ def test_values_and_progress_arrive_while_the_task_runs(project, app, address):
         wait_until(lambda handle=handle: handle.progress().text == "half")
         (project.directory / handle.id).touch()
         assert list(stream) == list(range(3_000))
+
+    for kind in ("thread", "async", "process"):
+        handle = app.handle(project.send(f"stuck_{kind}"))
+        for restarts in range(2):
+            if restarts:
+                handle.retry(restart=True)
+            with pytest.raises(TaskFailed, match="KeyError"):
+                handle.result(DEADLINE_S)
+            assert handle.info().progress == (0.7, f"restart {restarts}")
 
     handle = app.handle(project.send("endless"))
     stream = handle.stream(DEADLINE_S)

@@ -239,6 +239,7 @@ deliveries = st.builds(
     numbers,
     flags,
     flags,
+    numbers,
 )
 pushes = st.one_of(
     st.builds(Deliver, batches(deliveries)),
@@ -443,7 +444,17 @@ rows = st.lists(likely_values, min_size=1, max_size=8).map(tuple)
 delays_ms = st.integers(-1, DELAY_MS_MAX)
 settled = st.builds(
     SettleItem, ids, tokens, st.integers(0, 8), blobs, texts, delays_ms, st.just("")
-) | st.builds(SettleItem, ids, tokens, st.sampled_from([1, 7]), blobs, texts, delays_ms, names)
+) | st.builds(
+    SettleItem,
+    ids,
+    tokens,
+    st.sampled_from([1, 7]),
+    blobs,
+    texts,
+    delays_ms,
+    names,
+    progress=st.none() | st.tuples(st.integers(0, 1000), lines),
+)
 different_ids = st.lists(ids, max_size=4, unique=True).map(tuple)
 held = listed(st.tuples(ids, tokens), distinct=lambda pair: pair[0])
 many = (different_ids, st.integers(0, 9), lines, lines, st.integers(1, 1000), numbers)

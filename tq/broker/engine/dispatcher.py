@@ -298,12 +298,15 @@ class TaskDispatcher(Component):
             *(() if extras is None else self._conditions(task, extras, lease)),
         )
 
-    def _conditions(self, task: LiveTask, extras: TaskExtras, lease: Lease) -> tuple[int, int, bool, bool]:
+    def _conditions(
+        self, task: LiveTask, extras: TaskExtras, lease: Lease
+    ) -> tuple[int, int, bool, bool, int]:
         """Return the last fields of a Delivery. Only a first attempt can expire."""
         expires_in_ms = 0
         if extras.expires_at_ms and task.attempts == 1:
             expires_in_ms = max(1, extras.expires_at_ms - self._clock.now_ms())
-        return _limits_of(extras), expires_in_ms, any(map(_is_blocked, extras.keys)), lease.mode >= ISOLATED
+        is_blocking = any(map(_is_blocked, extras.keys))
+        return _limits_of(extras), expires_in_ms, is_blocking, lease.mode >= ISOLATED, extras.restarts
 
 
 def _is_blocked(key: Key) -> bool:

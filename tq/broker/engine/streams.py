@@ -16,6 +16,7 @@ from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
 from tq.broker.engine.proposer import Proposer
 from tq.broker.machine.commands import COMMANDS, AppendValues
+from tq.broker.machine.progress import read_progress
 from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.rows import Segment, Stream
@@ -137,12 +138,13 @@ class Streams(Component):
         stream = self._rows.stream(task.seq)
         items = self._items(task.seq, stream, after) if after < stream.items else Segment(0, ())
         if not isinstance(task, EndedRecord):
-            return StreamPage(stream.items, task.state, *items, self._registry.progress_of(task))
+            progress = self._registry.progress_of(task) or read_progress(self._rows, task)
+            return StreamPage(stream.items, task.state, *items, progress)
         # An attempt that completes without emitting replaces the earlier values too.
         has_last_marker = task.state == COMPLETED and stream.is_restarted_by(task.token)
         if has_last_marker and after == stream.items:
             items = Segment(task.attempts, ())
-        return StreamPage(stream.items + has_last_marker, task.state, *items)
+        return StreamPage(stream.items + has_last_marker, task.state, *items, read_progress(self._rows, task))
 
     def _items(self, seq: int, stream: Stream, after: int) -> Segment:
         """Read from the item with the number `after`, which exists, up to the next restart marker."""

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from tq.broker.machine.handlers.submit import find_failed_dependency, link_dependencies
 from tq.broker.machine.journal import delete_journal, note_revival
+from tq.broker.machine.progress import delete_progress
 from tq.broker.machine.records import EndedRecord, LiveTask, TaskExtras, extras_from_record
 from tq.broker.machine.state import INDEX_CLASS, MachineState, UniqueKeyOwner
-from tq.broker.machine.versions import WIND_DOWN_VERSION
-from tq.broker.machine.workflows.rows import DELETING, WINDING_DOWN, Composite, Owner
+from tq.broker.machine.versions import RESTART_COUNT_VERSION, WIND_DOWN_VERSION
+from tq.broker.machine.workflows.rows import DELETING, WINDING_DOWN, Composite, Durable, Owner
 from tq.broker.tables import Table
 from tq.errors import InvalidStatus
 from tq.ids import to_text
@@ -49,6 +50,8 @@ def revive(
     earlier = state.touched.get(record.seq)
     task.indexed_class = earlier.indexed_class if earlier is not None else 0
     note_revival(state, task, record, is_restart=is_restart)
+    if is_restart and state.version >= RESTART_COUNT_VERSION:
+        _start_over(state, task)
     if extras is not None:
         if extras.unique_key:
             _acquire_key(state, task_id, extras.unique_key)
@@ -68,6 +71,17 @@ def revive(
     state.add_task(task)
     task.updated_ms = state.clock_ms
     return TaskRef(task_id, task.state)
+
+
+def _start_over(state: MachineState, task: LiveTask) -> None:
+    """Count a restart and clear the progress. Resuming a restart that was interrupted does not count."""
+    extras = task.extras
+    assert extras is not None, "a revived task has a journal"
+    owner = state.workflows.owner(task.seq) if extras.is_owner else None
+    extras.restarts += not (isinstance(owner, Durable) and owner.is_restarting)
+    if extras.has_progress:
+        extras.has_progress = False
+        delete_progress(state, task.seq)
 
 
 def _hold_again(state: MachineState, extras: TaskExtras) -> None:
@@ -132,6 +146,8 @@ def delete_ended(state: MachineState, task_id: bytes, record: EndedRecord) -> No
         state.write(Table.ATTEMPT, (record.seq, number), None)
     if record.extras is not None:
         delete_journal(state, record)
+        if record.has_progress:
+            delete_progress(state, record.seq)
     if record.is_owner:
         _delete_owner(state, state.workflows.owner(record.seq))
 

@@ -70,7 +70,7 @@ class Member(NamedTuple):
     is_input_raw: bool = False
 
 
-_MEMBER, _IS_OWNER, _CAUSE_ID, _JOURNALED = 8, 9, 11, 12
+_MEMBER, _IS_OWNER, _CAUSE_ID, _JOURNALED, _HAS_PROGRESS = 8, 9, 11, 12, 14
 """Positions in an ExtrasRecord."""
 _FLOW_WIDTH = FlowSpec._fields.index("rate_cost_permille")
 """The fields of version 2. A row has the others only if one is set."""
@@ -91,6 +91,8 @@ class TaskExtras:
     cause_id: see `EndedRecord.cause_id`.
     journaled: the entries written to its `journal`.
     is_parked: it was scheduled to wait for its turn to run alone; see `solo`.
+    has_progress: it has a stored report; see `progress`.
+    restarts: how often a retry has made it start over.
     """
 
     __slots__ = (
@@ -100,6 +102,7 @@ class TaskExtras:
         "expires_at_ms",
         "flow",
         "has_metadata",
+        "has_progress",
         "is_held",
         "is_owner",
         "is_parked",
@@ -108,6 +111,7 @@ class TaskExtras:
         "keys",
         "member",
         "missing",
+        "restarts",
         "result_ttl_ms",
         "schedule_at_ms",
         "unique_key",
@@ -129,6 +133,8 @@ class TaskExtras:
         cause_id: bytes = b"",
         journaled: int = 0,
         is_parked: bool = False,
+        has_progress: bool = False,
+        restarts: int = 0,
     ) -> None:
         self.dependencies = dependencies
         self.expires_at_ms = expires_at_ms
@@ -144,6 +150,8 @@ class TaskExtras:
         self.cause_id = cause_id
         self.journaled = journaled
         self.is_parked = is_parked
+        self.has_progress = has_progress
+        self.restarts = restarts
         self.keys: tuple[Key, ...] = ()
         self.costs: tuple[int, ...] = ()
         self.missing = 0
@@ -153,10 +161,12 @@ class TaskExtras:
         flow: tuple[object, ...] | None = self.flow
         if flow is not None and flow[_FLOW_WIDTH:] == _FLOW_UNSET:
             flow = flow[:_FLOW_WIDTH]
-        if self.member is not None or self.is_owner or self.journaled or self.is_parked:
+        if self.member is not None or self.is_owner or self.journaled or self.is_parked or self.has_progress:
             workflow = (self.member, self.is_owner, self.is_held)
             width = 3 if self.is_parked else 2 if self.journaled else bool(self.cause_id)
             later = (self.cause_id, self.journaled, self.is_parked)[:width]
+            if self.has_progress or self.restarts:  # a restart is always journaled
+                later = (self.cause_id, self.journaled, self.is_parked, self.has_progress, self.restarts)
             return (*row, self.result_ttl_ms, self.is_suspect, flow, *workflow, *later)
         if flow is not None:
             return row + (self.result_ttl_ms, self.is_suspect, flow)  # noqa: RUF005  unpacking is slower
@@ -237,6 +247,10 @@ class LiveTask:
         """Break heap ties, which occur only between a task and a stale object for the same task."""
         return False
 
+    @property
+    def has_progress(self) -> bool:
+        return self.extras is not None and self.extras.has_progress
+
     def record(self) -> tuple[object, ...]:
         """Return the task's LIVE row, which `restore` reads back."""
         policy = self.policy
@@ -300,6 +314,10 @@ class EndedRecord(NamedTuple):
     @property
     def journaled(self) -> int:
         return self.extras[_JOURNALED] if self.extras is not None and len(self.extras) > _JOURNALED else 0
+
+    @property
+    def has_progress(self) -> bool:
+        return self.extras is not None and len(self.extras) > _HAS_PROGRESS and self.extras[_HAS_PROGRESS]
 
     @property
     def has_parent(self) -> bool:

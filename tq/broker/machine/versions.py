@@ -91,6 +91,11 @@ WIND_DOWN_VERSION = 3
 
 # ---------------------------------------------------------------- version 4 (tq 0.4.0)
 
+RESTART_COUNT_VERSION = 4
+"""A task did not count its restarts."""
+STORED_PROGRESS_VERSION = 4
+"""`SettleItem.progress` was ignored, so a report lasted only while its attempt ran."""
+
 
 def require_supported(version: int) -> None:
     """Raise Unsupported if this release cannot read data of the given cluster version."""

@@ -17,7 +17,7 @@ from tq.broker.backend import Peer, moving_bytes
 from tq.broker.machine.records import LiveTask
 from tq.clock import Clock
 from tq.errors import LeaseLost, NotLeader
-from tq.messages import Heartbeat, Push
+from tq.messages import Heartbeat, Push, SettleItem
 
 MISSED_HEARTBEATS_MAX = 2
 HEARTBEAT_SLACK_MS = 1_000
@@ -210,6 +210,19 @@ class WorkerRegistry:
         if task.lease is None or (presence := self._present.get(task.lease.session_id)) is None:
             return None
         return presence.progress.get((task.task_id, task.lease.token))
+
+    def with_progress(self, session_id: bytes, items: tuple[SettleItem, ...]) -> tuple[SettleItem, ...]:
+        """Add the last heartbeat's report to each unsuccessful attempt that is settled without one.
+
+        Older workers, gRPC workers and the lease keeper of a crashed worker send none.
+        """
+        presence = self._present.get(session_id)
+        if presence is None or not (reports := presence.progress):
+            return items
+        return tuple(
+            item._replace(progress=reports.get(item[:2])) if item.cause and item.progress is None else item
+            for item in items
+        )
 
     def is_connected(self, session_id: bytes) -> bool:
         presence = self._present.get(session_id)

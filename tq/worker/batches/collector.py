@@ -13,7 +13,7 @@ from tq.clock import Clock
 from tq.limits import CAPACITY_MAX
 from tq.messages import Abort, Delivery, Drain, Recall, Reply, SettleItem
 from tq.task import LEASE_SLACK_MS, TIMEOUT_MS_MAX, lease_ms
-from tq.worker.attempt import CANCELLED, CRASH, LEASE_LOST, AttemptResult
+from tq.worker.attempt import CANCELLED, CRASH, DONE, LEASE_LOST, AttemptResult
 from tq.worker.batches.attempt import BatchAttempt, Outcomes
 from tq.worker.batches.backlog import Backlog
 from tq.worker.batches.sharing import SLOT_WAIT_MS_MAX
@@ -309,7 +309,8 @@ class BatchCollector:
             outcomes = [(item, own) for item, own in outcomes if own is not result]
             self._split(crashed)
         for item, own in outcomes:
-            self.results.add(SettleItem(item.task_id, item.token, *own))
+            progress = None if own.cause == DONE else self._heartbeats.last_progress(item.task_id)
+            self.results.add(SettleItem(item.task_id, item.token, *own, progress))
         self._forget([(item.task_id, item.token) for item, _ in outcomes])
         return outcomes
 

@@ -6,7 +6,7 @@ from tests.integration.broker.engine.harness import FakePeer, running_engine, sp
 from tq.broker.engine import streams
 from tq.errors import BrokerUnavailable, NotLeader
 from tq.limits import GET_WAIT_MS_MAX
-from tq.messages import Emit, GetTask, Heartbeat, ReadStream, Settle, SettleItem, StreamPage
+from tq.messages import Emit, GetTask, Heartbeat, ListTasks, ReadStream, Settle, SettleItem, StreamPage
 from tq.task import COMPLETED, IN_PROGRESS, Cause
 
 
@@ -66,9 +66,29 @@ async def test_pages_are_bounded_and_leave_no_gap(engine, task, monkeypatch, bou
         assert list(page.values) == values[after : after + len(page.values)]
 
 
-async def test_a_retry_on_the_same_worker_begins_without_progress(engine, worker, task):
+async def test_a_settle_without_a_report_keeps_that_of_the_last_heartbeat(engine, worker, task):
     await engine.call(Heartbeat(progress=((task.task_id, 900, "nearly"),)), worker)
     assert (await engine.call(ReadStream(task.task_id))).progress == (900, "nearly")
     await engine.call(Settle((SettleItem(*task[:2], Cause.ERROR, delay_ms=0),)), worker)
     await worker.delivered(1)
-    assert (await engine.call(GetTask(task.task_id))).progress is None
+    assert await shown_progress(engine, task) == {(900, "nearly")}
+
+
+async def test_stored_progress_is_shown_until_the_next_report(engine, worker, task):
+    await engine.call(Heartbeat(progress=((task.task_id, 100, "older"),)), worker)
+    failed = SettleItem(*task[:2], Cause.ERROR, delay_ms=0, progress=(700, "stored"))
+    await engine.call(Settle((failed,)), worker)
+    (task,) = await worker.delivered(1)
+    assert await shown_progress(engine, task) == {(700, "stored")}
+
+    await engine.call(Heartbeat(progress=((task.task_id, 0, ""),)), worker)
+    assert await shown_progress(engine, task) == {(0, "")}
+
+    await engine.call(Settle((SettleItem(*task[:2], Cause.FATAL, progress=(800, "failed")),)), worker)
+    assert await shown_progress(engine, task) == {(800, "failed")}
+
+
+async def shown_progress(engine, task):
+    """The distinct reports in a task's view, in its stream's page and in a list."""
+    replies = [await engine.call(request(task.task_id)) for request in (GetTask, ReadStream)]
+    return {each.progress for each in (*replies, *(await engine.call(ListTasks())).tasks)}

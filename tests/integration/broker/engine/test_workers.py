@@ -27,6 +27,7 @@ from tq.messages import (
     Register,
     Registered,
     ResumeQueue,
+    Retry,
     SetCapacity,
     Settle,
     SettleItem,
@@ -221,18 +222,16 @@ async def test_progress_reported_with_a_heartbeat_is_seen(engine: Engine) -> Non
     assert (workers.workers[0].cpu_percent, workers.workers[0].task_ids) == (50, (task_id,))
 
 
-async def test_progress_of_a_task_is_deleted_once_its_worker_does_not_hold_it(engine: Engine) -> None:
+async def test_progress_of_an_earlier_attempt_is_gone_after_a_restart(engine: Engine) -> None:
 
     [task_id] = await engine.submit(spec())
     worker = await engine.worker()
     [first] = await worker.delivered(1)
     await engine.call(Heartbeat(1, progress=((task_id, 500, "half"),)), worker)
-    failed = SettleItem(task_id, first.token, Cause.ERROR, error="boom", delay_ms=1_000)
-    await engine.call(Settle((failed,)), worker)
-    await engine.call(Heartbeat(), worker)
-    engine.clock.advance(1_000)
-    await engine.backend.catch_up()
-    await worker.delivered(1)
+    await engine.call(Settle((SettleItem(task_id, first.token, Cause.FATAL, error="boom"),)), worker)
+    await engine.call(Retry(task_id, restart=True))
+    [second] = await worker.delivered(1)
+    assert (first.restarts, second.restarts) == (0, 1)
     assert (await engine.call(GetTask(task_id))).progress is None
 
 

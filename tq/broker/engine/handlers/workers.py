@@ -209,9 +209,10 @@ class WorkerHandlers(Component):
         session_id = self._session_of(peer, on_reply)
         if session_id is not None:
             may_linger = not self._is_urgent(session_id)
-            for items, on_part in _split(request.items, on_reply):
+            for items, on_part in _split(self._registry.with_progress(session_id, request.items), on_reply):
                 command = SettleTasks(session_id, items)
                 size = sum([len(item.result) + len(item.error) + len(item.logs) for item in items])
+                size += sum([len(item.progress[1]) for item in items if item.progress])
                 self._proposer.add(
                     command, on_part, tasks=len(request.items), size=size, may_linger=may_linger
                 )

@@ -11,6 +11,7 @@ from tq.broker.engine.queries.runs import find_run_id, workflow_rows
 from tq.broker.engine.workflows.inputs import delivered_payload
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.machine import Machine
+from tq.broker.machine.progress import read_progress
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras, extras_from_record
 from tq.broker.storage import keys
@@ -48,7 +49,7 @@ _NO_OPTIONS = _stored_options(_NO_EXTRAS)
 
 def live_view(machine: Machine, task: LiveTask, progress: tuple[int, str] | None = None) -> TaskView:
     """Build the in-memory part of a view, on the loop. `ViewReader.complete` adds the stored part."""
-    return _with_run(machine, task, _view(task, machine.wait_reason(task), progress))
+    return _with_rows(machine, task, _view(task, machine.wait_reason(task), progress))
 
 
 def purged_view(task: LiveTask) -> TaskView:
@@ -72,13 +73,17 @@ class PageViews:
         reason = self._why_pending.get(kind)
         if reason is None:
             reason = self._why_pending[kind] = self._machine.wait_reason(task)
-        return _with_run(self._machine, task, _view(task, reason, progress))
+        return _with_rows(self._machine, task, _view(task, reason, progress))
 
 
-def _with_run(machine: Machine, task: LiveTask, view: TaskView) -> TaskView:
-    if task.extras is None or task.extras.member is None:
+def _with_rows(machine: Machine, task: LiveTask, view: TaskView) -> TaskView:
+    """Add a member's run, and the stored progress unless the running attempt has reported."""
+    if (extras := task.extras) is None:
         return view
-    return view._replace(run_id=find_run_id(machine.state.workflows.stored, task.extras.member))
+    rows = machine.state.workflows.stored
+    if extras.has_progress and view.progress is None:
+        view = view._replace(progress=read_progress(rows, task))
+    return view if extras.member is None else view._replace(run_id=find_run_id(rows, extras.member))
 
 
 def _view(task: LiveTask, reason: str, progress: tuple[int, str] | None) -> TaskView:
@@ -174,6 +179,8 @@ class ViewReader:
             result = self._result(record.seq)
             self._count(len(result))
             view = view._replace(result=result if with_result else None, result_bytes=len(result))
+        if record.has_progress:
+            view = view._replace(progress=read_progress(self._workflows, record))
         member = record.member
         if member is not None:
             view = view._replace(run_id=find_run_id(self._workflows, member))

@@ -6,6 +6,7 @@ from tq.broker.machine.commands import ExtendLeases, SettleTasks
 from tq.broker.machine.finalize import finish_task, postpone, record_attempt
 from tq.broker.machine.flow import closures
 from tq.broker.machine.late_reports import add_report
+from tq.broker.machine.progress import delete_progress, store_late_progress, store_progress
 from tq.broker.machine.records import BESIDE, Lease, LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.versions import UNREAD_SIGNALS_VERSION
@@ -48,6 +49,8 @@ def settle_tasks(state: MachineState, command: SettleTasks) -> Settled:
             continue
         codes.append(SETTLED_LEASE_LOST)
         state.end_revoked(session, (item[0], item[1]))
+        if (unreported := session.unreported.get((item[0], item[1]))) is not None:
+            store_late_progress(state, item, unreported[0], unreported[1].number)
         # The broker's summary line stands, so only what follows the worker's is added.
         add_report(state, session, (item[0], item[1]), item.error.partition("\n\n")[2], item.logs)
     state.completions.append((session, len(state.runs_ms) - runs_before))
@@ -67,6 +70,7 @@ def _settle_with_pause(state: MachineState, task: LiveTask, item: SettleItem) ->
         item = item._replace(delay_ms=delay_ms(task.policy.retry_policy, count + 1, task.task_id))
     closures.pause(state, task, item.pause, item.delay_ms)
     lease = state.release(task)
+    store_progress(state, task, item.progress)
     resolve_attempt(
         state, task, lease, cause=item.cause, error=item.error, delay=item.delay_ms, logs=item.logs
     )
@@ -76,6 +80,7 @@ def _settle_with_pause(state: MachineState, task: LiveTask, item: SettleItem) ->
 def _settle(state: MachineState, task: LiveTask, item: SettleItem) -> None:
     lease = state.release(task)
     if item.cause != DONE:
+        store_progress(state, task, item.progress)
         if not (item.cause == SNOOZED and item.delay_ms == 0 and suspend(state, task, lease)):
             resolve_attempt(
                 state, task, lease, cause=item.cause, error=item.error, delay=item.delay_ms, logs=item.logs
@@ -94,6 +99,9 @@ def _settle(state: MachineState, task: LiveTask, item: SettleItem) -> None:
         state.store_member_result(task, item.result)
     elif item.result:
         state.writes.append((Table.RESULT, task.seq, item.result))
+    if task.extras is not None and task.extras.has_progress:
+        task.extras.has_progress = False
+        delete_progress(state, task.seq)
     has_steps = task.extras is not None and task.extras.is_owner and state.version >= UNREAD_SIGNALS_VERSION
     finish_task(
         state, task, COMPLETED, reason=describe_unread_signals(state, task) if has_steps else "", lease=lease
