@@ -42,7 +42,7 @@ from tq.task import ENDED_STATES, Cause
 
 
 def random_workload(seed: int, entries: int = 150, version: int = SUPPORTED_VERSION) -> Scenario:
-    """Run a seeded mix of commands. `test_versions` pins its version 1 output, so keep that unchanged."""
+    """Run a seeded mix of commands. `test_versions` pins its output in versions 1 and 3; keep that."""
     rng = random.Random(seed)
     scenario = Scenario()
     scenario.node.check_each = False
@@ -89,7 +89,9 @@ def _command(rng: random.Random, scenario: Scenario) -> Command:
         if roll == 7:
             return ExtendLeases(live.lease.session_id, ((live.task_id, live.lease.token, 500),))
         cause = rng.choice((0, 0, *map(int, Cause)))
-        return SettleTasks(live.lease.session_id, (SettleItem(live.task_id, live.lease.token, cause),))
+        progress = rng.choice((None, (roll, name))) if state.version > 3 else None
+        item = SettleItem(live.task_id, live.lease.token, cause, progress=progress)
+        return SettleTasks(live.lease.session_id, (item,))
     others: list[Command] = [
         open_command(name, rng.randrange(4), queues=tuple(rng.sample("xyz", 2))),
         open_command(name, rng.randrange(4), queues=("x", "y", "z")),
@@ -97,7 +99,7 @@ def _command(rng: random.Random, scenario: Scenario) -> Command:
         ChangeCapacity(name.encode(), rng.randrange(3)),
         ClaimTasks(name.encode(), rng.randrange(3)),
         CancelTask(task_id(number), True),
-        RetryTask(task_id(number), -1),
+        RetryTask(task_id(number), -1, state.version > 3 and rng.random() < 0.5),
         DeleteTasks((task_id(number), task_id(number + 100))),
         ImportTasks(
             (imported(number, state=rng.choice(ENDED_STATES), queue=rng.choice("xyz"), failures=number % 3),)

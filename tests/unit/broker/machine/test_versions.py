@@ -1,4 +1,4 @@
-"""Cluster versions: what version 1 writes, raising the version, and decoding older rows."""
+"""Cluster versions: what released versions write, raising the version, and decoding older rows."""
 
 from hashlib import sha256
 
@@ -25,18 +25,22 @@ from tq.messages import ErrorHandler, SettleItem, WorkflowNode
 from tq.retry import FIXED, RetryPolicy
 from tq.task import COMPLETED, Attempt, Counters, EndedTask, TaskSpec
 
-WRITTEN_BY_0_1_0 = "d5913a82a789f36fec9311786597e773acf2c2fdf89c22924002d20d1800385d"
-"""The hash of the same workload's log and rows when run by tq 0.1.0. Never regenerate it from newer code."""
+WRITTEN_BY_RELEASE = {
+    1: "d5913a82a789f36fec9311786597e773acf2c2fdf89c22924002d20d1800385d",
+    3: "3a7e35816867b48da11897b5eb577f6901af57cac3815173670f34d35bc8482d",
+}
+"""The hashes of the workload's log and rows in tq 0.1.0 and 0.3.0. Never regenerate them from newer code."""
 
 
-def test_version_1_writes_the_same_bytes_as_the_first_release() -> None:
-    scenario = random_workload(5, 600, version=1)
+@pytest.mark.parametrize("version", WRITTEN_BY_RELEASE)
+def test_a_released_version_writes_the_same_bytes_as_its_release(version: int) -> None:
+    scenario = random_workload(5, 600, version=version)
 
     tables = sorted(
         (table.value, sorted(rows.items())) for table, rows in scenario.node.rows.tables.items() if rows
     )
 
-    assert sha256(repr((scenario.log, tables)).encode()).hexdigest() == WRITTEN_BY_0_1_0
+    assert sha256(repr((scenario.log, tables)).encode()).hexdigest() == WRITTEN_BY_RELEASE[version]
 
 
 def test_every_command_added_after_version_1_is_gated() -> None:

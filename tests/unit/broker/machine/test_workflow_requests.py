@@ -34,7 +34,8 @@ ENTRIES = 150
 ROUNDS = 10
 """Cancelling everything starts error handlers, and compensations one after another."""
 WRITTEN_BY_0_2_0 = "dce5b418b86827c50e0088bc03a4acd4c7868d8fa9a439aa5b9e473a341c3952"
-"""The hash of the same runs' logs and rows in tq 0.2.0. Never regenerate it from newer code."""
+WRITTEN_BY_0_3_0 = "1162fe3b92d65d6cf1cccdc8a792af7180797934bbe0a5181213a0186cec9df6"
+"""The hashes of the same runs' logs and rows in those releases. Never regenerate them from newer code."""
 TASK_OPTIONS = [
     {},
     {},
@@ -94,7 +95,8 @@ class Requests:
 
     def settle(self):
         cause = self.random.choice((Cause.DONE, Cause.DONE, Cause.FATAL, Cause.SNOOZED, Cause.CRASH))
-        return SettleTasks(b"w1", (SettleItem(*self.ref()[:2], int(cause), b"\x01", delay_ms=0),))
+        item = SettleItem(*self.ref()[:2], int(cause), b"\x01", delay_ms=0, progress=(500, "half"))
+        return SettleTasks(b"w1", (item,))
 
     def command(self):
         random, target = self.random, task_id(self.number())
@@ -138,7 +140,7 @@ class Requests:
 
     def settle_revoked(self):
         revoked = list(self.broker.machine.state.sessions[b"w1"].revoked)
-        return SettleTasks(b"w1", tuple(SettleItem(*lease) for lease in revoked[:2]))
+        return SettleTasks(b"w1", tuple(SettleItem(*lease, progress=(1, "late")) for lease in revoked[:2]))
 
 
 @pytest.fixture(autouse=True)
@@ -163,14 +165,17 @@ def run(seed, version):
     return broker
 
 
-def test_version_2_writes_the_same_bytes_as_its_release():
+@pytest.mark.parametrize(
+    ("version", "seeds", "written"), [(2, 4, WRITTEN_BY_0_2_0), (3, 8, WRITTEN_BY_0_3_0)]
+)
+def test_a_released_version_writes_the_same_bytes_as_its_release(version, seeds, written):
     digest = sha256()
-    for broker in (run(seed, 2) for seed in range(4)):
+    for broker in (run(seed, version) for seed in range(seeds)):
         stored = broker.node.rows.tables.items()
         tables = sorted((table.value, sorted(rows.items())) for table, rows in stored if rows)
         digest.update(repr((broker.log, tables)).encode())
 
-    assert digest.hexdigest() == WRITTEN_BY_0_2_0
+    assert digest.hexdigest() == written
 
 
 @pytest.mark.parametrize("seed", range(15))
