@@ -46,7 +46,7 @@ from tq.task import COMPLETED, TaskSpec
 GRACE_MS = 2_000
 PERIODIC_JOB_SECONDS = 0.25
 RAISE_INDEX = 60
-"""The cluster version is raised from this index on, so that runs cover both versions."""
+"""The cluster version is raised from this index on, so that runs cover the first version and the newest."""
 EARLY_RAISE_INDEX = 10
 """Earlier, so that short runs reach the key-value store too."""
 CHECK_ENTRIES = 400

@@ -150,7 +150,7 @@ async def test_health_includes_the_cluster_problems() -> None:
     [
         (None, "n3 is unreachable"),
         ((1, 1), "n3 runs an older release"),
-        ((3, 1), "n3 has max_cluster_version"),
+        ((SUPPORTED_VERSION, 1), "n3 has max_cluster_version"),
     ],
 )
 async def test_errors_and_health_name_the_member_that_holds_the_version(versions, cause) -> None:
