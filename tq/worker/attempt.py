@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import re
 import traceback
 from types import TracebackType
 from typing import NamedTuple
 
+import tq.app
 from tq.app.context import TaskContext
 from tq.app.control import Snooze
 from tq.app.definition import Definition
@@ -24,6 +26,10 @@ DONE, ERROR, TIMEOUT, CRASH, LEASE_LOST, RELEASED, CANCELLED, SNOOZED, FATAL = (
 FAILURES = frozenset({ERROR, TIMEOUT, CRASH, LEASE_LOST, CANCELLED, FATAL})
 """The causes whose attempts keep their logs."""
 _CANCELLED_ERROR = "asyncio.exceptions.CancelledError"
+_STEP_RUNTIME = tuple(
+    os.path.join(tq.app.__path__[0], *parts) for parts in (("steps", ""), ("streams", ""), ("context.py",))
+)
+"""The paths of the modules between a task and its steps, whose frames would hide the application's."""
 
 
 class AttemptResult(NamedTuple):
@@ -86,10 +92,20 @@ def error_text(error: BaseException, member: BaseException | None = None) -> str
     """
     try:
         headline = _headline(decide(error).error if member is None else member)
-        frames = "".join(traceback.format_exception(type(error), error, _own_frames(error.__traceback__)))
+        frames = _format_traceback(error)
     except Exception as broken:  # noqa: BLE001  the exception's __str__ may raise
         return f"{type(error).__name__} (its text cannot be shown: {type(broken).__name__})"
     return truncate_error(f"{headline}\n\n{frames}".rstrip())
+
+
+def _format_traceback(error: BaseException) -> str:
+    """Leave out the step runtime's frames, also in causes, contexts and the members of groups."""
+    root = traceback.TracebackException(type(error), error, _own_frames(error.__traceback__), compact=True)
+    pending = [root]
+    for each in pending:
+        each.stack[:] = [frame for frame in each.stack if not frame.filename.startswith(_STEP_RUNTIME)]
+        pending += filter(None, (each.__cause__, each.__context__, *(each.exceptions or ())))
+    return "".join(root.format())
 
 
 def _headline(error: BaseException) -> str:
