@@ -567,7 +567,7 @@ class App(AppConnection):
                 name, context, now_ms = spec.task_type, CURRENT.get(None), self.clock.monotonic_ms()
                 checked_ms = self._key_checked_ms.get(name)
                 if context is not None and context.task_id == task_id:
-                    warn_once(f"{name} was not sent: the running task holds its unique_key; use tq.Snooze")
+                    _warn_of_own_key(name)
                 elif checked_ms is None or now_ms - checked_ms >= KEY_CHECK_INTERVAL_MS:
                     self._key_checked_ms[name] = now_ms
                     due.append((name, task_id))
@@ -594,6 +594,14 @@ class Decorator(Protocol):
 
 def _schedule_exists(name: str) -> BadRequest:
     return BadRequest(f"a schedule named {name!r} is already declared; choose a different name")
+
+
+def _warn_of_own_key(sent: str) -> None:
+    warn_once(
+        f"{sent} was not sent: the running task holds its unique_key; use tq.Snooze to run it again. To"
+        " continue in a new task, send that with .options(unique=None) and without a unique_key. The new task"
+        " does not hold the key, so give its id to the code that signals it"
+    )
 
 
 def _warn_if_other_type(sent: str, matched: str) -> None:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import builtins
+from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime
 from typing import Any, Protocol, Unpack
 
+from tq import ids
 from tq.app.cron import Cron
 from tq.app.definition import TRIAL_ID, Definition
 from tq.app.handle import ClientProvider, Handle
+from tq.app.hints import warn_once
 from tq.app.key_templates import key_templates
 from tq.app.options import SubmitOptions
 from tq.app.serialization import pack_arguments
@@ -21,7 +24,7 @@ from tq.errors import BadRequest
 from tq.messages import ScheduleSpec, SetSchedule
 from tq.protocol.validate import check_request
 from tq.schedules.timing import Interval
-from tq.workflow import Node
+from tq.workflow import Call, Node
 
 
 class ScheduleApp(ClientProvider, Protocol):
@@ -109,7 +112,17 @@ class AppSchedules:
         return await self._app.async_client.schedules.delete(name)
 
     def _template(self, name: str, call: Workflow[Any]) -> Task | Node:
-        return call.to_template(sender=self._app, sent_with=f"the schedule {name!r:.80}")
+        schedule = f"the schedule {name!r:.80}"
+        template = call.to_template(sender=self._app, sent_with=schedule)
+        # A Task has an id even if the caller gave none.
+        tree = call.to_node(is_template=True) if isinstance(template, Task) else template
+        if task_id := next(filter(None, _task_ids(tree)), None):
+            warn_once(
+                f"{schedule} ignores task_id={ids.to_text(task_id)}: each run gets new ids, so a signal or"
+                " lookup with this one finds no task; remove it, and have the task store or send"
+                " tq.current().task_id for the code that needs it"
+            )
+        return template
 
 
 def periodic_task(definition: Definition, options: SubmitOptions, task_id: str) -> Task:
@@ -137,6 +150,16 @@ def declared_spec(definition: Definition) -> ScheduleSpec:
         options |= {"cron": timing.expression, "tz": timing.tz}
     task = periodic_task(definition, replace(definition.options, expires=None), TRIAL_ID)
     return schedule_spec(definition.name, task, **_with_expiry(definition.options.expires, options))
+
+
+def _task_ids(node: Node) -> Iterator[bytes]:
+    """Yield the id of each task, chain, group and error handler. It is empty unless the caller set it."""
+    if isinstance(node, Call):
+        yield node.task.task_id
+        return
+    yield node.task_id
+    for each in (*node.members, *filter(None, [node.on_error])):
+        yield from _task_ids(each)
 
 
 def _with_defaults(call: Workflow[Any], options: ScheduleOptions) -> ScheduleOptions:

@@ -7,6 +7,7 @@ from typing import Any
 
 from tq.app.control import Fatal
 from tq.app.definition import Definition
+from tq.app.hints import warn_once
 from tq.messages import Delivery
 from tq.worker.attempt import DONE, AttemptResult, result_from_exception, result_from_value
 from tq.worker.batches.envelope import pack_results, unpack_batch
@@ -34,7 +35,8 @@ class BatchCall:
                 self.values.append(self._sole_argument(*decode(definition, item)))
             except Exception as error:  # noqa: BLE001  an application's decoder may raise anything
                 self._undecoded[position] = result_from_exception(error, definition)
-        self._count = len(self.values)  # the handler may change its list
+        self._given = tuple(self.values)  # the handler may change its list
+        self._count = len(self._given)
 
     def returned(self, value: Any) -> AttemptResult:
         if isinstance(value, BaseException):
@@ -55,11 +57,23 @@ class BatchCall:
             if id(each) not in failures:
                 failures[id(each)] = result_from_exception(each, self._definition)
             results.append(failures[id(each)])
+        if self._is_reordered() and len(set(results)) > 1:
+            # The results may follow either order, and only the handler knows which.
+            warn_once(
+                f"{self._definition.name} reordered its list in place, but its results are matched to the"
+                " items in the order in which they arrived; work on a copy, such as sorted(items), and return"
+                " the results in the original order"
+            )
         return self._combine(_DONE, results)
 
     def raised(self, error: BaseException) -> AttemptResult:
         result = result_from_exception(error, self._definition)
         return self._combine(result, [result] * self._count)
+
+    def _is_reordered(self) -> bool:
+        """Whether the handler's list holds the same objects as it did, in another order."""
+        before, after = list(map(id, self._given)), list(map(id, self.values))
+        return before != after and sorted(before) == sorted(after)
 
     def _sole_argument(self, args: list[object], kwargs: dict[str, object]) -> object:
         if (count := len(args) + len(kwargs)) != 1:
