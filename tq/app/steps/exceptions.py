@@ -1,17 +1,18 @@
 """Serializes a step's exception, and restores it without importing its module or calling its constructor.
 
-The saved form is a msgpack map with `type`, `args` and `attributes`, and `cause`, `members` or `details`
-where they apply. Each argument and attribute is a pair of a form and its contents, so one that cannot be
-serialized does not affect the others.
+The saved form is a msgpack map with `type`, `args` and `attributes`, and `cause`, `members`, `details`
+or `headers` where they apply. Each argument and attribute is a pair of a form and its contents, so one that
+cannot be serialized does not affect the others. Older workers ignore unknown keys, but not unknown forms.
 """
 
 from __future__ import annotations
 
+import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from types import BuiltinFunctionType, FrameType, GetSetDescriptorType, MemberDescriptorType, SimpleNamespace
-from typing import Any
+from types import BuiltinFunctionType, FrameType, GetSetDescriptorType, MemberDescriptorType
+from typing import Any, NoReturn
 
 import msgpack
 
@@ -26,9 +27,18 @@ VALUES_BYTES_MAX = STEP_BYTES_MAX * 3 // 4
 """Arguments and attributes beyond this total are treated as unserializable."""
 TEXT_CHARS_MAX = 1_000
 """An argument that cannot be serialized is saved as text of at most this length."""
+HEADERS_CHARS_MAX = 8 * 1024
+"""The names and values of one response's headers. The longest are left out first."""
 
 _VALUE, _EXCEPTION, _RESPONSE = "value", "exception", "response"
 _STATUS_FIELDS = ("status_code", "status")
+_HEADERS_FIELDS = ("headers", "hdrs")
+"""aiohttp and urllib keep the headers on the exception itself."""
+_CREDENTIAL = re.compile(
+    r"cookie|authorization|authentication-info|api-?key|secret"
+    r"|(auth|access|refresh|session|security|[cx]srf)-token"
+)
+"""Matches the names of the headers that are never saved."""
 _ARGS = vars(BaseException)["args"]
 
 
@@ -83,10 +93,12 @@ class _Packer:
             record["details"] = self._details(error)
         else:
             _allocate(cls, args)  # fail now rather than in a later run
-        record["args"] = [self._item(arg, depth) or self._value(safe_text(arg)) or None for arg in args]
+        record["args"] = [self._item(arg, depth) or self._value(_argument_text(arg)) or None for arg in args]
         record["attributes"] = attributes = {}
         for name, value in _attributes(error):
-            if item := self._item(value, depth) or _response(value):
+            if name in _HEADERS_FIELDS and not isinstance(value, dict) and (saved := self._headers(value)):
+                record.setdefault("headers", {})[name] = saved
+            elif item := self._item(value, depth) or self._response(value):
                 attributes[name] = item
             elif depth == DEPTH_MAX and not name.startswith("_"):
                 self.lost.append(name)
@@ -111,6 +123,35 @@ class _Packer:
                 return _VALUE, packed
         return None
 
+    def _response(self, value: object) -> tuple[str, dict[str, Any]] | None:
+        """Keep the status and headers of an HTTP response, since handlers branch on them."""
+        with suppress(Exception):  # a property may raise anything
+            found = {name: getattr(value, name, None) for name in _STATUS_FIELDS}
+            if statuses := {name: int(each) for name, each in found.items() if isinstance(each, int)}:
+                headers = self._headers(getattr(value, "headers", None))
+                return _RESPONSE, {**statuses, "_headers": headers, "_is_true": bool(value)}
+        return None
+
+    def _headers(self, headers: Any) -> tuple[dict[str, str], bool] | None:
+        """Return the values by lower-case name, and whether they are an `email` Message, as in urllib."""
+        is_message = isinstance(headers, getattr(sys.modules.get("email.message"), "Message", ()))
+        if not is_message and not isinstance(headers, Mapping):
+            return None
+        try:
+            # Each library has its own way to combine a repeated header.
+            found = {name.lower(): headers[name] for name in headers if not _CREDENTIAL.search(name.lower())}
+            sizes = {name: len(name + value) for name, value in found.items()}
+        except Exception:  # noqa: BLE001  any mapping, whose names and values need not be text
+            return None
+        chars_left = min(HEADERS_CHARS_MAX, self._bytes_left)
+        for name in sorted(sizes, key=sizes.__getitem__):
+            chars_left -= sizes[name]
+            if chars_left < 0:
+                del found[name]
+                self.lost.append(f"the header {name}")
+        self._bytes_left -= len(msgpack.packb(found, unicode_errors="replace"))
+        return found, is_message
+
     def _details(self, error: Any) -> tuple[str, list[Any]]:
         lines = [
             (line["type"], line["msg"], line["loc"], self._value(line["input"])) for line in error.errors()
@@ -118,13 +159,13 @@ class _Packer:
         return error.title, lines
 
 
-def _response(value: object) -> tuple[str, dict[str, int]] | None:
-    """Keep the status of an HTTP response, since handlers branch on it."""
+def _argument_text(value: object) -> str:
+    """The text of a request or response, as in aiohttp's arguments, may show its credentials."""
     with suppress(Exception):  # a property may raise anything
-        found = {name: getattr(value, name, None) for name in _STATUS_FIELDS}
-        if statuses := {name: int(each) for name, each in found.items() if isinstance(each, int)}:
-            return _RESPONSE, statuses
-    return None
+        for each in value if type(value) is tuple else (value,):
+            if any(_CREDENTIAL.search(name.lower()) for name in getattr(each, "headers", ())):
+                return type(value).__name__
+    return safe_text(value)
 
 
 def _fields(cls: type) -> dict[str, Any]:
@@ -161,8 +202,9 @@ def _restore(record: dict[str, Any], types: ValueTypes) -> Exception:
         error = _allocate(cls, args)
     _ARGS.__set__(error, args)
     fields = _fields(cls)
-    for name, item in record["attributes"].items():
-        value = _restore_item(item, types)
+    values = {name: _restore_item(item, types) for name, item in record["attributes"].items()}
+    values |= {name: _restore_headers(*saved) for name, saved in record.get("headers", {}).items()}
+    for name, value in values.items():
         if name in fields:
             with suppress(AttributeError, TypeError):  # read-only
                 fields[name].__set__(error, value)
@@ -178,7 +220,7 @@ def _restore_item(item: tuple[str, Any] | None, types: ValueTypes) -> object:
         return None
     form, contents = item
     if form == _RESPONSE:
-        return SimpleNamespace(**contents)
+        return SavedResponse(contents)
     if form == _VALUE:
         return unpack_result(contents, types)
     record, text = contents
@@ -196,6 +238,58 @@ def _allocate(cls: type[Exception], args: tuple[object, ...]) -> Exception:
     # An extension type may require its arguments. OSError would choose a subclass by them.
     error: Exception = base.__new__(cls, *(() if base.__module__ == "builtins" else args))
     return error
+
+
+# HTTP responses
+
+
+class SavedResponse:
+    """Stands in for the HTTP response of a replayed exception."""
+
+    def __init__(self, saved: dict[str, Any]) -> None:
+        self._is_true: bool = saved.pop("_is_true", True)  # with requests, an error response is false
+        if headers := saved.pop("_headers", None):
+            self.headers = _restore_headers(*headers)
+        vars(self).update(saved)
+
+    def __bool__(self) -> bool:
+        return self._is_true
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(
+            f"the response of a step's replayed exception has no {name!r}, because only its status and"
+            " headers are saved; read it inside the step, and return it or raise an exception that holds it"
+        )
+
+
+class SavedHeaders(Mapping[str, str]):
+    """Headers whose names are case-insensitive."""
+
+    def __init__(self, values: dict[str, str]) -> None:
+        self._values = values
+
+    def __getitem__(self, name: str) -> str:
+        return self._values[name.lower()]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+    def __repr__(self) -> str:
+        return f"SavedHeaders({self._values!r})"
+
+
+def _restore_headers(values: dict[str, str], is_message: bool) -> object:
+    if not is_message:
+        return SavedHeaders(values)
+    from email.message import Message  # deferred: only urllib's errors need it
+
+    message = Message()  # unlike a mapping, it gives None for a missing header
+    for name, value in values.items():
+        message[name] = value
+    return message
 
 
 # pydantic's ValidationError keeps its state in Rust, and has a factory instead of attributes.
