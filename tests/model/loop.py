@@ -1,0 +1,86 @@
+"""An event loop in virtual time. Unlike the simulator's, it runs callbacks in iterations, as asyncio does."""
+
+import asyncio
+import heapq
+from asyncio.events import _set_running_loop
+from contextvars import copy_context
+from itertools import count
+
+START_MS = 1_700_000_000_000
+
+
+class _Handle:
+    __slots__ = ("args", "callback", "context")
+
+    def __init__(self, callback, args, context):
+        self.callback, self.args = callback, args
+        self.context = copy_context() if context is None else context
+
+    def cancel(self):
+        self.callback = None
+
+
+class VirtualLoop(asyncio.AbstractEventLoop):
+    """Also a `tq.clock.Clock`. An exception in a callback leaves `run_until`."""
+
+    def __init__(self):
+        self.tasks = []
+        self._ms = 0
+        self._ready, self._timers, self._order = [], [], count()
+
+    def monotonic_ms(self):
+        return self._ms
+
+    def now_ms(self):
+        return START_MS + self._ms
+
+    def time(self):
+        return self._ms / 1000
+
+    def call_soon(self, callback, *args, context=None):
+        self._ready.append(handle := _Handle(callback, args, context))
+        return handle
+
+    def call_later(self, delay, callback, *args, context=None):
+        handle = _Handle(callback, args, context)
+        heapq.heappush(self._timers, (self._ms + round(delay * 1000), next(self._order), handle))
+        return handle
+
+    def create_future(self):
+        return asyncio.Future(loop=self)
+
+    def create_task(self, coroutine, **options):
+        self.tasks.append(task := asyncio.Task(coroutine, loop=self, **options))
+        return task
+
+    def get_debug(self):
+        return False
+
+    def is_running(self):
+        return True
+
+    def is_closed(self):
+        return False
+
+    def call_exception_handler(self, context):
+        """Programs drop the exceptions of branches, as `gather` does."""
+
+    def run_until(self, is_done, limit_ms):
+        """Return whether `is_done` became true while nothing was ready to run."""
+        _set_running_loop(self)
+        try:
+            while True:
+                while ready := self._ready:
+                    self._ready = []
+                    for handle in ready:
+                        if handle.callback is not None:
+                            handle.context.run(handle.callback, *handle.args)
+                if is_done():
+                    return True
+                if not self._timers or self._timers[0][0] > limit_ms:
+                    return False
+                self._ms = max(self._ms, self._timers[0][0])
+                while self._timers and self._timers[0][0] <= self._ms:
+                    self._ready.append(heapq.heappop(self._timers)[2])
+        finally:
+            _set_running_loop(None)

@@ -1,0 +1,167 @@
+"""Generates programs, and the smaller programs with which a failing one is shrunk."""
+
+import random
+from typing import NamedTuple
+
+LOOP_TURNS = 2
+SIGNAL_NAMES = ("a", "b")
+CONCURRENT = ("gather", "group", "wait", "race", "abort")
+
+
+class Statement(NamedTuple):
+    """`kind` is one of the methods of `Reference`, which say what it means.
+
+    option: the variant. emits: the values that it emits. blocks: the statements inside it.
+    """
+
+    kind: str
+    option: str = ""
+    emits: str = ""
+    blocks: tuple = ()
+
+
+class Program(NamedTuple):
+    body: tuple
+    is_blocking: bool = False
+
+
+class _Place(NamedTuple):
+    depth: int = 2
+    is_in_step: bool = False
+    is_in_branch: bool = False
+
+
+class Generator:
+    """has_new_calls: also use what release 0.3.0 lacks."""
+
+    def __init__(self, seed, *, has_new_calls=True):
+        self._rng = random.Random(seed)
+        self._has_new_calls = has_new_calls
+        self._is_blocking = self._rng.random() < 0.2
+
+    def program(self):
+        body = self._block(_Place(), self._rng.choice((1, 2, 2, 3)))
+        endings = ("fatal", "fatal", "failed_child", "stall", "unsaveable")
+        if self._rng.random() < 0.15:
+            body += (Statement(self._rng.choice(endings)),)
+        return Program(body, self._is_blocking)
+
+    def _block(self, place, length=0):
+        return tuple(self._statement(place) for _ in range(length or self._rng.choice((1, 1, 2))))
+
+    def _statement(self, place):
+        kinds = ["step", "flaky", "emit", "emit", "sleep", "call", "book", "book"]
+        if self._has_new_calls or not place.is_in_step:
+            kinds += ["signal", "signal"]
+        if place.depth:
+            kinds += ["fallback", "recover", "loop", "nest"]
+        if place.depth and not self._is_blocking:
+            kinds += [*CONCURRENT, "race"]
+        if not (self._is_blocking or place.is_in_step or place.is_in_branch):
+            kinds += ["feed"]
+        if place.is_in_branch and self._rng.random() < 0.1:
+            kinds = ["fatal", "failed_child"]
+        return self._of_kind(self._rng.choice(kinds), place)
+
+    def _of_kind(self, kind, place):
+        inner = place._replace(depth=place.depth - 1)
+        match kind:
+            case "step":
+                return Statement(kind, emits=self._values())
+            case "flaky":
+                return Statement(kind, self._pick(["error", "retry", "snooze"]), self._values())
+            case "emit" | "feed":
+                return Statement(kind, emits=self._values() or "x")
+            case "signal":
+                return Statement(kind, self._pick(["a", "b", "timeout"], ["select", "poll"]))
+            case "call":
+                return Statement(kind, self._pick(["plain"], ["stream", "stream flaky"]), self._values())
+            case "book":
+                return Statement(kind, self._pick(["step", "step", "unique", "call", "saga"], ["compensate"]))
+            case "fallback":
+                option = self._pick(["step", "step", "call"], ["stream"])
+                return Statement(kind, option, self._values(), (self._block(inner),))
+            case "recover":
+                return Statement(kind, self._pick(["retry", "snooze", "raise"]))
+            case "loop":
+                return Statement(kind, blocks=(self._block(inner),))
+            case "nest":
+                return Statement(kind, blocks=(self._block(inner._replace(is_in_step=True)),))
+            case "gather" | "group" | "wait":
+                branch = inner._replace(is_in_branch=True)
+                return Statement(
+                    kind, blocks=tuple(self._block(branch) for _ in range(self._pick([2, 2, 3])))
+                )
+            case "race" | "abort":
+                return Statement(kind, blocks=self._contestants(kind, place))
+        return Statement(kind)
+
+    def _contestants(self, kind, place):
+        """A TaskGroup that fails discards what its other branches got, so it waits for no signal."""
+        choices = [Statement("step", emits=self._values()), Statement("sleep"), Statement("call", "plain")]
+        if kind == "race" and (self._has_new_calls or not place.is_in_step):
+            choices += [Statement("signal", name) for name in SIGNAL_NAMES * 2]
+        if kind == "abort":
+            return (Statement("refused", emits=self._values()),), (self._rng.choice(choices),)
+        choices.append(Statement("refused", emits=self._values()))
+        return tuple((each,) for each in self._rng.sample(choices, 2))
+
+    def _pick(self, options, new_options=()):
+        return self._rng.choice([*options, *(new_options if self._has_new_calls else ())])
+
+    def _values(self):
+        return "".join(self._rng.choices("xy", k=self._rng.choice((0, 1, 2))))
+
+
+def branch_label(statement, label, number):
+    """Branches that run on have signals and step names of their own. Those of a race share the signals."""
+    return label if statement.kind in ("race", "abort") else f"{label}{number}."
+
+
+def signals_needed(block, label=""):
+    """Return a name for every signal that the block can receive."""
+    names = []
+    for statement in block:
+        if statement.kind == "signal":
+            own = {"select": SIGNAL_NAMES, "timeout": "a", "poll": "b"}.get(
+                statement.option, statement.option
+            )
+            names += [label + name for name in own]
+        for number, inner in enumerate(statement.blocks):
+            inner_label = branch_label(statement, label, number) if statement.kind in CONCURRENT else label
+            names += signals_needed(inner, inner_label) * (LOOP_TURNS if statement.kind == "loop" else 1)
+    return names
+
+
+def statements(block):
+    for statement in block:
+        yield statement
+        for inner in statement.blocks:
+            yield from statements(inner)
+
+
+def smaller(block):
+    """Yield the blocks that are one simplification away."""
+    for at, statement in enumerate(block):
+        before, after = block[:at], block[at + 1 :]
+        yield before + after
+        if statement.emits:
+            yield (*before, statement._replace(emits=statement.emits[1:]), *after)
+        if statement.kind in ("race", "abort"):
+            continue
+        for number, inner in enumerate(statement.blocks):
+            yield before + inner + after
+            for each in smaller(inner):
+                blocks = (*statement.blocks[:number], each, *statement.blocks[number + 1 :])
+                yield (*before, statement._replace(blocks=blocks), *after)
+
+
+def describe(block, indent=""):
+    lines = []
+    for kind, option, emits, blocks in block:
+        lines.append(" ".join(filter(None, (indent + kind, option, emits and f"emits {emits}"))))
+        for inner in blocks:
+            is_branch = kind in CONCURRENT
+            lines += [f"{indent}  branch"] * is_branch
+            lines += filter(None, [describe(inner, indent + "  " * (1 + is_branch))])
+    return "\n".join(lines)

@@ -1,0 +1,53 @@
+"""What one execution of a program did, as seen from outside the task."""
+
+from dataclasses import dataclass, field
+
+import msgpack
+
+from tq.messages.workflows import DONE, STEP
+
+
+@dataclass
+class Record:
+    """signals: the names to send, in order. accepted: how many of them the task accepted.
+
+    ledger: the effects of steps and children. undone: the paths whose compensation ran.
+    choices: see `Reference`. runs: for each that ended by itself, what it raised and its cause.
+    stream: what a reader has who discards at each marker.
+    """
+
+    signals: list
+    accepted: int = 0
+    ledger: list = field(default_factory=list)
+    undone: list = field(default_factory=list)
+    choices: dict = field(default_factory=dict)
+    runs: list = field(default_factory=list)
+    warnings: list = field(default_factory=list)
+    stream: list = field(default_factory=list)
+    status: str = ""
+    reason: str = ""
+    result: object = None
+    is_cancelled: bool = False
+    has_stalled: bool = False
+
+    def forget(self, effects, saved, *, has_crashed):
+        """Take back what a run may repeat, as if it were idempotent.
+
+        That is any step that a crash kept from being saved, and a failure that a run ended without handling.
+        """
+        for effect in effects:
+            is_saved = any(f"{effect.path}/".startswith(f"{path}/") for path in saved)
+            if not is_saved and (has_crashed or effect.has_failed):
+                self.ledger.remove(effect)
+
+
+def saved_paths(steps):
+    """Each step returns or raises its path."""
+    paths = []
+    for step in steps:
+        if step.kind == STEP and step.state == DONE:
+            value = msgpack.unpackb(step.value)
+            paths.append(value if isinstance(value, str) else value[0])
+        elif step.kind == STEP and step.error.startswith("Refused: "):
+            paths.append(step.error.removeprefix("Refused: "))
+    return paths

@@ -1,0 +1,197 @@
+"""Says what a program does if it runs once, without interruption. It has no steps, replay or broker.
+
+Timing decides some things: who wins a race, the order in which branches end, and whether a signal is in time.
+The reference takes those `choices` from the real execution, and everything else must follow from them.
+
+A statement is identified by its *path* in the program. `seen` is a checksum of all that a branch has observed.
+Every effect records it, so one wrong result or branch changes all later effects.
+"""
+
+from collections import Counter
+from typing import NamedTuple
+from zlib import crc32
+
+from tests.model.programs import LOOP_TURNS, SIGNAL_NAMES, branch_label
+
+
+class Effect(NamedTuple):
+    path: str
+    seen: int
+    has_failed: bool = False
+
+
+class Together(NamedTuple):
+    """Streams that may interleave."""
+
+    streams: list
+
+
+class Ended(Exception):
+    """The branch gets no further. Its argument is "fatal", "stall", or "" if the real one did not."""
+
+
+def observe(seen, value):
+    return crc32(repr(value).encode(), seen)
+
+
+class Reference:
+    """effects: those that must happen if the task completes. optional: those of the losers of races.
+
+    bookings: the variant of `book` by path. endings: why branches ended.
+    """
+
+    def __init__(self, signals, choices, ledger):
+        """signals: their names, in the order of sending. The value of each is its index."""
+        self.effects, self.optional = Counter(), Counter()
+        self.stream, self.bookings, self.endings = [], {}, set()
+        self.unread = dict(enumerate(signals))
+        self.result = None
+        self._choices, self._ledger = choices, ledger
+
+    def run(self, program):
+        try:
+            self.result = self._block(program.body, "", "", 0)
+        except Ended as end:
+            self.endings.add(end.args[0])
+        return self
+
+    def _block(self, block, path, label, seen):
+        for number, statement in enumerate(block):
+            seen = observe(seen, getattr(self, statement.kind)(statement, f"{path}/{number}", label, seen))
+        return seen
+
+    def _choice(self, path):
+        if path not in self._choices:
+            raise Ended("")
+        return self._choices[path]
+
+    def _do(self, path, seen, emits=""):
+        self.effects[Effect(path, seen)] += 1
+        self.stream += emits
+        return path
+
+    def _fail(self, path, seen):
+        self.effects[Effect(path, seen, has_failed=True)] += 1
+
+    # Each statement returns what the program observes.
+
+    def step(self, statement, path, label, seen):
+        return self._do(path, seen, statement.emits)
+
+    def flaky(self, statement, path, label, seen):
+        """A step that raises once, with an error or an outcome that the task does not catch."""
+        self._fail(path, seen)
+        return self._do(path, seen, statement.emits)
+
+    def refused(self, statement, path, label, seen):
+        """A step that would succeed if it were called again. The task catches its failure."""
+        self._fail(path, seen)
+        return "refused"
+
+    def fallback(self, statement, path, label, seen):
+        """A step or child fails, and the `except` clause runs the block."""
+        self._fail(path, seen)
+        return self._block(statement.blocks[0], f"{path}/else", label, seen)
+
+    def recover(self, statement, path, label, seen):
+        """A step fails once. The `except` clause runs another step and asks for a retry."""
+        self._fail(path, seen)
+        self._do(f"{path}/alert", seen)
+        return self._do(path, seen)
+
+    def fatal(self, statement, path, label, seen):
+        raise Ended("fatal")
+
+    failed_child = fatal
+
+    def unsaveable(self, statement, path, label, seen):
+        """A step succeeds with a result that cannot be saved, and `except Exception` has a fallback."""
+        self._do(path, seen)
+        raise Ended("fatal")
+
+    def stall(self, statement, path, label, seen):
+        """The task snoozes because of a step's result."""
+        self._do(path, seen)
+        raise Ended("stall")
+
+    def emit(self, statement, path, label, seen):
+        self.stream += statement.emits
+
+    def feed(self, statement, path, label, seen):
+        """A step fills a queue, and the code outside it emits the items."""
+        return self._do(path, seen, statement.emits)
+
+    def sleep(self, statement, path, label, seen):
+        return None
+
+    def signal(self, statement, path, label, seen):
+        if statement.option in ("timeout", "poll") and not self._choice(path):
+            return None
+        names = {"select": SIGNAL_NAMES, "timeout": "a", "poll": "b"}.get(statement.option, statement.option)
+        value = next(value for value, name in self.unread.items() if name in [label + each for each in names])
+        name = self.unread.pop(value)
+        return (name, value) if statement.option == "select" else value
+
+    def call(self, statement, path, label, seen):
+        if "flaky" in statement.option:
+            self._fail(path, seen)
+        return self._do(path, seen, statement.emits if "stream" in statement.option else "")
+
+    def book(self, statement, path, label, seen):
+        """A step or child, and its compensation. In a `saga`, the child registers that itself."""
+        self.bookings[path] = statement.option
+        return self._do(path, seen)
+
+    def loop(self, statement, path, label, seen):
+        for turn in range(LOOP_TURNS):
+            seen = self._block(statement.blocks[0], f"{path}/{turn}", label, seen)
+        return seen
+
+    def nest(self, statement, path, label, seen):
+        """A step whose function runs the block."""
+        return self._block(statement.blocks[0], path, label, seen)
+
+    def gather(self, statement, path, label, seen):
+        outer, streams, results, end = self.stream, [], [], None
+        for number, block in enumerate(statement.blocks):
+            self.stream = []
+            try:
+                results.append(
+                    self._block(block, f"{path}/{number}", branch_label(statement, label, number), seen)
+                )
+            except Ended as ended:
+                self.endings.add(ended.args[0])
+                results.append(None)
+                end = ended
+            streams.append(self.stream)
+        self.stream = [*outer, Together(streams)]
+        if statement.kind == "wait":
+            self._record_in_order(path, seen, results)
+        if end is not None:
+            raise end
+        return results
+
+    group = wait = gather
+
+    def _record_in_order(self, path, seen, results):
+        """`wait` runs a step for each branch as it ends."""
+        for turn in range(len(results)):
+            self._do(f"{path}/ended{turn}", observe(seen, results[self._choice(f"{path}/ended{turn}")]))
+
+    def race(self, statement, path, label, seen):
+        """The first branch to end wins, and the others are cancelled. Their work may have finished."""
+        streams = []
+        winner = self._choices.get(path)
+        for number, (loser,) in enumerate(statement.blocks):
+            effect = Effect(f"{path}/{number}/0", seen, loser.kind == "refused")
+            if number != winner:
+                self.optional[effect] += 1
+                streams.append([*loser.emits] if loser.kind == "step" and effect in self._ledger else [])
+        outer, self.stream = self.stream, []
+        try:
+            return self._choice(path), self._block(statement.blocks[winner], f"{path}/{winner}", label, seen)
+        finally:
+            self.stream = [*outer, Together([*streams, self.stream])]
+
+    abort = race
+    """A TaskGroup whose first branch fails, inside `except*`."""
