@@ -19,6 +19,7 @@ from tq.messages.workflows import (
     GROUP,
     NO_INPUT,
     TASK,
+    Compensation,
     ErrorHandler,
     StepRef,
     SubmitWorkflow,
@@ -64,13 +65,16 @@ class Composite(NamedTuple):
 Node: TypeAlias = Call | Composite
 
 
-def plan(root: Node, new_id: Callable[[], bytes], caller: StepRef | None = None) -> list[SubmitWorkflow]:
+def plan(
+    root: Node, new_id: Callable[[], bytes], caller: StepRef | None = None, *, has_input: bool = False
+) -> list[SubmitWorkflow]:
     """Validate a workflow and return the requests that submit it, to be sent in order.
 
+    has_input: the broker gives it a result, as it does to the compensation of a call.
     Raises BadRequest or PayloadTooLarge.
     """
     nodes: dict[bytes, WorkflowNode] = {}
-    for node in _flatten(root, new_id, parent_id=None, depth=0, has_input=False, is_result_used=True):
+    for node in _flatten(root, new_id, parent_id=None, depth=0, has_input=has_input, is_result_used=True):
         if len(nodes) == limits.WORKFLOW_NODES_MAX:
             raise too_large_error()
         if nodes.setdefault(node.task.task_id, node) is not node:
@@ -91,6 +95,14 @@ def plan(root: Node, new_id: Callable[[], bytes], caller: StepRef | None = None)
         size = sum(map(node_bytes, nodes.values()))
         parts[0] = parts[0]._replace(queue_counts=tuple(counts), total_bytes=size)
     return parts
+
+
+def plan_compensation(root: Node, new_id: Callable[[], bytes], call: Node) -> Compensation:
+    """Validate the workflow that undoes `call`. Raises BadRequest or PayloadTooLarge."""
+    first, *others = plan(root, new_id, has_input=True)
+    if others:
+        raise large_compensation_error()
+    return Compensation(first.nodes, has_raw_result(call))
 
 
 def has_raw_result(node: Node) -> bool:
@@ -138,6 +150,13 @@ def cycle_error(task: TaskSpec, dependency: bytes) -> BadRequest:
 def too_large_error() -> BadRequest:
     return BadRequest(
         f"the workflow has more than {limits.WORKFLOW_NODES_MAX:,} tasks, chains and groups; split it"
+    )
+
+
+def large_compensation_error() -> BadRequest:
+    return BadRequest(
+        f"a compensation can have {limits.WORKFLOW_PART_NODES_MAX:,} tasks and {limits.STEP_BYTES_MAX:,}"
+        " bytes; compensate with one task that calls the others"
     )
 
 

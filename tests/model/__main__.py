@@ -40,7 +40,7 @@ def main():
                 print(finding, flush=True)
     seconds = time.monotonic() - started
     print(
-        f"{options.programs:,} programs, {executions:,} executions, {violations:,} violations, {seconds:.0f} s"
+        f"{options.programs:,} programs, {executions:,} executions, {violations} violations, {seconds:.0f} s"
     )
     return bool(violations)
 

@@ -34,7 +34,7 @@ ROOT_ID = bytes(15) + b"\x01"
 
 
 class Case(NamedTuple):
-    """order: seeds the durations of steps and children and the times of signals, and so the order of branches.
+    """order: seeds the durations of steps and children and the times of signals, which order the branches.
 
     point: counts the log entries and the starts of steps. The fault happens at that one.
     """

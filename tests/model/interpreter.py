@@ -160,13 +160,13 @@ class Interpreter:
                 f"{label}call", self._work(path, seen, statement.emits, "fatal"), **options
             )
         except (Refused, TaskFailed):
-            return await self._block(statement.blocks[0], f"{path}/else", label, seen)
+            return await self._block(statement.blocks[0], f"{path}-else", label, seen)
 
     async def recover(self, statement, path, label, seen):
         try:
             return await self._refuse(path, f"{label}step", seen)
         except Refused as error:
-            await self._ctx.astep(f"alert {path}", self._act, f"{path}/alert", seen)
+            await self._ctx.astep(f"alert {path}", self._act, f"{path}-alert", seen)
             errors = {"raise": error, "retry": RetryLater(), "snooze": Snooze(SOON)}
             raise self._raising(errors[statement.option])  # noqa: B904  `from` would make it easy
 
@@ -191,7 +191,7 @@ class Interpreter:
         try:
             await self._ctx.astep("post", post)
         except Exception:  # noqa: BLE001
-            await self._ctx.astep("backup", self._act, f"{path}/backup", seen)
+            await self._ctx.astep("backup", self._act, f"{path}-backup", seen)
 
     async def stall(self, statement, path, label, seen):
         await self._ctx.astep("stalling", self._act, path, seen)

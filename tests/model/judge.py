@@ -26,7 +26,7 @@ def _outcomes(program, record, expected):
     for raised, cause in record.runs:
         if len(set(raised)) == 1 and cause != CAUSES.get(raised[0], cause):
             return Violation("outcomes", f"a run raised {raised[0]} and ended as {cause}")
-    if any(effect.path.endswith("/backup") for effect in record.ledger):
+    if any(effect.path.endswith("-backup") for effect in record.ledger):
         return Violation("outcomes", "a step that succeeded was taken for a failure")
     if record.has_stalled and not any("'stalling'" in each for each in record.warnings):
         return Violation("outcomes", "the task snoozes for ever, and no warning names the step")

@@ -3,8 +3,8 @@
 Timing decides some things: who wins a race, the order in which branches end, and whether a signal is in time.
 The reference takes those `choices` from the real execution, and everything else must follow from them.
 
-A statement is identified by its *path* in the program. `seen` is a checksum of all that a branch has observed.
-Every effect records it, so one wrong result or branch changes all later effects.
+A statement is identified by its *path* in the program. `seen` is a checksum of all that a branch has
+observed. Every effect records it, so one wrong result or branch changes all later effects.
 """
 
 from collections import Counter
@@ -91,12 +91,12 @@ class Reference:
     def fallback(self, statement, path, label, seen):
         """A step or child fails, and the `except` clause runs the block."""
         self._fail(path, seen)
-        return self._block(statement.blocks[0], f"{path}/else", label, seen)
+        return self._block(statement.blocks[0], f"{path}-else", label, seen)
 
     def recover(self, statement, path, label, seen):
         """A step fails once. The `except` clause runs another step and asks for a retry."""
         self._fail(path, seen)
-        self._do(f"{path}/alert", seen)
+        self._do(f"{path}-alert", seen)
         return self._do(path, seen)
 
     def fatal(self, statement, path, label, seen):

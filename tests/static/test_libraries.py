@@ -44,7 +44,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
         "tq/app/encryption.py",
         "tq/app/value_types.py",
         "tq/app/steps/exceptions.py",
-        "tq/app/steps/stream_notes.py",
+        "tq/app/streams/notes.py",
         "tq/broker/engine/versioning.py",
         "tq/broker/engine/codec.py",
         "tq/broker/engine/reporting/history/",

@@ -32,7 +32,7 @@ BANNED: dict[str, tuple[tuple[str, ...], str]] = {
             "tests/system/worker/test_streams.py",
             "tests/system/broker/replication/test_stream_failover.py",
             "tests/integration/worker/victim.py",
-            "tq/app/steps/emit_buffer.py",
+            "tq/app/streams/buffer.py",
             "tq/broker/engine/applier.py",
             "tq/broker/rocksdb/opening.py",
             "tq/worker/executors/interrupt.py",

@@ -51,7 +51,8 @@ AREAS = (
             *("system/broker/rocksdb/test_syncing.py", "system/broker/storage/test_killed_start.py"),
         ),
         sources=(
-            *("tq/broker", "tq/protocol", "tq/messages", "tq/client", "tq/app/steps", "tq/admin/roles.py"),
+            *("tq/broker", "tq/protocol", "tq/messages", "tq/client", "tq/admin/roles.py"),
+            *("tq/app/steps", "tq/app/streams"),
             *("tests/sim", "examples/document_pipeline", "benchmarks/workflows"),
         ),
     ),

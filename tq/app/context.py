@@ -10,7 +10,7 @@ import inspect
 import math
 import threading
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextvars import ContextVar
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, cast, overload
@@ -30,7 +30,8 @@ from tq.telemetry.trace_context import trace_of
 
 if TYPE_CHECKING:
     from tq.app.handle import Handle
-    from tq.app.steps import StepApp, Steps
+    from tq.app.steps import StepApp
+    from tq.app.steps.runner import Steps
     from tq.app.value_types import ValueTypes
     from tq.app.workflows import Workflow
 
@@ -75,6 +76,7 @@ class TaskContext:
         "_reporter",
         "_step_ends_ms",
         "_stop_reason",
+        "handler_id",
         "has_progressed",
         "is_batch",
         "is_draining",
@@ -92,6 +94,8 @@ class TaskContext:
         self._stop_reason = ""
         self._origin: tuple[StepApp, ValueTypes] | None = None
         self._step_ends_ms = 0.0
+        self.handler_id = 0
+        """The `id` of the asyncio task that runs the handler. A reference to it would form a cycle."""
         self.steps: Steps | None = None
         self.log_lines: deque[str] | None = None
         self.is_draining = self.has_progressed = self.is_batch = False
@@ -231,7 +235,8 @@ class TaskContext:
         """
         if self._origin is None:
             return function(*args, **kwargs)
-        return cast("R", self._durable().step(name, function, args, kwargs))
+        steps = self._durable()
+        return cast("R", steps.perform(STEP, name, steps.step, function, args, kwargs))
 
     @overload
     async def astep(
@@ -244,7 +249,8 @@ class TaskContext:
         if self._origin is None:
             value = function(*args, **kwargs)
             return await value if inspect.isawaitable(value) else value
-        return await self._durable().astep(name, function, args, kwargs)
+        steps = self._durable()
+        return await steps.aperform(STEP, name, steps.step, function, args, kwargs)
 
     def sleep(self, name: str, duration: Duration | datetime) -> None:
         """Suspend the task for a duration, counted from when it first got here, or until an aware time.
@@ -259,19 +265,43 @@ class TaskContext:
         steps = self._durable()
         await steps.aperform(SLEEP, name, steps.waits.sleep, duration)
 
-    def call(self, name: str, workflow: Workflow[R], timeout: Duration | datetime | None = None) -> R:
+    def call(
+        self,
+        name: str,
+        workflow: Workflow[R],
+        timeout: Duration | datetime | None = None,
+        *,
+        compensate: Workflow[Any] | None = None,
+        stream: bool = False,
+    ) -> R:
         """Send a signature, chain or group once, suspend the task until it ends, and return its result.
+
+        compensate: the broker registers this as the child completes, so that no cancel can come between. Made
+        with `s`, it receives the child's result.
+        stream: what the child emits also appears in this task's stream. The child must be one task.
 
         Raises TaskFailed if it fails. At `timeout` it is cancelled and this raises TimeoutError. Uncaught,
         either dead-letters this task without using its retries.
         """
         steps = self._durable()
-        return cast("R", steps.perform(CALL, name, steps.children.call, workflow, timeout))
+        return cast(
+            "R", steps.perform(CALL, name, steps.children.call, workflow, timeout, compensate, stream)
+        )
 
-    async def acall(self, name: str, workflow: Workflow[R], timeout: Duration | datetime | None = None) -> R:
+    async def acall(
+        self,
+        name: str,
+        workflow: Workflow[R],
+        timeout: Duration | datetime | None = None,
+        *,
+        compensate: Workflow[Any] | None = None,
+        stream: bool = False,
+    ) -> R:
         """`call` for async code."""
         steps = self._durable()
-        return cast("R", await steps.aperform(CALL, name, steps.children.call, workflow, timeout))
+        return cast(
+            "R", await steps.aperform(CALL, name, steps.children.call, workflow, timeout, compensate, stream)
+        )
 
     @overload
     def wait_for_signal(
@@ -291,7 +321,7 @@ class TaskContext:
         Raises TimeoutError at `timeout`, which is at most a year away. By default there is no timeout.
         """
         steps = self._durable()
-        return steps.perform(SIGNAL, name, steps.waits.signal, timeout, type)
+        return steps.perform(SIGNAL, name, steps.waits.signal, name, timeout, type)
 
     @overload
     async def await_signal(
@@ -306,7 +336,37 @@ class TaskContext:
     ) -> Any:
         """`wait_for_signal` for async code."""
         steps = self._durable()
-        return await steps.aperform(SIGNAL, name, steps.waits.signal, timeout, type)
+        return await steps.aperform(SIGNAL, name, steps.waits.signal, name, timeout, type)
+
+    def select(
+        self, name: str, signals: Collection[str], timeout: Duration | datetime | None = None
+    ) -> tuple[str, Any]:
+        """Suspend the task until it has a signal with one of up to 100 names. Return that name and the value.
+
+        The oldest signal wins, and the others stay unread. Raises TimeoutError at `timeout`.
+        """
+        steps = self._durable()
+        return steps.perform(SIGNAL, name, steps.waits.select, signals, timeout)
+
+    async def aselect(
+        self, name: str, signals: Collection[str], timeout: Duration | datetime | None = None
+    ) -> tuple[str, Any]:
+        """`select` for async code."""
+        steps = self._durable()
+        return await steps.aperform(SIGNAL, name, steps.waits.select, signals, timeout)
+
+    def poll_signal(self, name: str, default: object = None) -> Any:
+        """Return the value of the next signal of this name if it has arrived, or else the default.
+
+        The outcome is saved, so each poll counts as a step.
+        """
+        steps = self._durable()
+        return steps.perform(SIGNAL, name, steps.waits.poll, name, default)
+
+    async def apoll_signal(self, name: str, default: object = None) -> Any:
+        """`poll_signal` for async code."""
+        steps = self._durable()
+        return await steps.aperform(SIGNAL, name, steps.waits.poll, name, default)
 
     def compensate(self, name: str, flow: Workflow[Any]) -> None:
         """Register a workflow to send if this task is cancelled, expires or is dead-lettered.
@@ -372,7 +432,7 @@ class TaskContext:
                 f"{self.task_type} was called directly, so it cannot sleep, call a child or wait for a"
                 " signal; send it to a worker, or use the tq_app fixture in a test"
             )
-        from tq.app.steps import Steps  # deferred: it loads asyncio, and most tasks have no steps
+        from tq.app.steps.runner import Steps  # deferred: it loads asyncio, and most tasks have no steps
 
         with _CREATING_STEPS:
             self.steps = self.steps or Steps(self, *self._origin)
@@ -403,6 +463,13 @@ class TaskContext:
     def mark_progress(self) -> None:
         """Note that this run has saved a new step, which resets the broker's count of failures."""
         self.has_progressed = True
+
+    @property
+    def is_out_of_retries(self) -> bool:
+        """Whether an error or a timeout now dead-letters the task. A newly saved step resets the count."""
+        delivery = self._delivery
+        failures = delivery.attempt - 1 if delivery.failures < 0 else delivery.failures
+        return (0 if self.has_progressed else failures) >= delivery.max_retries
 
     @property
     def limit(self) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from datetime import timedelta
 from typing import TypeVar
 
@@ -16,6 +17,7 @@ E = TypeVar("E", bound=BaseException)
 
 _DURATION = re.compile(r"([\d.]+ ?(ms|s|m|h|d|(sec|second|min|minute|hour|day)s?)? ?){1,4}")
 _DURATION_CHARS_MAX = 20
+HANDLED_ATTRIBUTE = "_tq_handled"
 
 
 class Snooze(Exception):
@@ -35,6 +37,7 @@ class Snooze(Exception):
         super().__init__(f"snoozed for {delay}")
         self.delay_ms = checked_delay_ms(delay, "Snooze")
         self.pause = _checked_pause(pause, 'Snooze("30s", pause="llm")')
+        _note_handled(self)
 
 
 class RetryLater(Exception):
@@ -51,6 +54,7 @@ class RetryLater(Exception):
         super().__init__(text or "the handler asked for another attempt")
         self.delay_ms = -1 if after is None else checked_delay_ms(after, "RetryLater")
         self.pause = _checked_pause(pause, 'RetryLater(after="30s", pause="llm")')
+        _note_handled(self)
         if after is None and _looks_like_delay(text):
             warn_once(
                 "RetryLater takes a message first, unlike Snooze, so the retry policy chose the delay;"
@@ -89,6 +93,21 @@ class ReplayFailed(Suspended):
 
     The handler must not take it for a failure of the step, and go on to a fallback.
     """
+
+
+def _note_handled(outcome: Snooze | RetryLater) -> None:
+    """Python replaces `__context__` when the exception passes from one asyncio task to another."""
+    if (handled := sys.exception()) is not None:
+        vars(outcome)[HANDLED_ATTRIBUTE] = handled
+
+
+def handled_by(error: BaseException) -> BaseException | None:
+    """For a Snooze or RetryLater, return the exception that the code was handling when it raised it."""
+    return (
+        vars(error).get(HANDLED_ATTRIBUTE, error.__context__)
+        if isinstance(error, Snooze | RetryLater)
+        else None
+    )
 
 
 def mark_final(error: E) -> E:

@@ -170,16 +170,22 @@ class Workflow(ABC, Generic[R_co]):
         return self._handle(app, await app.asubmit_workflow(self.to_node(sender=app)))
 
     def to_node(
-        self, *, is_template: bool = False, sender: Origin | None = None, sent_with: str = ""
+        self,
+        *,
+        is_template: bool = False,
+        sender: Origin | None = None,
+        sent_with: str = "",
+        has_input: bool = False,
     ) -> Node:
         """Return the tree for `Client.submit_workflow`. Raises BadRequest if a signature does not fit.
 
         is_template: the tree is for a schedule, so equal calls are encrypted to equal bytes.
         sender: the App that will submit the tree. A task from another namespace raises BadRequest.
         sent_with: the task or schedule that sends it, for messages. Defaults to the sender's first task.
+        has_input: it receives a result, as the compensation of a call does.
         """
         build = _Build(is_template=is_template)
-        node = self._guarded_node(build, has_input=False)
+        node = self._guarded_node(build, has_input=has_input)
         if sender is not None and (others := [each for each in build.fields if each.app is not sender]):
             own_names = (each.definition.name for each in build.fields if each.app is sender)
             sent_with = sent_with or next(own_names, "a workflow")

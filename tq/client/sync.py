@@ -54,7 +54,7 @@ from tq.task import (
     TaskView,
 )
 from tq.telemetry.tracing import is_tracing, submit_span
-from tq.workflow import Node, plan
+from tq.workflow import Node, plan, plan_compensation
 
 CALL_SECONDS = 30.0
 """Default deadline of a call, including retries. Outlasts an election or a restart."""
@@ -264,18 +264,22 @@ class Client:
         caller: messages.StepRef | None = None,
         timeout_ms: int = -1,
         is_compensation: bool = False,
+        compensation: Node | None = None,
         call_timeout: Duration | None = None,
     ) -> str:
         """Submit a tree of `tq.workflow.Call` and `Composite`, and return the id of its root.
 
         It is accepted whole or not at all. Each request of up to 1,000 tasks has its own `call_timeout`.
         caller: the step of a running task that waits for it.
-        timeout_ms, is_compensation: for a caller; see `tq.messages.SubmitWorkflow`.
+        timeout_ms, is_compensation, compensation: for a caller; see `tq.messages.SubmitWorkflow`.
         Raises the same errors as `submit_task`.
         """
+        undo = None if compensation is None else plan_compensation(compensation, ids.new_id, root)
         with traced(plan(root, ids.new_id, caller)) as parts:
             for part in parts:
                 request = part._replace(timeout_ms=timeout_ms, is_compensation=is_compensation)
+                if undo is not None and part is parts[-1]:
+                    request = request._replace(compensation=undo)
                 try:
                     accepted = self._call(request, messages.TaskRef, call_timeout)
                 except TqError as error:

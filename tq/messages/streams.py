@@ -9,11 +9,13 @@ from __future__ import annotations
 from typing import Annotated, NamedTuple, TypeAlias
 
 from tq import limits
-from tq.bounds import Bounds, Columns, LongText, Uuid
+from tq.bounds import Bounds, Columns, LongText, Since, Uuid
 from tq.task import COMPLETED
 
 StreamNote: TypeAlias = Annotated[bytes, Bounds(0, limits.STREAM_NOTE_BYTES_MAX)]
 _Value: TypeAlias = Annotated[bytes, Bounds(1, limits.STEP_BYTES_MAX)]
+_Follow: TypeAlias = Annotated[tuple[Uuid, int], Columns("child_id", "copied")]
+_SINCE_4 = Since(4, cluster_version=4)
 
 
 class Emit(NamedTuple):
@@ -23,6 +25,9 @@ class Emit(NamedTuple):
     checkpoint: the attempt is about to wait, and the next one will not repeat its values. That one continues
     the stream without a restart marker. The broker does not interpret the bytes.
     drops_checkpoint: this attempt repeats the earlier values after all, so a marker precedes its first.
+    is_restart: append only a marker, after values of this attempt. It counts in the offsets that follow.
+    follows: the attempt is about to wait for these children, and has copied this many items of their streams.
+    While it waits, the broker appends their further values, or wakes it to do so itself.
     """
 
     task_id: Uuid
@@ -31,15 +36,18 @@ class Emit(NamedTuple):
     values: Annotated[tuple[_Value, ...], Bounds(0, limits.EMIT_VALUES_MAX)] = ()
     checkpoint: StreamNote = b""
     drops_checkpoint: bool = False
+    is_restart: Annotated[bool, _SINCE_4] = False
+    follows: Annotated[tuple[_Follow, ...], Bounds(0, limits.WAITS_MAX), _SINCE_4] = ()
 
 
 class Emitted(NamedTuple):
     """start: the number of the attempt's first value, once it has one.
-    checkpoint: the latest one, unless values have been appended since.
+    checkpoint, follows: the latest, unless an attempt has appended values since.
     """
 
     start: int
     checkpoint: bytes = b""
+    follows: Annotated[tuple[_Follow, ...], Since(4)] = ()
 
 
 class ReadStream(NamedTuple):

@@ -23,8 +23,13 @@ STEP, SLEEP, CALL, SIGNAL, COMPENSATION = 0, 1, 2, 3, 4
 
 WAITING, DONE, FAILED, TIMED_OUT = 0, 1, 2, 3
 """Step states; see `Step`."""
+CANCELLED_TEXT = "the task cancelled it"
+"""The error of a step, or of the wait for a signal, that the task's own code has cancelled."""
 
-_SINCE_3 = Since(3, cluster_version=3)
+_SINCE_3, _SINCE_4 = Since(3, cluster_version=3), Since(4, cluster_version=4)
+_HINT_4 = Since(4, cluster_version=4, is_hint=True)
+_ROWS_MAX = 2 * limits.STEPS_MAX + limits.SIGNALS_MAX
+"""A call may add a compensation after the task has reached its limit."""
 
 _InputMode: TypeAlias = Annotated[int, Bounds(NO_INPUT, AS_PAYLOAD)]
 _QueueCount: TypeAlias = Annotated[tuple[Name, int], Columns("queue", "count")]
@@ -63,13 +68,34 @@ class WorkflowNode(NamedTuple):
     tolerates_failures: Annotated[bool, _SINCE_3] = False
 
 
+_Nodes: TypeAlias = Annotated[tuple[WorkflowNode, ...], Bounds(1, limits.WORKFLOW_PART_NODES_MAX)]
+
+
+class Compensation(NamedTuple):
+    """A workflow of at most STEP_BYTES_MAX that undoes a call. Its input is the call's result.
+
+    is_input_raw: that result is not msgpack.
+    """
+
+    nodes: _Nodes
+    is_input_raw: bool = False
+
+
 class StepRef(NamedTuple):
-    """Names a step of a running task. `token` is its lease's; `occurrence` counts uses of the name from 1."""
+    """Names a step of a running task. `token` is its lease's; `occurrence` counts uses of the name from 1.
+
+    The other fields matter only if the step is new.
+    depth: how many steps this run has replayed or saved, with this one. The step resets the task's count of
+    failures only if no run has got as far before, or if this is 0.
+    emitted_before: which items the task has emitted outside steps since its previous step; see `SaveStep`.
+    """
 
     task_id: Uuid
     token: int
     name: Name
     occurrence: Annotated[int, Bounds(1, limits.STEPS_MAX)] = 1
+    depth: Annotated[int, _HINT_4] = 0
+    emitted_before: Annotated[StreamNote, _HINT_4] = b""
 
 
 class SubmitWorkflow(NamedTuple):
@@ -84,10 +110,11 @@ class SubmitWorkflow(NamedTuple):
     timeout_ms: with `caller`, the time after which the broker cancels the child; -1 for no limit.
     is_compensation: with `caller`, only save the workflow, as a step of the kind COMPENSATION. The broker
     sends it if the caller ends without completing. It must be one part of at most STEP_BYTES_MAX.
+    compensation: with `caller`, in the last part. The broker saves it likewise when the workflow completes.
     """
 
     workflow_id: Uuid
-    nodes: Annotated[tuple[WorkflowNode, ...], Bounds(1, limits.WORKFLOW_PART_NODES_MAX)]
+    nodes: _Nodes
     offset: Annotated[int, Bounds(0, limits.WORKFLOW_NODES_MAX)]
     total: Annotated[int, Bounds(1, limits.WORKFLOW_NODES_MAX)]
     caller: StepRef | None = None
@@ -95,6 +122,7 @@ class SubmitWorkflow(NamedTuple):
     total_bytes: Annotated[int, Since(3, is_hint=True)] = 0
     timeout_ms: Annotated[_Timeout, _SINCE_3] = -1
     is_compensation: Annotated[bool, _SINCE_3] = False
+    compensation: Annotated[Compensation | None, _SINCE_4] = None
 
 
 class SaveStep(NamedTuple):
@@ -107,6 +135,8 @@ class SaveStep(NamedTuple):
     successor_id: it has handed them all on to this task. It may be added to a step that has a result.
     emitted: which items of the task's stream the step emitted. The broker does not interpret the bytes.
     duration_ms: how long ago the step's function was called; 0 if unknown.
+    position: where the outcome stands in the order in which the task's code got its outcomes; 0 if unknown.
+    is_cancelled: with FAILED, the task's code cancelled the step, so it has no exception.
     """
 
     step: StepRef
@@ -118,6 +148,8 @@ class SaveStep(NamedTuple):
     successor_id: Annotated[Uuid | None, _SINCE_3] = None
     emitted: Annotated[StreamNote, _SINCE_3] = b""
     duration_ms: Annotated[DelayMs, Since(3, cluster_version=3, is_hint=True)] = 0
+    position: Annotated[int, _HINT_4] = 0
+    is_cancelled: Annotated[bool, _SINCE_4] = False
 
 
 class AwaitStep(NamedTuple):
@@ -131,6 +163,9 @@ class AwaitStep(NamedTuple):
     rejection: why the task cannot use the signal that this step received. The step is FAILED from then on.
     is_uncaught: the task is ending with this call's failure, though other branches went on since.
     So a manual retry may run the child again.
+    position: the task's code gets the outcome now, or has cancelled the wait; see `SaveStep`.
+    is_cancelled: the code no longer waits. A signal that the step has received goes to the next wait for it.
+    signals: the names that a wait for a signal accepts, if not the step's own. It takes the oldest signal.
     """
 
     step: StepRef
@@ -138,13 +173,16 @@ class AwaitStep(NamedTuple):
     timeout_ms: _Timeout = -1
     rejection: Annotated[_Reason, _SINCE_3] = ""
     is_uncaught: Annotated[bool, _SINCE_3] = False
+    position: Annotated[int, _HINT_4] = 0
+    is_cancelled: Annotated[bool, _SINCE_4] = False
+    signals: Annotated[tuple[Name, ...], Bounds(0, limits.SELECT_SIGNALS_MAX), _SINCE_4] = ()
 
 
 class Step(NamedTuple):
     """A saved step. (kind, name, occurrence) identifies it within its task.
 
-    state: a step, call or compensation can be FAILED, and so is a rejected signal. A call or the wait for a
-    signal can be TIMED_OUT. A compensation is WAITING until it has been sent and has ended.
+    state: a step, call or compensation can be FAILED, and so is a rejected signal or a cancelled wait for
+    one. A call or the wait for a signal can be TIMED_OUT. A compensation is WAITING until it has ended.
     value: the result of the step or child, a failed step's exception, or the signal's value; None if there is
     none or it was not read.
     created_ms: when it began. Below cluster version 3, that of a plain step is when it was saved.
@@ -155,7 +193,10 @@ class Step(NamedTuple):
     must_yield: in reply to a save, disk space is short, so the task should snooze before its next step.
     function: in a page of steps; see `SaveStep`.
     unread_signals: in reply to `SaveStep` and `AwaitStep`, the signals that the task has not asked for yet.
-    emitted: in reply to `LoadSteps`; see `SaveStep`.
+    emitted, emitted_before: in reply to `LoadSteps`; see `SaveStep` and `StepRef`.
+    position, is_cancelled: see `SaveStep` and `AwaitStep`.
+    signal: the name of the signal that it received, if it waited for a list of names.
+    arrival: counts the task's signals from 1, in the order they arrived; 0 before cluster version 4.
     """
 
     kind: int
@@ -174,6 +215,11 @@ class Step(NamedTuple):
     function: Annotated[str, Since(3)] = ""
     unread_signals: Annotated[int, Since(3)] = 0
     emitted: Annotated[bytes, Since(3)] = b""
+    position: Annotated[int, Since(4)] = 0
+    is_cancelled: Annotated[bool, Since(4)] = False
+    signal: Annotated[str, Since(4)] = ""
+    arrival: Annotated[int, Since(4)] = 0
+    emitted_before: Annotated[bytes, Since(4)] = b""
 
 
 class LoadSteps(NamedTuple):
@@ -187,7 +233,7 @@ class LoadSteps(NamedTuple):
 
     task_id: Uuid
     token: int
-    offset: Annotated[int, Bounds(0, limits.STEPS_MAX + limits.SIGNALS_MAX)] = 0
+    offset: Annotated[int, Bounds(0, _ROWS_MAX)] = 0
     replays_failures: Annotated[bool, Since(3, is_hint=True)] = False
 
 
@@ -195,16 +241,20 @@ class ListSteps(NamedTuple):
     """Get a page of a task's steps, oldest first. Values above `value_bytes_max` are left out."""
 
     task_id: Uuid
-    offset: Annotated[int, Bounds(0, limits.STEPS_MAX + limits.SIGNALS_MAX)] = 0
+    offset: Annotated[int, Bounds(0, _ROWS_MAX)] = 0
     value_bytes_max: Annotated[int, Bounds(0, limits.STEP_BYTES_MAX)] = 1024
     consistency: Annotated[int, Bounds(LOCAL, LINEARIZABLE)] = LEADER
 
 
 class StepPage(NamedTuple):
-    """More steps follow if the offset plus the length of `steps` is less than `total`."""
+    """More steps follow if the offset plus the length of `steps` is less than `total`.
+
+    depth: in reply to `LoadSteps`, the highest so far; see `StepRef`.
+    """
 
     steps: tuple[Step, ...]
     total: int
+    depth: Annotated[int, Since(4)] = 0
 
 
 class Signal(NamedTuple):

@@ -47,7 +47,7 @@ from tq.protocol.frames import LENGTH_BYTES, FrameReader
 from tq.protocol.operations import KNOWN_TYPES, PUSH_OF_TYPE, REPLY_OF, REQUEST_OF_TYPE, FrameType
 from tq.protocol.split import payloads_exceed, split_push, split_reply
 from tq.protocol.validate import validation_error
-from tq.protocol.versions import adapt_reply, check_supported
+from tq.protocol.versions import adapt_reply, adapt_request, check_supported
 from tq.task import PAYLOAD_BYTES_MAX
 
 
@@ -223,6 +223,8 @@ class Connection:
         if not self._at_broker:
             self._queue(self._encoder.reply(request_id, Done()))
             return
+        if self._version < limits.PROTOCOL_VERSION:
+            request = adapt_request(request, self._version)
         self._pending[request_id] = REPLY_OF[type(request)]
         events.append(_new(RequestReceived, (request_id, request)))
 

@@ -209,13 +209,6 @@ class RunningAttempt:
         """The task's name in messages."""
         return self.delivery.task_type if self.definition.is_fallback else self.definition.name
 
-    @property
-    def is_out_of_retries(self) -> bool:
-        """Whether an error or a timeout now dead-letters the task. A newly saved step resets the count."""
-        delivery = self.delivery
-        failures = delivery.attempt - 1 if delivery.failures < 0 else delivery.failures
-        return (0 if self.context.has_progressed else failures) >= delivery.max_retries
-
     def begin(self, now_ms: int) -> None:
         """Start a prefetched attempt. Its wait does not count toward the timeout."""
         self.started_ms = now_ms

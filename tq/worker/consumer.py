@@ -605,7 +605,7 @@ class Consumer:
             if took_ms > SLOW_MS and self._throttle.allows("warning", "task_slow", name):
                 self._log.warning("task_slow", f"{name} took {took_ms / 1000:.1f} s", **fields)
             return
-        is_last = result.cause == FATAL or run.is_out_of_retries
+        is_last = result.cause == FATAL or run.context.is_out_of_retries
         self.dead_lettered += is_last
         self.retried += not is_last
         if self._throttle.allows("error" if is_last else "warning", "task_failed", name):

@@ -20,6 +20,7 @@ from tq.telemetry.tracing import run_span
 from tq.worker import sentry
 from tq.worker.attempt import (
     ERROR,
+    FATAL,
     RELEASED,
     SNOOZED,
     AttemptResult,
@@ -47,6 +48,7 @@ async def invoke_async(
     """
     CURRENT.set(context)
     context.enable_steps(app, definition.types)
+    context.handler_id = id(asyncio.current_task())
     result: AttemptResult | None = None
     try:
         with sentry.scoped(run_span(context.delivery), context) as ended:
@@ -76,7 +78,7 @@ async def _run_async(app: App, definition: Definition, context: TaskContext, pay
     except BaseException as error:  # noqa: BLE001  any exception fails only the task
         result = _suspended(context) or result_from_exception(error, definition)
         if context.steps is not None and not isinstance(error, GeneratorExit):
-            await context.steps.afinish(error)
+            await context.steps.afinish(error, is_final=_is_final(result, context))
         return result
 
 
@@ -123,7 +125,7 @@ def _run_sync(
     except BaseException as error:  # noqa: BLE001  as above
         result = _suspended(context) or result_from_exception(error, definition)
         if context.steps is not None:
-            context.steps.finish(error)
+            context.steps.finish(error, is_final=_is_final(result, context))
         return result
 
 
@@ -157,6 +159,10 @@ def _suspended(context: TaskContext) -> AttemptResult | None:
     if isinstance(suspension, Drained):
         return AttemptResult(RELEASED, error=str(suspension), delay_ms=0)
     return AttemptResult(SNOOZED, delay_ms=suspension.delay_ms)
+
+
+def _is_final(result: AttemptResult, context: TaskContext) -> bool:
+    return result.cause == FATAL or (result.cause == ERROR and context.is_out_of_retries)
 
 
 def _snooze_if_suspended(call: SyncCall, context: TaskContext) -> object:

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.waiting import DEADLINE_S
 from tq import BadRequest, Fatal, Restarted, Retry, Snooze, TaskFailed, current
-from tq.app.steps.emit_buffer import BUFFER_VALUES_MAX
+from tq.app.streams.buffer import BUFFER_VALUES_MAX
 from tq.limits import STEP_BYTES_MAX
 
 SOON = 0.01

@@ -253,20 +253,6 @@ def test_an_uncaught_call_is_reported_only_beside_other_branches(tq_app, app, fl
     assert len(reports) == siblings
 
 
-@pytest.mark.parametrize("is_named_after_attempt", [False, True])
-def test_a_step_named_after_the_attempt_is_reported(tq_app, app, warnings, is_named_after_attempt):
-    @app.task(max_retries=1)
-    def audited():
-        ctx = current()
-        for number in range(ctx.attempt if is_named_after_attempt else 1, ctx.attempt + 1):
-            ctx.step(f"audit {number}", int)
-        if ctx.attempt < 3:
-            raise ConnectionError
-
-    tq_app.finish(audited.send())
-    assert len(warnings("step_named_after_attempt")) == is_named_after_attempt
-
-
 @pytest.mark.parametrize("error", [Fatal("declined"), ValueError("declined")])
 def test_a_failure_gives_its_error_once_before_the_traceback(tq_app, app, effects, error):
     handle = app.task(name="t", max_retries=0)(lambda: effects.failing("t", error)).send()

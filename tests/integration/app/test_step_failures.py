@@ -110,7 +110,7 @@ def test_a_new_exception_without_from_keeps_the_failure_and_says_so(tq_app, app,
             current().step("charge", effects.failing, "charge")
         except ConnectionError:
             current().step("report", effects, "report")
-            raise RetryLater  # noqa: B904
+            raise RuntimeError  # noqa: B904
 
     with pytest.raises(TaskFailed):
         tq_app.finish(order.send())

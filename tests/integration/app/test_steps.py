@@ -446,7 +446,6 @@ async def nothing():
         (lambda ctx: ctx.step("async", nothing), "astep"),
         (lambda ctx: ctx.sleep("long", "366d"), "sleep 'long': .* longer than a year"),
         (lambda ctx: ctx.call("child", len), "call 'child': the second argument"),
-        (lambda ctx: ctx.step("outer", ctx.wait_for_signal, "go"), "outside the step 'outer'"),
         (
             lambda ctx: ctx.wait_for_signal("go", "3d"),
             "TimeoutError: the signal 'go' did not arrive within 3d",

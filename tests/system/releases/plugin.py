@@ -14,6 +14,7 @@ import tq
 
 REPORT = "report.json"
 PRIVATE_NAMES = {
+    "tq.app.steps.emit_buffer:BUFFER_VALUES_MAX": "tq.app.streams.buffer:BUFFER_VALUES_MAX",
     "tq.broker.access:Access": None,
     "tq.broker.access:OpenAccess": None,
     "tq.broker.access:Permission": "tq.broker.auth.permissions:Permission",

@@ -13,54 +13,151 @@ from tq.app.mixing import Origin
 from tq.app.running import RunningTask
 from tq.app.steps import deadlines
 from tq.app.steps.deadlines import Deadline
-from tq.app.steps.exchanges import REQUEST_SECONDS, BestEffort, Exchange, request, waiting_for
+from tq.app.steps.ending import UNWIND_SECONDS, Ending
+from tq.app.steps.exchanges import REQUEST_SECONDS, BestEffort, Exchange, ask, request
 from tq.app.steps.handling import Handling, Owner, Raised
 from tq.app.steps.history import History
 from tq.app.steps.keys import Key, refusal
+from tq.app.steps.operations import Operation
+from tq.app.steps.waits import Waits
+from tq.app.streams.emitter import Emitter
 from tq.app.workflows import Workflow, check_workflow
-from tq.errors import TaskFailed, TqError, Unsupported
+from tq.errors import BadRequest, TaskFailed, TqError, Unsupported
 from tq.limits import STEP_BYTES_MAX
-from tq.messages.workflows import CALL, DONE, FAILED, TIMED_OUT, WAITING, AwaitStep, Step
+from tq.messages.workflows import CALL, DONE, FAILED, TIMED_OUT, WAITING, AwaitStep, Step, StepRef
+from tq.task import IN_PROGRESS, FlowSpec
 from tq.task_metadata import application_entries, with_entries
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 from tq.workflow import Call, Node
 
 INHERITED_BYTES_MAX = 32 * 1024 * 1024
 """Metadata that one call copies to its tasks, in total. A compensation copies a quarter of its size limit."""
+GRACE_POLLS, GRACE_POLL_SECONDS = 100, 0.1
+"""A task that has failed waits this long for its children that are running, before they are cancelled."""
 
 
 class Children:
-    def __init__(self, context: RunningTask, app: Origin, history: History, handling: Handling) -> None:
+    def __init__(
+        self,
+        context: RunningTask,
+        app: Origin,
+        history: History,
+        handling: Handling,
+        waits: Waits,
+        emitter: Emitter,
+        ending: Ending,
+    ) -> None:
         self.failed: dict[Key, Raised] = {}
         """The calls that have failed or timed out in this run."""
+        self._open: dict[Key, str] = {}
+        """The child of each call that has not ended, as far as this run knows."""
+        self._polls = GRACE_POLLS
         self._context = context
         self._app = app
         self._history = history
         self._handling = handling
+        self._waits = waits
+        self._emitter = emitter
+        self._ending = ending
 
-    def call(self, key: Key, workflow: Workflow[Any], timeout: Deadline) -> Exchange[Any]:
-        _check(key, workflow)
-        step = self._history.reach(key)
-        if step is None:
-            timeout_ms = deadlines.timeout_ms(key, timeout, self._context.clock)
-            yield from self._submit(key, workflow, INHERITED_BYTES_MAX, timeout_ms=timeout_ms)
-            raise waiting_for(key)  # the submit also opens the wait
-        if step.state not in (DONE, TIMED_OUT):
-            step = yield request(AwaitStep(self._history.ref(key), CALL))
-        if step.state == WAITING:
-            raise waiting_for(key)
+    async def call(
+        self,
+        op: Operation,
+        workflow: Workflow[Any],
+        timeout: Deadline,
+        undo: Workflow[Any] | None,
+        is_streamed: bool,
+    ) -> Any:
+        key = op.key
+        _check(key, workflow, "the second argument")
+        saved = self._waits.reach(op)
+        self._history.skip_inside(key)
+        step = saved or await self._open_call(op, workflow, timeout, undo, is_streamed)
+        self._open[key] = ids.to_text(step.child_id or b"")
+        if is_streamed:
+            await op.run(self._emitter.follow(key, step.child_id or b"", op.enclosing), must_finish=True)
+        if step.is_cancelled:
+            await op.await_cancel(step)
+        if saved is not None and (step.is_cancelled or step.state not in (DONE, TIMED_OUT)):
+            step = await self._ask(op)
+        if step.state == WAITING and not op.is_alone:
+            step = await self._await_end(op, step)
+        await self._waits.receive(op, step, is_new=saved is None or saved.state == WAITING)
+        del self._open[key]
+        if step.state != DONE:
+            self._emitter.take_back(key)
+        elif is_streamed:
+            await op.run(self._emitter.end_following(key), must_finish=True)
         if step.state == TIMED_OUT:
             raise self._failing(key, TimeoutError(f"the {key} did not end {deadlines.describe(timeout)}"))
         if step.state == FAILED:
-            raise self._failing(key, (yield from _failure(step)))
+            raise self._failing(key, await op.run(_failure(step), must_finish=True))
         if workflow.has_raw_result:
             return self._history.replay(key, step, workflow.result_types(), lambda data, _: data) or b""
         return self._history.replay(key, step, workflow.result_types())
 
-    def compensate(self, key: Key, workflow: Workflow[Any]) -> Exchange[None]:
-        _check(key, workflow)
-        if self._history.reach(key) is None:
-            yield from self._submit(key, workflow, STEP_BYTES_MAX // 4, is_compensation=True)
+    async def _open_call(
+        self,
+        op: Operation,
+        workflow: Workflow[Any],
+        timeout: Deadline,
+        undo: Workflow[Any] | None,
+        is_streamed: bool,
+    ) -> Step:
+        """Submit the child, which also opens the wait for it."""
+        key = op.key
+        options: dict[str, object] = {"timeout_ms": deadlines.timeout_ms(key, timeout, self._context.clock)}
+        root = self._node(key, workflow, INHERITED_BYTES_MAX)
+        if is_streamed and not isinstance(root, Call):
+            problem = "stream=True needs one task, without an error handler; a chain or group has no stream"
+            raise refusal(key, BadRequest(problem))
+        if undo is not None:
+            _check(key, undo, "compensate")
+            options["compensation"] = self._compensation(key, undo, has_input=True)
+        child_id = await op.run(
+            self._submit(await self._waits.new_ref(op), root, **options), must_finish=True
+        )
+        op.cancellation = AwaitStep(self._history.ref(key), CALL)
+        return Step(*key, WAITING, child_id=ids.from_text(child_id))
+
+    async def _ask(self, op: Operation) -> Step:
+        step: Step = await op.run(ask(AwaitStep(self._history.ref(op.key), CALL)), must_finish=True)
+        return step
+
+    async def _await_end(self, op: Operation, step: Step) -> Step:
+        """If another branch fails the task meanwhile, let the child finish like a step in progress."""
+        op.warn_of_timeout()
+        await op.await_quiet()
+        if not self._ending.is_final or self._context.cancelled:
+            return step
+        await self._await_child(op, op.key)
+        return await self._ask(op)
+
+    async def let_finish(self, op: Operation) -> None:
+        """Call when the handler has failed, for the children that no branch waits for any more."""
+        for key in list(self._open) if self._ending.is_final else ():
+            if not await self._await_child(op, key):
+                self._history.warn(
+                    "call_not_finished",
+                    f"the task has failed while the child of {key} was running; it is cancelled, and"
+                    " whatever it has done is not compensated",
+                )
+
+    async def _await_child(self, op: Operation, key: Key) -> bool:
+        """Wait while a task of a call is running. Return False if the time is up first."""
+        read = BestEffort(methodcaller("get_workflow", self._open[key], call_timeout=REQUEST_SECONDS))
+        while (tree := await op.run(_call(read))) and any(node.state == IN_PROGRESS for node in tree.nodes):
+            self._polls -= 1
+            if self._polls <= 0 or self._context.remaining <= 2 * UNWIND_SECONDS:
+                return False
+            await op.pause(GRACE_POLL_SECONDS)
+        return True
+
+    async def compensate(self, op: Operation, workflow: Workflow[Any]) -> None:
+        _check(op.key, workflow, "the second argument")
+        if self._history.reach(op.key) is None:
+            root, ref = self._compensation(op.key, workflow), self._history.new_ref(op.key)
+            await op.run(self._submit(ref, root, is_compensation=True), is_save=True)
 
     def report_uncaught(self, error: BaseException, handler: Owner) -> Exchange[None]:
         """Keep the failures of calls from becoming final because other branches have saved steps since."""
@@ -74,19 +171,44 @@ class Children:
         self.failed[key] = self._handling.raised(error)
         return mark_final(error)
 
-    def _submit(self, key: Key, workflow: Workflow[Any], bytes_max: int, **options: object) -> Exchange[None]:
+    def _submit(self, caller: StepRef, root: Node, **options: object) -> Exchange[str]:
+        submit = methodcaller("submit_workflow", root, caller=caller, call_timeout=REQUEST_SECONDS, **options)
+        child_id: str = yield submit
+        self._history.on_saved(caller)
+        return child_id
+
+    def _compensation(self, key: Key, workflow: Workflow[Any], *, has_input: bool = False) -> Node:
+        """The work may be done by now, so an option that a workflow cannot have is no reason to refuse it."""
+
+        def without_merging(call: Call) -> Call:
+            task, flow = call.task, call.task.flow
+            if not task.unique_key and not (flow and flow.debounce_ms):
+                return call
+            self._history.warn(
+                "compensation_option_ignored",
+                f"{key}: {task.task_type} is unique or debounced, which a compensation cannot be; it is sent"
+                " once without that option",
+            )
+            flow = flow and flow._replace(debounce_ms=0, debounce_key="", debounce_max_wait_ms=0)
+            plain = task._replace(unique_key="", unique_ttl_ms=0, flow=None if flow == FlowSpec() else flow)
+            return call._replace(task=plain)
+
+        return _map_calls(
+            self._node(key, workflow, STEP_BYTES_MAX // 4, has_input=has_input), without_merging
+        )
+
+    def _node(self, key: Key, workflow: Workflow[Any], bytes_max: int, *, has_input: bool = False) -> Node:
+        """bytes_max: the metadata that its tasks may inherit."""
         try:
-            root = workflow.to_node(sender=self._app, sent_with=self._context.delivery.task_type)
+            root = workflow.to_node(
+                sender=self._app, sent_with=self._context.delivery.task_type, has_input=has_input
+            )
         except TqError as error:
             raise refusal(key, error) from None
         entries = application_entries(self._context.delivery.metadata)
         for name in (TRACEPARENT, TRACESTATE):  # the submit adds those of its own span
             entries.pop(name, None)
-        if entries:
-            root = self._inheriting(key, root, entries, bytes_max)
-        caller = self._history.ref(key)
-        yield methodcaller("submit_workflow", root, caller=caller, call_timeout=REQUEST_SECONDS, **options)
-        self._context.mark_progress()
+        return self._inheriting(key, root, entries, bytes_max) if entries else root
 
     def _inheriting(self, key: Key, root: Node, entries: Mapping[str, str], bytes_max: int) -> Node:
         """Give each task the entries that it does not set itself, as far as the limits allow."""
@@ -110,11 +232,15 @@ class Children:
         return root
 
 
-def _check(key: Key, workflow: object) -> None:
+def _check(key: Key, workflow: object, what: str) -> None:
     try:
-        check_workflow(workflow, "the second argument")
+        check_workflow(workflow, what)
     except TqError as error:
         raise refusal(key, error) from None
+
+
+def _call(call: BestEffort) -> Exchange[Any]:
+    return (yield call)
 
 
 def _failure(step: Step) -> Exchange[TaskFailed]:

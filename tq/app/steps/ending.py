@@ -9,36 +9,72 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
+from tq.app.control import Stopped
 from tq.app.running import RunningTask
-from tq.app.steps.branches import QUIET_TURNS
-from tq.app.steps.handling import Owner
+from tq.app.steps.handling import Owner, current_owner
 from tq.app.steps.history import History, listed
 from tq.app.steps.keys import Key
+from tq.app.steps.sequencer import QUIET_ITERATIONS
+from tq.messages.workflows import CALL, STEP
 
 POLL_SECONDS = 0.01
+SPINS_MAX = 3 * QUIET_ITERATIONS
+"""Iterations of the event loop before it polls, which are enough for a wait to give up."""
 UNWIND_SECONDS = 0.2
 """The wait ends this long before the attempt's timeout, so that the handler's own outcome is settled."""
 
 
 class Ending:
-    """in_progress: who runs each step, or the request of a wait.
+    """in_progress: who runs each step or wait.
 
-    has_begun: the handler has ended.
+    has_begun: the handler has ended. has_returned: it did so with a result. is_final: the task has failed.
     """
 
     def __init__(self, context: RunningTask, history: History) -> None:
         self.in_progress: dict[Key, Owner] = {}
-        self.has_begun = False
+        self.has_begun = self.has_returned = self.is_final = False
         self._context = context
         self._history = history
         self._step_ended = threading.Event()
+        self._saving: set[Key] = set()
+        self._lock = threading.Lock()
+
+    def enter(self, key: Key, owner: Owner) -> None:
+        """Call before `check_not_begun`, so that the handler's thread either sees the step or stops it."""
+        self.in_progress[key] = owner
+
+    def check_not_begun(self, key: Key, enclosing: Sequence[Key]) -> None:
+        """Once the handler has ended, allow only what is inside a step in progress."""
+        if not self.has_begun or any(each in self.in_progress for each in enclosing):
+            return
+        text = f"{key} is not started, because the task has ended"
+        if self.has_returned and key.kind in (STEP, CALL):
+            self._history.warn("step_not_started", f"{text}; await every branch before returning")
+        raise Stopped(text) if isinstance(current_owner(), threading.Thread) else asyncio.CancelledError(text)
+
+    def mark_saving(self, key: Key) -> None:
+        """Tell the worker that stopping the handler would lose work, until `leave`."""
+        with self._lock:
+            self._saving.add(key)
+            self._context.mark_in_step(True)
 
     def leave(self, key: Key) -> None:
         self.in_progress.pop(key, None)
+        if key in self._saving:
+            with self._lock:
+                self._saving.discard(key)
+                self._context.mark_in_step(bool(self._saving))
         if self.has_begun:
             self._step_ended.set()
+
+    def begin(self, *, has_returned: bool, is_final: bool) -> bool:
+        """Return False if the handler had ended already."""
+        if self.has_begun:
+            return False
+        self.has_begun, self.has_returned, self.is_final = True, has_returned, is_final
+        return True
 
     def wait(self) -> None:
         """Wait for other threads. They cannot be stopped."""
@@ -71,8 +107,8 @@ class Ending:
 
         It measures real time, because the clock of `tq_app` stands still.
         """
-        turns, quiet_pause, deadline_ms, ends = 0, 0.0, None, 0.0
-        while turns < QUIET_TURNS:
+        turns, spins, quiet_pause, deadline_ms, ends = 0, 0, 0.0, None, 0.0
+        while turns < QUIET_ITERATIONS:
             if deadline_ms != self._context.deadline_ms:  # a step may extend it
                 deadline_ms = self._context.deadline_ms
                 ends = time.monotonic() + self._context.remaining - UNWIND_SECONDS
@@ -81,8 +117,8 @@ class Ending:
             owners = self._owners()
             if owners and (not is_async or any(isinstance(each, threading.Thread) for each in owners)):
                 quiet_pause = POLL_SECONDS
-            turns = 0 if owners else turns + 1
-            yield POLL_SECONDS if owners else quiet_pause
+            turns, spins = 0 if owners else turns + 1, spins + 1
+            yield POLL_SECONDS if owners and spins > SPINS_MAX else quiet_pause
 
     def _owners(self) -> list[Owner]:
         """Return those that can still finish. A sync handler may leave tasks on a stopped loop."""

@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 
 import msgpack
 
+from tq.app.control import HANDLED_ATTRIBUTE
 from tq.app.serialization import pack_step_value, unpack_result
 from tq.app.value_types import ValueTypes
 from tq.errors import BadRequest, PayloadTooLarge, TqError
@@ -186,7 +187,7 @@ def _attributes(error: Exception) -> Iterator[tuple[str, object]]:
             # An unset C field reads as None, but setting it to None would change the message.
             if value is not None or "__slots__" in vars(field.__objclass__):
                 yield name, value
-    yield from list(vars(error).items())
+    yield from [(name, value) for name, value in vars(error).items() if name != HANDLED_ATTRIBUTE]
 
 
 def _restore(record: dict[str, Any], types: ValueTypes) -> Exception:

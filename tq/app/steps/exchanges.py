@@ -63,6 +63,11 @@ def request(message: Request) -> ClientCall:
     return lambda client: client.call(message, call_timeout=REQUEST_SECONDS)
 
 
+def ask(message: Request) -> Exchange[Any]:
+    """The exchange of one request."""
+    return (yield request(message))
+
+
 def waiting_for(key: Key, delay_ms: int = 0) -> EndRun:
     return EndRun(Suspended(f"waiting for {key}", delay_ms))
 
@@ -90,15 +95,21 @@ class Exchanges:
         except StopIteration as finished:
             return finished.value  # type: ignore[no-any-return]
 
-    async def arun(self, key: Key, exchange: Exchange[T], cancels: list[CancelledError] | None = None) -> T:
-        """With `cancels` it is a save, and cancellations are collected there instead of being raised."""
+    async def arun(
+        self,
+        key: Key,
+        exchange: Exchange[T],
+        cancels: list[CancelledError] | None = None,
+        *,
+        is_save: bool = False,
+    ) -> T:
+        """With `cancels`, cancellations are collected there instead of being raised."""
         try:
             call, tries = next(exchange), 0
             while True:
                 try:
                     reply = await call(self._app.async_client)
                 except TqError as error:
-                    is_save = cancels is not None
                     call, tries = self._after_error(key, exchange, call, error, tries + 1, is_save)
                 except CancelledError as cancel:
                     # Sending the request again is cheaper than a shielded task for every step.

@@ -6,18 +6,19 @@ all, the saved failure is withdrawn and the retry calls the step again.
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass, field
 
+from tq.app.control import Fatal, RetryLater, Snooze, handled_by
 from tq.app.encryption import encrypt
-from tq.app.running import RunningTask
 from tq.app.steps.deadlines import elapsed_ms
 from tq.app.steps.exceptions import pack_exception, safe_text, summary, unpack_exception
 from tq.app.steps.exchanges import Exchange, request
-from tq.app.steps.handling import Handling, Owner, Raised, members, origins
+from tq.app.steps.handling import Handling, Owner, Raised, contexts, members, origins
 from tq.app.steps.history import History, listed
 from tq.app.steps.keys import Key
 from tq.app.value_types import ValueTypes
-from tq.errors import Unsupported
+from tq.errors import TqError, Unsupported
 from tq.limits import STEP_BYTES_MAX
 from tq.messages.workflows import FAILED, WAITING, SaveStep, Step
 
@@ -37,6 +38,7 @@ class _Failure:
     text: str = ""
     problem: str = ""
     began_s: float = 0.0
+    position: int = 0
     lost_attributes: list[str] = field(default_factory=list)
     inner: list[_Failure] = field(default_factory=list)
 
@@ -44,12 +46,14 @@ class _Failure:
 class Failures:
     """The step failures of one run. The caller runs one of its exchanges at a time."""
 
-    def __init__(self, context: RunningTask, history: History, handling: Handling) -> None:
+    def __init__(self, history: History, handling: Handling) -> None:
         self.unsaved: dict[Key, _Failure] = {}
+        self.has_withdrawn = False
         self._saved: dict[Key, _Failure] = {}
+        self._first_raised: dict[int, _Failure] = {}
         self._last_raised: dict[int, _Failure] = {}
-        """The latest failure of each exception object, by its id."""
-        self._context = context
+        """The earliest and the latest failure of each exception object, by its id."""
+        self._unsaved_results: dict[Key, TqError] = {}
         self._history = history
         self._handling = handling
 
@@ -61,12 +65,15 @@ class Failures:
         types: ValueTypes,
         replay_as: Exception,
         began_s: float,
+        position: int,
     ) -> None:
         """Remember that a step has raised, until it is known whether the task handles the exception.
 
         replay_as: what later runs raise in its place, which is `error` itself unless that is a cancellation.
         """
-        failure = _Failure(key, self._handling.raised(error), function=function, began_s=began_s)
+        failure = _Failure(
+            key, self._handling.raised(error), function=function, began_s=began_s, position=position
+        )
         encryption = self._history.encryption
         message = safe_text(replay_as) if encryption is None else ""  # it repeats the exception's arguments
         failure.text = summary(f"{type(replay_as).__name__}: {message}".removesuffix(": "))
@@ -79,6 +86,35 @@ class Failures:
         self.forget_inside(key)
         failure.inner = [each for each in self._saved_in(error) if each.key.name.startswith(key.scope)]
         self._last_raised[id(error)] = self.unsaved[key] = failure
+        self._first_raised.setdefault(id(error), failure)
+
+    def mark_unsaved_result(self, key: Key, error: TqError) -> None:
+        """Note that a step has succeeded, and raises `error` only because its result cannot be saved."""
+        self._unsaved_results[key] = error
+
+    def check_not_fallback(self) -> None:
+        """Raise such an error again, if a step or call is about to begin in an `except` block for it."""
+        for handled in contexts(sys.exception()) if self._unsaved_results else ():
+            for error in list(self._unsaved_results.values()):
+                if any(each is error for each in origins(handled)):
+                    raise error
+
+    def check_caught(self) -> None:
+        """Warn of the exceptions that the task has gone on from, although they were not a step's failure."""
+        for key, error in list(self._unsaved_results.items()):
+            self._history.warn(
+                "step_result_not_saved",
+                f"{key} succeeded, but the task caught the error about its result ({error.text}) and went"
+                " on as if it had failed; return a value that can be saved",
+            )
+        for failure in list(self._last_raised.values()):
+            if isinstance(outcome := failure.raised.error, Snooze | RetryLater | Fatal):
+                name = type(outcome).__name__
+                self._history.warn(
+                    "outcome_caught",
+                    f"{failure.key} raised {name}, and the task caught it and went on, so it has no effect;"
+                    f" put `except {name}: raise` before `except Exception`",
+                )
 
     def forget_inside(self, key: Key) -> None:
         """Drop the unsaved failures inside a step that has ended. Its own outcome covers them."""
@@ -110,10 +146,10 @@ class Failures:
 
     def _save(self, failure: _Failure) -> Exchange[None]:
         key = failure.key
-        saving = SaveStep(self._history.ref(key), failure.value, failure.function, FAILED, failure.text)
-        yield request(saving._replace(duration_ms=elapsed_ms(failure.began_s)))
+        saving = SaveStep(self._history.new_ref(key), failure.value, failure.function, FAILED, failure.text)
+        yield request(saving._replace(duration_ms=elapsed_ms(failure.began_s), position=failure.position))
         if self._history.stored(key) not in self._history.saved:
-            self._context.mark_progress()
+            self._history.on_saved(saving.step)
         self._saved[key] = failure
         for each in failure.inner:
             yield from self._withdraw(each)
@@ -129,6 +165,8 @@ class Failures:
         """Let the retry call the steps whose exceptions left the task as `error`, or were dropped."""
         self.unsaved.clear()
         raised = self._saved_in(error)
+        for outcome in members(error):
+            raised += [each for each in self._retried_by(outcome, handler) if each not in raised]
         if not raised:
             self._warn_if_kept(error)
         for failure in raised:
@@ -138,17 +176,40 @@ class Failures:
                 failure.raised, handler
             ):
                 yield from self._withdraw(failure)
-        failed = {self._history.stored(failure.key) for failure in raised}
-        failed.update({each.key for each in self._last_raised.values()} - self._saved.keys())
         for failure in raised:
-            later = map(self._history.stored, self._handling.handlers(failure.raised, handler))
-            if between := [key for key in later if key in self._history.reached and key not in failed]:
+            if between := self._saved_since(failure, handler, raised):
                 self._history.warn(
                     "step_failure_raised_again",
                     f"{failure.key} will run again in a retry, because its exception left the task; saved"
                     f" since it failed, and neither undone nor repeated: {listed(between)}; to undo work when"
                     " a task fails, use ctx.compensate",
                 )
+
+    def _retried_by(self, outcome: BaseException, handler: Owner) -> list[_Failure]:
+        """Return the saved failures that the code was handling when it raised a Snooze or RetryLater.
+
+        A failure further out is kept if a step has completed since, because that step is its fallback.
+        """
+        raiser = self._first_raised.get(id(outcome))
+        found: list[_Failure] = []
+        is_innermost = True
+        for handled in contexts(handled_by(outcome)):
+            failures = self._saved_in(handled)
+            found += [
+                each
+                for each in failures
+                if (raiser is None or each.key.name.startswith(raiser.key.scope))
+                and (is_innermost or not self._saved_since(each, handler, found))
+            ]
+            is_innermost &= not failures and id(handled) not in self._last_raised
+        return found
+
+    def _saved_since(self, failure: _Failure, handler: Owner, withdrawn: list[_Failure]) -> list[Key]:
+        """Return the steps that have handled a failure, and that a retry will not call again."""
+        failed = {self._history.stored(each.key) for each in withdrawn}
+        failed.update({each.key for each in self._last_raised.values()} - self._saved.keys())
+        later = map(self._history.stored, self._handling.handlers(failure.raised, handler))
+        return [key for key in later if key in self._history.reached and key not in failed]
 
     @property
     def is_empty(self) -> bool:
@@ -157,6 +218,7 @@ class Failures:
     def _withdraw(self, failure: _Failure) -> Exchange[None]:
         yield request(SaveStep(self._history.ref(failure.key), state=WAITING))
         self._saved.pop(failure.key, None)
+        self.has_withdrawn = True
 
     def _saved_in(self, error: BaseException) -> list[_Failure]:
         """Return the saved failures that `error` is, contains or was raised from."""

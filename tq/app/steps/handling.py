@@ -102,7 +102,7 @@ class Handling:
             is_sibling = any(
                 each.failures_before <= raised.number and each.owner not in own for each in _lineage(branch)
             )
-            if not is_sibling or any(map(raised.is_in, _contexts(handled))):
+            if not is_sibling or any(map(raised.is_in, contexts(handled))):
                 yield key
 
     def is_handled(self, raised: Raised, handler: Owner) -> bool:
@@ -141,7 +141,7 @@ def origins(error: BaseException) -> list[BaseException]:
     return list(found.values())
 
 
-def _contexts(error: BaseException | None) -> Iterator[BaseException]:
+def contexts(error: BaseException | None) -> Iterator[BaseException]:
     """Yield the exception, and those that were being handled when it was raised."""
     seen: set[int] = set()
     while error is not None and id(error) not in seen:

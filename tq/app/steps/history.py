@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import re
+from bisect import bisect_right
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import count, islice
 from typing import Any
@@ -11,12 +12,13 @@ from tq.app.control import ReplayFailed, mark_final
 from tq.app.encryption import Encryption, decrypt
 from tq.app.running import RunningTask
 from tq.app.serialization import unpack_result
-from tq.app.steps.exchanges import EndRun, Exchange, request
+from tq.app.steps.exchanges import BestEffort, EndRun, Exchange, request
 from tq.app.steps.keys import Key, refusal
+from tq.app.streams.notes import count_note
 from tq.app.value_types import UNKNOWN_FIELDS, ValueTypes
 from tq.errors import BadRequest
 from tq.limits import STEPS_MAX
-from tq.messages.workflows import SIGNAL, STEP, WAITING, LoadSteps, SaveStep, Step, StepRef
+from tq.messages.workflows import CALL, SIGNAL, STEP, WAITING, LoadSteps, SaveStep, Step, StepRef
 from tq.protocol.validate import check_request
 from tq.task import NAME_CHARS_MAX
 
@@ -30,9 +32,11 @@ class History:
     """The steps of one run. Its threads and asyncio tasks may share it.
 
     encryption: the keys of the saved values.
-    saved: the steps of earlier runs, oldest first, once `is_loaded`.
+    saved: the steps of earlier runs, oldest first, once `is_loaded`. Unread signals are not among them.
     reached: the steps that this run has come to, in order and under their saved names.
     unread_signals: how many signals the task has not asked for, as of the broker's last reply.
+    last_position: that of the outcome that the code got last.
+    noted_values: how many values from outside steps the saved steps refer to.
     """
 
     def __init__(self, context: RunningTask, encryption: Encryption | None) -> None:
@@ -40,13 +44,17 @@ class History:
         self.saved: dict[Key, Step] = {}
         self.is_loaded = not context.delivery.saved_steps
         self.reached: dict[Key, None] = {}
-        self.unread_signals = 0
+        self.unread_signals = self.last_position = self.noted_values = 0
         self._context = context
         self._task_id, self._token = context.delivery.task_id, context.delivery.token
         self._uses: dict[tuple[int, str], Iterator[int]] = {}
         self._earlier_names: dict[str, dict[str, None]] = {}
         self._earlier_keys: dict[Key, list[Key]] = {}
         self._skipped: list[Key] = []
+        self._inside: Counter[str] = Counter()
+        """The number of saved steps by scope."""
+        self._positions: list[int] = []
+        self._highest_position = self._highest_depth = self._replayed = self._added = 0
         self._warned: dict[str, set[str]] = {}
 
     # Naming
@@ -55,8 +63,6 @@ class History:
         """Count a use of a name. Raises BadRequest if it is invalid, before the step has any effect."""
         if not isinstance(name, str):
             raise mark_final(BadRequest(f"the first argument is the step's name, not {name!r:.80}"))
-        if outer is not None and kind == SIGNAL:
-            raise mark_final(BadRequest(f"wait for the signal {name!r} outside the step {outer.name!r}"))
         full_name = name if outer is None else outer.scope + name
         # setdefault and next are atomic, so threads need no lock.
         key = Key(kind, full_name, next(self._uses.setdefault((kind, full_name), count(1))))
@@ -66,9 +72,9 @@ class History:
                 check_request(SaveStep(self.ref(key)))
             except BadRequest as error:
                 raise refusal(key, error) from None
-        if self._earlier_names and kind != SIGNAL:
+        if self._earlier_names:
             scopes = [""] if outer is None else [each.scope for each in self._spellings(outer)]
-            names = (name, *self._earlier_names.get(name, ()))
+            names = (name, *(() if kind == SIGNAL else self._earlier_names.get(name, ())))
             self._earlier_keys[key] = [key._replace(name=scope + each) for scope in scopes for each in names]
         return key
 
@@ -87,44 +93,95 @@ class History:
     def ref(self, key: Key) -> StepRef:
         return StepRef(self._task_id, self._token, self.stored(key).name, key.occurrence)
 
+    def new_ref(self, key: Key, emitted_before: bytes = b"") -> StepRef:
+        """Like `ref`, for a step that is about to be saved."""
+        self._added += 1
+        name, depth = self.stored(key).name, self._replayed + self._added
+        return StepRef(self._task_id, self._token, name, key.occurrence, depth, emitted_before)
+
+    def on_saved(self, ref: StepRef) -> None:
+        if ref.depth > self._highest_depth:
+            self._context.mark_progress()
+
     def _spellings(self, key: Key) -> list[Key]:
         return self._earlier_keys.get(key) or [key]
 
     # Replaying
 
     def load(self) -> Exchange[None]:
-        if not self.is_loaded:
-            self.saved = yield from self.read()
-            self.unread_signals = sum(not step.is_awaited for step in self.saved.values())
-            self.is_loaded = True
+        steps = [] if self.is_loaded else (yield from self.read())
+        if self.is_loaded:  # another branch may have been faster
+            return
+        self.saved = {Key(step.kind, step.name, step.occurrence): step for step in steps if step.is_awaited}
+        self.unread_signals = sum(not step.is_awaited for step in steps)
+        self.noted_values = sum(count_note(step.emitted_before) for step in steps if step.emitted_before)
+        self._inside = Counter(
+            scope for key in self.saved if "/" in key.name for scope in _scopes_of(key.name)
+        )
+        self._positions = sorted(step.position for step in steps if step.position)
+        self._highest_position = max(self._positions, default=0)
+        self.is_loaded = True
 
-    def read(self) -> Exchange[dict[Key, Step]]:
+    def read(self) -> Exchange[list[Step]]:
         """Return the steps as the broker has them now."""
         steps: list[Step] = []
         while True:
             page = yield request(LoadSteps(self._task_id, self._token, len(steps), replays_failures=True))
             steps += page.steps
             if len(steps) >= page.total or not page.steps:
-                return {Key(step.kind, step.name, step.occurrence): step for step in steps}
+                self._highest_depth = page.depth
+                return steps
 
     def reach(self, key: Key) -> Step | None:
         """Note that the run has come to a step, and return it if it is saved."""
         key = self.stored(key)
         self.reached[key] = None
+        self._replayed += key in self.saved
         return self.saved.get(key)
+
+    def start(self, key: Key) -> None:
+        """Note that the run calls a step's function."""
+        self.reached[self.stored(key)] = None
 
     def skip_inside(self, key: Key) -> None:
         """Note that this run has no reason to reach the steps inside a step."""
         self._skipped.append(key)
+        if self._inside:
+            self._replayed += self._inside[self.stored(key).scope]
+
+    def has_steps_inside(self, key: Key) -> bool:
+        return bool(self._inside) and any(self._inside[each.scope] for each in self._spellings(key))
+
+    def has_passed(self, key: Key) -> bool:
+        """Whether the run has come to a step, or to one that it is inside."""
+        return key in self.reached or not self._skipped_scopes().isdisjoint(_scopes_of(key.name))
+
+    def _skipped_scopes(self) -> set[str]:
+        return {each.scope for key in list(self._skipped) for each in self._spellings(key)}
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether the run may still get a saved outcome or a waiting signal."""
+        return self.unread_signals > 0 or self._replayed < len(self.saved)
+
+    def new_position(self) -> int:
+        self._highest_position += 1
+        return self._highest_position
+
+    def is_next(self, position: int) -> bool:
+        """Whether no saved outcome lies between the last one that the code got and this position."""
+        return bisect_right(self._positions, self.last_position) >= bisect_right(
+            self._positions, position - 1
+        )
 
     def unreached(self) -> list[Key]:
         """Return the saved steps that this run has not come to, oldest first."""
         left = [
             key
             for key, step in self.saved.items()
-            if key not in self.reached and step.is_awaited and (key.kind, step.state) != (STEP, WAITING)
+            if key not in self.reached and (key.kind, step.state) != (STEP, WAITING)
         ]
-        scopes = {each.scope for key in self._skipped for each in self._spellings(key)} if left else set()
+        scopes = self._skipped_scopes() if left else set()
         return [key for key in left if scopes.isdisjoint(_scopes_of(key.name))]
 
     def decode(
@@ -186,18 +243,25 @@ class History:
                 " runs again if its failure was not saved, as below cluster version 3)",
             )
 
-    def check_attempt_in_names(self) -> None:
-        """Warn if a failed attempt began a step that the previous one had under its own number."""
-        attempt = self._context.delivery.attempt
-        for key in list(self.reached) if attempt > 1 else ():
-            for number in () if key in self.saved else re.finditer(f"(?<![0-9]){attempt}(?![0-9])", key.name):
-                name = f"{key.name[: number.start()]}{attempt - 1}{key.name[number.end() :]}"
-                if (earlier := key._replace(name=name)) in self.saved and earlier not in self.reached:
-                    self.warn(
-                        "step_named_after_attempt",
-                        f"{key} seems to be named after the attempt; a new step resets the count of failures,"
-                        f" so max_retries does not apply until the task has {STEPS_MAX:,} steps",
-                    )
+    def check_progress(self) -> None:
+        """Call when a run that has called no step's function ends with a snooze."""
+        reached = list(self.reached)
+        results = [key for key in reached if key.kind in (STEP, CALL, SIGNAL)]
+        if results and self._context.delivery.attempt > 1 and all(key in self.saved for key in reached):
+            self.warn(
+                "snooze_without_progress",
+                f"this run only replayed saved steps, up to {results[-1]}, and snoozed; if that outcome is"
+                " why, every run will, so raise Snooze inside the step, or call it in a loop with ctx.sleep",
+            )
+
+    def warn_of_unread_signals(self) -> Exchange[None]:
+        page = yield BestEffort(request(LoadSteps(self._task_id, self._token)))
+        unread = [Key(SIGNAL, step.name, 1) for step in (page.steps if page else ()) if not step.is_awaited]
+        self.warn(
+            "signals_unread",
+            f"the task returned with unread signals ({listed(unread) or self.unread_signals}); pass them to a"
+            " successor with ctx.forward_signals",
+        )
 
 
 def unreadable(key: Key, error: BadRequest) -> EndRun:

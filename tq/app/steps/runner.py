@@ -1,43 +1,41 @@
-"""Runs and replays the steps of one attempt and emits its values, in blocking and async code."""
+"""Runs and replays the steps of one attempt. `tq/app/DESIGN.md` has the rules."""
 
 from __future__ import annotations
 
 import asyncio
-import inspect
-import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
-from tq.app.asyncio_internals import check_soon, has_expired
+from tq.app.asyncio_internals import has_expired
 from tq.app.control import Drained, ReplayFailed, Stopped, Suspended, mark_final
-from tq.app.encryption import encrypt
+from tq.app.outcomes import is_snooze
 from tq.app.running import RUNNING, RunningTask
 from tq.app.serialization import pack_step_value
-from tq.app.steps.branches import Branches
+from tq.app.steps.cancellations import Cancellations
 from tq.app.steps.children import Children
 from tq.app.steps.deadlines import elapsed_ms
-from tq.app.steps.emitter import Emitter
 from tq.app.steps.ending import Ending
 from tq.app.steps.exchanges import POSTPONE_MS, EndRun, Exchange, Exchanges, StepApp, request, waiting_for
 from tq.app.steps.failures import Failures
-from tq.app.steps.handling import Handling, Owner, current_owner
-from tq.app.steps.history import History, listed
+from tq.app.steps.handling import Handling, current_owner
+from tq.app.steps.history import History
 from tq.app.steps.keys import HISTORY, STREAM, Key, function_name, refusal
-from tq.app.steps.order import ThreadOrder
+from tq.app.steps.operations import AsyncOperation, Operation, Shared, carried, complete, unwrapped
 from tq.app.steps.waits import Waits
+from tq.app.streams.emitter import Emitter
 from tq.app.value_types import ValueTypes
 from tq.errors import BadRequest, TqError
-from tq.limits import STEP_BYTES_MAX
-from tq.messages.workflows import CALL, COMPENSATION, FAILED, STEP, WAITING, SaveStep
+from tq.messages.workflows import CALL, COMPENSATION, FAILED, SIGNAL, STEP, WAITING, SaveStep, Step
 
 T = TypeVar("T")
+Body = Callable[..., Awaitable[T]]
+"""The logic of an operation. It takes the `Operation` and further arguments."""
 
 _ENCLOSING: ContextVar[tuple[Key, ...]] = ContextVar("tq_enclosing_steps", default=())
 """The steps whose functions are running here, outermost first."""
-_NOT_SAVED: Any = object()
 
 
 class Steps:
@@ -49,310 +47,257 @@ class Steps:
     def __init__(self, context: RunningTask, app: StepApp, types: ValueTypes) -> None:
         self.suspension: Suspended | None = None
         self.history = history = History(context, app.encryption)
-        self.waits = Waits(context, app, history)
-        self._handling = Handling()
-        self.children = Children(context, app, history, self._handling)
         self._context = context
         self._types = types
-        self._failures = Failures(context, history, self._handling)
+        self._shared = Shared(context, history, Exchanges(context, app))
+        self._handling = Handling()
+        self._failures = Failures(history, self._handling)
+        self._cancellations = Cancellations(context, history)
         self._ending = Ending(context, history)
-        self._emitter = Emitter(context, app, history)
-        self._has_returned = False
-        self._exchanges = Exchanges(context, app)
+        self._emitter = Emitter(context, app, history, types)
+        self.waits = Waits(context, app, history, self._emitter, self._ending)
+        self.children = Children(
+            context, app, history, self._handling, self.waits, self._emitter, self._ending
+        )
         self._must_yield = False
-        self._catching_up = threading.Lock()
-        self._counting = threading.Lock()
-        self._steps_in_progress = 0
-        self._thread_order = ThreadOrder()
-        self._branches: dict[asyncio.AbstractEventLoop, Branches] = {}
+        self._waiting_emits: set[Operation] = set()
+        """An operation that begins after one of these waits for it, so that a replay keeps their order."""
 
-    # Blocking code
+    def perform(self, kind: int, name: str, body: Body[T], *args: object) -> T:
+        return complete(self._perform(Operation, kind, name, body, args))
 
-    def step(
-        self, name: str, function: Callable[..., Any], args: Sequence[object], kwargs: Mapping[str, object]
-    ) -> Any:
-        key = self._begin(STEP, name)
-        types, identity = self._step_types(name, function), function_name(function)
-        try:
-            self._enter(key, current_owner())
-            self._catch_up()
-            if note := self._emitted_by(key):
-                self._exchanges.run(key, self._emitter.repeat_step(note, _ENCLOSING.get()))
-            if (value := self._replay(key, identity, types)) is not _NOT_SAVED:
-                return value
-            self._thread_order.enter(key)
-            self._count_step(1)
-            began_s = time.monotonic()
-            try:
-                enclosing = _ENCLOSING.set((*_ENCLOSING.get(), key))
-                try:
-                    value = function(*args, **kwargs)
-                    if inspect.iscoroutine(value):
-                        value.close()
-                        raise mark_final(BadRequest(f"step {name!r} is async; use `await ctx.astep(...)`"))
-                    packed = self._packed(key, value, types)
-                except Exception as error:
-                    self._failures.record(key, error, identity, types, error, began_s)
-                    raise
-                finally:
-                    _ENCLOSING.reset(enclosing)
-                    self._thread_order.leave(key)
-                saving = self._save(key, packed, identity, types, began_s)
-                return self._exchanges.run(key, saving, is_save=True)
-            finally:
-                self._count_step(-1)
-        except EndRun as end:
-            raise self._suspend(end) from None
-        finally:
-            self._ending.leave(key)
-
-    def perform(self, kind: int, name: str, exchange: Callable[..., Exchange[T]], *args: object) -> T:
-        """Run the exchange of a wait, call or compensation, which takes its key and `args`."""
-        key, is_save = self._begin(kind, name), kind == COMPENSATION
-        self._count_step(is_save)
-        try:
-            self._enter(key, current_owner())
-            self._catch_up()
-            self._check_not_ended(key)
-            self._thread_order.enter(key)
-            return self._exchanges.run(key, self._noting(key, exchange(key, *args)), is_save=is_save)
-        except EndRun as end:
-            raise self._suspend(end) from None
-        finally:
-            self._thread_order.leave(key)
-            self._count_step(-is_save)
-            self._ending.leave(key)
+    def aperform(self, kind: int, name: str, body: Body[T], *args: object) -> Awaitable[T]:
+        return self._perform(AsyncOperation, kind, name, body, args)
 
     def emit(self, value: object) -> None:
         emitted = self._emitted(value)
         if not self._emitter.try_add(*emitted):
-            try:
-                self._exchanges.run(STREAM, self._emitter.add(*emitted))
-            except EndRun as end:
-                raise self._suspend(end) from None
-
-    def finish(self, error: BaseException | None) -> None:
-        """Call when the handler has returned, or has raised `error`. Waits for the steps in progress."""
-        if self._end(error):
-            self._ending.wait()
-        if error is not None and self._must_withdraw():
-            # If this fails, the retry replays the failure and withdraws it then.
-            with suppress(EndRun, Stopped, TqError), self._catching_up:
-                self._exchanges.run(HISTORY, self._withdrawing(error, current_owner()))
-        if self._must_close_stream():
-            with self._closing_stream() as exchange:
-                self._exchanges.run(STREAM, exchange)
-        self._report(error)
-
-    def _catch_up(self) -> None:
-        if not self.history.is_loaded or self._failures.unsaved:
-            with self._catching_up:
-                self._exchanges.run(HISTORY, self._loading_and_saving())
-
-    # Async code
-
-    async def astep(
-        self, name: str, function: Callable[..., Any], args: Sequence[object], kwargs: Mapping[str, object]
-    ) -> Any:
-        key = self._begin(STEP, name)
-        types, identity = self._step_types(name, function), function_name(function)
-        owner = current_owner()
-        branches = self._enter_branch(key, owner)
-        try:
-            self._enter(key, owner)
-            if not self.history.is_loaded or self._failures.unsaved:
-                await self._acatch_up(branches)
-            if note := self._emitted_by(key):
-                await self._exchanges.arun(key, self._emitter.repeat_step(note, _ENCLOSING.get()))
-            if (value := self._replay(key, identity, types)) is not _NOT_SAVED:
-                return value
-            self._count_step(1)
-            began_s = time.monotonic()
-            try:
-                enclosing = _ENCLOSING.set((*_ENCLOSING.get(), key))
-                try:
-                    value = function(*args, **kwargs)
-                    packed = self._packed(key, await value if inspect.isawaitable(value) else value, types)
-                except Exception as error:
-                    self._failures.record(key, error, identity, types, error, began_s)
-                    raise
-                except asyncio.CancelledError as error:
-                    # The task is about to see a TimeoutError, and may handle it like any other failure.
-                    if not self._context.cancelled and await has_expired():
-                        self._failures.record(key, error, identity, types, TimeoutError(), began_s)
-                    raise
-                finally:
-                    with suppress(ValueError):  # closed by the garbage collector, in another context
-                        _ENCLOSING.reset(enclosing)
-                return await self._asave(key, self._save(key, packed, identity, types, began_s))
-            finally:
-                self._count_step(-1)
-        except EndRun as end:
-            raise await self._asuspend(end, key, branches) from None
-        finally:
-            self._ending.leave(key)
-            branches.order.leave(key)
-            branches.leave(key)
-
-    async def aperform(self, kind: int, name: str, exchange: Callable[..., Exchange[T]], *args: object) -> T:
-        key, is_save = self._begin(kind, name), kind == COMPENSATION
-        owner = current_owner()
-        branches = self._enter_branch(key, owner)
-        self._count_step(is_save)
-        try:
-            self._enter(key, owner)
-            if not self.history.is_loaded or self._failures.unsaved:
-                await self._acatch_up(branches)
-            self._check_not_ended(key)
-            run = self._asave if is_save else self._exchanges.arun
-            return await run(key, self._noting(key, exchange(key, *args)))
-        except EndRun as end:
-            raise await self._asuspend(end, key, branches) from None
-        finally:
-            self._count_step(-is_save)
-            self._ending.leave(key)
-            branches.order.leave(key)
-            branches.leave(key)
+            complete(self._emit(Operation, emitted))
 
     async def aemit(self, value: object) -> None:
         emitted = self._emitted(value)
         if not self._emitter.try_add(*emitted):
-            try:
-                await self._exchanges.arun(STREAM, self._emitter.add(*emitted))
-            except EndRun as end:
-                raise self._suspend(end) from None
+            await self._emit(AsyncOperation, emitted)
 
-    async def afinish(self, error: BaseException | None) -> None:
+    def finish(self, error: BaseException | None, *, is_final: bool = False) -> None:
+        """Call when the handler has returned, or has raised `error`. Waits for the steps in progress.
+
+        is_final: the error dead-letters the task.
+        """
+        if self._ending.begin(has_returned=error is None and self.suspension is None, is_final=is_final):
+            self._ending.wait()
+        complete(self._finish(Operation, error))
+
+    async def afinish(self, error: BaseException | None, *, is_final: bool = False) -> None:
+        is_first = self._ending.begin(
+            has_returned=error is None and self.suspension is None, is_final=is_final
+        )
         # After an error, a branch may be between a step and its compensation.
-        if self._end(error) and (self._ending.in_progress or (error is not None and self.suspension is None)):
+        if is_first and (self._ending.in_progress or (error is not None and self.suspension is None)):
             await self._ending.await_branches()
-        if error is not None and self._must_withdraw():
-            with suppress(EndRun, Stopped, TqError):
-                async with self._loop_branches().catching_up:
-                    await self._exchanges.arun(HISTORY, self._withdrawing(error, current_owner()))
-        if self._must_close_stream():
-            with self._closing_stream() as exchange:
-                await self._exchanges.arun(STREAM, exchange)
-        self._report(error)
+        await self._finish(AsyncOperation, error)
 
-    async def _acatch_up(self, branches: Branches) -> None:
-        async with branches.catching_up:
-            await self._exchanges.arun(HISTORY, self._loading_and_saving())
+    # Every operation
 
-    async def _asave(self, key: Key, exchange: Exchange[T]) -> T:
-        """Complete a save even if the asyncio task is cancelled meanwhile."""
-        cancels: list[asyncio.CancelledError] = []
-        value = await self._exchanges.arun(key, exchange, cancels)
-        if not cancels:
-            return value
-        if self._context.cancelled and (task := asyncio.current_task()) is not None:
-            # Deliver it at the next await, so that a compensation for this step can still be registered.
-            task.uncancel()
-            task.get_loop().call_soon(task.cancel)
-        elif not await has_expired():  # a timeout is too late: later runs will see the result
-            raise cancels[0]
-        return value
-
-    async def _asuspend(self, end: EndRun, key: Key, branches: Branches) -> Suspended:
-        for each in (*_ENCLOSING.get(), key):
-            branches.leave(each)
-        self._ending.leave(key)
-        if _urgency(end.suspension) == 0:
-            text = (
-                f"an asyncio timeout around {key} cannot fire, because a wait ends the run; pass timeout= to"
-                " the call or the wait for a signal instead"
-            )
-            check_soon(lambda _: self.history.warn("wait_inside_timeout", text))
-        await branches.until_quiet()
-        if self._failures.unsaved:  # of branches that have ended since this wait began
-            with suppress(EndRun):
-                await self._acatch_up(branches)
-        return self._suspend(end)
-
-    def _loop_branches(self) -> Branches:
-        loop = asyncio.get_running_loop()
-        return self._branches.get(loop) or self._branches.setdefault(loop, Branches())
-
-    def _enter_branch(self, key: Key, owner: Owner) -> Branches:
-        branches = self._loop_branches()
-        branches.order.enter(key, owner)
-        branches.active.add(key)
-        return branches
-
-    # Shared by both
-
-    def _begin(self, kind: int, name: str) -> Key:
-        """Number a use of a name, unless the attempt is over. A cancelled one still needs compensations."""
-        if (suspension := self.suspension) is not None:
-            raise type(suspension)(str(suspension), suspension.delay_ms)
-        if kind != COMPENSATION:
-            self._context.check_cancelled()
+    async def _perform(self, cls: type[Operation], kind: int, name: str, body: Body[T], args: Any) -> T:
+        self._check_not_suspended()
         enclosing = _ENCLOSING.get()
-        return self.history.number(kind, name, enclosing[-1] if enclosing else None)
+        key = self.history.number(kind, name, enclosing[-1] if enclosing else None)
+        op = cls(self._shared, key, enclosing, current_owner())
+        op.emitted_count, began_s = self._emitter.count, time.monotonic()
+        self._ending.enter(key, op.owner)
+        try:
+            await self._enter(op)
+            return await body(op, *args)
+        except EndRun as end:
+            raise await self._end_run(op, end, began_s) from None
+        except asyncio.CancelledError:
+            self._on_cancelled(op, began_s)
+            raise
+        except Stopped:
+            if len(self._ending.in_progress) > len(enclosing) + 1:  # a TaskGroup would cancel the others
+                await op.await_quiet()
+            raise
+        finally:
+            op.leave()
+            self._ending.leave(key)
 
-    def _enter(self, key: Key, owner: Owner) -> None:
-        self._ending.in_progress[key] = owner
-        self._check_not_ended(key)  # in this order, so that the handler's thread sees the step or stops it
-        self._handling.begin(key, owner)
+    async def _enter(self, op: Operation) -> None:
+        """A cancelled attempt, branch or handler can still register compensations."""
+        key = op.key
+        op.enter()
+        if key.kind == COMPENSATION:
+            self._ending.mark_saving(key)
+        else:
+            self._context.check_cancelled()
+            self._ending.check_not_begun(key, op.enclosing)
+        self._handling.begin(key, op.owner)
+        if key.kind == SIGNAL:
+            await op.await_cancelled_waits()
+        is_behind = self._failures.unsaved or self._cancellations.unsaved or self._waiting_emits
+        if is_behind or not self.history.is_loaded:
+            await op.catch_up(self._catching_up)
+        if key.kind != STEP:
+            op.claim_name()
+        if key.kind == CALL and self.history.stored(key) not in self.history.saved:
+            self._failures.check_not_fallback()
 
-    def _check_not_ended(self, key: Key) -> None:
-        """Once the handler has ended, allow only compensations and what is inside a step in progress."""
-        if not self._ending.has_begun or key.kind == COMPENSATION:
-            return
-        if any(each in self._ending.in_progress for each in _ENCLOSING.get()):
-            return
-        text = f"{key} is not started, because the task has ended"
-        if self._has_returned and key.kind in (STEP, CALL):
-            self.history.warn("step_not_started", f"{text}; await every branch before returning")
-        raise Stopped(text) if isinstance(current_owner(), threading.Thread) else asyncio.CancelledError(text)
-
-    def _end(self, error: BaseException | None) -> bool:
-        """Return False if the handler had ended already."""
-        if self._ending.has_begun:
-            return False
-        self._has_returned = error is None and self.suspension is None
-        self._ending.has_begun = True
-        return True
-
-    def _step_types(self, name: str, function: object) -> ValueTypes:
-        if not callable(function):
-            problem = f"step {name!r} needs a function and its arguments, not a {type(function).__name__}"
-            raise mark_final(BadRequest(f"{problem}; write ctx.step(name, f, x) instead of f(x)"))
-        return self._types.extended(function)
-
-    def _loading_and_saving(self) -> Exchange[None]:
+    def _catching_up(self) -> Exchange[None]:
+        """Load the history, and save what the task has gone on from."""
         yield from self.history.load()
         if not self._ending.has_begun:
             yield from self._failures.save()
+            yield from self._cancellations.save()
         elif enclosing := _ENCLOSING.get():  # only a step in progress can still handle a failure
             yield from self._failures.save(enclosing[0].scope)
+            yield from self._cancellations.save()
 
-    def _withdrawing(self, error: BaseException, handler: Owner) -> Exchange[None]:
-        yield from self._failures.withdraw(error, handler)
-        if self._handling.branches > 1:
-            yield from self.children.report_uncaught(error, handler)
+    def _on_cancelled(self, op: Operation, began_s: float) -> None:
+        if self.suspension is not None or self._context.cancelled:  # it was not the code's choice
+            return
+        self._emitter.take_back(op.key)
+        if op.is_settled:
+            return
+        if op.cancellation is not None:
+            self._cancellations.record_wait(op.key, op.cancellation)
+        elif op.key.kind == STEP:
+            self._cancellations.record_step(op.key, began_s)
 
-    def _replay(self, key: Key, function: str, types: ValueTypes) -> Any:
-        """Return or raise a step's saved outcome. Returns _NOT_SAVED if its function is to be called now."""
-        history = self.history
-        step = history.saved.get(history.stored(key))
-        if step is not None and step.state != WAITING:
-            history.reach(key)
+    async def _end_run(self, op: Operation, end: EndRun, began_s: float) -> BaseException:
+        """Return the exception with which a wait ends the run, once the other branches have got as far."""
+        try:
+            if _urgency(end.suspension) == 0:
+                op.warn_of_timeout()
+            await op.await_quiet()
+            if isinstance(op, AsyncOperation) and self._ending.has_begun and self.suspension is None:
+                raise asyncio.CancelledError(f"{op.key} is abandoned, because the task has ended")
+        except asyncio.CancelledError:
+            self._on_cancelled(op, began_s)
+            raise
+        self._emitter.on_blocked(op.key, op.enclosing)
+        if self._failures.unsaved or self._cancellations.unsaved:  # of other branches, since it began
+            with suppress(EndRun):
+                await op.catch_up(self._catching_up)
+        if isinstance(op.owner, asyncio.Task):  # or asyncio logs it, if the code only looks at one branch
+            op.owner.add_done_callback(lambda task: task.cancelled() or task.exception())
+        return self._suspend(end)
+
+    def _suspend(self, end: EndRun) -> Suspended:
+        is_more_urgent = self.suspension is None or _urgency(end.suspension) > _urgency(self.suspension)
+        if is_more_urgent and not self._ending.has_begun:
+            self.suspension = end.suspension
+        return end.suspension
+
+    def _check_not_suspended(self) -> None:
+        if (suspension := self.suspension) is not None:
+            raise type(suspension)(str(suspension), suspension.delay_ms)
+
+    # Steps
+
+    async def step(
+        self,
+        op: Operation,
+        function: Callable[..., Any],
+        args: Sequence[object],
+        kwargs: Mapping[str, object],
+    ) -> Any:
+        key, history = op.key, self.history
+        if not callable(function):
+            problem = f"step {key.name!r} needs a function and its arguments, not a {type(function).__name__}"
+            raise mark_final(BadRequest(f"{problem}; write ctx.step(name, f, x) instead of f(x)"))
+        types, identity = self._types.extended(function), function_name(function)
+        saved = history.saved.get(history.stored(key))
+        if saved is not None and saved.state != WAITING:
+            return await self._replay(op, saved, identity, types)
+        if saved is not None and saved.is_cancelled:
             history.skip_inside(key)
-            history.check_function(key, step.function, function)
-            if step.state == FAILED:
-                raise self._failures.replay(key, step, types)
-            return history.replay(key, step, types)
-        self._context.check_cancelled()  # catching up may have taken a while
-        self._check_not_ended(key)
-        # Between two outermost steps, the slot can be freed without losing any work.
-        if self._context.is_draining and not _ENCLOSING.get():
-            raise EndRun(Drained(f"the worker is draining, so {key} runs on another"))
-        if self._must_yield and not _ENCLOSING.get():  # the broker is short of disk space
-            raise waiting_for(key, POSTPONE_MS)
+            history.reach(key)
+            await op.await_cancel(saved)
+        await self._start(op)
+        began_s = time.monotonic()
+        try:
+            value = await self._call(op, function, args, kwargs)
+        except Exception as error:
+            await self._fail(op, unwrapped(error), identity, types, began_s)
+            raise
+        except asyncio.CancelledError as error:
+            # The task is about to see a TimeoutError, and may handle it like any other failure.
+            if not self._context.cancelled and await has_expired():
+                op.is_settled = True
+                self._failures.record(
+                    key, error, identity, types, TimeoutError(), began_s, history.new_position()
+                )
+            raise
+        return await self._save(op, value, identity, types, began_s)
+
+    async def _replay(self, op: Operation, saved: Step, function: str, types: ValueTypes) -> Any:
+        key, history = op.key, self.history
         history.reach(key)
-        self._emitter.has_called_step = True
-        return _NOT_SAVED
+        history.skip_inside(key)
+        history.check_function(key, saved.function, function)
+        op.is_settled = True
+        self._emitter.repeat(saved, op.enclosing)
+        if saved.position:
+            op.place(saved.position)
+            await op.await_place()
+        self._emitter.on_replayed(saved, op.enclosing)
+        if saved.state == FAILED:
+            raise carried(self._failures.replay(key, saved, types))
+        return history.replay(key, saved, types)
+
+    async def _start(self, op: Operation) -> None:
+        """Return when the step's function is to be called."""
+        await op.await_start()
+        self._emitter.on_starting(is_resumed=self.history.has_steps_inside(op.key))
+        if self._emitter.has_work:
+            await op.run(self._emitter.write())
+        self._context.check_cancelled()  # all this may have taken a while
+        self._failures.check_not_fallback()
+        # Between two outermost steps, the slot can be freed without losing any work.
+        if self._context.is_draining and not op.enclosing:
+            raise EndRun(Drained(f"the worker is draining, so {op.key} runs on another"))
+        if self._must_yield and not op.enclosing:  # the broker is short of disk space
+            raise waiting_for(op.key, POSTPONE_MS)
+        self.history.start(op.key)
+        self._shared.has_called_step = True
+        self._ending.mark_saving(op.key)
+
+    async def _call(
+        self, op: Operation, function: Callable[..., Any], args: Sequence[object], kwargs: Any
+    ) -> Any:
+        outer = _ENCLOSING.set((*op.enclosing, op.key))
+        try:
+            return await op.call(function, args, kwargs)
+        finally:
+            with suppress(ValueError):  # closed by the garbage collector, in another context
+                _ENCLOSING.reset(outer)
+
+    async def _fail(
+        self, op: Operation, error: Exception, function: str, types: ValueTypes, began_s: float
+    ) -> None:
+        op.is_settled = True
+        self._emitter.take_back(op.key)
+        position = op.place()
+        await op.await_place()
+        self._failures.record(op.key, error, function, types, error, began_s, position)
+
+    async def _save(
+        self, op: Operation, value: object, function: str, types: ValueTypes, began_s: float
+    ) -> Any:
+        key, history = op.key, self.history
+        op.is_settled = True
+        try:
+            packed = self._packed(key, value, types)
+            saving = SaveStep(
+                history.ref(key), packed, function, duration_ms=elapsed_ms(began_s), position=op.place()
+            )
+            step = await op.run(self._saving(op, saving), is_save=True)
+        except TqError as error:
+            self._failures.mark_unsaved_result(key, error)
+            await self._fail(op, error, function, types, began_s)
+            raise
+        await op.await_place()
+        return history.replay(key, step, types)  # the first run sees what a replay will
 
     def _packed(self, key: Key, value: object, types: ValueTypes) -> bytes:
         try:
@@ -360,19 +305,24 @@ class Steps:
         except TqError as error:
             raise refusal(key, error) from error
 
-    def _save(
-        self, key: Key, packed: bytes, function: str, types: ValueTypes, began_s: float
-    ) -> Exchange[Any]:
-        if self._failures.unsaved:
-            self._failures.forget_inside(key)
-        emitted = yield from self._emitter.store_step(key)
-        saving = SaveStep(
-            self.history.ref(key), packed, function, emitted=emitted, duration_ms=elapsed_ms(began_s)
-        )
-        step = yield request(saving)
+    def _saving(self, op: Operation, saving: SaveStep) -> Exchange[Step]:
+        key, emitter, before = op.key, self._emitter, b""
+        self._failures.forget_inside(key)
+        if emitter.is_used:
+            own, outside = emitter.take_own(key), emitter.take_unnoted(op.enclosing, emitter.count)
+            saving, before = (
+                saving._replace(emitted=(yield from emitter.store(own))),
+                (yield from emitter.store(outside)),
+            )
+        if self._cancellations.unsaved:  # a replay will not come to the waits inside this step
+            yield from self._cancellations.save(only_signals=True)
+        ref = self.history.new_ref(key, before)
+        step: Step = yield request(saving._replace(step=ref))
         self._must_yield, self.history.unread_signals = step.must_yield, step.unread_signals
-        self._context.mark_progress()
-        return self.history.replay(key, step, types)  # the first run sees what a replay will
+        self.history.on_saved(ref)
+        return step
+
+    # The stream
 
     def _emitted(self, value: object) -> tuple[bytes, bytes, Sequence[Key]]:
         """Return the arguments of `Emitter.add`."""
@@ -380,73 +330,55 @@ class Steps:
         if RUNNING.get(None) is None and len(self._ending.in_progress) == 1:
             # A thread of a pool does not share the context of the step that uses it.
             enclosing = [key for key in list(self._ending.in_progress) if key.kind == STEP]
-        if (suspension := self.suspension) is not None and not enclosing:
-            raise type(suspension)(str(suspension), suspension.delay_ms)
-        if self._emitter.is_closed:
-            raise RuntimeError("ctx.emit: the task has ended; wait for the code that emits before returning")
+        if not enclosing:
+            self._check_not_suspended()
+        return *self._emitter.pack(value), enclosing
+
+    async def _emit(self, cls: type[Operation], emitted: tuple[bytes, bytes, Sequence[Key]]) -> None:
+        op = cls(self._shared, STREAM, (), current_owner())
+        self._waiting_emits.add(op)
         try:
-            plain = pack_step_value(value, self._types, "the value")
-            return (
-                plain,
-                encrypt(plain, self.history.encryption, "the value", bytes_max=STEP_BYTES_MAX),
-                enclosing,
-            )
-        except TqError as error:
-            raise refusal(STREAM, error) from error
+            await op.catch_up(lambda: self._emitter.add(*emitted), STREAM)
+        except EndRun as end:
+            raise self._suspend(end) from None
+        finally:
+            self._waiting_emits.discard(op)
+            op.leave()
 
-    def _emitted_by(self, key: Key) -> bytes:
-        step = self.history.saved.get(self.history.stored(key)) if self.history.saved else None
-        return b"" if step is None else step.emitted
+    # The end of the run
 
-    def _noting(self, key: Key, wait: Exchange[T]) -> Exchange[T]:
-        """Tell the stream whether the run gets past a wait."""
-        try:
-            outcome = yield from wait
-        except EndRun:
-            self._emitter.on_blocked(key, _ENCLOSING.get())
-            raise
-        except Exception:
-            self._emitter.on_passed(key)
-            raise
-        self._emitter.on_passed(key)
-        return outcome
-
-    def _must_close_stream(self) -> bool:
-        was_closed, self._emitter.is_closed = self._emitter.is_closed, True
-        return self._emitter.is_used and not was_closed
-
-    @contextmanager
-    def _closing_stream(self) -> Iterator[Exchange[None]]:
-        """A task completes only once its values are stored. Any other outcome stands without them."""
+    async def _finish(self, cls: type[Operation], error: BaseException | None) -> None:
+        op, has_returned = cls(self._shared, HISTORY, (), current_owner()), self._ending.has_returned
+        if error is not None and self.suspension is None and not self._context.cancelled:
+            # If this fails, the retry replays the failure and withdraws it then.
+            with suppress(EndRun, Stopped, TqError):
+                await self.children.let_finish(op)
+                if not self._failures.is_empty or self.children.failed:
+                    await op.catch_up(lambda: self._withdrawing(error, op))
         is_waiting = self.suspension is not None and _urgency(self.suspension) == 0
         try:
-            yield self._emitter.close(is_waiting=is_waiting)
+            if has_returned and self._cancellations.unsaved:  # so that their signals count as unread
+                await op.run(self._cancellations.save(only_signals=True))
+            op.key = STREAM
+            await op.run(self._emitter.close(has_returned=has_returned, is_waiting=is_waiting))
+            if has_returned and self.history.unread_signals:
+                await op.run(self.history.warn_of_unread_signals())
+        # A task completes only once all that is stored. Any other outcome stands without it.
         except EndRun as end:
-            if self._has_returned:
+            if has_returned:
                 self.suspension = end.suspension
                 raise end.suspension from None
         except (Stopped, TqError):
-            if self._has_returned:
+            if has_returned:
                 raise
         finally:
             self._emitter.discard()
+        self._report(error)
 
-    def _count_step(self, change: int) -> None:
-        if change:
-            with self._counting:
-                self._steps_in_progress += change
-                self._context.mark_in_step(self._steps_in_progress > 0)
-
-    def _suspend(self, end: EndRun) -> Suspended:
-        if self._ending.has_begun:  # the outcome is decided
-            return end.suspension
-        if self.suspension is None or _urgency(end.suspension) > _urgency(self.suspension):
-            self.suspension = end.suspension
-        return end.suspension
-
-    def _must_withdraw(self) -> bool:
-        has_failures = not self._failures.is_empty or bool(self.children.failed)
-        return self.suspension is None and has_failures and not self._context.cancelled
+    def _withdrawing(self, error: BaseException, op: Operation) -> Exchange[None]:
+        yield from self._failures.withdraw(error, op.owner)
+        if self._handling.branches > 1:
+            yield from self.children.report_uncaught(error, op.owner)
 
     def _report(self, error: BaseException | None) -> None:
         history, suspension = self.history, self.suspension
@@ -460,16 +392,10 @@ class Steps:
                 " the code after that point ran too early; do not catch BaseException around a wait, and"
                 " do not pass return_exceptions=True to asyncio.gather",
             )
-        if suspension is None and error is not None:
-            history.check_attempt_in_names()
-        if suspension is None and error is None and history.unread_signals:
-            known = [key for key, step in history.saved.items() if not step.is_awaited]
-            unread = [key for key in known if key not in history.reached]
-            history.warn(
-                "signals_unread",
-                f"the task returned with unread signals ({listed(unread) or history.unread_signals}); pass"
-                " them to a successor with ctx.forward_signals",
-            )
+        if suspension is not None or error is None:
+            self._failures.check_caught()
+        elif is_snooze(error) and not (self._shared.has_called_step or self._failures.has_withdrawn):
+            history.check_progress()
 
 
 def _urgency(suspension: Suspended) -> int:

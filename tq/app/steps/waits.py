@@ -1,7 +1,9 @@
-"""Sleeps and signals."""
+"""Sleeps and signals, and what they have in common with calls."""
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Collection, Sequence
 from hashlib import blake2b
 from typing import Any
 
@@ -13,12 +15,16 @@ from tq.app.running import RunningTask
 from tq.app.serialization import is_msgpack
 from tq.app.steps import deadlines
 from tq.app.steps.deadlines import NO_TIMEOUT, Deadline
+from tq.app.steps.ending import Ending
 from tq.app.steps.exceptions import summary
-from tq.app.steps.exchanges import Exchange, StepApp, request, waiting_for
+from tq.app.steps.exchanges import Exchange, StepApp, ask, request, waiting_for
 from tq.app.steps.history import History, unreadable
 from tq.app.steps.keys import Key, refusal
+from tq.app.steps.operations import Operation
+from tq.app.streams.emitter import Emitter
 from tq.app.typed_values import unpacker_for
 from tq.errors import BadRequest, Unsupported
+from tq.limits import SELECT_SIGNALS_MAX
 from tq.messages.workflows import (
     DONE,
     SIGNAL,
@@ -29,6 +35,7 @@ from tq.messages.workflows import (
     SaveStep,
     Signal,
     Step,
+    StepRef,
 )
 from tq.task import NAME_CHARS_MAX
 
@@ -39,93 +46,111 @@ DECODE_RETRIES_MIN = 4
 
 
 class Waits:
-    def __init__(self, context: RunningTask, app: StepApp, history: History) -> None:
+    def __init__(
+        self, context: RunningTask, app: StepApp, history: History, emitter: Emitter, ending: Ending
+    ) -> None:
         self._context = context
         self._app = app
         self._history = history
-        self._received: set[Key] = set()
+        self._emitter = emitter
+        self._ending = ending
 
-    def sleep(self, key: Key, until: Deadline) -> Exchange[None]:
-        yield from self._outcome(key, until)
+    def reach(self, op: Operation) -> Step | None:
+        """Return what an earlier run saved of a wait or call."""
+        step = self._history.reach(op.key)
+        if step is not None:
+            self._emitter.on_replayed(step, op.enclosing)
+            op.cancellation = AwaitStep(self._history.ref(op.key), op.key.kind)
+        return step
 
-    def signal(self, key: Key, timeout: Deadline, hint: object) -> Exchange[Any]:
-        """Return the next signal that can be decoded. Each that cannot uses up one occurrence of the name."""
-        deadline, unpack = timeout, unpacker_for(hint)
+    async def new_ref(self, op: Operation) -> StepRef:
+        """Return the reference with which to open a wait or call."""
+        if not self._emitter.is_used:
+            return self._history.new_ref(op.key)
+        self._emitter.on_starting(is_resumed=not op.is_alone)
+        await op.run(self._emitter.write(), must_finish=True)
+        before = self._emitter.take_unnoted(op.enclosing, op.emitted_count)
+        return self._history.new_ref(op.key, await op.run(self._emitter.store(before), must_finish=True))
+
+    async def receive(self, op: Operation, step: Step, *, is_new: bool) -> None:
+        """Wait for the turn of an outcome. is_new: it was not among the saved steps."""
+        if step.state == WAITING:
+            raise waiting_for(op.key)
+        is_new = is_new or not (step.position or op.is_alone)
+        await op.receive(step)
+        self._emitter.on_passed(op.key, is_new=is_new)
+
+    async def sleep(self, op: Operation, until: Deadline) -> None:
+        await self._outcome(op, until)
+
+    async def signal(self, op: Operation, name: str, timeout: Deadline, hint: object) -> Any:
+        if (received := await self._next_signal(op, (name,), timeout, hint)) is None:
+            raise _timed_out(f"the signal {name!r} did not arrive", timeout)
+        return received[1]
+
+    async def select(self, op: Operation, signals: object, timeout: Deadline) -> tuple[str, Any]:
+        if (received := await self._next_signal(op, _signal_names(op.key, signals), timeout, Any)) is None:
+            raise _timed_out(f"none of the signals of {op.key.name!r} arrived", timeout)
+        return received
+
+    async def poll(self, op: Operation, name: str, default: object) -> Any:
+        received = await self._next_signal(op, (name,), 0, Any)
+        return default if received is None else received[1]
+
+    async def _next_signal(
+        self, op: Operation, names: Sequence[str], deadline: Deadline, hint: object
+    ) -> tuple[str, Any] | None:
+        """Return the next that can be decoded, or None at the deadline. Each other uses up an occurrence."""
+        unpack, signals = unpacker_for(hint), () if tuple(names) == (op.key.name,) else tuple(names)
         while True:
-            step = yield from self._outcome(key, deadline)
+            key, step = op.key, await self._outcome(op, deadline, signals)
             self._history.skip_inside(key)
-            if step.state == TIMED_OUT:
-                when = deadlines.describe(timeout)
-                raise mark_final(TimeoutError(f"the signal {key.name!r} did not arrive {when}"))
-            self._received.add(key)
+            self._ending.check_not_begun(key, op.enclosing)
+            if step.state == TIMED_OUT and not step.is_cancelled:
+                return None
             if step.state == DONE:
                 try:
-                    return self._history.decode(key, step.value or b"", self._app.value_types, unpack)
+                    value = self._history.decode(key, step.value or b"", self._app.value_types, unpack)
+                    return step.signal or names[0], value
                 except MissingKey as error:  # the signal is valid, so it must not be skipped
                     raise unreadable(key, error) from None
                 except BadRequest as error:
-                    yield from self._reject(key, step, error)
-            if step.due_ms:
+                    await self._reject(op, step, error)
+            if step.due_ms and not step.is_cancelled:
                 deadline = (step.due_ms - self._context.clock.now_ms()) / 1000
-            key = self._history.number(SIGNAL, key.name)
+            op.key, op.is_settled = self._history.number(SIGNAL, key.name), False
 
-    def forward(self, key: Key, successor: Handle[Any] | str) -> Exchange[None]:
-        """Refuse further signals, and send on those that this run has not received.
-
-        Every run does all of it again: a signal's id is derived from its step, so the successor gets it once.
-        """
-        try:
-            check_handle(self._app, successor, "the successor")
-        except BadRequest as error:
-            raise refusal(key, error) from None
-        successor_id: Any = getattr(successor, "id", successor)
-        target_id, own_id = ids.from_text(successor_id), self._context.delivery.task_id
-        if target_id == own_id:
-            raise mark_final(BadRequest("a task cannot forward its signals to itself"))
-        self._history.reach(key)
-        yield request(SaveStep(self._history.ref(key), closes_signals=True))
-        signals = [
-            (each, step)
-            for each, step in (yield from self._history.read()).items()
-            if each.kind == SIGNAL
-            and each not in self._received
-            and (step.state == DONE or not step.is_awaited)
-        ]
-        for each, _ in sorted(signals, key=lambda pair: pair[1].ended_ms):
-            self._history.reach(each)
-            step = yield request(AwaitStep(self._history.ref(each), SIGNAL))  # marks it as read
-            origin = own_id + repr((*each, step.ended_ms)).encode()
-            signal_id = blake2b(origin, digest_size=ids.ID_BYTES).digest()
-            signal = Signal(target_id, each.name, signal_id, step.value or b"", is_forwarded=True)
-            # The successor may have filled up and moved on to a successor of its own.
-            while (target_id := (yield request(signal)).task_id) != signal.task_id:
-                signal = signal._replace(task_id=target_id)
-        yield request(SaveStep(self._history.ref(key), successor_id=target_id))
-        self._history.unread_signals = 0
-
-    def _outcome(self, key: Key, deadline: Deadline) -> Exchange[Step]:
+    async def _outcome(self, op: Operation, deadline: Deadline, signals: tuple[str, ...] = ()) -> Step:
         """A wait that has begun keeps its deadline, so the argument counts only the first time."""
-        step = self._history.reach(key)
-        if step is None or step.state == WAITING:
-            is_new = step is None or not step.is_awaited
-            timeout_ms = deadlines.timeout_ms(key, deadline, self._context.clock) if is_new else NO_TIMEOUT
-            step = yield request(AwaitStep(self._history.ref(key), key.kind, timeout_ms))
-            self._history.unread_signals = step.unread_signals
-            if is_new:
-                self._context.mark_progress()
-        if step.state == WAITING:
-            raise waiting_for(key)
+        key, saved = op.key, self.reach(op)
+        if saved is not None and saved.is_cancelled:
+            await op.await_cancel(saved)
+            if key.kind == SIGNAL:
+                return saved
+        if saved is not None and saved.state != WAITING and not saved.is_cancelled:
+            await self.receive(op, saved, is_new=False)
+            return saved
+        timeout_ms = deadlines.timeout_ms(key, deadline, self._context.clock) if saved is None else NO_TIMEOUT
+        ref = await self.new_ref(op) if saved is None else self._history.ref(key)
+        op.cancellation = opening = AwaitStep(ref, key.kind, timeout_ms, signals=signals)
+        step: Step = await op.run(ask(opening))
+        self._history.unread_signals = step.unread_signals
+        if saved is None:
+            self._history.on_saved(ref)
+        await self.receive(op, step, is_new=True)
         return step
 
-    def _reject(self, key: Key, step: Step, error: BadRequest) -> Exchange[None]:
-        is_junk = not is_msgpack(step.value or b"")
+    # Signals that cannot be decoded
+
+    async def _reject(self, op: Operation, step: Step, error: BadRequest) -> None:
+        key, is_junk = op.key, not is_msgpack(step.value or b"")
         if not is_junk:
             if self._was_used(key, step):
                 raise unreadable(key, error)
-            yield from self._wait_for_newer_worker(key, step, error)
+            await self._wait_for_newer_worker(op, step, error)
         reason = "its value is not msgpack" if is_junk else summary(error.text)
         try:
-            yield request(AwaitStep(self._history.ref(key), SIGNAL, rejection=reason))
+            await op.run(ask(AwaitStep(self._history.ref(key), SIGNAL, rejection=reason)))
         except Unsupported:
             if not is_junk:  # without a saved rejection, a newer worker would take another branch
                 raise unreadable(key, error) from None
@@ -136,17 +161,94 @@ class Waits:
         later = (each for each in self._history.unreached() if each.name != _pause_name(key))
         return any(self._history.saved[each].created_ms >= signal.ended_ms for each in later)
 
-    def _wait_for_newer_worker(self, key: Key, step: Step, error: BadRequest) -> Exchange[None]:
+    async def _wait_for_newer_worker(self, op: Operation, step: Step, error: BadRequest) -> None:
         """Sleep between tries. Unlike failed attempts, sleeps cannot use up the task's retries."""
-        for tries, delay_ms in enumerate(DECODE_DELAYS_MS):
-            pause = Key(SLEEP, _pause_name(key), tries + 1)
-            if pause not in self._history.saved:
-                is_overdue = 0 < step.due_ms <= self._context.clock.now_ms()
-                if tries >= DECODE_RETRIES_MIN and (is_overdue or self._history.unread_signals):
-                    return
-                if not tries:
-                    self._history.warn("signal_not_decoded", f"{key} will be tried again: {error.text}")
-            yield from self._outcome(pause, delay_ms / 1000)
+        key, cancellation = op.key, op.cancellation
+        try:
+            for tries, delay_ms in enumerate(DECODE_DELAYS_MS):
+                op.key = Key(SLEEP, _pause_name(key), tries + 1)
+                if op.key not in self._history.saved:
+                    is_overdue = 0 < step.due_ms <= self._context.clock.now_ms()
+                    if tries >= DECODE_RETRIES_MIN and (is_overdue or self._history.unread_signals):
+                        return
+                    if not tries:
+                        self._history.warn("signal_not_decoded", f"{key} will be tried again: {error.text}")
+                await self._outcome(op, delay_ms / 1000)
+        finally:
+            op.key, op.cancellation, op.is_settled = key, cancellation, False
+
+    # Handing signals on
+
+    async def forward(self, op: Operation, successor: Handle[Any] | str) -> None:
+        """Refuse further signals, and send on those that this run has not received.
+
+        Every run does all of it again: a signal's id is derived from its step, so the successor gets it once.
+        """
+        try:
+            check_handle(self._app, successor, "the successor")
+        except BadRequest as error:
+            raise refusal(op.key, error) from None
+        target_id = ids.from_text(getattr(successor, "id", successor))  # type: ignore[arg-type]
+        if target_id == self._context.delivery.task_id:
+            raise mark_final(
+                BadRequest(
+                    "a task cannot forward its signals to itself; if it is unique, send its successor with"
+                    " .options(unique=None) and without a unique_key"
+                )
+            )
+        self._history.reach(op.key)
+        await op.run(self._forwarding(op.key, target_id))
+
+    def _forwarding(self, key: Key, target_id: bytes) -> Exchange[None]:
+        history = self._history
+        yield request(SaveStep(history.ref(key), closes_signals=True))
+        for each, step in self._unreceived((yield from history.read())):
+            history.reach(each)
+            step = yield request(AwaitStep(history.ref(each), SIGNAL))  # marks it as read
+            origin = self._context.delivery.task_id + repr((*each, step.ended_ms)).encode()
+            signal_id = blake2b(origin, digest_size=ids.ID_BYTES).digest()
+            signal = Signal(
+                target_id, step.signal or each.name, signal_id, step.value or b"", is_forwarded=True
+            )
+            # The successor may have filled up and moved on to a successor of its own.
+            while (target_id := (yield request(signal)).task_id) != signal.task_id:
+                signal = signal._replace(task_id=target_id)
+        yield request(SaveStep(history.ref(key), successor_id=target_id))
+        history.unread_signals = 0
+
+    def _unreceived(self, steps: list[Step]) -> list[tuple[Key, Step]]:
+        """Return the signals to send on, oldest first, each with the key under which to read it."""
+        signals = sorted(
+            (step for step in steps if step.kind == SIGNAL), key=lambda step: (step.ended_ms, step.arrival)
+        )
+        last: Counter[str] = Counter()
+        for step in signals:
+            last[step.name] = max(last[step.name], step.occurrence * step.is_awaited)
+        found = []
+        for step in signals:
+            last[step.name] += not step.is_awaited
+            key = Key(SIGNAL, step.name, step.occurrence if step.is_awaited else last[step.name])
+            if not step.is_awaited or (step.state == DONE and not self._history.has_passed(key)):
+                found.append((key, step))
+        return found
+
+
+def _signal_names(key: Key, signals: object) -> tuple[str, ...]:
+    """Return the names that `ctx.select` waits for. Raises BadRequest."""
+    is_collection = isinstance(signals, Collection) and not isinstance(signals, str | bytes)
+    names: list[Any] = list(signals) if is_collection else []  # type: ignore[call-overload]
+    if not 0 < len(names) <= SELECT_SIGNALS_MAX or not all(isinstance(each, str) for each in names):
+        raise mark_final(
+            BadRequest(
+                f"select {key.name!r:.80}: signals must be a list of 1 to {SELECT_SIGNALS_MAX} names, not"
+                f" {signals!r:.80}" + f" with {len(names):,} items" * (len(names) > SELECT_SIGNALS_MAX)
+            )
+        )
+    return tuple(dict.fromkeys(names))
+
+
+def _timed_out(text: str, timeout: Deadline) -> TimeoutError:
+    return mark_final(TimeoutError(f"{text} {deadlines.describe(timeout)}"))
 
 
 def _pause_name(signal: Key) -> str:

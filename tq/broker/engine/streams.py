@@ -7,7 +7,6 @@ look-ups, done on the loop.
 from __future__ import annotations
 
 from asyncio import AbstractEventLoop, TimerHandle
-from bisect import bisect_right
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -16,22 +15,20 @@ from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
 from tq.broker.engine.proposer import Proposer
 from tq.broker.machine.commands import COMMANDS, AppendValues
+from tq.broker.machine.effects import ApplyResult, StreamExtended
 from tq.broker.machine.progress import read_progress
 from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.workflows.rows import Segment, Stream
+from tq.broker.machine.workflows.rows import Segment
 from tq.broker.sessions.registry import WorkerRegistry, stepped_down_error
 from tq.broker.sessions.waiters import Waiters
 from tq.errors import BadRequest, BrokerUnavailable, PayloadTooLarge, TaskNotFound, TqError
 from tq.ids import to_text
-from tq.limits import EMIT_BYTES_MAX, EMIT_VALUES_MAX
+from tq.limits import EMIT_BYTES_MAX
 from tq.messages import Emit, ReadStream, Reply, StreamPage
 from tq.messages.workflows import TASK
 from tq.task import COMPLETED
 
-PAGE_BYTES_MAX = 256 * 1024
-PAGE_SEGMENTS_MAX = 250
-"""A page ends with the value that reaches either of these."""
 VALUES_PER_TASK = 100
 """Appending this many values takes about as long as changing one task."""
 
@@ -72,6 +69,11 @@ class Streams(Component):
         for poll in list(self._polls_of_peer.get(peer, ())):
             self._end(poll, BrokerUnavailable("the client disconnected"))
 
+    def on_applied(self, outcome: ApplyResult) -> None:
+        for effect in outcome.effects if self._polls_of_task else ():
+            if isinstance(effect, StreamExtended):
+                self._notify(effect.task_id)
+
     def on_step_down(self) -> None:
         self._end_all(stepped_down_error())
 
@@ -81,8 +83,7 @@ class Streams(Component):
     def _emit(self, peer: Peer, request: Emit, on_reply: ReplyCallback) -> None:
         def on_appended(reply: Reply | TqError) -> None:
             on_reply(reply)
-            for poll in list(self._polls_of_task.get(request.task_id, ())):
-                self._end(poll)
+            self._notify(request.task_id)
 
         size = sum(map(len, request.values))
         if size > EMIT_BYTES_MAX:
@@ -103,6 +104,10 @@ class Streams(Component):
         poll.stop_waiting = self._waiters.add_callback(request.task_id, partial(self._end, poll))
         self._polls_of_task.setdefault(request.task_id, {})[poll] = None
         self._polls_of_peer.setdefault(peer, {})[poll] = None
+
+    def _notify(self, task_id: bytes) -> None:
+        for poll in list(self._polls_of_task.get(task_id, ())):
+            self._end(poll)
 
     def _end(self, poll: _Poll, error: TqError | None = None) -> None:
         """Reply with the present page, or with the error."""
@@ -136,7 +141,7 @@ class Streams(Component):
                 f"{to_text(task_id)} is a chain or group, which emits nothing; read the stream of a member"
             )
         stream = self._rows.stream(task.seq)
-        items = self._items(task.seq, stream, after) if after < stream.items else Segment(0, ())
+        items = self._rows.items(task.seq, stream, after) if after < stream.items else Segment(0, ())
         if not isinstance(task, EndedRecord):
             progress = self._registry.progress_of(task) or read_progress(self._rows, task)
             return StreamPage(stream.items, task.state, *items, progress)
@@ -145,26 +150,3 @@ class Streams(Component):
         if has_last_marker and after == stream.items:
             items = Segment(task.attempts, ())
         return StreamPage(stream.items + has_last_marker, task.state, *items, read_progress(self._rows, task))
-
-    def _items(self, seq: int, stream: Stream, after: int) -> Segment:
-        """Read from the item with the number `after`, which exists, up to the next restart marker."""
-        start_of, first = partial(self._rows.segment_start, seq), stream.segments - 1
-        if start_of(first) > after:  # a reader that keeps up needs no search
-            first = bisect_right(range(first), after, key=start_of) - 1
-        attempt, found = self._rows.segment(seq, first)
-        if skipped := after - start_of(first):
-            attempt, found = 0, found[skipped - (attempt > 0) :]
-        values: list[bytes] = []
-        size = 0
-        for number in range(first + 1, first + 1 + PAGE_SEGMENTS_MAX):
-            for value in found:
-                values.append(value)
-                size += len(value)
-                if size >= PAGE_BYTES_MAX or len(values) == EMIT_VALUES_MAX:
-                    return Segment(attempt, tuple(values))
-            if number == stream.segments:
-                break
-            marker, found = self._rows.segment(seq, number)
-            if marker:
-                break
-        return Segment(attempt, tuple(values))

@@ -11,11 +11,11 @@ from typing import Annotated, NamedTuple, TypeAlias
 from tq.bounds import Since
 from tq.broker.machine.versions import BASE_VERSION
 from tq.messages import NamespaceSettings, ScheduleSpec, SettleItem, StepRef, WorkflowNode
-from tq.messages.workflows import DONE
+from tq.messages.workflows import DONE, Compensation
 from tq.parameters import Parameters
 from tq.task import EndedTask, TaskSpec
 
-_SINCE_3 = Since(3, cluster_version=3)
+_SINCE_3, _SINCE_4 = Since(3, cluster_version=3), Since(4, cluster_version=4)
 
 
 class SubmitTasks(NamedTuple):
@@ -320,6 +320,7 @@ class AddWorkflowPart(NamedTuple):
     total: int
     caller: StepRef | None = None
     timeout_ms: Annotated[int, _SINCE_3] = -1
+    compensation: Annotated[Compensation | None, _SINCE_4] = None
 
 
 class SaveCompensation(NamedTuple):
@@ -348,6 +349,8 @@ class RecordStep(NamedTuple):
     successor_id: Annotated[bytes | None, _SINCE_3] = None
     emitted: Annotated[bytes, _SINCE_3] = b""
     duration_ms: Annotated[int, Since(3, cluster_version=3, is_hint=True)] = 0
+    position: Annotated[int, Since(4, cluster_version=4, is_hint=True)] = 0
+    is_cancelled: Annotated[bool, _SINCE_4] = False
 
 
 class WaitForStep(NamedTuple):
@@ -358,6 +361,9 @@ class WaitForStep(NamedTuple):
     timeout_ms: int = -1
     rejection: Annotated[str, _SINCE_3] = ""
     is_uncaught: Annotated[bool, _SINCE_3] = False
+    position: Annotated[int, Since(4, cluster_version=4, is_hint=True)] = 0
+    is_cancelled: Annotated[bool, _SINCE_4] = False
+    signals: Annotated[tuple[str, ...], _SINCE_4] = ()
 
 
 class AddSignal(NamedTuple):
@@ -379,6 +385,8 @@ class AppendValues(NamedTuple):
     values: tuple[bytes, ...]
     checkpoint: bytes
     drops_checkpoint: bool = False
+    is_restart: Annotated[bool, _SINCE_4] = False
+    follows: Annotated[tuple[tuple[bytes, int], ...], _SINCE_4] = ()
 
 
 class SaveHistory(NamedTuple):

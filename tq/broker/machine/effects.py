@@ -49,7 +49,13 @@ class RecallTasks(NamedTuple):
     key_id: KeyId
 
 
-Effect: TypeAlias = DeliverTasks | RevokeLease | NotifyDrain | RecallTasks
+class StreamExtended(NamedTuple):
+    """A child's values were appended to this task's stream, so answer the readers that wait for it."""
+
+    task_id: bytes
+
+
+Effect: TypeAlias = DeliverTasks | RevokeLease | NotifyDrain | RecallTasks | StreamExtended
 
 RowValue: TypeAlias = bytes | tuple[object, ...] | dict[str, str] | None
 """A value to write: raw bytes, a tuple or map to encode, or None to delete the row."""

@@ -22,6 +22,8 @@ _KEY = Struct(">2sQH")
 _PREFIX = b"\xffj"
 
 SUSPENDED_RUN, RETRY, RESTART, DISCARDED_STEP = range(4)
+_STEP_WIDTH = StepRecord._fields.index("position")
+"""The timeline needs none of the fields that version 4 added to a step."""
 
 
 class JournalEntry(NamedTuple):
@@ -57,7 +59,7 @@ def note_revival(state: MachineState, task: LiveTask, record: EndedRecord, *, is
 def note_discarded_step(state: MachineState, task: LiveTask, step: StepRecord) -> None:
     """Keep a step that is about to be deleted or begun again."""
     kept = step._replace(error=step.error[:TIMELINE_ERROR_CHARS_MAX], child_id=b"", function="", emitted=b"")
-    _append(state, task, JournalEntry(DISCARDED_STEP, step.created_ms, state.clock_ms, kept))
+    _append(state, task, JournalEntry(DISCARDED_STEP, step.created_ms, state.clock_ms, kept[:_STEP_WIDTH]))
 
 
 def _append(state: MachineState, task: LiveTask, entry: JournalEntry) -> None:

@@ -95,6 +95,12 @@ RESTART_COUNT_VERSION = 4
 """A task did not count its restarts."""
 STORED_PROGRESS_VERSION = 4
 """`SettleItem.progress` was ignored, so a report lasted only while its attempt ran."""
+INBOX_VERSION = 4
+"""A signal was bound to an occurrence of its name when it arrived, not when the task asked for it."""
+LEFT_WORK_VERSION = 4
+"""The reason of a task that did not complete named no finished work that lacks a compensation."""
+EMPTY_RESTART_VERSION = 4
+"""`Emit.drops_checkpoint` had no effect without values or a checkpoint."""
 
 
 def require_supported(version: int) -> None:

@@ -20,6 +20,7 @@ _LAST_MS = 253_402_300_799_000
 """The end of the year 9999. A very large cost can put a rate beyond it."""
 DEPENDENCIES_SHOWN_MAX = 3
 """Dependencies named in a reason; the rest are counted."""
+SIGNALS_SHOWN_MAX = 5
 
 
 def wait_reason(state: MachineState, task: LiveTask) -> str:
@@ -95,7 +96,11 @@ def _describe_wait(state: MachineState, step: StepRecord) -> str:
         if step.child_id not in state.live_tasks:
             return f"{call}, to stop and to be compensated"
         return f"{call},{until}" if until else call
-    return f"{'sleeping in' if step.kind == SLEEP else 'waiting for the signal'} {step.name!r}{until}"
+    if step.kind == SLEEP:
+        return f"sleeping in {step.name!r}{until}"
+    names = step.signals or (step.name,)
+    more = f" or {len(names) - SIGNALS_SHOWN_MAX} more" if len(names) > SIGNALS_SHOWN_MAX else ""
+    return f"waiting for the signal {' or '.join(map(repr, names[:SIGNALS_SHOWN_MAX]))}{more}{until}"
 
 
 def _why_pending(state: MachineState, task: LiveTask) -> str:

@@ -9,11 +9,11 @@ from tq.broker.engine.workflows.admission import WorkflowAdmission
 from tq.broker.machine.commands import AddSignal, AddWorkflowPart, RecordStep, SaveCompensation, WaitForStep
 from tq.broker.machine.state import MachineState
 from tq.errors import BadRequest, TqError
-from tq.limits import BATCH_DEPENDENCIES_MAX, STEP_BYTES_MAX, WORKFLOW_PART_NODES_MAX
-from tq.messages import AwaitStep, Reply, SaveStep, Signal, Step, SubmitWorkflow
+from tq.limits import BATCH_DEPENDENCIES_MAX
+from tq.messages import AwaitStep, Reply, SaveStep, Signal, Step, SubmitWorkflow, WorkflowNode
 from tq.messages.workflows import TASK
 from tq.task import IN_PROGRESS
-from tq.workflow import check_node, node_bytes
+from tq.workflow import check_node, large_compensation_error, node_bytes
 
 
 class WorkflowHandlers(Component):
@@ -32,7 +32,7 @@ class WorkflowHandlers(Component):
 
     def _submit(self, peer: Peer, request: SubmitWorkflow, on_reply: ReplyCallback) -> None:
         nodes, caller = request.nodes, request.caller
-        size = sum(map(node_bytes, nodes))
+        size = sum(map(node_bytes, _with_compensation(request)))
         refusal = check_part(request)
         if refusal is None and request.is_compensation and caller is not None:
             self._proposer.add(SaveCompensation(caller, nodes), on_reply, size=size)
@@ -43,7 +43,13 @@ class WorkflowHandlers(Component):
             return
         dependencies = sum([len(node.task.dependencies) for node in nodes])
         command = AddWorkflowPart(
-            request.workflow_id, nodes, request.offset, request.total, caller, request.timeout_ms
+            request.workflow_id,
+            nodes,
+            request.offset,
+            request.total,
+            caller,
+            request.timeout_ms,
+            request.compensation,
         )
         self._proposer.add(command, admitted, tasks=2 * len(nodes) + dependencies, size=size, new=len(nodes))
 
@@ -64,25 +70,32 @@ class WorkflowHandlers(Component):
 
 def check_part(request: SubmitWorkflow) -> TqError | None:
     """Check what does not depend on the machine's state."""
-    first = request.nodes[0]
     dependencies = sum([len(node.task.dependencies) for node in request.nodes])
-    if refusal := next(filter(None, map(check_node, request.nodes)), None):
+    if refusal := next(filter(None, map(check_node, _with_compensation(request))), None):
         return refusal
     if request.offset + len(request.nodes) > request.total:
         return BadRequest(f"offset and nodes add up to more than the total of {request.total}")
     if dependencies > BATCH_DEPENDENCIES_MAX:
         return BadRequest(f"nodes: {dependencies} dependencies in total; 0 to {BATCH_DEPENDENCIES_MAX}")
-    if request.caller is None and (request.is_compensation or request.timeout_ms >= 0):
-        return BadRequest("is_compensation and timeout_ms need a caller")
+    undo = request.compensation
+    if request.caller is None and (request.is_compensation or request.timeout_ms >= 0 or undo is not None):
+        return BadRequest("is_compensation and timeout_ms need a caller, and so does a compensation")
     if request.is_compensation and len(request.nodes) < request.total:
-        return BadRequest(
-            f"a compensation can have {WORKFLOW_PART_NODES_MAX:,} tasks and {STEP_BYTES_MAX:,} bytes;"
-            " compensate with one task that calls the others"
-        )
-    if request.offset:
-        return None
-    if first.task.task_id != request.workflow_id or first.parent_id is not None:
+        return large_compensation_error()
+    if undo is not None and (
+        refusal := _check_root(undo.nodes[0], undo.nodes[0].task.task_id, len(undo.nodes))
+    ):
+        return refusal
+    return None if request.offset else _check_root(request.nodes[0], request.workflow_id, request.total)
+
+
+def _check_root(root: WorkflowNode, workflow_id: bytes, total: int) -> BadRequest | None:
+    if root.task.task_id != workflow_id or root.parent_id is not None:
         return BadRequest("nodes[0] must be the root: it has the workflow's id and no parent")
-    if first.role == TASK and request.total > 1:
+    if root.role == TASK and total > 1:
         return BadRequest("the root of several nodes must be a chain or group")
     return None
+
+
+def _with_compensation(request: SubmitWorkflow) -> tuple[WorkflowNode, ...]:
+    return request.nodes if request.compensation is None else (*request.nodes, *request.compensation.nodes)

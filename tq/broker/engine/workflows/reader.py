@@ -119,8 +119,9 @@ class WorkflowReader(Component):
         if isinstance(task, TqError):
             on_reply(task)
             return
-        page = self._page(task, request.offset, PAYLOAD_BYTES_MAX)
-        on_reply(page._replace(steps=tuple([_for_replay(step, request) for step in page.steps])))
+        page, owner = self._page(task, request.offset, PAYLOAD_BYTES_MAX), self._owner(task)
+        steps = tuple([_for_replay(step, request) for step in page.steps])
+        on_reply(StepPage(steps, page.total, owner.depth if isinstance(owner, Durable) else 0))
 
     def _page(self, task: LiveTask | EndedRecord, offset: int, value_bytes_max: int) -> StepPage:
         owner = self._owner(task)
@@ -130,7 +131,7 @@ class WorkflowReader(Component):
         budget = PAGE_BYTES_MAX
         for number in islice(range(offset, owner.steps), PAGE_STEPS_MAX):
             step = self._step(owner.seq, number, value_bytes_max)
-            budget -= len(step.value or b"") + len(step.emitted)
+            budget -= len(step.value or b"") + len(step.emitted) + len(step.emitted_before)
             steps.append(step if step.value_bytes <= value_bytes_max else step._replace(value=None))
             if budget <= 0:
                 break
@@ -139,13 +140,13 @@ class WorkflowReader(Component):
     def _step(self, seq: int, number: int, value_bytes_max: int) -> Step:
         step = self._rows.step(seq, number)
         view = step_view(step) if step.value_bytes > value_bytes_max else self._with_value(seq, number, step)
-        if step.emitted and value_bytes_max == PAYLOAD_BYTES_MAX:  # only a replay needs it
-            view = view._replace(emitted=step.emitted)
+        if (step.emitted or step.emitted_before) and value_bytes_max == PAYLOAD_BYTES_MAX:  # for a replay
+            view = view._replace(emitted=step.emitted, emitted_before=step.emitted_before)
         return view._replace(function=step.function) if step.function else view
 
     def _with_value(self, seq: int, number: int, step: StepRecord) -> Step:
-        if step.kind == CALL and step.state not in (FAILED, TIMED_OUT):
-            return self._call(step)
+        if step.kind == CALL:
+            return step_view(step) if step.state in (FAILED, TIMED_OUT) else self._call(step)
         if step.kind == COMPENSATION:
             return self._call(step)._replace(value=None, value_bytes=-1) if step.child_id else step_view(step)
         return step_view(step, self._rows.read(rows.value_key(seq, number)))
@@ -166,6 +167,8 @@ def _for_replay(step: Step, request: LoadSteps) -> Step:
         return step._replace(state=WAITING, value=None)
     if step.kind == STEP and step.state != DONE and not request.replays_failures:
         return step._replace(occurrence=0, value=None)
+    if step.kind == STEP and step.is_cancelled:  # a worker that does not know the field calls it again
+        return step._replace(state=WAITING)
     return step
 
 

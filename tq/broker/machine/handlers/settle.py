@@ -11,6 +11,7 @@ from tq.broker.machine.records import BESIDE, Lease, LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.versions import UNREAD_SIGNALS_VERSION
 from tq.broker.machine.workflows.endings import describe_unread_signals, note_failed_call
+from tq.broker.machine.workflows.streams import follow_children
 from tq.broker.machine.workflows.waits import suspend
 from tq.broker.tables import Table
 from tq.limits import PASSED_RESULT_BYTES_MAX
@@ -81,7 +82,9 @@ def _settle(state: MachineState, task: LiveTask, item: SettleItem) -> None:
     lease = state.release(task)
     if item.cause != DONE:
         store_progress(state, task, item.progress)
-        if not (item.cause == SNOOZED and item.delay_ms == 0 and suspend(state, task, lease)):
+        if item.cause == SNOOZED and item.delay_ms == 0 and suspend(state, task, lease):
+            follow_children(state, task)
+        else:
             resolve_attempt(
                 state, task, lease, cause=item.cause, error=item.error, delay=item.delay_ms, logs=item.logs
             )

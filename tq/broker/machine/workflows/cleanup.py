@@ -5,8 +5,9 @@ from __future__ import annotations
 from tq.broker.machine.archive import delete_ended
 from tq.broker.machine.journal import note_discarded_step
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import DISCARDED_MEMBERS_VERSION, WIND_DOWN_VERSION
+from tq.broker.machine.versions import DISCARDED_MEMBERS_VERSION, INBOX_VERSION, WIND_DOWN_VERSION
 from tq.broker.machine.workflows import members, rows, streams
+from tq.broker.machine.workflows.left_work import name_left_work
 from tq.broker.machine.workflows.members import (
     cancel_member,
     continue_later,
@@ -33,6 +34,7 @@ from tq.broker.machine.workflows.steps import with_child_outcome
 from tq.broker.machine.workflows.waits import wake
 from tq.ids import to_text
 from tq.limits import RESTART_STEPS_KEPT_MAX
+from tq.messages.workflows import SIGNAL
 
 
 def cancel(state: MachineState, owner: Owner) -> int:
@@ -65,6 +67,8 @@ def drain(state: MachineState, owner: Owner) -> int:
         owner.cursor += 1
     if continue_later(state, owner):
         return len(visits)
+    if isinstance(owner, Durable):
+        name_left_work(state, owner)
     if isinstance(owner, Durable) and owner.has_compensations:
         state.begin_phase(owner, COMPENSATING)
     else:
@@ -162,3 +166,6 @@ def _delete_last_step(state: MachineState, owner: Durable) -> None:
     if step.signal_id:
         table.rows[rows.signal_id_key(seq, step.signal_id)] = None
         table.rows[rows.last_signal_key(seq, step.name)] = None
+    if step.kind == SIGNAL and state.version >= INBOX_VERSION:
+        for name in (step.name, *step.signals):
+            table.rows[rows.inbox_key(seq, name)] = None

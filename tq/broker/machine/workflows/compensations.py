@@ -9,13 +9,13 @@ from tq.broker.machine.decoding import row_decoder
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.cleanup import end_wind_down
+from tq.broker.machine.workflows.left_work import on_compensated
 from tq.broker.machine.workflows.members import slice_of
 from tq.broker.machine.workflows.owners import find_saver
 from tq.broker.machine.workflows.rows import Child, Durable, StepRecord
-from tq.broker.machine.workflows.steps import add_step, check_step_limit, check_value, find_step, store_value
-from tq.broker.machine.workflows.submit import Parent, add_child, add_part
-from tq.errors import PayloadTooLarge, TqError
-from tq.limits import STEP_BYTES_MAX
+from tq.broker.machine.workflows.steps import add_step, check_new_step, find_step, store_value
+from tq.broker.machine.workflows.submit import Parent, add_child, add_part, check_compensation
+from tq.errors import TqError
 from tq.messages import Done, TaskRef, WorkflowNode
 from tq.messages.workflows import COMPENSATION, FAILED
 from tq.task import CANCELLED, IN_PROGRESS
@@ -31,20 +31,14 @@ def save_compensation(state: MachineState, command: SaveCompensation) -> TaskRef
         return owner
     if find_step(state, owner, COMPENSATION, ref) is None:
         packed = rows.pack(nodes)
-        if refusal := _check_size(packed) or check_step_limit(owner) or check_value(owner, packed):
+        if refusal := check_compensation(packed) or check_new_step(owner, ref, len(packed)):
             return refusal
-        number = add_step(state, owner, StepRecord(COMPENSATION, ref.name, ref.occurrence, state.clock_ms))
+        on_compensated(owner, owner.last_reached)
+        step = StepRecord(COMPENSATION, ref.name, ref.occurrence, state.clock_ms)
+        number = add_step(state, owner, step, ref)
         store_value(state, owner, number, packed)
         owner.has_compensations = True
     return TaskRef(ref.task_id, CANCELLED if owner.stopping_token else IN_PROGRESS)
-
-
-def _check_size(packed: bytes) -> PayloadTooLarge | None:
-    if len(packed) <= STEP_BYTES_MAX:
-        return None
-    return PayloadTooLarge(
-        f"the compensation takes {len(packed):,} bytes, and the limit is {STEP_BYTES_MAX:,}; pass references"
-    )
 
 
 def abandon_attempt(state: MachineState, command: AbandonAttempt) -> Done:
@@ -80,7 +74,8 @@ def _send(state: MachineState, owner: Durable, number: int, step: StepRecord) ->
     stored = map(_decode_node, rows.unpack(table.require(rows.value_key(owner.seq, number))))
     nodes = tuple([_with_later_expiry(node, waited_ms) for node in stored])
     part = AddWorkflowPart(nodes[0].task.task_id, nodes, 0, len(nodes))
-    reply = add_part(state, part, Parent(owner, number, partial(_link, state, owner, number)))
+    link = partial(_link, state, owner, number)
+    reply = add_part(state, part, Parent(owner, number, link, step.input_seq, step.is_input_raw))
     if isinstance(reply, TqError):
         failed = step._replace(state=FAILED, ended_ms=state.clock_ms, error=f"it was refused: {reply.text}")
         table.write_step(owner, number, failed)

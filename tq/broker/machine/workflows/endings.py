@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import ROOT_CAUSE_VERSION, WIND_DOWN_VERSION
+from tq.broker.machine.versions import LEFT_WORK_VERSION, ROOT_CAUSE_VERSION, WIND_DOWN_VERSION
+from tq.broker.machine.workflows.left_work import name_left_work, on_child_completed, on_compensations_lapsed
 from tq.broker.machine.workflows.rows import CANCELLING, IDLE, RUNNING, Composite, Durable
 from tq.broker.machine.workflows.waits import wake
 from tq.ids import to_text
@@ -18,10 +19,13 @@ def on_task_ended(state: MachineState, task: LiveTask, extras: TaskExtras) -> No
         owner = state.workflows.owner(task.seq)
         if isinstance(owner, Durable):
             owner.waits = ()
-            owner.has_compensations &= task.state != COMPLETED
+            if task.state == COMPLETED:
+                _drop_compensations(state, owner, extras.member)
             may_have_work = any(
                 (owner.members, owner.has_compensations, owner.stopping_token, owner.held_key)
             )
+            if not may_have_work:
+                name_left_work(state, owner)
         else:
             may_have_work = task.state != COMPLETED
         state.begin_phase(owner, CANCELLING if may_have_work else IDLE)
@@ -29,11 +33,20 @@ def on_task_ended(state: MachineState, task: LiveTask, extras: TaskExtras) -> No
         _notify_parent(state, task, extras.member)
 
 
+def _drop_compensations(state: MachineState, owner: Durable, member: Member | None) -> None:
+    has_work = owner.has_compensations or owner.uncompensated_calls
+    if has_work and member is not None and member.parent_seq and state.version >= LEFT_WORK_VERSION:
+        on_compensations_lapsed(state, member)
+    owner.has_compensations = False
+
+
 def _notify_parent(state: MachineState, task: LiveTask, member: Member) -> None:
     table = state.workflows
     parent = table.owner(member.parent_seq)
     if isinstance(parent, Durable):
         record = state.ended_records[task.task_id]
+        if task.state == COMPLETED and state.version >= LEFT_WORK_VERSION:
+            on_child_completed(state, parent, member.position)
         if state.version < WIND_DOWN_VERSION or not table.is_winding_down(record):
             wake(state, parent, member.position)
         if parent.compensating and table.step(parent.seq, member.position).kind == COMPENSATION:

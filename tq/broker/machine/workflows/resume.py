@@ -9,8 +9,9 @@ from tq.broker.machine.archive import check_revival, revive
 from tq.broker.machine.journal import note_discarded_step
 from tq.broker.machine.records import EndedRecord, extras_from_record
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.versions import RESUMED_CALLERS_VERSION, WIND_DOWN_VERSION
+from tq.broker.machine.versions import INBOX_VERSION, RESUMED_CALLERS_VERSION, WIND_DOWN_VERSION
 from tq.broker.machine.workflows import rows
+from tq.broker.machine.workflows.inboxes import reopen_wait
 from tq.broker.machine.workflows.ordered_keys import release_ordered_key
 from tq.broker.machine.workflows.owners import continue_waiting_parent
 from tq.broker.machine.workflows.rows import (
@@ -31,7 +32,7 @@ from tq.broker.machine.workflows.rows import (
 from tq.errors import InvalidStatus, TqError
 from tq.ids import to_text
 from tq.messages import TaskRef
-from tq.messages.workflows import COMPENSATION, DONE, FAILED, TIMED_OUT, WAITING
+from tq.messages.workflows import COMPENSATION, DONE, FAILED, SIGNAL, TIMED_OUT, WAITING
 from tq.task import COMPLETED, DEAD_LETTER
 
 
@@ -200,7 +201,7 @@ def revive_member(
     if is_reset:
         owner.is_restarting, owner.has_compensations = True, False
     else:
-        owner.retries += 1
+        owner.retries, owner.depth = owner.retries + 1, 0
         _reopen_failed_calls(state, owner)
         _reopen_timed_out_wait(state, owner)
     state.begin_phase(owner, RESETTING if is_reset else IDLE)
@@ -224,7 +225,7 @@ def _reopen_failed_calls(state: MachineState, owner: Durable) -> None:
     for number in owner.failed_calls:
         step = state.workflows.step(owner.seq, number)
         if step.state != DONE:
-            state.workflows.write_step(owner, number, step._replace(state=WAITING, ended_ms=0))
+            state.workflows.write_step(owner, number, step._replace(state=WAITING, ended_ms=0, position=0))
     owner.failed_calls = ()
 
 
@@ -232,9 +233,13 @@ def _reopen_timed_out_wait(state: MachineState, owner: Durable) -> None:
     """If the task's last step was a wait that timed out, start it again. A replay would only fail again."""
     table, seq = state.workflows, owner.seq
     step = table.step(seq, owner.last_reached) if owner.reached else None
-    if step is None or step.state != TIMED_OUT:
+    if step is None or step.state != TIMED_OUT or step.is_cancelled:
         return
     # Signals arrive in order, so a wait cannot be reopened once a later one has its signal.
-    if (table.number(rows.last_signal_key(seq, step.name)) or 0) < step.occurrence:
+    if step.kind == SIGNAL and state.version >= INBOX_VERSION:
+        is_reopened = reopen_wait(state, owner, owner.last_reached, step)
+    else:
+        is_reopened = (table.number(rows.last_signal_key(seq, step.name)) or 0) < step.occurrence
+    if is_reopened:
         note_discarded_step(state, state.live_tasks[owner.task_id], step)
         table.write_step(owner, owner.last_reached, step.with_new_deadline(state.clock_ms))

@@ -7,9 +7,10 @@ Each begins with `w` and the seq of its owner: a chain, a group, or a task with 
     e                              -> the ErrorHandler of a chain or group
     g | number                     -> a chunk of a group's result, while it is being collected
     s | number                     -> StepRecord
-    v | number                     -> the step's value, or a compensation's nodes
+    v | number                     -> the step's value, a compensation's nodes, or a call's Compensation
     n | kind | occurrence | name   -> the step's number
-    q | name                       -> the last occurrence that received a signal
+    u | name                       -> the Inbox of a signal
+    q | name                       -> before version 4, the last occurrence that received a signal
     i | signal id                  -> the step's number
     h                              -> the Stream of the values that the task has emitted
     d | number                     -> a Segment of them
@@ -24,8 +25,10 @@ Members and steps are numbered from 0, so the machine can visit them in order wi
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable
 from dataclasses import dataclass, fields
+from functools import partial
 from operator import attrgetter
 from struct import Struct
 from typing import Any, NamedTuple, TypeAlias
@@ -33,6 +36,7 @@ from typing import Any, NamedTuple, TypeAlias
 import msgpack
 
 from tq.broker.machine.records import EndedRecord
+from tq.limits import EMIT_VALUES_MAX
 from tq.messages.workflows import FAILED, TASK, TIMED_OUT, WAITING
 from tq.task import COMPLETED
 
@@ -47,6 +51,9 @@ WINDING_DOWN = CANCELLING, DRAINING, COMPENSATING
 """The phases of an owner that has ended, in order."""
 ANCESTORS_MAX = 100
 """Bounds a search among the tasks above a task, since calls nest without limit."""
+PAGE_BYTES_MAX = 256 * 1024
+PAGE_SEGMENTS_MAX = 250
+"""A page of a stream ends with the value that reaches either of these."""
 
 
 @dataclass(slots=True)
@@ -117,6 +124,8 @@ class Durable(_Owner):
     compensating: its compensations that have been sent and have not ended.
     successor_id: the task to which it has handed its signals on.
     held_key: the name and text of the ordered key that it keeps while it winds down.
+    depth: the highest `StepRef.depth` since it was sent or retried manually.
+    unreceived_calls, uncompensated_calls, completed_index: see `left_work`.
     """
 
     steps: int = 0
@@ -139,6 +148,10 @@ class Durable(_Owner):
     refuses_signals: bool = False
     successor_id: bytes = b""
     held_key: tuple[str, str] | None = None
+    depth: int = 0
+    unreceived_calls: tuple[int, ...] = ()
+    uncompensated_calls: tuple[int, ...] = ()
+    completed_index: int = 0
 
     @property
     def unread_signals(self) -> int:
@@ -167,6 +180,8 @@ class StepRecord(NamedTuple):
     retries: the owner's count when it last asked for the step.
     failed_at: the owner's `reached` when it was told of the child's failure.
     ended_ms: set in a WAITING call if its child has failed and is still winding down.
+    signals: see `AwaitStep`.
+    input_seq, is_input_raw: the child whose result a compensation takes.
     """
 
     kind: int
@@ -186,21 +201,40 @@ class StepRecord(NamedTuple):
     error: str = ""
     function: str = ""
     emitted: bytes = b""
+    position: int = 0
+    is_cancelled: bool = False
+    signal: str = ""
+    arrival: int = 0
+    emitted_before: bytes = b""
+    signals: tuple[str, ...] = ()
+    input_seq: int = 0
+    is_input_raw: bool = False
 
     def with_new_deadline(self, now_ms: int) -> StepRecord:
         """Begin the wait again, with the same timeout."""
         due_ms = now_ms + self.due_ms - self.created_ms
-        return self._replace(state=WAITING, created_ms=now_ms, ended_ms=0, due_ms=due_ms)
+        return self._replace(state=WAITING, created_ms=now_ms, ended_ms=0, due_ms=due_ms, position=0)
 
     def is_final_failure(self, owner: Durable) -> bool:
         """Whether the owner reached another step after this call failed. That step may have compensated."""
         return self.state in (FAILED, TIMED_OUT) and self.failed_at < owner.reached
 
 
+class Inbox(NamedTuple):
+    """The numbers of the steps that wait for one name of signal, or else of its unread signals, oldest first.
+
+    last_occurrence: the highest of the name so far. An unread signal is listed under the next.
+    """
+
+    waiting: tuple[int, ...] = ()
+    unread: tuple[int, ...] = ()
+    last_occurrence: int = 0
+
+
 class Stream(NamedTuple):
     """items, value_bytes, segments: its totals.
     token, start: the lease that appended last, and the number of its first value.
-    checkpoint: see the Emit request.
+    checkpoint, follows: see the Emit request.
     """
 
     items: int = 0
@@ -209,6 +243,7 @@ class Stream(NamedTuple):
     token: int = 0
     start: int = 0
     checkpoint: bytes = b""
+    follows: tuple[tuple[bytes, int], ...] = ()
 
     def is_restarted_by(self, token: int) -> bool:
         """Whether the attempt with this lease replaces the values so far."""
@@ -222,14 +257,30 @@ class Segment(NamedTuple):
     values: tuple[bytes, ...]
 
 
-def _layout(cls: type[Owner]) -> tuple[Callable[[Owner], tuple[object, ...]], int, tuple[object, ...]]:
-    """Return the getter of a row, its width in version 2, and the defaults of the later fields."""
-    names = [each.name for each in fields(cls)]
-    width = names.index("is_deleted")
-    return attrgetter(*names), width, tuple(each.default for each in fields(cls)[width:])
+_Cuts: TypeAlias = list[tuple[int, tuple[object, ...]]]
+"""The shorter widths of a row, each with the defaults of the fields that it leaves out."""
 
 
-_LAYOUTS = {cls: _layout(cls) for cls in (Composite, Durable)}
+def _cuts(defaults: dict[str, object], *first_left_out: str) -> _Cuts:
+    return [(width, tuple(defaults.values())[width:]) for width in map(list(defaults).index, first_left_out)]
+
+
+def _layout(cls: type[Owner], *first_left_out: str) -> tuple[Callable[[Owner], tuple[object, ...]], _Cuts]:
+    defaults: dict[str, object] = {each.name: each.default for each in fields(cls)}
+    return attrgetter(*defaults), _cuts(defaults, *first_left_out)
+
+
+def _shortest(values: tuple[object, ...], cuts: _Cuts) -> tuple[object, ...]:
+    """Leave out the fields of later versions while they are unset, as they are in earlier ones."""
+    for width, unset in cuts:
+        if values[width:] == unset:
+            return values[:width]
+    return values
+
+
+_LAYOUTS = {Composite: _layout(Composite, "is_deleted"), Durable: _layout(Durable, "is_deleted", "depth")}
+_STEP_DEFAULTS = dict.fromkeys(StepRecord._fields) | StepRecord._field_defaults
+_STEP_CUTS = _cuts(_STEP_DEFAULTS, "function", "emitted", "position", "is_cancelled")
 
 
 pack_small: Callable[[object], bytes] = msgpack.Packer().pack
@@ -242,17 +293,16 @@ def pack(value: object) -> bytes:
 
 
 def pack_owner(owner: Owner) -> bytes:
-    """The fields of version 3 are left out while they are unset, as they are in version 2."""
-    values_of, width, unset = _LAYOUTS[type(owner)]
-    values = values_of(owner)
-    return pack_small(values[:width] if values[width:] == unset else values)
+    values_of, cuts = _LAYOUTS[type(owner)]
+    return pack_small(_shortest(values_of(owner), cuts))
 
 
 def pack_step(step: StepRecord) -> bytes:
-    """Leaves out the unset fields of version 3."""
-    if step.emitted:
-        return pack(step)
-    return pack_small(step[:-1] if step.function else step[:-2])
+    return (pack if step.emitted or step.emitted_before else pack_small)(_shortest(step, _STEP_CUTS))
+
+
+def pack_stream(stream: Stream) -> bytes:
+    return pack(stream if stream.follows else stream[:-1])
 
 
 def unpack(row: bytes) -> Any:
@@ -285,6 +335,10 @@ def value_key(seq: int, number: int) -> bytes:
 
 def name_key(seq: int, kind: int, name: str, occurrence: int) -> bytes:
     return _NAME_KEY.pack(_PREFIX, seq, b"n", kind, occurrence) + name.encode()
+
+
+def inbox_key(seq: int, name: str) -> bytes:
+    return _KEY.pack(_PREFIX, seq, b"u") + name.encode()
 
 
 def last_signal_key(seq: int, name: str) -> bytes:
@@ -352,6 +406,29 @@ class WorkflowRows:
 
     def segment_start(self, seq: int, number: int) -> int:
         return int(unpack(self.require(segment_start_key(seq, number))))
+
+    def items(self, seq: int, stream: Stream, after: int) -> Segment:
+        """Read a page from the item with the number `after`, which exists, up to the next restart marker."""
+        start_of, first = partial(self.segment_start, seq), stream.segments - 1
+        if start_of(first) > after:  # a reader that keeps up needs no search
+            first = bisect_right(range(first), after, key=start_of) - 1
+        attempt, found = self.segment(seq, first)
+        if skipped := after - start_of(first):
+            attempt, found = 0, found[skipped - (attempt > 0) :]
+        values: list[bytes] = []
+        size = 0
+        for number in range(first + 1, first + 1 + PAGE_SEGMENTS_MAX):
+            for value in found:
+                values.append(value)
+                size += len(value)
+                if size >= PAGE_BYTES_MAX or len(values) == EMIT_VALUES_MAX:
+                    return Segment(attempt, tuple(values))
+            if number == stream.segments:
+                break
+            marker, found = self.segment(seq, number)
+            if marker:
+                break
+        return Segment(attempt, tuple(values))
 
     def is_winding_down(self, record: EndedRecord) -> bool:
         """Whether a task that did not complete is, with those below it, still stopping or compensating."""

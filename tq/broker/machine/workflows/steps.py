@@ -20,22 +20,41 @@ def find_step(state: MachineState, owner: Durable, kind: int, ref: StepRef) -> i
     return state.workflows.number(rows.name_key(owner.seq, kind, ref.name, ref.occurrence))
 
 
-def check_step_limit(owner: Durable) -> BadRequest | None:
+def check_new_step(owner: Durable, ref: StepRef, size: int = 0) -> TqError | None:
+    """size: the bytes that the step stores."""
     if owner.reached < STEPS_MAX:
-        return None
+        return check_size(owner, size + len(ref.emitted_before)) if size or ref.emitted_before else None
+    return step_limit_error()
+
+
+def step_limit_error() -> BadRequest:
     return BadRequest(f"a task can have {STEPS_MAX:,} steps, sleeps, calls and waits; continue in a new task")
 
 
-def add_step(state: MachineState, owner: Durable, step: StepRecord) -> int:
-    """Store a new step and return its number."""
-    number = owner.steps
+def add_step(state: MachineState, owner: Durable, step: StepRecord, ref: StepRef) -> int:
+    """Store a step that the task has just come to, and return its number."""
     owner.steps += 1
+    reach_step(state, owner, owner.steps - 1, step, ref)
+    return owner.steps - 1
+
+
+def reach_step(state: MachineState, owner: Durable, number: int, step: StepRecord, ref: StepRef) -> None:
+    """Store a step under its name. It is new, or a signal that was unread."""
+    name_step(state, owner, number, step)
+    state.workflows.write_step(owner, number, _with_note(owner, step, ref))
+    owner.reached += 1
+    _on_progress(state, owner, number, is_further=not ref.depth or ref.depth > owner.depth)
+    owner.depth = max(owner.depth, ref.depth)
+
+
+def name_step(state: MachineState, owner: Durable, number: int, step: StepRecord) -> None:
     name_key = rows.name_key(owner.seq, step.kind, step.name, step.occurrence)
     state.workflows.rows[name_key] = rows.pack_small(number)
-    state.workflows.write_step(owner, number, step)
-    if step.is_awaited:
-        on_reached(state, owner, number)
-    return number
+
+
+def _with_note(owner: Durable, step: StepRecord, ref: StepRef) -> StepRecord:
+    owner.value_bytes += len(ref.emitted_before)
+    return step._replace(emitted_before=ref.emitted_before) if ref.emitted_before else step
 
 
 def step_view(step: StepRecord, value: bytes | None = None, unread_signals: int = 0) -> Step:
@@ -56,6 +75,11 @@ def step_view(step: StepRecord, value: bytes | None = None, unread_signals: int 
         False,
         "",
         unread_signals,
+        b"",
+        step.position,
+        step.is_cancelled,
+        step.signal,
+        step.arrival,
     )
 
 
@@ -70,13 +94,11 @@ def with_child_outcome(step: StepRecord, child: EndedRecord) -> StepRecord:
     return step._replace(state=FAILED, ended_ms=child.ended_ms, error=child.reason)
 
 
-def on_reached(state: MachineState, owner: Durable, number: int) -> None:
-    owner.reached += 1
-    _on_progress(state, owner, number)
+def _on_progress(state: MachineState, owner: Durable, number: int, *, is_further: bool) -> None:
+    """The limits on retries and crashes are for a task that gets nowhere, however long it runs.
 
-
-def _on_progress(state: MachineState, owner: Durable, number: int) -> None:
-    """The limits on retries and crashes are for a task that gets nowhere, however long it runs."""
+    is_further: false if the step only takes the place of one that an earlier run saved under another name.
+    """
     owner.last_reached, owner.failed_calls = number, ()
     if owner.stopping_token:
         return
@@ -84,15 +106,15 @@ def _on_progress(state: MachineState, owner: Durable, number: int) -> None:
     counters = task.counters
     if counters.crashes or counters.leases_lost:
         counters = counters._replace(crashes=0, leases_lost=0)
-    if (counters.errors or counters.timeouts) and state.version >= STEP_RESETS_ERRORS_VERSION:
+    if (counters.errors or counters.timeouts) and is_further and state.version >= STEP_RESETS_ERRORS_VERSION:
         counters = counters._replace(errors=0, timeouts=0)
     if counters is not task.counters:
         task.counters = counters
         state.touched[task.seq] = task
 
 
-def check_value(owner: Durable, value: bytes) -> PayloadTooLarge | None:
-    if owner.value_bytes + len(value) <= STEPS_BYTES_MAX:
+def check_size(owner: Durable, size: int) -> PayloadTooLarge | None:
+    if owner.value_bytes + size <= STEPS_BYTES_MAX:
         return None
     return PayloadTooLarge(
         f"the step results and signals of a task can take {STEPS_BYTES_MAX:,} bytes in total;"
@@ -107,7 +129,7 @@ def store_value(state: MachineState, owner: Durable, number: int, value: bytes) 
 
 def record_step(state: MachineState, command: RecordStep) -> Step | TqError:
     """A result is final. A failure, whether saved or withdrawn, gives way to the step's next outcome."""
-    ref, value, function, outcome, error, closes_signals, successor_id, emitted, duration_ms = command
+    ref, value, function, outcome, error, closes_signals, successor_id, emitted, duration_ms = command[:9]
     owner = find_saver(state, ref)
     if isinstance(owner, TqError):
         return owner
@@ -118,7 +140,7 @@ def record_step(state: MachineState, command: RecordStep) -> Step | TqError:
     earlier = None if number is None else table.step(owner.seq, number)
     if number is not None and earlier is not None and earlier.state == DONE:
         return step_view(earlier, table.require(rows.value_key(owner.seq, number)), owner.unread_signals)
-    if refusal := (check_step_limit(owner) if earlier is None else None) or check_value(owner, value):
+    if refusal := (check_new_step(owner, ref) if earlier is None else None) or check_size(owner, len(value)):
         return refusal
     began_ms = now_ms - duration_ms if duration_ms or earlier is None else earlier.created_ms
     step = StepRecord(
@@ -132,18 +154,20 @@ def record_step(state: MachineState, command: RecordStep) -> Step | TqError:
         len(value),
         error=error,
         function=function,
+        position=command.position,
+        is_cancelled=command.is_cancelled,
     )
     if emitted:
         step = step._replace(emitted=emitted)
         owner.value_bytes += len(emitted)
     if number is None or earlier is None:
-        number = add_step(state, owner, step)
+        number = add_step(state, owner, step, ref)
     else:
         owner.value_bytes -= earlier.value_bytes
         error = "" if outcome == DONE else error or earlier.error
-        step = table.write_step(owner, number, step._replace(error=error))
+        step = table.write_step(owner, number, _with_note(owner, step._replace(error=error), ref))
         if outcome == DONE:
-            _on_progress(state, owner, number)
+            _on_progress(state, owner, number, is_further=True)
     store_value(state, owner, number, value)
     if closes_signals:
         owner.refuses_signals = True

@@ -1,15 +1,24 @@
-"""Stores the values that a task emits, and deletes them with it."""
+"""Stores the values that a task emits, passes them on to a caller that waits, and deletes them with it."""
 
 from __future__ import annotations
 
 from tq.broker.machine.commands import AppendValues
+from tq.broker.machine.effects import StreamExtended
+from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
+from tq.broker.machine.versions import EMPTY_RESTART_VERSION
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.owners import durable_of, find_leased
 from tq.broker.machine.workflows.rows import Segment, Stream
+from tq.broker.machine.workflows.waits import wake
 from tq.errors import BadRequest, PayloadTooLarge, TqError
 from tq.limits import STREAM_BYTES_MAX, STREAM_VALUES_MAX
 from tq.messages import Emitted
+
+FORWARD_BYTES_MAX = 1024 * 1024
+"""What one command copies to callers. Beyond it they are woken, and copy the rest themselves."""
+FORWARD_OVERHEAD_BYTES = 4 * 1024
+"""Copying a page counts as this much more, which also bounds the depth of callers."""
 
 
 def append_values(state: MachineState, command: AppendValues) -> Emitted | TqError:
@@ -21,7 +30,14 @@ def append_values(state: MachineState, command: AppendValues) -> Emitted | TqErr
     if command.offset > stored:
         return BadRequest(f"offset is {command.offset}, but this attempt has stored only {stored} values")
     values = command.values[stored - command.offset :]
-    if values or command.checkpoint:
+    if command.is_restart:
+        if command.values or not command.offset:
+            return BadRequest("is_restart must follow values of this attempt, and has none of its own")
+        if command.offset == stored:
+            marked = _add_segment(state, task.seq, stream, Segment(task.attempts, ()))
+            stream = _write(state, task.seq, marked._replace(checkpoint=b"", follows=()))
+            _forward(state, task, FORWARD_BYTES_MAX)
+    elif values or command.checkpoint or command.follows or _restarts_empty(state, stream, command):
         if refusal := _check_limits(stream, values):
             return refusal
         durable_of(state, task)  # only an owner's rows are deleted with it
@@ -32,8 +48,48 @@ def append_values(state: MachineState, command: AppendValues) -> Emitted | TqErr
             stream = stream._replace(token=command.token, start=stream.items + is_restarted)
         if values or is_restarted:
             stream = _add_segment(state, task.seq, stream, Segment(task.attempts * is_restarted, values))
-        stream = _write(state, task.seq, stream._replace(checkpoint=command.checkpoint))
-    return Emitted(stream.start, stream.checkpoint)
+        stream = _write(
+            state, task.seq, stream._replace(checkpoint=command.checkpoint, follows=command.follows)
+        )
+        _forward(state, task, FORWARD_BYTES_MAX)
+    return Emitted(stream.start, stream.checkpoint, stream.follows)
+
+
+def _restarts_empty(state: MachineState, stream: Stream, command: AppendValues) -> bool:
+    is_first = stream.token != command.token
+    return command.drops_checkpoint and is_first and state.version >= EMPTY_RESTART_VERSION
+
+
+def follow_children(state: MachineState, task: LiveTask) -> None:
+    """Call when a task has been suspended, to append what its children have emitted since it looked."""
+    budget = FORWARD_BYTES_MAX
+    for child_id, _ in state.workflows.stream(task.seq).follows:
+        if (child := state.live_tasks.get(child_id)) is not None:
+            budget = _forward(state, child, budget)
+
+
+def _forward(state: MachineState, child: LiveTask, budget: int) -> int:
+    """Append a child's new values to the stream of a caller that follows it. Return the budget that is left.
+
+    A caller that runs copies them itself, since it numbers its values. So does one whose child has restarted:
+    it must emit all its values again.
+    """
+    table, member = state.workflows, None if child.extras is None else child.extras.member
+    caller = None if member is None else state.live_tasks.get(member.parent_id)
+    if member is None or caller is None or caller.lease is not None:
+        return budget
+    stream = table.stream(caller.seq)
+    copied = dict(stream.follows).get(child.task_id)
+    if copied is None or copied >= (own := table.stream(child.seq)).items:
+        return budget
+    page = table.items(child.seq, own, copied) if budget > 0 else Segment(0, ())
+    if page.restarted_attempt or copied + len(page.values) < own.items or _check_limits(stream, page.values):
+        wake(state, table.durable(caller.seq), member.position)
+        return 0
+    follows = tuple((dict(stream.follows) | {child.task_id: own.items}).items())
+    _write(state, caller.seq, _add_segment(state, caller.seq, stream, page)._replace(follows=follows))
+    state.effects.append(StreamExtended(caller.task_id))
+    return _forward(state, caller, budget - sum(map(len, page.values)) - FORWARD_OVERHEAD_BYTES)
 
 
 def _check_limits(stream: Stream, values: tuple[bytes, ...]) -> PayloadTooLarge | None:
@@ -57,15 +113,15 @@ def _add_segment(state: MachineState, seq: int, stream: Stream, segment: Segment
 
 
 def _write(state: MachineState, seq: int, stream: Stream) -> Stream:
-    state.workflows.rows[rows.stream_key(seq)] = rows.pack(stream)
+    state.workflows.rows[rows.stream_key(seq)] = rows.pack_stream(stream)
     return stream
 
 
 def drop_checkpoint(state: MachineState, seq: int) -> None:
     """Call when a task starts over. The stream stays, so that its readers can resume."""
     stream = state.workflows.stream(seq)
-    if stream.checkpoint:
-        _write(state, seq, stream._replace(checkpoint=b""))
+    if stream.checkpoint or stream.follows:
+        _write(state, seq, stream._replace(checkpoint=b"", follows=()))
 
 
 def delete_segments(state: MachineState, seq: int, limit: int) -> tuple[int, bool]:

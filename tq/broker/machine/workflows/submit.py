@@ -10,7 +10,7 @@ from tq.broker.machine.commands import AddWorkflowPart
 from tq.broker.machine.finalize import finish_task
 from tq.broker.machine.gated_fields import as_of_version
 from tq.broker.machine.handlers.submit import add_task, check_kind_limit
-from tq.broker.machine.records import Member
+from tq.broker.machine.records import LiveTask, Member
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.timers import EXPIRY
 from tq.broker.machine.versions import HELD_ORDERED_KEYS_VERSION
@@ -20,11 +20,11 @@ from tq.broker.machine.workflows.members import membership, start
 from tq.broker.machine.workflows.ordered_keys import under_held_keys
 from tq.broker.machine.workflows.owners import durable_of, find_leased
 from tq.broker.machine.workflows.rows import Child, Composite, Durable, StepRecord
-from tq.broker.machine.workflows.steps import add_step, check_step_limit, find_step
+from tq.broker.machine.workflows.steps import add_step, check_new_step, find_step, store_value
 from tq.broker.machine.workflows.waits import open_wait
-from tq.errors import BadRequest, TqError
+from tq.errors import BadRequest, PayloadTooLarge, TqError
 from tq.ids import to_text
-from tq.limits import GROUP_MEMBERS_MAX, WORKFLOW_DEPTH_MAX
+from tq.limits import GROUP_MEMBERS_MAX, STEP_BYTES_MAX, WORKFLOW_DEPTH_MAX
 from tq.messages import StepRef, TaskRef, WorkflowNode
 from tq.messages.workflows import CALL, GROUP, TASK, WAITING
 from tq.task import CANCELLED
@@ -35,15 +35,20 @@ STAGING_MS = 600_000
 
 
 class Parent(NamedTuple):
-    """The task that sends a workflow with the step `number`. `link` is called once the workflow is whole."""
+    """The task that sends a workflow with the step `number`. `link` is called once the workflow is whole.
+
+    input_seq, is_input_raw: the task whose result the workflow takes, if any.
+    """
 
     owner: Durable
     number: int
     link: Callable[[Child], None]
+    input_seq: int = 0
+    is_input_raw: bool = False
 
 
 def add_nodes(state: MachineState, command: AddWorkflowPart) -> TaskRef | TqError:
-    caller = None if command.caller is None else _find_caller(state, command.caller, command.timeout_ms)
+    caller = None if command.caller is None else _find_caller(state, command.caller, command)
     if isinstance(caller, TaskRef | TqError):
         return _discard_if_refused(state, command.workflow_id, caller)
     return add_part(state, command, caller)
@@ -83,7 +88,15 @@ def _add_part(state: MachineState, command: AddWorkflowPart, caller: Parent | No
     return _add_members(state, root, nodes) or _finish_part(state, root, caller)
 
 
-def _find_caller(state: MachineState, ref: StepRef, timeout_ms: int) -> Parent | TaskRef | TqError:
+def check_compensation(packed: bytes) -> PayloadTooLarge | None:
+    if len(packed) <= STEP_BYTES_MAX:
+        return None
+    return PayloadTooLarge(
+        f"the compensation takes {len(packed):,} bytes, and the limit is {STEP_BYTES_MAX:,}; pass references"
+    )
+
+
+def _find_caller(state: MachineState, ref: StepRef, command: AddWorkflowPart) -> Parent | TaskRef | TqError:
     """Return the caller or, if the step already has a child, that child."""
     task = find_leased(state, ref.task_id, ref.token)
     if isinstance(task, TqError):
@@ -91,8 +104,13 @@ def _find_caller(state: MachineState, ref: StepRef, timeout_ms: int) -> Parent |
     owner = durable_of(state, task)
     number = find_step(state, owner, CALL, ref)
     if number is None:
-        link = partial(_add_call, state, owner, ref, timeout_ms)
-        return check_step_limit(owner) or Parent(owner, owner.steps, link)
+        undo = b"" if command.compensation is None else rows.pack(command.compensation)
+        link = partial(_add_call, state, owner, ref, command.timeout_ms, undo)
+        return (
+            check_compensation(undo)
+            or check_new_step(owner, ref, len(undo))
+            or Parent(owner, owner.steps, link)
+        )
     _open_call(state, owner, ref, number)
     return _reference(state, state.workflows.step(owner.seq, number).child_id)
 
@@ -139,7 +157,7 @@ def _add_root(
         _add_node(state, node, _member(node, caller.owner.task_id, caller.owner.seq, caller.number))
         caller.link(Child(task_id, seq, node.is_raw))
     if node.role == TASK and (task := state.live_tasks.get(task_id)) is not None:
-        start(state, task)
+        _start(state, task, caller)
     return None
 
 
@@ -236,11 +254,19 @@ def _finish_part(state: MachineState, root: Composite, caller: Parent | None) ->
         )
         caller.link(Child(task.task_id, task.seq, False))
     if task.task_id in state.live_tasks:  # a call with no time left cancels it at once
-        start(state, task)
+        _start(state, task, caller)
     return TaskRef(task.task_id, task.state)
 
 
-def _add_call(state: MachineState, owner: Durable, ref: StepRef, timeout_ms: int, child: Child) -> None:
+def _start(state: MachineState, root: LiveTask, caller: Parent | None) -> None:
+    input_seq, is_input_raw = (0, False) if caller is None else (caller.input_seq, caller.is_input_raw)
+    start(state, root, input_seq, is_input_raw=is_input_raw)
+
+
+def _add_call(
+    state: MachineState, owner: Durable, ref: StepRef, timeout_ms: int, compensation: bytes, child: Child
+) -> None:
+    """compensation: the packed one to register when the child completes, if any."""
     step = StepRecord(
         CALL,
         ref.name,
@@ -251,7 +277,9 @@ def _add_call(state: MachineState, owner: Durable, ref: StepRef, timeout_ms: int
         child_seq=child.seq,
         retries=owner.retries,
     )
-    number = add_step(state, owner, step)
+    number = add_step(state, owner, step, ref)
+    if compensation:
+        store_value(state, owner, number, compensation)
     add_child(state, owner, number, child)
     _open_call(state, owner, ref, number)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from tq.broker.machine.journal import note_suspension
 from tq.broker.machine.records import Lease, LiveTask
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.workflows.left_work import on_run_ended
 from tq.broker.machine.workflows.rows import Durable
 from tq.limits import WAITS_MAX
 from tq.messages.workflows import CALL, SLEEP
@@ -17,6 +18,10 @@ def open_wait(owner: Durable, token: int, number: int) -> None:
         owner.token, owner.waits, owner.is_woken = token, (), False
     if number not in owner.waits and len(owner.waits) < WAITS_MAX:
         owner.waits += (number,)
+
+
+def close_wait(owner: Durable, number: int) -> None:
+    owner.waits = tuple([each for each in owner.waits if each != number])
 
 
 def has_open_wait(state: MachineState, task: LiveTask, lease: Lease) -> bool:
@@ -35,6 +40,7 @@ def suspend(state: MachineState, task: LiveTask, lease: Lease) -> bool:
         return False
     owner = state.workflows.durable(task.seq)
     note_suspension(state, task, lease)
+    on_run_ended(owner, lease.token)
     state.suspended.append((task.policy.kind, state.clock_ms - lease.started_ms))
     task.attempts -= 1
     extras.expires_at_ms = 0  # it has started, though its attempts no longer show it
@@ -44,7 +50,7 @@ def suspend(state: MachineState, task: LiveTask, lease: Lease) -> bool:
     # No deadline applies to a call whose child has failed and is winding down.
     deadlines = [step.due_ms for step in steps if not (step.kind == CALL and step.ended_ms)]
     owner.due_ms = min(filter(None, deadlines), default=0)
-    if owner.is_woken or 0 < owner.due_ms <= state.clock_ms:
+    if owner.is_woken or not owner.waits or 0 < owner.due_ms <= state.clock_ms:
         owner.waits = ()
         state.requeue(task)
     elif owner.due_ms:

@@ -46,12 +46,35 @@ def unpack_note(note: bytes) -> list[int]:
     return [first + 8 * at + bit for at, byte in enumerate(bitmap) for bit in range(8) if byte >> bit & 1]
 
 
-def read_values(task_id: bytes, numbers: Iterable[int]) -> Exchange[list[bytes]]:
-    """numbers: those of values, in ascending order."""
-    found: list[bytes] = []
-    first, values = 0, ()
-    for number in numbers:
-        if number >= first + len(values):
-            first, values = number, (yield request(ReadStream(task_id, number))).values
-        found.append(values[number - first])
-    return found
+def count_note(note: bytes) -> int:
+    return int.from_bytes(msgpack.unpackb(note)[1]).bit_count()
+
+
+class NoteReader:
+    """Reads the values that notes refer to. It keeps the last page, since the next note is likely on it."""
+
+    def __init__(self, task_id: bytes) -> None:
+        self._task_id = task_id
+        self._page: tuple[int, Sequence[bytes]] = 0, ()
+
+    def read(self, numbers: Iterable[int]) -> Exchange[list[bytes]]:
+        found: list[bytes] = []
+        for number in numbers:
+            first, values = self._page
+            if not first <= number < first + len(values):
+                first, values = self._page = number, (yield request(ReadStream(self._task_id, number))).values
+            found.append(values[number - first])
+        return found
+
+
+def read_child(child_id: bytes, after: int) -> Exchange[tuple[list[bytes], int, bool]]:
+    """Return a stream's values after an item and after any marker, its length, and whether there was one."""
+    values: list[bytes] = []
+    is_restarted, total = False, None
+    while total is None or after < total:
+        page = yield request(ReadStream(child_id, after))
+        if page.restarted_attempt:
+            values, is_restarted = [], True
+        values += page.values
+        after, total = after + page.item_count, page.total if total is None else total
+    return values, after, is_restarted

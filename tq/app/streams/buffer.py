@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 
 from tq.app.handle import ClientProvider
+from tq.app.steps.exchanges import Exchange, request
 from tq.errors import Outcome, TqError
 from tq.limits import EMIT_VALUES_MAX, STEP_BYTES_MAX
 from tq.messages import Delivery, Emit, Emitted
@@ -81,13 +83,31 @@ class EmitBuffer:
                     break
             return Emit(*self._lease, self._stored, tuple(values), drops_checkpoint=self._drops_checkpoint)
 
-    def acknowledge(self, request: Emit, reply: Emitted) -> None:
+    def acknowledge(self, emit: Emit, reply: Emitted) -> None:
         with self._lock:
-            count = max(0, request.offset + len(request.values) - self._stored)
+            count = max(0, emit.offset + len(emit.values) - self._stored)
             self._bytes -= sum(map(len, self._values[:count]))
             del self._values[:count]
             self._stored += count
             self.start = reply.start
+
+    def flush(self) -> Exchange[None]:
+        count = self.count
+        while self._stored < count and (emit := self.request()).values:
+            self.acknowledge(emit, (yield request(emit)))
+        self.is_rejected = False
+
+    def send_marker(self) -> Exchange[Callable[[], None]]:
+        """Store the values and then a restart marker. Call the result, once, before adding any more."""
+        count = self.count
+        yield from self.flush()
+        emitted = yield request(Emit(*self._lease, count, drops_checkpoint=not count, is_restart=count > 0))
+
+        def acknowledge() -> None:
+            with self._lock:
+                self._stored, self.start = count + (count > 0), emitted.start
+
+        return acknowledge
 
     def discard(self) -> None:
         """Give up the values that are left when the attempt ends."""
@@ -124,7 +144,7 @@ class _Sender:
 
     def _run(self) -> None:
         while requests := self._next_round():
-            is_available = self._send({each: request for each, request in requests.items() if request.values})
+            is_available = self._send({each: emit for each, emit in requests.items() if emit.values})
             again = [buffer for buffer in requests if buffer.stays_queued()]
             with self._lock:
                 self._queued.update(dict.fromkeys(again))
@@ -143,8 +163,8 @@ class _Sender:
             while self._queued and size < ROUND_BYTES_MAX and len(requests) < ROUND_STREAMS_MAX:
                 buffer = next(iter(self._queued))
                 del self._queued[buffer]
-                request = requests[buffer] = buffer.request()
-                size += sum(map(len, request.values))
+                emit = requests[buffer] = buffer.request()
+                size += sum(map(len, emit.values))
         return requests
 
     def _send(self, requests: dict[EmitBuffer, Emit]) -> bool:
@@ -154,9 +174,9 @@ class _Sender:
             if requests:
                 replies = self._app.client.streams.try_emit(list(requests.values()), REQUEST_SECONDS)
         answered = 0
-        for (buffer, request), reply in zip(requests.items(), replies, strict=False):
+        for (buffer, emit), reply in zip(requests.items(), replies, strict=False):
             if isinstance(reply, Emitted):
-                buffer.acknowledge(request, reply)
+                buffer.acknowledge(emit, reply)
             elif isinstance(reply, TqError) and reply.outcome is Outcome.REJECTED:
                 buffer.is_rejected = True
             else:

@@ -1,0 +1,48 @@
+"""Saves which steps and waits the task's own code has cancelled, as it does with the losers of a race.
+
+A replay then gives them no outcome, and the broker passes a cancelled wait's signal on to the next wait.
+"""
+
+from __future__ import annotations
+
+from tq.app.running import RunningTask
+from tq.app.steps.deadlines import elapsed_ms
+from tq.app.steps.exchanges import BestEffort, Exchange, request
+from tq.app.steps.history import History
+from tq.app.steps.keys import Key
+from tq.messages.workflows import CANCELLED_TEXT, FAILED, SIGNAL, AwaitStep, SaveStep
+
+
+class Cancellations:
+    """Those of one run. Like failures, they are saved once the task goes on."""
+
+    def __init__(self, context: RunningTask, history: History) -> None:
+        self.unsaved: dict[Key, SaveStep | AwaitStep] = {}
+        self._context = context
+        self._history = history
+
+    def record_step(self, key: Key, began_s: float) -> None:
+        history = self._history
+        saving = SaveStep(
+            history.new_ref(key), state=FAILED, error=CANCELLED_TEXT, duration_ms=elapsed_ms(began_s)
+        )
+        self.unsaved[key] = saving._replace(position=history.new_position(), is_cancelled=True)
+
+    def record_wait(self, key: Key, opening: AwaitStep) -> None:
+        """opening: the request that opens the wait, which may not have reached the broker."""
+        self.unsaved[key] = opening._replace(position=self._history.new_position(), is_cancelled=True)
+
+    def save(self, *, only_signals: bool = False) -> Exchange[None]:
+        for key, message in list(self.unsaved.items()):
+            if key.kind == SIGNAL or not only_signals:
+                # An attempt that has been stopped cannot save this, but must still save its steps.
+                step = yield BestEffort(request(message), is_repeated=True)
+                if step is not None:
+                    self._history.unread_signals = step.unread_signals
+                elif key.kind == SIGNAL and not self._context.cancelled:
+                    self._history.warn(
+                        "wait_not_cancelled",
+                        f"the broker did not accept that the wait for {key} was cancelled, which needs"
+                        " cluster version 4, so that wait may still take a signal",
+                    )
+            self.unsaved.pop(key, None)

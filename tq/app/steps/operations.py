@@ -1,0 +1,344 @@
+"""One use of `ctx.step`, `ctx.sleep` or a relative, in blocking or in async code.
+
+The logic of each is written once, as a coroutine that awaits the methods of its operation. Those of a
+blocking operation never yield, so `complete` runs such a coroutine without an event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+import time
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, TypeVar
+
+from tq.app.asyncio_internals import check_soon
+from tq.app.control import mark_final
+from tq.app.running import RunningTask
+from tq.app.steps.exchanges import REQUEST_TRIES_MAX, Exchange, Exchanges, ask
+from tq.app.steps.handling import Owner
+from tq.app.steps.history import History
+from tq.app.steps.keys import HISTORY, Key
+from tq.app.steps.order import ThreadOrder
+from tq.app.steps.sequencer import ARRIVED, BLOCKED, PLACED, REACTION_ITERATIONS, STARTING, Sequencer, Turn
+from tq.errors import BadRequest
+from tq.messages.workflows import CALL, COMPENSATION, SIGNAL, STEP, AwaitStep, Step
+
+T = TypeVar("T")
+
+TIMER_SLACK_SECONDS = 1.0
+"""How much later than in the first run a timer may cancel a step."""
+
+
+class Shared:
+    """What the operations of one run share."""
+
+    def __init__(self, context: RunningTask, history: History, exchanges: Exchanges) -> None:
+        self.context = context
+        self.history = history
+        self.exchanges = exchanges
+        self.catching_up = threading.Lock()
+        self.thread_order = ThreadOrder()
+        self.has_called_step = False
+        self._sequencers: dict[asyncio.AbstractEventLoop, Sequencer] = {}
+
+    def sequencer(self) -> Sequencer:
+        loop = asyncio.get_running_loop()
+        return self._sequencers.get(loop) or self._sequencers.setdefault(
+            loop, Sequencer(self.context.handler_id)
+        )
+
+
+class Operation:
+    """In blocking code. Threads run in no fixed order, so their outcomes have no positions.
+
+    enclosing: the steps whose functions it is in, outermost first.
+    emitted_count: how many values the run had emitted when it began.
+    cancellation: what to tell the broker if the code cancels it.
+    is_settled: its outcome or cancellation is known already, so a cancellation now is not to be saved.
+    """
+
+    def __init__(self, shared: Shared, key: Key, enclosing: Sequence[Key], owner: Owner) -> None:
+        self.key = key
+        self.enclosing = enclosing
+        self.owner = owner
+        self.emitted_count = 0
+        self.cancellation: AwaitStep | None = None
+        self.is_settled = False
+        self._shared = shared
+        self._claimed = key
+
+    def enter(self) -> None:
+        """Raises CancelledError if its branch has been cancelled."""
+
+    def leave(self) -> None:
+        self._shared.thread_order.leave(self._claimed)
+
+    def claim_name(self) -> None:
+        """Raises BadRequest if another thread is using the name."""
+        self._shared.thread_order.enter(self._claimed)
+
+    async def run(self, exchange: Exchange[T], *, is_save: bool = False, must_finish: bool = False) -> T:
+        """With either flag, a cancellation is deferred. See `Exchanges` for `is_save`."""
+        return self._shared.exchanges.run(self.key, exchange, is_save=is_save)
+
+    async def catch_up(self, exchange: Callable[[], Exchange[None]], key: Key = HISTORY) -> None:
+        """Run an exchange that may be repeated, while no other branch runs one."""
+        with self._shared.catching_up:
+            self._shared.exchanges.run(key, exchange())
+
+    async def call(self, function: Callable[..., Any], args: Sequence[object], kwargs: Any) -> Any:
+        self.claim_name()
+        try:
+            value = function(*args, **kwargs)
+        except StopIteration as error:
+            raise _StopIterationError(error) from None
+        finally:
+            self.leave()
+        if inspect.iscoroutine(value):
+            value.close()
+            raise mark_final(BadRequest(f"step {self.key.name!r} is async; use `await ctx.astep(...)`"))
+        return value
+
+    async def pause(self, seconds: float) -> None:
+        time.sleep(seconds)  # noqa: ASYNC251  there is no event loop
+
+    # Turns; see `Sequencer`
+
+    @property
+    def is_alone(self) -> bool:
+        return True
+
+    def place(self, position: int = 0) -> int:
+        """Queue a step's outcome at its saved position or, by default, at a new one. Return that."""
+        return 0
+
+    async def await_place(self) -> None:
+        """Wait for the turn of that outcome. A cancellation is deferred."""
+
+    async def receive(self, step: Step) -> None:
+        """Wait for the turn of a wait's outcome, and save its position."""
+
+    async def await_start(self) -> None:
+        """Wait until the outcomes that the run has are handed over, since one may cancel this step."""
+
+    async def await_cancel(self, step: Step) -> None:
+        """Replay a cancellation. Return if the code does not cancel the operation this time."""
+
+    async def await_quiet(self) -> None:
+        """Wait until no other branch can get any further."""
+
+    async def await_cancelled_waits(self) -> None:
+        """Let the waits for signals that have just been cancelled notice it."""
+
+    def warn_of_timeout(self) -> None:
+        """Call before waiting for the run to end."""
+
+
+class _StopIterationError(Exception):
+    """Carries a step's StopIteration, which cannot leave a coroutine."""
+
+
+def unwrapped(error: Exception) -> Exception:
+    return error.args[0] if isinstance(error, _StopIterationError) else error
+
+
+def complete(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run the coroutine of a blocking operation."""
+    try:
+        coroutine.send(None)
+    except StopIteration as finished:
+        return finished.value  # type: ignore[no-any-return]
+    except _StopIterationError as carrier:
+        error = unwrapped(carrier)
+    else:
+        raise AssertionError("a blocking operation never yields")
+    raise error
+
+
+def carried(error: Exception) -> Exception:
+    """Return what a blocking operation raises in order to raise `error`."""
+    return _StopIterationError(error) if isinstance(error, StopIteration) else error
+
+
+class AsyncOperation(Operation):
+    """In an asyncio task.
+
+    Work that has finished always reaches the code, so that its compensation can be registered. A cancellation
+    that arrives meanwhile is deferred to the task's next await or step.
+    """
+
+    owner: asyncio.Task[Any]
+
+    def __init__(self, shared: Shared, key: Key, enclosing: Sequence[Key], owner: Owner) -> None:
+        super().__init__(shared, key, enclosing, owner)
+        self._sequencer = shared.sequencer()
+        self._turn: Turn | None = None
+        self._was_quiet = False
+        self._cancels: list[asyncio.CancelledError] = []
+
+    def enter(self) -> None:
+        sequencer, kind = self._sequencer, self.key.kind
+        sequencer.signal_waits += kind == SIGNAL
+        sequencer.add_branch(self.owner)
+        if sequencer.take_owed_cancel(self.owner):
+            self._cancels.append(asyncio.CancelledError())
+            if kind != COMPENSATION:
+                self._raise_cancel()
+        sequencer.order.enter(self.key, self.owner)
+
+    def leave(self) -> None:
+        self._end_turn()
+        self._sequencer.signal_waits -= self._claimed.kind == SIGNAL
+        self._sequencer.order.leave(self._claimed)
+        if self._cancels:
+            self._sequencer.owe_cancel(self.owner)
+
+    def claim_name(self) -> None:
+        """`enter` has."""
+
+    async def run(self, exchange: Exchange[T], *, is_save: bool = False, must_finish: bool = False) -> T:
+        if not (is_save or must_finish):
+            self._raise_cancel()
+        # The save of a step holds back only the outcomes after its own.
+        change = int(self._turn is None or self._turn.has_come)
+        self._sequencer.count_request(change)
+        try:
+            cancels = self._cancels if is_save or must_finish else None
+            return await self._shared.exchanges.arun(self.key, exchange, cancels, is_save=is_save)
+        finally:
+            self._sequencer.count_request(-change)
+
+    async def catch_up(self, exchange: Callable[[], Exchange[None]], key: Key = HISTORY) -> None:
+        self._sequencer.count_request(1)
+        try:
+            while True:
+                try:
+                    async with self._sequencer.catching_up:
+                        return await self._shared.exchanges.arun(key, exchange())
+                except asyncio.CancelledError as cancel:
+                    self._defer(cancel)
+        finally:
+            self._sequencer.count_request(-1)
+
+    async def call(self, function: Callable[..., Any], args: Sequence[object], kwargs: Any) -> Any:
+        self._sequencer.working.add(self.key)
+        try:
+            value = function(*args, **kwargs)
+            return await value if inspect.isawaitable(value) else value
+        finally:
+            self._sequencer.working.discard(self.key)
+            self._sequencer.count_request(0)
+
+    async def pause(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    @property
+    def is_alone(self) -> bool:
+        return self._sequencer.is_alone
+
+    def place(self, position: int = 0) -> int:
+        history = self._shared.history
+        is_next = self.is_alone and (not position or history.is_next(position))
+        position = position or history.new_position()
+        self._enqueue((PLACED, position), is_next=is_next)
+        return position
+
+    async def await_place(self) -> None:
+        turn = self._turn
+        assert turn is not None, "the outcome has been placed"
+        while not turn.has_come:
+            try:
+                await self._sequencer.wait(turn)
+            except asyncio.CancelledError as cancel:
+                self._defer(cancel)
+        if turn.rank[0] == PLACED:
+            self._shared.history.last_position = turn.rank[1]
+
+    async def receive(self, step: Step) -> None:
+        history, is_work = self._shared.history, step.kind == CALL
+        if step.position:
+            self.is_settled = True
+            self.place(step.position)
+        elif self.is_alone:  # the code implies the order
+            if not is_work:
+                self._raise_cancel()
+            return
+        else:
+            self._enqueue((ARRIVED, step.ended_ms, step.arrival))
+        await (self.await_place() if is_work else self._await_turn())
+        history.last_position = position = step.position or history.new_position()
+        if not step.position:
+            await self.run(
+                ask(AwaitStep(history.ref(self.key), step.kind, position=position)), must_finish=is_work
+            )
+
+    async def await_start(self) -> None:
+        if self._shared.history.has_backlog:
+            self._enqueue((STARTING,))
+            await self._await_turn()
+            self._end_turn()
+        self._raise_cancel()
+
+    async def await_cancel(self, step: Step) -> None:
+        self.is_settled = True
+        self._enqueue((PLACED, step.position))
+        await self._await_turn()
+        # No outcome has led to the cancellation, so a timer has, unless this run takes another course.
+        if step.kind == STEP and not (self._shared.has_called_step or self._sequencer.has_step_to_start):
+            seconds = (step.ended_ms - step.created_ms) / 1000 + TIMER_SLACK_SECONDS
+            await asyncio.sleep(min(seconds, self._shared.context.remaining / 2))
+        self._end_turn()
+        self.is_settled = False
+
+    async def await_quiet(self) -> None:
+        if not self._was_quiet:
+            self._enqueue((BLOCKED,))
+            await self._await_turn()
+            self._end_turn()
+            self._was_quiet = True
+
+    async def await_cancelled_waits(self) -> None:
+        if self._sequencer.signal_waits == 1:
+            return
+        self._sequencer.count_request(1)
+        for _ in range(REACTION_ITERATIONS):
+            try:
+                await asyncio.sleep(0)
+            except asyncio.CancelledError as cancel:
+                self._cancels.append(cancel)
+        self._sequencer.count_request(-1)
+
+    def warn_of_timeout(self) -> None:
+        if self._was_quiet:
+            return
+        text = (
+            f"an asyncio timeout around {self.key} cannot fire, because a wait ends the run; pass timeout= to"
+            " the call or the wait for a signal instead"
+        )
+        check_soon(lambda _: self._shared.history.warn("wait_inside_timeout", text))
+
+    def _enqueue(self, rank: tuple[int, ...], *, is_next: bool = False) -> None:
+        self._end_turn()
+        self._turn = self._sequencer.enqueue(rank, self.enclosing, is_next=is_next)
+
+    async def _await_turn(self) -> None:
+        assert self._turn is not None, "it is in the queue"
+        self._raise_cancel()
+        await self._sequencer.wait(self._turn)
+
+    def _end_turn(self) -> None:
+        if self._turn is not None:
+            self._sequencer.end(self._turn)
+            self._turn = None
+
+    def _defer(self, cancel: asyncio.CancelledError) -> None:
+        if len(self._cancels) == REQUEST_TRIES_MAX:
+            raise cancel
+        self._cancels.append(cancel)
+
+    def _raise_cancel(self) -> None:
+        if self._cancels:
+            cancel, self._cancels = self._cancels[0], []
+            raise cancel

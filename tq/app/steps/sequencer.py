@@ -1,0 +1,159 @@
+"""Gives the asyncio tasks of a run their outcomes one at a time, so that a replay can use the same order.
+
+After each outcome the code gets some iterations of the event loop to react, as by cancelling the losers of a
+race. Then the waiting turn with the lowest rank is next.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from heapq import heappop, heappush
+from itertools import count
+from typing import Any
+
+from tq.app.steps.keys import Key
+from tq.app.steps.order import LoopOrder
+
+PLACED, ARRIVED, STARTING, BLOCKED = range(4)
+"""What a turn is for, which is the first item of its rank.
+
+PLACED: an outcome that has a position, which follows. ARRIVED: that of a wait, which has none yet.
+STARTING: calling the function of a step. BLOCKED: ending the run. All turns of these two come together.
+"""
+REACTION_ITERATIONS = 10
+"""Enough for an outcome to pass through three levels of `gather`, `wait` or TaskGroup."""
+QUIET_ITERATIONS = 20
+"""The same before a run ends, which cuts off whatever has not begun."""
+
+
+@dataclass(order=True, slots=True)
+class Turn:
+    """enclosing: the steps whose functions wait for it."""
+
+    rank: tuple[int, ...]
+    number: int
+    enclosing: Sequence[Key] = field(compare=False)
+    has_come: bool = field(default=False, compare=False)
+    waiter: asyncio.Future[None] | None = field(default=None, compare=False)
+
+
+class Sequencer:
+    """That of one run on one event loop.
+
+    working: the steps whose functions are running.
+    catching_up: held while the history is loaded, or while what the code has done since is saved.
+    signal_waits: how many waits for signals are in progress.
+    """
+
+    def __init__(self, handler_id: int) -> None:
+        """handler_id: that of the asyncio task that runs the task's function."""
+        self.working: set[Key] = set()
+        self.catching_up = asyncio.Lock()
+        self.order = LoopOrder()
+        self.signal_waits = 0
+        self._loop = asyncio.get_running_loop()
+        self._handler_id = handler_id
+        self._branches: set[asyncio.Task[Any]] = set()
+        self._owed_cancels: set[asyncio.Task[Any]] = set()
+        self._turns: list[Turn] = []
+        self._numbers = count()
+        self._current: Turn | None = None
+        self._requests = self._iterations = 0
+        self._is_ticking = False
+
+    # Branches
+
+    def add_branch(self, task: asyncio.Task[Any]) -> None:
+        if id(task) != self._handler_id and task not in self._branches:
+            self._branches.add(task)
+            task.add_done_callback(self._branches.discard)
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether no asyncio task that has begun a step is left, but for the handler's own."""
+        return not self._branches
+
+    def owe_cancel(self, task: asyncio.Task[Any]) -> None:
+        """Cancel a task again at its next await or step, having let it take an outcome first."""
+        self._owed_cancels.add(task)
+        self._loop.call_soon(self._cancel_again, task)
+
+    def take_owed_cancel(self, task: asyncio.Task[Any]) -> bool:
+        """The cancel lapses if the task has left the TaskGroup or timeout that it came from."""
+        is_owed = task in self._owed_cancels
+        self._owed_cancels.discard(task)
+        return is_owed and task.cancelling() > 0
+
+    def _cancel_again(self, task: asyncio.Task[Any]) -> None:
+        if self.take_owed_cancel(task) and not task.done():
+            task.uncancel()
+            task.cancel()
+
+    # Turns
+
+    def count_request(self, change: int) -> None:
+        """No turn comes while a reply may still bring an earlier one."""
+        self._requests += change
+        self._restart()
+
+    def enqueue(self, rank: tuple[int, ...], enclosing: Sequence[Key], *, is_next: bool = False) -> Turn:
+        """is_next: nothing comes before it, so it need not wait."""
+        turn = Turn(rank, next(self._numbers), enclosing, is_next)
+        if is_next:
+            self._current = turn
+        else:
+            heappush(self._turns, turn)
+            self._restart()
+        return turn
+
+    async def wait(self, turn: Turn) -> None:
+        if not turn.has_come:
+            turn.waiter = self._loop.create_future()
+            await turn.waiter
+
+    def end(self, turn: Turn) -> None:
+        """Call when the code gets the outcome, or no longer wants the turn."""
+        turn.has_come = True
+        if self._current is turn:
+            self._current = None
+        self._restart()
+
+    @property
+    def has_step_to_start(self) -> bool:
+        return any(turn.rank[0] == STARTING and not turn.has_come for turn in self._turns)
+
+    def _restart(self) -> None:
+        self._iterations = 0
+        if self._turns and not self._is_ticking and not self._loop.is_closed():
+            self._is_ticking = True
+            self._loop.call_soon(self._tick)
+
+    def _tick(self) -> None:
+        turns = self._turns
+        while turns and turns[0].has_come:
+            heappop(turns)
+        self._is_ticking = False
+        if not turns or self._current is not None or self._requests:
+            return
+        self._iterations += 1
+        purpose = turns[0].rank[0]
+        if self._iterations < (QUIET_ITERATIONS if purpose == BLOCKED else REACTION_ITERATIONS):
+            self._is_ticking = True
+            self._loop.call_soon(self._tick)
+        elif purpose < STARTING:
+            self._current = _give(heappop(turns))
+        elif purpose == STARTING or self._is_every_step_blocked():
+            while turns and turns[0].rank[0] == purpose:
+                _give(heappop(turns))
+
+    def _is_every_step_blocked(self) -> bool:
+        return self.working <= {key for turn in self._turns if not turn.has_come for key in turn.enclosing}
+
+
+def _give(turn: Turn) -> Turn:
+    turn.has_come = True
+    if turn.waiter is not None and not turn.waiter.done():
+        turn.waiter.set_result(None)
+    return turn

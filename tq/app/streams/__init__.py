@@ -1,0 +1,1 @@
+"""The implementation of `ctx.emit`. `tq/app/DESIGN.md` has its rule."""

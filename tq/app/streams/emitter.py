@@ -1,0 +1,419 @@
+"""Decides what a run adds to its task's stream, given that a durable task runs its code more than once.
+
+A *pass* is what one uninterrupted run emits, and the values after the last marker are always one pass. Each
+run assembles it from parts: the values that it emits, and those that the saved steps refer to.
+
+- A run that follows a wait finds the pass in the stream, and *continues* it once it has passed that wait.
+- Any other run writes its pass after a marker. So does a run whose pass turns out to differ from the stream,
+  as when a step fails and its values are taken back.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from zlib import crc32
+
+from tq.app.encryption import decrypt, encrypt
+from tq.app.running import RunningTask
+from tq.app.serialization import pack_step_value
+from tq.app.steps.exchanges import BestEffort, Exchange, StepApp, request
+from tq.app.steps.history import History, unreadable
+from tq.app.steps.keys import STREAM, Key, refusal
+from tq.app.streams.buffer import EmitBuffer
+from tq.app.streams.notes import Checkpoint, NoteReader, pack_note, read_child, unpack_note
+from tq.app.value_types import ValueTypes
+from tq.errors import BadRequest, TqError, Unsupported
+from tq.limits import STEP_BYTES_MAX, WAITS_MAX
+from tq.messages import Emit
+from tq.messages.workflows import Step
+
+
+@dataclass(eq=False, slots=True)
+class _Part:
+    """Consecutive values of a pass. Until it is written, one of `values`, `numbers` and `child_id` has them.
+
+    steps: those that it belongs to; none for values from outside steps.
+    numbers: those of items in the task's own stream. offsets: the same, counted from this attempt's first.
+    copied: how many items of the child's stream it has.
+    """
+
+    steps: Sequence[Key]
+    values: list[bytes] = field(default_factory=list)
+    numbers: list[int] = field(default_factory=list)
+    offsets: list[int] = field(default_factory=list)
+    child_id: bytes = b""
+    copied: int = 0
+    is_void: bool = False
+
+
+class Emitter:
+    """Adds one run's values to the stream. Its threads and asyncio tasks may share it.
+
+    The methods that are not exchanges only change the pass. If `has_work`, `write` then updates the stream.
+
+    count: the values that the run has emitted outside steps.
+    is_used: it has emitted any value, or has replayed a step that had.
+    """
+
+    def __init__(self, context: RunningTask, app: StepApp, history: History, types: ValueTypes) -> None:
+        self.count = 0
+        self.is_used = self._is_closed = False
+        self._delivery = context.delivery
+        self._app = app
+        self._history = history
+        self._types = types
+        self._lock = threading.Lock()
+        self._reader = NoteReader(context.delivery.task_id)
+        self._buffer: EmitBuffer | None = None
+        # The pass
+        self._parts: list[_Part] = []
+        self._parts_of: dict[Key, list[_Part]] = {}
+        self._followed: dict[Key, _Part] = {}
+        self._outside: list[int] = []
+        """The offsets of the values from outside steps."""
+        self._gap_start = self._unnoted = self._noted = 0
+        """Where the parts since the last saved step begin, and how many values from outside steps no saved
+        step refers to, and those that the run has replayed do."""
+        # What is to be written
+        self._is_loaded = self._is_live = not context.delivery.saved_steps
+        self._unwritten: list[_Part] = []
+        self._needs_marker = False
+        self._markers = 0
+        # The replay, which lasts until `_is_live`
+        self._is_continuing = self._has_caught_up = False
+        self._awaited: frozenset[int] = frozenset()
+        self._passed: set[Key] = set()
+        self._earlier_numbers: list[int] = []
+        self._earlier_values: list[bytes] = []
+        self._replayed_values: list[bytes] = []
+        self._follows: dict[bytes, int] = {}
+        self._blocked: list[Key] = []
+        self._can_continue = True
+
+    # Emitting
+
+    def pack(self, value: object) -> tuple[bytes, bytes]:
+        """Return the value before and after encryption."""
+        if self._is_closed:
+            raise RuntimeError("ctx.emit: the task has ended; wait for the code that emits before returning")
+        try:
+            plain = pack_step_value(value, self._types, "the value")
+            return plain, encrypt(plain, self._history.encryption, "the value", bytes_max=STEP_BYTES_MAX)
+        except TqError as error:
+            raise refusal(STREAM, error) from error
+
+    def try_add(self, plain: bytes, stored: bytes, enclosing: Sequence[Key]) -> bool:
+        """Emit a value from inside these steps, unless that needs the broker."""
+        with self._lock:
+            self.is_used = True
+            self._has_caught_up |= bool(enclosing)
+            if not self._is_loaded:
+                return False
+            if not self._is_live and (self._has_caught_up or not self._may_be_repeated()):
+                self._end_replay()
+            buffer = self._buffer
+            if self._needs_marker or self._unwritten or (buffer and (buffer.is_full or buffer.is_rejected)):
+                return False
+            part = self._last_part(enclosing)
+            if self._is_live:
+                self._append(part, stored)
+            else:
+                part.values.append(stored)
+                self._replayed_values.append(plain)
+            self.count, self._unnoted = self.count + (not enclosing), self._unnoted + (not enclosing)
+        return True
+
+    def add(self, plain: bytes, stored: bytes, enclosing: Sequence[Key]) -> Exchange[None]:
+        """Like `try_add`, but always succeeds."""
+        while not self.try_add(plain, stored, enclosing):
+            yield from self.write()
+            if (buffer := self._buffer) is not None and (buffer.is_full or buffer.is_rejected):
+                yield from buffer.flush()
+
+    def _last_part(self, enclosing: Sequence[Key]) -> _Part:
+        last = self._parts[-1] if len(self._parts) > self._gap_start else None
+        is_open = last is not None and (last.offsets if self._is_live else last.values) and not last.child_id
+        if last is not None and is_open and last.steps == enclosing and not last.is_void:
+            return last
+        return self._add(_Part(enclosing))
+
+    def _add(self, part: _Part) -> _Part:
+        self._parts.append(part)
+        for key in part.steps:
+            self._parts_of.setdefault(key, []).append(part)
+        return part
+
+    def _append(self, part: _Part, value: bytes) -> None:
+        self._buffer = self._buffer or EmitBuffer(self._app, self._delivery)
+        part.offsets.append(offset := self._buffer.add(value))
+        if not part.steps:
+            self._outside.append(offset)
+
+    # Steps and calls of this run
+
+    def on_starting(self, *, is_resumed: bool) -> None:
+        """Call before a step's function. is_resumed: it is called again for the steps inside it."""
+        self._has_caught_up |= not is_resumed
+
+    def take_back(self, key: Key) -> None:
+        """Remove the values of a step or call that has failed or was cancelled."""
+        with self._lock:
+            self._followed.pop(key, None)
+            for part in self._parts_of.pop(key, ()):
+                part.is_void = True
+                self._needs_marker |= bool(part.offsets or part.copied)
+
+    def take_own(self, key: Key) -> _Part:
+        """Return the values of a step that has returned, for `store`."""
+        with self._lock:
+            parts = [part for part in self._parts_of.pop(key, ()) if not part.is_void]
+            numbers = [number for part in parts for number in part.numbers]
+            return _Part((), numbers=numbers, offsets=[offset for part in parts for offset in part.offsets])
+
+    def take_unnoted(self, enclosing: Sequence[Key], count: int) -> _Part:
+        """Return those of the first `count` values from outside steps that no step refers to, for `store`.
+
+        The code may not emit them again, if it got them from a step's function by way of a queue.
+        """
+        with self._lock:
+            later = self.count - count
+            taken = self._unnoted - later - (self._history.noted_values - self._noted)
+            if enclosing or taken <= 0 or not self._is_live or self._unwritten:
+                return _Part(())
+            self._unnoted, self._gap_start = self._unnoted - taken, len(self._parts)
+            end = len(self._outside) - later
+            numbers = self._earlier_numbers[max(0, len(self._earlier_numbers) + end - taken) :]
+            return _Part(
+                (), numbers=numbers[:taken], offsets=self._outside[max(0, end - taken) : max(0, end)]
+            )
+
+    def store(self, part: _Part) -> Exchange[bytes]:
+        """Wait until the values are in the stream, and return the note by which a later run can find them."""
+        numbers, buffer = part.numbers, self._buffer
+        if part.offsets and buffer is not None:
+            last = max(part.offsets)
+            while buffer.stored <= last:
+                emit = buffer.request()
+                # A cancelled attempt cannot emit, but must still save its step.
+                if (
+                    not emit.values
+                    or (emitted := (yield BestEffort(request(emit), is_repeated=True))) is None
+                ):
+                    return b""
+                buffer.acknowledge(emit, emitted)
+            numbers = [*numbers, *(buffer.start + offset for offset in part.offsets)]
+        return pack_note(numbers) if numbers else b""
+
+    def follow(self, key: Key, child_id: bytes, enclosing: Sequence[Key]) -> Exchange[None]:
+        """Make a child's values part of the pass, until the call has ended or is taken back."""
+        self.is_used = True
+        yield from self._load()
+        with self._lock:
+            part = self._add(
+                _Part((*enclosing, key), child_id=child_id, copied=self._follows.get(child_id, 0))
+            )
+            # One that a replay comes to, and that the last run did not wait for, is in the stream already.
+            if not self._is_continuing or child_id in self._follows or self._has_passed_awaited():
+                self._followed[key] = part
+
+    def end_following(self, key: Key) -> Exchange[None]:
+        """Add the last values of a child that has completed."""
+        with self._lock:
+            part = self._followed.pop(key, None)
+            self._parts_of.pop(key, None)
+            # The step around the call will refer to the values, so they must be written by then.
+            if part is not None and not self._is_live and (self._is_continuing or len(part.steps) > 1):
+                self._end_replay()
+            if part is not None and self._is_live and part not in self._unwritten:
+                self._unwritten.append(part)
+        yield from self.write()
+
+    # The replay
+
+    def repeat(self, step: Step, enclosing: Sequence[Key]) -> None:
+        """Add the values that a saved step has emitted."""
+        if step.emitted:
+            with self._lock:
+                self.is_used = True
+                part = self._add(_Part((*enclosing, STREAM), numbers=unpack_note(step.emitted)))
+                if self._is_live and not self._is_continuing:
+                    self._unwritten.append(part)
+
+    def on_replayed(self, step: Step, enclosing: Sequence[Key]) -> None:
+        """If the code has emitted fewer values on its way to a saved step than it once did, restore those."""
+        if enclosing or not self._history.noted_values:
+            return
+        with self._lock:
+            numbers = unpack_note(step.emitted_before) if step.emitted_before else []
+            self._noted, self._unnoted = self._noted + len(numbers), self._unnoted - len(numbers)
+            if self._unnoted < 0:
+                self.is_used, self._unnoted = True, 0
+                later = self._parts[self._gap_start :]
+                for part in later:
+                    part.is_void |= not part.steps
+                self._parts.insert(self._gap_start, restored := _Part((), numbers=numbers))
+                if self._is_live and not self._is_continuing:
+                    self._needs_marker |= bool(later)
+                    self._unwritten.append(restored)
+            self._gap_start = len(self._parts)
+
+    def on_passed(self, key: Key, *, is_new: bool) -> None:
+        """Note that a wait has its outcome. is_new: no earlier run can have gone on from it."""
+        if self._delivery.saved_steps:
+            self._passed.add(key)
+            self._has_caught_up |= is_new or self._checksum(key) in self._awaited
+
+    def on_blocked(self, key: Key, enclosing: Sequence[Key]) -> None:
+        """Note that a wait ends the run. The steps around it will be called again."""
+        self._blocked.append(key)
+        self.on_passed(key, is_new=False)
+        self._can_continue &= not any(each in self._parts_of for each in enclosing)
+
+    def _load(self) -> Exchange[None]:
+        if self._is_loaded:
+            return
+        yield from self._history.load()
+        emitted = yield request(Emit(self._delivery.task_id, self._delivery.token))
+        waits, note = Checkpoint.unpack(emitted.checkpoint) if emitted.checkpoint else ((), pack_note(()))
+        numbers = unpack_note(note)
+        try:
+            values = [
+                decrypt(each, self._history.encryption) for each in (yield from self._reader.read(numbers))
+            ]
+        except BadRequest as error:
+            raise unreadable(STREAM, error) from None
+        with self._lock:
+            if not self._is_loaded:  # another branch may have been faster
+                self._awaited, self._earlier_numbers, self._earlier_values = frozenset(waits), numbers, values
+                self._is_continuing = bool(waits)
+                self._follows = dict(emitted.follows) if waits else {}
+                self._has_caught_up |= self._has_passed_awaited()
+                self._is_loaded = True
+
+    def _checksum(self, key: Key) -> int:
+        return crc32(repr(tuple(self._history.stored(key))).encode())
+
+    def _has_passed_awaited(self) -> bool:
+        return not self._awaited.isdisjoint(map(self._checksum, list(self._passed)))
+
+    def _may_be_repeated(self) -> bool:
+        """Whether an earlier run has emitted more values outside steps than this one has so far."""
+        if self._is_continuing:
+            return len(self._replayed_values) < len(self._earlier_values)
+        return self._unnoted < self._history.noted_values - self._noted
+
+    def _end_replay(self) -> None:
+        """Keep the stream if it has the pass so far. Call with the lock.
+
+        No value is dropped for its content: the comparison only detects code that has emitted something else.
+        """
+        replayed, earlier = self._replayed_values, self._earlier_values
+        self._is_live, self._replayed_values, self._earlier_values = True, [], []
+        if not self._is_continuing:
+            self._unwritten = list(self._parts)
+        elif replayed != earlier and not (len(replayed) < len(earlier) and self._has_passed_awaited()):
+            self._needs_marker = True
+
+    # Writing
+
+    @property
+    def has_work(self) -> bool:
+        if self._is_live:
+            return self._needs_marker or bool(self._unwritten)
+        return self.is_used and self._has_caught_up
+
+    def write(self) -> Exchange[None]:
+        """Bring the stream up to date, unless the run is still replaying. Branches may do so together."""
+        yield from self._load()
+        with self._lock:
+            if not self._is_live and self._has_caught_up:
+                self._end_replay()
+        while self._is_live and (self._needs_marker or self._unwritten):
+            yield from self._write_marker() if self._needs_marker else self._write_part()
+
+    def _write_part(self) -> Exchange[None]:
+        with self._lock:
+            if not self._unwritten:
+                return
+            part, markers = self._unwritten[0], self._markers
+            values, copied, is_restarted = part.values, part.copied, False
+        if part.child_id and not part.is_void:
+            values, copied, is_restarted = yield from read_child(part.child_id, copied)
+        elif part.numbers and not part.is_void:
+            values = yield from self._reader.read(part.numbers)
+        with self._lock:
+            if markers != self._markers or not self._unwritten or self._unwritten[0] is not part:
+                return
+            if is_restarted and part.copied and not part.is_void:
+                self._needs_marker = True
+                return
+            del self._unwritten[0]
+            part.values, part.numbers, part.copied = [], [], copied
+            for value in () if part.is_void else values:
+                self._append(part, value)
+        if self._buffer is not None and self._buffer.is_full:
+            yield from self._buffer.flush()
+
+    def _write_marker(self) -> Exchange[None]:
+        """Append a marker, and queue the whole pass after it."""
+        with self._lock:
+            markers = self._markers
+            buffer = self._buffer = self._buffer or EmitBuffer(
+                self._app, self._delivery, drops_checkpoint=True
+            )
+        try:
+            acknowledge = yield from buffer.send_marker()
+        except Unsupported:
+            self._needs_marker = False
+            self._history.warn(
+                "values_not_taken_back",
+                "readers keep the values of a step that has failed, because that needs cluster version 4",
+            )
+            return
+        with self._lock:
+            if markers != self._markers:
+                return
+            acknowledge()
+            self._markers, self._needs_marker, self._is_continuing = markers + 1, False, False
+            self._outside, self._earlier_numbers, self._follows = [], [], {}
+            for part in self._parts:
+                if part.offsets and not part.child_id:
+                    part.numbers = [buffer.start + offset for offset in part.offsets]
+                part.offsets, part.copied = [], 0
+            self._unwritten = [part for part in self._parts if not part.is_void]
+
+    def close(self, *, has_returned: bool, is_waiting: bool) -> Exchange[None]:
+        """Store the remaining values and, if the run ends in a wait, where the next one is to continue."""
+        was_closed, self._is_closed = self._is_closed, True
+        if was_closed or not self.is_used:
+            return
+        followed = [part for key, part in self._followed.items() if key in self._blocked][:WAITS_MAX]
+        if has_returned or is_waiting:
+            self._has_caught_up = True
+            yield from self.write()
+            self._unwritten += followed
+            yield from self.write()
+        buffer = self._buffer or EmitBuffer(self._app, self._delivery)
+        yield from buffer.flush()
+        if is_waiting and self._blocked and (self._buffer or followed or self._follows):
+            yield from self._save_checkpoint(buffer, tuple((part.child_id, part.copied) for part in followed))
+
+    def _save_checkpoint(self, buffer: EmitBuffer, follows: tuple[tuple[bytes, int], ...]) -> Exchange[None]:
+        note = pack_note([*self._earlier_numbers, *(buffer.start + offset for offset in self._outside)])
+        checkpoint = Checkpoint(sorted(set(map(self._checksum, self._blocked))), note).pack()
+        if self._can_continue or follows:
+            try:
+                yield request(
+                    buffer.request()._replace(checkpoint=checkpoint * self._can_continue, follows=follows)
+                )
+            except Unsupported:
+                self._history.warn(
+                    "child_not_followed",
+                    "a call's values appear only once it has ended: stream=True needs cluster version 4",
+                )
+
+    def discard(self) -> None:
+        if self._buffer is not None:
+            self._buffer.discard()

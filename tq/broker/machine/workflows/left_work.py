@@ -1,0 +1,135 @@
+"""Registers the compensation of a call that has completed, and names finished work that may have none.
+
+A task registers a compensation after its call has returned, so it can end in between. Two lists of its
+`Durable` hold the calls to name then:
+
+- `unreceived_calls` have completed since a run last got as far as it could, the latest at `completed_index`.
+- `uncompensated_calls` were cancelled by the task's code, or had compensations that lapsed as they completed.
+"""
+
+from __future__ import annotations
+
+from tq.broker.machine.records import EndedRecord, Member
+from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import LEFT_WORK_VERSION
+from tq.broker.machine.workflows import rows
+from tq.broker.machine.workflows.rows import COMPENSATING, IDLE, Composite, Durable, StepRecord
+from tq.limits import WAITS_MAX
+from tq.messages.workflows import CALL, COMPENSATION, DONE, STEP
+from tq.task import COMPLETED, DEAD_LETTER
+
+NAMED_MAX = 5
+"""Calls that a reason names; the rest are counted."""
+
+
+def on_child_completed(state: MachineState, caller: Durable, number: int) -> None:
+    table = state.workflows
+    call = table.step(caller.seq, number)
+    record = None if caller.task_id in state.live_tasks else state.find_ended(caller.task_id)
+    has_moved_on = (
+        rows.is_being_deleted(caller) or caller.is_restarting or (record and record.state == COMPLETED)
+    )
+    if call.kind != CALL or has_moved_on:
+        return
+    if (row := table.read(rows.value_key(caller.seq, number))) is not None:
+        table.rows[rows.value_key(caller.seq, number)] = None
+        _register(state, caller, call, row)
+        on_compensated(caller, number)
+        if record is not None and caller.phase in (IDLE, COMPENSATING):  # the child was retried alone
+            state.begin_phase(caller, COMPENSATING)
+    elif call.is_cancelled:
+        caller.uncompensated_calls = _with(caller.uncompensated_calls, number)
+    else:
+        caller.unreceived_calls, caller.completed_index = _with(caller.unreceived_calls, number), state.index
+
+
+def _register(state: MachineState, caller: Durable, call: StepRecord, row: bytes) -> None:
+    """The task never asks for this step, so it has no name to be found by, and is not progress."""
+    nodes, is_input_raw = rows.unpack(row)
+    step = StepRecord(COMPENSATION, f"{call.name}/compensation", call.occurrence, state.clock_ms)
+    table = state.workflows
+    table.write_step(caller, caller.steps, step._replace(input_seq=call.child_seq, is_input_raw=is_input_raw))
+    table.rows[rows.value_key(caller.seq, caller.steps)] = rows.pack(nodes)
+    caller.steps, caller.reached, caller.has_compensations = caller.steps + 1, caller.reached + 1, True
+
+
+def on_compensations_lapsed(state: MachineState, member: Member) -> None:
+    """Call when a member with compensations completes. Its caller's failure will not send them."""
+    table = state.workflows
+    parent = table.owner(member.parent_seq)
+    if isinstance(parent, Composite):
+        *_, root = table.ancestry(parent)
+        task = state.live_tasks.get(root.task_id)
+        if (
+            task is not None
+            and task.extras is not None
+            and task.extras.member is not None
+            and root.parent_seq
+        ):
+            on_compensations_lapsed(state, task.extras.member)
+    elif table.step(parent.seq, member.position).kind == CALL:
+        parent.uncompensated_calls = _with(parent.uncompensated_calls, member.position)
+
+
+def on_call_received(owner: Durable, number: int, *, is_cancelled: bool) -> None:
+    if number in owner.unreceived_calls:
+        owner.unreceived_calls = _without(owner.unreceived_calls, number)
+        if is_cancelled:
+            owner.uncompensated_calls = _with(owner.uncompensated_calls, number)
+
+
+def on_compensated(owner: Durable, number: int) -> None:
+    """Call when a compensation is registered right after the step with this number."""
+    owner.unreceived_calls = _without(owner.unreceived_calls, number)
+    owner.uncompensated_calls = _without(owner.uncompensated_calls, number)
+
+
+def on_run_ended(owner: Durable, token: int) -> None:
+    """Call when a run has ended by itself, having received each call that completed before its lease."""
+    if token >= owner.completed_index:
+        owner.unreceived_calls = ()
+
+
+def name_left_work(state: MachineState, owner: Durable) -> None:
+    """Add to the reason of a task that has ended. Call once its attempt and its children have stopped."""
+    if state.version < LEFT_WORK_VERSION or owner.is_deleted:
+        return
+    record = state.find_ended(owner.task_id)
+    assert record is not None, "only a task that has ended winds down"
+    if record.state == DEAD_LETTER:
+        on_run_ended(owner, record.token)
+    if record.state != COMPLETED and (
+        text := _describe_calls(state, owner) + _describe_step(state, owner, record)
+    ):
+        state.ended_records[owner.task_id] = record._replace(reason=record.reason + text)
+
+
+def _describe_calls(state: MachineState, owner: Durable) -> str:
+    if not (numbers := sorted({*owner.unreceived_calls, *owner.uncompensated_calls})):
+        return ""
+    names = ", ".join(repr(state.workflows.step(owner.seq, each).name) for each in numbers[:NAMED_MAX])
+    more = f" and {len(numbers) - NAMED_MAX} more" if len(numbers) > NAMED_MAX else ""
+    return (
+        f"; finished work of the call{'s' * (len(numbers) > 1)} {names}{more} may not be compensated"
+        " (to undo it, pass compensate= to ctx.call)"
+    )
+
+
+def _describe_step(state: MachineState, owner: Durable, record: EndedRecord) -> str:
+    """A new step resets the count of crashes, so a task that has one was interrupted after its last step."""
+    counters = record.counters
+    if record.state == DEAD_LETTER or not (
+        owner.reached and counters and counters.crashes + counters.leases_lost
+    ):
+        return ""
+    step = state.workflows.step(owner.seq, owner.last_reached)
+    is_finished = (step.kind, step.state) == (STEP, DONE)
+    return f"; its worker was lost after the step {step.name!r}, which may not be compensated" * is_finished
+
+
+def _with(numbers: tuple[int, ...], number: int) -> tuple[int, ...]:
+    return (*_without(numbers, number), number)[-WAITS_MAX:]
+
+
+def _without(numbers: tuple[int, ...], number: int) -> tuple[int, ...]:
+    return tuple([each for each in numbers if each != number])
