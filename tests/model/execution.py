@@ -15,7 +15,7 @@ from tests.model import interpreter
 from tests.model.broker import SESSION, BlockingClient, Broker, LoopClient
 from tests.model.loop import VirtualLoop
 from tests.model.programs import signals_needed
-from tests.model.record import Record, saved_paths
+from tests.model.record import Record, leaf_names, saved_paths
 from tq import App, Retry, ids
 from tq.app.context import CURRENT, NullReporter, TaskContext
 from tq.broker.machine.commands import CancelTask, SettleTasks, SubmitTasks
@@ -100,7 +100,7 @@ class Attempt(TaskContext):
         self._execution.pass_point()
 
     def on_raise(self, error):
-        self.raised.append(type(error).__name__)
+        self.raised = leaf_names(error)
 
     def on_stall(self):
         self._execution.stalls += 1
@@ -204,6 +204,7 @@ class Execution:
         if attempt.is_root and (attempt.has_crashed or attempt.raised):
             steps = self._broker.handle(ListSteps(ROOT_ID)).steps
             self.record.forget(attempt.unsaved, saved_paths(steps), has_crashed=attempt.has_crashed)
+            self.record.forget_withdrawn(steps)
         self._broker.apply(
             SettleTasks(SESSION, (SettleItem(attempt.delivery.task_id, attempt.token, *result),))
         )

@@ -106,7 +106,11 @@ class Interpreter:
         self._ctx, self._world, self._children = ctx, world, children
 
     async def run(self):
-        return await self._block(self._world.program.body, "", "", 0)
+        try:
+            return await self._block(self._world.program.body, "", "", 0)
+        except Exception as error:
+            self._world.on_raise(error)
+            raise
 
     async def _block(self, block, path, label, seen):
         for number, statement in enumerate(block):
@@ -125,12 +129,8 @@ class Interpreter:
             await world.pause(path)
         world.record(Effect(path, seen, fails), is_saved_later=is_caught or not fails)
         if fails:
-            raise error if is_caught else self._raising(error)
+            raise error
         return path
-
-    def _raising(self, error):
-        self._world.on_raise(error)
-        return error
 
     def _work(self, path, seen, emits="", failure=""):
         return self._children.work.s(self._world.program_id, path, seen, emits, failure)
@@ -168,20 +168,16 @@ class Interpreter:
         except Refused as error:
             await self._ctx.astep(f"alert {path}", self._act, f"{path}-alert", seen)
             errors = {"raise": error, "retry": RetryLater(), "snooze": Snooze(SOON)}
-            raise self._raising(errors[statement.option])  # noqa: B904  `from` would make it easy
+            raise errors[statement.option]  # noqa: B904  `from` would make it easy
 
     async def fatal(self, statement, path, label, seen):
         async def fail():
-            raise self._raising(Fatal())
+            raise Fatal
 
         await self._ctx.astep(f"{label}step", fail)
 
     async def failed_child(self, statement, path, label, seen):
-        try:
-            await self._ctx.acall(f"{label}call", self._work(path, seen, failure="silent"))
-        except TaskFailed:
-            self._raising(Fatal())
-            raise
+        await self._ctx.acall(f"{label}call", self._work(path, seen, failure="silent"))
 
     async def unsaveable(self, statement, path, label, seen):
         async def post():
@@ -196,7 +192,7 @@ class Interpreter:
     async def stall(self, statement, path, label, seen):
         await self._ctx.astep("stalling", self._act, path, seen)
         self._world.on_stall()
-        raise self._raising(Snooze(SOON))
+        raise Snooze(SOON)
 
     async def emit(self, statement, path, label, seen):
         for value in statement.emits:
@@ -308,9 +304,9 @@ class Interpreter:
         (first,), others = statement.blocks
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(self._refuse(f"{path}/0/0", f"{label}refused", seen, first.emits))
+                group.create_task(self._refuse(f"{path}/0/0", f"{label}aborting", seen, first.emits))
                 group.create_task(self._block(others, f"{path}/1", label, seen))
         except* Refused:
             if current().suspension is None:
                 self._world.choose(path, 0)
-        return 0, observe(seen, "refused")
+        return await self._ctx.astep(f"{label}step", self._act, f"{path}/0/0-after", seen)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from tests.model.programs import statements
 from tests.model.reference import Reference, Together
 
-CAUSES = {"Snooze": "SNOOZED", "RetryLater": "ERROR", "Fatal": "FATAL"}
+CAUSES = {"Snooze": "SNOOZED", "RetryLater": "ERROR", "Fatal": "FATAL", "TaskFailed": "FATAL"}
 
 
 class Violation(NamedTuple):

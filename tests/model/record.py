@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 import msgpack
 
-from tq.messages.workflows import DONE, STEP
+from tq.messages.workflows import DONE, STEP, WAITING
 
 
 @dataclass
@@ -39,6 +39,20 @@ class Record:
             is_saved = any(f"{effect.path}/".startswith(f"{path}/") for path in saved)
             if not is_saved and (has_crashed or effect.has_failed):
                 self.ledger.remove(effect)
+
+    def forget_withdrawn(self, steps):
+        """Take back the failures of TaskGroups that tq has withdrawn, unless the program went on from them."""
+        paths = {each.path for each in self.ledger}
+        for step in steps:
+            path = step.error.removeprefix("Refused: ")
+            if step.state == WAITING and step.name.endswith("aborting") and f"{path}-after" not in paths:
+                self.ledger[:] = [each for each in self.ledger if each.path != path or not each.has_failed]
+
+
+def leaf_names(error):
+    if isinstance(error, ExceptionGroup):
+        return [name for each in error.exceptions for name in leaf_names(each)]
+    return [type(error).__name__]
 
 
 def saved_paths(steps):

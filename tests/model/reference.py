@@ -193,5 +193,7 @@ class Reference:
         finally:
             self.stream = [*outer, Together([*streams, self.stream])]
 
-    abort = race
-    """A TaskGroup whose first branch fails, inside `except*`."""
+    def abort(self, statement, path, label, seen):
+        """A TaskGroup whose first branch fails, inside `except*`, and then a step."""
+        self.race(statement, path, label, seen)
+        return self._do(f"{path}/0/0-after", seen)

@@ -14,7 +14,7 @@ from tq.app.running import RunningTask
 from tq.app.steps import deadlines
 from tq.app.steps.deadlines import Deadline
 from tq.app.steps.ending import UNWIND_SECONDS, Ending
-from tq.app.steps.exchanges import REQUEST_SECONDS, BestEffort, Exchange, ask, request
+from tq.app.steps.exchanges import REQUEST_SECONDS, BestEffort, Exchange, ask, once, request
 from tq.app.steps.handling import Handling, Owner, Raised
 from tq.app.steps.history import History
 from tq.app.steps.keys import Key, refusal
@@ -146,7 +146,7 @@ class Children:
     async def _await_child(self, op: Operation, key: Key) -> bool:
         """Wait while a task of a call is running. Return False if the time is up first."""
         read = BestEffort(methodcaller("get_workflow", self._open[key], call_timeout=REQUEST_SECONDS))
-        while (tree := await op.run(_call(read))) and any(node.state == IN_PROGRESS for node in tree.nodes):
+        while (tree := await op.run(once(read))) and any(node.state == IN_PROGRESS for node in tree.nodes):
             self._polls -= 1
             if self._polls <= 0 or self._context.remaining <= 2 * UNWIND_SECONDS:
                 return False
@@ -168,7 +168,7 @@ class Children:
                     yield request(AwaitStep(self._history.ref(key), CALL, is_uncaught=True))
 
     def _failing(self, key: Key, error: Exception) -> Exception:
-        self.failed[key] = self._handling.raised(error)
+        self.failed[key] = self._handling.raised(error, lists_branches=True)
         return mark_final(error)
 
     def _submit(self, caller: StepRef, root: Node, **options: object) -> Exchange[str]:
@@ -237,10 +237,6 @@ def _check(key: Key, workflow: object, what: str) -> None:
         check_workflow(workflow, what)
     except TqError as error:
         raise refusal(key, error) from None
-
-
-def _call(call: BestEffort) -> Exchange[Any]:
-    return (yield call)
 
 
 def _failure(step: Step) -> Exchange[TaskFailed]:

@@ -63,9 +63,12 @@ def request(message: Request) -> ClientCall:
     return lambda client: client.call(message, call_timeout=REQUEST_SECONDS)
 
 
+def once(call: ClientCall) -> Exchange[Any]:
+    return (yield call)
+
+
 def ask(message: Request) -> Exchange[Any]:
-    """The exchange of one request."""
-    return (yield request(message))
+    return once(request(message))
 
 
 def waiting_for(key: Key, delay_ms: int = 0) -> EndRun:

@@ -22,6 +22,8 @@ from tq.errors import TqError, Unsupported
 from tq.limits import STEP_BYTES_MAX
 from tq.messages.workflows import FAILED, WAITING, SaveStep, Step
 
+_UNSAVED_RESULT = "_tq_is_unsaved_result"
+
 
 @dataclass(eq=False)
 class _Failure:
@@ -91,12 +93,13 @@ class Failures:
     def mark_unsaved_result(self, key: Key, error: TqError) -> None:
         """Note that a step has succeeded, and raises `error` only because its result cannot be saved."""
         self._unsaved_results[key] = error
+        vars(error)[_UNSAVED_RESULT] = True  # it is saved with the error
 
     def check_not_fallback(self) -> None:
         """Raise such an error again, if a step or call is about to begin in an `except` block for it."""
-        for handled in contexts(sys.exception()) if self._unsaved_results else ():
-            for error in list(self._unsaved_results.values()):
-                if any(each is error for each in origins(handled)):
+        for handled in contexts(sys.exception()):
+            for error in origins(handled):
+                if _UNSAVED_RESULT in vars(error):
                     raise error
 
     def check_caught(self) -> None:

@@ -1,8 +1,9 @@
 """Tells the steps that handle a failure from those that concurrent branches begin meanwhile.
 
 A step handles a failure if it begins afterwards, and either in an `except` or `finally` block for it or
-outside any sibling branch. A sibling is a branch that existed at the failure, other than the handler's own,
-the one that got the exception and those that it descends from.
+outside any sibling branch. A sibling is a branch that had begun a step before the failure, other than the
+handler's own, the one that got the exception and those that it descends from. For a call, whose failure only a
+manual retry reopens, any asyncio task that existed at the failure can be a sibling.
 """
 
 from __future__ import annotations
@@ -25,13 +26,15 @@ Owner: TypeAlias = "asyncio.Task[Any] | threading.Thread"
 class _Branch:
     """An asyncio task or thread that has begun a step.
 
-    failures_before: how many failures the run had seen when it was first known to exist.
+    failures_before, listed_before: how many failures the run had seen when it began its first step, and when
+    it was first known to exist.
     """
 
     run: object
     owner: Owner
     parent: _Branch | None
     failures_before: int
+    listed_before: int
     has_failed: bool = False
 
 
@@ -49,6 +52,7 @@ class Raised(NamedTuple):
     branch: _Branch | None
     number: int
     position: int
+    lists_branches: bool
 
     def has_ended_its_branch(self) -> bool:
         """Whether it ended an asyncio task. Of several such exceptions, `gather` passes on only the first."""
@@ -79,28 +83,30 @@ class Handling:
         branch = self._branch()
         if branch is None or branch.owner is not owner:
             seen = self._first_seen.get(owner, self._failures) if self._first_seen else self._failures
-            _BRANCH.set(branch := _Branch(self._run, owner, branch, seen))
+            _BRANCH.set(branch := _Branch(self._run, owner, branch, self._failures, seen))
             self.branches += 1
         if self._failures:
             self._begun.append((key, branch, sys.exception()))
 
-    def raised(self, error: BaseException) -> Raised:
+    def raised(self, error: BaseException, *, lists_branches: bool = False) -> Raised:
         """Call in the branch that is about to get the exception."""
         branch, number = self._branch(), self._failures
         self._failures += 1
-        if branch is not None and isinstance(branch.owner, asyncio.Task) and not branch.has_failed:
+        if lists_branches and branch and isinstance(branch.owner, asyncio.Task) and not branch.has_failed:
             branch.has_failed = True
             self._first_seen = self._first_seen or WeakKeyDictionary()
             for task in asyncio.all_tasks():  # siblings that have not begun a step yet
                 self._first_seen.setdefault(task, number)
-        return Raised(error, branch, number, len(self._begun))
+        return Raised(error, branch, number, len(self._begun), lists_branches)
 
     def handlers(self, raised: Raised, handler: Owner) -> Iterator[Key]:
         """Yield the steps that handle a failure. `handler` runs the task's function."""
         own = {handler, *(each.owner for each in _lineage(raised.branch))}
         for key, branch, handled in self._begun[raised.position :]:
             is_sibling = any(
-                each.failures_before <= raised.number and each.owner not in own for each in _lineage(branch)
+                (each.listed_before if raised.lists_branches else each.failures_before) <= raised.number
+                and each.owner not in own
+                for each in _lineage(branch)
             )
             if not is_sibling or any(map(raised.is_in, contexts(handled))):
                 yield key

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 from tq.app.asyncio_internals import check_soon
 from tq.app.control import mark_final
 from tq.app.running import RunningTask
-from tq.app.steps.exchanges import REQUEST_TRIES_MAX, Exchange, Exchanges, ask
+from tq.app.steps.exchanges import REQUEST_TRIES_MAX, BestEffort, Exchange, Exchanges, once, request
 from tq.app.steps.handling import Owner
 from tq.app.steps.history import History
 from tq.app.steps.keys import HISTORY, Key
@@ -270,8 +270,10 @@ class AsyncOperation(Operation):
         await (self.await_place() if is_work else self._await_turn())
         history.last_position = position = step.position or history.new_position()
         if not step.position:
+            receipt = request(AwaitStep(history.ref(self.key), step.kind, position=position))
+            # A cancelled attempt cannot save this, but must still get the result of a child.
             await self.run(
-                ask(AwaitStep(history.ref(self.key), step.kind, position=position)), must_finish=is_work
+                once(BestEffort(receipt, is_repeated=True) if is_work else receipt), must_finish=is_work
             )
 
     async def await_start(self) -> None:

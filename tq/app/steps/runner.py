@@ -132,6 +132,8 @@ class Steps:
             self._context.check_cancelled()
             self._ending.check_not_begun(key, op.enclosing)
         self._handling.begin(key, op.owner)
+        if key.kind in (STEP, CALL) and not self._failures.is_empty:
+            self._failures.check_not_fallback()
         if key.kind == SIGNAL:
             await op.await_cancelled_waits()
         is_behind = self._failures.unsaved or self._cancellations.unsaved or self._waiting_emits
@@ -139,8 +141,6 @@ class Steps:
             await op.catch_up(self._catching_up)
         if key.kind != STEP:
             op.claim_name()
-        if key.kind == CALL and self.history.stored(key) not in self.history.saved:
-            self._failures.check_not_fallback()
 
     def _catching_up(self) -> Exchange[None]:
         """Load the history, and save what the task has gone on from."""
@@ -252,7 +252,6 @@ class Steps:
         if self._emitter.has_work:
             await op.run(self._emitter.write())
         self._context.check_cancelled()  # all this may have taken a while
-        self._failures.check_not_fallback()
         # Between two outermost steps, the slot can be freed without losing any work.
         if self._context.is_draining and not op.enclosing:
             raise EndRun(Drained(f"the worker is draining, so {op.key} runs on another"))
@@ -291,6 +290,8 @@ class Steps:
             saving = SaveStep(
                 history.ref(key), packed, function, duration_ms=elapsed_ms(began_s), position=op.place()
             )
+            if self._waiting_emits:  # they may be the step's own values, passed on through a queue
+                await op.catch_up(self.history.load)
             step = await op.run(self._saving(op, saving), is_save=True)
         except TqError as error:
             self._failures.mark_unsaved_result(key, error)

@@ -37,6 +37,7 @@ class _Part:
     steps: those that it belongs to; none for values from outside steps.
     numbers: those of items in the task's own stream. offsets: the same, counted from this attempt's first.
     copied: how many items of the child's stream it has.
+    void_in: how many of its steps, from the outermost, do not have it, since the last of them has failed.
     """
 
     steps: Sequence[Key]
@@ -46,6 +47,7 @@ class _Part:
     child_id: bytes = b""
     copied: int = 0
     is_void: bool = False
+    void_in: int = 0
 
 
 class Emitter:
@@ -162,13 +164,13 @@ class Emitter:
         with self._lock:
             self._followed.pop(key, None)
             for part in self._parts_of.pop(key, ()):
-                part.is_void = True
+                part.is_void, part.void_in = True, max(part.void_in, part.steps.index(key) + 1)
                 self._needs_marker |= bool(part.offsets or part.copied)
 
     def take_own(self, key: Key) -> _Part:
         """Return the values of a step that has returned, for `store`."""
         with self._lock:
-            parts = [part for part in self._parts_of.pop(key, ()) if not part.is_void]
+            parts = [part for part in self._parts_of.pop(key, ()) if part.void_in <= part.steps.index(key)]
             numbers = [number for part in parts for number in part.numbers]
             return _Part((), numbers=numbers, offsets=[offset for part in parts for offset in part.offsets])
 

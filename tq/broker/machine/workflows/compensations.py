@@ -9,7 +9,7 @@ from tq.broker.machine.decoding import row_decoder
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.cleanup import end_wind_down
-from tq.broker.machine.workflows.left_work import on_compensated
+from tq.broker.machine.workflows.left_work import on_compensation_saved
 from tq.broker.machine.workflows.members import slice_of
 from tq.broker.machine.workflows.owners import find_saver
 from tq.broker.machine.workflows.rows import Child, Durable, StepRecord
@@ -33,7 +33,7 @@ def save_compensation(state: MachineState, command: SaveCompensation) -> TaskRef
         packed = rows.pack(nodes)
         if refusal := check_compensation(packed) or check_new_step(owner, ref, len(packed)):
             return refusal
-        on_compensated(owner, owner.last_reached)
+        on_compensation_saved(owner)
         step = StepRecord(COMPENSATION, ref.name, ref.occurrence, state.clock_ms)
         number = add_step(state, owner, step, ref)
         store_value(state, owner, number, packed)

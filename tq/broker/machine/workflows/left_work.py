@@ -34,7 +34,7 @@ def on_child_completed(state: MachineState, caller: Durable, number: int) -> Non
     if (row := table.read(rows.value_key(caller.seq, number))) is not None:
         table.rows[rows.value_key(caller.seq, number)] = None
         _register(state, caller, call, row)
-        on_compensated(caller, number)
+        _on_compensated(caller, number)
         if record is not None and caller.phase in (IDLE, COMPENSATING):  # the child was retried alone
             state.begin_phase(caller, COMPENSATING)
     elif call.is_cancelled:
@@ -72,14 +72,21 @@ def on_compensations_lapsed(state: MachineState, member: Member) -> None:
 
 
 def on_call_received(owner: Durable, number: int, *, is_cancelled: bool) -> None:
+    if not is_cancelled:
+        owner.last_reached = number
     if number in owner.unreceived_calls:
         owner.unreceived_calls = _without(owner.unreceived_calls, number)
         if is_cancelled:
             owner.uncompensated_calls = _with(owner.uncompensated_calls, number)
 
 
-def on_compensated(owner: Durable, number: int) -> None:
-    """Call when a compensation is registered right after the step with this number."""
+def on_compensation_saved(owner: Durable) -> None:
+    """The compensation is for the task's last step, unless that may be another branch's call."""
+    if owner.last_reached not in owner.unreceived_calls or len(owner.unreceived_calls) == 1:
+        _on_compensated(owner, owner.last_reached)
+
+
+def _on_compensated(owner: Durable, number: int) -> None:
     owner.unreceived_calls = _without(owner.unreceived_calls, number)
     owner.uncompensated_calls = _without(owner.uncompensated_calls, number)
 
