@@ -9,6 +9,8 @@ FIRST ?= 1
 JOBS ?= 2
 MINUTES ?= 5
 NODES ?= 3
+PROGRAMS ?= 100000
+FAULTS ?= 0
 # Test processes: two for each core, because system tests wait about half of the time.
 TESTERS ?= 4
 # More options for pytest, such as --durations=15.
@@ -46,7 +48,7 @@ MEASURED := $(if $(COVERAGE),$(COVERAGE_DATA) COVERAGE_PROCESS_START=$(CURDIR)/p
 EXHAUSTIVE := tq/broker/machine/*,tq/protocol/*,tq/retry.py
 
 .DEFAULT_GOAL := help
-.PHONY: help setup node tools tracers h2load chromium servers demo $(AREAS) test-all test-changed coverage test-ranges test-celery interop bench-stackduck protoc bytecode collect check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim chaos chaos-app soak fuzz clean
+.PHONY: help setup node tools tracers h2load chromium servers demo $(AREAS) test-all test-changed coverage test-ranges test-celery interop bench-stackduck protoc bytecode collect check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim model chaos chaos-app soak fuzz clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -210,6 +212,10 @@ duckfaults: setup servers  ## StackDuck: kill and pause Redis, PostgreSQL and th
 sim: setup  ## simulate SEEDS (100) fault schedules, starting at seed FIRST (1); SHORT=1 for short ones
 	@$(PYTEST_SERIAL) tests/sim/pysyncobj_defects </dev/null
 	@$(BIN)/python -m tests.sim --seeds $(SEEDS) --first $(FIRST) --processes $(JOBS) $(if $(SHORT),--short)
+
+model: setup  ## check PROGRAMS (100000) durable programs with every fault, or a sample of FAULTS (0) in each
+	@$(BIN)/python -m tests.model --programs $(PROGRAMS) --faults $(FAULTS) --processes $(JOBS)
+	@$(BIN)/python -m tests.model.real --programs 500
 
 chaos: setup tracers  ## inject faults into NODES (3) real brokers for MINUTES (5) and verify what they acknowledged
 	@$(BIN)/python -m tests.faults.cluster.chaos --minutes $(MINUTES) --nodes $(NODES)

@@ -18,7 +18,7 @@ def check(options, first):
     for seed in range(first, min(first + CHUNK_PROGRAMS, options.first + options.programs)):
         program = Generator(seed, has_new_calls=not options.old_calls).program()
         if finding := search.check(program, seed):
-            findings.append(f"seed {seed}: {Search().shrink(finding, seed)}\n")
+            findings.append(f"seed {seed}: {Search().shrink(finding)}\n")
     return search.executions, findings
 
 

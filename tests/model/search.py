@@ -3,7 +3,7 @@
 import random
 from typing import NamedTuple
 
-from tests.model.execution import Case, Execution
+from tests.model.execution import FAULTS, Case, Execution
 from tests.model.judge import Violation, judge
 from tests.model.programs import CONCURRENT, describe, smaller, statements
 
@@ -36,23 +36,28 @@ class Search:
         """Return the first finding, or None."""
         is_concurrent = any(each.kind in CONCURRENT for each in statements(program.body))
         for order in range(seed * ORDERS, seed * ORDERS + (ORDERS if is_concurrent else 1)):
-            execution, finding = self._run(Case(program, order))
-            faults = [(fault, point) for point, each in enumerate(execution.points) for fault in each]
-            if 0 < self._faults_max < len(faults):
-                faults = random.Random(order).sample(faults, self._faults_max)
-            while faults and not finding:
-                _, finding = self._run(Case(program, order, *faults.pop(0)))
-            if finding:
+            if finding := self._check_order(program, order, FAULTS):
                 return finding
         return None
 
-    def shrink(self, finding, seed):
-        """Return the finding of the smallest program that violates the same rule."""
-        program = finding.case.program
+    def shrink(self, finding):
+        """Return the finding of the smallest program that violates the same rule, with the same fault."""
+        program, order, fault, _ = finding.case
         for body in smaller(program.body):
-            found = self.check(program._replace(body=body), seed)
+            found = self._check_order(program._replace(body=body), order, (fault,))
             if found and found.violation.rule == finding.violation.rule:
-                return self.shrink(found, seed)
+                return self.shrink(found)
+        return finding
+
+    def _check_order(self, program, order, kinds):
+        execution, finding = self._run(Case(program, order))
+        faults = [
+            (fault, point) for point, each in enumerate(execution.points) for fault in each if fault in kinds
+        ]
+        if 0 < self._faults_max < len(faults):
+            faults = random.Random(order).sample(faults, self._faults_max)
+        while faults and not finding:
+            _, finding = self._run(Case(program, order, *faults.pop(0)))
         return finding
 
     def _run(self, case):

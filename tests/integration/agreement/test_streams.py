@@ -9,7 +9,7 @@ from datetime import date
 import pytest
 
 from tests.support.waiting import DEADLINE_S
-from tq import BadRequest, Fatal, Restarted, Retry, Snooze, TaskFailed, current
+from tq import BadRequest, Fatal, Restarted, Retry, Snooze, TaskFailed, current, ids
 from tq.app.streams.buffer import BUFFER_VALUES_MAX
 from tq.limits import STEP_BYTES_MAX
 
@@ -275,6 +275,122 @@ def test_concurrent_branches_emit_each_value_once(task, streamed):
 
     items = streamed(fan_out.send())
     assert (items[:3], sorted(items[3:-1]), items[-1]) == (["started"] * 3, [1, 2, 3], "joined")
+
+
+def text_of(items):
+    """What a reader shows who discards at each marker."""
+    markers = [at for at, item in enumerate(items) if isinstance(item, Restarted)]
+    return " ".join(items[max(markers, default=-1) + 1 :])
+
+
+@pytest.mark.parametrize("retries", [0, 1])
+def test_values_that_a_step_passes_on_through_a_queue_are_kept(task, streamed, retries):
+    turns = ["I will not delete the file", "I did not delete the backup"]
+
+    @task
+    async def agent():
+        ctx = current()
+        for turn in turns:
+            queue = asyncio.Queue()
+
+            async def model(turn=turn, queue=queue):
+                for word in turn.split():
+                    queue.put_nowait(word)
+                    await asyncio.sleep(0)
+
+            step = asyncio.ensure_future(ctx.astep("model", model))
+            step.add_done_callback(queue.put_nowait)
+            await ctx.aemit(">")
+            while (word := await queue.get()) is not step:
+                await ctx.aemit(word)
+            await ctx.asleep("approval", SOON)
+        await ctx.aemit("end")
+        fail_first(retries)
+
+    items = streamed(agent.send())
+    assert text_of(items) == f"> {turns[0]} > {turns[1]} end"
+    assert sum(isinstance(each, Restarted) for each in items) == retries
+
+
+@pytest.mark.parametrize("waits", [False, True])
+def test_the_values_of_a_failed_step_are_taken_back(task, streamed, waits):
+    def primary():
+        emit("Hel")
+        raise ConnectionError
+
+    @task
+    def answer():
+        ctx = current()
+        ctx.step("greet", emit, ">")
+        if waits:
+            ctx.sleep("before", SOON)
+        try:
+            ctx.step("primary", primary)
+        except ConnectionError:
+            ctx.step("backup", emit, "Hel", "lo")
+        ctx.sleep("after", SOON)
+        emit("!")
+
+    assert streamed(answer.send()) == [">", "Hel", Restarted(1), ">", "Hel", "lo", "!"]
+
+
+@pytest.mark.parametrize("failures", [0, 1])
+def test_a_caller_shows_its_childs_values_as_they_are_emitted(world, task, streamed, failures):
+    @task
+    def model():
+        ctx = current()
+        emit(f"try{ctx.attempt}")
+        fail_first(failures)
+        emit(ctx.wait_for_signal("go"))
+
+    @task
+    def agent():
+        emit("start")
+        current().call("model", model.s(), stream=True)
+        emit("end")
+        current().sleep("replay", SOON)
+
+    handle = agent.send()
+    world.until(lambda: handle.status() == "blocked")
+    child_id = ids.to_text(world.app.client.list_steps(handle.id)[0].child_id)
+    child, wanted = world.app.handle(child_id), f"try{failures + 1}"
+    world.until(lambda: child.status() == handle.status() == "blocked")
+    assert wanted in handle.stream(DEADLINE_S)  # while both still wait
+    child.signal("go", "done")
+
+    items = streamed(handle)
+    assert text_of(items) == f"start {wanted} done end"
+    assert failures or len(items) == 4
+
+
+def test_the_values_of_a_child_that_fails_are_taken_back(task, streamed):
+    @task
+    def primary():
+        emit("half")
+        raise Fatal
+
+    backup = task(lambda: emit("whole"))
+
+    @task
+    def agent():
+        emit("start")
+        try:
+            current().call("primary", primary.s(), stream=True)
+        except TaskFailed:
+            current().call("backup", backup.s(), stream=True)
+
+    assert text_of(streamed(agent.send())) == "start whole"
+
+
+def test_only_one_task_can_be_streamed(world, task):
+    child = task(lambda *_: None)
+
+    @task
+    def agent():
+        current().call("both", child.s() | child.s(), stream=True)
+
+    with pytest.raises(TaskFailed, match="call 'both': stream=True needs one task"):
+        world.finish(agent.send())
 
 
 def test_values_from_a_thread_pool_belong_to_the_step_that_uses_it(task, streamed):

@@ -82,6 +82,8 @@ class Children:
             step = await self._ask(op)
         if step.state == WAITING and not op.is_alone:
             step = await self._await_end(op, step)
+        if step.state == DONE and not op.is_alone:  # saving its position tells the broker not to name it
+            self._ending.mark_saving(key)
         await self._waits.receive(op, step, is_new=saved is None or saved.state == WAITING)
         del self._open[key]
         if step.state != DONE:
@@ -135,7 +137,16 @@ class Children:
 
     async def let_finish(self, op: Operation) -> None:
         """Call when the handler has failed, for the children that no branch waits for any more."""
-        for key in list(self._open) if self._ending.is_final else ():
+        if not self._ending.is_final:
+            return
+        for key in self._history.unreached() if self._handling.branches > 1 else ():
+            if key.kind == CALL and (step := self._history.saved[key]).state == DONE and not step.position:
+                self._history.warn(
+                    "call_not_received",
+                    f"the task has failed before its code got the result of {key}, so that work may not be"
+                    " compensated; pass compensate= to ctx.call",
+                )
+        for key in list(self._open):
             if not await self._await_child(op, key):
                 self._history.warn(
                     "call_not_finished",

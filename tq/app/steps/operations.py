@@ -174,6 +174,7 @@ class AsyncOperation(Operation):
     def __init__(self, shared: Shared, key: Key, enclosing: Sequence[Key], owner: Owner) -> None:
         super().__init__(shared, key, enclosing, owner)
         self._sequencer = shared.sequencer()
+        self._number = next(self._sequencer.numbers)
         self._turn: Turn | None = None
         self._was_quiet = False
         self._cancels: list[asyncio.CancelledError] = []
@@ -266,7 +267,7 @@ class AsyncOperation(Operation):
                 self._raise_cancel()
             return
         else:
-            self._enqueue((ARRIVED, step.ended_ms, step.arrival))
+            self._enqueue((ARRIVED, step.ended_ms, step.arrival, self._number))
         await (self.await_place() if is_work else self._await_turn())
         history.last_position = position = step.position or history.new_position()
         if not step.position:

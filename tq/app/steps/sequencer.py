@@ -44,6 +44,7 @@ class Sequencer:
 
     working: the steps whose functions are running.
     catching_up: held while the history is loaded, or while what the code has done since is saved.
+    numbers: breaks ties between ranks.
     signal_waits: how many waits for signals are in progress.
     """
 
@@ -58,7 +59,7 @@ class Sequencer:
         self._branches: set[asyncio.Task[Any]] = set()
         self._owed_cancels: set[asyncio.Task[Any]] = set()
         self._turns: list[Turn] = []
-        self._numbers = count()
+        self.numbers = count()
         self._current: Turn | None = None
         self._requests = self._iterations = 0
         self._is_ticking = False
@@ -100,7 +101,7 @@ class Sequencer:
 
     def enqueue(self, rank: tuple[int, ...], enclosing: Sequence[Key], *, is_next: bool = False) -> Turn:
         """is_next: nothing comes before it, so it need not wait."""
-        turn = Turn(rank, next(self._numbers), enclosing, is_next)
+        turn = Turn(rank, next(self.numbers), enclosing, is_next)
         if is_next:
             self._current = turn
         else:
