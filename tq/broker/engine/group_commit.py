@@ -18,6 +18,7 @@ from tq.broker.engine.applier import Outcomes
 from tq.broker.engine.codec import NamedCommands, pack_entry, unpack_entry
 from tq.broker.machine.commands import Command
 from tq.broker.machine.namespaces import DEFAULT_NUMBER
+from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.metrics.samples import DISK_BOUNDS_NS, Histogram, no_time
 from tq.broker.replication.log import ReplicatedLog
 from tq.broker.replication.raft import messages
@@ -162,6 +163,8 @@ class GroupCommit:
             commands = named.pop(DEFAULT_NUMBER, ())
             data = pack_entry(now_ms, commands, self.version(), named)
             if len(data) <= messages.ENTRY_BYTES_MAX or len(batch) == 1:
+                if self.version() < SUPPORTED_VERSION:  # like the followers, apply it without newer hints
+                    return _Entry(data, *unpack_entry(data), batch)
                 return _Entry(data, now_ms, commands, named, batch)
             # `size` counts only payloads. Split the batch so that a small request is not rejected for others'
             # size.
