@@ -36,6 +36,8 @@ from tq.messages import (
 
 SEALED_KEY = "sealed"
 KEYS = (SEALED_KEY, "a", "b")
+SEALED_FIELDS = 500
+"""Few enough for one page, however long the run takes to drain."""
 TOPIC = "news"
 HOP_SECONDS = 0.005
 RECONNECT_SECONDS = 0.2
@@ -115,7 +117,7 @@ class KvClients:
         self._made += 1
         value, key, field, draw = b"%d" % self._made, rng.choice(KEYS[1:]), rng.choice("wxyz"), rng.random()
         if draw < 0.3:
-            put = KvPut(SEALED_KEY, str(self._made // 8), value, seal=True, put_id=self._made)
+            put = KvPut(SEALED_KEY, str(self._made // 8 % SEALED_FIELDS), value, seal=True, put_id=self._made)
             for delay in (0.0, rng.random()):  # the second is a resend
                 self._world.after(delay, partial(self._send, put, partial(self._on_sealed, put)))
         elif draw < 0.7:
