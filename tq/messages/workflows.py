@@ -28,8 +28,9 @@ CANCELLED_TEXT = "the task cancelled it"
 
 _SINCE_3, _SINCE_4 = Since(3, cluster_version=3), Since(4, cluster_version=4)
 _HINT_4 = Since(4, cluster_version=4, is_hint=True)
-_ROWS_MAX = 2 * limits.STEPS_MAX + limits.SIGNALS_MAX
-"""A call may add a compensation after the task has reached its limit."""
+_ROWS_MAX = 2 * (limits.STEPS_MAX + limits.SIGNALS_MAX)
+"""Cancelled waits can fill both limits. Signals and the compensations of calls can still be added then."""
+_DEPTH_MAX = 2**31 - 1
 
 _InputMode: TypeAlias = Annotated[int, Bounds(NO_INPUT, AS_PAYLOAD)]
 _QueueCount: TypeAlias = Annotated[tuple[Name, int], Columns("queue", "count")]
@@ -86,7 +87,7 @@ class StepRef(NamedTuple):
 
     The other fields matter only if the step is new.
     depth: how many steps this run has replayed or saved, with this one. The step resets the task's count of
-    failures only if no run has got as far before, or if this is 0.
+    failures only if no run has got as far before. 0 always resets it, and -1 never does.
     emitted_before: which items the task has emitted outside steps since its previous step; see `SaveStep`.
     """
 
@@ -94,7 +95,7 @@ class StepRef(NamedTuple):
     token: int
     name: Name
     occurrence: Annotated[int, Bounds(1, limits.STEPS_MAX)] = 1
-    depth: Annotated[int, _HINT_4] = 0
+    depth: Annotated[int, Bounds(-1, _DEPTH_MAX), _HINT_4] = 0
     emitted_before: Annotated[StreamNote, _HINT_4] = b""
 
 

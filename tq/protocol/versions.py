@@ -25,9 +25,9 @@ def adapt_request(request: Request, version: int) -> Request:
     """Give a request of protocol `version` the effect that it had there."""
     if version < PROGRESS_VERSION:
         if isinstance(request, SaveStep | AwaitStep):
-            return request._replace(step=request.step._replace(depth=1))
+            return request._replace(step=request.step._replace(depth=-1))
         if isinstance(request, SubmitWorkflow) and request.caller is not None:
-            return request._replace(caller=request.caller._replace(depth=1))
+            return request._replace(caller=request.caller._replace(depth=-1))
     return request
 
 

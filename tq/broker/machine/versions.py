@@ -99,6 +99,8 @@ INBOX_VERSION = 4
 """A signal was bound to an occurrence of its name when it arrived, not when the task asked for it."""
 LEFT_WORK_VERSION = 4
 """The reason of a task that did not complete named no finished work that lacks a compensation."""
+STEP_NOTES_VERSION = 4
+"""The size check of a step left out its `emitted`, which still counted after a later outcome replaced it."""
 EMPTY_RESTART_VERSION = 4
 """`Emit.drops_checkpoint` had no effect without values or a checkpoint."""
 

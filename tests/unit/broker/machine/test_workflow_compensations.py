@@ -12,7 +12,7 @@ from tq.broker.machine.commands import (
     RetryTask,
     SaveCompensation,
 )
-from tq.broker.machine.workflows import compensations, members, passes
+from tq.broker.machine.workflows import members, passes, submit
 from tq.errors import BrokerUnavailable, InvalidStatus, LeaseLost, PayloadTooLarge
 from tq.ids import to_text
 from tq.messages import Purged, TaskRef
@@ -108,7 +108,7 @@ def test_the_expiry_of_a_compensation_counts_from_when_it_is_sent(broker):
 
 
 def test_a_large_compensation_is_refused(broker, monkeypatch):
-    monkeypatch.setattr(compensations, "STEP_BYTES_MAX", 10)
+    monkeypatch.setattr(submit, "STEP_BYTES_MAX", 10)
     assert isinstance(broker.compensate(1, "release", call(2)), PayloadTooLarge)
 
 

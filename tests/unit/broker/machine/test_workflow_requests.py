@@ -10,9 +10,11 @@ from tests.unit.broker.machine.workflows import Workflows, command_of
 from tq.broker.engine.workflows.handlers import check_part
 from tq.broker.machine.commands import (
     AddSignal,
+    AppendValues,
     CancelTask,
     ChangeTask,
     DeleteTasks,
+    RaiseVersion,
     RecordStep,
     RetryTask,
     SaveCompensation,
@@ -25,12 +27,25 @@ from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.machine.workflows import members, passes, submit
 from tq.broker.tables import KV_TABLE, Table
 from tq.messages import ErrorHandler, SettleItem, StepRef, SubmitWorkflow, WorkflowNode
-from tq.messages.workflows import AS_ARGUMENT, CALL, CHAIN, DONE, FAILED, GROUP, SIGNAL, SLEEP, TASK, WAITING
+from tq.messages.workflows import (
+    AS_ARGUMENT,
+    CALL,
+    CHAIN,
+    DONE,
+    FAILED,
+    GROUP,
+    SIGNAL,
+    SLEEP,
+    TASK,
+    WAITING,
+    Compensation,
+)
 from tq.retry import RetryPolicy
 from tq.task import Cause, FlowSpec
 
 IDS = 16
 ENTRIES = 150
+NAMES = ("name", "other", "a third ñame")
 ROUNDS = 10
 """Cancelling everything starts error handlers, and compensations one after another."""
 WRITTEN_BY_0_2_0 = "dce5b418b86827c50e0088bc03a4acd4c7868d8fa9a439aa5b9e473a341c3952"
@@ -122,7 +137,53 @@ class Requests:
                 lambda: WaitForStep(self.ref(), CALL, is_uncaught=True),
                 lambda: RetryTask(target, -1, True),
             ]
+        if self.broker.machine.state.version >= 4:
+            makers += [self.wait, self.signal, self.emit, self.compensated_call] * 2 + [self.save]
         return random.choice(makers)()
+
+    def deep_ref(self):
+        random = self.random
+        return self.ref()._replace(
+            name=random.choice(NAMES), depth=random.randint(-1, 3), emitted_before=b"n" * random.randint(0, 2)
+        )
+
+    def wait(self):
+        random = self.random
+        return WaitForStep(
+            self.deep_ref(),
+            random.choice((SIGNAL, SIGNAL, SIGNAL, SLEEP, CALL)),
+            random.choice((-1, -1, 0, 15)),
+            position=random.randint(0, 2),
+            is_cancelled=random.random() < 0.4,
+            signals=tuple(random.choices(NAMES, k=random.randint(0, 3))),
+        )
+
+    def save(self):
+        outcome = self.random.choice((WAITING, DONE, FAILED))
+        saved = RecordStep(self.deep_ref(), b"v", "f", outcome, emitted=b"note", position=1)
+        return saved._replace(is_cancelled=outcome == FAILED and self.random.random() < 0.5)
+
+    def signal(self):
+        random = self.random
+        return AddSignal(self.ref().task_id, random.choice(NAMES), random.randbytes(16), b"value")
+
+    def emit(self):
+        """It follows its own children and other tasks alike."""
+        random, live_tasks = self.random, self.broker.machine.state.live_tasks
+        appended = AppendValues(*self.ref()[:2], random.randint(0, 1), (b"\x01",) * random.randint(0, 2), b"")
+        return appended._replace(
+            checkpoint=random.choice((b"", b"c")),
+            drops_checkpoint=random.random() < 0.2,
+            is_restart=random.random() < 0.2,
+            follows=tuple((one, random.randint(0, 1)) for one in live_tasks if random.random() < 0.7),
+        )
+
+    def compensated_call(self):
+        child = WorkflowNode(self.task(self.random.randint(IDS + 1, 9 * IDS), [{}]))
+        undo = self.random.choice((None, Compensation(self.compensation().nodes)))
+        return command_of(
+            SubmitWorkflow(child.task.task_id, (child,), 0, 1, self.deep_ref(), compensation=undo)
+        )
 
     def compensation(self):
         """It is often saved by an attempt that has been cancelled."""
@@ -150,10 +211,13 @@ def small_limits(monkeypatch):
     monkeypatch.setattr(submit, "STAGING_MS", 100)
 
 
-def run(seed, version):
+def run(seed, version, last_version=None):
+    """last_version: the one that the cluster is raised to halfway."""
     broker = Workflows(capacity=1_000, version=version)
     requests = Requests(seed, broker)
     for entry in range(ENTRIES):
+        if last_version and entry == ENTRIES // 2:
+            broker.apply(RaiseVersion(last_version))
         broker.now_ms += 10
         broker.apply(Tick(), *[requests.command() for _ in range(3)])
         for number in broker.running():
@@ -178,9 +242,10 @@ def test_a_released_version_writes_the_same_bytes_as_its_release(version, seeds,
     assert digest.hexdigest() == written
 
 
-@pytest.mark.parametrize("seed", range(15))
-def test_the_invariants_hold_and_everything_can_be_deleted(seed):
-    broker = run(seed, SUPPORTED_VERSION)
+@pytest.mark.parametrize("version", [3, SUPPORTED_VERSION])
+@pytest.mark.parametrize("seed", range(12))
+def test_the_invariants_hold_and_everything_can_be_deleted(seed, version):
+    broker = run(seed, version, SUPPORTED_VERSION)
     assert broker.replay().machine.digest() == broker.machine.digest()
 
     for _ in range(ROUNDS):

@@ -9,7 +9,7 @@ from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows, call, chain, group, parts
 from tq import limits
 from tq.broker.machine.commands import DeleteTasks, RecordStep, RetryTask, WaitForStep
-from tq.broker.machine.workflows import members, outcomes, resume, steps, table, waits
+from tq.broker.machine.workflows import members, resume, signals, steps, table, waits
 from tq.errors import BadRequest, InvalidStatus, LeaseLost, PayloadTooLarge, TaskNotFound
 from tq.ids import to_text
 from tq.messages import Purged, TaskRef
@@ -70,7 +70,7 @@ def test_progress_resets_the_crash_count(broker):
 
 def test_steps_and_signals_have_limits(broker, monkeypatch):
     monkeypatch.setattr(steps, "STEPS_MAX", 2)
-    monkeypatch.setattr(outcomes, "SIGNALS_MAX", 1)
+    monkeypatch.setattr(signals, "SIGNALS_MAX", 1)
     monkeypatch.setattr(steps, "STEPS_BYTES_MAX", 10)
     broker.save(1, "a", b"x" * 6)
     assert isinstance(broker.save(1, "b", b"x" * 5), PayloadTooLarge)

@@ -19,11 +19,12 @@ from tq.broker.machine.commands import (
     WaitForStep,
 )
 from tq.broker.machine.versions import SUPPORTED_VERSION
-from tq.broker.machine.workflows.rows import COLLECTING, RUNNING, Composite
+from tq.broker.machine.workflows import rows as layout
+from tq.broker.machine.workflows.rows import COLLECTING, RUNNING, Composite, Durable, Inbox
 from tq.broker.storage import keys
 from tq.broker.tables import KV_TABLE, Table
 from tq.messages import SettleItem, StepRef
-from tq.messages.workflows import AS_ARGUMENT, CHAIN, GROUP, TASK
+from tq.messages.workflows import AS_ARGUMENT, CHAIN, GROUP, SIGNAL, TASK, WAITING
 from tq.task import COMPLETED, IN_PROGRESS, Cause
 from tq.workflow import Call, plan
 from tq.workflow import Composite as Tree
@@ -149,11 +150,16 @@ class Workflows(Scenario):
 
 
 def check_workflows(node):
-    """Assert that each unfinished chain and group counts its members correctly and is not stuck."""
+    """Assert that each unfinished chain and group counts its members correctly and is not stuck.
+
+    Also check the steps of each unfinished task that has some.
+    """
     state = node.machine.state
     stored = state.workflows.stored
     for task in state.live_tasks.values():
         owner = stored.owner(task.seq) if task.extras and task.extras.is_owner else None
+        if isinstance(owner, Durable) and not owner.is_restarting:
+            _check_steps(stored, owner)
         if not isinstance(owner, Composite):
             continue
         children = [stored.child(owner.seq, position) for position in range(owner.members)]
@@ -166,6 +172,37 @@ def check_workflows(node):
         if owner.phase == COLLECTING and owner.cursor < owner.members:
             is_waiting = stored.is_winding_down(node.rows.get(children[owner.cursor].task_id))
         assert is_waiting or owner.seq in state.workflows.agenda, "it waits for something or has work to do"
+
+
+def _check_steps(stored, owner):
+    steps = [stored.step(owner.seq, number) for number in range(owner.steps)]
+    assert owner.unread_signals == sum(not step.is_awaited for step in steps)
+    received = {step.signal_id: number for number, step in enumerate(steps) if step.signal_id}
+    assert len(received) == sum(bool(step.signal_id) for step in steps) == owner.signals
+    assert all(stored.number(layout.signal_id_key(owner.seq, one)) == received[one] for one in received)
+    values = [stored.read(layout.value_key(owner.seq, number)) or b"" for number in range(owner.steps)]
+    notes = [step.emitted + step.emitted_before + "".join(step.signals).encode() for step in steps]
+    assert owner.value_bytes == sum(map(len, values + notes))
+    for name in {name for step in steps if step.kind == SIGNAL for name in step.signals or (step.name,)}:
+        _check_inbox(stored, owner, steps, name)
+
+
+def _check_inbox(stored, owner, steps, name):
+    if (row := stored.read(layout.inbox_key(owner.seq, name))) is None:
+        return
+    inbox = Inbox(*layout.unpack(row))
+    accepting = {
+        number: step
+        for number, step in enumerate(steps)
+        if step.kind == SIGNAL and name in (step.signals or (step.name,))
+    }
+    waiting = {number for number, step in accepting.items() if step.state == WAITING}
+    assert {number for number in waiting if not steps[number].due_ms} <= set(inbox.waiting) <= waiting
+    assert len(set(inbox.waiting)) == len(inbox.waiting)
+    assert sorted(inbox.unread) == [number for number, step in accepting.items() if not step.is_awaited]
+    ages = [(steps[number].ended_ms, steps[number].arrival) for number in inbox.unread]
+    assert ages == sorted(ages)
+    assert not (owner.has_inboxes and inbox.waiting and inbox.unread)
 
 
 def _progress(node, owner):

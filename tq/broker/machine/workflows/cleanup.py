@@ -17,7 +17,7 @@ from tq.broker.machine.workflows.members import (
     release_hold,
 )
 from tq.broker.machine.workflows.ordered_keys import release_ordered_key
-from tq.broker.machine.workflows.owners import continue_waiting_parent
+from tq.broker.machine.workflows.owners import add_durable, continue_waiting_parent
 from tq.broker.machine.workflows.rows import (
     COMPENSATING,
     DELETING,
@@ -29,12 +29,16 @@ from tq.broker.machine.workflows.rows import (
     Composite,
     Durable,
     Owner,
+    StepRecord,
 )
 from tq.broker.machine.workflows.steps import with_child_outcome
 from tq.broker.machine.workflows.waits import wake
 from tq.ids import to_text
 from tq.limits import RESTART_STEPS_KEPT_MAX
 from tq.messages.workflows import SIGNAL
+
+INBOXES_PER_VISIT = 4
+"""Deleting a step takes about as many writes."""
 
 
 def cancel(state: MachineState, owner: Owner) -> int:
@@ -92,9 +96,7 @@ def reset(state: MachineState, owner: Durable) -> int:
     """Discard everything that a held task has saved, and then let it run."""
     visits, is_empty = _discard(state, owner)
     if is_empty:
-        state.workflows.add_owner(
-            Durable(owner.role, owner.task_id, owner.seq, owner.parent_seq, owner.origin_seq)
-        )
+        add_durable(state, owner.task_id, owner.seq, owner.parent_seq, owner.origin_seq)
         streams.drop_checkpoint(state, owner.seq)
         task = state.live_tasks[owner.task_id]
         member = None if task.extras is None else task.extras.member
@@ -131,7 +133,8 @@ def _discard(state: MachineState, owner: Owner) -> tuple[int, bool]:
     table = state.workflows
     if isinstance(owner, Durable) and owner.is_deleting_member:
         return 0, False
-    for visits in range(members.SLICE_MEMBERS_MAX):
+    visits = 0
+    while visits < members.SLICE_MEMBERS_MAX:
         if owner.members:
             owner.members -= 1
             child = table.child(owner.seq, owner.members)
@@ -147,14 +150,15 @@ def _discard(state: MachineState, owner: Owner) -> tuple[int, bool]:
                     owner.is_deleting_member = owner.is_restarting  # only a reset can be interrupted
                 return visits, False  # the child's pass puts this one back on the agenda
         elif isinstance(owner, Durable) and owner.steps:
-            _delete_last_step(state, owner)
+            visits += len(_delete_last_step(state, owner).signals) // INBOXES_PER_VISIT
         else:
             return visits, True
+        visits += 1
     state.continue_pass(owner)
     return members.SLICE_MEMBERS_MAX, False
 
 
-def _delete_last_step(state: MachineState, owner: Durable) -> None:
+def _delete_last_step(state: MachineState, owner: Durable) -> StepRecord:
     table, seq = state.workflows, owner.seq
     owner.steps -= 1
     step = table.step(seq, owner.steps)
@@ -169,3 +173,4 @@ def _delete_last_step(state: MachineState, owner: Durable) -> None:
     if step.kind == SIGNAL and state.version >= INBOX_VERSION:
         for name in (step.name, *step.signals):
             table.rows[rows.inbox_key(seq, name)] = None
+    return step

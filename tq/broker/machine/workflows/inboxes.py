@@ -1,12 +1,11 @@
 """Matches a task's signals with its waits for them, oldest first.
 
-A name has either waits or unread signals, never both. So one step is enough for a wait and its signal: a
-signal fills the step of a wait, and a wait takes over the step of an unread signal.
+A name has either waits or unread signals. So one step is enough for a wait and its signal: a signal fills the
+step of a wait, and a wait takes over the step of an unread signal. Only version 3 can leave a name with both.
 """
 
 from __future__ import annotations
 
-from itertools import count
 from typing import NamedTuple
 
 from tq.broker.machine.state import MachineState
@@ -23,7 +22,7 @@ from tq.broker.machine.workflows.steps import (
 )
 from tq.broker.machine.workflows.waits import wake
 from tq.errors import TqError
-from tq.limits import SIGNALS_MAX, STEPS_MAX
+from tq.limits import SIGNALS_MAX, STEPS_MAX, WAITS_MAX
 from tq.messages import StepRef
 from tq.messages.workflows import CANCELLED_TEXT, DONE, FAILED, SIGNAL, SLEEP, TIMED_OUT, WAITING
 
@@ -41,12 +40,20 @@ def names_of(step: StepRecord) -> tuple[str, ...]:
     return step.signals or (step.name,)
 
 
+def names_bytes(names: tuple[str, ...]) -> int:
+    return sum([len(name.encode()) for name in names])
+
+
 def add_wait(state: MachineState, owner: Durable, wait: StepRecord, ref: StepRef) -> int | TqError:
     """Give a new wait the oldest unread signal that it accepts, or else let it wait. Return its number."""
-    size = sum(map(len, wait.signals))
+    size = names_bytes(wait.signals)
     found = {name: load(state, owner, name) for name in names_of(wait)}
     heads = [inbox.unread[0] for inbox in found.values() if inbox.unread]
-    if refusal := check_size(owner, size) if heads else check_new_step(owner, ref, size):
+    if (
+        refusal := check_size(owner, size + len(ref.emitted_before))
+        if heads
+        else check_new_step(owner, ref, size)
+    ):
         return refusal
     owner.value_bytes += size
     if not heads:
@@ -70,11 +77,17 @@ def reopen_wait(state: MachineState, owner: Durable, number: int, wait: StepReco
 
 
 def deliver(state: MachineState, owner: Durable, signal: Arrival, value: bytes) -> None:
-    """Give a signal to the first wait whose deadline has not passed, or else keep it as unread."""
+    """Give a signal to the first wait whose deadline has not passed, or else keep it as unread.
+
+    The waits before that one leave this inbox only. They time out when the task asks for them.
+    """
     table = state.workflows
-    for number in load(state, owner, signal.name).waiting:
-        step = apply_deadline(state, owner, number, table.step(owner.seq, number))
-        if step.state == WAITING:
+    inbox = load(state, owner, signal.name)
+    for overdue, number in enumerate(inbox.waiting):
+        step = table.step(owner.seq, number)
+        if not _is_overdue(state, step):
+            if overdue:
+                _store(state, owner, signal.name, inbox._replace(waiting=inbox.waiting[overdue:]))
             _stop_listening(state, owner, number, step)
             break
     else:
@@ -98,19 +111,15 @@ def cancel_wait(state: MachineState, owner: Durable, number: int, step: StepReco
         value = table.require(key := rows.value_key(owner.seq, number))
         table.rows[key] = None
         owner.value_bytes -= len(value)
-        deliver(
-            state,
-            owner,
-            Arrival(step.ended_ms, step.arrival, step.signal or step.name, step.signal_id),
-            value,
-        )
+        signal = Arrival(step.ended_ms, step.arrival, step.signal or step.name, step.signal_id)
+        deliver(state, owner, signal, value)
     emptied = step._replace(value_bytes=-1, signal_id=b"", signal="", arrival=0)
     return emptied._replace(state=FAILED, ended_ms=state.clock_ms, error=CANCELLED_TEXT)
 
 
 def apply_deadline(state: MachineState, owner: Durable, number: int, step: StepRecord) -> StepRecord:
     """End a sleep or the wait for a signal, if it is due."""
-    if step.state != WAITING or not 0 < step.due_ms <= state.clock_ms:
+    if step.state != WAITING or not _is_overdue(state, step):
         return step
     if step.kind == SIGNAL and state.version >= INBOX_VERSION:
         _stop_listening(state, owner, number, step)
@@ -118,26 +127,36 @@ def apply_deadline(state: MachineState, owner: Durable, number: int, step: StepR
     return state.workflows.write_step(owner, number, step._replace(state=end, ended_ms=step.due_ms))
 
 
+def _is_overdue(state: MachineState, step: StepRecord) -> bool:
+    return 0 < step.due_ms <= state.clock_ms
+
+
 def load(state: MachineState, owner: Durable, name: str) -> Inbox:
-    """Return the inbox of a name. The first use takes over the waits and signals of version 3."""
-    table, seq = state.workflows, owner.seq
-    if (row := table.read(rows.inbox_key(seq, name))) is not None:
+    if (row := state.workflows.read(rows.inbox_key(owner.seq, name))) is not None:
         return Inbox(*rows.unpack(row))
-    last = table.number(rows.last_signal_key(seq, name)) or 0
+    return Inbox() if owner.has_inboxes else _take_over(state, owner, name)
+
+
+def _take_over(state: MachineState, owner: Durable, name: str) -> Inbox:
+    """Build an inbox from the steps of version 3, and free the occurrences of its unread signals.
+
+    The requests of concurrent waits arrive in any order, so there can be gaps between their occurrences.
+    """
+    table, seq = state.workflows, owner.seq
     waiting, unread = [], []
-    for occurrence in range(last, 0, -1):
-        number = table.number(key := rows.name_key(seq, SIGNAL, name, occurrence))
-        if number is None or table.step(seq, number).is_awaited:
-            break
-        unread.append(number)
-        table.rows[key] = None
-    for occurrence in count(last + 1):
-        if (number := table.number(rows.name_key(seq, SIGNAL, name, occurrence))) is None:
-            break
-        if (step := table.step(seq, number)).state == WAITING and not step.signals:
+    occurrence = last = 0
+    while occurrence < last + WAITS_MAX:
+        occurrence += 1
+        if (number := table.number(key := rows.name_key(seq, SIGNAL, name, occurrence))) is None:
+            continue
+        last, step = occurrence, table.step(seq, number)
+        if not step.is_awaited:
+            unread.append(number)
+            table.rows[key] = None
+        elif step.state == WAITING and not step.signals:
             waiting.append(number)
-    inbox = Inbox(tuple(waiting), tuple(reversed(unread)), occurrence - 1)
-    if inbox.last_occurrence:
+    inbox = Inbox(tuple(waiting), tuple(unread), last)
+    if last:
         _store(state, owner, name, inbox)
         table.rows[rows.last_signal_key(seq, name)] = None
     return inbox

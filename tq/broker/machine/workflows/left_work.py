@@ -14,6 +14,7 @@ from tq.broker.machine.state import MachineState
 from tq.broker.machine.versions import LEFT_WORK_VERSION
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.rows import COMPENSATING, IDLE, Composite, Durable, StepRecord
+from tq.broker.machine.workflows.steps import store_value
 from tq.limits import WAITS_MAX
 from tq.messages.workflows import CALL, COMPENSATION, DONE, STEP
 from tq.task import COMPLETED, DEAD_LETTER
@@ -49,7 +50,8 @@ def _register(state: MachineState, caller: Durable, call: StepRecord, row: bytes
     step = StepRecord(COMPENSATION, f"{call.name}/compensation", call.occurrence, state.clock_ms)
     table = state.workflows
     table.write_step(caller, caller.steps, step._replace(input_seq=call.child_seq, is_input_raw=is_input_raw))
-    table.rows[rows.value_key(caller.seq, caller.steps)] = rows.pack(nodes)
+    caller.value_bytes -= len(row)
+    store_value(state, caller, caller.steps, rows.pack(nodes))
     caller.steps, caller.reached, caller.has_compensations = caller.steps + 1, caller.reached + 1, True
 
 
@@ -99,7 +101,7 @@ def on_run_ended(owner: Durable, token: int) -> None:
 
 def name_left_work(state: MachineState, owner: Durable) -> None:
     """Add to the reason of a task that has ended. Call once its attempt and its children have stopped."""
-    if state.version < LEFT_WORK_VERSION or owner.is_deleted:
+    if state.version < LEFT_WORK_VERSION or owner.is_deleted or owner.is_restarting:
         return
     record = state.find_ended(owner.task_id)
     assert record is not None, "only a task that has ended winds down"

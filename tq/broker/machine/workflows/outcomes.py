@@ -79,10 +79,11 @@ def _record_position(
         if isinstance(cancelled, TqError):
             return cancelled
         step = cancelled
-    is_cancelled = command.is_cancelled or (step.kind == SIGNAL and step.is_cancelled)
-    step = step._replace(position=command.position, is_cancelled=is_cancelled)
+    if step.kind == SIGNAL and step.is_cancelled and not command.is_cancelled:
+        return step
+    step = step._replace(position=command.position, is_cancelled=command.is_cancelled)
     if step.kind == CALL:
-        on_call_received(owner, number, is_cancelled=is_cancelled)
+        on_call_received(owner, number, is_cancelled=command.is_cancelled)
     return state.workflows.write_step(owner, number, step)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tq.broker.machine.records import Lease, LiveTask, TaskExtras
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import INBOX_VERSION
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.rows import COLLECTING, DRAINING, Durable, Owner
 from tq.errors import LeaseLost
@@ -36,8 +37,13 @@ def durable_of(state: MachineState, task: LiveTask) -> Durable:
         state.touched[task.seq] = task
         parent_seq = 0 if extras.member is None else extras.member.parent_seq
         origin_seq = table.owner(parent_seq).origin_seq if parent_seq else task.seq
-        table.add_owner(Durable(TASK, task.task_id, task.seq, parent_seq, origin_seq))
+        add_durable(state, task.task_id, task.seq, parent_seq, origin_seq)
     return table.durable(task.seq)
+
+
+def add_durable(state: MachineState, task_id: bytes, seq: int, parent_seq: int, origin_seq: int) -> None:
+    has_inboxes = state.version >= INBOX_VERSION
+    state.workflows.add_owner(Durable(TASK, task_id, seq, parent_seq, origin_seq, has_inboxes=has_inboxes))
 
 
 def begin_stopping(state: MachineState, task: LiveTask, lease: Lease) -> None:

@@ -124,6 +124,7 @@ class Durable(_Owner):
     compensating: its compensations that have been sent and have not ended.
     successor_id: the task to which it has handed its signals on.
     held_key: the name and text of the ordered key that it keeps while it winds down.
+    has_inboxes: it was created with inboxes, so it has no waits or signals of version 3.
     depth: the highest `StepRef.depth` since it was sent or retried manually.
     unreceived_calls, uncompensated_calls, completed_index: see `left_work`.
     """
@@ -148,6 +149,7 @@ class Durable(_Owner):
     refuses_signals: bool = False
     successor_id: bytes = b""
     held_key: tuple[str, str] | None = None
+    has_inboxes: bool = False
     depth: int = 0
     unreceived_calls: tuple[int, ...] = ()
     uncompensated_calls: tuple[int, ...] = ()
@@ -278,7 +280,10 @@ def _shortest(values: tuple[object, ...], cuts: _Cuts) -> tuple[object, ...]:
     return values
 
 
-_LAYOUTS = {Composite: _layout(Composite, "is_deleted"), Durable: _layout(Durable, "is_deleted", "depth")}
+_LAYOUTS = {
+    Composite: _layout(Composite, "is_deleted"),
+    Durable: _layout(Durable, "is_deleted", "has_inboxes"),
+}
 _STEP_DEFAULTS = dict.fromkeys(StepRecord._fields) | StepRecord._field_defaults
 _STEP_CUTS = _cuts(_STEP_DEFAULTS, "function", "emitted", "position", "is_cancelled")
 
@@ -298,7 +303,8 @@ def pack_owner(owner: Owner) -> bytes:
 
 
 def pack_step(step: StepRecord) -> bytes:
-    return (pack if step.emitted or step.emitted_before else pack_small)(_shortest(step, _STEP_CUTS))
+    is_large = step.emitted or step.emitted_before or step.signals
+    return (pack if is_large else pack_small)(_shortest(step, _STEP_CUTS))
 
 
 def pack_stream(stream: Stream) -> bytes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tq.broker.machine.commands import RecordStep
 from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import CommandHandlers, MachineState
-from tq.broker.machine.versions import STEP_RESETS_ERRORS_VERSION
+from tq.broker.machine.versions import STEP_NOTES_VERSION, STEP_RESETS_ERRORS_VERSION
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.owners import find_saver
 from tq.broker.machine.workflows.rows import Durable, StepRecord
@@ -140,7 +140,9 @@ def record_step(state: MachineState, command: RecordStep) -> Step | TqError:
     earlier = None if number is None else table.step(owner.seq, number)
     if number is not None and earlier is not None and earlier.state == DONE:
         return step_view(earlier, table.require(rows.value_key(owner.seq, number)), owner.unread_signals)
-    if refusal := (check_new_step(owner, ref) if earlier is None else None) or check_size(owner, len(value)):
+    counts_notes = state.version >= STEP_NOTES_VERSION
+    size = len(value) + len(emitted) + len(ref.emitted_before) if counts_notes else len(value)
+    if refusal := (check_new_step(owner, ref) if earlier is None else None) or check_size(owner, size):
         return refusal
     began_ms = now_ms - duration_ms if duration_ms or earlier is None else earlier.created_ms
     step = StepRecord(
@@ -164,10 +166,12 @@ def record_step(state: MachineState, command: RecordStep) -> Step | TqError:
         number = add_step(state, owner, step, ref)
     else:
         owner.value_bytes -= earlier.value_bytes
+        if counts_notes:
+            owner.value_bytes -= len(earlier.emitted) + len(earlier.emitted_before)
         error = "" if outcome == DONE else error or earlier.error
         step = table.write_step(owner, number, _with_note(owner, step._replace(error=error), ref))
         if outcome == DONE:
-            _on_progress(state, owner, number, is_further=True)
+            _on_progress(state, owner, number, is_further=ref.depth >= 0)
     store_value(state, owner, number, value)
     if closes_signals:
         owner.refuses_signals = True

@@ -15,10 +15,10 @@ from tq.errors import BadRequest, PayloadTooLarge, TqError
 from tq.limits import STREAM_BYTES_MAX, STREAM_VALUES_MAX
 from tq.messages import Emitted
 
-FORWARD_BYTES_MAX = 1024 * 1024
-"""What one command copies to callers. Beyond it they are woken, and copy the rest themselves."""
-FORWARD_OVERHEAD_BYTES = 4 * 1024
-"""Copying a page counts as this much more, which also bounds the depth of callers."""
+FORWARD_BYTES_MAX = 4 * 1024 * 1024
+"""What one entry copies to callers. Beyond it they are woken, and copy the rest themselves."""
+FORWARD_PAGE_BYTES, FORWARD_VALUE_BYTES = 2 * 1024, 256
+"""Each page and each value counts as this much more, which bounds the rows that are read and written."""
 
 
 def append_values(state: MachineState, command: AppendValues) -> Emitted | TqError:
@@ -34,9 +34,11 @@ def append_values(state: MachineState, command: AppendValues) -> Emitted | TqErr
         if command.values or not command.offset:
             return BadRequest("is_restart must follow values of this attempt, and has none of its own")
         if command.offset == stored:
+            if refusal := _check_limits(stream, (b"",)):
+                return refusal
             marked = _add_segment(state, task.seq, stream, Segment(task.attempts, ()))
             stream = _write(state, task.seq, marked._replace(checkpoint=b"", follows=()))
-            _forward(state, task, FORWARD_BYTES_MAX)
+            _forward(state, task)
     elif values or command.checkpoint or command.follows or _restarts_empty(state, stream, command):
         if refusal := _check_limits(stream, values):
             return refusal
@@ -51,7 +53,7 @@ def append_values(state: MachineState, command: AppendValues) -> Emitted | TqErr
         stream = _write(
             state, task.seq, stream._replace(checkpoint=command.checkpoint, follows=command.follows)
         )
-        _forward(state, task, FORWARD_BYTES_MAX)
+        _forward(state, task)
     return Emitted(stream.start, stream.checkpoint, stream.follows)
 
 
@@ -62,14 +64,20 @@ def _restarts_empty(state: MachineState, stream: Stream, command: AppendValues) 
 
 def follow_children(state: MachineState, task: LiveTask) -> None:
     """Call when a task has been suspended, to append what its children have emitted since it looked."""
-    budget = FORWARD_BYTES_MAX
     for child_id, _ in state.workflows.stream(task.seq).follows:
         if (child := state.live_tasks.get(child_id)) is not None:
-            budget = _forward(state, child, budget)
+            _forward(state, child)
 
 
-def _forward(state: MachineState, child: LiveTask, budget: int) -> int:
-    """Append a child's new values to the stream of a caller that follows it. Return the budget that is left.
+def _forward(state: MachineState, task: LiveTask) -> None:
+    """Pass a task's new values up through the callers that follow it."""
+    child: LiveTask | None = task
+    while child is not None:
+        child = _copy_to_caller(state, child)
+
+
+def _copy_to_caller(state: MachineState, child: LiveTask) -> LiveTask | None:
+    """Append a child's new values to the stream of a caller that follows it. Return the caller if it did.
 
     A caller that runs copies them itself, since it numbers its values. So does one whose child has restarted:
     it must emit all its values again.
@@ -77,19 +85,21 @@ def _forward(state: MachineState, child: LiveTask, budget: int) -> int:
     table, member = state.workflows, None if child.extras is None else child.extras.member
     caller = None if member is None else state.live_tasks.get(member.parent_id)
     if member is None or caller is None or caller.lease is not None:
-        return budget
+        return None
     stream = table.stream(caller.seq)
     copied = dict(stream.follows).get(child.task_id)
     if copied is None or copied >= (own := table.stream(child.seq)).items:
-        return budget
-    page = table.items(child.seq, own, copied) if budget > 0 else Segment(0, ())
+        return None
+    has_room = table.forwarded_bytes < FORWARD_BYTES_MAX
+    page = table.items(child.seq, own, copied) if has_room else Segment(0, ())
+    table.forwarded_bytes += FORWARD_PAGE_BYTES + sum([FORWARD_VALUE_BYTES + len(one) for one in page.values])
     if page.restarted_attempt or copied + len(page.values) < own.items or _check_limits(stream, page.values):
         wake(state, table.durable(caller.seq), member.position)
-        return 0
+        return None
     follows = tuple((dict(stream.follows) | {child.task_id: own.items}).items())
     _write(state, caller.seq, _add_segment(state, caller.seq, stream, page)._replace(follows=follows))
     state.effects.append(StreamExtended(caller.task_id))
-    return _forward(state, caller, budget - sum(map(len, page.values)) - FORWARD_OVERHEAD_BYTES)
+    return caller
 
 
 def _check_limits(stream: Stream, values: tuple[bytes, ...]) -> PayloadTooLarge | None:

@@ -32,6 +32,7 @@ class WorkflowTable(WorkflowRows):
 
     rows: those that the entry wrote, None for a removal. They serve reads until they reach the store.
     agenda: owner seq -> its turn, in ascending order of turns. An owner is on it while its phase has work.
+    forwarded_bytes: what the entry has copied from children's streams to their callers'.
     """
 
     def __init__(self, read_stored: Callable[[bytes], bytes | None]) -> None:
@@ -39,6 +40,7 @@ class WorkflowTable(WorkflowRows):
         self.stored = WorkflowRows(read_stored)
         self.rows: dict[bytes, bytes | None] = {}
         self.agenda: dict[int, int] = {}
+        self.forwarded_bytes = 0
         self._stored_turns: dict[int, int] = {}
         self._rescheduled: dict[int, None] = {}
         self._owners: dict[int, Owner] = {}
@@ -49,6 +51,7 @@ class WorkflowTable(WorkflowRows):
         return bool(self._owners or self.rows)
 
     def begin_entry(self) -> None:
+        self.forwarded_bytes = 0
         if self.rows:
             self.rows = {}
 
