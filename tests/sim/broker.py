@@ -49,6 +49,8 @@ RAISE_INDEX = 60
 """The cluster version is raised from this index on, so that runs cover the first version and the newest."""
 EARLY_RAISE_INDEX = 10
 """Earlier, so that short runs reach the key-value store too."""
+LAST_RAISE_INDEX = 150
+"""Runs with workflows stay at the previous version until then, so that tasks live through the change."""
 CHECK_ENTRIES = 400
 """Entries between checks of the machine's invariants."""
 
@@ -218,7 +220,9 @@ class Broker:
         if self.machine.state.version == SUPPORTED_VERSION:
             self._proposer.add(ChangeTask(tasks[0].task_id, size % 256, size % 4 == 0), ignore_reply)
         elif self._applied >= (EARLY_RAISE_INDEX if needs_version_2 else RAISE_INDEX):
-            self._proposer.add(RaiseVersion(SUPPORTED_VERSION), ignore_reply)
+            is_held_back = options.workflow_rate > 0 and self._applied < LAST_RAISE_INDEX
+            if self.machine.state.version < (version := SUPPORTED_VERSION - is_held_back):
+                self._proposer.add(RaiseVersion(version), ignore_reply)
 
     def register(self, peer: Peer, request: Register, answer: ReplyCallback) -> None:
         if self._may_attend(answer):

@@ -6,12 +6,16 @@
 - I24: a step whose save was acknowledged is not run under a later lease, and keeps its value.
 - I25: the acknowledged compensations of a task run, newest first, unless it completes.
 - I28: a stream has every acknowledged value once and in order, with a marker between attempts.
+- I29: selects receive each signal once and in order, past a cancelled wait and a change of cluster version.
+- I30: a call's compensation runs with its result, if and only if it completed and its caller did not.
+- I31: between markers, a caller's stream has the beginning of the stream that it follows.
 """
 
 from __future__ import annotations
 
 from functools import partial
 from itertools import count, pairwise
+from typing import NamedTuple
 
 import msgpack
 
@@ -33,9 +37,20 @@ from tq.messages import (
     Signal,
     StepRef,
 )
-from tq.messages.workflows import AS_ARGUMENT, CALL, CHAIN, DONE, GROUP, SIGNAL, SLEEP, STEP, WAITING
+from tq.messages.workflows import (
+    AS_ARGUMENT,
+    CALL,
+    CHAIN,
+    DONE,
+    FAILED,
+    GROUP,
+    SIGNAL,
+    SLEEP,
+    STEP,
+    WAITING,
+)
 from tq.task import COMPLETED, Cause, TaskSpec
-from tq.workflow import Call, Composite, plan
+from tq.workflow import Call, Composite, plan, plan_compensation
 
 TASK_TYPE = "node"
 WORKERS = 2
@@ -46,6 +61,19 @@ SLEEP_MS = 150
 RESEND_SECONDS = 0.4
 HOP_SECONDS = 0.005
 CANCEL_SECONDS_MAX = 0.5
+SELECTING_SHARE = 0.5
+SIGNAL_NAMES = ("a", "b")
+SELECTS = 3
+DRAFT = msgpack.packb("draft")
+
+
+class Selecting(NamedTuple):
+    """A task that selects signals and then calls a child. signals: (name, value), in the order of sending."""
+
+    signals: list
+    child: Call
+    undo: Call
+    is_failing: bool
 
 
 class WorkflowClients:
@@ -68,6 +96,9 @@ class WorkflowClients:
         """Id of a task that is cancelled at some point -> the ids of its acknowledged compensations."""
         self.emitted = {}
         """Id of such a task -> its acknowledged values, each a token and a number."""
+        self.selecting = {}
+        self.followed = set()
+        """The ids of those tasks' children."""
         self.unfinished = {}
         self.is_stopped = False
 
@@ -150,14 +181,28 @@ class WorkflowClients:
         if self.is_stopped:
             return
         self.world.after(self._rng.expovariate(self._rate), self._submit)
-        if not any(node.broker and node.broker.machine.state.version > 1 for node in self.nodes):
+        if self._version() < 2:
             return
         root, result = self._tree(2, [], may_be_durable=True)
         (whole,) = plan(root, self.new_id)
         self.unfinished[whole.workflow_id] = result
         self._send_part(whole, 0)
-        if any(node.broker and node.broker.machine.state.version > 2 for node in self.nodes):
+        if self._version() > 2:
             self._submit_compensated()
+        if self._version() == 3 or (self._version() > 3 and self._rng.random() < SELECTING_SHARE):
+            self._submit_selecting()
+
+    def _version(self):
+        return max((node.broker.machine.state.version for node in self.nodes if node.broker), default=1)
+
+    def _find_wound_down(self, task_id):
+        """Return the leader's broker and the task's record, once its compensations have ended too."""
+        node = self._leader()
+        found = None if node is None else node.broker.find(task_id)
+        if not isinstance(found, EndedRecord):
+            return None, None
+        is_busy = found.is_owner and node.broker.machine.state.workflows.stored.owner(found.seq).phase != IDLE
+        return (None, None) if is_busy else (node.broker, found)
 
     def _submit_compensated(self):
         task_id = self.new_id()
@@ -167,13 +212,11 @@ class WorkflowClients:
         self.send(part, lambda _: self.world.after(self._rng.uniform(0, CANCEL_SECONDS_MAX), cancel))
 
     def _watch_compensations(self, task_id):
-        node = self._leader()
-        found = None if node is None else node.broker.find(task_id)
-        stored = None if node is None else node.broker.machine.state.workflows.stored
-        if not isinstance(found, EndedRecord) or (found.is_owner and stored.owner(found.seq).phase != IDLE):
+        broker, found = self._find_wound_down(task_id)
+        if found is None:
             self.world.after(RESEND_SECONDS, partial(self._watch_compensations, task_id))
             return
-        sent = [node.broker.find(each) for each in reversed(self.compensations[task_id])]
+        sent = [broker.find(each) for each in reversed(self.compensations[task_id])]
         if found.state == COMPLETED:
             is_right = not any(sent)
         else:
@@ -181,7 +224,7 @@ class WorkflowClients:
             is_right = all(sent) and all(one.ended_ms <= other.created_ms for one, other in pairwise(sent))
         if not is_right:
             self.violated("I25 wrong compensations", "", task_id.hex())
-        self._check_stream(task_id, stored, found.seq)
+        self._check_stream(task_id, broker.machine.state.workflows.stored, found.seq)
         del self.unfinished[task_id]
 
     def _check_stream(self, task_id, stored, seq):
@@ -199,6 +242,47 @@ class WorkflowClients:
         self.counts["emitted values"] += len(values)
         if not (is_right and values == sorted(values) and self.emitted.pop(task_id, set()) <= set(values)):
             self.violated("I28 wrong stream", "", task_id.hex())
+
+    def _submit_selecting(self):
+        (task, _), (child, result) = self._task([], is_durable=False), self._task([], is_durable=False)
+        undo, task_id = self._task([result], is_durable=False)[0], task.task.task_id
+        signals = [(self._rng.choice(SIGNAL_NAMES), bytes([number])) for number in range(SELECTS)]
+        self.selecting[task_id] = Selecting(signals, child, undo, self._rng.random() < 0.5)
+        self.followed.add(child.task.task_id)
+        self.unfinished[task_id] = None
+        self.send(plan(task, self.new_id)[0], partial(self._send_signals, task_id, 0, self._version()))
+
+    def _send_signals(self, task_id, number, first_version, _=None):
+        """The task reads nothing before the signal "start", which is sent once the cluster has version 4."""
+        signals = self.selecting[task_id].signals
+        if number == SELECTS - 1 and self._version() < 4 and not self.is_stopped:
+            self.world.after(RESEND_SECONDS, partial(self._send_signals, task_id, number, first_version))
+        elif number <= SELECTS:
+            self.counts["waits across versions"] += number == SELECTS - 1 and first_version < self._version()
+            name, value = [*signals[:-1], ("start", bytes([self._version()])), signals[-1]][number]
+            send_next = partial(self._send_signals, task_id, number + 1, first_version)
+            self.send(Signal(task_id, name, self.new_id(), value), send_next)
+        else:
+            self._watch_selecting(task_id)
+
+    def _watch_selecting(self, task_id):
+        broker, found = self._find_wound_down(task_id)
+        if found is None:
+            self.world.after(RESEND_SECONDS, partial(self._watch_selecting, task_id))
+            return
+        child, undo = (broker.find(call.task.task_id) for call in self.selecting[task_id][1:3])
+        is_needed = child is not None and child.state == COMPLETED and found.state != COMPLETED
+        self.counts["compensated calls"] += is_needed
+        if is_needed != (undo is not None):
+            self.violated("I30 wrong compensation of a call", "", task_id.hex())
+        stored = broker.machine.state.workflows.stored
+        followed = _passes(stored, child.seq)[0] if child is not None else []
+        for values in _passes(stored, found.seq):
+            if values != [DRAFT]:
+                self.counts["forwarded values"] += len(values)
+                if values != followed[: len(values)]:
+                    self.violated("I31 wrong forwarded values", "", task_id.hex())
+        del self.unfinished[task_id]
 
     def _send_part(self, whole, offset, _=None):
         if offset >= whole.total:
@@ -224,6 +308,17 @@ class WorkflowClients:
             self.violated("I23 wrong result", "", workflow_id.hex())
         if any(len(set(tokens)) > 1 for tokens in self._history.done.values()):
             self.violated("I23 completed twice", "", workflow_id.hex())
+
+
+def _passes(stored, seq):
+    """Return the values of a stream, split at its markers."""
+    passes = [[]]
+    for number in range(stored.stream(seq).segments):
+        segment = stored.segment(seq, number)
+        if segment.restarted_attempt:
+            passes.append([])
+        passes[-1] += segment.values
+    return passes
 
 
 class WorkflowWorker(Worker):
@@ -274,6 +369,10 @@ class WorkflowWorker(Worker):
         state = (yield from self._durable_part(task)) if task.task_id in clients.children else DONE
         if task.task_id in clients.compensations:
             state = yield from self._compensated_part(task)
+        if task.task_id in clients.selecting:
+            state = yield from self._selecting_part(task)
+        for offset in (0, 1) if task.task_id in clients.followed else ():
+            yield Emit(task.task_id, task.token, offset, (msgpack.packb((task.token, offset)),))
         if state == WAITING:
             clients.counts["suspensions"] += 1
             return {"cause": int(Cause.SNOOZED), "delay_ms": 0}
@@ -318,12 +417,47 @@ class WorkflowWorker(Worker):
             self._clients.compensations[task.task_id][undo_id] = None
         return (yield AwaitStep(ref, SLEEP, SLEEP_MS)).state
 
+    def _selecting_part(self, task):
+        """Wait to start, cancel a step and a wait, select every signal, and follow a compensated call."""
+        clients, lease = self._clients, (task.task_id, task.token)
+        signals, child, undo, is_failing = clients.selecting[task.task_id]
+        loaded = (yield LoadSteps(*lease, 0, True)).steps if task.saved_steps else ()
+        placed = {(step.name, step.occurrence): step for step in loaded if step.position}
+        start = yield AwaitStep(StepRef(*lease, "start", 1, 1, b"note"), SIGNAL, position=1)
+        if start.state == WAITING or start.value[0] < 4:
+            return start.state
+        if ("loser", 1) not in placed:
+            yield SaveStep(StepRef(*lease, "loser", 1, 2), state=FAILED, position=2, is_cancelled=True)
+        if (signals[0][0], 1) not in placed:
+            yield AwaitStep(StepRef(*lease, signals[0][0], 1, 3), SIGNAL, position=3, is_cancelled=True)
+        for occurrence, signal in enumerate(signals, 1):
+            ref = StepRef(*lease, "select", occurrence, 3 + occurrence)
+            step = placed.get(("select", occurrence)) or (
+                yield AwaitStep(ref, SIGNAL, position=ref.depth, signals=SIGNAL_NAMES)
+            )
+            if step.state == WAITING:
+                return WAITING
+            clients.counts["selects"] += 1
+            if (step.signal, step.value, step.position) != (*signal, ref.depth):
+                clients.violated("I29 wrong signal", "", task.task_id.hex())
+        ref = StepRef(*lease, "child", 1, 4 + SELECTS)
+        if not any(step.kind == CALL for step in loaded):
+            compensation = plan_compensation(undo, clients.new_id, child)
+            yield plan(child, clients.new_id, ref)[0]._replace(compensation=compensation)
+        elif (state := (yield AwaitStep(ref, CALL, position=ref.depth)).state) != WAITING:
+            return FAILED if is_failing else state
+        yield Emit(*lease, 0, (DRAFT,))
+        yield Emit(*lease, 1, is_restart=True)
+        yield Emit(*lease, 2, follows=((child.task.task_id, 0),))
+        return WAITING
+
     def _step(self, task, steps, name):
         clients, key = self._clients, (task.task_id, name)
         step = steps.get((STEP, name))
         if step is None:
             if key in clients.saved and clients.saved[key][0] < task.token:
                 clients.violated("I24 saved step ran again", "", task.task_id.hex())
-            step = yield SaveStep(StepRef(task.task_id, task.token, name), self._rng.randbytes(4))
+            ref = StepRef(task.task_id, task.token, name, 1, len(steps) + 1, b"note")
+            step = yield SaveStep(ref, self._rng.randbytes(4), position=ref.depth)
         if clients.saved.setdefault(key, (task.token, step.value))[1] != step.value:
             clients.violated("I24 step changed", "", task.task_id.hex())

@@ -27,6 +27,8 @@ def test_seeds_violate_no_invariant():
     assert counts["suspensions"] > 5
     assert counts["compensations"] > 0
     assert counts["emitted values"] > 0
+    assert counts["selects"] > 0
+    assert counts["waits across versions"] > 0
 
 
 def test_checker_notices_lost_inputs_and_steps(monkeypatch):
