@@ -41,7 +41,7 @@ class Record:
                 self.ledger.remove(effect)
 
     def forget_withdrawn(self, steps):
-        """Take back the failures of TaskGroups that tq has withdrawn, unless the program went on from them."""
+        """Take back the failures in TaskGroups that tq has withdrawn, unless the program went on."""
         paths = {each.path for each in self.ledger}
         for step in steps:
             path = step.error.removeprefix("Refused: ")

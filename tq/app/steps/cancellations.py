@@ -33,16 +33,17 @@ class Cancellations:
         self.unsaved[key] = opening._replace(position=self._history.new_position(), is_cancelled=True)
 
     def save(self, *, only_signals: bool = False) -> Exchange[None]:
-        for key, message in list(self.unsaved.items()):
-            if key.kind == SIGNAL or not only_signals:
-                # An attempt that has been stopped cannot save this, but must still save its steps.
-                step = yield BestEffort(request(message), is_repeated=True)
-                if step is not None:
-                    self._history.unread_signals = step.unread_signals
-                elif key.kind == SIGNAL and not self._context.cancelled:
-                    self._history.warn(
-                        "wait_not_cancelled",
-                        f"the broker did not accept that the wait for {key} was cancelled, which needs"
-                        " cluster version 4, so that wait may still take a signal",
-                    )
+        for key in [key for key in list(self.unsaved) if key.kind == SIGNAL or not only_signals]:
+            if (message := self.unsaved.get(key)) is None:  # another branch has saved it meanwhile
+                continue
+            # An attempt that has been stopped cannot save this, but must still save its steps.
+            step = yield BestEffort(request(message), is_repeated=True)
             self.unsaved.pop(key, None)
+            if step is not None:
+                self._history.unread_signals = step.unread_signals
+            elif key.kind == SIGNAL and not self._context.cancelled:
+                self._history.warn(
+                    "wait_not_cancelled",
+                    f"the broker did not accept that the wait for {key} was cancelled, which needs cluster"
+                    " version 4, so that wait may still take a signal",
+                )

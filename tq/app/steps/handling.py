@@ -2,8 +2,8 @@
 
 A step handles a failure if it begins afterwards, and either in an `except` or `finally` block for it or
 outside any sibling branch. A sibling is a branch that had begun a step before the failure, other than the
-handler's own, the one that got the exception and those that it descends from. For a call, whose failure only a
-manual retry reopens, any asyncio task that existed at the failure can be a sibling.
+handler's own, the one that got the exception and those that it descends from. For a call, whose failure only
+a manual retry reopens, any asyncio task that existed at the failure can be a sibling.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ from tq.app.steps.keys import HISTORY, Key
 from tq.app.steps.order import ThreadOrder
 from tq.app.steps.sequencer import ARRIVED, BLOCKED, PLACED, REACTION_ITERATIONS, STARTING, Sequencer, Turn
 from tq.errors import BadRequest
-from tq.messages.workflows import CALL, COMPENSATION, SIGNAL, STEP, AwaitStep, Step
+from tq.messages.workflows import CALL, COMPENSATION, STEP, AwaitStep, Step
 
 T = TypeVar("T")
 
@@ -129,8 +129,8 @@ class Operation:
     async def await_quiet(self) -> None:
         """Wait until no other branch can get any further."""
 
-    async def await_cancelled_waits(self) -> None:
-        """Let the waits for signals that have just been cancelled notice it."""
+    async def await_cancellations(self) -> None:
+        """Let the operations that the code has just cancelled notice it."""
 
     def warn_of_timeout(self) -> None:
         """Call before waiting for the run to end."""
@@ -181,7 +181,6 @@ class AsyncOperation(Operation):
 
     def enter(self) -> None:
         sequencer, kind = self._sequencer, self.key.kind
-        sequencer.signal_waits += kind == SIGNAL
         sequencer.add_branch(self.owner)
         if sequencer.take_owed_cancel(self.owner):
             self._cancels.append(asyncio.CancelledError())
@@ -191,7 +190,6 @@ class AsyncOperation(Operation):
 
     def leave(self) -> None:
         self._end_turn()
-        self._sequencer.signal_waits -= self._claimed.kind == SIGNAL
         self._sequencer.order.leave(self._claimed)
         if self._cancels:
             self._sequencer.owe_cancel(self.owner)
@@ -230,7 +228,7 @@ class AsyncOperation(Operation):
             return await value if inspect.isawaitable(value) else value
         finally:
             self._sequencer.working.discard(self.key)
-            self._sequencer.count_request(0)
+            self._sequencer.postpone()
 
     async def pause(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -302,9 +300,7 @@ class AsyncOperation(Operation):
             self._end_turn()
             self._was_quiet = True
 
-    async def await_cancelled_waits(self) -> None:
-        if self._sequencer.signal_waits == 1:
-            return
+    async def await_cancellations(self) -> None:
         self._sequencer.count_request(1)
         for _ in range(REACTION_ITERATIONS):
             try:

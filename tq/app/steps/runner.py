@@ -60,6 +60,7 @@ class Steps:
             context, app, history, self._handling, self.waits, self._emitter, self._ending
         )
         self._must_yield = False
+        self._outer_steps: set[Key] = set()
         self._waiting_emits: set[Operation] = set()
         """An operation that begins after one of these waits for it, so that a replay keeps their order."""
 
@@ -78,6 +79,8 @@ class Steps:
         emitted = self._emitted(value)
         if not self._emitter.try_add(*emitted):
             await self._emit(AsyncOperation, emitted)
+        if not self._emitter.is_live:  # the next outcome waits for the values that preceded it
+            self._shared.sequencer().postpone()
 
     def finish(self, error: BaseException | None, *, is_final: bool = False) -> None:
         """Call when the handler has returned, or has raised `error`. Waits for the steps in progress.
@@ -106,6 +109,7 @@ class Steps:
         op = cls(self._shared, key, enclosing, current_owner())
         op.emitted_count, began_s = self._emitter.count, time.monotonic()
         self._ending.enter(key, op.owner)
+        self._outer_steps.update(enclosing)
         try:
             await self._enter(op)
             return await body(op, *args)
@@ -134,8 +138,8 @@ class Steps:
         self._handling.begin(key, op.owner)
         if key.kind in (STEP, CALL) and not self._failures.is_empty:
             self._failures.check_not_fallback()
-        if key.kind == SIGNAL:
-            await op.await_cancelled_waits()
+        if key.kind == SIGNAL and not op.is_alone:  # an older signal may be about to be passed on
+            await op.await_cancellations()
         is_behind = self._failures.unsaved or self._cancellations.unsaved or self._waiting_emits
         if is_behind or not self.history.is_loaded:
             await op.catch_up(self._catching_up)
@@ -247,8 +251,10 @@ class Steps:
 
     async def _start(self, op: Operation) -> None:
         """Return when the step's function is to be called."""
-        await op.await_start()
-        self._emitter.on_starting(is_resumed=self.history.has_steps_inside(op.key))
+        is_resumed = self.history.has_steps_inside(op.key)
+        if not is_resumed:  # otherwise it is part of the replay
+            await op.await_start()
+        self._emitter.on_starting(is_resumed=is_resumed)
         if self._emitter.has_work:
             await op.run(self._emitter.write())
         self._context.check_cancelled()  # all this may have taken a while
@@ -290,6 +296,8 @@ class Steps:
             saving = SaveStep(
                 history.ref(key), packed, function, duration_ms=elapsed_ms(began_s), position=op.place()
             )
+            if key in self._outer_steps and not op.is_alone:  # it may have cancelled some as it returned
+                await op.await_cancellations()
             if self._waiting_emits:  # they may be the step's own values, passed on through a queue
                 await op.catch_up(self.history.load)
             step = await op.run(self._saving(op, saving), is_save=True)

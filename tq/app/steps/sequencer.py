@@ -45,7 +45,6 @@ class Sequencer:
     working: the steps whose functions are running.
     catching_up: held while the history is loaded, or while what the code has done since is saved.
     numbers: breaks ties between ranks.
-    signal_waits: how many waits for signals are in progress.
     """
 
     def __init__(self, handler_id: int) -> None:
@@ -53,7 +52,6 @@ class Sequencer:
         self.working: set[Key] = set()
         self.catching_up = asyncio.Lock()
         self.order = LoopOrder()
-        self.signal_waits = 0
         self._loop = asyncio.get_running_loop()
         self._handler_id = handler_id
         self._branches: set[asyncio.Task[Any]] = set()
@@ -97,7 +95,7 @@ class Sequencer:
     def count_request(self, change: int) -> None:
         """No turn comes while a reply may still bring an earlier one."""
         self._requests += change
-        self._restart()
+        self.postpone()
 
     def enqueue(self, rank: tuple[int, ...], enclosing: Sequence[Key], *, is_next: bool = False) -> Turn:
         """is_next: nothing comes before it, so it need not wait."""
@@ -106,7 +104,7 @@ class Sequencer:
             self._current = turn
         else:
             heappush(self._turns, turn)
-            self._restart()
+            self.postpone()
         return turn
 
     async def wait(self, turn: Turn) -> None:
@@ -119,13 +117,14 @@ class Sequencer:
         turn.has_come = True
         if self._current is turn:
             self._current = None
-        self._restart()
+        self.postpone()
 
     @property
     def has_step_to_start(self) -> bool:
         return any(turn.rank[0] == STARTING and not turn.has_come for turn in self._turns)
 
-    def _restart(self) -> None:
+    def postpone(self) -> None:
+        """Count the iterations before the next turn from now."""
         self._iterations = 0
         if self._turns and not self._is_ticking and not self._loop.is_closed():
             self._is_ticking = True

@@ -57,6 +57,7 @@ class Emitter:
 
     count: the values that the run has emitted outside steps.
     is_used: it has emitted any value, or has replayed a step that had.
+    is_live: it has finished replaying, so its values are new.
     """
 
     def __init__(self, context: RunningTask, app: StepApp, history: History, types: ValueTypes) -> None:
@@ -79,11 +80,11 @@ class Emitter:
         """Where the parts since the last saved step begin, and how many values from outside steps no saved
         step refers to, and those that the run has replayed do."""
         # What is to be written
-        self._is_loaded = self._is_live = not context.delivery.saved_steps
+        self._is_loaded = self.is_live = not context.delivery.saved_steps
         self._unwritten: list[_Part] = []
         self._needs_marker = False
         self._markers = 0
-        # The replay, which lasts until `_is_live`
+        # The replay, which lasts until `is_live`
         self._is_continuing = self._has_caught_up = False
         self._awaited: frozenset[int] = frozenset()
         self._passed: set[Key] = set()
@@ -113,13 +114,13 @@ class Emitter:
             self._has_caught_up |= bool(enclosing)
             if not self._is_loaded:
                 return False
-            if not self._is_live and (self._has_caught_up or not self._may_be_repeated()):
+            if not self.is_live and (self._has_caught_up or not self._may_be_repeated()):
                 self._end_replay()
             buffer = self._buffer
             if self._needs_marker or self._unwritten or (buffer and (buffer.is_full or buffer.is_rejected)):
                 return False
             part = self._last_part(enclosing)
-            if self._is_live:
+            if self.is_live:
                 self._append(part, stored)
             else:
                 part.values.append(stored)
@@ -136,7 +137,7 @@ class Emitter:
 
     def _last_part(self, enclosing: Sequence[Key]) -> _Part:
         last = self._parts[-1] if len(self._parts) > self._gap_start else None
-        is_open = last is not None and (last.offsets if self._is_live else last.values) and not last.child_id
+        is_open = last is not None and (last.offsets if self.is_live else last.values) and not last.child_id
         if last is not None and is_open and last.steps == enclosing and not last.is_void:
             return last
         return self._add(_Part(enclosing))
@@ -182,7 +183,7 @@ class Emitter:
         with self._lock:
             later = self.count - count
             taken = self._unnoted - later - (self._history.noted_values - self._noted)
-            if enclosing or taken <= 0 or not self._is_live or self._unwritten:
+            if enclosing or taken <= 0 or not self.is_live or self._unwritten:
                 return _Part(())
             self._unnoted, self._gap_start = self._unnoted - taken, len(self._parts)
             end = len(self._outside) - later
@@ -216,6 +217,7 @@ class Emitter:
             part = self._add(
                 _Part((*enclosing, key), child_id=child_id, copied=self._follows.get(child_id, 0))
             )
+            self._gap_start = len(self._parts)
             # One that a replay comes to, and that the last run did not wait for, is in the stream already.
             if not self._is_continuing or child_id in self._follows or self._has_passed_awaited():
                 self._followed[key] = part
@@ -226,9 +228,9 @@ class Emitter:
             part = self._followed.pop(key, None)
             self._parts_of.pop(key, None)
             # The step around the call will refer to the values, so they must be written by then.
-            if part is not None and not self._is_live and (self._is_continuing or len(part.steps) > 1):
+            if part is not None and not self.is_live and (self._is_continuing or len(part.steps) > 1):
                 self._end_replay()
-            if part is not None and self._is_live and part not in self._unwritten:
+            if part is not None and self.is_live and part not in self._unwritten:
                 self._unwritten.append(part)
         yield from self.write()
 
@@ -240,7 +242,7 @@ class Emitter:
             with self._lock:
                 self.is_used = True
                 part = self._add(_Part((*enclosing, STREAM), numbers=unpack_note(step.emitted)))
-                if self._is_live and not self._is_continuing:
+                if self.is_live and not self._is_continuing:
                     self._unwritten.append(part)
 
     def on_replayed(self, step: Step, enclosing: Sequence[Key]) -> None:
@@ -256,7 +258,7 @@ class Emitter:
                 for part in later:
                     part.is_void |= not part.steps
                 self._parts.insert(self._gap_start, restored := _Part((), numbers=numbers))
-                if self._is_live and not self._is_continuing:
+                if self.is_live and not self._is_continuing:
                     self._needs_marker |= bool(later)
                     self._unwritten.append(restored)
             self._gap_start = len(self._parts)
@@ -312,7 +314,7 @@ class Emitter:
         No value is dropped for its content: the comparison only detects code that has emitted something else.
         """
         replayed, earlier = self._replayed_values, self._earlier_values
-        self._is_live, self._replayed_values, self._earlier_values = True, [], []
+        self.is_live, self._replayed_values, self._earlier_values = True, [], []
         if not self._is_continuing:
             self._unwritten = list(self._parts)
         elif replayed != earlier and not (len(replayed) < len(earlier) and self._has_passed_awaited()):
@@ -322,7 +324,7 @@ class Emitter:
 
     @property
     def has_work(self) -> bool:
-        if self._is_live:
+        if self.is_live:
             return self._needs_marker or bool(self._unwritten)
         return self.is_used and self._has_caught_up
 
@@ -330,9 +332,9 @@ class Emitter:
         """Bring the stream up to date, unless the run is still replaying. Branches may do so together."""
         yield from self._load()
         with self._lock:
-            if not self._is_live and self._has_caught_up:
+            if not self.is_live and self._has_caught_up:
                 self._end_replay()
-        while self._is_live and (self._needs_marker or self._unwritten):
+        while self.is_live and (self._needs_marker or self._unwritten):
             yield from self._write_marker() if self._needs_marker else self._write_part()
 
     def _write_part(self) -> Exchange[None]:
