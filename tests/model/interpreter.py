@@ -41,6 +41,7 @@ def register(app, find_world, **options):
             await current().aemit(value)
             await world.pause(path + value)
         await world.pause(path)
+        current().check_cancelled()  # the effect of a child that is cancelled is not its caller's to undo
         if failure != "silent":
             world.record(Effect(path, seen, has_failed=failure == "fatal"))
         if failure in ("fatal", "silent"):

@@ -253,11 +253,13 @@ class Emitter:
             numbers = unpack_note(step.emitted_before) if step.emitted_before else []
             self._noted, self._unnoted = self._noted + len(numbers), self._unnoted - len(numbers)
             if self._unnoted < 0:
-                self.is_used, self._unnoted = True, 0
                 later = self._parts[self._gap_start :]
-                for part in later:
-                    part.is_void |= not part.steps
-                self._parts.insert(self._gap_start, restored := _Part((), numbers=numbers))
+                own = [part for part in later if not part.steps]
+                count = sum(len(part.values or part.numbers or part.offsets) for part in own) - self._unnoted
+                for part in own:
+                    part.is_void = True
+                self.is_used, self._unnoted = True, 0
+                self._parts.insert(self._gap_start, restored := _Part((), numbers=numbers[-count:]))
                 if self.is_live and not self._is_continuing:
                     self._needs_marker |= bool(later)
                     self._unwritten.append(restored)
