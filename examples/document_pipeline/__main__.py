@@ -30,7 +30,7 @@ def main(arguments: list[str] | None = None) -> None:
     serving.add_argument("--vendor-port", type=int, default=8100)
     starting = actions.add_parser("start", help="upload a text file and print its id")
     starting.add_argument("file", type=Path, help="form feeds separate its pages, as pdftotext writes them")
-    for action in ("show", "approve", "reject", "cancel"):
+    for action in ("show", "approve", "reject", "extend", "cancel"):
         actions.add_parser(action, help=f"{action} a document").add_argument("id", type=UUID)
     given = parser.parse_args(arguments)
     try:
@@ -70,8 +70,8 @@ def request(given: argparse.Namespace) -> None:
             response = http.put(url, json={"pages": given.file.read_text().removesuffix("\f").split("\f")})
         elif given.action == "show":
             response = http.get(url)
-        elif given.action == "cancel":
-            response = http.post(f"{url}/cancel")
+        elif given.action in ("extend", "cancel"):
+            response = http.post(f"{url}/{given.action}")
         else:
             review = {"is_approved": given.action == "approve", "reviewer": getpass.getuser()}
             response = http.post(f"{url}/review", json=review)

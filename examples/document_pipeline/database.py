@@ -50,7 +50,7 @@ outbox = Outbox(app, Base.metadata)
 
 
 class Document(Base):
-    """`index` maps keywords to pages."""
+    """`index` maps keywords to pages. `restarts` is that of the latest run that has changed the row."""
 
     __tablename__ = "documents"
 
@@ -58,7 +58,9 @@ class Document(Base):
     tenant: Mapped[str]
     pages: Mapped[list[str]] = mapped_column(JSON)
     status: Mapped[Status] = mapped_column(default=Status.RECEIVED)
+    restarts: Mapped[int] = mapped_column(default=0)
     processor: Mapped[str | None]
+    preview: Mapped[int | None]
     index: Mapped[dict[str, list[int]] | None] = mapped_column(JSON)
     review_by: Mapped[datetime | None]
     reviewer: Mapped[str | None]
@@ -91,18 +93,28 @@ def load(document_id: UUID) -> Document:
         return session.get_one(Document, document_id)
 
 
-def update_if_open(document_id: UUID, **values: Any) -> Document:
-    """Return the document, changed unless it is closed: a stale worker cannot reopen it."""
+def update_if_open(document_id: UUID, restarts: int, **values: Any) -> Document:
+    """Return the document, changed unless it is closed or belongs to a later run. This fences stale workers.
+
+    Only a later run can change an aborted document.
+    """
+    is_open = Document.status.in_(OPEN) & (Document.restarts <= restarts)
+    is_restarted = (Document.status == Status.ABORTED) & (Document.restarts < restarts)
+    change = update(Document).where(Document.id == document_id, is_open | is_restarted)
     with Session.begin() as session:
-        session.execute(
-            update(Document).where(Document.id == document_id, Document.status.in_(OPEN)).values(values)
-        )
+        session.execute(change.values(restarts=restarts, **values))
         return session.get_one(Document, document_id)
 
 
-def close(document_id: UUID, status: Status, reviewer: str | None = None) -> Status:
+def reopen(document_id: UUID, restarts: int) -> None:
+    if load(document_id).restarts < restarts:
+        update_if_open(document_id, restarts, status=Status.RECEIVED, closed_at=None)
+
+
+def close(document_id: UUID, restarts: int, status: Status, reviewer: str | None = None) -> Status:
     """Return the document's final status, which is that of the first caller.
 
     This decides the race between publishing and refunding.
     """
-    return update_if_open(document_id, status=status, reviewer=reviewer, closed_at=datetime.now(UTC)).status
+    now = datetime.now(UTC)
+    return update_if_open(document_id, restarts, status=status, reviewer=reviewer, closed_at=now).status

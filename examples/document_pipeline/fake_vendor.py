@@ -21,6 +21,8 @@ SUMMARY_WORDS = 30
 BURST = 30
 """Analyses that may arrive together. Requests that start evenly still bunch up on their way."""
 EXCERPT_CHARS = 20
+_PATHS = ("/analyses", "/summaries", "/previews", "/deletions", "/charges", "/refunds")
+_FIELDS = ("tenant", "processor", "key", "cents", "preview")
 _STATUSES = {"declined": 402, "stale": 409, "unreadable": 422, "unavailable": 503, "down": 503}
 
 
@@ -37,6 +39,7 @@ class Entry:
     processor: str = ""
     key: str = ""
     cents: int = 0
+    preview: int | None = None
     client: str = ""
     excerpt: str = ""
     characters: int = 0
@@ -85,7 +88,7 @@ class FakeVendor:
         text = body.get("text", "")
         words = Counter(re.findall(r"[a-z]{5,}", text.lower()))
         with self._lock:
-            named = {name: body[name] for name in ("tenant", "processor", "key", "cents") if name in body}
+            named = {name: body[name] for name in _FIELDS if name in body}
             entry = Entry(len(self.ledger), path, self._clock(), client=client, **named)
             entry.excerpt, entry.characters = text[:EXCERPT_CHARS], len(text)
             mishap = self.script.pop(0) if self.script else self._draw_mishap(entry.processor)
@@ -97,8 +100,10 @@ class FakeVendor:
                 entry.outcome = "analyzed" if text.strip() else "unreadable"
             elif path == "/charges":
                 entry.outcome = self._charge(entry, body["token"], is_declined=mishap == "declined")
-            else:
+            elif path == "/refunds":
                 entry.outcome = self._refund(entry)
+            else:
+                entry.outcome = "previewed" if path == "/previews" else "deleted"
             self.ledger.append(entry)
             latency = self._rng.uniform(0, self._latency_seconds)
         self._stopping.wait(latency)
@@ -111,13 +116,19 @@ class FakeVendor:
         reply = {"outcome": entry.outcome, "receipt": entry.receipt, "keywords": keywords}
         return _STATUSES.get(entry.outcome, 200), reply
 
-    def summarize(self, text: str) -> Iterator[str]:
-        """Yield the first words of a text, as slowly as a language model. It may break off."""
-        for word in text.split()[:SUMMARY_WORDS]:
+    def summarize(self, text: str, client: str) -> Iterator[str]:
+        """Yield the first words of a text, as slowly as a language model. It may break off after one."""
+        words = text.split()[:SUMMARY_WORDS]
+        with self._lock:
+            entry = Entry(len(self.ledger), "/summaries", self._clock(), "summarized", client=client)
+            entry.excerpt, mishap = text[:EXCERPT_CHARS], self.script.pop(0) if self.script else ""
+            self.ledger.append(entry)
+        for word in words:
             self._stopping.wait(self._latency_seconds / 10)
-            if self._rng.random() < self._flakiness / SUMMARY_WORDS:
-                raise ConnectionAbortedError
             yield f"{word} "
+            if mishap or self._rng.random() < self._flakiness / len(words):
+                entry.outcome = "broken off"
+                raise ConnectionAbortedError
 
     def _draw_mishap(self, processor: str) -> str:
         decline = self._flakiness * {PRIMARY: 8, BACKUP: 3}.get(processor, 0)
@@ -177,7 +188,7 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_error(404)
 
     def do_POST(self) -> None:
-        if self.path not in ("/analyses", "/summaries", "/charges", "/refunds"):
+        if self.path not in _PATHS:
             self.send_error(404)
             return
         try:
@@ -185,10 +196,11 @@ class _Handler(BaseHTTPRequestHandler):
         except ValueError:
             self.send_error(400, "the body is not JSON")
             return
+        client = self.headers.get("Client-Id", "")
         if self.path == "/summaries":
-            self._stream(self.server.vendor.summarize(body.get("text", "")))
+            self._stream(self.server.vendor.summarize(body.get("text", ""), client))
         else:
-            self._reply(*self.server.vendor.handle(self.path, body, self.headers.get("Client-Id", "")))
+            self._reply(*self.server.vendor.handle(self.path, body, client))
 
     def handle(self) -> None:
         with suppress(ConnectionError):  # the caller has died

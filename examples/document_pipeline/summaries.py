@@ -40,6 +40,13 @@ def start(document: OwnDocument) -> None:
     summarize.options(task_id=summary_id(document.id)).send(document.tenant, document.id)
 
 
+@router.post("/stop", status_code=202)
+def stop(document: OwnDocument) -> None:
+    """End the summary after the page that is being written."""
+    with suppress(tq.InvalidStatus, tq.TaskNotFound):
+        app.handle(summary_id(document.id)).signal("stop", True)
+
+
 @router.get("/events", response_class=StreamingResponse)
 def follow(
     document: OwnDocument, last_event_id: Annotated[int, Header(ge=0, le=EVENT_ID_MAX)] = 0

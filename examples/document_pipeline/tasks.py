@@ -41,7 +41,9 @@ def process(tenant: str, document_id: UUID) -> Status:
     """Runs again from the top after each wait. Every effect is in a step, and every step is idempotent."""
     ctx = tq.current()
     # Register it before charging: a worker can die after the charge and before saving it.
-    ctx.compensate("refund on abort", refund.si(document_id))
+    ctx.compensate("refund on abort", refund.si(document_id, ctx.restarts))
+    if ctx.restarts:
+        ctx.step("reopen", database.reopen, document_id, ctx.restarts)
     sizes = ctx.step("measure pages", measure_pages, document_id)
     if not sizes:
         return Status.ABORTED
@@ -54,19 +56,25 @@ def process(tenant: str, document_id: UUID) -> Status:
     results = ctx.call("analyze", tq.group(analyses, return_exceptions=True), timeout="1d")
     if all(isinstance(result, tq.TaskFailed) for result in results):
         raise tq.Fatal("no page could be analyzed")
-    review_by = ctx.step("set deadline", lambda: datetime.now(UTC) + REVIEW_PERIOD)
-    ctx.step("save draft", save_draft, document_id, processor, review_by)
+    # Only the child's result names the preview, so its deletion cannot be registered beforehand.
+    preview = ctx.call("preview", create_preview.s(document_id), compensate=delete_preview.s())
+    ctx.step("save draft", save_draft, document_id, ctx.restarts, processor, preview)
 
-    try:
-        review = wait_for_review(review_by)
-    except TimeoutError:
-        return finish(document_id, Status.EXPIRED)
-    return finish(document_id, Status.PUBLISHED if review.is_approved else Status.REJECTED, review.reviewer)
+    outcome, reviewer = wait_for_review(document_id)
+    status = finish(document_id, outcome, reviewer)
+    ctx.call("delete preview", delete_preview.s(preview))
+    return status
+
+
+def payment_key(document_id: UUID, restarts: int) -> str:
+    """A refund closes its key, so a document that an operator restarts needs a new one."""
+    return f"{document_id}/{restarts}"
 
 
 def pay(document_id: UUID, cents: int) -> str:
     """Fall back only on a decline: after any other error, the primary processor may have charged."""
-    ctx, key = tq.current(), str(document_id)
+    ctx = tq.current()
+    key = payment_key(document_id, ctx.restarts)
     try:
         return ctx.step("charge primary", vendor.charge, vendor.PRIMARY, key, cents, ctx.token)
     except vendor.Declined:
@@ -74,18 +82,34 @@ def pay(document_id: UUID, cents: int) -> str:
         return ctx.step("charge backup", vendor.charge, vendor.BACKUP, key, cents, ctx.token)
 
 
-def wait_for_review(review_by: datetime) -> Review:
-    """A signal from the dashboard, REST or tq-admin is plain JSON, so skip the invalid ones."""
+def wait_for_review(document_id: UUID) -> tuple[Status, str | None]:
+    """A signal from the dashboard, REST or tq-admin is plain JSON, so skip the invalid reviews."""
+    review_by = set_deadline(document_id)
     while True:
+        try:
+            signal, value = tq.current().select("decision", ["review", "extend"], timeout=review_by)
+        except TimeoutError:
+            return Status.EXPIRED, None
+        if signal == "extend":
+            review_by = set_deadline(document_id)
+            continue
         with suppress(ValidationError):
-            return Review.model_validate(tq.current().wait_for_signal("review", timeout=review_by))
+            review = Review.model_validate(value)
+            return Status.PUBLISHED if review.is_approved else Status.REJECTED, review.reviewer
+
+
+def set_deadline(document_id: UUID) -> datetime:
+    ctx = tq.current()
+    review_by = ctx.step("set deadline", lambda: datetime.now(UTC) + REVIEW_PERIOD)
+    ctx.step("save deadline", save_deadline, document_id, ctx.restarts, review_by)
+    return review_by
 
 
 def finish(document_id: UUID, outcome: Status, reviewer: str | None = None) -> Status:
     ctx = tq.current()
-    status = ctx.step("close", database.close, document_id, outcome, reviewer)
+    status = ctx.step("close", database.close, document_id, ctx.restarts, outcome, reviewer)
     if status is not Status.PUBLISHED:
-        ctx.call("refund", refund.si(document_id))
+        ctx.call("refund", refund.si(document_id, ctx.restarts))
     return status
 
 
@@ -95,19 +119,19 @@ def measure_pages(document_id: UUID) -> list[int]:
     return [len(page) for page in document.pages] if document.status in OPEN else []
 
 
-def save_draft(document_id: UUID, processor: str, review_by: datetime) -> None:
+def save_draft(document_id: UUID, restarts: int, processor: str, preview: int) -> None:
     index = defaultdict(list)
     with Session() as session:
         for page in session.scalars(select(Analysis).filter_by(document_id=document_id).order_by("number")):
             for keyword in page.keywords:
                 index[keyword].append(page.number)
     database.update_if_open(
-        document_id,
-        status=Status.IN_REVIEW,
-        processor=processor,
-        index=dict(sorted(index.items())),
-        review_by=review_by,
+        document_id, restarts, processor=processor, index=dict(sorted(index.items())), preview=preview
     )
+
+
+def save_deadline(document_id: UUID, restarts: int, review_by: datetime) -> None:
+    database.update_if_open(document_id, restarts, status=Status.IN_REVIEW, review_by=review_by)
 
 
 @app.task(
@@ -144,27 +168,48 @@ def save_pages(pages: list[Page]) -> None:
         session.execute(insert(Analysis), [asdict(page) for page in pages])
 
 
+@app.task(name="documents.create_preview", max_retries=10, retry=BACKOFF)
+def create_preview(document_id: UUID) -> int:
+    """A failed attempt may leave a preview behind, but nobody learns its id."""
+    return vendor.create_preview(database.load(document_id).pages)
+
+
+@app.task(name="documents.delete_preview", max_retries=1_000, retry=BACKOFF)
+def delete_preview(preview: int) -> None:
+    vendor.delete_preview(preview)
+
+
 @app.task(name="documents.refund", max_retries=1_000, retry=BACKOFF)
-def refund(document_id: UUID) -> None:
+def refund(document_id: UUID, restarts: int) -> None:
     """Close the document first, so that it cannot be published afterwards.
 
     A cancel can arrive just after the document was published. The charge then stands.
     """
-    if database.close(document_id, Status.ABORTED) is not Status.PUBLISHED:
+    if database.close(document_id, restarts, Status.ABORTED) is not Status.PUBLISHED:
         for processor in vendor.PROCESSORS:
-            vendor.refund(processor, str(document_id))
+            vendor.refund(processor, payment_key(document_id, restarts))
 
 
 @app.task(name="documents.summarize", fair_by="{tenant}", max_retries=10, retry=BACKOFF)
 def summarize(tenant: str, document_id: UUID) -> None:
-    """Emit the summary as the vendor writes it. A retry starts over, and its readers get `tq.Restarted`."""
-    ctx, pages = tq.current(), database.load(document_id).pages[:SUMMARY_PAGES_MAX]
-    for number, page in enumerate(pages, 1):
-        ctx.progress((number - 1) / len(pages), f"page {number} of {len(pages)}")
-        ctx.emit(f"Page {number}: ")
-        for piece in vendor.summarize(page):
-            ctx.emit(piece)
-        ctx.emit("\n")
+    """Stream the summary page by page, until a reader has had enough."""
+    ctx = tq.current()
+    count = ctx.step("count pages", lambda: min(len(database.load(document_id).pages), SUMMARY_PAGES_MAX))
+    for number in range(1, count + 1):
+        if ctx.poll_signal("stop", default=False):
+            return
+        ctx.progress((number - 1) / count, f"page {number} of {count}")
+        ctx.call("page", summarize_page.s(tenant, document_id, number), stream=True)
+
+
+@app.task(name="documents.summarize_page", fair_by="{tenant}", max_retries=10, retry=BACKOFF)
+def summarize_page(tenant: str, document_id: UUID, number: int) -> None:
+    """Emit the text as the vendor writes it. A retry asks again for this page only."""
+    ctx = tq.current()
+    ctx.emit(f"Page {number}: ")
+    for piece in vendor.summarize(database.load(document_id).pages[number - 1]):
+        ctx.emit(piece)
+    ctx.emit("\n")
 
 
 @app.cron("0 2 * * *", name="documents.digest", missed="all", retry=BACKOFF)

@@ -1,6 +1,7 @@
-"""The client of the vendor, which analyzes and summarizes pages and takes payments. VENDOR_URL selects it.
+"""The client of the vendor, which analyzes, summarizes and previews pages, and takes payments.
 
-Any other error than those defined here leaves the outcome unknown, so the caller must repeat the request.
+VENDOR_URL selects it. Any other error than those defined here leaves the outcome unknown, so the caller must
+repeat the request.
 """
 
 import json
@@ -54,6 +55,16 @@ def summarize(text: str) -> Iterator[str]:
     with http.get().stream("POST", "/summaries", json={"text": text}) as response:
         for line in response.raise_for_status().iter_lines():
             yield json.loads(line)
+
+
+def create_preview(pages: list[str]) -> int:
+    """Return the id of a new preview, which anyone who knows the id can read."""
+    return int(_post("/previews", pages=pages)["receipt"])
+
+
+def delete_preview(preview: int) -> None:
+    """Idempotent."""
+    _post("/deletions", preview=preview)
 
 
 def charge(processor: str, key: str, cents: int, token: int) -> str:

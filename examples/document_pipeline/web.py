@@ -34,6 +34,8 @@ class Upload(BaseModel):
 
 class DocumentView(BaseModel):
     status: Status
+    restarts: int
+    preview: int | None
     review_by: datetime | None
     reviewer: str | None
     index: dict[str, list[int]] | None
@@ -65,7 +67,7 @@ def ask_to_repeat(_: Request, error: Exception) -> JSONResponse:
 
 @api.put("/tenants/{tenant}/documents/{document_id}", status_code=202)
 def upload(tenant: Tenant, document_id: UUID, body: Upload) -> None:
-    """The document's id is also its task's id and the idempotency key of its payment."""
+    """The document's id is also its task's id, and part of its payment's idempotency key."""
     with suppress(IntegrityError), Session.begin() as session:
         session.add(Document(id=document_id, tenant=tenant, pages=body.pages))
         outbox.send(session, process.options(task_id=document_id).prepare(tenant, document_id))
@@ -82,8 +84,18 @@ def show(document: OwnDocument) -> DocumentView:
 @api.post("/tenants/{tenant}/documents/{document_id}/review", status_code=202)
 def review(document: OwnDocument, body: Review) -> None:
     """The first review decides. It may arrive before the draft is ready."""
+    send_signal(document, "review", body)
+
+
+@api.post("/tenants/{tenant}/documents/{document_id}/extend", status_code=202)
+def extend(document: OwnDocument) -> None:
+    """Start the review period again."""
+    send_signal(document, "extend")
+
+
+def send_signal(document: Document, name: str, value: object = None) -> None:
     try:
-        app.handle(str(document.id)).signal("review", body)
+        app.handle(str(document.id)).signal(name, value)
     except (tq.InvalidStatus, tq.TaskNotFound):
         raise HTTPException(409, "the document is not being processed") from None
 
@@ -92,7 +104,7 @@ def review(document: OwnDocument, body: Review) -> None:
 def cancel(document: OwnDocument) -> Status:
     """Return the final status, which is not `aborted` if the cancel came too late."""
     # Close it first: a task that is still in the outbox cannot be cancelled, and then finds it closed.
-    status = database.close(document.id, Status.ABORTED)
+    status = database.close(document.id, document.restarts, Status.ABORTED)
     with suppress(tq.InvalidStatus, tq.TaskNotFound):
         app.handle(str(document.id)).cancel(force=True)
     return status

@@ -95,8 +95,10 @@ def run(
             return deployment
 
         live, copy = deploy("production", cluster.production, WORKERS), deploy("staging", cluster.staging, 1)
-        customers = stack.enter_context(closing(Customers(live.url, rng)))
-        testers = stack.enter_context(closing(Customers(copy.url, rng, TESTERS, customers.orders)))
+        customers = stack.enter_context(closing(Customers(live.url, live.operator, rng)))
+        testers = stack.enter_context(
+            closing(Customers(copy.url, copy.operator, rng, TESTERS, customers.orders))
+        )
         production = _Environment(live, customers, DIGEST_INTERVAL)
         staging = _Environment(copy, testers, STAGING_DIGEST_INTERVAL)
         campaign = _Campaign(production, staging, rng, report)

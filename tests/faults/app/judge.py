@@ -14,7 +14,7 @@ from uuid import UUID
 
 from examples.document_pipeline.database import OPEN, Analysis, Document, Status
 from examples.document_pipeline.fake_vendor import Entry
-from examples.document_pipeline.tasks import CENTS_PER_PAGE
+from examples.document_pipeline.tasks import CENTS_PER_PAGE, payment_key
 from examples.document_pipeline.vendor import BACKUP, PROCESSORS
 from tests.faults.app import limits
 
@@ -38,6 +38,17 @@ class Order:
     is_cancelled: bool = False
     told: Status | None = None
     """The final status that the service reported to the customer."""
+    previews: set[int] = field(default_factory=set)
+    """Those that the service has shown."""
+    extended_from: datetime | None = None
+    """A deadline before which an extension was acknowledged."""
+    is_restarted: bool = False
+    """An operator has restarted its task after the cancel. Nobody cancels it again."""
+    summary: str | None = None
+    """What a reader has at the end who discards at each marker."""
+    is_summary_stopped: bool = False
+    summary_stopped_at: float = math.inf
+    """When the stop was acknowledged, by the vendor's clock."""
 
     @property
     def index(self) -> dict[str, list[int]]:
@@ -66,11 +77,16 @@ class History:
 
 def find_violations(history: History) -> list[str]:
     payments = _payments(history)
+    deleted = {entry.preview for entry in _having("deleted", history.ledger)}
+    summaries = {e.excerpt.strip(): e.arrived for e in reversed(history.ledger) if e.path == "/summaries"}
     found = []
     for order in history.orders:
         entries = payments.pop(str(order.id), [])
         if (document := history.documents.get(order.id)) is not None:
             problems = [*_check_money(order, document, entries), *_check_outcome(order, document, entries)]
+            problems += _check_summary(order, summaries)
+            if left := (order.previews | {document.preview}) - deleted - {None}:
+                problems.append(f"still has the previews {sorted(left)}")
             found += [f"document {order.id} ({document.status}) {problem}" for problem in problems]
         elif order.is_accepted or entries:
             found.append(f"document {order.id} is not in the database")
@@ -81,14 +97,20 @@ def find_violations(history: History) -> list[str]:
 def count_evidence(history: History) -> dict[str, int]:
     """Count the situations that the rules are about. A run in which one is missing proves too little."""
     payments = _payments(history)
+    broken_off = {entry.excerpt.strip() for entry in _having("broken off", history.ledger)}
     seen = Counter[str]()
     for order in history.orders:
         if (document := history.documents.get(order.id)) is None:
             continue
         seen[document.status] += 1
+        seen["stopped"] += order.summary is not None and order.summary.count("\n") < len(order.pages)
+        seen["broken off"] += not broken_off.isdisjoint((order.summary or "").split())
+        seen["preview"] += document.status == Status.ABORTED and document.preview is not None
         if document.status == Status.PUBLISHED:
             seen["fallback"] += document.processor == BACKUP
             seen["partial"] += not all(order.pages)
+            seen["extended"] += order.extended_from is not None and document.closed_at > order.extended_from
+            seen["restarted"] += order.is_restarted and bool(_having("refunded", payments[str(order.id)]))
         elif document.status == Status.ABORTED and _having("refunded", payments[str(order.id)]):
             seen["cancelled" if order.is_cancelled else "failed"] += 1
     largest_batch = max(history.batch_sizes, default=0)
@@ -96,11 +118,16 @@ def count_evidence(history: History) -> dict[str, int]:
         "documents published": seen[Status.PUBLISHED],
         "published after a fallback to the backup processor": seen["fallback"],
         "published without an unreadable page": seen["partial"],
+        "published after the first deadline, with an extension": seen["extended"],
+        "published after a refund and a restart": seen["restarted"],
         "rejected": seen[Status.REJECTED],
         "not reviewed in time": seen[Status.EXPIRED],
         "declined by both processors": seen[Status.DECLINED],
         "refunded after a cancel": seen["cancelled"],
         "refunded after a failure": seen["failed"],
+        "previews deleted by a compensation": seen["preview"],
+        "summaries with a page that broke off": seen["broken off"],
+        "summaries that a reader stopped": seen["stopped"],
         "charges that were repeated with their key": len(_having("already charged", history.ledger)),
         "drafts that a newer release resumed": history.audited.count(Status.IN_REVIEW),
         **limits.count_evidence(_accepted_analyses(history), _uncancelled_analyses(history)),
@@ -131,18 +158,26 @@ def count_staging_evidence(production: History, staging: History) -> dict[str, i
 
 
 def _check_money(order: Order, document: Document, entries: Sequence[Entry]) -> Iterator[str]:
+    """Each restart has a key of its own. Only the last run can keep its charge."""
+    last_key = payment_key(order.id, document.restarts)
+    for key in sorted({last_key, *(entry.key for entry in entries)}):
+        status = document.status if key == last_key else Status.ABORTED
+        yield from _check_key(order, document, status, [entry for entry in entries if entry.key == key])
+
+
+def _check_key(order: Order, document: Document, status: Status, entries: Sequence[Entry]) -> Iterator[str]:
     charges, refunds = _having("charged", entries), _having("refunded", entries)
     charged = [(entry.processor, entry.cents) for entry in charges]
     if len(charges) > 1:
         yield f"was charged {len(charges)} times: {charged}"
     if any(entry.cents != len(order.pages) * CENTS_PER_PAGE for entry in charges):
         yield f"has {len(order.pages)} pages and was charged {charged}"
-    if document.status == Status.PUBLISHED:
+    if status == Status.PUBLISHED:
         if refunds:
             yield "is published and was refunded"
         if document.processor not in [entry.processor for entry in charges]:
             yield f"is published without a charge by its processor, {document.processor}"
-    elif document.status not in OPEN and sorted(charged) != sorted((e.processor, e.cents) for e in refunds):
+    elif status not in OPEN and sorted(charged) != sorted((e.processor, e.cents) for e in refunds):
         yield f"was charged {charged} and not refunded"
 
 
@@ -157,15 +192,31 @@ def _check_outcome(order: Order, document: Document, entries: Sequence[Entry]) -
         yield f"has the index {document.index} instead of {order.index}"
     if status in (Status.PUBLISHED, Status.REJECTED) and order.is_approved != (status == Status.PUBLISHED):
         yield "had no such review"
-    if status == Status.ABORTED and not order.is_cancelled and any(order.pages):
+    if bool(document.restarts) != order.is_restarted:
+        yield f"has {document.restarts} restarts"
+    if status == Status.ABORTED and (order.is_restarted or not order.is_cancelled) and any(order.pages):
         yield "was neither cancelled nor unreadable"
-    if status == Status.DECLINED and {e.processor for e in _having("declined", entries)} != set(PROCESSORS):
+    declines = [e for e in _having("declined", entries) if e.key == payment_key(order.id, document.restarts)]
+    if status == Status.DECLINED and {e.processor for e in declines} != set(PROCESSORS):
         yield "was not declined by both processors"
     if status == Status.EXPIRED:
         if document.review_by is None or document.closed_at < document.review_by - CLOCK_TOLERANCE:
             yield "expired before its deadline"
         elif order.reviewed_at is not None and order.reviewed_at < document.review_by - CLOCK_TOLERANCE:
             yield "was reviewed in time"
+        elif order.extended_from is not None and document.review_by <= order.extended_from:
+            yield "was extended in time"
+
+
+def _check_summary(order: Order, first_requests: dict[str, float]) -> Iterator[str]:
+    """`first_requests` has the time at which the vendor was first asked to summarize each word."""
+    if order.summary is None:
+        return
+    lines = [f"Page {n}: {page and page.strip() + ' '}\n" for n, page in enumerate(order.pages, 1)]
+    if order.summary != "".join(lines[: order.summary.count("\n") if order.is_summary_stopped else None]):
+        yield f"has the summary {order.summary!r}"
+    if (late := sum(first_requests.get(word, 0) > order.summary_stopped_at for word in order.index)) > 1:
+        yield f"had {late} pages summarized after the stop"
 
 
 def _check_vendor(history: History) -> Iterator[str]:
@@ -213,14 +264,14 @@ def _accepted_analyses(history: History) -> list[Entry]:
 def _uncancelled_analyses(history: History) -> list[Entry]:
     """Calls for readable pages of documents that nobody cancelled: their outcomes reach the broker."""
     words = {word for order in history.orders if not order.is_cancelled for word in order.index}
-    return [entry for entry in history.ledger if entry.excerpt.strip() in words]
+    return [entry for entry in history.ledger if entry.path == "/analyses" and entry.excerpt.strip() in words]
 
 
 def _payments(history: History) -> defaultdict[str, list[Entry]]:
     payments = defaultdict(list)
     for entry in history.ledger:
         if entry.key:
-            payments[entry.key].append(entry)
+            payments[entry.key.partition("/")[0]].append(entry)
     return payments
 
 

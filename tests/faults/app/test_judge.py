@@ -15,19 +15,36 @@ DEADLINE = datetime(2030, 1, 1, 12, tzinfo=UTC)
 SECOND = timedelta(seconds=1)
 CHARGE, REFUND = ("charged", "primary"), ("refunded", "primary")
 DECLINE, FALLBACK = ("declined", "primary"), ("charged", "backup")
+DELETION = Entry(9, "/deletions", 0, "deleted", preview=7)
+PAGE_1, PAGE_2 = "Page 1: alpha \n", "Page 2: omega \n"
 
 
-def history_of(status, *payments, document=(), **order):
+def history_of(status, *payments, document=(), after_restart=(), others=(), **order):
     """One document of two pages. A payment is an outcome, a processor and optionally an amount."""
     columns = {"processor": "primary", "index": {"alpha": [1]}, "review_by": DEADLINE, "closed_at": DEADLINE}
+    columns["restarts"] = int(bool(after_restart))
     return History(
         orders=[Order(ID, "acme", **{"pages": ["alpha", ""], "is_accepted": True, **order})],
         documents={ID: Document(id=ID, status=Status(status), **{**columns, **dict(document)})},
         ledger=[
-            Entry(receipt, "/charges", 0, outcome, 0, "", processor, str(ID), *(cents or [50]))
-            for receipt, (outcome, processor, *cents) in enumerate(payments)
-        ],
+            Entry(receipt, "/charges", 0, outcome, 0, "", processor, f"{ID}/{restarts}", *(cents or [50]))
+            for restarts, run in enumerate((payments, after_restart))
+            for receipt, (outcome, processor, *cents) in enumerate(run)
+        ]
+        + list(others),
     )
+
+
+def restarted(status, *payments, **options):
+    return history_of(status, *payments, is_approved=True, is_cancelled=True, is_restarted=True, **options)
+
+
+def with_a_summary(text, *arrivals, stopped_at=None):
+    words = ["alpha", "omega"]
+    requests = [Entry(9, "/summaries", at, excerpt=word) for at, word in zip(arrivals, words, strict=False)]
+    stop = {} if stopped_at is None else {"is_summary_stopped": True, "summary_stopped_at": stopped_at}
+    options = {"is_cancelled": True, "document": {"index": None}, "others": requests, **stop}
+    return history_of("aborted", pages=words, summary=text, **options)
 
 
 def with_analyses(intervals, tenants=TENANTS, accepted=None, characters=5):
@@ -94,6 +111,11 @@ CORRECT = {
     "rejected": history_of("rejected", CHARGE, REFUND, is_approved=False),
     "reviewed too late": history_of("expired", CHARGE, REFUND, is_approved=True, reviewed_at=DEADLINE),
     "declined": history_of("declined", DECLINE, ("declined", "backup")),
+    "extended": history_of("expired", CHARGE, REFUND, extended_from=DEADLINE - SECOND),
+    "restarted": restarted("published", CHARGE, REFUND, after_restart=[CHARGE]),
+    "preview deleted": history_of("expired", CHARGE, REFUND, document={"preview": 7}, others=[DELETION]),
+    "summarized": with_a_summary(PAGE_1 + PAGE_2, 1, 2),
+    "stopped before a page reached the vendor": with_a_summary(PAGE_1, 1, stopped_at=0.5),
     "at the rate": with_analyses(evenly(10, 1_000)),
     "six delayed requests arrive together": with_analyses([(5, 5.001)] * 6 + evenly(10, 100, start=5.002)),
     "the request of a killed worker overlaps": with_analyses([(0, 1)] * 3, ["acme"], accepted=2),
@@ -123,6 +145,15 @@ WRONG = {
     "not declined by both": history_of("declined", DECLINE),
     "before its deadline": history_of("expired", CHARGE, REFUND, document={"closed_at": DEADLINE - SECOND}),
     "was reviewed in time": history_of("expired", CHARGE, REFUND, reviewed_at=DEADLINE - SECOND),
+    "was extended in time": history_of("expired", CHARGE, REFUND, extended_from=DEADLINE),
+    "50)] and not refunded": restarted("published", CHARGE, after_restart=[CHARGE]),
+    "has 0 restarts": restarted("published", CHARGE),
+    "was neither cancelled": restarted("aborted", CHARGE, REFUND, after_restart=[CHARGE, REFUND]),
+    "has the previews [0]": history_of("expired", CHARGE, REFUND, document={"preview": 0}, others=[DELETION]),
+    "has the previews [6]": history_of("expired", CHARGE, REFUND, previews={6, 7}, others=[DELETION]),
+    "has the summary": with_a_summary(PAGE_1),
+    "has the summary 'Page 1: alpha Page 1": with_a_summary("Page 1: alpha " + PAGE_1, stopped_at=1),
+    "2 pages summarized after the stop": with_a_summary(PAGE_1 + PAGE_2, 1, 2, stopped_at=0.5),
     "not in the database": History(orders=[Order(ID, "acme", ["alpha"], is_accepted=True)]),
     "nobody uploaded": History(ledger=history_of("published", CHARGE).ledger),
     "throttled 1 requests": History(ledger=[Entry(0, "/analyses", 0, "throttled")]),

@@ -11,9 +11,9 @@ from sqlalchemy import create_engine, select
 from examples.document_pipeline import database, vendor
 from examples.document_pipeline.database import Analysis, Base, Document, Session, Status, outbox
 from examples.document_pipeline.fake_vendor import BURST, FakeVendor
-from examples.document_pipeline.tasks import Page, Review, analyze, app, process, save_pages
+from examples.document_pipeline.tasks import Page, Review, analyze, app, process, save_pages, summarize
 from examples.document_pipeline.web import api
-from tq import TaskFailed
+from tq import Restarted, TaskFailed
 
 APPROVAL = Review(is_approved=True, reviewer="ops")
 PAGES = ["broker queue", "worker queue"]
@@ -65,6 +65,10 @@ def start(pages=PAGES, review=None):
     return document_id, handle
 
 
+def requests(fake, path):
+    return [entry for entry in fake.ledger if entry.path == path]
+
+
 def payments(fake):
     moved = [entry for entry in fake.ledger if entry.outcome in ("charged", "refunded")]
     return [(entry.outcome, entry.processor, entry.cents) for entry in moved]
@@ -93,13 +97,13 @@ def test_a_throttled_page_is_analyzed_later(tq_app, fake):
 
     tq_app.finish(handle)
 
-    assert [entry.outcome for entry in fake.ledger[-2:]] == ["throttled", "analyzed"]
+    assert [entry.outcome for entry in requests(fake, "/analyses")[-2:]] == ["throttled", "analyzed"]
     assert database.load(document_id).index == {"broker": [1]}
 
 
 def arrivals(fake):
     """The seconds from the first analysis to each."""
-    times = [entry.arrived for entry in fake.ledger if entry.path == "/analyses"]
+    times = [entry.arrived for entry in requests(fake, "/analyses")]
     return [round(time - times[0], 1) for time in times]
 
 
@@ -220,6 +224,82 @@ def test_a_document_is_refunded_after_three_days_without_a_review(tq_app, fake):
     assert payments(fake) == [CHARGE, REFUND]
 
 
+def test_an_extension_starts_the_review_period_again(tq_app):
+    document_id, handle = start(["broker"])
+    tq_app.drain()
+    first_deadline = database.load(document_id).review_by
+
+    handle.signal("extend")
+    tq_app.drain()
+    extended = database.load(document_id).review_by
+    handle.signal("review", "invalid")
+    handle.signal("review", APPROVAL)
+
+    assert tq_app.finish(handle) == Status.PUBLISHED
+    assert first_deadline < extended == database.load(document_id).review_by
+
+
+@pytest.mark.parametrize("end", [lambda run: run.cancel(), lambda run: run.signal("review", APPROVAL)])
+def test_the_preview_is_deleted_when_the_review_ends(tq_app, fake, end):
+    document_id, handle = start(["broker"])
+    tq_app.drain()
+    assert requests(fake, "/deletions") == []
+
+    end(handle)
+    tq_app.drain()
+
+    assert [entry.preview for entry in requests(fake, "/deletions")] == [database.load(document_id).preview]
+
+
+def test_a_restarted_document_is_charged_under_a_new_key(tq_app, fake):
+    document_id, handle = start(["broker queue", ""])
+    tq_app.drain()
+    handle.cancel()
+    tq_app.drain()
+
+    handle.retry(restart=True)
+    handle.signal("review", APPROVAL)
+
+    assert tq_app.finish(handle) == Status.PUBLISHED
+    assert payments(fake) == [CHARGE, REFUND, CHARGE]
+    assert [entry.key for entry in requests(fake, "/charges")] == [f"{document_id}/0", f"{document_id}/1"]
+
+
+def test_a_lost_worker_cannot_close_a_document_that_was_restarted():
+    document_id = store(status=Status.ABORTED)
+    database.reopen(document_id, 1)
+
+    assert database.close(document_id, 0, Status.PUBLISHED) == Status.RECEIVED
+
+
+def read(handle):
+    text = ""
+    for item in handle.stream():
+        text = "" if isinstance(item, Restarted) else text + item
+    return text
+
+
+def test_a_summary_that_breaks_off_repeats_only_that_page(tq_app, fake):
+    fake.script += ["", "reply lost"]
+    handle = summarize.send("acme", store())
+
+    tq_app.finish(handle)
+
+    assert read(handle) == "Page 1: broker queue \nPage 2: worker queue \n"
+    assert [entry.excerpt for entry in fake.ledger] == [PAGES[0], PAGES[1], PAGES[1]]
+
+
+def test_a_summary_stops_after_the_page_that_is_being_written(tq_app, fake):
+    fake.script.append("reply lost")
+    handle = summarize.send("acme", store())
+    tq_app.drain()
+
+    handle.signal("stop", True)
+    tq_app.finish(handle)
+
+    assert read(handle) == "Page 1: broker queue \n"
+
+
 def test_a_cancel_refunds_a_charge_that_was_never_saved(tq_app, fake):
     fake.script.append("reply lost")
     document_id, handle = start()
@@ -239,7 +319,7 @@ def test_a_cancel_refunds_a_charge_that_was_never_saved(tq_app, fake):
 def test_the_first_to_close_a_document_decides_about_the_refund(tq_app, fake, first, paid, then):
     document_id, handle = start(["broker queue", ""])
     tq_app.drain()
-    database.close(document_id, first)
+    database.close(document_id, 0, first)
 
     then(handle)
     tq_app.advance("1s")

@@ -69,3 +69,4 @@ tasks.measure_pages = measure_or_crash
 vendor.summarize = summarize_with_cache
 # Summaries have their own workers, so the crashes do not end the deadlock.
 summaries.summarize = tasks.summarize.options(queue="summaries")
+tasks.summarize_page = tasks.summarize_page.options(queue="summaries")

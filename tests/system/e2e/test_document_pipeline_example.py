@@ -38,6 +38,7 @@ def test_one_command_runs_the_service_on_sqlite(tmp_path, capsys):
             wait_until(lambda: '"received"' not in run("show", document_id), every=0.2)
             if '"declined"' in run("show", document_id):
                 return None
+            run("extend", document_id)
             run("approve", document_id)
             wait_until(lambda: '"published"' in run("show", document_id), every=0.2)
             return document_id
@@ -47,7 +48,7 @@ def test_one_command_runs_the_service_on_sqlite(tmp_path, capsys):
 
         assert json.loads(run("show", document_id))["index"]["queue"] == [1, 2]
         ledger = httpx.get(f"http://127.0.0.1:{vendor}/ledger", timeout=60).json()
-        assert [entry["key"] for entry in ledger if entry["outcome"] == "charged"] == [document_id]
+        assert [entry["key"] for entry in ledger if entry["outcome"] == "charged"] == [f"{document_id}/0"]
         assert service.stop() == 0
         with pytest.raises(SystemExit, match="no reply on port"):
             run("show", document_id)

@@ -17,7 +17,7 @@ from tests.support.waiting import DEADLINE_S, wait_until
 from tests.system.broker.api.dashboard.site import Tab, browsing, serving
 
 MARKUP = "<img src=x onerror=hacked=1>"
-PAGES = [f"first {MARKUP}", "second page"]
+PAGES = [f"first {MARKUP}", "second page", "third page"]
 
 
 class GatedVendor(FakeVendor):
@@ -27,8 +27,8 @@ class GatedVendor(FakeVendor):
         super().__init__(random.Random(1), flakiness=0, latency_seconds=0)
         self.permits, self.is_breaking = threading.Semaphore(0), False
 
-    def summarize(self, text):
-        for word in super().summarize(text):
+    def summarize(self, text, client):
+        for word in super().summarize(text, client):
             self.permits.acquire(timeout=DEADLINE_S)
             if self.is_breaking:
                 self.is_breaking = False
@@ -36,7 +36,7 @@ class GatedVendor(FakeVendor):
             yield word
 
 
-def test_a_browser_follows_a_summary_through_a_lost_connection_and_a_retry(tmp_path):
+def test_a_browser_follows_a_summary_through_a_lost_connection_a_retry_and_a_stop(tmp_path):
     vendor = GatedVendor()
     with ExitStack() as stack:
         site, port = stack.enter_context(serving(tmp_path)), stack.enter_context(ReservedPort()).number
@@ -76,7 +76,7 @@ def test_a_browser_follows_a_summary_through_a_lost_connection_and_a_retry(tmp_p
 
         vendor.permits.release()
         wait_for_text("#summary", "Page 1: first")
-        wait_for_text("#status", "page 1 of 2")
+        wait_for_text("#status", "page 1 of 3")
 
         web.kill()
         vendor.permits.release(4)
@@ -85,9 +85,11 @@ def test_a_browser_follows_a_summary_through_a_lost_connection_and_a_retry(tmp_p
 
         vendor.is_breaking = True
         vendor.permits.release()
-        wait_for_text("#summary", "Page 1:")
+        wait_for_text("#summary", f"Page 1: first {MARKUP} Page 2:")
 
-        vendor.permits.release(6)
+        with tab.page.expect_response("**/stop", timeout=DEADLINE_S * 1000):
+            tab.page.get_by_role("button", name="Stop").click()
+        vendor.permits.release(2)
         wait_for_text("#status", "Done")
         wait_for_text("#summary", f"Page 1: first {MARKUP} Page 2: second page")
         tab.check()
