@@ -222,6 +222,9 @@ class AsyncOperation(Operation):
             self._sequencer.count_request(-1)
 
     async def call(self, function: Callable[..., Any], args: Sequence[object], kwargs: Any) -> Any:
+        if self._cancels:
+            self._cancels.clear()
+            self._sequencer.owe_cancel(self.owner)
         self._sequencer.working.add(self.key)
         try:
             value = function(*args, **kwargs)

@@ -289,24 +289,21 @@ class Steps:
     async def _save(
         self, op: Operation, value: object, function: str, types: ValueTypes, began_s: float
     ) -> Any:
-        key, history = op.key, self.history
-        op.is_settled = True
+        key, op.is_settled = op.key, True
         try:
-            packed = self._packed(key, value, types)
-            saving = SaveStep(
-                history.ref(key), packed, function, duration_ms=elapsed_ms(began_s), position=op.place()
-            )
+            packed, duration_ms, position = self._packed(key, value, types), elapsed_ms(began_s), op.place()
             if key in self._outer_steps and not op.is_alone:  # it may have cancelled some as it returned
                 await op.await_cancellations()
             if self._waiting_emits:  # they may be the step's own values, passed on through a queue
                 await op.catch_up(self.history.load)
-            step = await op.run(self._saving(op, saving), is_save=True)
+            step = await op.run(self._saving(op, packed, function, duration_ms, position), is_save=True)
         except TqError as error:
             self._failures.mark_unsaved_result(key, error)
             await self._fail(op, error, function, types, began_s)
             raise
-        await op.await_place()
-        return history.replay(key, step, types)  # the first run sees what a replay will
+        if position:
+            await op.await_place()
+        return self.history.replay(key, step, types)  # the first run sees what a replay will
 
     def _packed(self, key: Key, value: object, types: ValueTypes) -> bytes:
         try:
@@ -314,19 +311,22 @@ class Steps:
         except TqError as error:
             raise refusal(key, error) from error
 
-    def _saving(self, op: Operation, saving: SaveStep) -> Exchange[Step]:
-        key, emitter, before = op.key, self._emitter, b""
-        self._failures.forget_inside(key)
+    def _saving(
+        self, op: Operation, value: bytes, function: str, duration_ms: int, position: int
+    ) -> Exchange[Step]:
+        key, emitter, emitted, before = op.key, self._emitter, b"", b""
+        if self._failures.unsaved:
+            self._failures.forget_inside(key)
         if emitter.is_used:
             own, outside = emitter.take_own(key), emitter.take_unnoted(op.enclosing, emitter.count)
-            saving, before = (
-                saving._replace(emitted=(yield from emitter.store(own))),
-                (yield from emitter.store(outside)),
-            )
+            emitted = yield from emitter.store(own)
+            before = yield from emitter.store(outside)
         if self._cancellations.unsaved:  # a replay will not come to the waits inside this step
             yield from self._cancellations.save(only_signals=True)
         ref = self.history.new_ref(key, before)
-        step: Step = yield request(saving._replace(step=ref))
+        step: Step = yield request(
+            SaveStep(ref, value, function, emitted=emitted, duration_ms=duration_ms, position=position)
+        )
         self._must_yield, self.history.unread_signals = step.must_yield, step.unread_signals
         self.history.on_saved(ref)
         return step
