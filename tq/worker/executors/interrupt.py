@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import _thread
 import ctypes
+import logging
 import sys
 import threading
 import time
@@ -66,6 +67,19 @@ def receive_stopped() -> None:
             pass
     except Stopped:
         return
+
+
+def release_logging_locks() -> None:
+    """Release the locks of `logging` that this thread still holds, or the other threads would hang.
+
+    Before Python 3.13, `logging` acquires them just ahead of a `try`, so a Stopped can arrive in between.
+    """
+    loggers = [logging.root, *list(logging.root.manager.loggerDict.values())]
+    handlers = [handler for logger in loggers for handler in list(getattr(logger, "handlers", ()))]
+    for lock in (getattr(logging, "_lock", None), *(handler.lock for handler in handlers)):
+        with suppress(RuntimeError):  # it is free, or another thread has it
+            while isinstance(lock, _thread.RLock):
+                lock.release()
 
 
 def _keep_breaker_down(is_needed: Callable[[], bool]) -> None:

@@ -21,7 +21,7 @@ from tq.worker.deferred import DeferredResult
 from tq.worker.diagnostics.crash_file import CrashRecorder
 from tq.worker.diagnostics.stacks import thread_stack
 from tq.worker.executors.base import INTERRUPT_AFTER_S, NOT_STARTED, FinishedCallback, ResultMailbox
-from tq.worker.executors.interrupt import ThreadInterrupter, receive_stopped
+from tq.worker.executors.interrupt import ThreadInterrupter, receive_stopped, release_logging_locks
 from tq.worker.invoke import invoke_sync
 from tq.worker.prefetch_buffer import PrefetchBuffer
 
@@ -229,6 +229,7 @@ class HandlerThread(threading.Thread):
                     self._run = None
                 if self._was_interrupted:
                     receive_stopped()
+                    release_logging_locks()
                     self._was_interrupted = False
                 return
             except Stopped:
