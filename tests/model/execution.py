@@ -93,7 +93,7 @@ class Attempt(TaskContext):
         self._record.undone.append(path)
 
     def choose(self, path, choice):
-        if not self.has_crashed:
+        if not self.cancelled:  # such a run can start no step
             self._record.choices[path] = choice
 
     def on_step(self):
