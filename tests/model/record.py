@@ -36,7 +36,8 @@ class Record:
         That is any step that a crash kept from being saved, and a failure that a run ended without handling.
         """
         for effect in effects:
-            is_saved = any(f"{effect.path}/".startswith(f"{path}/") for path in saved)
+            is_inside = any(effect.path.startswith(f"{path}/") for path, _ in saved)
+            is_saved = is_inside or (effect.path, effect.has_failed) in saved
             if not is_saved and (has_crashed or effect.has_failed):
                 self.ledger.remove(effect)
 
@@ -56,12 +57,12 @@ def leaf_names(error):
 
 
 def saved_paths(steps):
-    """Each step returns or raises its path."""
+    """Return the path that each step has returned or raised, and whether it raised."""
     paths = []
     for step in steps:
         if step.kind == STEP and step.state == DONE:
             value = msgpack.unpackb(step.value)
-            paths.append(value if isinstance(value, str) else value[0])
+            paths.append((value if isinstance(value, str) else value[0], False))
         elif step.kind == STEP and step.error.startswith("Refused: "):
-            paths.append(step.error.removeprefix("Refused: "))
+            paths.append((step.error.removeprefix("Refused: "), True))
     return paths

@@ -334,6 +334,26 @@ def test_the_values_of_a_failed_step_are_taken_back(task, streamed, waits):
     assert streamed(answer.send()) == [">", "Hel", Restarted(1), ">", "Hel", "lo", "!"]
 
 
+def test_values_from_outside_a_failed_step_stay_with_a_warning(world, task, streamed):
+    @task
+    async def answer():
+        ctx, has_emitted = current(), asyncio.Event()
+
+        async def model():
+            await has_emitted.wait()
+            raise ConnectionError
+
+        step = asyncio.create_task(ctx.astep("model", model))
+        await asyncio.sleep(0)
+        await ctx.aemit("half")
+        has_emitted.set()
+        await asyncio.wait([step])
+        await ctx.astep("backup", aemit, repr(step.exception()))
+
+    assert streamed(answer.send()) == ["half", "ConnectionError()"]
+    assert "step 'model'" in world.log.lines("values_not_taken_back")[0]["message"]
+
+
 @pytest.mark.parametrize("failures", [0, 1])
 def test_a_caller_shows_its_childs_values_as_they_are_emitted(world, task, streamed, failures):
     @task

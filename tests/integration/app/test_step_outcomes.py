@@ -64,6 +64,21 @@ def test_a_snooze_on_a_saved_result_is_reported(tq_app, app, warnings):
     assert "step 'post'" in warnings("snooze_without_progress")[0]
 
 
+@pytest.mark.parametrize("is_in_step", [False, True])
+def test_a_snooze_on_a_saved_poll_is_reported(tq_app, app, warnings, is_in_step):
+    def check():
+        if not current().poll_signal("go"):
+            raise Snooze(1)
+
+    app.task(name="t")(lambda: current().step("check", check) if is_in_step else check()).send()
+    for _ in range(2):
+        tq_app.drain()
+        tq_app.advance(1)
+
+    (warning,) = warnings()
+    assert "go'" in warning and "ctx.wait_for_signal" in warning
+
+
 @pytest.mark.parametrize("outcome", [RetryLater, lambda: Snooze(1)])
 def test_asking_for_a_retry_while_handling_a_failure_calls_the_step_again(tq_app, app, effects, outcome):
     @app.task(max_retries=1)

@@ -72,6 +72,43 @@ def test_a_stop_signal_wins_against_the_next_tool(tq_app, app, effects):
     assert (tq_app.finish(agent.send()), effects) == ("stopped", [0, 1])
 
 
+def test_a_wait_in_the_background_ends_while_steps_keep_the_run_going(tq_app, app, effects):
+    @app.task
+    async def agent():
+        ctx = current()
+        stop = asyncio.create_task(ctx.await_signal("stop"))
+
+        async def tool(number):
+            if effects(number) == 2:
+                await app.handle(ctx.task_id).asignal("stop")
+
+        for number in range(8):
+            if not stop.done():
+                await ctx.astep("tool", tool, number)
+        await ctx.asleep("replay", 1)
+
+    tq_app.finish(agent.send())
+    assert effects == [0, 1, 2]
+
+
+def test_a_signal_wins_against_a_step_that_is_running(tq_app, app, effects):
+    @app.task
+    async def agent():
+        ctx = current()
+        stop = asyncio.create_task(ctx.await_signal("stop"))
+
+        async def tool():
+            effects("tool")
+            await app.handle(ctx.task_id).asignal("stop", "stopped")
+            await asyncio.Event().wait()
+
+        winner = await first_of(stop, ctx.astep("tool", tool))
+        await ctx.asleep("replay", 1)
+        return winner
+
+    assert (tq_app.finish(agent.send()), effects) == ("stopped", ["tool"])
+
+
 def test_a_wait_that_begins_before_its_predecessor_notices_the_cancel_gets_the_older_signal(tq_app, app):
     @app.task
     async def hasty():

@@ -82,6 +82,16 @@ def test_a_child_that_fails_is_not_compensated(tq_app, app, effects, undo):
     assert effects == []
 
 
+def test_a_flow_that_only_partly_completes_is_named(tq_app, app, reserve, undo, warnings):
+    failing = app.task(name="failing", max_retries=0)(lambda: 1 / 0)
+    flow = group(reserve.s(), failing.s())
+    handle = app.task(name="book")(lambda: current().call("hotel", flow, compensate=undo.s())).send()
+
+    with pytest.raises(TaskFailed):
+        tq_app.finish(handle)
+    assert "call 'hotel'" in warnings("call_not_compensated")[0]
+
+
 def test_a_compensation_that_does_not_fit_is_refused_before_the_child_runs(
     tq_app, app, effects, reserve, undo
 ):

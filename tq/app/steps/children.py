@@ -21,7 +21,7 @@ from tq.app.steps.keys import Key, refusal
 from tq.app.steps.operations import Operation
 from tq.app.steps.waits import Waits
 from tq.app.streams.emitter import Emitter
-from tq.app.workflows import Workflow, check_workflow
+from tq.app.workflows import Composition, Workflow, check_workflow
 from tq.errors import BadRequest, TaskFailed, TqError, Unsupported
 from tq.limits import STEP_BYTES_MAX
 from tq.messages.workflows import CALL, DONE, FAILED, TIMED_OUT, WAITING, AwaitStep, Step, StepRef
@@ -80,14 +80,22 @@ class Children:
             await op.await_cancel(step)
         if saved is not None and (step.is_cancelled or step.state not in (DONE, TIMED_OUT)):
             step = await self._ask(op)
-        if step.state == WAITING and not op.is_alone:
-            step = await self._await_end(op, step)
+        step = await self._waits.watch(op, step)
+        if step.state == WAITING and self._ending.is_final and not self._context.cancelled:
+            await self._await_child(op, key)  # another branch has failed the task
+            step = await self._ask(op)
         if step.state == DONE and not op.is_alone:  # saving its position tells the broker not to name it
             self._ending.mark_saving(key)
         await self._waits.receive(op, step, is_new=saved is None or saved.state == WAITING)
         del self._open[key]
         if step.state != DONE:
             self._emitter.take_back(key)
+            if undo is not None and isinstance(workflow, Composition) and not step.position:
+                self._history.warn(
+                    "call_not_compensated",
+                    f"{key} did not complete, so its compensation is not registered, even if some of its"
+                    " tasks did; to undo those, call each with its own compensate=",
+                )
         elif is_streamed:
             await op.run(self._emitter.end_following(key), must_finish=True)
         if step.state == TIMED_OUT:
@@ -125,15 +133,6 @@ class Children:
     async def _ask(self, op: Operation) -> Step:
         step: Step = await op.run(ask(AwaitStep(self._history.ref(op.key), CALL)), must_finish=True)
         return step
-
-    async def _await_end(self, op: Operation, step: Step) -> Step:
-        """If another branch fails the task meanwhile, let the child finish like a step in progress."""
-        op.warn_of_timeout()
-        await op.await_quiet()
-        if not self._ending.is_final or self._context.cancelled:
-            return step
-        await self._await_child(op, op.key)
-        return await self._ask(op)
 
     async def let_finish(self, op: Operation) -> None:
         """Call when the handler has failed, for the children that no branch waits for any more."""

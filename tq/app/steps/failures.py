@@ -41,6 +41,7 @@ class _Failure:
     problem: str = ""
     began_s: float = 0.0
     position: int = 0
+    has_outside_values: bool = False
     lost_attributes: list[str] = field(default_factory=list)
     inner: list[_Failure] = field(default_factory=list)
 
@@ -89,6 +90,11 @@ class Failures:
         failure.inner = [each for each in self._saved_in(error) if each.key.name.startswith(key.scope)]
         self._last_raised[id(error)] = self.unsaved[key] = failure
         self._first_raised.setdefault(id(error), failure)
+
+    def note_outside_values(self, key: Key) -> None:
+        """Note that code outside steps emitted values while only this step, which has failed, was running."""
+        if (failure := self.unsaved.get(key)) is not None:
+            failure.has_outside_values = True
 
     def mark_unsaved_result(self, key: Key, error: TqError) -> None:
         """Note that a step has succeeded, and raises `error` only because its result cannot be saved."""
@@ -156,6 +162,12 @@ class Failures:
         self._saved[key] = failure
         for each in failure.inner:
             yield from self._withdraw(each)
+        if failure.has_outside_values:
+            self._history.warn(
+                "values_not_taken_back",
+                f"{key} failed, but readers keep the values that were emitted outside it meanwhile; if they"
+                " are its output, emit them inside the step",
+            )
         if failure.lost_attributes:
             self._history.warn(
                 "step_failure_incomplete",

@@ -18,7 +18,7 @@ from tq.app.streams.notes import count_note
 from tq.app.value_types import UNKNOWN_FIELDS, ValueTypes
 from tq.errors import BadRequest
 from tq.limits import STEPS_MAX
-from tq.messages.workflows import CALL, SIGNAL, STEP, WAITING, LoadSteps, SaveStep, Step, StepRef
+from tq.messages.workflows import CALL, SIGNAL, STEP, TIMED_OUT, WAITING, LoadSteps, SaveStep, Step, StepRef
 from tq.protocol.validate import check_request
 from tq.task import NAME_CHARS_MAX
 
@@ -229,8 +229,9 @@ class History:
     def check_unreached(self, *, is_cut_short: bool) -> None:
         """Warn if the run began a new step and left out a saved one, which is how a rename looks."""
         new = [key for key in list(self.reached) if key not in self.saved] if self.saved else []
-        if not new or not (left := self.unreached()):
+        if not new:
             return
+        left = [key for key in self.unreached() if (key.kind, self.saved[key].state) != (SIGNAL, TIMED_OUT)]
         if is_cut_short:  # it might have come to the steps after the last one that it reached
             position = {key: number for number, key in enumerate(self.saved)}
             last = max(position.get(key, -1) for key in list(self.reached))
@@ -243,16 +244,23 @@ class History:
                 " runs again if its failure was not saved, as below cluster version 3)",
             )
 
-    def check_progress(self) -> None:
-        """Call when a run that has called no step's function ends with a snooze."""
-        reached = list(self.reached)
-        results = [key for key in reached if key.kind in (STEP, CALL, SIGNAL)]
-        if results and self._context.delivery.attempt > 1 and all(key in self.saved for key in reached):
-            self.warn(
-                "snooze_without_progress",
-                f"this run only replayed saved steps, up to {results[-1]}, and snoozed; if that outcome is"
-                " why, every run will, so raise Snooze inside the step, or call it in a loop with ctx.sleep",
-            )
+    def check_progress(self, *, has_called_step: bool) -> None:
+        """Call when a run ends with a snooze. Warn if the last thing that it got was a saved outcome."""
+        results = [key for key in list(self.reached) if key.kind in (STEP, CALL, SIGNAL)]
+        last = self.saved.get(results[-1]) if results and self._context.delivery.attempt > 1 else None
+        if last is None or self._added or last.state == WAITING:
+            return
+        if last.state == TIMED_OUT and last.kind == SIGNAL:
+            advice = "wait with ctx.wait_for_signal, or poll in a loop with ctx.sleep"
+        elif not has_called_step:
+            advice = "raise Snooze inside the step, or repeat it in a loop with ctx.sleep"
+        else:
+            return
+        self.warn(
+            "snooze_without_progress",
+            f"this run replayed the saved outcome of {results[-1]} and snoozed; if that outcome is why, every"
+            f" run will, so {advice}",
+        )
 
     def warn_of_unread_signals(self) -> Exchange[None]:
         page = yield BestEffort(request(LoadSteps(self._task_id, self._token)))

@@ -29,6 +29,10 @@ T = TypeVar("T")
 
 TIMER_SLACK_SECONDS = 1.0
 """How much later than in the first run a timer may cancel a step."""
+WATCH_SECONDS, WATCH_SECONDS_MIN = 1.0, 0.005
+"""While steps keep a run going, its waits ask for their outcomes this often, and at their deadlines."""
+WATCHERS_MAX = 5
+"""Up to this many waits also ask whenever a step returns. More than that ask less often."""
 
 
 class Shared:
@@ -128,6 +132,13 @@ class Operation:
 
     async def await_quiet(self) -> None:
         """Wait until no other branch can get any further."""
+
+    async def watch(self, step: Step) -> bool:
+        """Like `await_quiet`, but return True earlier if a wait should ask for its outcome again."""
+        return False
+
+    async def await_watchers(self) -> None:
+        """Let the waits that have ended while this step ran go first."""
 
     async def await_cancellations(self) -> None:
         """Let the operations that the code has just cancelled notice it."""
@@ -303,6 +314,32 @@ class AsyncOperation(Operation):
             self._end_turn()
             self._was_quiet = True
 
+    async def watch(self, step: Step) -> bool:
+        sequencer = self._sequencer
+        if self.is_alone or self._was_quiet:
+            return False
+        self.warn_of_timeout()
+        turn = self._enqueue((BLOCKED,))
+        sequencer.watchers[turn.number] = turn
+        seconds = WATCH_SECONDS * max(1, len(sequencer.watchers) / WATCHERS_MAX)
+        if step.due_ms and (left_ms := step.due_ms - self._shared.context.clock.now_ms()) > 0:
+            seconds = min(seconds, max(left_ms / 1000, WATCH_SECONDS_MIN))
+        timer = asyncio.get_running_loop().call_later(seconds, sequencer.wake, turn)
+        try:
+            await self._await_turn()
+        finally:
+            timer.cancel()
+            self._was_quiet = sequencer.watchers.pop(turn.number, None) is not None
+        self._end_turn()
+        return not self._was_quiet
+
+    async def await_watchers(self) -> None:
+        if 0 < len(self._sequencer.watchers) <= WATCHERS_MAX:
+            for turn in list(self._sequencer.watchers.values()):
+                self._sequencer.wake(turn)
+            self._enqueue((STARTING,))
+            await self.await_place()
+
     async def await_cancellations(self) -> None:
         self._sequencer.count_request(1)
         for _ in range(REACTION_ITERATIONS):
@@ -321,9 +358,10 @@ class AsyncOperation(Operation):
         )
         check_soon(lambda _: self._shared.history.warn("wait_inside_timeout", text))
 
-    def _enqueue(self, rank: tuple[int, ...], *, is_next: bool = False) -> None:
+    def _enqueue(self, rank: tuple[int, ...], *, is_next: bool = False) -> Turn:
         self._end_turn()
         self._turn = self._sequencer.enqueue(rank, self.enclosing, is_next=is_next)
+        return self._turn
 
     async def _await_turn(self) -> None:
         assert self._turn is not None, "it is in the queue"

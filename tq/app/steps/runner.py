@@ -285,13 +285,18 @@ class Steps:
         position = op.place()
         await op.await_place()
         self._failures.record(op.key, error, function, types, error, began_s, position)
+        if self._emitter.count > op.emitted_count and len(self._ending.in_progress) == 1:
+            self._failures.note_outside_values(op.key)
 
     async def _save(
         self, op: Operation, value: object, function: str, types: ValueTypes, began_s: float
     ) -> Any:
         key, op.is_settled = op.key, True
         try:
-            packed, duration_ms, position = self._packed(key, value, types), elapsed_ms(began_s), op.place()
+            packed, duration_ms = self._packed(key, value, types), elapsed_ms(began_s)
+            if not op.is_alone:
+                await op.await_watchers()
+            position = op.place()
             if key in self._outer_steps and not op.is_alone:  # it may have cancelled some as it returned
                 await op.await_cancellations()
             if self._waiting_emits:  # they may be the step's own values, passed on through a queue
@@ -403,8 +408,8 @@ class Steps:
             )
         if suspension is not None or error is None:
             self._failures.check_caught()
-        elif is_snooze(error) and not (self._shared.has_called_step or self._failures.has_withdrawn):
-            history.check_progress()
+        elif is_snooze(error) and not self._failures.has_withdrawn:
+            history.check_progress(has_called_step=self._shared.has_called_step)
 
 
 def _urgency(suspension: Suspended) -> int:

@@ -44,12 +44,14 @@ class Sequencer:
 
     working: the steps whose functions are running.
     catching_up: held while the history is loaded, or while what the code has done since is saved.
+    watchers: the BLOCKED turns of the waits that may yet get an outcome in this run.
     numbers: breaks ties between ranks.
     """
 
     def __init__(self, handler_id: int) -> None:
         """handler_id: that of the asyncio task that runs the task's function."""
         self.working: set[Key] = set()
+        self.watchers: dict[int, Turn] = {}
         self.catching_up = asyncio.Lock()
         self.order = LoopOrder()
         self._loop = asyncio.get_running_loop()
@@ -111,6 +113,11 @@ class Sequencer:
         if not turn.has_come:
             turn.waiter = self._loop.create_future()
             await turn.waiter
+
+    def wake(self, turn: Turn) -> None:
+        """Let a watcher ask the broker again."""
+        if not turn.has_come and self.watchers.pop(turn.number, None):
+            _give(turn)
 
     def end(self, turn: Turn) -> None:
         """Call when the code gets the outcome, or no longer wants the turn."""

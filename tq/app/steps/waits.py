@@ -17,7 +17,7 @@ from tq.app.steps import deadlines
 from tq.app.steps.deadlines import NO_TIMEOUT, Deadline
 from tq.app.steps.ending import Ending
 from tq.app.steps.exceptions import summary
-from tq.app.steps.exchanges import Exchange, StepApp, ask, request, waiting_for
+from tq.app.steps.exchanges import BestEffort, Exchange, StepApp, ask, once, request, waiting_for
 from tq.app.steps.history import History, unreadable
 from tq.app.steps.keys import Key, refusal
 from tq.app.steps.operations import Operation
@@ -26,6 +26,7 @@ from tq.app.typed_values import unpacker_for
 from tq.errors import BadRequest, Unsupported
 from tq.limits import SELECT_SIGNALS_MAX
 from tq.messages.workflows import (
+    CALL,
     DONE,
     SIGNAL,
     SLEEP,
@@ -71,6 +72,13 @@ class Waits:
         await op.run(self._emitter.write(), must_finish=True)
         before = self._emitter.take_unnoted(op.enclosing, op.emitted_count)
         return self._history.new_ref(op.key, await op.run(self._emitter.store(before), must_finish=True))
+
+    async def watch(self, op: Operation, step: Step) -> Step:
+        """Return the outcome of an open wait if it comes while other branches keep the run going."""
+        while step.state == WAITING and await op.watch(step):
+            asking = BestEffort(request(AwaitStep(self._history.ref(op.key), op.key.kind)))
+            step = await op.run(once(asking), must_finish=op.key.kind == CALL) or step
+        return step
 
     async def receive(self, op: Operation, step: Step, *, is_new: bool) -> None:
         """Wait for the turn of an outcome. is_new: it was not among the saved steps."""
@@ -137,6 +145,7 @@ class Waits:
         self._history.unread_signals = step.unread_signals
         if saved is None:
             self._history.on_saved(ref)
+        step = await self.watch(op, step)
         await self.receive(op, step, is_new=True)
         return step
 
