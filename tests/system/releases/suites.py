@@ -24,6 +24,12 @@ class Suite(NamedTuple):
 
 
 _CLIENT_IS_INHERITED = "It reads `vars(App)`. `App.client` is now inherited, and behaves as before."
+_SIGNAL_IN_STEP = Difference(
+    "app/test_steps.py::test_an_error_that_a_retry_would_repeat_dead_letters_at_once"
+    "[<lambda>-outside the step 'outer']",
+    "waiting for the signal 'go'",
+    "A step can now wait for a signal, which was an error.",
+)
 
 SUITES = {
     "0.1.0": Suite(
@@ -54,11 +60,25 @@ SUITES = {
                 "KeyError: 'client'",
                 _CLIENT_IS_INHERITED,
             ),
+            _SIGNAL_IN_STEP,
         ),
     ),
     "0.3.0": Suite(
         "tests/integration",
         "scenarios agreement app testing client/test_methods.py client/test_update_task.py",
         tests_min=736,
+        differences=(
+            Difference(
+                "app/test_step_branches.py::test_a_step_named_after_the_attempt_is_reported[True]",
+                "is dead_letter (error)",
+                "As in 0.2.0, a step that no later run replays does not reset the count of failures.",
+            ),
+            Difference(
+                "app/test_step_failures.py::test_a_new_exception_without_from_keeps_the_failure_and_says_so",
+                "DID NOT RAISE",
+                "As in 0.2.0, RetryLater calls the failed step again, so the task completes.",
+            ),
+            _SIGNAL_IN_STEP,
+        ),
     ),
 }
