@@ -32,6 +32,7 @@ NOT_RULES = {
         "each.machine.state.version < version",
     },
     "tq/broker/engine/component.py": {"each.cluster_version > BASE_VERSION"},
+    "tq/broker/engine/group_commit.py": {"self.version() < SUPPORTED_VERSION"},
     "tq/broker/engine/proposer.py": {"self._version() < SUPPORTED_VERSION", "self._version() >= required"},
     "tq/broker/engine/versioning.py": {"self.current < version <= self.allowed"},
     "tq/broker/machine/gated_fields.py": {"since.cluster_version > version"},

@@ -23,7 +23,7 @@ _PREFIX = b"\xffj"
 
 SUSPENDED_RUN, RETRY, RESTART, DISCARDED_STEP = range(4)
 _STEP_WIDTH = StepRecord._fields.index("position")
-"""The timeline needs none of the fields that version 4 added to a step."""
+"""That of a step in version 3. The timeline needs the later fields only for a cancel or a select."""
 
 
 class JournalEntry(NamedTuple):
@@ -59,7 +59,9 @@ def note_revival(state: MachineState, task: LiveTask, record: EndedRecord, *, is
 def note_discarded_step(state: MachineState, task: LiveTask, step: StepRecord) -> None:
     """Keep a step that is about to be deleted or begun again."""
     kept = step._replace(error=step.error[:TIMELINE_ERROR_CHARS_MAX], child_id=b"", function="", emitted=b"")
-    _append(state, task, JournalEntry(DISCARDED_STEP, step.created_ms, state.clock_ms, kept[:_STEP_WIDTH]))
+    is_wide = step.is_cancelled or step.signal
+    details = kept._replace(emitted_before=b"", signals=()) if is_wide else kept[:_STEP_WIDTH]
+    _append(state, task, JournalEntry(DISCARDED_STEP, step.created_ms, state.clock_ms, details))
 
 
 def _append(state: MachineState, task: LiveTask, entry: JournalEntry) -> None:

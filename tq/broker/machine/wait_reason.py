@@ -8,6 +8,7 @@ from tq.broker.machine import solo
 from tq.broker.machine.flow.keys import BREAKER, ENDED_OWNER, NO_CLOSURE, Closure, Key
 from tq.broker.machine.records import ALONE, BESIDE, PREFETCHED, RESERVED, Lease, LiveTask, TaskExtras
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.workflows.inboxes import names_of
 from tq.broker.machine.workflows.rows import RUNNING, Composite, Durable, StepRecord
 from tq.broker.machine.workflows.waits import is_suspended
 from tq.ids import ID_BYTES, to_text
@@ -98,7 +99,7 @@ def _describe_wait(state: MachineState, step: StepRecord) -> str:
         return f"{call},{until}" if until else call
     if step.kind == SLEEP:
         return f"sleeping in {step.name!r}{until}"
-    names = step.signals or (step.name,)
+    names = names_of(step)
     more = f" or {len(names) - SIGNALS_SHOWN_MAX} more" if len(names) > SIGNALS_SHOWN_MAX else ""
     return f"waiting for the signal {' or '.join(map(repr, names[:SIGNALS_SHOWN_MAX]))}{more}{until}"
 

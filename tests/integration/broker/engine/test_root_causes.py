@@ -2,14 +2,14 @@
 
 import pytest
 
-from tests.integration.broker.engine.harness import running_engine
-from tests.integration.broker.engine.test_workflows import call, send, settle
+from tests.integration.broker.engine.harness import running_engine, spec
+from tests.integration.broker.engine.test_workflows import call, ref, send, settle
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.errors import Unsupported
-from tq.messages import GetStats, GetTask, GroupDeadLetters, ListFailures, RetryMany
-from tq.messages.workflows import CHAIN, GROUP
+from tq.messages import AwaitStep, GetStats, GetTask, GroupDeadLetters, ListFailures, RetryMany
+from tq.messages.workflows import CALL, CHAIN, GROUP
 from tq.task import DEAD_LETTER, Cause
 from tq.workflow import Composite
 
@@ -45,3 +45,22 @@ async def test_at_cluster_version_2_every_level_counts_and_a_bulk_restart_is_uns
         with pytest.raises(Unsupported, match="restart needs cluster version 3"):
             await engine.call(RetryMany(restart=True))
         assert (await engine.call(RetryMany(root_causes=True))).done == 3
+
+
+async def test_left_work_does_not_split_a_group_of_dead_letters():
+    async with running_engine() as engine:
+        worker, reasons = await engine.worker(capacity=2), []
+        for has_left_work in (True, False):
+            (task_id,) = await engine.submit(spec())
+            (task,) = await worker.delivered(1)
+            if has_left_work:
+                await send(engine, call(), ref(task, "book"))
+                await settle(engine, worker, *await worker.delivered(1))
+                await engine.call(AwaitStep(ref(task, "book"), CALL, is_cancelled=True))
+            await settle(engine, worker, task, cause=int(Cause.FATAL), error="KeyError: 'page'")
+            reasons.append((await engine.call(GetTask(task_id))).state_reason)
+
+        found = await engine.call(GroupDeadLetters())
+
+    assert ["the call 'book'" in reason for reason in reasons] == [True, False]
+    assert (found.total, [group.error for group in found.groups]) == (2, ["fatal: KeyError: 'page'"])

@@ -5,9 +5,11 @@ import pytest
 from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows, call, chain
 from tq.broker.machine.commands import AppendValues, DeleteTasks, RecordStep, RetryTask, SubmitTasks
-from tq.broker.machine.workflows import members, streams
+from tq.broker.machine.effects import StreamExtended
+from tq.broker.machine.workflows import members, rows, streams
 from tq.errors import BadRequest, LeaseLost, PayloadTooLarge
 from tq.messages import Emitted
+from tq.task import BLOCKED, IN_PROGRESS
 
 
 class Streams(Workflows):
@@ -15,8 +17,14 @@ class Streams(Workflows):
         super().__init__()
         self.apply(SubmitTasks((spec(1),)))
 
-    def emit(self, *values, offset=0, checkpoint=b"", number=1):
-        return self.reply(AppendValues(task_id(number), self.token(number), offset, values, checkpoint))
+    def emit(self, *values, offset=0, checkpoint=b"", number=1, **fields):
+        return self.reply(
+            AppendValues(task_id(number), self.token(number), offset, values, checkpoint, **fields)
+        )
+
+    def follow(self, caller, child):
+        self.send(call(child), self.ref(caller, "child"))
+        self.emit(number=caller, checkpoint=b"c", follows=((task_id(child), 0),))
 
     def items(self):
         """Return the values, with the attempt's number for a restart marker."""
@@ -122,3 +130,115 @@ def test_the_stream_of_a_member_is_deleted_with_its_workflow(broker):
     broker.apply(DeleteTasks((task_id(1), task_id(2)), 0))
     broker.drain_agenda()
     assert broker.is_empty()
+
+
+def test_a_marker_inside_an_attempt_is_stored_once_and_counts_in_the_offsets(broker):
+    broker.emit(b"a")
+    for _ in range(2):
+        broker.emit(offset=1, is_restart=True)
+    broker.emit(b"b", offset=2)
+    assert broker.items() == [b"a", 1, b"b"]
+
+
+def test_a_marker_must_follow_values_has_none_and_counts_towards_the_limit(broker, monkeypatch):
+    monkeypatch.setattr(streams, "STREAM_VALUES_MAX", 1)
+    assert isinstance(broker.emit(is_restart=True), BadRequest)
+    broker.emit(b"a")
+    assert isinstance(broker.emit(b"b", offset=1, is_restart=True), BadRequest)
+    assert "can emit 1 values" in broker.emit(offset=1, is_restart=True).text
+
+
+def test_an_attempt_can_take_back_the_earlier_values_without_emitting_any(broker):
+    broker.emit(b"a", checkpoint=b"c")
+    broker.run_again()
+    broker.emit(drops_checkpoint=True)
+    assert broker.items() == [b"a", 2]
+
+
+def test_values_pass_up_through_the_callers_that_wait(broker):
+    broker.follow(1, 2)
+    broker.suspend(1)
+    broker.follow(2, 3)
+    broker.emit(b"a", number=3)
+    assert broker.items() == []
+
+    broker.suspend(2)
+    outcome = broker.apply(AppendValues(task_id(3), broker.token(3), 1, (b"b",), b""))
+
+    assert outcome.effects == [StreamExtended(task_id(2)), StreamExtended(task_id(1))]
+    assert (broker.items(), broker.state(1)) == ([b"a", b"b"], BLOCKED)
+    broker.finish(3)
+    assert broker.emit(number=2) == Emitted(0, b"c", ((task_id(3), 2),))
+
+
+def test_a_task_cannot_follow_one_that_it_did_not_call(broker):
+    broker.submit(spec(5))
+    broker.call_and_wait(5, call(6))
+    broker.submit(spec(7))
+    broker.send(chain(9, call(2)), broker.ref(1, "child"))
+    others = (6, 7, 2)
+    for number in others:
+        broker.emit(b"secret", number=number)
+    broker.emit(follows=tuple((task_id(number), 0) for number in (*others, 1, 9, 99)))
+
+    broker.suspend(1)
+    for number in others:
+        broker.emit(b"secret", offset=1, number=number)
+
+    assert (broker.items(), broker.state(1)) == ([], BLOCKED)
+
+
+def test_a_caller_is_woken_when_its_child_restarts(broker):
+    broker.follow(1, 2)
+    broker.suspend(1)
+    broker.emit(b"a", number=2)
+
+    broker.emit(offset=1, number=2, is_restart=True)
+
+    assert (broker.items(), broker.state(1)) == ([b"a"], IN_PROGRESS)
+
+
+def test_a_caller_is_woken_when_its_stream_is_full(broker, monkeypatch):
+    monkeypatch.setattr(streams, "STREAM_BYTES_MAX", 1)
+    broker.emit(b"a")
+    broker.follow(1, 2)
+    broker.suspend(1)
+
+    broker.emit(b"b", number=2)
+
+    assert (broker.items(), broker.state(1)) == ([b"a"], IN_PROGRESS)
+
+
+def test_an_entry_forwards_a_bounded_amount_and_wakes_the_other_callers(broker, monkeypatch):
+    monkeypatch.setattr(streams, "FORWARD_BYTES_MAX", 1)
+    broker.submit(spec(3))
+    for caller in (1, 3):
+        broker.follow(caller, caller + 1)
+        broker.suspend(caller)
+
+    broker.apply(*[AppendValues(task_id(child), broker.token(child), 0, (b"a",), b"") for child in (2, 4)])
+    broker.emit(b"b", offset=1, number=2)
+
+    assert (broker.items(), broker.state(1), broker.state(3)) == ([b"a", b"b"], BLOCKED, IN_PROGRESS)
+
+
+def test_a_task_that_starts_over_follows_nothing(broker):
+    broker.follow(1, 2)
+    broker.cancel(2, force=True)
+    broker.free_revoked_slots()
+    broker.run_again(restart=True)
+    assert broker.emit() == Emitted(0)
+
+
+@pytest.mark.parametrize(
+    ("bound", "limit", "page"),
+    [("PAGE_BYTES_MAX", 2, b"bc"), ("PAGE_SEGMENTS_MAX", 2, b"bcd"), ("EMIT_VALUES_MAX", 99, b"bcde")],
+)
+def test_a_page_ends_at_a_limit_or_before_a_marker(broker, monkeypatch, bound, limit, page):
+    for offset, values in (0, (b"a", b"b")), (2, (b"c", b"d")), (4, (b"e",)):
+        broker.emit(*values, offset=offset)
+    broker.emit(offset=5, is_restart=True)
+    monkeypatch.setattr(rows, bound, limit)
+    stored, seq = broker.machine.state.workflows.stored, broker.owner(1).seq
+
+    assert b"".join(stored.items(seq, stored.stream(seq), 1).values) == page

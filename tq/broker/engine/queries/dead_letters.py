@@ -36,6 +36,7 @@ from tq.broker.engine.queries.runs import find_run, workflow_rows
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import INDEX_CLASS, MachineState
+from tq.broker.machine.workflows.left_work import without_left_work
 from tq.broker.storage import keys
 from tq.broker.storage.store import Store
 from tq.broker.tables import Table
@@ -214,7 +215,7 @@ class DeadLetterScanner:
         place = (record.seq, task_id, record.kind, record.ended_ms)
         if record.cause_id:
             return DeadLetterRow(*place, "", "")
-        details = self._fingerprint(record.kind, record.reason, self._last_error(record))
+        details = self._fingerprint(record.kind, without_left_work(record.reason), self._last_error(record))
         run = find_run(self._workflows, record.member)
         if run is None:
             return DeadLetterRow(*place, *details)

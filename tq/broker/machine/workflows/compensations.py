@@ -70,12 +70,14 @@ def compensate(state: MachineState, owner: Durable) -> int:
 
 def _send(state: MachineState, owner: Durable, number: int, step: StepRecord) -> int:
     """Return the number of tasks. Their expiry counts from now, not from the save."""
-    table, waited_ms = state.workflows, state.clock_ms - step.created_ms
-    stored = map(_decode_node, rows.unpack(table.require(rows.value_key(owner.seq, number))))
-    nodes = tuple([_with_later_expiry(node, waited_ms) for node in stored])
+    table, source = state.workflows, number if step.call is None else step.call
+    row, saved = rows.unpack(table.require(rows.value_key(owner.seq, source))), table.step(owner.seq, source)
+    stored, is_input_raw = (row, False) if step.call is None else row
+    waited_ms = state.clock_ms - saved.created_ms
+    nodes = tuple([_with_later_expiry(_decode_node(node), waited_ms) for node in stored])
     part = AddWorkflowPart(nodes[0].task.task_id, nodes, 0, len(nodes))
     link = partial(_link, state, owner, number)
-    reply = add_part(state, part, Parent(owner, number, link, step.input_seq, step.is_input_raw))
+    reply = add_part(state, part, Parent(owner, number, link, saved.child_seq, is_input_raw))
     if isinstance(reply, TqError):
         failed = step._replace(state=FAILED, ended_ms=state.clock_ms, error=f"it was refused: {reply.text}")
         table.write_step(owner, number, failed)

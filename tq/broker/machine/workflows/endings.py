@@ -5,7 +5,12 @@ from __future__ import annotations
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.versions import LEFT_WORK_VERSION, ROOT_CAUSE_VERSION, WIND_DOWN_VERSION
-from tq.broker.machine.workflows.left_work import name_left_work, on_child_completed, on_compensations_lapsed
+from tq.broker.machine.workflows.left_work import (
+    name_left_work,
+    on_child_completed,
+    on_compensations_lapsed,
+    without_left_work,
+)
 from tq.broker.machine.workflows.rows import CANCELLING, IDLE, RUNNING, Composite, Durable
 from tq.broker.machine.workflows.waits import wake
 from tq.ids import to_text
@@ -82,7 +87,8 @@ def note_failure(state: MachineState, parent: Composite, task_id: bytes, record:
     ending = f"its member {task_type} ({to_text(task_id)}) ended as {status}"
     if parent.cause_id:
         cause = state.find_ended(parent.cause_id) or record
-        parent.failure = f"{_error_in(cause.reason)}; {ending}"
+        reason = without_left_work(cause.reason) if state.version >= LEFT_WORK_VERSION else cause.reason
+        parent.failure = f"{_error_in(reason)}; {ending}"
     else:
         parent.failure = f"{ending}: {record.reason}"
 

@@ -14,13 +14,13 @@ from tq.broker.machine.state import MachineState
 from tq.broker.machine.versions import LEFT_WORK_VERSION
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.rows import COMPENSATING, IDLE, Composite, Durable, StepRecord
-from tq.broker.machine.workflows.steps import store_value
 from tq.limits import WAITS_MAX
 from tq.messages.workflows import CALL, COMPENSATION, DONE, STEP
 from tq.task import COMPLETED, DEAD_LETTER
 
 NAMED_MAX = 5
 """Calls that a reason names; the rest are counted."""
+_CALLS_TEXT = "; finished work of the call"
 
 
 def on_child_completed(state: MachineState, caller: Durable, number: int) -> None:
@@ -32,9 +32,8 @@ def on_child_completed(state: MachineState, caller: Durable, number: int) -> Non
     )
     if call.kind != CALL or has_moved_on:
         return
-    if (row := table.read(rows.value_key(caller.seq, number))) is not None:
-        table.rows[rows.value_key(caller.seq, number)] = None
-        _register(state, caller, call, row)
+    if call.has_compensation:
+        _register(state, caller, number, call)
         _on_compensated(caller, number)
         if record is not None and caller.phase in (IDLE, COMPENSATING):  # the child was retried alone
             state.begin_phase(caller, COMPENSATING)
@@ -44,14 +43,14 @@ def on_child_completed(state: MachineState, caller: Durable, number: int) -> Non
         caller.unreceived_calls, caller.completed_index = _with(caller.unreceived_calls, number), state.index
 
 
-def _register(state: MachineState, caller: Durable, call: StepRecord, row: bytes) -> None:
-    """The task never asks for this step, so it has no name to be found by, and is not progress."""
-    nodes, is_input_raw = rows.unpack(row)
-    step = StepRecord(COMPENSATION, f"{call.name}/compensation", call.occurrence, state.clock_ms)
-    table = state.workflows
-    table.write_step(caller, caller.steps, step._replace(input_seq=call.child_seq, is_input_raw=is_input_raw))
-    caller.value_bytes -= len(row)
-    store_value(state, caller, caller.steps, rows.pack(nodes))
+def _register(state: MachineState, caller: Durable, number: int, call: StepRecord) -> None:
+    """The task never asks for this step, so it has no name to be found by, and is not progress.
+
+    Its nodes stay in the call's row, since one entry may complete many children.
+    """
+    step = StepRecord(COMPENSATION, f"{call.name}/compensation", call.occurrence, state.clock_ms, call=number)
+    state.workflows.write_step(caller, number, call._replace(has_compensation=False))
+    state.workflows.write_step(caller, caller.steps, step)
     caller.steps, caller.reached, caller.has_compensations = caller.steps + 1, caller.reached + 1, True
 
 
@@ -83,9 +82,13 @@ def on_call_received(owner: Durable, number: int, *, is_cancelled: bool) -> None
 
 
 def on_compensation_saved(owner: Durable) -> None:
-    """The compensation is for the task's last step, unless that may be another branch's call."""
-    if owner.last_reached not in owner.unreceived_calls or len(owner.unreceived_calls) == 1:
-        _on_compensated(owner, owner.last_reached)
+    """The compensation is for the task's last step, unless that may be another branch's call.
+
+    A cancelled attempt cannot say which call it has received.
+    """
+    last, unreceived = owner.last_reached, owner.unreceived_calls
+    if unreceived == (last,) or not (last in unreceived or owner.stopping_token):
+        _on_compensated(owner, last)
 
 
 def _on_compensated(owner: Durable, number: int) -> None:
@@ -113,13 +116,18 @@ def name_left_work(state: MachineState, owner: Durable) -> None:
         state.ended_records[owner.task_id] = record._replace(reason=record.reason + text)
 
 
+def without_left_work(reason: str) -> str:
+    """Return a dead letter's reason as it was before `name_left_work`."""
+    return reason.partition(_CALLS_TEXT)[0]
+
+
 def _describe_calls(state: MachineState, owner: Durable) -> str:
     if not (numbers := sorted({*owner.unreceived_calls, *owner.uncompensated_calls})):
         return ""
     names = ", ".join(repr(state.workflows.step(owner.seq, each).name) for each in numbers[:NAMED_MAX])
     more = f" and {len(numbers) - NAMED_MAX} more" if len(numbers) > NAMED_MAX else ""
     return (
-        f"; finished work of the call{'s' * (len(numbers) > 1)} {names}{more} may not be compensated"
+        f"{_CALLS_TEXT}{'s' * (len(numbers) > 1)} {names}{more} may not be compensated"
         " (to undo it, pass compensate= to ctx.call)"
     )
 

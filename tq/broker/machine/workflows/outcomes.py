@@ -81,7 +81,10 @@ def _record_position(
         step = cancelled
     if step.kind == SIGNAL and step.is_cancelled and not command.is_cancelled:
         return step
-    step = step._replace(position=command.position, is_cancelled=command.is_cancelled)
+    cancelled_ms = (step.cancelled_ms or state.clock_ms) if command.is_cancelled else 0
+    step = step._replace(
+        position=command.position, is_cancelled=command.is_cancelled, cancelled_ms=cancelled_ms
+    )
     if step.kind == CALL:
         on_call_received(owner, number, is_cancelled=command.is_cancelled)
     return state.workflows.write_step(owner, number, step)

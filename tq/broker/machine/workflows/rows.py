@@ -183,7 +183,9 @@ class StepRecord(NamedTuple):
     failed_at: the owner's `reached` when it was told of the child's failure.
     ended_ms: set in a WAITING call if its child has failed and is still winding down.
     signals: see `AwaitStep`.
-    input_seq, is_input_raw: the child whose result a compensation takes.
+    has_compensation: the value of this call is a Compensation that has not been registered yet.
+    call: for a compensation that a call registered, the number of that call.
+    cancelled_ms: when the task's code cancelled this wait.
     """
 
     kind: int
@@ -209,8 +211,9 @@ class StepRecord(NamedTuple):
     arrival: int = 0
     emitted_before: bytes = b""
     signals: tuple[str, ...] = ()
-    input_seq: int = 0
-    is_input_raw: bool = False
+    has_compensation: bool = False
+    call: int | None = None
+    cancelled_ms: int = 0
 
     def with_new_deadline(self, now_ms: int) -> StepRecord:
         """Begin the wait again, with the same timeout."""

@@ -276,6 +276,7 @@ def _add_call(
         child_id=child.task_id,
         child_seq=child.seq,
         retries=owner.retries,
+        has_compensation=bool(compensation),
     )
     number = add_step(state, owner, step, ref)
     if compensation:
