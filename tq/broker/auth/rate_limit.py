@@ -53,7 +53,7 @@ class RateLimiter:
             return None
         cost = max(1, len(request.tasks)) if isinstance(request, Submit) else 1
         if isinstance(request, SubmitWorkflow):
-            cost = len(request.nodes)
+            cost = len(request.nodes) + len(request.compensation.nodes if request.compensation else ())
         return self.charge(cost, name=name, rate_per_s=rate_per_s, address=address)
 
     def charge(self, cost: int, *, name: str, rate_per_s: float | None, address: str) -> RateLimited | None:

@@ -90,6 +90,7 @@ class Streams(Component):
             on_reply(PayloadTooLarge(f"values: {size:,} bytes in total; send at most {EMIT_BYTES_MAX:,}"))
             return
         tasks = 1 + len(request.values) // VALUES_PER_TASK
+        size += len(request.checkpoint)
         self._proposer.add(AppendValues(*request), on_appended, tasks=tasks, size=size)
 
     # ------------------------------------------------------------ waiting

@@ -8,10 +8,11 @@ from tests.integration.broker.auth.api_clients import APIS, Recorder, server_par
 from tests.integration.broker.auth.keyring import key, keyring
 from tq.broker.auth.rate_limit import RateLimiter
 from tq.clock import ManualClock
-from tq.messages import SubmitWorkflow, TaskRef
+from tq.messages import SubmitWorkflow, TaskRef, WorkflowNode
+from tq.messages.workflows import Compensation
 from tq.proto.workflows_pb2 import SubmitWorkflowRequest
 from tq.proto.workflows_pb2_grpc import WorkflowsStub
-from tq.task import BLOCKED
+from tq.task import BLOCKED, TaskSpec
 
 MEMBERS = [{"task": {"task_type": "t"}}] * 1_199
 RATE_PER_S = 100
@@ -47,3 +48,12 @@ async def test_all_parts_pass_and_the_next_call_waits_for_them(api, submit):
         address = "{}:{}".format(*client.address)
         assert (await submit(address), await submit(address)) == (0, 1_200 // RATE_PER_S)
     assert backend.seen == [SubmitWorkflow] * 2
+
+
+def test_a_call_is_charged_for_the_tasks_of_its_compensation():
+    rates, node = RateLimiter(ManualClock().monotonic_ms), WorkflowNode(TaskSpec(bytes(16), "t"))
+    request = SubmitWorkflow(bytes(16), (node,), 0, 1, compensation=Compensation((node,) * (RATE_PER_S - 1)))
+
+    refusals = [rates.refuse(request, name="ci", rate_per_s=RATE_PER_S, address="") for _ in range(2)]
+
+    assert [refusal is None for refusal in refusals] == [True, False]

@@ -3,11 +3,12 @@
 import pytest
 
 from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
-from tq.broker.engine import streams
+from tests.integration.broker.engine.test_workflows import call, ref, send
+from tq.broker.machine.workflows import rows
 from tq.errors import BrokerUnavailable, NotLeader
 from tq.limits import GET_WAIT_MS_MAX
 from tq.messages import Emit, GetTask, Heartbeat, ListTasks, ReadStream, Settle, SettleItem, StreamPage
-from tq.task import COMPLETED, IN_PROGRESS, Cause
+from tq.task import BLOCKED, COMPLETED, IN_PROGRESS, Cause
 
 
 @pytest.fixture
@@ -41,6 +42,18 @@ async def test_every_reader_is_woken_by_a_value_and_by_the_end(engine, worker, t
     assert await reader == StreamPage(1, COMPLETED)
 
 
+async def test_a_reader_of_a_waiting_caller_is_woken_by_a_value_of_its_child(engine, worker, task):
+    child_id = await send(engine, call(), ref(task, "child"))
+    await engine.call(Emit(*task[:2], follows=((child_id, 0),)))
+    await engine.call(Settle((SettleItem(*task[:2], Cause.SNOOZED, delay_ms=0),)), worker)
+    (child,) = await worker.delivered(1)
+    reader = engine.begin(waiting(task), FakePeer())
+
+    await engine.call(Emit(*child[:2], 0, (b"a",)))
+
+    assert await reader == StreamPage(1, BLOCKED, 0, (b"a",))
+
+
 async def test_a_wait_ends_with_its_connection_and_with_the_leadership(engine, task):
     peer = FakePeer()
     leaving, staying = engine.begin(waiting(task), peer), engine.begin(waiting(task), FakePeer())
@@ -56,7 +69,7 @@ async def test_a_wait_ends_with_its_connection_and_with_the_leadership(engine, t
 
 @pytest.mark.parametrize(("bound", "value"), [("PAGE_BYTES_MAX", 2), ("PAGE_SEGMENTS_MAX", 2)])
 async def test_pages_are_bounded_and_leave_no_gap(engine, task, monkeypatch, bound, value):
-    monkeypatch.setattr(streams, bound, value)
+    monkeypatch.setattr(rows, bound, value)
     values = [bytes([number]) for number in range(15)]
     for offset in range(0, len(values), 3):
         await engine.call(Emit(*task[:2], offset, tuple(values[offset : offset + 3])))

@@ -39,6 +39,7 @@ from tq.messages.workflows import (
     STEP,
     TASK,
     WAITING,
+    Compensation,
 )
 from tq.task import COMPLETED, DEAD_LETTER, Cause
 from tq.workflow import Call, Composite, plan
@@ -160,7 +161,7 @@ async def test_a_resumed_task_loads_its_steps_in_pages(monkeypatch):
 async def test_a_failed_call_is_listed_with_its_reason(engine):
     worker = await engine.worker(capacity=2)
     (task_id,) = await engine.submit(spec())
-    assert await engine.call(ListSteps(task_id)) == ((), 0)
+    assert await engine.call(ListSteps(task_id)) == ((), 0, 0)
     await send(engine, call(), ref(*await worker.delivered(1), "label"))
     assert (await engine.call(ListSteps(task_id))).steps[0].state == WAITING
     await settle(engine, worker, *await worker.delivered(1), cause=Cause.FATAL, error=TRACEBACK)
@@ -242,3 +243,46 @@ async def test_an_older_worker_is_not_given_a_saved_failure_as_a_result(engine):
 
     assert (older.occurrence, older.value) == (0, None)
     assert (newer.occurrence, newer.state, newer.value) == (1, FAILED, b"exception")
+
+
+async def test_the_leader_drops_the_hints_that_its_followers_do_not_get():
+    async with running_engine(settings=EngineSettings(max_cluster_version=3)) as engine:
+        worker = await engine.worker()
+        await engine.submit(spec())
+        (task,) = await worker.delivered(1)
+
+        await engine.call(SaveStep(StepRef(*task[:2], "step", 1, 5, b"note"), position=3))
+
+        page = await engine.call(LoadSteps(*task[:2]))
+        assert (page.depth, page.steps[0].position, page.steps[0].emitted_before) == (0, 0, b"")
+
+
+async def test_a_replay_gets_the_depth_and_notes_in_bounded_pages(engine, monkeypatch):
+    monkeypatch.setattr(reader, "PAGE_BYTES_MAX", 4)
+    worker = await engine.worker()
+    await engine.submit(spec())
+    (task,) = await worker.delivered(1)
+    await engine.call(AwaitStep(StepRef(*task[:2], "go", 1, 1, b"note"), SIGNAL))
+    await engine.call(SaveStep(StepRef(*task[:2], "loser", 1, 2), state=FAILED, is_cancelled=True))
+
+    first, second = [await engine.call(LoadSteps(*task[:2], offset, True)) for offset in (0, 1)]
+
+    assert ([step.emitted_before for step in first.steps], first.depth) == ([b"note"], 2)
+    assert [(step.state, step.is_cancelled) for step in second.steps] == [(WAITING, True)]
+
+
+@pytest.mark.parametrize(
+    ("changes", "error"),
+    [
+        ({"caller": None}, "so does a compensation"),
+        ({"is_compensation": True}, "not with is_compensation"),
+        ({"total": 2}, "in the last part"),
+        ({"compensation": Compensation(plan(call(), new_id)[0].nodes * 2)}, "must be a chain or group"),
+    ],
+)
+async def test_a_compensation_that_could_not_be_registered_is_refused(engine, changes, error):
+    (part,) = plan(call(), new_id, StepRef(new_id(), 1, "child"))
+    part = part._replace(compensation=Compensation(plan(call(), new_id)[0].nodes))
+
+    with pytest.raises(BadRequest, match=error):
+        await engine.call(part._replace(**changes))

@@ -8,6 +8,7 @@ from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.workflows.admission import WorkflowAdmission
 from tq.broker.machine.commands import AddSignal, AddWorkflowPart, RecordStep, SaveCompensation, WaitForStep
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.workflows.inboxes import names_bytes
 from tq.errors import BadRequest, TqError
 from tq.limits import BATCH_DEPENDENCIES_MAX
 from tq.messages import AwaitStep, Reply, SaveStep, Signal, Step, SubmitWorkflow, WorkflowNode
@@ -32,7 +33,9 @@ class WorkflowHandlers(Component):
 
     def _submit(self, peer: Peer, request: SubmitWorkflow, on_reply: ReplyCallback) -> None:
         nodes, caller = request.nodes, request.caller
-        size = sum(map(node_bytes, _with_compensation(request)))
+        size = sum(map(node_bytes, _with_compensation(request))) + len(
+            caller.emitted_before if caller else b""
+        )
         refusal = check_part(request)
         if refusal is None and request.is_compensation and caller is not None:
             self._proposer.add(SaveCompensation(caller, nodes), on_reply, size=size)
@@ -59,10 +62,12 @@ class WorkflowHandlers(Component):
                 reply = reply._replace(must_yield=True)
             on_reply(reply)
 
-        self._proposer.add(RecordStep(*request), on_saved, size=len(request.value))
+        size = len(request.value) + len(request.emitted) + len(request.step.emitted_before)
+        self._proposer.add(RecordStep(*request), on_saved, size=size)
 
     def _await(self, peer: Peer, request: AwaitStep, on_reply: ReplyCallback) -> None:
-        self._proposer.add(WaitForStep(*request), on_reply)
+        size = names_bytes(request.signals) + len(request.step.emitted_before)
+        self._proposer.add(WaitForStep(*request), on_reply, tasks=max(1, len(request.signals)), size=size)
 
     def _signal(self, peer: Peer, request: Signal, on_reply: ReplyCallback) -> None:
         self._proposer.add(AddSignal(*request), on_reply, size=len(request.value))
@@ -70,8 +75,9 @@ class WorkflowHandlers(Component):
 
 def check_part(request: SubmitWorkflow) -> TqError | None:
     """Check what does not depend on the machine's state."""
-    dependencies = sum([len(node.task.dependencies) for node in request.nodes])
-    if refusal := next(filter(None, map(check_node, _with_compensation(request))), None):
+    nodes = _with_compensation(request)
+    dependencies = sum([len(node.task.dependencies) for node in nodes])
+    if refusal := next(filter(None, map(check_node, nodes)), None):
         return refusal
     if request.offset + len(request.nodes) > request.total:
         return BadRequest(f"offset and nodes add up to more than the total of {request.total}")
@@ -82,6 +88,8 @@ def check_part(request: SubmitWorkflow) -> TqError | None:
         return BadRequest("is_compensation and timeout_ms need a caller, and so does a compensation")
     if request.is_compensation and len(request.nodes) < request.total:
         return large_compensation_error()
+    if undo is not None and (request.is_compensation or request.offset + len(request.nodes) < request.total):
+        return BadRequest("compensation belongs in the last part of a call, and not with is_compensation")
     if undo is not None and (
         refusal := _check_root(undo.nodes[0], undo.nodes[0].task.task_id, len(undo.nodes))
     ):
