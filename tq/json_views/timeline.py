@@ -19,9 +19,11 @@ TIMELINE_EVENT = View[TimelineEvent](
     Field("due_at", or_null(TIME), "due_ms"),
     Field("child_id", or_null(ID)),
     Field("error", or_null(TEXT)),
+    Field("signal", or_null(TEXT)),
     description="A run, step, wait or moment. `ended_at` is null while it lasts.\n\n"
     "`kind` is `submitted`, `run`, a step's kind, `queued`, `scheduled`, `blocked`, `backoff`, `snoozed`, "
-    "`ended`, `retried`, `restarted` or `omitted`. Later releases may add kinds.",
+    "`ended`, `retried`, `restarted` or `omitted`. Later releases may add kinds. "
+    "`signal` is the one that a select received.",
 )
 TIMELINE = View[Timeline](
     "TimelineShown",

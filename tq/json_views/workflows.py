@@ -105,7 +105,12 @@ STEP = View[Step](
     Field("value_bytes", INTEGER_IF_KNOWN),
     Field("value_base64", BYTES_OR_NULL, "value"),
     Field("value_decoded", or_null(DECODED_VALUE), _decoded_value),
-    description="`awaited` is false for a signal that the task has not asked for yet.",
+    Field("cancelled", BOOLEAN, "is_cancelled"),
+    Field("signal", or_null(TEXT)),
+    Field("signals", array(TEXT)),
+    description="`awaited` is false for a signal that the task has not asked for yet. "
+    "`cancelled` is true if the task's own code cancelled the step or wait, whatever its `status`. "
+    "A select lists the `signals` that it is waiting for, and then names the `signal` that it received.",
 )
 STEP_PAGE = View[DecodableSteps](
     "StepList",

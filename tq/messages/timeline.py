@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple
 
-from tq.bounds import Bounds, LongText, Uuid
+from tq.bounds import Bounds, LongText, Since, Uuid
 from tq.messages.requests import LEADER, LINEARIZABLE, LOCAL
 
 
@@ -22,12 +22,13 @@ class TimelineEvent(NamedTuple):
     or `snoozed`); `ended`, which lasts until any manual retry; `retried`; `restarted`; or `omitted`, for the
     time whose events are no longer all kept.
     ended_ms: 0 while it lasts.
-    outcome: a run's cause or `suspended`, a step's status, or the status in which the task ended.
+    outcome: a run's cause or `suspended`, a step's status or `cancelled`, or the task's final status.
     name: a step's name, with its occurrence after the first.
     attempt, token, worker_id: those of a run. Runs that were suspended share their attempt with the next.
     due_ms: when a wait ends or times out; 0 for never.
     child_id: the task, chain or group of a call or compensation.
     error: one line.
+    signal: the name of the signal that a select received.
     """
 
     kind: str
@@ -41,6 +42,7 @@ class TimelineEvent(NamedTuple):
     due_ms: int = 0
     child_id: Uuid | None = None
     error: LongText = ""
+    signal: Annotated[str, Since(4)] = ""
 
 
 class Timeline(NamedTuple):

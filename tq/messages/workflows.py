@@ -198,6 +198,7 @@ class Step(NamedTuple):
     position, is_cancelled: see `SaveStep` and `AwaitStep`.
     signal: the name of the signal that it received, if it waited for a list of names.
     arrival: counts the task's signals from 1, in the order they arrived; 0 before cluster version 4.
+    signals: in reply to `ListSteps`, that list of names, while it waits.
     """
 
     kind: int
@@ -221,6 +222,7 @@ class Step(NamedTuple):
     signal: Annotated[str, Since(4)] = ""
     arrival: Annotated[int, Since(4)] = 0
     emitted_before: Annotated[bytes, Since(4)] = b""
+    signals: Annotated[tuple[str, ...], Since(4)] = ()
 
 
 class LoadSteps(NamedTuple):

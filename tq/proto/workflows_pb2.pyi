@@ -139,7 +139,7 @@ class ListStepsResponse(_message.Message):
     def __init__(self, steps: _Optional[_Iterable[_Union[Step, _Mapping]]] = ..., total: _Optional[int] = ..., next_offset: _Optional[int] = ...) -> None: ...
 
 class Step(_message.Message):
-    __slots__ = ("kind", "name", "occurrence", "status", "awaited", "created_at", "ended_at", "due_at", "child_id", "error", "value_bytes", "value", "value_json")
+    __slots__ = ("kind", "name", "occurrence", "status", "awaited", "created_at", "ended_at", "due_at", "child_id", "error", "value_bytes", "value", "value_json", "cancelled", "signal", "signals")
     KIND_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     OCCURRENCE_FIELD_NUMBER: _ClassVar[int]
@@ -153,6 +153,9 @@ class Step(_message.Message):
     VALUE_BYTES_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     VALUE_JSON_FIELD_NUMBER: _ClassVar[int]
+    CANCELLED_FIELD_NUMBER: _ClassVar[int]
+    SIGNAL_FIELD_NUMBER: _ClassVar[int]
+    SIGNALS_FIELD_NUMBER: _ClassVar[int]
     kind: str
     name: str
     occurrence: int
@@ -166,7 +169,10 @@ class Step(_message.Message):
     value_bytes: int
     value: bytes
     value_json: str
-    def __init__(self, kind: _Optional[str] = ..., name: _Optional[str] = ..., occurrence: _Optional[int] = ..., status: _Optional[str] = ..., awaited: _Optional[bool] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ended_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., due_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., child_id: _Optional[str] = ..., error: _Optional[str] = ..., value_bytes: _Optional[int] = ..., value: _Optional[bytes] = ..., value_json: _Optional[str] = ...) -> None: ...
+    cancelled: bool
+    signal: str
+    signals: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, kind: _Optional[str] = ..., name: _Optional[str] = ..., occurrence: _Optional[int] = ..., status: _Optional[str] = ..., awaited: _Optional[bool] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ended_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., due_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., child_id: _Optional[str] = ..., error: _Optional[str] = ..., value_bytes: _Optional[int] = ..., value: _Optional[bytes] = ..., value_json: _Optional[str] = ..., cancelled: _Optional[bool] = ..., signal: _Optional[str] = ..., signals: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class SendSignalRequest(_message.Message):
     __slots__ = ("task_id", "name", "value_json", "value", "signal_id")

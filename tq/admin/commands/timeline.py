@@ -74,6 +74,8 @@ def _title(event: TimelineEvent) -> str:
 def _detail(event: TimelineEvent, now_ms: int) -> str:
     if event.error:
         return event.error
+    if event.signal:
+        return f"received {event.signal}"
     if event.due_ms > now_ms and not event.ended_ms:
         verb = "times out" if event.kind in ("signal", "call") else "ends"
         return f"{verb} in {humanize.duration(event.due_ms - now_ms)}"

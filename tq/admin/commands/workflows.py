@@ -40,7 +40,12 @@ DETAIL_CHARS_MAX = 60
 _WORKER_FACTS = ("queue", "priority", "timeout", "retries")
 """Left out for a chain or group, which no worker runs."""
 _STEP_STYLES = {"waiting": "blue", "done": "green", "failed": "red", "timed out": "magenta"}
-_STATUS_DETAILS = {"registered": "runs if the task does not complete", "not needed": "", "abandoned": ""}
+_STATUS_DETAILS = {
+    "registered": "runs if the task does not complete",
+    "not needed": "",
+    "abandoned": "",
+    "cancelled": "",
+}
 
 
 def signal(
@@ -161,7 +166,11 @@ def _node_detail(node: NodeView) -> str:
 
 def _steps(steps: Sequence[Step], task_state: int, now_ms: int) -> list[Part]:
     first = len(steps) - STEPS_SHOWN_MAX
-    shown = (step for at, step in enumerate(steps) if at >= first or step.state == WAITING)
+    shown = (
+        step
+        for at, step in enumerate(steps)
+        if at >= first or (step.state == WAITING and not step.is_cancelled)
+    )
     rows = [_step_row(step, task_state, now_ms) for step in shown]
     parts: list[Part] = [Grid(["STEP", "KIND", "STATUS", ">AGE", "DETAIL"], rows)]
     if hidden := len(steps) - len(rows):
@@ -176,7 +185,9 @@ def _step_row(step: Step, task_state: int, now_ms: int) -> list[Cell]:
         STEP_KINDS[step.kind],
         Styled(status, _STEP_STYLES.get(status, "")),
         humanize.age(step.created_ms, now_ms),
-        _STATUS_DETAILS[status] if status in _STATUS_DETAILS else _step_detail(step, now_ms),
+        _STATUS_DETAILS[status]
+        if status in _STATUS_DETAILS
+        else _signals_of(step) + _step_detail(step, now_ms),
     ]
 
 
@@ -184,6 +195,8 @@ def _step_status(step: Step, task_state: int) -> str:
     """The dashboard uses the same labels."""
     if not step.is_awaited:
         return "unread"
+    if step.is_cancelled:
+        return "cancelled"
     if step.state != WAITING:
         return STEP_STATUSES[step.state].replace("_", " ")
     if step.kind != COMPENSATION:
@@ -191,6 +204,13 @@ def _step_status(step: Step, task_state: int) -> str:
     if task_state == COMPLETED:
         return "not needed"
     return "waiting" if task_state > COMPLETED else "registered"
+
+
+def _signals_of(step: Step) -> str:
+    """Name the signal that a select received, or those that it is waiting for."""
+    if step.signals:
+        return f"for {_shortened(' or '.join(step.signals))}; "
+    return f"{step.signal}: " if step.signal else ""
 
 
 def _step_detail(step: Step, now_ms: int) -> str:

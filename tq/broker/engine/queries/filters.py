@@ -14,6 +14,7 @@ from tq.broker.engine.queries.pagination import STATES, IndexPage, PageSearch
 from tq.broker.engine.queries.runs import workflow_rows
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.workflows.inboxes import names_of
 from tq.broker.machine.workflows.rows import Durable, owner_key
 from tq.broker.machine.workflows.waits import is_suspended
 from tq.broker.storage.store import Store
@@ -111,4 +112,4 @@ class FilteredSearch:
             return False
         self._examined += len(owner.waits)
         steps = (self._workflows.step(task.seq, number) for number in owner.waits)
-        return any((step.kind, step.name, step.state) == (SIGNAL, name, WAITING) for step in steps)
+        return any((step.kind, step.state) == (SIGNAL, WAITING) and name in names_of(step) for step in steps)

@@ -172,7 +172,9 @@ def _step_event(step: StepRecord, abandoned_ms: int, now_ms: int) -> TimelineEve
         # The machine applies a deadline only when the task asks again.
         state, ended_ms = DONE if step.kind == SLEEP else TIMED_OUT, step.due_ms
     outcome = STEP_STATUSES[state] if step.is_awaited else "unread"
-    if state == WAITING:
+    if step.is_cancelled:
+        outcome, ended_ms = "cancelled", step.cancelled_ms or step.ended_ms
+    elif state == WAITING:
         if step.kind == STEP:  # its failure was withdrawn
             outcome = "failed"
         elif step.kind == COMPENSATION and not step.child_seq:
@@ -189,7 +191,8 @@ def _step_event(step: StepRecord, abandoned_ms: int, now_ms: int) -> TimelineEve
         step.name if step.occurrence == 1 else f"{step.name} #{step.occurrence}",
         due_ms=step.due_ms,
         child_id=step.child_id or None,
-        error=error_summary(step.error) if step.error else "",
+        error=error_summary(step.error) if step.error and not step.is_cancelled else "",
+        signal=step.signal,
     )
 
 

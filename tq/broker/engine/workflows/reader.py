@@ -10,6 +10,7 @@ from tq.broker.engine.component import Component
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.records import EndedRecord, LiveTask, Member
 from tq.broker.machine.workflows import rows
+from tq.broker.machine.workflows.inboxes import names_bytes
 from tq.broker.machine.workflows.owners import find_leased
 from tq.broker.machine.workflows.rows import Composite, Durable, Owner, StepRecord
 from tq.broker.machine.workflows.steps import step_view
@@ -132,6 +133,7 @@ class WorkflowReader(Component):
         for number in islice(range(offset, owner.steps), PAGE_STEPS_MAX):
             step = self._step(owner.seq, number, value_bytes_max)
             budget -= len(step.value or b"") + len(step.emitted) + len(step.emitted_before)
+            budget -= names_bytes(step.signals)
             steps.append(step if step.value_bytes <= value_bytes_max else step._replace(value=None))
             if budget <= 0:
                 break
@@ -142,6 +144,8 @@ class WorkflowReader(Component):
         view = step_view(step) if step.value_bytes > value_bytes_max else self._with_value(seq, number, step)
         if (step.emitted or step.emitted_before) and value_bytes_max == PAYLOAD_BYTES_MAX:  # for a replay
             view = view._replace(emitted=step.emitted, emitted_before=step.emitted_before)
+        if step.signals and step.state == WAITING and value_bytes_max < PAYLOAD_BYTES_MAX:
+            view = view._replace(signals=step.signals)
         return view._replace(function=step.function) if step.function else view
 
     def _with_value(self, seq: int, number: int, step: StepRecord) -> Step:

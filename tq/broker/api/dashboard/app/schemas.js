@@ -531,7 +531,9 @@
  */
 
 /**
- * `awaited` is false for a signal that the task has not asked for yet.
+ * `awaited` is false for a signal that the task has not asked for yet. `cancelled` is true if the task's own
+ * code cancelled the step or wait, whatever its `status`. A select lists the `signals` that it is waiting
+ * for, and then names the `signal` that it received.
  * @typedef {object} StepShown
  * @property {'step'|'sleep'|'call'|'signal'|'compensation'} kind
  * @property {string} name
@@ -546,6 +548,9 @@
  * @property {number|null} value_bytes
  * @property {string|null} value_base64
  * @property {DecodedValue|null} value_decoded
+ * @property {boolean} cancelled
+ * @property {string|null} signal
+ * @property {Array<string>} signals
  */
 
 /**
@@ -672,7 +677,7 @@
 /**
  * A run, step, wait or moment. `ended_at` is null while it lasts. `kind` is `submitted`, `run`, a step's
  * kind, `queued`, `scheduled`, `blocked`, `backoff`, `snoozed`, `ended`, `retried`, `restarted` or `omitted`.
- * Later releases may add kinds.
+ * Later releases may add kinds. `signal` is the one that a select received.
  * @typedef {object} TimelineEventShown
  * @property {string} kind
  * @property {string|null} started_at
@@ -685,6 +690,7 @@
  * @property {string|null} due_at
  * @property {string|null} child_id
  * @property {string|null} error
+ * @property {string|null} signal
  */
 
 /**

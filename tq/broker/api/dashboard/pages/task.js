@@ -239,7 +239,7 @@ function actions(view, { found, tree, steps }, state) {
     ];
   }
   const awaited = (steps?.steps ?? []).filter((step) => step.kind === 'signal' && step.status === 'waiting');
-  const names = awaited.map((step) => step.name);
+  const names = awaited.flatMap((step) => (step.signals.length > 0 ? step.signals : [step.name]));
   const isCompensated = steps?.steps.some((step) => step.kind === 'compensation') ?? false;
   return [
     maySubmit &&

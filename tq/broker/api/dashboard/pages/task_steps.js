@@ -23,6 +23,7 @@ const KINDS = {
   registered: 'scheduled',
   'not needed': 'cancelled',
   abandoned: 'cancelled',
+  cancelled: 'cancelled',
 };
 
 /**
@@ -74,12 +75,20 @@ export function stepsSection(view, taskStatus, page, offsets) {
 
 /** @param {Step} step */
 function name(step) {
-  return h('bdi', null, escapeName(step.name), step.occurrence > 1 ? ` #${step.occurrence}` : null);
+  const signals = (step.signal === null ? step.signals : [step.signal]).map(escapeName).join(' or ');
+  return h(
+    'bdi',
+    null,
+    escapeName(step.name),
+    step.occurrence > 1 ? ` #${step.occurrence}` : null,
+    signals === '' ? null : ` (${truncate(signals, DETAIL_CHARS_MAX)})`,
+  );
 }
 
 /** The same labels as in tq-admin. @param {Step} step @param {string} taskStatus @returns {keyof typeof KINDS} */
 function label(step, taskStatus) {
   if (!step.awaited) return 'unread';
+  if (step.cancelled) return 'cancelled';
   if (step.status !== 'waiting') return step.status === 'timed_out' ? 'timed out' : step.status;
   if (step.kind !== 'compensation') return ENDED.has(taskStatus) ? 'abandoned' : 'waiting';
   if (taskStatus === 'completed') return 'not needed';
@@ -95,6 +104,7 @@ function badge(text) {
 function detail(step, status) {
   if (status === 'registered') return 'runs if the task does not complete';
   if (status === 'not needed' || status === 'abandoned') return null;
+  if (status === 'cancelled') return step.child_id === null ? null : taskLink(step.child_id);
   const isBare = step.kind === 'compensation' && step.error === null;
   const child =
     step.child_id === null ? [] : [taskLink(step.child_id), step.status === 'waiting' || isBare ? '' : ' → '];

@@ -193,6 +193,7 @@ function remarks(event, release) {
   const verb = event.kind === 'signal' || event.kind === 'call' ? 'times out ' : 'ends ';
   return [
     ...(event.name === null ? [] : [event.kind, ', ', outcome]),
+    ...(event.signal === null ? [] : [', received ', h('bdi', null, escapeName(event.signal))]),
     ...(event.child_id === null ? [] : [' ', taskLink(event.child_id)]),
     ...(isOpen && event.due_at !== null ? [event.name === null ? '' : ', ', verb, ago(event.due_at)] : []),
   ];

@@ -96,6 +96,7 @@ export function eventsOfAttempts(task) {
     outcome,
     child_id: null,
     error: null,
+    signal: null,
   });
   return [
     moment('submitted', task.created_at, null),
