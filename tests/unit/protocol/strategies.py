@@ -98,6 +98,7 @@ from tq.messages import (
 from tq.messages.flow import LimitKey, LimitOverride
 from tq.messages.kv import KvItem
 from tq.messages.schedules import ScheduleRun, ScheduleView
+from tq.messages.workflows import Compensation
 from tq.parameters import Parameters
 from tq.retry import DELAY_MS_MAX, RetryPolicy
 from tq.task import Attempt, Counters, EndedTask, FlowSpec, TaskSpec, TaskView
@@ -258,6 +259,7 @@ latencies = st.builds(Latency, numbers, *[st.integers(-1, 2**63 - 1)] * 4)
 schedule_runs = listed(st.builds(ScheduleRun, ids, numbers, numbers))
 optional_ids = st.none() | ids
 sizes = st.integers(-1, 2**63 - 1)
+follows = listed(st.tuples(ids, numbers))
 steps = st.builds(
     Step,
     numbers,
@@ -273,6 +275,13 @@ steps = st.builds(
     flags,
     lines,
     numbers,
+    blobs,
+    numbers,
+    flags,
+    lines,
+    numbers,
+    blobs,
+    listed(lines),
 )
 node_views = st.builds(
     NodeView,
@@ -337,6 +346,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
             numbers,
             optional_ids,
             texts,
+            lines,
         )
     ),
     "Annotated[tuple[Parameters, ...], Since(3)]": listed(
@@ -345,6 +355,12 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "tuple[Step, ...]": listed(steps),
     "tuple[NodeView, ...]": listed(node_views),
     "Annotated[bytes, Since(3)]": blobs,
+    "Annotated[bytes, Since(4)]": blobs,
+    "Annotated[int, Since(4)]": numbers,
+    "Annotated[bool, Since(4)]": flags,
+    "Annotated[str, Since(4)]": lines,
+    "Annotated[tuple[str, ...], Since(4)]": listed(lines),
+    "Annotated[tuple[_Follow, ...], Since(4)]": follows,
     "Annotated[tuple[int, LongText], Columns('permille', 'text')] | None": st.none()
     | st.tuples(numbers, texts),
     "tuple[bytes, ...]": listed(blobs),
@@ -392,8 +408,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
             *[numbers] * 4,
             flags,
             lines,
-            numbers,
-            numbers,
+            *[numbers] * 4,
         )
     ),
     "tuple[Member, ...]": listed(
@@ -452,7 +467,7 @@ different_ids = st.lists(ids, max_size=4, unique=True).map(tuple)
 held = listed(st.tuples(ids, tokens), distinct=lambda pair: pair[0])
 many = (different_ids, st.integers(0, 9), lines, lines, st.integers(1, 1000), numbers)
 small = st.integers(0, 2)
-step_refs = st.builds(StepRef, ids, tokens, names, st.integers(1, 10_000))
+step_refs = st.builds(StepRef, ids, tokens, names, st.integers(1, 10_000), st.integers(-1, 10_000), blobs)
 error_handlers = st.none() | st.builds(ErrorHandler, plain_tasks, small)
 workflow_nodes = st.lists(
     st.builds(WorkflowNode, tasks, small, optional_ids, small, flags, flags, error_handlers),
@@ -493,15 +508,33 @@ requests = st.one_of(
         listed(st.tuples(names, small)),
         small,
         st.integers(-1, DELAY_MS_MAX),
+        compensation=st.none() | st.builds(Compensation, workflow_nodes, flags),
     ),
     st.builds(GetWorkflow, ids, st.integers(0, 50_000), st.integers(0, 500), st.integers(1, 500), small),
     st.builds(
-        SaveStep, step_refs, blobs, names, st.integers(0, 2), lines, flags, st.none() | ids, duration_ms=small
+        SaveStep,
+        step_refs,
+        blobs,
+        names,
+        st.integers(0, 2),
+        lines,
+        flags,
+        st.none() | ids,
+        duration_ms=small,
+        position=numbers,
     ),
-    st.builds(AwaitStep, step_refs, st.integers(1, 3), st.integers(-1, DELAY_MS_MAX), lines),
+    st.builds(
+        AwaitStep,
+        step_refs,
+        st.integers(1, 3),
+        st.integers(-1, DELAY_MS_MAX),
+        lines,
+        position=numbers,
+        signals=listed(names),
+    ),
     st.builds(LoadSteps, ids, tokens, st.integers(0, 20_000)),
     st.builds(ListSteps, ids, st.integers(0, 20_000), st.integers(0, 1024 * 1024), small),
-    st.builds(Emit, ids, tokens, small, listed(st.binary(min_size=1, max_size=20)), blobs),
+    st.builds(Emit, ids, tokens, small, listed(st.binary(min_size=1, max_size=20)), blobs, follows=follows),
     st.builds(ReadStream, ids, numbers, small),
     st.builds(GetTimeline, ids, small),
     st.builds(Signal, ids, names, ids, blobs),

@@ -6,7 +6,7 @@ from typing import cast
 
 import pytest
 
-from tests.unit.protocol.cases import CASES, Case
+from tests.unit.protocol.cases import CASES, VERSION_3_CASES, Case
 from tests.unit.protocol.pairs import Pair, new_pair, open_pair
 from tq.errors import TqError
 from tq.messages import Push, Reply, Request
@@ -118,7 +118,7 @@ def same(event: Event, expected: Event) -> bool:
     return form(event) == form(expected)
 
 
-@EACH_CASE
+@pytest.mark.parametrize("case", CASES + VERSION_3_CASES, ids=lambda case: case.name)
 def test_bytes_give_the_value(case: Case) -> None:
     (event,) = receiver_of(case).receive(case.data)
 

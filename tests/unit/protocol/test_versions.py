@@ -10,12 +10,23 @@ from tests.unit.protocol.cases import CASES, A
 from tests.unit.protocol.pairs import Pair
 from tq.bounds import Since
 from tq.errors import Unsupported
-from tq.messages import GetHealth, Health, Submit, UpdateTask
+from tq.messages import (
+    AwaitStep,
+    GetHealth,
+    Health,
+    SaveStep,
+    StepRef,
+    Submit,
+    SubmitWorkflow,
+    UpdateTask,
+    WorkflowNode,
+)
 from tq.protocol.connection import Connection, Role
 from tq.protocol.encoder import Encoder
 from tq.protocol.events import Failed, RequestReceived, Welcomed
 from tq.protocol.operations import OPERATIONS
 from tq.protocol.versions import check_supported
+from tq.task import TaskSpec
 
 
 class Policy(NamedTuple):
@@ -34,12 +45,7 @@ class Batch(NamedTuple):
 @pytest.fixture
 def old() -> Pair:
     """A current client connected to a version 1 broker."""
-    pair = Pair(Connection(Role.BROKER, version=1), Connection(Role.PEER))
-    pair.peer.start_hello("client")
-    pair.to_broker()
-    pair.broker.accept_hello("node1")
-    pair.to_peer()
-    return pair
+    return connected(broker_version=1)
 
 
 def test_new_request_is_not_sent_to_an_old_broker(old: Pair) -> None:
@@ -88,11 +94,7 @@ def test_new_field_is_rejected_only_when_set(
     [(1, True, True), (2, True, True), (2, False, False), (3, True, False)],
 )
 def test_a_full_broker_takes_tasks_for_a_client_before_version_3(version, is_ready, expected) -> None:
-    pair = Pair(Connection(Role.BROKER), Connection(Role.PEER, version=version))
-    pair.peer.start_hello("client")
-    pair.to_broker()
-    pair.broker.accept_hello("node1")
-    pair.to_peer()
+    pair = connected(peer_version=version)
     request_id = pair.peer.send_request(GetHealth())
     pair.to_broker()
 
@@ -101,3 +103,33 @@ def test_a_full_broker_takes_tasks_for_a_client_before_version_3(version, is_rea
 
     (received,) = pair.to_peer()
     assert received.reply == full._replace(takes_tasks=expected)
+
+
+def connected(*, broker_version=4, peer_version=4) -> Pair:
+    pair = Pair(Connection(Role.BROKER, version=broker_version), Connection(Role.PEER, version=peer_version))
+    pair.peer.start_hello("client")
+    pair.to_broker()
+    pair.broker.accept_hello("node1")
+    pair.to_peer()
+    return pair
+
+
+@pytest.mark.parametrize(("version", "depth"), [(2, -1), (3, 0)])
+def test_the_steps_of_a_worker_before_version_3_are_marked_as_no_progress(version, depth) -> None:
+    pair, ref = connected(peer_version=version), StepRef(A, 7, "s")
+    workflow = SubmitWorkflow(A, (WorkflowNode(TaskSpec(A, "t")),), 0, 1)
+    for request in (SaveStep(ref), AwaitStep(ref, 1), workflow._replace(caller=ref), workflow):
+        pair.peer.send_request(request)
+
+    saved, awaited, called, submitted = (event.request for event in pair.to_broker())
+
+    assert {saved.step, awaited.step, called.caller} == {ref._replace(depth=depth)}
+    assert submitted == workflow
+
+
+def test_a_broker_of_version_3_is_sent_positions_but_no_select() -> None:
+    pair, wait = connected(broker_version=3), AwaitStep(StepRef(A, 7, "s", 1, 2, b"note"), 3, position=1)
+
+    assert pair.peer.send_request(wait)
+    with pytest.raises(Unsupported, match="signals requires protocol version 4"):
+        pair.peer.send_request(wait._replace(signals=("a",)))
