@@ -71,6 +71,7 @@ nav:
       - Contributing: CONTRIBUTING.md
   - Design notes:
       - State machine: tq/broker/machine/DESIGN.md
+      - Durable tasks: tq/app/DESIGN.md
       - Engine: tq/broker/engine/DESIGN.md
       - Replication: tq/broker/replication/DESIGN.md
       - Routing: tq/broker/routing/DESIGN.md

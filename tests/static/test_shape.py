@@ -32,6 +32,8 @@ BANNED: dict[str, tuple[tuple[str, ...], str]] = {
             "tests/system/worker/test_streams.py",
             "tests/system/broker/replication/test_stream_failover.py",
             "tests/integration/worker/victim.py",
+            "tests/model/real.py",  # its faults have a schedule
+            "tq/app/steps/operations.py",
             "tq/app/streams/buffer.py",
             "tq/broker/engine/applier.py",
             "tq/broker/rocksdb/opening.py",

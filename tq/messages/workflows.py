@@ -23,6 +23,8 @@ STEP, SLEEP, CALL, SIGNAL, COMPENSATION = 0, 1, 2, 3, 4
 
 WAITING, DONE, FAILED, TIMED_OUT = 0, 1, 2, 3
 """Step states; see `Step`."""
+NO_PROGRESS = -1
+"""The `StepRef.depth` of a step that never resets the count of failures."""
 CANCELLED_TEXT = "the task cancelled it"
 """The error of a step, or of the wait for a signal, that the task's own code has cancelled."""
 
@@ -95,7 +97,7 @@ class StepRef(NamedTuple):
     token: int
     name: Name
     occurrence: Annotated[int, Bounds(1, limits.STEPS_MAX)] = 1
-    depth: Annotated[int, Bounds(-1, _DEPTH_MAX), _HINT_4] = 0
+    depth: Annotated[int, Bounds(NO_PROGRESS, _DEPTH_MAX), _HINT_4] = 0
     emitted_before: Annotated[StreamNote, _HINT_4] = b""
 
 

@@ -13,6 +13,7 @@ from typing import Any, get_args, get_type_hints
 from tq.bounds import Since, marker_of
 from tq.errors import Unsupported
 from tq.messages import AwaitStep, Health, Reply, Request, SaveStep, SubmitWorkflow
+from tq.messages.workflows import NO_PROGRESS
 from tq.protocol.operations import OPERATIONS
 
 READINESS_VERSION = 3
@@ -25,9 +26,9 @@ def adapt_request(request: Request, version: int) -> Request:
     """Give a request of protocol `version` the effect that it had there."""
     if version < PROGRESS_VERSION:
         if isinstance(request, SaveStep | AwaitStep):
-            return request._replace(step=request.step._replace(depth=-1))
+            return request._replace(step=request.step._replace(depth=NO_PROGRESS))
         if isinstance(request, SubmitWorkflow) and request.caller is not None:
-            return request._replace(caller=request.caller._replace(depth=-1))
+            return request._replace(caller=request.caller._replace(depth=NO_PROGRESS))
     return request
 
 

@@ -113,7 +113,7 @@ def test_a_retry_that_a_fallback_asks_for_keeps_the_first_failure(tq_app, app, e
 
 
 @pytest.mark.parametrize("kind", ["step", "sleep", "call"])
-def test_steps_that_no_later_run_replays_are_not_progress(tq_app, app, kind):
+def test_steps_that_no_later_run_replays_are_not_progress(tq_app, app, warnings, kind):
     child = app.task(name="child")(lambda: None)
 
     @app.task(max_retries=2)
@@ -127,6 +127,7 @@ def test_steps_that_no_later_run_replays_are_not_progress(tq_app, app, kind):
     with pytest.raises(TaskFailed, match="ConnectionError"):
         tq_app.finish(handle)
     assert len(handle.info().attempts) == 3
+    assert kind != "step" or "step 'notify 2'" in warnings("step_named_after_attempt")[0]
 
 
 def test_steps_that_each_fail_once_are_progress_beside_such_a_step(tq_app, app, effects):

@@ -10,7 +10,7 @@ from tq.app.steps.deadlines import elapsed_ms
 from tq.app.steps.exchanges import BestEffort, Exchange, request
 from tq.app.steps.history import History
 from tq.app.steps.keys import Key
-from tq.messages.workflows import CANCELLED_TEXT, FAILED, SIGNAL, AwaitStep, SaveStep
+from tq.messages.workflows import CANCELLED_TEXT, FAILED, NO_PROGRESS, SIGNAL, AwaitStep, SaveStep
 
 
 class Cancellations:
@@ -24,7 +24,10 @@ class Cancellations:
     def record_step(self, key: Key, began_s: float) -> None:
         history = self._history
         saving = SaveStep(
-            history.new_ref(key), state=FAILED, error=CANCELLED_TEXT, duration_ms=elapsed_ms(began_s)
+            history.ref(key)._replace(depth=NO_PROGRESS),
+            state=FAILED,
+            error=CANCELLED_TEXT,
+            duration_ms=elapsed_ms(began_s),
         )
         self.unsaved[key] = saving._replace(position=history.new_position(), is_cancelled=True)
 

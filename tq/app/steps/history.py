@@ -244,6 +244,16 @@ class History:
                 " runs again if its failure was not saved, as below cluster version 3)",
             )
 
+    def check_depth(self) -> None:
+        """Call when a run fails. Explain why the steps that it saved are not progress."""
+        new = [key for key in list(self.reached) if key not in self.saved]
+        if new and self._added and self._replayed + self._added <= self._highest_depth and self.unreached():
+            self.warn(
+                "step_named_after_attempt",
+                f"{listed(new)} only took the place of steps that this run did not replay, as when a name has"
+                " the attempt in it, so the count of failures is not reset; give each step a fixed name",
+            )
+
     def check_progress(self, *, has_called_step: bool) -> None:
         """Call when a run ends with a snooze. Warn if the last thing that it got was a saved outcome."""
         results = [key for key in list(self.reached) if key.kind in (STEP, CALL, SIGNAL)]

@@ -62,7 +62,6 @@ class Steps:
         self._must_yield = False
         self._outer_steps: set[Key] = set()
         self._waiting_emits: set[Operation] = set()
-        """An operation that begins after one of these waits for it, so that a replay keeps their order."""
 
     def perform(self, kind: int, name: str, body: Body[T], *args: object) -> T:
         return complete(self._perform(Operation, kind, name, body, args))
@@ -103,6 +102,8 @@ class Steps:
     # Every operation
 
     async def _perform(self, cls: type[Operation], kind: int, name: str, body: Body[T], args: Any) -> T:
+        if self._waiting_emits:
+            await self._await_emits(cls)
         self._check_not_suspended()
         enclosing = _ENCLOSING.get()
         key = self.history.number(kind, name, enclosing[-1] if enclosing else None)
@@ -140,8 +141,7 @@ class Steps:
             self._failures.check_not_fallback()
         if key.kind == SIGNAL and not op.is_alone:  # an older signal may be about to be passed on
             await op.await_cancellations()
-        is_behind = self._failures.unsaved or self._cancellations.unsaved or self._waiting_emits
-        if is_behind or not self.history.is_loaded:
+        if not self.history.is_loaded or self._failures.unsaved or self._cancellations.unsaved:
             await op.catch_up(self._catching_up)
         if key.kind != STEP:
             op.claim_name()
@@ -300,7 +300,7 @@ class Steps:
             if key in self._outer_steps and not op.is_alone:  # it may have cancelled some as it returned
                 await op.await_cancellations()
             if self._waiting_emits:  # they may be the step's own values, passed on through a queue
-                await op.catch_up(self.history.load)
+                await op.catch_up(_nothing)
             step = await op.run(self._saving(op, packed, function, duration_ms, position), is_save=True)
         except TqError as error:
             self._failures.mark_unsaved_result(key, error)
@@ -359,6 +359,12 @@ class Steps:
             self._waiting_emits.discard(op)
             op.leave()
 
+    async def _await_emits(self, cls: type[Operation]) -> None:
+        """Keep the order of branches, although only a replay's first emit has to wait for the broker."""
+        op = cls(self._shared, STREAM, (), current_owner())
+        await op.catch_up(_nothing)
+        op.leave()
+
     # The end of the run
 
     async def _finish(self, cls: type[Operation], error: BaseException | None) -> None:
@@ -408,8 +414,14 @@ class Steps:
             )
         if suspension is not None or error is None:
             self._failures.check_caught()
-        elif is_snooze(error) and not self._failures.has_withdrawn:
+        elif not is_snooze(error):
+            history.check_depth()
+        elif not self._failures.has_withdrawn:
             history.check_progress(has_called_step=self._shared.has_called_step)
+
+
+def _nothing() -> Exchange[None]:
+    yield from ()
 
 
 def _urgency(suspension: Suspended) -> int:

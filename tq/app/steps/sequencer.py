@@ -116,7 +116,7 @@ class Sequencer:
 
     def wake(self, turn: Turn) -> None:
         """Let a watcher ask the broker again."""
-        if not turn.has_come and self.watchers.pop(turn.number, None):
+        if not turn.has_come and self.watchers.pop(turn.number, None) is not None:
             _give(turn)
 
     def end(self, turn: Turn) -> None:
