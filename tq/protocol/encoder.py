@@ -106,7 +106,7 @@ def _trimmed(value: tuple[Any, ...]) -> tuple[Any, ...]:
             value = value[:width]
             break
     if record is None:
-        return value
+        return (_trimmed(value[0]), *value[1:]) if value and type(value[0]) is messages.StepRef else value
     width = _width(value[0], record)
     return ([row[:width] for row in value[0]], *value[1:])
 
@@ -115,12 +115,15 @@ def _trimmed(value: tuple[Any, ...]) -> tuple[Any, ...]:
 def _short_forms(cls: type[Any]) -> tuple[tuple[int, tuple[object, ...]], ...]:
     """Return each width at which a message may be cut, and the defaults of the fields after it.
 
-    These are its width in protocol version 1, and that with its first hint, since hints are usually set.
+    These are its widths in earlier protocol versions, and that with its first hint, which is usually set.
     """
     markers = [marker_of(hint, Since) for hint in get_type_hints(cls, include_extras=True).values()]
     added = [position for position, since in enumerate(markers) if since]
     first = markers[added[0]] if added else None
-    widths = added[: 2 if first and first.is_hint else 1]
+    versions = [since.version if since else 0 for since in markers]
+    widths = sorted(
+        {*added[: 2 if first and first.is_hint else 1], *(versions.index(versions[at]) for at in added)}
+    )
     return tuple(
         (width, tuple(cls._field_defaults[name] for name in cls._fields[width:])) for width in widths
     )

@@ -69,29 +69,29 @@ class Raised(NamedTuple):
 class Handling:
     """The failures of one run, and the steps that began after the first.
 
-    branches: how many asyncio tasks and threads have begun a step.
+    branches: how many asyncio tasks and threads have begun a step. failures: how many there have been.
     """
 
     def __init__(self) -> None:
         self.branches = 0
         self._run = object()
-        self._failures = 0
+        self.failures = 0
         self._begun: list[tuple[Key, _Branch, BaseException | None]] = []
         self._first_seen: WeakKeyDictionary[Owner, int] | None = None
 
     def begin(self, key: Key, owner: Owner) -> None:
         branch = self._branch()
         if branch is None or branch.owner is not owner:
-            seen = self._first_seen.get(owner, self._failures) if self._first_seen else self._failures
-            _BRANCH.set(branch := _Branch(self._run, owner, branch, self._failures, seen))
+            seen = self._first_seen.get(owner, self.failures) if self._first_seen else self.failures
+            _BRANCH.set(branch := _Branch(self._run, owner, branch, self.failures, seen))
             self.branches += 1
-        if self._failures:
+        if self.failures:
             self._begun.append((key, branch, sys.exception()))
 
     def raised(self, error: BaseException, *, lists_branches: bool = False) -> Raised:
         """Call in the branch that is about to get the exception."""
-        branch, number = self._branch(), self._failures
-        self._failures += 1
+        branch, number = self._branch(), self.failures
+        self.failures += 1
         if lists_branches and branch and isinstance(branch.owner, asyncio.Task) and not branch.has_failed:
             branch.has_failed = True
             self._first_seen = self._first_seen or WeakKeyDictionary()

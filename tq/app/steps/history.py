@@ -96,11 +96,12 @@ class History:
     def new_ref(self, key: Key, emitted_before: bytes = b"") -> StepRef:
         """Like `ref`, for a step that is about to be saved."""
         self._added += 1
-        name, depth = self.stored(key).name, self._replayed + self._added
+        depth = self._replayed + self._added if self._replayed < len(self.saved) else 0
+        name = self.stored(key).name if self._earlier_keys else key.name
         return StepRef(self._task_id, self._token, name, key.occurrence, depth, emitted_before)
 
     def on_saved(self, ref: StepRef) -> None:
-        if ref.depth > self._highest_depth:
+        if not ref.depth or ref.depth > self._highest_depth:
             self._context.mark_progress()
 
     def _spellings(self, key: Key) -> list[Key]:
@@ -141,7 +142,7 @@ class History:
 
     def start(self, key: Key) -> None:
         """Note that the run calls a step's function."""
-        self.reached[self.stored(key)] = None
+        self.reached[self.stored(key) if self._earlier_keys else key] = None
 
     def skip_inside(self, key: Key) -> None:
         """Note that this run has no reason to reach the steps inside a step."""
@@ -163,6 +164,10 @@ class History:
     def has_backlog(self) -> bool:
         """Whether the run may still get a saved outcome or a waiting signal."""
         return self.unread_signals > 0 or self._replayed < len(self.saved)
+
+    @property
+    def has_positions(self) -> bool:
+        return self._highest_position > 0
 
     def new_position(self) -> int:
         self._highest_position += 1

@@ -63,13 +63,14 @@ class Operation:
     is_settled: its outcome or cancellation is known already, so a cancellation now is not to be saved.
     """
 
+    emitted_count = 0
+    cancellation: AwaitStep | None = None
+    is_settled = False
+
     def __init__(self, shared: Shared, key: Key, enclosing: Sequence[Key], owner: Owner) -> None:
         self.key = key
         self.enclosing = enclosing
         self.owner = owner
-        self.emitted_count = 0
-        self.cancellation: AwaitStep | None = None
-        self.is_settled = False
         self._shared = shared
         self._claimed = key
 
@@ -181,27 +182,32 @@ class AsyncOperation(Operation):
     """
 
     owner: asyncio.Task[Any]
+    _turn: Turn | None = None
+    _number = 0
+    _was_quiet = False
 
     def __init__(self, shared: Shared, key: Key, enclosing: Sequence[Key], owner: Owner) -> None:
         super().__init__(shared, key, enclosing, owner)
         self._sequencer = shared.sequencer()
-        self._number = next(self._sequencer.numbers)
-        self._turn: Turn | None = None
-        self._was_quiet = False
         self._cancels: list[asyncio.CancelledError] = []
 
     def enter(self) -> None:
-        sequencer, kind = self._sequencer, self.key.kind
-        sequencer.add_branch(self.owner)
-        if sequencer.take_owed_cancel(self.owner):
+        sequencer = self._sequencer
+        if id(self.owner) != sequencer.handler_id:
+            sequencer.add_branch(self.owner)
+        if sequencer.owed_cancels and sequencer.take_owed_cancel(self.owner):
             self._cancels.append(asyncio.CancelledError())
-            if kind != COMPENSATION:
+            if self.key.kind != COMPENSATION:
                 self._raise_cancel()
-        sequencer.order.enter(self.key, self.owner)
+        if sequencer.has_had_branches:
+            self._number = next(sequencer.numbers)
+            sequencer.order.enter(self.key, self.owner)
 
     def leave(self) -> None:
-        self._end_turn()
-        self._sequencer.order.leave(self._claimed)
+        if self._turn is not None:
+            self._end_turn()
+        if self._sequencer.has_had_branches:
+            self._sequencer.order.leave(self._claimed)
         if self._cancels:
             self._sequencer.owe_cancel(self.owner)
 
@@ -213,15 +219,15 @@ class AsyncOperation(Operation):
             self._raise_cancel()
         # The save of a step holds back only the outcomes after its own.
         change = int(self._turn is None or self._turn.has_come)
-        self._sequencer.count_request(change)
+        self._sequencer.requests += change
         try:
             cancels = self._cancels if is_save or must_finish else None
             return await self._shared.exchanges.arun(self.key, exchange, cancels, is_save=is_save)
         finally:
-            self._sequencer.count_request(-change)
+            self._end_request(change)
 
     async def catch_up(self, exchange: Callable[[], Exchange[None]], key: Key = HISTORY) -> None:
-        self._sequencer.count_request(1)
+        self._sequencer.requests += 1
         try:
             while True:
                 try:
@@ -230,7 +236,7 @@ class AsyncOperation(Operation):
                 except asyncio.CancelledError as cancel:
                     self._defer(cancel)
         finally:
-            self._sequencer.count_request(-1)
+            self._end_request(1)
 
     async def call(self, function: Callable[..., Any], args: Sequence[object], kwargs: Any) -> Any:
         if self._cancels:
@@ -242,25 +248,28 @@ class AsyncOperation(Operation):
             return await value if inspect.isawaitable(value) else value
         finally:
             self._sequencer.working.discard(self.key)
-            self._sequencer.postpone()
+            if self._sequencer.turns:
+                self._sequencer.postpone()
 
     async def pause(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
     @property
     def is_alone(self) -> bool:
-        return self._sequencer.is_alone
+        return not self._sequencer.branches
 
     def place(self, position: int = 0) -> int:
         history = self._shared.history
+        if not (position or self._sequencer.has_had_branches or history.has_positions):
+            return 0  # the code implies the order
         is_next = self.is_alone and (not position or history.is_next(position))
         position = position or history.new_position()
         self._enqueue((PLACED, position), is_next=is_next)
         return position
 
     async def await_place(self) -> None:
-        turn = self._turn
-        assert turn is not None, "the outcome has been placed"
+        if (turn := self._turn) is None:
+            return
         while not turn.has_come:
             try:
                 await self._sequencer.wait(turn)
@@ -294,7 +303,8 @@ class AsyncOperation(Operation):
             self._enqueue((STARTING,))
             await self._await_turn()
             self._end_turn()
-        self._raise_cancel()
+        elif self._cancels:
+            self._raise_cancel()
 
     async def await_cancel(self, step: Step) -> None:
         self.is_settled = True
@@ -341,13 +351,13 @@ class AsyncOperation(Operation):
             await self.await_place()
 
     async def await_cancellations(self) -> None:
-        self._sequencer.count_request(1)
+        self._sequencer.requests += 1
         for _ in range(REACTION_ITERATIONS):
             try:
                 await asyncio.sleep(0)
             except asyncio.CancelledError as cancel:
                 self._cancels.append(cancel)
-        self._sequencer.count_request(-1)
+        self._end_request(1)
 
     def warn_of_timeout(self) -> None:
         if self._was_quiet:
@@ -367,6 +377,11 @@ class AsyncOperation(Operation):
         assert self._turn is not None, "it is in the queue"
         self._raise_cancel()
         await self._sequencer.wait(self._turn)
+
+    def _end_request(self, count: int) -> None:
+        self._sequencer.requests -= count
+        if self._sequencer.turns:
+            self._sequencer.postpone()
 
     def _end_turn(self) -> None:
         if self._turn is not None:

@@ -110,9 +110,16 @@ class Steps:
         op = cls(self._shared, key, enclosing, current_owner())
         op.emitted_count, began_s = self._emitter.count, time.monotonic()
         self._ending.enter(key, op.owner)
-        self._outer_steps.update(enclosing)
+        if enclosing:
+            self._outer_steps.update(enclosing)
         try:
-            await self._enter(op)
+            self._enter(op)
+            if kind == SIGNAL and not op.is_alone:  # an older signal may be about to be passed on
+                await op.await_cancellations()
+            if not self.history.is_loaded or self._failures.unsaved or self._cancellations.unsaved:
+                await op.catch_up(self._catching_up)
+            if kind != STEP:
+                op.claim_name()
             return await body(op, *args)
         except EndRun as end:
             raise await self._end_run(op, end, began_s) from None
@@ -127,7 +134,7 @@ class Steps:
             op.leave()
             self._ending.leave(key)
 
-    async def _enter(self, op: Operation) -> None:
+    def _enter(self, op: Operation) -> None:
         """A cancelled attempt, branch or handler can still register compensations."""
         key = op.key
         op.enter()
@@ -137,14 +144,8 @@ class Steps:
             self._context.check_cancelled()
             self._ending.check_not_begun(key, op.enclosing)
         self._handling.begin(key, op.owner)
-        if key.kind in (STEP, CALL) and not self._failures.is_empty:
+        if self._handling.failures and key.kind in (STEP, CALL):
             self._failures.check_not_fallback()
-        if key.kind == SIGNAL and not op.is_alone:  # an older signal may be about to be passed on
-            await op.await_cancellations()
-        if not self.history.is_loaded or self._failures.unsaved or self._cancellations.unsaved:
-            await op.catch_up(self._catching_up)
-        if key.kind != STEP:
-            op.claim_name()
 
     def _catching_up(self) -> Exchange[None]:
         """Load the history, and save what the task has gone on from."""
@@ -210,7 +211,7 @@ class Steps:
             problem = f"step {key.name!r} needs a function and its arguments, not a {type(function).__name__}"
             raise mark_final(BadRequest(f"{problem}; write ctx.step(name, f, x) instead of f(x)"))
         types, identity = self._types.extended(function), function_name(function)
-        saved = history.saved.get(history.stored(key))
+        saved = history.saved.get(history.stored(key)) if history.saved else None
         if saved is not None and saved.state != WAITING:
             return await self._replay(op, saved, identity, types)
         if saved is not None and saved.is_cancelled:
@@ -220,7 +221,14 @@ class Steps:
         await self._start(op)
         began_s = time.monotonic()
         try:
-            value = await self._call(op, function, args, kwargs)
+            outer = _ENCLOSING.set((*op.enclosing, key))
+            try:
+                value = await op.call(function, args, kwargs)
+            finally:
+                try:  # noqa: SIM105  `suppress` would slow every step down
+                    _ENCLOSING.reset(outer)
+                except ValueError:  # closed by the garbage collector, in another context
+                    pass
         except Exception as error:
             await self._fail(op, unwrapped(error), identity, types, began_s)
             raise
@@ -251,11 +259,11 @@ class Steps:
 
     async def _start(self, op: Operation) -> None:
         """Return when the step's function is to be called."""
-        is_resumed = self.history.has_steps_inside(op.key)
+        is_resumed = bool(self.history.saved) and self.history.has_steps_inside(op.key)
         if not is_resumed:  # otherwise it is part of the replay
             await op.await_start()
         self._emitter.on_starting(is_resumed=is_resumed)
-        if self._emitter.has_work:
+        if self._emitter.is_used and self._emitter.has_work:
             await op.run(self._emitter.write())
         self._context.check_cancelled()  # all this may have taken a while
         # Between two outermost steps, the slot can be freed without losing any work.
@@ -266,16 +274,6 @@ class Steps:
         self.history.start(op.key)
         self._shared.has_called_step = True
         self._ending.mark_saving(op.key)
-
-    async def _call(
-        self, op: Operation, function: Callable[..., Any], args: Sequence[object], kwargs: Any
-    ) -> Any:
-        outer = _ENCLOSING.set((*op.enclosing, op.key))
-        try:
-            return await op.call(function, args, kwargs)
-        finally:
-            with suppress(ValueError):  # closed by the garbage collector, in another context
-                _ENCLOSING.reset(outer)
 
     async def _fail(
         self, op: Operation, error: Exception, function: str, types: ValueTypes, began_s: float

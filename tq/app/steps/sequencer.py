@@ -44,6 +44,8 @@ class Sequencer:
 
     working: the steps whose functions are running.
     catching_up: held while the history is loaded, or while what the code has done since is saved.
+    branches: the unfinished asyncio tasks that have begun a step, apart from the handler's own.
+    requests: those in flight. No turn comes while a reply may still bring an earlier one.
     watchers: the BLOCKED turns of the waits that may yet get an outcome in this run.
     numbers: breaks ties between ranks.
     """
@@ -55,36 +57,33 @@ class Sequencer:
         self.catching_up = asyncio.Lock()
         self.order = LoopOrder()
         self._loop = asyncio.get_running_loop()
-        self._handler_id = handler_id
-        self._branches: set[asyncio.Task[Any]] = set()
-        self._owed_cancels: set[asyncio.Task[Any]] = set()
-        self._turns: list[Turn] = []
+        self.handler_id = handler_id
+        self.has_had_branches = False
+        self.branches: set[asyncio.Task[Any]] = set()
+        self.owed_cancels: set[asyncio.Task[Any]] = set()
+        self.turns: list[Turn] = []
         self.numbers = count()
         self._current: Turn | None = None
-        self._requests = self._iterations = 0
+        self.requests = self._iterations = 0
         self._is_ticking = False
 
     # Branches
 
     def add_branch(self, task: asyncio.Task[Any]) -> None:
-        if id(task) != self._handler_id and task not in self._branches:
-            self._branches.add(task)
-            task.add_done_callback(self._branches.discard)
-
-    @property
-    def is_alone(self) -> bool:
-        """Whether no asyncio task that has begun a step is left, but for the handler's own."""
-        return not self._branches
+        if task not in self.branches:
+            self.has_had_branches = True
+            self.branches.add(task)
+            task.add_done_callback(self.branches.discard)
 
     def owe_cancel(self, task: asyncio.Task[Any]) -> None:
         """Cancel a task again at its next await or step, having let it take an outcome first."""
-        self._owed_cancels.add(task)
+        self.owed_cancels.add(task)
         self._loop.call_soon(self._cancel_again, task)
 
     def take_owed_cancel(self, task: asyncio.Task[Any]) -> bool:
         """The cancel lapses if the task has left the TaskGroup or timeout that it came from."""
-        is_owed = task in self._owed_cancels
-        self._owed_cancels.discard(task)
+        is_owed = task in self.owed_cancels
+        self.owed_cancels.discard(task)
         return is_owed and task.cancelling() > 0
 
     def _cancel_again(self, task: asyncio.Task[Any]) -> None:
@@ -94,18 +93,13 @@ class Sequencer:
 
     # Turns
 
-    def count_request(self, change: int) -> None:
-        """No turn comes while a reply may still bring an earlier one."""
-        self._requests += change
-        self.postpone()
-
     def enqueue(self, rank: tuple[int, ...], enclosing: Sequence[Key], *, is_next: bool = False) -> Turn:
         """is_next: nothing comes before it, so it need not wait."""
         turn = Turn(rank, next(self.numbers), enclosing, is_next)
         if is_next:
             self._current = turn
         else:
-            heappush(self._turns, turn)
+            heappush(self.turns, turn)
             self.postpone()
         return turn
 
@@ -128,21 +122,21 @@ class Sequencer:
 
     @property
     def has_step_to_start(self) -> bool:
-        return any(turn.rank[0] == STARTING and not turn.has_come for turn in self._turns)
+        return any(turn.rank[0] == STARTING and not turn.has_come for turn in self.turns)
 
     def postpone(self) -> None:
         """Count the iterations before the next turn from now."""
         self._iterations = 0
-        if self._turns and not self._is_ticking and not self._loop.is_closed():
+        if self.turns and not self._is_ticking and not self._loop.is_closed():
             self._is_ticking = True
             self._loop.call_soon(self._tick)
 
     def _tick(self) -> None:
-        turns = self._turns
+        turns = self.turns
         while turns and turns[0].has_come:
             heappop(turns)
         self._is_ticking = False
-        if not turns or self._current is not None or self._requests:
+        if not turns or self._current is not None or self.requests:
             return
         self._iterations += 1
         purpose = turns[0].rank[0]
@@ -156,7 +150,7 @@ class Sequencer:
                 _give(heappop(turns))
 
     def _is_every_step_blocked(self) -> bool:
-        return self.working <= {key for turn in self._turns if not turn.has_come for key in turn.enclosing}
+        return self.working <= {key for turn in self.turns if not turn.has_come for key in turn.enclosing}
 
 
 def _give(turn: Turn) -> Turn:

@@ -122,7 +122,7 @@ class WorkflowReader(Component):
             return
         page, owner = self._page(task, request.offset, PAYLOAD_BYTES_MAX), self._owner(task)
         steps = tuple([_for_replay(step, request) for step in page.steps])
-        on_reply(StepPage(steps, page.total, owner.depth if isinstance(owner, Durable) else 0))
+        on_reply(StepPage(steps, page.total, owner.highest_depth if isinstance(owner, Durable) else 0))
 
     def _page(self, task: LiveTask | EndedRecord, offset: int, value_bytes_max: int) -> StepPage:
         owner = self._owner(task)

@@ -201,7 +201,7 @@ def revive_member(
     if is_reset:
         owner.is_restarting, owner.has_compensations = True, False
     else:
-        owner.retries, owner.depth = owner.retries + 1, 0
+        owner.retries += 1
         _reopen_failed_calls(state, owner)
         _reopen_timed_out_wait(state, owner)
     state.begin_phase(owner, RESETTING if is_reset else IDLE)

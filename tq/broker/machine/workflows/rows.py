@@ -125,7 +125,7 @@ class Durable(_Owner):
     successor_id: the task to which it has handed its signals on.
     held_key: the name and text of the ordered key that it keeps while it winds down.
     has_inboxes: it was created with inboxes, so it has no waits or signals of version 3.
-    depth: the highest `StepRef.depth` since it was sent or retried manually.
+    depth: see `highest_depth`; 0 while each run has replayed all the steps before its own.
     unreceived_calls, uncompensated_calls, completed_index: see `left_work`.
     """
 
@@ -154,6 +154,11 @@ class Durable(_Owner):
     unreceived_calls: tuple[int, ...] = ()
     uncompensated_calls: tuple[int, ...] = ()
     completed_index: int = 0
+
+    @property
+    def highest_depth(self) -> int:
+        """How far any run has got; see `StepRef`."""
+        return self.depth or self.reached
 
     @property
     def unread_signals(self) -> int:

@@ -41,10 +41,12 @@ def add_step(state: MachineState, owner: Durable, step: StepRecord, ref: StepRef
 def reach_step(state: MachineState, owner: Durable, number: int, step: StepRecord, ref: StepRef) -> None:
     """Store a step under its name. It is new, or a signal that was unread."""
     name_step(state, owner, number, step)
-    state.workflows.write_step(owner, number, _with_note(owner, step, ref))
+    state.workflows.write_step(owner, number, _with_note(owner, step, ref) if ref.emitted_before else step)
+    is_further = not ref.depth or ref.depth > owner.highest_depth
+    if ref.depth > 0 or owner.depth:
+        owner.depth = max(owner.highest_depth, ref.depth or owner.reached + 1)
     owner.reached += 1
-    _on_progress(state, owner, number, is_further=not ref.depth or ref.depth > owner.depth)
-    owner.depth = max(owner.depth, ref.depth)
+    _on_progress(state, owner, number, is_further=is_further)
 
 
 def name_step(state: MachineState, owner: Durable, number: int, step: StepRecord) -> None:
@@ -54,7 +56,7 @@ def name_step(state: MachineState, owner: Durable, number: int, step: StepRecord
 
 def _with_note(owner: Durable, step: StepRecord, ref: StepRef) -> StepRecord:
     owner.value_bytes += len(ref.emitted_before)
-    return step._replace(emitted_before=ref.emitted_before) if ref.emitted_before else step
+    return step._replace(emitted_before=ref.emitted_before)
 
 
 def step_view(step: StepRecord, value: bytes | None = None, unread_signals: int = 0) -> Step:
@@ -156,9 +158,9 @@ def record_step(state: MachineState, command: RecordStep) -> Step | TqError:
         len(value),
         error=error,
         function=function,
-        position=command.position,
-        is_cancelled=command.is_cancelled,
     )
+    if command.position or command.is_cancelled:
+        step = step._replace(position=command.position, is_cancelled=command.is_cancelled)
     if emitted:
         step = step._replace(emitted=emitted)
         owner.value_bytes += len(emitted)
