@@ -89,7 +89,7 @@ class StepRef(NamedTuple):
 
     The other fields matter only if the step is new.
     depth: how many steps this run has replayed or saved, with this one. The step resets the task's count of
-    failures only if no run has got as far before. 0 always resets it, and -1 never does.
+    failures only if no run has got as far before. 0 stands for all saved steps, and -1 never resets it.
     emitted_before: which items the task has emitted outside steps since its previous step; see `SaveStep`.
     """
 

@@ -334,7 +334,16 @@ class AsyncOperation(Operation):
         seconds = WATCH_SECONDS * max(1, len(sequencer.watchers) / WATCHERS_MAX)
         if step.due_ms and (left_ms := step.due_ms - self._shared.context.clock.now_ms()) > 0:
             seconds = min(seconds, max(left_ms / 1000, WATCH_SECONDS_MIN))
-        timer = asyncio.get_running_loop().call_later(seconds, sequencer.wake, turn)
+        loop = asyncio.get_running_loop()
+
+        def on_due() -> None:
+            nonlocal timer
+            if sequencer.is_every_step_blocked():  # the run is about to end, however busy the loop is
+                timer = loop.call_later(WATCH_SECONDS, on_due)
+            else:
+                sequencer.wake(turn)
+
+        timer = loop.call_later(seconds, on_due)
         try:
             await self._await_turn()
         finally:

@@ -145,11 +145,11 @@ class Sequencer:
             self._loop.call_soon(self._tick)
         elif purpose < STARTING:
             self._current = _give(heappop(turns))
-        elif purpose == STARTING or self._is_every_step_blocked():
+        elif purpose == STARTING or self.is_every_step_blocked():
             while turns and turns[0].rank[0] == purpose:
                 _give(heappop(turns))
 
-    def _is_every_step_blocked(self) -> bool:
+    def is_every_step_blocked(self) -> bool:
         return self.working <= {key for turn in self.turns if not turn.has_come for key in turn.enclosing}
 
 
