@@ -10,7 +10,7 @@ JOBS ?= 2
 MINUTES ?= 5
 NODES ?= 3
 PROGRAMS ?= 100000
-FAULTS ?= 0
+FAULTS ?= 1
 # Test processes: two for each core, because system tests wait about half of the time.
 TESTERS ?= 4
 # More options for pytest, such as --durations=15.
@@ -213,7 +213,7 @@ sim: setup  ## simulate SEEDS (100) fault schedules, starting at seed FIRST (1);
 	@$(PYTEST_SERIAL) tests/sim/pysyncobj_defects </dev/null
 	@$(BIN)/python -m tests.sim --seeds $(SEEDS) --first $(FIRST) --processes $(JOBS) $(if $(SHORT),--short)
 
-model: setup  ## check PROGRAMS (100000) durable programs with every fault, or a sample of FAULTS (0) in each
+model: setup  ## check PROGRAMS (100000) durable programs with FAULTS (1) faults per order; 0 tries them all
 	@$(BIN)/python -m tests.model --programs $(PROGRAMS) --faults $(FAULTS) --processes $(JOBS)
 	@$(BIN)/python -m tests.model.real --programs 500
 

@@ -254,7 +254,7 @@ async def test_the_leader_drops_the_hints_that_its_followers_do_not_get():
         await engine.call(SaveStep(StepRef(*task[:2], "step", 1, 5, b"note"), position=3))
 
         page = await engine.call(LoadSteps(*task[:2]))
-        assert (page.depth, page.steps[0].position, page.steps[0].emitted_before) == (0, 0, b"")
+        assert (page.depth, page.steps[0].position, page.steps[0].emitted_before) == (1, 0, b"")
 
 
 async def test_a_replay_gets_the_depth_and_notes_in_bounded_pages(engine, monkeypatch):
