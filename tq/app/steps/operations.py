@@ -335,6 +335,7 @@ class AsyncOperation(Operation):
         if step.due_ms and (left_ms := step.due_ms - self._shared.context.clock.now_ms()) > 0:
             seconds = min(seconds, max(left_ms / 1000, WATCH_SECONDS_MIN))
         loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
 
         def on_due() -> None:
             nonlocal timer
