@@ -30,8 +30,8 @@ from tq.limits import HEARTBEAT_MS_ADVISED
 from tq.messages import Abort, Delivery, Drain, Heartbeat, Recall, Reply
 from tq.telemetry import logs
 from tq.version import VERSION
-from tq.worker.connection import BrokerConnection, ConnectOptions, WorkerIdentity
-from tq.worker.result_sender import LeaseKey, Requester
+from tq.worker.link.connection import BrokerConnection, ConnectOptions, WorkerIdentity
+from tq.worker.link.result_sender import LeaseKey, Requester
 
 WORKERS, QUICK_WORKERS = 5_000, 500
 SPARE_CONNECTIONS = 1_000

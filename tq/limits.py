@@ -35,7 +35,7 @@ NAMES_MAX = 1_000
 """Queues, or task types, per worker."""
 PARAMETERS_MAX, PARAMETER_CHARS_MAX = 32, 64
 """Positional parameters that a worker declares for a task type, and the length of each name."""
-SIGNATURES_MAX = 8
+PARAMETER_PERIODS_MAX = 8
 """The latest sets of parameter names that the broker keeps for a task type."""
 METADATA_ITEMS_MAX = 1_000
 """Entries in a task's metadata. `tq.task.METADATA_BYTES_MAX` bounds their size."""
@@ -86,7 +86,7 @@ PASSED_RESULT_BYTES_MAX = 8 * 1024 * 1024
 """Size of a result that a workflow passes on, including the list of a group's results."""
 INPUT_PAYLOAD_BYTES_MAX = 1024 * 1024
 """Payload of a task that also receives a result. Together they stay below PAYLOAD_BYTES_MAX."""
-JOURNAL_ENTRIES_MAX = 200
+TIMELINE_RECORDS_MAX = 200
 """Suspended runs, manual retries and discarded steps kept for a task's timeline."""
 RESTART_STEPS_KEPT_MAX = 50
 """The latest steps that stay on the timeline when a restart discards them."""

@@ -5,7 +5,7 @@ from functools import partial
 from types import SimpleNamespace
 
 from tq.broker.engine.dispatcher import TaskDispatcher
-from tq.broker.engine.streams import Streams
+from tq.broker.engine.handlers.streams import Streams
 from tq.broker.engine.workflows.handlers import WorkflowHandlers
 from tq.broker.engine.workflows.reader import WorkflowReader
 from tq.broker.machine.commands import OpenSession, RaiseVersion, Tick

@@ -107,7 +107,7 @@ class Attempt(TaskContext):
 
 
 class Execution:
-    """Plays the worker, as `tq.worker.consumer` does, and the program that sends the task and its signals.
+    """Plays the worker, as its `Consumer` does, and the program that sends the task and its signals.
 
     points: for each, the faults that would make a difference there.
     """

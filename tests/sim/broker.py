@@ -10,23 +10,23 @@ from functools import partial
 from tests.sim.consensus import Consensus, Environment
 from tests.sim.flow import LimitChecker
 from tq.broker.backend import Peer, ReplyCallback
-from tq.broker.engine.applier import Applier, Outcomes
-from tq.broker.engine.codec import NamedCommands
+from tq.broker.engine.commit.applier import Applier, Outcomes
+from tq.broker.engine.commit.codec import NamedCommands
+from tq.broker.engine.commit.entry_clock import EntryClock
+from tq.broker.engine.commit.group_commit import GroupCommit
+from tq.broker.engine.commit.proposer import Proposer, ignore_reply
 from tq.broker.engine.component import Components
-from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.dispatcher import TaskDispatcher
-from tq.broker.engine.entry_clock import EntryClock
-from tq.broker.engine.group_commit import GroupCommit
 from tq.broker.engine.handlers.staging import BatchStager
+from tq.broker.engine.handlers.streams import Streams
 from tq.broker.engine.handlers.tasks import TaskHandlers
+from tq.broker.engine.handlers.topics import Topics
 from tq.broker.engine.handlers.workers import WorkerHandlers
 from tq.broker.engine.kv.handlers import KvHandlers
 from tq.broker.engine.leadership import Leadership
-from tq.broker.engine.proposer import Proposer, ignore_reply
+from tq.broker.engine.limits.depth_limits import DepthLimits
 from tq.broker.engine.queries.batcher import ReadBatcher
-from tq.broker.engine.streams import Streams
 from tq.broker.engine.ticker import Ticker
-from tq.broker.engine.topics import Topics
 from tq.broker.engine.workflows.admission import WorkflowAdmission
 from tq.broker.engine.workflows.handlers import WorkflowHandlers
 from tq.broker.engine.workflows.reader import WorkflowReader

@@ -46,7 +46,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
         "tq/app/steps/exceptions.py",
         "tq/app/streams/notes.py",
         "tq/broker/engine/versioning.py",
-        "tq/broker/engine/codec.py",
+        "tq/broker/engine/commit/codec.py",
         "tq/broker/engine/reporting/history/",
         "tq/broker/replication/transport/handshake.py",
         "tq/broker/replication/raft/membership.py",

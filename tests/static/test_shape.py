@@ -35,7 +35,7 @@ BANNED: dict[str, tuple[tuple[str, ...], str]] = {
             "tests/model/real.py",  # its faults have a schedule
             "tq/app/steps/operations.py",
             "tq/app/streams/buffer.py",
-            "tq/broker/engine/applier.py",
+            "tq/broker/engine/commit/applier.py",
             "tq/broker/rocksdb/opening.py",
             "tq/worker/executors/interrupt.py",
         ),

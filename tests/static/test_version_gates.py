@@ -27,13 +27,16 @@ OTHER_KINDS_OF_VERSION = (
 )
 
 NOT_RULES = {
-    "tq/broker/engine/applier.py": {
+    "tq/broker/engine/commit/applier.py": {
         "self._state.version != self._version",
         "each.machine.state.version < version",
     },
     "tq/broker/engine/component.py": {"each.cluster_version > BASE_VERSION"},
-    "tq/broker/engine/group_commit.py": {"self.version() < SUPPORTED_VERSION"},
-    "tq/broker/engine/proposer.py": {"self._version() < SUPPORTED_VERSION", "self._version() >= required"},
+    "tq/broker/engine/commit/group_commit.py": {"self.version() < SUPPORTED_VERSION"},
+    "tq/broker/engine/commit/proposer.py": {
+        "self._version() < SUPPORTED_VERSION",
+        "self._version() >= required",
+    },
     "tq/broker/engine/versioning.py": {"self.current < version <= self.allowed"},
     "tq/broker/machine/gated_fields.py": {"since.cluster_version > version"},
     "tq/broker/machine/versions.py": {"version > SUPPORTED_VERSION"},

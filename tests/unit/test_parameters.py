@@ -7,7 +7,7 @@ import msgpack
 import pytest
 
 from tq import App, Encryption
-from tq.app.signatures import parameters_of
+from tq.app.parameters import parameters_of
 from tq.broker.engine.queries.arguments import summarize
 from tq.limits import PARAMETERS_MAX
 from tq.parameters import UNKNOWN, Parameters

@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, ClassVar, NamedTuple, TypedDict
 
 from tq.app.hints import warn_once
-from tq.app.mixing import Destination
+from tq.app.namespace_checks import Destination
 from tq.credentials import mask_address, optional_key
 from tq.errors import BadRequest, BrokerUnavailable
 from tq.namespaces import DEFAULT_NAMESPACE

@@ -15,8 +15,8 @@ from tq.app.encryption import Encryption, decrypt, encrypt
 from tq.app.hints import warn_once
 from tq.app.key_templates import key_templates
 from tq.app.options import ExceptionTypes, SubmitOptions
+from tq.app.parameters import item_parameters, parameters_of
 from tq.app.serialization import STANDARD_TYPES, unpack_arguments
-from tq.app.signatures import item_parameters, parameters_of
 from tq.app.value_types import ValueTypes, signature_of, underlying
 from tq.clock import SystemClock
 from tq.errors import BadRequest

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar, c
 
 from tq.app.encryption import decrypt
 from tq.app.hints import missing_attribute, warn_once
-from tq.app.mixing import Origin, check_reference
+from tq.app.namespace_checks import Origin, check_reference
 from tq.app.running import RUNNING
 from tq.app.serialization import STANDARD_TYPES, pack_step_value, unpack_result
 from tq.app.value_types import ValueTypes

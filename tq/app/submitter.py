@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Generic, Protocol, TypeVar
 
 from tq.app.handle import ClientProvider, Handle
-from tq.app.mixing import Origin, check_task
+from tq.app.namespace_checks import Origin, check_task
 from tq.app.serialization import STANDARD_TYPES
 from tq.app.value_types import ValueTypes
 from tq.client.task import Task

@@ -26,7 +26,7 @@ from uuid import UUID
 from tq import ids, limits
 from tq.app.connection import AppConnection, newest_with_tasks
 from tq.app.handle import ClientProvider, Handle
-from tq.app.mixing import Origin, check_task
+from tq.app.namespace_checks import Origin, check_task
 from tq.app.submitter import Prepared, Submitter
 from tq.app.value_types import ValueTypes
 from tq.client.task import Task

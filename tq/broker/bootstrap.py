@@ -15,9 +15,9 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from tq.broker.engine.applier import yield_cpu
 from tq.broker.engine.backend import EngineSettings, NativeBackend
-from tq.broker.engine.lease_limit import DiskSpace
+from tq.broker.engine.commit.applier import yield_cpu
+from tq.broker.engine.limits.lease_limit import DiskSpace
 from tq.broker.events import EventBus
 from tq.broker.lifecycle import EXIT_UNAVAILABLE, CannotStart, Fatal, opening
 from tq.broker.metrics.samples import BackendSamples, LogSamples, StoreSamples

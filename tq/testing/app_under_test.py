@@ -40,18 +40,18 @@ from tq.messages.workflows import COMPENSATION, TASK, WAITING
 from tq.parsing import Duration, duration_ms, from_epoch_ms, to_epoch_ms
 from tq.task import BLOCKED, COMPLETED, PENDING, Cause
 from tq.testing.claims import Claimer
-from tq.testing.history import PAGE as PAGE
-from tq.testing.history import Sent as Sent
-from tq.testing.history import TaskHistory
+from tq.testing.finished_tasks import PAGE as PAGE
+from tq.testing.finished_tasks import FinishedTasks
+from tq.testing.finished_tasks import Sent as Sent
 from tq.testing.inline import AsyncDrainingClient, DrainingClient, PollingContext, ProgressReports
 from tq.testing.memory_broker import MemoryBroker
 from tq.testing.namespaces import REFUSAL, SingleNamespace
 from tq.testing.reports import describe_call, describe_tasks
 from tq.worker.attempt import FAILURES, AttemptResult
 from tq.worker.batches.envelope import pack_batch, unpack_results
+from tq.worker.diagnostics.missing_limits import MissingLimits
 from tq.worker.diagnostics.task_logs import capture_task_logs, logs_of
 from tq.worker.invoke import invoke_async, invoke_sync
-from tq.worker.missing_limits import MissingLimits
 
 R = TypeVar("R")
 
@@ -76,8 +76,8 @@ class AppUnderTest:
         self._running: set[int] = set()
         self._declared: set[tuple[int, str]] = set()
         self._missing_limits: dict[Definition, MissingLimits] = {}
-        self._history = TaskHistory(lambda: self.client, self._find)
-        broker.before_advance = self._history.catch_up
+        self._finished = FinishedTasks(lambda: self.client, self._find)
+        broker.before_advance = self._finished.catch_up
         self._namespace = SingleNamespace()
         broker.namespace_refusal = REFUSAL
         self._progress = ProgressReports()
@@ -287,7 +287,7 @@ class AppUnderTest:
         It includes those that retention has deleted, and the members of chains and groups, but not the chains
         and groups themselves.
         """
-        return self._history.tasks(task if isinstance(task, str) else task.name, status)
+        return self._finished.tasks(task if isinstance(task, str) else task.name, status)
 
     def assert_sent(self, task: AnyTask, /, *args: object, **kwargs: object) -> Sent:
         """Return the first task sent with these arguments, or fail. Omitted arguments match anything."""
@@ -360,7 +360,7 @@ class AppUnderTest:
             await claimer.settle(deliveries, results, self._progress.take(deliveries))
             self._namespace.check()
             for delivery, result in zip(deliveries, results, strict=True):
-                ran.append(self._history.read(ids.to_text(delivery.task_id)))
+                ran.append(self._finished.read(ids.to_text(delivery.task_id)))
                 if result.cause in (Cause.ERROR, Cause.FATAL):
                     self._failures.append(_failure(ran[-1], result))
             if must_stop():

@@ -29,7 +29,7 @@ from tq.messages import (
 from tq.version import VERSION
 from tq.worker.attempt import DONE, AttemptResult
 from tq.worker.batches.backlog import Backlog
-from tq.worker.result_sender import describe_unknown_limit
+from tq.worker.link.result_sender import describe_unknown_limit
 
 NAME = "tq.testing"
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
-from tq.testing.history import Sent
+from tq.testing.finished_tasks import Sent
 
 LINES_MAX = 20
 """Tasks that are shown in each list."""

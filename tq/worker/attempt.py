@@ -18,7 +18,7 @@ from tq.app.serialization import checked_result, pack_result
 from tq.errors import TaskFailed, TqError
 from tq.messages import Delivery
 from tq.task import ERROR_CHARS_MAX, Cause
-from tq.worker import sentry
+from tq.worker.diagnostics import sentry
 
 # Plain ints, because they are compared for every task and enum lookups are slower.
 DONE, ERROR, TIMEOUT, CRASH, LEASE_LOST, RELEASED, CANCELLED, SNOOZED, FATAL = (int(cause) for cause in Cause)

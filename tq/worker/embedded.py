@@ -1,6 +1,6 @@
 """The public API for running a worker inside another program's event loop."""
 
-from tq.worker.connection import ConnectOptions
+from tq.worker.link.connection import ConnectOptions
 from tq.worker.runtime import EXIT_OK, EXIT_REFUSED, Worker, WorkerOptions
 
 __all__ = ["EXIT_OK", "EXIT_REFUSED", "ConnectOptions", "Worker", "WorkerOptions"]

@@ -12,7 +12,7 @@ from typing import NamedTuple, Protocol
 from tq.app.app import App
 from tq.app.context import TaskContext
 from tq.app.definition import ExecutorKind
-from tq.app.signatures import parameters_of
+from tq.app.parameters import parameters_of
 from tq.messages import Delivery
 from tq.parameters import Parameters
 from tq.worker.attempt import AttemptResult, truncate_error

@@ -10,12 +10,12 @@ from dataclasses import dataclass
 
 from tq.messages import Delivery
 from tq.worker.attempt import RunningAttempt
-from tq.worker.consumer import Consumer
 from tq.worker.executors.child_process import ChildProcess
 from tq.worker.executors.pipe import pack_app_message
 from tq.worker.executors.processes import ProcessExecutor
 from tq.worker.framework import HeldTask
-from tq.worker.prefetch import PrefetchController
+from tq.worker.link.prefetch import PrefetchController
+from tq.worker.slots.consumer import Consumer
 
 
 @dataclass(frozen=True)

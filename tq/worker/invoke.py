@@ -17,7 +17,6 @@ from tq.app.serialization import is_unknown_class
 from tq.errors import BadRequest
 from tq.messages import Delivery
 from tq.telemetry.tracing import run_span
-from tq.worker import sentry
 from tq.worker.attempt import (
     ERROR,
     FATAL,
@@ -30,6 +29,7 @@ from tq.worker.attempt import (
 )
 from tq.worker.batches.call import BatchCall
 from tq.worker.deferred import DeferredResult
+from tq.worker.diagnostics import sentry
 from tq.worker.output import flush_task_output
 
 if TYPE_CHECKING:

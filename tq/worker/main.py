@@ -52,8 +52,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     from tq.config import ConfigProblems, load_worker
     from tq.config.load import terminal_defaults
     from tq.telemetry.logs import configure
+    from tq.worker.cli.serve import serve
     from tq.worker.runtime import EXIT_USAGE
-    from tq.worker.serve import serve
     from tq.worker.supervision.supervised import inherited_link
 
     app_path = flags.pop("app") or os.environ.get("TQ_APP", "")

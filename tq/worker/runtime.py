@@ -40,10 +40,9 @@ from tq.worker.concurrency.cgroups import usable_cores
 from tq.worker.concurrency.controller import SLOTS_MIN
 from tq.worker.concurrency.resources import Resources
 from tq.worker.concurrency.tuner import SLOTS_MAX, SlotTuner
-from tq.worker.connection import BrokerConnection, ConnectOptions, WorkerIdentity
-from tq.worker.consumer import ABANDONED_MAX, Consumer
 from tq.worker.counts import WorkerCounts
 from tq.worker.diagnostics.crash_file import CrashFile, CrashRecorder
+from tq.worker.diagnostics.missing_limits import REPORTED_SINCE_VERSION, MissingLimits
 from tq.worker.diagnostics.task_logs import capture_task_logs
 from tq.worker.executors.base import Executor
 from tq.worker.executors.child_process import ChildCommand
@@ -53,18 +52,19 @@ from tq.worker.executors.recycling import ChildLimits
 from tq.worker.executors.threads import ThreadExecutor
 from tq.worker.framework import FrameworkApp, WorkerFlags
 from tq.worker.framework_view import FrameworkView
-from tq.worker.heartbeat import HeartbeatSender
 from tq.worker.lease_keeper.launcher import Evidence, run_lease_keeper
-from tq.worker.missing_limits import REPORTED_SINCE_VERSION, MissingLimits
-from tq.worker.prefetch import PrefetchController
-from tq.worker.result_sender import LeaseKey, Requester, ResultSender
-from tq.worker.session_group import Member, SessionGroup
+from tq.worker.link.connection import BrokerConnection, ConnectOptions, WorkerIdentity
+from tq.worker.link.heartbeat import HeartbeatSender
+from tq.worker.link.prefetch import PrefetchController
+from tq.worker.link.result_sender import LeaseKey, Requester, ResultSender
+from tq.worker.link.session_group import Member, SessionGroup
+from tq.worker.slots.consumer import ABANDONED_MAX, Consumer
 from tq.worker.startup import StartupSettings
 
 if TYPE_CHECKING:
     from tq.telemetry.metrics_server import MetricsServer
+    from tq.worker.link.periodic import PeriodicSubmitter
     from tq.worker.metrics import AttemptTotals
-    from tq.worker.periodic import PeriodicSubmitter
 
 log = get_logger("worker")
 
@@ -461,7 +461,7 @@ class Worker:
     async def _submit_periodic_tasks(self) -> None:
         """Declare or submit periodic tasks, each time over a connection of its own."""
         from tq.client.aio import AsyncClient  # most workers never submit
-        from tq.worker.periodic import PeriodicSubmitter
+        from tq.worker.link.periodic import PeriodicSubmitter
 
         connect = self._connect_options
 

@@ -22,12 +22,12 @@ from tq.limits import CAPACITY_MAX, HEARTBEAT_MS_ADVISED
 from tq.messages import Abort, Delivery, Drain, Recall, Reply, SettleItem
 from tq.task import Cause
 from tq.version import VERSION
-from tq.worker.connection import BrokerConnection, WorkerIdentity
-from tq.worker.heartbeat import HeartbeatSender
+from tq.worker.cli.settings import connect_options
+from tq.worker.link.connection import BrokerConnection, WorkerIdentity
+from tq.worker.link.heartbeat import HeartbeatSender
+from tq.worker.link.result_sender import LeaseKey, Requester, ResultSender
+from tq.worker.link.session_prefetch import SessionPrefetch
 from tq.worker.loops import new_event_loop
-from tq.worker.result_sender import LeaseKey, Requester, ResultSender
-from tq.worker.session_prefetch import SessionPrefetch
-from tq.worker.settings import connect_options
 
 __all__ = ["FLUSH_SECONDS", "LeaseKey", "Session", "SessionListener"]
 

@@ -13,7 +13,7 @@ from tests.support.logged import logged
 from tests.support.waiting import DEADLINE_S, wait_until
 from tq import App
 from tq.client.routing import parse_addresses
-from tq.worker.connection import ConnectOptions
+from tq.worker.link.connection import ConnectOptions
 from tq.worker.runtime import Worker, WorkerOptions
 
 

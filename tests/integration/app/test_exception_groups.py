@@ -9,8 +9,8 @@ from tq import App, Fatal, Rate, RetryLater, Snooze, current
 from tq.app.control import Stopped, mark_final
 from tq.app.outcomes import is_snooze
 from tq.task import PAUSE_ALL
-from tq.worker import sentry
 from tq.worker.attempt import ERROR, FATAL, RELEASED, SNOOZED, result_from_exception
+from tq.worker.diagnostics import sentry
 
 MEMBERS = {
     "fatal": lambda: Fatal("fatal"),

@@ -6,7 +6,7 @@ import pytest
 
 from tq import Fatal, RetryLater, Snooze, current
 from tq.broker.engine.queries import timeline_reader, views
-from tq.broker.machine import finalize, journal
+from tq.broker.machine import finalize, timeline
 from tq.errors import TaskNotFound
 from tq.task import Cause
 
@@ -200,8 +200,8 @@ def test_a_member_is_blocked_until_its_turn(tq_app, app, events):
 
 def test_long_histories_are_cut_and_say_so(tq_app, app, events, monkeypatch):
     kept = 3
-    for module in (journal, timeline_reader):
-        monkeypatch.setattr(module, "JOURNAL_ENTRIES_MAX", kept)
+    for module in (timeline, timeline_reader):
+        monkeypatch.setattr(module, "TIMELINE_RECORDS_MAX", kept)
     for module in (finalize, views):
         monkeypatch.setattr(module, "ATTEMPTS_SHOWN_MAX", kept)
 

@@ -42,7 +42,7 @@ LOWERED_THRESHOLDS = {
     "handlers.tasks.KEYED_TASKS_MAX": 2,
     "handlers.workers.RELEASE_TASKS_MAX": 1,
     "workflows.stopping.STOPPING_MS_MAX": 0,
-    "lease_limit.LeaseLimiter._wanted_limit": lambda _: 1_024,
+    "limits.lease_limit.LeaseLimiter._wanted_limit": lambda _: 1_024,
 }
 """They make the leader log its rare commands for a small state. The state machine is not patched."""
 

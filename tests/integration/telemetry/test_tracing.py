@@ -27,7 +27,7 @@ from tq.ids import new_id, to_text
 from tq.messages import Delivery
 from tq.task import METADATA_BYTES_MAX, Cause, TaskSpec
 from tq.telemetry.tracing import is_tracing, run_span, submit_span
-from tq.worker.connection import ConnectOptions
+from tq.worker.link.connection import ConnectOptions
 from tq.worker.runtime import Worker, WorkerOptions
 
 PARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"

@@ -12,8 +12,8 @@ from tests.support.waiting import async_wait_until
 from tq import App, AsyncClient, BadRequest, PayloadTooLarge, ScheduleNotFound, Task
 from tq.client.routing import parse_addresses
 from tq.schedules.rules import check_schedule
-from tq.worker.connection import ConnectOptions
-from tq.worker.periodic import PeriodicSubmitter
+from tq.worker.link.connection import ConnectOptions
+from tq.worker.link.periodic import PeriodicSubmitter
 from tq.worker.runtime import Worker, WorkerOptions
 
 app = App()

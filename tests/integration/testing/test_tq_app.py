@@ -159,7 +159,7 @@ def test_drain_detects_an_infinite_chain(tq_app: AppUnderTest, monkeypatch: pyte
 def test_tasks_are_listed_in_order_across_pages(
     tq_app: AppUnderTest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tq.testing.history.PAGE", 3)
+    monkeypatch.setattr("tq.testing.finished_tasks.PAGE", 3)
     greet.send_many([(str(number),) for number in range(8)])
     assert [sent.args for sent in tq_app.tasks(greet)] == [(str(number),) for number in range(8)]
 

@@ -16,7 +16,7 @@ from tq.app.app import App
 from tq.client.routing import parse_addresses
 from tq.clock import Clock
 from tq.messages import Register
-from tq.worker.connection import ConnectOptions
+from tq.worker.link.connection import ConnectOptions
 from tq.worker.runtime import Worker, WorkerOptions
 
 POLL_S, POLL_S_MAX = 0.01, 0.05

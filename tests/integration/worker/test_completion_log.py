@@ -8,7 +8,7 @@ from tq import App
 from tq.messages import Delivery
 from tq.telemetry.logs import KINDS_MAX, get_logger
 from tq.testing.memory_broker import MemoryBroker
-from tq.worker.completion_log import CompletionLog
+from tq.worker.diagnostics.completion_log import CompletionLog
 
 DELIVERY = Delivery(bytes(16), 1, "add", "default", b"", 1, 1_000, 0, 0, 0, {})
 

@@ -17,7 +17,7 @@ from tq.app.context import CURRENT, TaskContext, current
 from tq.app.serialization import pack_arguments
 from tq.client.routing import Address
 from tq.task import Cause
-from tq.worker.connection import ConnectOptions
+from tq.worker.link.connection import ConnectOptions
 from tq.worker.runtime import EXIT_FAILED, Worker, WorkerOptions
 
 NO_ARGUMENTS = pack_arguments((), {}, of="test")

@@ -18,8 +18,8 @@ from tq.client.routing import parse_addresses
 from tq.clock import ManualClock
 from tq.task_metadata import due_time_of
 from tq.testing.memory_broker import MemoryBroker
-from tq.worker.connection import ConnectOptions
-from tq.worker.periodic import PeriodicSubmitter
+from tq.worker.link.connection import ConnectOptions
+from tq.worker.link.periodic import PeriodicSubmitter
 from tq.worker.runtime import EXIT_OK, Worker, WorkerOptions
 
 MINUTE_MS = 60_000
@@ -120,7 +120,7 @@ async def test_only_the_last_missed_run_is_submitted_after_an_outage(monkeypatch
         table = PeriodicSubmitter(Shop().app.definitions, lambda: AsyncClient(addresses[0]), clock)
         await table.submit_due()
         with socket() as unused, monkeypatch.context() as patch:
-            patch.setattr("tq.worker.periodic.RETRY_S", 0.1)
+            patch.setattr("tq.worker.link.periodic.RETRY_S", 0.1)
             unused.bind(("127.0.0.1", 0))
             addresses[0] = f"127.0.0.1:{unused.getsockname()[1]}"
             clock.advance(60 * MINUTE_MS)

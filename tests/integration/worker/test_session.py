@@ -18,7 +18,7 @@ from tq.client.routing import parse_addresses
 from tq.errors import AuthenticationFailed, NotLeader
 from tq.messages import Deliver, Deregister, Register, Request, SetCapacity
 from tq.task import Cause
-from tq.worker.connection import ConnectOptions
+from tq.worker.link.connection import ConnectOptions
 from tq.worker.runtime import EXIT_OK, EXIT_REFUSED, EXIT_RESTART, Worker, WorkerOptions
 
 NO_ARGUMENTS = pack_arguments((), {}, of="test")
@@ -234,7 +234,7 @@ async def test_early_deregister_reply_logs_no_warning() -> None:
 async def test_too_many_abandoned_handlers_end_the_worker_for_a_fresh_start(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("tq.worker.consumer.ABANDONED_MAX", 2)
+    monkeypatch.setattr("tq.worker.slots.consumer.ABANDONED_MAX", 2)
 
     options = WorkerOptions(concurrency=4, app_path=victim.PATH)
     async with running_worker(victim.make_app(), options) as it:

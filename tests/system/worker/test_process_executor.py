@@ -27,8 +27,8 @@ from tq.clock import ManualClock
 from tq.errors import BadRequest
 from tq.messages import Abort, Extend, Heartbeat
 from tq.task import Cause
-from tq.worker.connection import ConnectOptions
-from tq.worker.result_sender import LeaseKey
+from tq.worker.link.connection import ConnectOptions
+from tq.worker.link.result_sender import LeaseKey
 from tq.worker.runtime import EXIT_FAILED, Worker, WorkerOptions
 
 OPTIONS = WorkerOptions(concurrency=1, app_path=victim.PATH, heartbeat_ms=100)

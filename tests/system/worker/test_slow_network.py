@@ -15,7 +15,8 @@ from tests.support.waiting import DEADLINE_S
 from tq import Client
 from tq.app.app import App
 from tq.task import PAYLOAD_BYTES_MAX
-from tq.worker import connection, runtime
+from tq.worker import runtime
+from tq.worker.link import connection
 
 RESULT_BYTES = 4_000_000
 BYTES_PER_S = 3_000_000

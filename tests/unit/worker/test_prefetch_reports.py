@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tq.messages import Prefetch
-from tq.worker.prefetch import PrefetchController
+from tq.worker.link.prefetch import PrefetchController
 
 FIRST, SECOND = (b"1" * 16, 7), (b"2" * 16, 7)
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tq.worker.prefetch import prefetch_for
+from tq.worker.link.prefetch import prefetch_for
 
 
 @pytest.mark.parametrize(

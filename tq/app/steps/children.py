@@ -9,7 +9,7 @@ from typing import Any
 
 from tq import ids
 from tq.app.control import mark_final
-from tq.app.mixing import Origin
+from tq.app.namespace_checks import Origin
 from tq.app.running import RunningTask
 from tq.app.steps import deadlines
 from tq.app.steps.deadlines import Deadline

@@ -7,20 +7,20 @@ from collections.abc import Callable, Sequence
 
 from tq.broker.backend import Capabilities, Peer, ReplyCallback
 from tq.broker.engine.admin.backups import BackupRunner
-from tq.broker.engine.applier import Applier, Outcomes
+from tq.broker.engine.commit.applier import Applier, Outcomes
+from tq.broker.engine.commit.entry_clock import EntryClock
+from tq.broker.engine.commit.group_commit import GroupCommit
+from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Components
-from tq.broker.engine.entry_clock import EntryClock
-from tq.broker.engine.group_commit import GroupCommit
 from tq.broker.engine.handlers.namespaces import NamespaceHandlers
-from tq.broker.engine.lease_limit import DiskSpace
+from tq.broker.engine.limits.lease_limit import DiskSpace
+from tq.broker.engine.limits.usage import ClusterUsage
 from tq.broker.engine.namespace_backend import NamespaceBackend, SharedParts
 from tq.broker.engine.periodic import PeriodicJobs
-from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.reporting.health import ClusterStatus, HealthReporter, Standalone
 from tq.broker.engine.reporting.history.unsaved import Unsaved, take_unsaved, write_unsaved
 from tq.broker.engine.settings import EngineSettings as EngineSettings
-from tq.broker.engine.usage import ClusterUsage
 from tq.broker.engine.versioning import DIGEST_INTERVAL_MS, VersionManager
 from tq.broker.events import EVENTS_MAX, EventBus
 from tq.broker.machine.namespaces import DEFAULT_NUMBER, Namespace

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from tq.broker.backend import Handler, HandlerTable, Peer, ReplyCallback
-from tq.broker.engine.proposer import Proposer
+from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.versions import BASE_VERSION
 from tq.messages import Request

@@ -12,9 +12,9 @@ from collections.abc import Callable, Sequence
 from itertools import chain
 
 from tq.broker.backend import Peer, ReplyCallback, is_behind
+from tq.broker.engine.commit.write_buffer import WriteBuffer
 from tq.broker.engine.component import Component
 from tq.broker.engine.workflows.inputs import delivered_payload
-from tq.broker.engine.write_buffer import WriteBuffer
 from tq.broker.machine.commands import ClaimTasks, Command, ExtendLeases, SettleTasks, UpdatePrefetch
 from tq.broker.machine.effects import ApplyResult, DeliverTasks, NotifyDrain, RevokeLease
 from tq.broker.machine.flow.keys import Key

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from tq.broker.engine.commit.proposer import Proposer, ignore_reply
 from tq.broker.engine.component import Component
 from tq.broker.engine.dispatcher import TaskDispatcher
 from tq.broker.engine.handlers.workers import WorkerHandlers
-from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.machine.commands import ExtendLeases
 from tq.broker.machine.state import MachineState
 from tq.broker.sessions.registry import WorkerRegistry, stepped_down_error

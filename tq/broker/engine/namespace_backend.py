@@ -10,22 +10,26 @@ from typing import NamedTuple
 from tq.broker.backend import Capabilities, HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.admin.handlers import AdminHandlers
 from tq.broker.engine.admin.retention import Purger
-from tq.broker.engine.applier import Applier
+from tq.broker.engine.commit.applier import Applier
+from tq.broker.engine.commit.group_commit import GroupCommit
+from tq.broker.engine.commit.proposer import Proposer, ignore_reply
 from tq.broker.engine.component import Components
-from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.dispatcher import TaskDispatcher
-from tq.broker.engine.group_commit import GroupCommit
 from tq.broker.engine.handlers.flow import FlowHandlers, measure_flow
 from tq.broker.engine.handlers.parameters import ParameterDeclarations
 from tq.broker.engine.handlers.stacks import StackHandlers
 from tq.broker.engine.handlers.staging import BatchStager
+from tq.broker.engine.handlers.streams import Streams
 from tq.broker.engine.handlers.tasks import TaskHandlers
+from tq.broker.engine.handlers.topics import Topics
 from tq.broker.engine.handlers.workers import WorkerHandlers
 from tq.broker.engine.kv.handlers import KvHandlers
 from tq.broker.engine.leadership import Leadership, renew_leases
-from tq.broker.engine.lease_limit import DiskSpace, LeaseLimiter
+from tq.broker.engine.limits.depth_limits import DepthLimits
+from tq.broker.engine.limits.lease_limit import DiskSpace, LeaseLimiter
+from tq.broker.engine.limits.submit_rate import SubmitRate
+from tq.broker.engine.limits.usage import ClusterUsage
 from tq.broker.engine.periodic import PeriodicJobs
-from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.reader import TaskReader
 from tq.broker.engine.queries.search import TaskSearcher
@@ -41,11 +45,7 @@ from tq.broker.engine.reporting.publisher import EventPublisher
 from tq.broker.engine.reporting.task_log import TaskLogger
 from tq.broker.engine.schedules.service import ScheduleService
 from tq.broker.engine.settings import EngineSettings
-from tq.broker.engine.streams import Streams
-from tq.broker.engine.submit_rate import SubmitRate
 from tq.broker.engine.ticker import Ticker
-from tq.broker.engine.topics import Topics
-from tq.broker.engine.usage import ClusterUsage
 from tq.broker.engine.workflows.admission import WorkflowAdmission
 from tq.broker.engine.workflows.handlers import WorkflowHandlers
 from tq.broker.engine.workflows.reader import WorkflowReader

@@ -10,9 +10,9 @@ from typing import TypeVar
 import msgpack
 
 from tq.broker.awaiting import awaited
-from tq.broker.engine.applier import Applier
+from tq.broker.engine.commit.applier import Applier
+from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
-from tq.broker.engine.proposer import Proposer
 from tq.broker.machine.commands import RaiseVersion
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.state import MachineState

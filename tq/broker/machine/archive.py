@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from tq.broker.machine.handlers.submit import find_failed_dependency, link_dependencies
-from tq.broker.machine.journal import delete_journal, note_revival
 from tq.broker.machine.progress import delete_progress
 from tq.broker.machine.records import EndedRecord, LiveTask, TaskExtras, extras_from_record
 from tq.broker.machine.state import INDEX_CLASS, MachineState, UniqueKeyOwner
+from tq.broker.machine.timeline import delete_timeline, note_revival
 from tq.broker.machine.versions import RESTART_COUNT_VERSION, WIND_DOWN_VERSION
 from tq.broker.machine.workflows.rows import DELETING, WINDING_DOWN, Composite, Durable, Owner
 from tq.broker.tables import Table
@@ -76,7 +76,7 @@ def revive(
 def _start_over(state: MachineState, task: LiveTask) -> None:
     """Count a restart and clear the progress. Resuming a restart that was interrupted does not count."""
     extras = task.extras
-    assert extras is not None, "a revived task has a journal"
+    assert extras is not None, "a revived task has timeline records"
     owner = state.workflows.owner(task.seq) if extras.is_owner else None
     extras.restarts += not (isinstance(owner, Durable) and owner.is_restarting)
     if extras.has_progress:
@@ -145,7 +145,7 @@ def delete_ended(state: MachineState, task_id: bytes, record: EndedRecord) -> No
     for number in range(max(1, record.attempts - ATTEMPTS_SHOWN_MAX), record.attempts + 1):
         state.write(Table.ATTEMPT, (record.seq, number), None)
     if record.extras is not None:
-        delete_journal(state, record)
+        delete_timeline(state, record)
         if record.has_progress:
             delete_progress(state, record.seq)
     if record.is_owner:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from tq.broker.machine.candidates import FAIR, KEYED, PLAIN, Source
 from tq.broker.machine.flow.invariants import check_flow
 from tq.broker.machine.flow.selection import has_work
+from tq.broker.machine.isolation import count_leases
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import ALONE, ISOLATED, RESERVED, LiveTask
 from tq.broker.machine.sessions import ConsumerGroup, Session
-from tq.broker.machine.solo import count_leases
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.timers import DUE, EXPIRY, UNIQUE, Timer
 from tq.task import BLOCKED, COMPLETED, IN_PROGRESS, LIVE_STATES, PENDING, RETRYING, SCHEDULED
@@ -25,7 +25,7 @@ def check_invariants(state: MachineState) -> None:
         _check_session(state, session)
     for group in state.groups.values():
         _check_group(state, group)
-    _check_solos(state)
+    _check_isolation(state)
     _check_dependents(state)
     _check_timers(state)
     _check_unique(state)
@@ -122,22 +122,22 @@ def _check_session(state: MachineState, session: Session) -> None:
         assert (task_id, token) not in session.revoked, "a held lease is not revoked"
 
 
-def _check_solos(state: MachineState) -> None:
+def _check_isolation(state: MachineState) -> None:
     listed = [session.session_id for sessions in state.processes.values() for session in sessions]
     assert sorted(listed) == sorted(state.sessions), "every session is in one process"
     for session in state.sessions.values():
         siblings = state.processes[session.process]
-        assert session.is_reserved == any(each.session_id in state.solos for each in siblings), (
+        assert session.is_reserved == any(each.session_id in state.isolated_tasks for each in siblings), (
             "a task that runs alone reserves every session of its process"
         )
-    solos = {}
+    isolated_tasks = {}
     for task in state.live_tasks.values():
         if task.lease is not None and task.lease.mode >= RESERVED:
-            solos[task.lease.session_id] = task
+            isolated_tasks[task.lease.session_id] = task
             others = count_leases(state, state.sessions[task.lease.session_id]) - 1
             assert task.lease.mode != ALONE or not others, "a task that runs alone has no neighbour"
             assert task.lease.mode != RESERVED or others, "a reserved task starts once its worker is idle"
-    assert state.solos == solos, "the tasks that reserve a worker are indexed"
+    assert state.isolated_tasks == isolated_tasks, "the tasks that reserve a worker are indexed"
 
 
 def _check_group(state: MachineState, group: ConsumerGroup) -> None:

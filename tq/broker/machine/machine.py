@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tq.broker.machine import late_reports, signatures
+from tq.broker.machine import late_reports, parameters
 from tq.broker.machine.commands import (
     Command,
 )
@@ -52,7 +52,7 @@ _HANDLERS = (
     | prefetch.HANDLERS
     | sessions.HANDLERS
     | settle.HANDLERS
-    | signatures.HANDLERS
+    | parameters.HANDLERS
     | staging.HANDLERS
     | steps.HANDLERS
     | streams.HANDLERS

@@ -70,7 +70,7 @@ class Member(NamedTuple):
     is_input_raw: bool = False
 
 
-_MEMBER, _IS_OWNER, _CAUSE_ID, _JOURNALED, _HAS_PROGRESS = 8, 9, 11, 12, 14
+_MEMBER, _IS_OWNER, _CAUSE_ID, _TIMELINE_RECORDS, _HAS_PROGRESS = 8, 9, 11, 12, 14
 """Positions in an ExtrasRecord."""
 _FLOW_WIDTH = FlowSpec._fields.index("rate_cost_permille")
 """The fields of version 2. A row has the others only if one is set."""
@@ -89,8 +89,8 @@ class TaskExtras:
     is_owner: it has workflow rows; see `workflows.rows`.
     is_held: it is blocked until its workflow releases it.
     cause_id: see `EndedRecord.cause_id`.
-    journaled: the entries written to its `journal`.
-    is_parked: it was scheduled to wait for its turn to run alone; see `solo`.
+    timeline_records: the entries written to its `timeline`.
+    is_parked: it was scheduled to wait for its turn to run alone; see `isolation`.
     has_progress: it has a stored report; see `progress`.
     restarts: how often a retry has made it start over.
     """
@@ -107,7 +107,7 @@ class TaskExtras:
         "is_owner",
         "is_parked",
         "is_suspect",
-        "journaled",
+        "timeline_records",
         "keys",
         "member",
         "missing",
@@ -131,7 +131,7 @@ class TaskExtras:
         is_owner: bool = False,
         is_held: bool = False,
         cause_id: bytes = b"",
-        journaled: int = 0,
+        timeline_records: int = 0,
         is_parked: bool = False,
         has_progress: bool = False,
         restarts: int = 0,
@@ -148,7 +148,7 @@ class TaskExtras:
         self.is_owner = is_owner
         self.is_held = is_held
         self.cause_id = cause_id
-        self.journaled = journaled
+        self.timeline_records = timeline_records
         self.is_parked = is_parked
         self.has_progress = has_progress
         self.restarts = restarts
@@ -161,12 +161,24 @@ class TaskExtras:
         flow: tuple[object, ...] | None = self.flow
         if flow is not None and flow[_FLOW_WIDTH:] == _FLOW_UNSET:
             flow = flow[:_FLOW_WIDTH]
-        if self.member is not None or self.is_owner or self.journaled or self.is_parked or self.has_progress:
+        if (
+            self.member is not None
+            or self.is_owner
+            or self.timeline_records
+            or self.is_parked
+            or self.has_progress
+        ):
             workflow = (self.member, self.is_owner, self.is_held)
-            width = 3 if self.is_parked else 2 if self.journaled else bool(self.cause_id)
-            later = (self.cause_id, self.journaled, self.is_parked)[:width]
-            if self.has_progress or self.restarts:  # a restart is always journaled
-                later = (self.cause_id, self.journaled, self.is_parked, self.has_progress, self.restarts)
+            width = 3 if self.is_parked else 2 if self.timeline_records else bool(self.cause_id)
+            later = (self.cause_id, self.timeline_records, self.is_parked)[:width]
+            if self.has_progress or self.restarts:  # a restart always has a timeline record
+                later = (
+                    self.cause_id,
+                    self.timeline_records,
+                    self.is_parked,
+                    self.has_progress,
+                    self.restarts,
+                )
             return (*row, self.result_ttl_ms, self.is_suspect, flow, *workflow, *later)
         if flow is not None:
             return row + (self.result_ttl_ms, self.is_suspect, flow)  # noqa: RUF005  unpacking is slower
@@ -176,7 +188,7 @@ class TaskExtras:
 STARTED, PREFETCHED, ISOLATED = 0, 1, 2
 """Lease modes; see "Prefetch" in `DESIGN.md`. The last two become STARTED when the start is confirmed."""
 RESERVED, ALONE, BESIDE = 3, 4, 5
-"""The modes of a last attempt after crashes, from version 3; see `solo`."""
+"""The modes of a last attempt after crashes, from version 3; see `isolation`."""
 
 
 class Lease(NamedTuple):
@@ -312,8 +324,12 @@ class EndedRecord(NamedTuple):
         return self.extras[_CAUSE_ID] if self.extras is not None and len(self.extras) > _CAUSE_ID else b""
 
     @property
-    def journaled(self) -> int:
-        return self.extras[_JOURNALED] if self.extras is not None and len(self.extras) > _JOURNALED else 0
+    def timeline_records(self) -> int:
+        return (
+            self.extras[_TIMELINE_RECORDS]
+            if self.extras is not None and len(self.extras) > _TIMELINE_RECORDS
+            else 0
+        )
 
     @property
     def has_progress(self) -> bool:

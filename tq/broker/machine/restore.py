@@ -13,6 +13,7 @@ from tq.broker.machine.groups import get_or_create_group
 from tq.broker.machine.handlers.history import HISTORY_PREFIX
 from tq.broker.machine.handlers.staging import STAGED_PREFIX
 from tq.broker.machine.handlers.submit import link_dependencies
+from tq.broker.machine.isolation import join_process
 from tq.broker.machine.records import (
     ISOLATED,
     RESERVED,
@@ -22,7 +23,6 @@ from tq.broker.machine.records import (
     extras_from_record,
 )
 from tq.broker.machine.sessions import Session
-from tq.broker.machine.solo import join_process
 from tq.broker.machine.state import (
     DEFERRED_PREFIX,
     INDEX_CLASS,
@@ -108,7 +108,7 @@ def _restore_task(state: MachineState, seq: int, record: Any) -> None:
         session.held[task_id] = task.lease.token
         session.is_isolating |= task.lease.mode == ISOLATED
         if task.lease.mode >= RESERVED:
-            state.solos[session.session_id] = task
+            state.isolated_tasks[session.session_id] = task
     state.live_tasks[task_id] = task
     policy.kind.counts[task_state] += 1
     state.totals[task_state] += 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from tq.broker.machine import solo
+from tq.broker.machine import isolation
 from tq.broker.machine.candidates import PLAIN
 from tq.broker.machine.commands import TICK_TASKS_MAX
 from tq.broker.machine.effects import DeliverTasks
@@ -32,8 +32,8 @@ def assign_tasks(state: MachineState) -> None:
     are filled before any session prefetches.
     """
     leased: dict[bytes, list[LiveTask]] = {}
-    if state.solos:
-        solo.review_solos(state)
+    if state.isolated_tasks:
+        isolation.review_reservations(state)
     if state.undelivered:
         _deliver_again(state, leased)
     flow = state.flow
@@ -132,17 +132,17 @@ def _serve(
             finish_task(state, task, EXPIRED, reason=expired_reason())
             continue
         is_suspect = task.extras is not None and task.extras.is_suspect
-        is_solo = task.attempts > 1 and solo.must_run_alone(state, task)
-        if (is_suspect or is_solo) and mode == PREFETCHED:
+        is_isolated = task.attempts > 1 and isolation.must_run_alone(state, task)
+        if (is_suspect or is_isolated) and mode == PREFETCHED:
             # It waits for a free slot, and nothing overtakes it.
             kind.requeue(task, task.policy.priority)
             group.wake()
             break
         session = group.next_of(positions, position)
         position = session.position
-        if not (is_solo and session.has_free_slot()):
+        if not (is_isolated and session.has_free_slot()):
             _lease(state, task, session, ISOLATED if is_suspect else mode, leased)
-        elif (host := solo.choose_session(state, group)) is not None:
+        elif (host := isolation.choose_session(state, group)) is not None:
             _lease_alone(state, task, host, leased)
         elif overdue == overdue_max:
             kind.requeue(task, task.policy.priority)
@@ -184,10 +184,10 @@ def _serve_keyed(
         extras = task.extras
         needs_check = extras is not None and (extras.expires_at_ms or extras.costs or flow.resizes)
         put_off = _find_obstacle(state, task, mode) if needs_check else None
-        is_solo = task.attempts > 1 and solo.must_run_alone(state, task)
+        is_isolated = task.attempts > 1 and isolation.must_run_alone(state, task)
         host = None
-        if is_solo and put_off is None and mode == STARTED and session.has_free_slot():
-            host = solo.choose_session(state, session.group)
+        if is_isolated and put_off is None and mode == STARTED and session.has_free_slot():
+            host = isolation.choose_session(state, session.group)
             put_off = None if host else partial(_dequeue_and_park, state, task)
         if put_off is not None:
             if overdue == overdue_max:
@@ -197,7 +197,7 @@ def _serve_keyed(
             put_off()
             continue
         is_suspect = extras is not None and extras.is_suspect
-        if mode == PREFETCHED and (is_suspect or is_solo or flow.must_start_at_once(task)):
+        if mode == PREFETCHED and (is_suspect or is_isolated or flow.must_start_at_once(task)):
             # It waits for a free slot, and nothing overtakes it.
             group.wake()
             break
@@ -227,7 +227,7 @@ def _find_obstacle(state: MachineState, task: LiveTask, mode: int) -> Callable[[
 
 
 def _park(state: MachineState, task: LiveTask) -> None:
-    solo.park(state, task, _spread(state.index + task.seq, solo.PARKED_MS_MAX))
+    isolation.park(state, task, _spread(state.index + task.seq, isolation.PARKED_MS_MAX))
 
 
 def _dequeue_and_park(state: MachineState, task: LiveTask) -> None:
@@ -243,18 +243,20 @@ def _lease_alone(
 ) -> None:
     """A worker that has other tasks is only reserved, and gets this one later."""
     mark_suspect(task).is_parked = False
-    if solo.count_leases(state, session):
+    if isolation.count_leases(state, session):
         _lease(state, task, session, RESERVED, {})
     else:
         _lease(state, task, session, ALONE, leased)
-    solo.reserve(state, task, session)
+    isolation.reserve(state, task, session)
 
 
 def _lease(
     state: MachineState, task: LiveTask, session: Session, mode: int, leased: dict[bytes, list[LiveTask]]
 ) -> None:
     now_ms = state.clock_ms
-    deadline_ms = now_ms + (solo.reserved_ms(task) if mode == RESERVED else lease_ms(task.policy.timeout_ms))
+    deadline_ms = now_ms + (
+        isolation.reserved_ms(task) if mode == RESERVED else lease_ms(task.policy.timeout_ms)
+    )
     task.lease = Lease(session.session_id, session.worker_id, state.index, now_ms, deadline_ms, mode)
     task.attempts += 1
     state.leased.append((task.policy.kind, now_ms - task.updated_ms))

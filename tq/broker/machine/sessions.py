@@ -131,7 +131,7 @@ class Session:
     credit: leases beyond the capacity, requested by a claim.
     prefetch: how many prefetched leases it may hold beyond the capacity.
     is_isolating: it holds an isolated lease, and gets no other until that one is confirmed or ends.
-    is_reserved: a task has its worker process to itself, so it gets no other lease; see `solo`.
+    is_reserved: a task has its worker process to itself, so it gets no other lease; see `isolation`.
     unreported: (task id, token) -> seq and row of revoked attempts; see `late_reports`.
     is_draining: it gets no more leases, even after registering again.
     """

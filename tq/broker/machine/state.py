@@ -158,7 +158,7 @@ class MachineState:
         self.sessions: dict[bytes, Session] = {}
         # The sessions of each worker process, and by session id the tasks that have one to themselves.
         self.processes: dict[ProcessKey, list[Session]] = {}
-        self.solos: dict[bytes, LiveTask] = {}
+        self.isolated_tasks: dict[bytes, LiveTask] = {}
         self.groups: dict[tuple[frozenset[str], frozenset[str]], ConsumerGroup] = {}
         # The steps that detach removed groups from their kinds.
         self.unlinking: deque[Iterator[None]] = deque()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
-from tq.broker.machine import solo
+from tq.broker.machine import isolation
 from tq.broker.machine.flow.keys import BREAKER, ENDED_OWNER, NO_CLOSURE, Closure, Key
 from tq.broker.machine.records import ALONE, BESIDE, PREFETCHED, RESERVED, Lease, LiveTask, TaskExtras
 from tq.broker.machine.state import MachineState
@@ -28,9 +28,9 @@ def wait_reason(state: MachineState, task: LiveTask) -> str:
     """Return the explanation. A kind's pending tasks share it, unless they are keyed or have run before."""
     if task.state == PENDING:
         reason = _why_pending(state, task)
-        is_solo = solo.must_run_alone(state, task)
-        return f"{_describe_crashes(task)}, so it must run alone; {reason}" if is_solo else reason
-    if task.state == SCHEDULED and solo.is_parked(task):
+        is_isolated = isolation.must_run_alone(state, task)
+        return f"{_describe_crashes(task)}, so it must run alone; {reason}" if is_isolated else reason
+    if task.state == SCHEDULED and isolation.is_parked(task):
         return (
             f"{_describe_crashes(task)}, so it must run alone; waiting for its turn, because half of the"
             " workers that can run it, or the only one, are reserved for such tasks"
@@ -62,7 +62,7 @@ def _describe_crashes(task: LiveTask) -> str:
 
 
 def _why_reserved(state: MachineState, task: LiveTask, lease: Lease) -> str:
-    others = solo.count_leases(state, state.sessions[lease.session_id]) - 1
+    others = isolation.count_leases(state, state.sessions[lease.session_id]) - 1
     return (
         f"{_describe_crashes(task)}, so it must run alone; waiting for worker {lease.worker_id} to finish"
         f" {_pluralize(others, 'other task')}, until {_format_time(lease.deadline_ms)} at the latest"
@@ -119,7 +119,7 @@ def _why_pending(state: MachineState, task: LiveTask) -> str:
         return f"every worker that serves type {kind.task_type!r} is draining"
     if state.totals[IN_PROGRESS] >= state.lease_limit:
         return describe_lease_limit(state)
-    if reserved := sum(solo.count_reserved(state, group) for group in kind.groups):
+    if reserved := sum(isolation.count_reserved(state, group) for group in kind.groups):
         return (
             f"waiting for a free slot; {reserved} of {_pluralize(workers, 'worker')} that can run it"
             " may start nothing until a task that crashed before has run alone"

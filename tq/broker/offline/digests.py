@@ -8,7 +8,7 @@ from pathlib import Path
 
 from rocksdict import Cache
 
-from tq.broker.engine.codec import unpack_row
+from tq.broker.engine.commit.codec import unpack_row
 from tq.broker.machine.machine import MACHINE_KEY
 from tq.broker.rocksdb import rows
 from tq.broker.rocksdb.integrity import open_verified

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from rocksdict import Cache, Rdict
 
-from tq.broker.engine.codec import unpack_row
+from tq.broker.engine.commit.codec import unpack_row
 from tq.broker.machine.machine import MACHINE_KEY
 from tq.broker.replication.journal import records
 from tq.broker.replication.journal import rocks as journal

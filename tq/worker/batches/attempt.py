@@ -11,8 +11,8 @@ from tq.clock import Clock
 from tq.messages import Delivery
 from tq.worker.attempt import FAILURES, RELEASED, TIMEOUT, AttemptResult, RunningAttempt
 from tq.worker.batches.envelope import pack_batch, unpack_results
-from tq.worker.heartbeat import HeartbeatSender
-from tq.worker.result_sender import LeaseKey
+from tq.worker.link.heartbeat import HeartbeatSender
+from tq.worker.link.result_sender import LeaseKey
 
 Outcomes: TypeAlias = list[tuple[Delivery, AttemptResult]]
 

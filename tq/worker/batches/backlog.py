@@ -9,7 +9,7 @@ from math import inf
 from tq.app.batch_policy import BatchPolicy
 from tq.limits import BATCH_PAYLOAD_BYTES_MAX
 from tq.messages import Delivery
-from tq.worker.result_sender import LeaseKey
+from tq.worker.link.result_sender import LeaseKey
 
 ITEM_OVERHEAD_BYTES = 64
 """Covers the numbers of a packed delivery."""

@@ -17,11 +17,11 @@ from tq.worker.attempt import CANCELLED, CRASH, DONE, LEASE_LOST, AttemptResult
 from tq.worker.batches.attempt import BatchAttempt, Outcomes
 from tq.worker.batches.backlog import Backlog
 from tq.worker.batches.sharing import SLOT_WAIT_MS_MAX
-from tq.worker.connection import BrokerConnection, ConnectOptions, WorkerIdentity
-from tq.worker.consumer import Consumer
-from tq.worker.heartbeat import HeartbeatSender
-from tq.worker.prefetch import PrefetchController
-from tq.worker.result_sender import LeaseKey, Requester, ResultSender
+from tq.worker.link.connection import BrokerConnection, ConnectOptions, WorkerIdentity
+from tq.worker.link.heartbeat import HeartbeatSender
+from tq.worker.link.prefetch import PrefetchController
+from tq.worker.link.result_sender import LeaseKey, Requester, ResultSender
+from tq.worker.slots.consumer import Consumer
 
 COVERED_WAIT_MS = LEASE_SLACK_MS // 2 - SLOT_WAIT_MS_MAX
 """With a longer `wait`, each lease is extended on arrival."""

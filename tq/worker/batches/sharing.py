@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from tq.clock import Clock
-from tq.worker.connection import BrokerConnection
-from tq.worker.consumer import Consumer
-from tq.worker.result_sender import ResultSender
+from tq.worker.link.connection import BrokerConnection
+from tq.worker.link.result_sender import ResultSender
+from tq.worker.slots.consumer import Consumer
 
 SLOT_WAIT_MS_MAX = 1_000
 """Work that has waited this long for a slot is returned. It is well within the slack of a lease."""

@@ -10,7 +10,7 @@ from tq.messages import Delivery
 from tq.task import Limit
 from tq.telemetry.logs import get_logger
 from tq.worker.concurrency.resources import has_busy_children
-from tq.worker.consumer import Consumer
+from tq.worker.slots.consumer import Consumer
 
 log = get_logger("worker")
 

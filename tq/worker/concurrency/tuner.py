@@ -16,9 +16,9 @@ from tq.telemetry.logs import get_logger
 from tq.worker.attempt import RunningAttempt
 from tq.worker.concurrency.controller import LONG_RUN_S, SLOTS_MIN, SlotController
 from tq.worker.concurrency.resources import Resources
-from tq.worker.consumer import Consumer
 from tq.worker.executors.base import Executor
 from tq.worker.executors.threads import ThreadExecutor
+from tq.worker.slots.consumer import Consumer
 
 log = get_logger("worker")
 

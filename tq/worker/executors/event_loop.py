@@ -33,7 +33,7 @@ from tq.worker.executors.base import (
 from tq.worker.executors.interrupt import ThreadInterrupter
 from tq.worker.invoke import invoke_async, run_until_done
 from tq.worker.loops import new_event_loop
-from tq.worker.prefetch_buffer import PrefetchBuffer
+from tq.worker.slots.prefetch_buffer import PrefetchBuffer
 
 log = get_logger("worker")
 

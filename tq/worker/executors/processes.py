@@ -24,7 +24,7 @@ from tq.worker.diagnostics.exits import OomWatch
 from tq.worker.executors.base import REQUEUE_DELAY_MS, FinishedCallback
 from tq.worker.executors.child_process import ChildCommand, ChildProcess
 from tq.worker.executors.tickets import TICKETS_MAX
-from tq.worker.prefetch_buffer import PrefetchBuffer
+from tq.worker.slots.prefetch_buffer import PrefetchBuffer
 
 log = get_logger("worker")
 

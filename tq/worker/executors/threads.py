@@ -23,7 +23,7 @@ from tq.worker.diagnostics.stacks import thread_stack
 from tq.worker.executors.base import INTERRUPT_AFTER_S, NOT_STARTED, FinishedCallback, ResultMailbox
 from tq.worker.executors.interrupt import ThreadInterrupter, receive_stopped, release_logging_locks
 from tq.worker.invoke import invoke_sync
-from tq.worker.prefetch_buffer import PrefetchBuffer
+from tq.worker.slots.prefetch_buffer import PrefetchBuffer
 
 log = get_logger("worker")
 

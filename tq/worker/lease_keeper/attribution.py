@@ -97,6 +97,6 @@ def blame(
 
 
 def _crashed(task: Delivery, suspects: int, *paragraphs: str) -> SettleItem:
-    """A last attempt that had to start beside other suspects must not be its last; see `machine.solo`."""
+    """A last attempt that had to start beside other suspects must not be its last (`machine.isolation`)."""
     cause = Cause.LEASE_LOST if suspects > 1 and task.is_isolated else Cause.CRASH
     return SettleItem(task.task_id, task.token, cause, error="\n\n".join(filter(None, paragraphs)))

@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from tq.app.definition import Registry
 from tq.telemetry.logs import get_logger
-from tq.worker.connection import ConnectOptions, WorkerIdentity
 from tq.worker.diagnostics.crash_file import CrashRecorder
 from tq.worker.lease_keeper.watch import tick_interval_s
+from tq.worker.link.connection import ConnectOptions, WorkerIdentity
 from tq.worker.startup import StartupSettings
 
 log = get_logger("worker")

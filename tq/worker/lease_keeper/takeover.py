@@ -16,12 +16,12 @@ from tq.messages import Abort, Deliver, Heartbeat, Push, ReportStack, StackWante
 from tq.protocol.operations import OPERATIONS
 from tq.task import lease_ms
 from tq.telemetry.logs import get_logger
-from tq.worker.connection import PING_TIMEOUT_S, REGISTER_TIMEOUT_S
 from tq.worker.diagnostics.crash_file import STACK_SIGNAL, CrashFile
 from tq.worker.diagnostics.task_logs import join_lines
 from tq.worker.lease_keeper.attribution import Snapshot
 from tq.worker.lease_keeper.sessions import RETRY_S, KeptSession, KeptSessions
 from tq.worker.lease_keeper.watch import WorkerWatch
+from tq.worker.link.connection import PING_TIMEOUT_S, REGISTER_TIMEOUT_S
 
 log = get_logger("worker")
 

@@ -16,11 +16,11 @@ from contextlib import suppress
 
 from tq.config import WorkerSection
 from tq.telemetry.logs import get_logger
+from tq.worker.cli.settings import count_processes
 from tq.worker.counts import WorkerCounts
 from tq.worker.diagnostics.exits import describe_exit
 from tq.worker.executors.pipe import MessageBuffer
 from tq.worker.runtime import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_RESTART, EXIT_USAGE
-from tq.worker.settings import count_processes
 from tq.worker.signals import STOP_SIGNALS
 from tq.worker.supervision.supervised import LINK_VARIABLE, STOP_NOW, StatusReport
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tq.broker.engine.entry_clock import EntryClock
+from tq.broker.engine.commit.entry_clock import EntryClock
 from tq.clock import ManualClock
 
 

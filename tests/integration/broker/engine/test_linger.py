@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from tests.integration.broker.engine.harness import Engine, FakePeer, running_engine, spec
-from tq.broker.engine import group_commit
+from tq.broker.engine.commit import group_commit
 from tq.messages import Delivery, GetTask, Prefetch, Settle, SettleItem, Submit, Watch
 from tq.task import COMPLETED, Cause
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.integration.broker.engine.harness import FakePeer, spec
 from tests.support.waiting import async_wait_until
-from tq.broker.engine import applier
+from tq.broker.engine.commit import applier
 from tq.broker.tables import Table
 from tq.messages import Retry, Settle, SettleItem, Watch
 from tq.task import Cause

@@ -12,8 +12,8 @@ from tests.support.waiting import async_wait_until
 from tq import messages as m
 from tq.broker import garbage
 from tq.broker.engine.backend import EngineSettings
-from tq.broker.engine.codec import unpack_entry
-from tq.broker.engine.group_commit import ENTRY_NAMESPACES_MAX, ENTRY_TASKS_MAX
+from tq.broker.engine.commit.codec import unpack_entry
+from tq.broker.engine.commit.group_commit import ENTRY_NAMESPACES_MAX, ENTRY_TASKS_MAX
 from tq.broker.engine.versioning import sampled_digest
 from tq.broker.machine.handlers import submit
 from tq.broker.replication.memory import MemoryLog

@@ -14,8 +14,8 @@ from tq.messages import Cancel, Deregister, GetTask, ListTasks, Register, Search
 from tq.messages.workflows import AS_ARGUMENT, CHAIN
 from tq.parameters import Parameters
 from tq.protocol.validate import check_request
-from tq.worker.connection import WorkerIdentity
 from tq.worker.lease_keeper.sessions import KeptSession
+from tq.worker.link.connection import WorkerIdentity
 from tq.workflow import Call, Composite, plan
 
 OLD, NEW = Parameters(("order_id", "note"), 1), Parameters(("tenant", "order_id"), 1)

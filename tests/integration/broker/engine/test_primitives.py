@@ -7,8 +7,8 @@ import pytest
 from tests.integration.broker.engine.harness import FakePeer, running_engine
 from tests.support.samples import SAMPLES
 from tests.support.waiting import async_wait_until
-from tq.broker.engine import topics
 from tq.broker.engine.backend import EngineSettings
+from tq.broker.engine.handlers import topics
 from tq.broker.engine.kv.watches import SLICE_NOTICES
 from tq.broker.engine.subscriptions import Subscriptions
 from tq.broker.tables import KV_TABLE

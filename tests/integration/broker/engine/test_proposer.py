@@ -9,8 +9,8 @@ import pytest
 
 from tests.integration.broker.engine.harness import Engine, running_engine, spec
 from tq.broker.engine.backend import EngineSettings
-from tq.broker.engine.codec import pack_entry, unpack_entry
-from tq.broker.engine.group_commit import ENTRY_BYTES_MAX, ENTRY_TASKS_MAX
+from tq.broker.engine.commit.codec import pack_entry, unpack_entry
+from tq.broker.engine.commit.group_commit import ENTRY_BYTES_MAX, ENTRY_TASKS_MAX
 from tq.broker.machine.commands import COMMAND_CODES, DeleteTasks, SubmitTasks, Tick
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.replication.raft import messages

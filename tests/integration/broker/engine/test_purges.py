@@ -9,7 +9,7 @@ import pytest
 from tests.integration.broker.engine.harness import Engine, FakePeer, spec
 from tests.support.waiting import DEADLINE_S
 from tq.broker.engine.admin.retention import DELETE_CHUNK_TASKS, STEP_ROWS
-from tq.broker.engine.codec import unpack_entry
+from tq.broker.engine.commit.codec import unpack_entry
 from tq.broker.machine.commands import DeleteTasks
 from tq.messages import (
     Cancel,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tq.broker.engine.codec import pack_entry, pack_writes, unpack_ended, unpack_entry, unpack_row
+from tq.broker.engine.commit.codec import pack_entry, pack_writes, unpack_ended, unpack_entry, unpack_row
 from tq.broker.engine.versioning import sampled_digest
 from tq.broker.machine.commands import Command
 from tq.broker.machine.effects import ApplyResult, DeliverTasks, RowValue

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from tq.broker.machine.isolation import RESERVED_MS
 from tq.broker.machine.records import ALONE, BESIDE, ISOLATED, RESERVED, STARTED
-from tq.broker.machine.solo import RESERVED_MS
 from tq.retry import DEFAULT_RETRY, delay_ms
 from tq.task import (
     BLOCKED,
@@ -295,9 +295,9 @@ class Model:
         worker.slots.append((task_id, token))
         task.state, task.attempts = IN_PROGRESS, task.attempts + 1
         task.lease, task.mode = (session, token, self.clock_ms + lease_ms(task.spec.timeout_ms)), mode
-        is_solo = self.must_run_alone(task) and len(worker.slots) <= worker.capacity
-        assert is_solo == (mode in (RESERVED, ALONE)), "only a last attempt after crashes runs alone"
-        if is_solo:
+        is_isolated = self.must_run_alone(task) and len(worker.slots) <= worker.capacity
+        assert is_isolated == (mode in (RESERVED, ALONE)), "only a last attempt after crashes runs alone"
+        if is_isolated:
             assert (mode == ALONE) == (self.count_leases() == 1), "it waits for the other tasks"
         if mode == RESERVED:
             task.lease = (session, token, self.clock_ms + (RESERVED_MS << task.crashes + 1 - CRASH_LIMIT))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.broker.machine.scenario import Scenario, codes, leased, revoked, spec, task_id
-from tq.broker.engine.codec import unpack_attempt
+from tq.broker.engine.commit.codec import unpack_attempt
 from tq.broker.machine.commands import (
     ChangeCapacity,
     ExtendLeases,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.broker.machine.scenario import Scenario, imported, leased, spec, task_id
-from tq.broker.engine.codec import unpack_attempt, unpack_metadata
+from tq.broker.engine.commit.codec import unpack_attempt, unpack_metadata
 from tq.broker.machine.commands import ChangeCapacity, DeleteTasks, SetPause
 from tq.broker.storage.keys import attempt_key, seq_key
 from tq.broker.tables import Table

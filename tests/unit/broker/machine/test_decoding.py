@@ -4,7 +4,7 @@ from typing import NamedTuple, get_args, get_origin, get_type_hints
 
 import pytest
 
-from tq.broker.engine.codec import pack_entry, unpack_entry
+from tq.broker.engine.commit.codec import pack_entry, unpack_entry
 from tq.broker.machine.commands import COMMANDS
 from tq.broker.machine.decoding import row_decoder
 from tq.broker.machine.versions import SUPPORTED_VERSION

@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.broker.machine.harness import describe_result
 from tests.unit.broker.machine.scenario import Scenario, leased, spec, task_id
-from tq.broker.engine.codec import pack_writes
+from tq.broker.engine.commit.codec import pack_writes
 from tq.broker.machine import finalize, state
 from tq.broker.machine.commands import (
     CancelTask,

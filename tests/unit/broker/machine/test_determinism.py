@@ -11,7 +11,7 @@ import pytest
 
 from tests.unit.broker.machine.harness import Node, describe_result
 from tests.unit.broker.machine.scenario import Scenario, imported, open_command, spec, task_id
-from tq.broker.engine.codec import unpack_entry
+from tq.broker.engine.commit.codec import unpack_entry
 from tq.broker.machine.commands import (
     CancelTask,
     ChangeCapacity,

@@ -7,7 +7,7 @@ import pytest
 
 from tests.unit.broker.machine.harness import describe_result
 from tests.unit.broker.machine.scenario import Scenario, leased, open_command, spec, task_id
-from tq.broker.engine.codec import unpack_entry
+from tq.broker.engine.commit.codec import unpack_entry
 from tq.broker.machine import commands
 from tq.broker.machine.commands import SetOverride, SetQueueWeights, SubmitTasks, UpdatePrefetch
 from tq.broker.machine.effects import RevokeLease

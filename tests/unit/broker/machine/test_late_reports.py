@@ -3,7 +3,7 @@
 import pytest
 
 from tests.unit.broker.machine.scenario import Scenario, spec, task_id
-from tq.broker.engine.codec import unpack_attempt
+from tq.broker.engine.commit.codec import unpack_attempt
 from tq.broker.machine.commands import AmendAttempt, RaiseVersion, SettleTasks
 from tq.broker.tables import Table
 from tq.messages import SettleItem

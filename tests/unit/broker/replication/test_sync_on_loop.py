@@ -11,8 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 from tests.integration.broker.engine.harness import spec
-from tq.broker.engine.group_commit import GroupCommit
-from tq.broker.engine.proposer import Proposer
+from tq.broker.engine.commit.group_commit import GroupCommit
+from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.machine.commands import SubmitTasks
 from tq.broker.machine.versions import BASE_VERSION
 from tq.broker.replication.journal.rocks import Journal

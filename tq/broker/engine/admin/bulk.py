@@ -16,12 +16,12 @@ from typing import TypeAlias
 
 from tq.broker.backend import Peer, ReplyCallback
 from tq.broker.engine.admin.selection import Selected, read_selected, why_kept
-from tq.broker.engine.depth_limits import DepthLimits
-from tq.broker.engine.proposer import Proposer
+from tq.broker.engine.commit.proposer import Proposer
+from tq.broker.engine.limits.depth_limits import DepthLimits
+from tq.broker.engine.limits.revivals import revivals
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error
 from tq.broker.engine.queries.dead_letters import DeadLetterReader, GroupPage
 from tq.broker.engine.queries.pagination import IndexPage, PageSearch
-from tq.broker.engine.revivals import revivals
 from tq.broker.machine.commands import CancelTask, Command, DeleteTasks, RetryTask
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.versions import RESTART_VERSION

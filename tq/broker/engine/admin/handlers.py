@@ -7,9 +7,9 @@ from collections.abc import Callable
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.admin.bulk import BulkOperations
+from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
-from tq.broker.engine.depth_limits import DepthLimits
-from tq.broker.engine.proposer import Proposer
+from tq.broker.engine.limits.depth_limits import DepthLimits
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.dead_letters import DeadLetterReader
 from tq.broker.engine.queries.throttle import ReadThrottle

@@ -27,9 +27,9 @@ from typing import NamedTuple
 
 from tq.broker.backend import HandlerTable, ReplyCallback
 from tq.broker.engine.admin.result_expiry import ExpiredResults
-from tq.broker.engine.codec import unpack_ended
+from tq.broker.engine.commit.codec import unpack_ended
+from tq.broker.engine.commit.proposer import Proposer, ignore_reply
 from tq.broker.engine.component import Component
-from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.pagination import (
     SEQ_MAX,

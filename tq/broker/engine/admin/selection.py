@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from tq.broker.engine.codec import unpack_ended
+from tq.broker.engine.commit.codec import unpack_ended
 from tq.broker.engine.queries.runs import find_run, workflow_rows
 from tq.broker.machine.workflows.rows import Durable, is_being_deleted
 from tq.broker.storage.store import Store

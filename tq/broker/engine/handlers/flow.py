@@ -7,9 +7,9 @@ from functools import partial
 from heapq import nlargest
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
 from tq.broker.engine.dispatcher import TaskDispatcher
-from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.reporting import slices
 from tq.broker.engine.reporting.breaker_errors import BreakerErrors
 from tq.broker.engine.reporting.slices import Job, SliceRunner, visit_groups

@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import partial
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
-from tq.broker.engine.applier import Applier
+from tq.broker.engine.commit.applier import Applier
+from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
-from tq.broker.engine.proposer import Proposer
 from tq.broker.machine.commands import COMMANDS, AddNamespace, ChangeNamespace, RemoveNamespace
 from tq.broker.machine.namespaces import Namespace, not_found
 from tq.errors import TqError

@@ -7,13 +7,13 @@ from functools import partial
 from typing import TypeAlias
 
 from tq.broker.backend import Handler, HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
-from tq.broker.engine.proposer import Proposer
 from tq.broker.machine.commands import COMMANDS, DeclareParameters, TypeParameters
-from tq.broker.machine.signatures import read_signatures
+from tq.broker.machine.parameters import read_periods
 from tq.broker.machine.state import MachineState
 from tq.errors import TqError
-from tq.limits import SIGNATURES_MAX
+from tq.limits import PARAMETER_PERIODS_MAX
 from tq.messages import Register, Registered, Reply
 from tq.parameters import UNKNOWN, Parameters
 
@@ -86,17 +86,17 @@ class ParameterDeclarations(Component):
                     self._unchecked.remove(task_type)
 
     def _check(self) -> None:
-        """Propose the differences between the stored signatures and those in use."""
+        """Propose the differences between the stored periods and those in use."""
         if not self._unchecked or self._state.version < COMMANDS[DeclareParameters].version:
             return
         is_complete = self._state.sessions.keys() <= self._known
         unchecked, self._unchecked, changed = sorted(self._unchecked), set(), []
         for task_type in unchecked:
             in_use = set(self._in_use[task_type])
-            signatures = read_signatures(self._state.archive.kv_row, task_type)
-            if len(in_use) >= SIGNATURES_MAX:
+            periods = read_periods(self._state.archive.kv_row, task_type)
+            if len(in_use) >= PARAMETER_PERIODS_MAX:
                 in_use = {UNKNOWN}
-            current = {each.parameters for each in signatures if not each.until_ms} or {UNKNOWN}
+            current = {each.parameters for each in periods if not each.until_ms} or {UNKNOWN}
             if in_use - current or (is_complete and in_use != current):
                 changed.append(TypeParameters(task_type, tuple(sorted(in_use))))
             if not is_complete and current - in_use:

@@ -6,8 +6,8 @@ from asyncio import AbstractEventLoop, TimerHandle
 from typing import NamedTuple
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
-from tq.broker.engine.proposer import Proposer
 from tq.broker.machine.commands import AmendAttempt
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.records import RESERVED

@@ -7,9 +7,9 @@ election. The batch is still accepted by one command. Its parts follow it direct
 from __future__ import annotations
 
 from tq.broker.backend import ReplyCallback
+from tq.broker.engine.commit.group_commit import ENTRY_TASKS_MAX
+from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
-from tq.broker.engine.group_commit import ENTRY_TASKS_MAX
-from tq.broker.engine.proposer import Proposer
 from tq.broker.machine.commands import COMMANDS, AddStagedTasks, StagedPart, StageTasks
 from tq.broker.machine.state import MachineState
 from tq.errors import OutcomeUnknown, TqError

@@ -5,11 +5,11 @@ from __future__ import annotations
 from asyncio import AbstractEventLoop
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
-from tq.broker.engine.depth_limits import DepthLimits
 from tq.broker.engine.handlers.staging import KEYED_TASKS_MAX, KEYED_WEIGHT, BatchStager
-from tq.broker.engine.proposer import Proposer
-from tq.broker.engine.revivals import revivals
+from tq.broker.engine.limits.depth_limits import DepthLimits
+from tq.broker.engine.limits.revivals import revivals
 from tq.broker.machine.commands import CancelTask, ChangeTask, RetryTask, SubmitTasks
 from tq.broker.machine.records import PREFETCHED
 from tq.broker.machine.state import MachineState

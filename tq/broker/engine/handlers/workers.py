@@ -12,9 +12,9 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.commit.proposer import Proposer, ignore_reply
 from tq.broker.engine.component import Component
 from tq.broker.engine.dispatcher import TaskDispatcher
-from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.engine.reporting.publisher import (
     CAPACITY,
     DISCONNECTED,

@@ -7,7 +7,7 @@ from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
-from tq.broker.engine.proposer import Proposer, ignore_reply
+from tq.broker.engine.commit.proposer import Proposer, ignore_reply
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.machine import kv_rows
 from tq.broker.machine.commands import ExpireFields, ReclaimFields

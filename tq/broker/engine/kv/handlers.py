@@ -7,13 +7,13 @@ from collections.abc import Callable
 from functools import partial
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
+from tq.broker.engine.handlers.topics import Topics
 from tq.broker.engine.kv.collector import Collector
 from tq.broker.engine.kv.reader import list_keys, read_page
 from tq.broker.engine.kv.watches import KeyWatches
-from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error
-from tq.broker.engine.topics import Topics
 from tq.broker.machine.commands import COMMANDS, DeleteField, PutField
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.machine import Machine

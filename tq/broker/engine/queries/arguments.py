@@ -6,9 +6,9 @@ import json
 from collections.abc import Sequence
 from functools import partial
 
-from tq.broker.engine.codec import unpack_ended
+from tq.broker.engine.commit.codec import unpack_ended
+from tq.broker.machine.parameters import ParameterPeriod, in_force, read_periods
 from tq.broker.machine.records import Member
-from tq.broker.machine.signatures import Signature, in_force, read_signatures
 from tq.broker.machine.state import MachineState
 from tq.broker.storage import keys
 from tq.broker.storage.store import Store
@@ -36,24 +36,24 @@ class DeclaredParameters:
     def __init__(self, store: Store, state: MachineState) -> None:
         self._store = store
         self._state = state
-        self._signatures: dict[str, list[Signature]] = {}
+        self._periods: dict[str, list[ParameterPeriod]] = {}
 
     def of_view(self, task: TaskView) -> tuple[Parameters, ...]:
         """Return those that apply to the view's payload, or to the stored one if it has none."""
-        found = in_force(self._signatures_of(task.task_type), task.created_ms, task.ended_ms)
+        found = in_force(self._periods_of(task.task_type), task.created_ms, task.ended_ms)
         member = self._find_member(task.task_id)[0] if found and task.run_id else None
         return _without_input(found, member, is_delivered=task.payload is not None)
 
     def of_stored(self, task_id: bytes, task_type: str, created_ms: int) -> tuple[Parameters, ...]:
-        if not (signatures := self._signatures_of(task_type)):
+        if not (periods := self._periods_of(task_type)):
             return ()
         member, ended_ms = self._find_member(task_id)
-        return _without_input(in_force(signatures, created_ms, ended_ms), member, is_delivered=False)
+        return _without_input(in_force(periods, created_ms, ended_ms), member, is_delivered=False)
 
-    def _signatures_of(self, task_type: str) -> list[Signature]:
-        if task_type not in self._signatures:
-            self._signatures[task_type] = read_signatures(partial(self._store.get, KV_TABLE), task_type)
-        return self._signatures[task_type]
+    def _periods_of(self, task_type: str) -> list[ParameterPeriod]:
+        if task_type not in self._periods:
+            self._periods[task_type] = read_periods(partial(self._store.get, KV_TABLE), task_type)
+        return self._periods[task_type]
 
     def _find_member(self, task_id: bytes) -> tuple[Member | None, int]:
         """Return the task's place in a workflow, and when it ended."""

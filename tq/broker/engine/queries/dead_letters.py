@@ -19,7 +19,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from tq.broker.backend import Peer, ReplyCallback
-from tq.broker.engine.codec import unpack_attempt, unpack_ended
+from tq.broker.engine.commit.codec import unpack_attempt, unpack_ended
 from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.error_location import error_location
 from tq.broker.engine.queries.error_text import complete_reason, shorten, summary_line

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from tq.broker.engine.codec import unpack_ended
+from tq.broker.engine.commit.codec import unpack_ended
 from tq.broker.engine.queries.batcher import Reads
 from tq.broker.engine.queries.pagination import STATES, IndexPage, PageSearch
 from tq.broker.engine.queries.runs import workflow_rows

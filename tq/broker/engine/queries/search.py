@@ -15,7 +15,7 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
-from tq.broker.engine.codec import unpack_attempt, unpack_ended, unpack_metadata
+from tq.broker.engine.commit.codec import unpack_attempt, unpack_ended, unpack_metadata
 from tq.broker.engine.component import Component
 from tq.broker.engine.queries.arguments import DeclaredParameters, read_payload, searchable_text, summarize
 from tq.broker.engine.queries.batcher import STOPPING, as_error

@@ -1,4 +1,4 @@
-"""Puts a task's attempts, journal and steps in time order, and names the waits between its runs."""
+"""Puts a task's attempts, timeline records and steps in time order, and names the waits between its runs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from tq.broker.machine.handlers.settle import error_summary
-from tq.broker.machine.journal import DISCARDED_STEP, RESTART, SUSPENDED_RUN, JournalEntry
+from tq.broker.machine.timeline import DISCARDED_STEP, RESTART, SUSPENDED_RUN, TimelineRecord
 from tq.broker.machine.workflows.rows import StepRecord
 from tq.json_views.values import cause_name
 from tq.json_views.workflows import STEP_KINDS, STEP_STATUSES
@@ -23,15 +23,15 @@ _WAIT_OF_STATE = {SCHEDULED: "scheduled", RETRYING: "backoff", BLOCKED: "blocked
 class TaskHistory(NamedTuple):
     """What the broker has about one task.
 
-    journal: oldest first. is_journal_cut: older entries have been overwritten.
+    records: oldest first. are_records_cut: older entries have been overwritten.
     steps: with the present outcomes of their children.
     follows_others: it could not start before other tasks had ended.
     schedule_at_ms: when it was submitted to start, or 0. The view has the end of its present wait instead.
     """
 
     task: TaskView
-    journal: Sequence[JournalEntry]
-    is_journal_cut: bool
+    records: Sequence[TimelineRecord]
+    are_records_cut: bool
     steps: Sequence[StepRecord]
     follows_others: bool
     schedule_at_ms: int
@@ -73,7 +73,7 @@ def _known_since_ms(history: TaskHistory) -> int:
     """Return the time before which some runs are no longer kept, or 0."""
     attempts = history.task.attempts
     oldest_attempt_ms = attempts[0].started_ms if attempts and attempts[0].number > 1 else 0
-    known_ms = max(oldest_attempt_ms, history.journal[0].ended_ms if history.is_journal_cut else 0)
+    known_ms = max(oldest_attempt_ms, history.records[0].ended_ms if history.are_records_cut else 0)
     return known_ms if known_ms > history.task.created_ms else 0
 
 
@@ -82,7 +82,7 @@ def _anchors(history: TaskHistory) -> list[_Anchor]:
     first_due_ms = 0
     # Sorted by (start, attempts begun before or with it, position), since several may share a millisecond.
     keyed = [((each.started_ms, each.number, 0), _attempt_anchor(each)) for each in task.attempts]
-    for entry in history.journal:
+    for entry in history.records:
         details: Any = entry.details
         if entry.kind == SUSPENDED_RUN:
             number, worker_id, token = details
@@ -155,7 +155,7 @@ def _present_waits(anchor: _Anchor, task: TaskView) -> Iterator[TimelineEvent]:
 def _step_events(history: TaskHistory, now_ms: int) -> Iterator[TimelineEvent]:
     task = history.task
     found = []
-    for entry in reversed(history.journal):  # a restart discards the newest step first
+    for entry in reversed(history.records):  # a restart discards the newest step first
         if entry.kind == DISCARDED_STEP:
             details: Any = entry.details
             found.append(_step_event(StepRecord(*details), entry.ended_ms, now_ms))

@@ -5,15 +5,15 @@ from __future__ import annotations
 from functools import partial
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
-from tq.broker.engine.codec import unpack_ended
+from tq.broker.engine.commit.codec import unpack_ended
 from tq.broker.engine.component import Component
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error
 from tq.broker.engine.queries.runs import workflow_rows
 from tq.broker.engine.queries.timeline import TaskHistory, build_timeline
 from tq.broker.engine.queries.views import ViewReader, live_view
-from tq.broker.machine.journal import JournalEntry, journal_key
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.records import EndedRecord, TaskExtras, extras_from_record
+from tq.broker.machine.timeline import TimelineRecord, record_key
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.rows import Durable, StepRecord
 from tq.broker.machine.workflows.steps import with_child_outcome
@@ -21,7 +21,7 @@ from tq.broker.storage.store import Store
 from tq.broker.tables import KV_TABLE, Table
 from tq.errors import TaskNotFound
 from tq.ids import to_text
-from tq.limits import JOURNAL_ENTRIES_MAX, TIMELINE_STEPS_MAX
+from tq.limits import TIMELINE_RECORDS_MAX, TIMELINE_STEPS_MAX
 from tq.messages import GetTimeline, Timeline
 from tq.messages.workflows import COMPENSATION, TASK, WAITING
 from tq.task import TaskView
@@ -64,13 +64,13 @@ class TimelineReader(Component):
 
     def _build(self, task: TaskView, seq: int, extras: TaskExtras | None) -> Timeline:
         extras = extras or TaskExtras()
-        numbers = range(extras.journaled)[-JOURNAL_ENTRIES_MAX:]
-        stored = self._store.get_many(KV_TABLE, [journal_key(seq, n) for n in numbers]) if numbers else []
-        journal = [JournalEntry(*rows.unpack(row)) for row in stored if row is not None]
+        numbers = range(extras.timeline_records)[-TIMELINE_RECORDS_MAX:]
+        stored = self._store.get_many(KV_TABLE, [record_key(seq, n) for n in numbers]) if numbers else []
+        records = [TimelineRecord(*rows.unpack(row)) for row in stored if row is not None]
         omitted, steps = self._latest_steps(seq) if extras.is_owner else (0, [])
-        is_cut = len(journal) == JOURNAL_ENTRIES_MAX < extras.journaled
+        is_cut = len(records) == TIMELINE_RECORDS_MAX < extras.timeline_records
         history = TaskHistory(
-            task, journal, is_cut, steps, self._follows_others(extras), extras.schedule_at_ms
+            task, records, is_cut, steps, self._follows_others(extras), extras.schedule_at_ms
         )
         return Timeline(build_timeline(history, self._machine.state.clock_ms), omitted)
 

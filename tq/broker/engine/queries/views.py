@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from tq.broker.engine.codec import unpack_attempt, unpack_ended, unpack_metadata
+from tq.broker.engine.commit.codec import unpack_attempt, unpack_ended, unpack_metadata
 from tq.broker.engine.queries.error_text import complete_reason
 from tq.broker.engine.queries.runs import find_run_id, workflow_rows
 from tq.broker.engine.workflows.inputs import delivered_payload

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from heapq import merge
 from itertools import islice
 
-from tq.broker.engine.codec import unpack_attempt, unpack_ended
+from tq.broker.engine.commit.codec import unpack_attempt, unpack_ended
 from tq.broker.engine.queries.error_text import summary_line
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.ready_queue import ReadyQueue

@@ -13,7 +13,7 @@ from functools import partial
 from typing import NamedTuple, TypeAlias
 
 from tq.broker.backend import ReplyCallback
-from tq.broker.engine.proposer import Proposer
+from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.schedules.change_log import ChangeLog
 from tq.broker.machine.commands import PutSchedule, RetireSchedule
 from tq.broker.machine.machine import Machine

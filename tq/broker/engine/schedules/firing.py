@@ -8,8 +8,8 @@ from functools import partial
 from heapq import heapify, heappop, heappush
 from typing import TypeAlias
 
-from tq.broker.engine.depth_limits import Counts, DepthLimits
-from tq.broker.engine.proposer import Proposer
+from tq.broker.engine.commit.proposer import Proposer
+from tq.broker.engine.limits.depth_limits import Counts, DepthLimits
 from tq.broker.engine.schedules.planning import next_due_ms, plan_runs, run_bytes, run_counts
 from tq.broker.engine.ticker import Ticker
 from tq.broker.machine.commands import FireSchedule, RemoveSchedule

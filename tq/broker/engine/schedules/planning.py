@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from tq.broker.engine.depth_limits import BROKER
+from tq.broker.engine.limits.depth_limits import BROKER
 from tq.broker.machine.commands import FireSchedule
 from tq.broker.machine.schedules import Schedule, run_size
 from tq.limits import SCHEDULE_BACKLOG_MAX

@@ -8,9 +8,9 @@ from contextlib import suppress
 from functools import partial
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
-from tq.broker.engine.depth_limits import DepthLimits
-from tq.broker.engine.proposer import Proposer
+from tq.broker.engine.limits.depth_limits import DepthLimits
 from tq.broker.engine.schedules.change_log import ChangeLog
 from tq.broker.engine.schedules.declarations import Declarations
 from tq.broker.engine.schedules.firing import ScheduleTimers

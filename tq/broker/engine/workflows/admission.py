@@ -12,9 +12,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from tq.broker.backend import ReplyCallback
+from tq.broker.engine.commit.proposer import Proposer, ignore_reply
 from tq.broker.engine.component import Component
-from tq.broker.engine.depth_limits import BROKER, DepthLimits
-from tq.broker.engine.proposer import Proposer, ignore_reply
+from tq.broker.engine.limits.depth_limits import BROKER, DepthLimits
 from tq.broker.machine.commands import CancelTask
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.state import MachineState

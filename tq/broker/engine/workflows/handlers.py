@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
-from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.workflows.admission import WorkflowAdmission
 from tq.broker.machine.commands import AddSignal, AddWorkflowPart, RecordStep, SaveCompensation, WaitForStep
 from tq.broker.machine.state import MachineState

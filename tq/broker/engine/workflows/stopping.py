@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import islice
 
+from tq.broker.engine.commit.proposer import Proposer, ignore_reply
 from tq.broker.engine.component import Component
-from tq.broker.engine.proposer import Proposer, ignore_reply
 from tq.broker.machine.commands import AbandonAttempt
 from tq.broker.machine.effects import ApplyResult, RevokeLease
 from tq.broker.machine.state import MachineState

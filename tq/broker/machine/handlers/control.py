@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tq.broker.machine import solo
+from tq.broker.machine import isolation
 from tq.broker.machine.archive import delete_ended
 from tq.broker.machine.commands import (
     CancelTask,
@@ -48,8 +48,8 @@ def cancel_task(state: MachineState, command: CancelTask) -> TaskRef | TqError:
     task = state.live_tasks.get(command.task_id)
     if task is None:
         return _not_live(state, command.task_id, "cancelled")
-    if solo.is_reserved(task):
-        solo.withdraw(state, task)
+    if isolation.is_reserved(task):
+        isolation.withdraw(state, task)
     if task.lease is None:
         finish_task(state, task, CANCELLED, reason="cancelled while it waited")
         return TaskRef(command.task_id, CANCELLED)
@@ -71,8 +71,8 @@ def change_task(state: MachineState, command: ChangeTask) -> TaskRef | TqError:
     task = state.live_tasks.get(task_id)
     if task is None:
         return _not_live(state, task_id, "updated")
-    if solo.is_reserved(task):
-        solo.withdraw(state, task)
+    if isolation.is_reserved(task):
+        isolation.withdraw(state, task)
     if task.state == IN_PROGRESS:
         return InvalidStatus(f"task {to_text(task_id)} is running; only waiting tasks can be updated")
     if command.run_now and task.state == BLOCKED:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import chain, filterfalse, islice
 
-from tq.broker.machine import solo
+from tq.broker.machine import isolation
 from tq.broker.machine.commands import (
     ChangeCapacity,
     ClaimTasks,
@@ -56,7 +56,7 @@ def open_session(state: MachineState, command: OpenSession) -> Registered:
     _review_revoked(state, session, listed)
     lost = tuple(one for one in command.holds if held.get(one[0]) != one[1] and one not in session.revoked)
     missed = [task_id for task_id, token in held.items() if (task_id, token) not in listed]
-    if (task := state.solos.get(session.session_id)) is not None and solo.is_reserved(task):
+    if (task := state.isolated_tasks.get(session.session_id)) is not None and isolation.is_reserved(task):
         missed = [task_id for task_id in missed if task_id != task.task_id]
     if command.capacity:  # a lease keeper has none, and lists no leases
         session.unreported = {lease: row for lease, row in session.unreported.items() if lease in listed}
@@ -104,7 +104,7 @@ def _session_of(state: MachineState, command: OpenSession) -> Session:
         session = state.sessions[command.session_id] = Session(command.session_id, group)
         group.join(session, group.first_unused_position())
     else:
-        solo.leave_process(state, session)
+        isolation.leave_process(state, session)
         if session.group is not group:
             leave_group(state, session)
             group.join(session, group.first_unused_position())
@@ -114,7 +114,7 @@ def _session_of(state: MachineState, command: OpenSession) -> Session:
     session.host, session.pid, session.version = command.host, command.pid, command.version
     session.runs_batches = command.runs_batches and state.version >= BATCH_SESSIONS_VERSION
     session.release = command.release if state.version >= SESSION_RELEASE_VERSION else ""
-    solo.join_process(state, session)
+    isolation.join_process(state, session)
     return session
 
 
@@ -129,8 +129,8 @@ def close_session(state: MachineState, command: CloseSession) -> Done:
         state.end_revoked(session, revoked)
     del state.sessions[command.session_id]
     state.opened_or_closed.append(session)
-    state.solos.pop(command.session_id, None)
-    solo.leave_process(state, session)
+    state.isolated_tasks.pop(command.session_id, None)
+    isolation.leave_process(state, session)
     leave_group(state, session)
     state.changed_sessions.pop(command.session_id, None)
     state.write(Table.SESSION, session.session_id, None)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tq.broker.machine import solo
+from tq.broker.machine import isolation
 from tq.broker.machine.commands import TICK_TASKS_MAX, Tick
 from tq.broker.machine.finalize import expired_reason, finish_task, resolve_deferred
 from tq.broker.machine.handlers.prefetch import mark_suspect, requeue_unstarted
@@ -24,7 +24,7 @@ def tick(state: MachineState, command: Tick) -> Done:
     overrun = state.deadlines.due(state.clock_ms, TICK_TASKS_MAX)
     for task in overrun:
         if task.lease is not None and task.lease.mode == RESERVED:
-            solo.start(state, task, task.lease)
+            isolation.start(state, task, task.lease)
         else:
             _time_out(state, task)
     left = TICK_TASKS_MAX - len(overrun)
@@ -46,7 +46,7 @@ def tick(state: MachineState, command: Tick) -> Done:
 
 
 def _on_due(state: MachineState, task: LiveTask) -> None:
-    if solo.is_parked(task):
+    if isolation.is_parked(task):
         task.due_ms = 0
         state.requeue(task)  # it keeps its place, or a backlog would put it off
         return

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tq.broker.machine.archive import delete_ended
-from tq.broker.machine.journal import note_discarded_step
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.timeline import note_discarded_step
 from tq.broker.machine.versions import DISCARDED_MEMBERS_VERSION, INBOX_VERSION, WIND_DOWN_VERSION
 from tq.broker.machine.workflows import members, rows, streams
 from tq.broker.machine.workflows.left_work import name_left_work
@@ -141,7 +141,7 @@ def _discard(state: MachineState, owner: Owner) -> tuple[int, bool]:
             table.rows[rows.child_key(owner.seq, owner.members)] = None
             _cancel_child(state, owner, child)
             record = ended_member(state, child.task_id)
-            if isinstance(owner, Durable) and owner.phase == RESETTING:  # for the journal
+            if isinstance(owner, Durable) and owner.phase == RESETTING:  # for the timeline
                 step = with_child_outcome(table.step(owner.seq, child.step), record)
                 table.write_step(owner, child.step, step)
             delete_ended(state, child.task_id, record)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tq.broker.machine.journal import note_suspension
 from tq.broker.machine.records import Lease, LiveTask
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.timeline import note_suspension
 from tq.broker.machine.workflows.left_work import on_run_ended
 from tq.broker.machine.workflows.rows import Durable
 from tq.limits import WAITS_MAX

@@ -10,7 +10,7 @@ from celery.worker.request import Request
 from kombu import Consumer, Queue
 
 from tests.system.integrations.celery.shop import FOREVER_S, app
-from tq.worker.session_prefetch import START_SECONDS
+from tq.worker.link.session_prefetch import START_SECONDS
 
 
 def keeping_strategy(task, app, consumer):

@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Callable, Container
 from itertools import islice
 
+from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
-from tq.broker.engine.proposer import Proposer
 from tq.broker.engine.reporting.counters import TaskCounters
 from tq.broker.engine.reporting.failures import INTENTIONAL
 from tq.broker.engine.reporting.history.activity import Activity, Outcomes

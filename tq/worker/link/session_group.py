@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from tq.client.transport.send_buffer import SendBufferProbe
-from tq.worker.connection import BrokerConnection, WorkerIdentity
-from tq.worker.result_sender import ResultSender
+from tq.worker.link.connection import BrokerConnection, WorkerIdentity
+from tq.worker.link.result_sender import ResultSender
 
 
 class Member(NamedTuple):

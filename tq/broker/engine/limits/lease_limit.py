@@ -6,9 +6,9 @@ import math
 from collections.abc import Callable
 from typing import Protocol
 
+from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
-from tq.broker.engine.proposer import Proposer
-from tq.broker.engine.usage import ClusterUsage
+from tq.broker.engine.limits.usage import ClusterUsage
 from tq.broker.machine.commands import COMMANDS, NO_LEASE_LIMIT, LimitLeases
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.state import MachineState

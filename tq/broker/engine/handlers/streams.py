@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from functools import partial
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
+from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
-from tq.broker.engine.proposer import Proposer
 from tq.broker.machine.commands import COMMANDS, AppendValues
 from tq.broker.machine.effects import ApplyResult, StreamExtended
 from tq.broker.machine.progress import read_progress

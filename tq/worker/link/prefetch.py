@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from tq.errors import Unsupported
 from tq.messages import Prefetch, Reply
 from tq.telemetry.logs import get_logger
-from tq.worker.result_sender import LeaseKey, Requester
+from tq.worker.link.result_sender import LeaseKey, Requester
 
 log = get_logger("worker")
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from tq.errors import Outcome, TqError
 from tq.messages import Delivery, Prefetch, Reply
-from tq.worker.result_sender import LeaseKey, Requester
+from tq.worker.link.result_sender import LeaseKey, Requester
 
 START_SECONDS = 0.25
 """How long a task that was sent for a free slot may take to start. Longer than the broker's isolation."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tq.broker.backend import ReplyCallback
-from tq.broker.engine.group_commit import GroupCommit, deleted_error
+from tq.broker.engine.commit.group_commit import GroupCommit, deleted_error
 from tq.broker.machine.commands import COMMANDS, Command
 from tq.broker.machine.gated_fields import find_gated_field
 from tq.broker.machine.namespaces import DEFAULT_NUMBER

@@ -14,7 +14,7 @@ from tq.clock import Clock
 from tq.errors import LeaseLost
 from tq.limits import BATCH_ITEMS_MAX, CAPACITY_MAX
 from tq.messages import SETTLED_OK, Delivery, Extend, Heartbeat, Reply, Settled
-from tq.worker.result_sender import LeaseKey, Requester
+from tq.worker.link.result_sender import LeaseKey, Requester
 
 PROGRESS_SECONDS = 0.2
 """The shortest time between the extra heartbeats that carry progress."""

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple, TypeAlias
 
-from tq.broker.engine.codec import unpack_ended, unpack_metadata
+from tq.broker.engine.commit.codec import unpack_ended, unpack_metadata
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.records import EndedRecord
 from tq.broker.storage import keys

@@ -18,12 +18,13 @@ from tq.errors import BadRequest, TqError
 from tq.messages import CreateNamespace
 from tq.parsing import parse_location
 from tq.telemetry.logs import get_logger
-from tq.worker import checks, signals
-from tq.worker.connection import ConnectOptions
+from tq.worker import signals
+from tq.worker.cli import checks
+from tq.worker.cli.settings import configure_framework, connect_options, startup_settings, worker_options
 from tq.worker.framework import FrameworkApp
+from tq.worker.link.connection import ConnectOptions
 from tq.worker.loops import new_event_loop
 from tq.worker.runtime import EXIT_CHECK_FAILED, EXIT_FAILED, EXIT_OK, EXIT_USAGE, Worker, WorkerOptions
-from tq.worker.settings import configure_framework, connect_options, startup_settings, worker_options
 from tq.worker.supervision.supervised import SupervisedWorker
 
 log = get_logger("worker")

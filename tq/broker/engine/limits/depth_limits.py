@@ -11,10 +11,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TypeAlias
 
 from tq.broker.backend import ReplyCallback
+from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.engine.component import Component
-from tq.broker.engine.proposer import Proposer
-from tq.broker.engine.queue_depths import QueueDepths
-from tq.broker.engine.usage import ClusterUsage, Usage
+from tq.broker.engine.limits.queue_depths import QueueDepths
+from tq.broker.engine.limits.usage import ClusterUsage, Usage
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.state import MachineState
 from tq.errors import BadRequest, QueueFull, TqError

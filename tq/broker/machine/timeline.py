@@ -1,9 +1,9 @@
 """Keeps what a task's attempts and steps do not show, from cluster version 3. The machine never reads it.
 
-A task's journal is a ring of rows in KV_TABLE, and `TaskExtras.journaled` counts the entries ever written.
+A task's records are a ring of rows in KV_TABLE, and `TaskExtras.timeline_records` counts all ever written.
 A task that is neither suspended nor retried manually has none.
 
-    j | seq 8 | slot 2 -> JournalEntry
+    j | seq 8 | slot 2 -> TimelineRecord
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from tq.broker.machine.state import MachineState
 from tq.broker.machine.versions import TIMELINE_VERSION
 from tq.broker.machine.workflows.rows import StepRecord
 from tq.broker.tables import KV_TABLE
-from tq.limits import JOURNAL_ENTRIES_MAX, TIMELINE_ERROR_CHARS_MAX
+from tq.limits import TIMELINE_ERROR_CHARS_MAX, TIMELINE_RECORDS_MAX
 
 _KEY = Struct(">2sQH")
 _PREFIX = b"\xffj"
@@ -26,7 +26,7 @@ _STEP_WIDTH = StepRecord._fields.index("position")
 """That of a step in version 3. The timeline needs the later fields only for a cancel or a select."""
 
 
-class JournalEntry(NamedTuple):
+class TimelineRecord(NamedTuple):
     """started_ms, ended_ms: for RETRY and RESTART, from the task's end to its revival.
 
     details: (attempt, worker id, token) of a run, (state, schedule_at_ms) of a task that had ended, or the
@@ -39,21 +39,21 @@ class JournalEntry(NamedTuple):
     details: tuple[object, ...]
 
 
-def journal_key(seq: int, number: int) -> bytes:
-    return _KEY.pack(_PREFIX, seq, number % JOURNAL_ENTRIES_MAX)
+def record_key(seq: int, number: int) -> bytes:
+    return _KEY.pack(_PREFIX, seq, number % TIMELINE_RECORDS_MAX)
 
 
 def note_suspension(state: MachineState, task: LiveTask, lease: Lease) -> None:
     """Call before the attempt is undone."""
     details = (task.attempts, lease.worker_id, lease.token)
-    _append(state, task, JournalEntry(SUSPENDED_RUN, lease.started_ms, state.clock_ms, details))
+    _append(state, task, TimelineRecord(SUSPENDED_RUN, lease.started_ms, state.clock_ms, details))
 
 
 def note_revival(state: MachineState, task: LiveTask, record: EndedRecord, *, is_restart: bool) -> None:
     """Call before the task forgets its schedule."""
     details = (record.state, 0 if task.extras is None else task.extras.schedule_at_ms)
     kind = RESTART if is_restart else RETRY
-    _append(state, task, JournalEntry(kind, record.ended_ms, state.clock_ms, details))
+    _append(state, task, TimelineRecord(kind, record.ended_ms, state.clock_ms, details))
 
 
 def note_discarded_step(state: MachineState, task: LiveTask, step: StepRecord) -> None:
@@ -61,18 +61,18 @@ def note_discarded_step(state: MachineState, task: LiveTask, step: StepRecord) -
     kept = step._replace(error=step.error[:TIMELINE_ERROR_CHARS_MAX], child_id=b"", function="", emitted=b"")
     is_wide = step.is_cancelled or step.signal
     details = kept._replace(emitted_before=b"", signals=()) if is_wide else kept[:_STEP_WIDTH]
-    _append(state, task, JournalEntry(DISCARDED_STEP, step.created_ms, state.clock_ms, details))
+    _append(state, task, TimelineRecord(DISCARDED_STEP, step.created_ms, state.clock_ms, details))
 
 
-def _append(state: MachineState, task: LiveTask, entry: JournalEntry) -> None:
+def _append(state: MachineState, task: LiveTask, entry: TimelineRecord) -> None:
     if state.version < TIMELINE_VERSION:
         return
     extras = task.extras = task.extras or TaskExtras()
-    state.write(KV_TABLE, journal_key(task.seq, extras.journaled), entry)
-    extras.journaled += 1
+    state.write(KV_TABLE, record_key(task.seq, extras.timeline_records), entry)
+    extras.timeline_records += 1
     state.touched[task.seq] = task
 
 
-def delete_journal(state: MachineState, record: EndedRecord) -> None:
-    for number in range(min(record.journaled, JOURNAL_ENTRIES_MAX)):
-        state.write(KV_TABLE, journal_key(record.seq, number), None)
+def delete_timeline(state: MachineState, record: EndedRecord) -> None:
+    for number in range(min(record.timeline_records, TIMELINE_RECORDS_MAX)):
+        state.write(KV_TABLE, record_key(record.seq, number), None)

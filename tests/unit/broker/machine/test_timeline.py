@@ -4,13 +4,13 @@ import pytest
 
 from tests.unit.broker.machine.scenario import spec, task_id
 from tests.unit.broker.machine.workflows import Workflows
-from tq.broker.engine.codec import unpack_attempt
+from tq.broker.engine.commit.codec import unpack_attempt
 from tq.broker.machine.commands import DeleteTasks, RetryTask
-from tq.broker.machine.journal import DISCARDED_STEP, RESTART, RETRY, SUSPENDED_RUN
+from tq.broker.machine.timeline import DISCARDED_STEP, RESTART, RETRY, SUSPENDED_RUN
 from tq.broker.machine.workflows.rows import StepRecord, unpack
 from tq.broker.machine.workflows.steps import with_child_outcome
 from tq.broker.tables import KV_TABLE, Table
-from tq.limits import JOURNAL_ENTRIES_MAX, RESTART_STEPS_KEPT_MAX
+from tq.limits import RESTART_STEPS_KEPT_MAX, TIMELINE_RECORDS_MAX
 from tq.messages.workflows import CALL, COMPENSATION, DONE, SLEEP, TIMED_OUT
 from tq.task import Cause
 
@@ -46,16 +46,16 @@ def test_the_journal_and_the_end_of_a_backoff_are_kept_from_version_3(version, k
     run.apply(RetryTask(task_id(1), -1))
 
     assert journal(run) == kinds
-    assert run.node.restart().machine.state.live_tasks[task_id(1)].extras.journaled == len(kinds)
+    assert run.node.restart().machine.state.live_tasks[task_id(1)].extras.timeline_records == len(kinds)
 
 
 def test_the_journal_is_bounded_and_is_deleted_with_its_task():
     run = Workflows()
     run.submit(spec(1))
-    for _ in range(JOURNAL_ENTRIES_MAX + 3):
+    for _ in range(TIMELINE_RECORDS_MAX + 3):
         run.fail(1)
         run.apply(RetryTask(task_id(1), -1))
-    assert len(journal(run)) == JOURNAL_ENTRIES_MAX
+    assert len(journal(run)) == TIMELINE_RECORDS_MAX
 
     run.finish(1)
     run.apply(DeleteTasks((task_id(1),)))

@@ -13,7 +13,7 @@ from tq.client.transport.aio_connection import ClientConnection
 from tq.errors import PermissionDenied, TqError
 from tq.messages import Heartbeat, Ping, Request, Retry
 from tq.telemetry.logs import get_logger
-from tq.worker.connection import REGISTER_TIMEOUT_S, ConnectOptions
+from tq.worker.link.connection import REGISTER_TIMEOUT_S, ConnectOptions
 from tq.worker.runtime import Worker
 
 log = get_logger("worker")

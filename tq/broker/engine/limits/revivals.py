@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
-from tq.broker.engine.depth_limits import BROKER, DepthLimits
+from tq.broker.engine.limits.depth_limits import BROKER, DepthLimits
 from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import MachineState
 from tq.broker.machine.workflows.rows import Composite, is_being_deleted

@@ -14,8 +14,8 @@ from itertools import islice
 from typing import NamedTuple, TypeAlias
 
 from tq.broker.backend import ReplyCallback
-from tq.broker.engine.applier import Outcomes
-from tq.broker.engine.codec import NamedCommands, pack_entry, unpack_entry
+from tq.broker.engine.commit.applier import Outcomes
+from tq.broker.engine.commit.codec import NamedCommands, pack_entry, unpack_entry
 from tq.broker.machine.commands import Command
 from tq.broker.machine.namespaces import DEFAULT_NUMBER
 from tq.broker.machine.versions import SUPPORTED_VERSION

@@ -47,7 +47,7 @@ def leave_process(state: MachineState, session: Session) -> None:
 
 
 def _update_reservation(state: MachineState, sessions: list[Session]) -> None:
-    is_reserved = any(session.session_id in state.solos for session in sessions)
+    is_reserved = any(session.session_id in state.isolated_tasks for session in sessions)
     for session in sessions:
         if session.is_reserved != is_reserved:
             session.is_reserved = is_reserved
@@ -72,7 +72,7 @@ def choose_session(state: MachineState, group: ConsumerGroup) -> Session | None:
 def count_reserved(state: MachineState, group: Consumers) -> int:
     return sum(
         sibling.group is group
-        for session_id in state.solos
+        for session_id in state.isolated_tasks
         for sibling in state.processes[state.sessions[session_id].process]
     )
 
@@ -95,7 +95,7 @@ def is_parked(task: LiveTask) -> bool:
 
 def reserve(state: MachineState, task: LiveTask, session: Session) -> None:
     """Close the process of a session that has just been leased this task."""
-    state.solos[session.session_id] = task
+    state.isolated_tasks[session.session_id] = task
     _update_reservation(state, state.processes[session.process])
 
 
@@ -107,9 +107,9 @@ def reserved_ms(task: LiveTask) -> int:
 # ---------------------------------------------------------------- starting and ending
 
 
-def review_solos(state: MachineState) -> None:
+def review_reservations(state: MachineState) -> None:
     """Start the reserved tasks whose worker has become idle, and reopen the workers whose task has ended."""
-    for session_id, task in sorted(state.solos.items()):
+    for session_id, task in sorted(state.isolated_tasks.items()):
         session = state.sessions[session_id]
         if task.lease is not None and task.lease.mode == RESERVED:
             if not session.slots:
@@ -117,7 +117,7 @@ def review_solos(state: MachineState) -> None:
             elif count_leases(state, session) == 1:
                 start(state, task, task.lease)
         if task.lease is None:
-            del state.solos[session_id]
+            del state.isolated_tasks[session_id]
             _update_reservation(state, state.processes[session.process])
 
 

@@ -14,9 +14,9 @@ from tq.config.models import PROCESSES_MAX
 from tq.parsing import parse_location, parse_queue_weights
 from tq.worker.concurrency.cgroups import usable_cores
 from tq.worker.concurrency.tuner import CEILINGS
-from tq.worker.connection import ConnectOptions
 from tq.worker.executors.recycling import ChildLimits
 from tq.worker.framework import FrameworkApp, WorkerFlags
+from tq.worker.link.connection import ConnectOptions
 from tq.worker.runtime import WorkerOptions
 from tq.worker.startup import StartupSettings
 

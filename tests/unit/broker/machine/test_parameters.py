@@ -1,10 +1,10 @@
 """The stored periods of each task type's parameter names."""
 
 from tests.unit.broker.machine.workflows import Workflows
-from tq.broker.machine import signatures
+from tq.broker.machine import parameters
 from tq.broker.machine.commands import DeclareParameters, TypeParameters
-from tq.broker.machine.signatures import BUCKET_TYPES_MAX, in_force, read_signatures
-from tq.limits import SIGNATURES_MAX
+from tq.broker.machine.parameters import BUCKET_TYPES_MAX, in_force, read_periods
+from tq.limits import PARAMETER_PERIODS_MAX
 from tq.parameters import UNKNOWN, Parameters
 
 OLD, NEW = Parameters(("a", "b")), Parameters(("b", "a"))
@@ -18,7 +18,7 @@ def declare(run, *in_use, task_type="t", is_complete=True):
 
 
 def stored(run, task_type="t"):
-    return read_signatures(run.node.rows.kv_row, task_type)
+    return read_periods(run.node.rows.kv_row, task_type)
 
 
 def test_a_task_gets_the_parameters_that_were_in_use_during_its_life():
@@ -34,17 +34,17 @@ def test_a_task_gets_the_parameters_that_were_in_use_during_its_life():
     assert in_force(found, replaced_ms + 1, 0) == (NEW,)
 
 
-def test_the_oldest_signatures_become_a_period_without_names():
+def test_the_oldest_periods_become_a_period_without_names():
     run = Workflows()
-    times_ms = [declare(run, Parameters((f"p{number}",))) for number in range(SIGNATURES_MAX + 2)]
+    times_ms = [declare(run, Parameters((f"p{number}",))) for number in range(PARAMETER_PERIODS_MAX + 2)]
 
-    assert len(stored(run)) == SIGNATURES_MAX
+    assert len(stored(run)) == PARAMETER_PERIODS_MAX
     assert in_force(stored(run), times_ms[0], times_ms[0] + 1) == (UNKNOWN,)
     assert UNKNOWN not in in_force(stored(run), times_ms[-1], 0)
 
 
 def test_a_full_bucket_drops_its_oldest_type(monkeypatch):
-    monkeypatch.setattr(signatures, "BUCKETS", 1)
+    monkeypatch.setattr(parameters, "BUCKETS", 1)
     run = Workflows()
     names = [f"t{number}" for number in range(BUCKET_TYPES_MAX + 1)]
     for name in names:

@@ -23,7 +23,6 @@ from tq.clock import Clock
 from tq.messages import Abort, Delivery, SettleItem
 from tq.task import LEASE_SLACK_MS, Cause
 from tq.telemetry.logs import LINES_MAX, LogThrottle, get_logger
-from tq.worker import completion_log, sentry
 from tq.worker.attempt import (
     CANCELLED,
     CRASH,
@@ -40,12 +39,13 @@ from tq.worker.attempt import (
 )
 from tq.worker.batches.attempt import BatchAttempt
 from tq.worker.concurrency.pool import SlotPool
+from tq.worker.diagnostics import completion_log, sentry
 from tq.worker.diagnostics.task_logs import logs_of
 from tq.worker.executors.base import ABANDON_AFTER_MS, Executor
-from tq.worker.heartbeat import HeartbeatSender
-from tq.worker.prefetch import PrefetchController
-from tq.worker.prefetch_buffer import PrefetchBuffer
-from tq.worker.result_sender import LeaseKey, ResultSender
+from tq.worker.link.heartbeat import HeartbeatSender
+from tq.worker.link.prefetch import PrefetchController
+from tq.worker.link.result_sender import LeaseKey, ResultSender
+from tq.worker.slots.prefetch_buffer import PrefetchBuffer
 
 SWEEP_S = 0.1
 """Interval between timeout checks. One pass over all attempts is cheaper than a timer for each."""

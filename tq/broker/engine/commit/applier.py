@@ -16,8 +16,8 @@ from functools import partial
 from itertools import islice
 from typing import Generic, TypeAlias, TypeVar
 
-from tq.broker.engine.codec import NamedCommands, pack_writes, unpack_row
-from tq.broker.engine.write_buffer import WriteBuffer
+from tq.broker.engine.commit.codec import NamedCommands, pack_writes, unpack_row
+from tq.broker.engine.commit.write_buffer import WriteBuffer
 from tq.broker.machine.commands import Command, RaiseVersion
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.machine import Machine

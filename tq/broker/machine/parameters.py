@@ -2,7 +2,7 @@
 
 Types share BUCKETS rows of KV_TABLE by their hash, which bounds the space without a count or a clean-up.
 
-    p | bucket 2 -> task type -> its Signatures, oldest first
+    p | bucket 2 -> task type -> its ParameterPeriods, oldest first
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from zlib import crc32
 from tq.broker.machine.commands import DeclareParameters
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.workflows.rows import pack, unpack
-from tq.limits import SIGNATURES_MAX
+from tq.limits import PARAMETER_PERIODS_MAX
 from tq.messages import Done
 from tq.parameters import UNKNOWN, Parameters
 
 BUCKETS = 4_096
 BUCKET_TYPES_MAX = 8
-"""A full bucket drops the type whose signatures changed longest ago."""
+"""A full bucket drops the type whose periods changed longest ago."""
 
 
-class Signature(NamedTuple):
+class ParameterPeriod(NamedTuple):
     """Workers ran a task type with these parameters from since_ms. until_ms is 0 while they still do."""
 
     parameters: Parameters
@@ -31,17 +31,17 @@ class Signature(NamedTuple):
     until_ms: int = 0
 
 
-def read_signatures(read: Callable[[bytes], bytes | None], task_type: str) -> list[Signature]:
+def read_periods(read: Callable[[bytes], bytes | None], task_type: str) -> list[ParameterPeriod]:
     row = read(_bucket_key(task_type))
     stored = () if row is None else unpack(row).get(task_type, ())
-    return [Signature(Parameters(*parameters), *times) for parameters, *times in stored]
+    return [ParameterPeriod(Parameters(*parameters), *times) for parameters, *times in stored]
 
 
-def in_force(signatures: Sequence[Signature], created_ms: int, ended_ms: int) -> tuple[Parameters, ...]:
+def in_force(periods: Sequence[ParameterPeriod], created_ms: int, ended_ms: int) -> tuple[Parameters, ...]:
     """Return the parameters that a task's sender or worker may have meant. ended_ms: 0 for a live task."""
     found = (
         each.parameters
-        for each in signatures
+        for each in periods
         if not (0 < ended_ms < each.since_ms or 0 < each.until_ms < created_ms)
     )
     return tuple(dict.fromkeys(found))
@@ -50,8 +50,8 @@ def in_force(signatures: Sequence[Signature], created_ms: int, ended_ms: int) ->
 def declare_parameters(state: MachineState, command: DeclareParameters) -> Done:
     table = state.workflows  # it holds the entry's changes to KV_TABLE
     for task_type, in_use in command.types:
-        signatures = read_signatures(table.read, task_type)
-        updated = _update(signatures, in_use, command.is_complete, state.clock_ms)
+        periods = read_periods(table.read, task_type)
+        updated = _update(periods, in_use, command.is_complete, state.clock_ms)
         key = _bucket_key(task_type)
         row = table.read(key)
         others = [] if row is None else [pair for pair in unpack(row).items() if pair[0] != task_type]
@@ -60,22 +60,22 @@ def declare_parameters(state: MachineState, command: DeclareParameters) -> Done:
 
 
 def _update(
-    signatures: list[Signature], in_use: Sequence[Parameters], is_complete: bool, now_ms: int
-) -> list[Signature]:
-    current = [each.parameters for each in signatures if not each.until_ms]
+    periods: list[ParameterPeriod], in_use: Sequence[Parameters], is_complete: bool, now_ms: int
+) -> list[ParameterPeriod]:
+    current = [each.parameters for each in periods if not each.until_ms]
     updated = [
         each._replace(until_ms=each.until_ms or now_ms)
         if is_complete and each.parameters not in in_use
         else each
-        for each in signatures
+        for each in periods
     ]
-    updated += [Signature(parameters, now_ms) for parameters in in_use if parameters not in current]
-    if len(updated) <= SIGNATURES_MAX:
+    updated += [ParameterPeriod(parameters, now_ms) for parameters in in_use if parameters not in current]
+    if len(updated) <= PARAMETER_PERIODS_MAX:
         return updated
     # The period of the oldest ones stays known as one without names.
-    oldest, kept = updated[: 1 - SIGNATURES_MAX], updated[1 - SIGNATURES_MAX :]
+    oldest, kept = updated[: 1 - PARAMETER_PERIODS_MAX], updated[1 - PARAMETER_PERIODS_MAX :]
     ends_ms = [each.until_ms for each in oldest]
-    return [Signature(UNKNOWN, oldest[0].since_ms, max(ends_ms) if all(ends_ms) else 0), *kept]
+    return [ParameterPeriod(UNKNOWN, oldest[0].since_ms, max(ends_ms) if all(ends_ms) else 0), *kept]
 
 
 def _bucket_key(task_type: str) -> bytes:

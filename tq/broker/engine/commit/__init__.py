@@ -1,0 +1,1 @@
+"""The path of a write: from a proposed command, through the log, to the store."""

@@ -1,0 +1,1 @@
+"""The limits on waiting, running and submitted tasks that the leader enforces."""

@@ -1,0 +1,1 @@
+"""A worker's sessions with the broker: connection, heartbeats, results and prefetch."""

@@ -1,0 +1,434 @@
+"""The worker's connection to the leader: registration, heartbeats and reconnection.
+
+Tasks keep running while the worker is disconnected. It registers again with the same session id and keeps its
+leases if it returns within the broker's grace period.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import ssl
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple, Protocol
+
+from tq.client.routing import Address, NodeSelector, back_off_s
+from tq.client.transport.aio_connection import ClientConnection
+from tq.client.transport.send_buffer import SendBufferProbe
+from tq.credentials import masked_repr
+from tq.errors import NamespaceNotFound, NotLeader, Outcome, OutcomeUnknown, TqError
+from tq.limits import BATCH_ITEMS_MAX, CAPACITY_MAX
+from tq.messages import (
+    Abort,
+    Deliver,
+    Delivery,
+    Deregister,
+    Drain,
+    Draining,
+    Ping,
+    Push,
+    Recall,
+    Register,
+    Registered,
+    Reply,
+    ReportStack,
+    SetCapacity,
+    StackWanted,
+)
+from tq.namespaces import DEFAULT_NAMESPACE
+from tq.parameters import Parameters
+from tq.parsing import Location
+from tq.telemetry.logs import get_logger
+from tq.worker.link.result_sender import LeaseKey, Requester
+
+log = get_logger("worker")
+
+REGISTER_TIMEOUT_S = 10.0
+"""Long enough for an election. After it, the worker tries another node."""
+MISSED_HEARTBEATS_MAX = 2
+"""The connection is considered dead when a heartbeat gets no reply for this many intervals."""
+DEREGISTER_TIMEOUT_S = 2.0
+PING_S, PING_TIMEOUT_S = 1.5, 2.0
+"""Ping interval and timeout when there are several nodes.
+
+Their sum is well within the grace period for which a new leader keeps this worker's leases.
+"""
+
+
+class WorkerIdentity(NamedTuple):
+    """The worker's registration details. `session_id` is new for every process start."""
+
+    session_id: bytes
+    worker_id: str
+    queues: tuple[str, ...]
+    task_types: tuple[str, ...]
+    heartbeat_ms: int
+    host: str
+    pid: int
+    version: str
+    any_type: bool = False
+    queue_weights: tuple[tuple[str, int], ...] = ()
+    runs_batches: bool = False
+    release: str = ""
+    parameters: tuple[tuple[str, Parameters], ...] = ()
+    batch_size: int = 0
+
+
+class ConnectOptions(NamedTuple):
+    """How a worker reaches the broker. Without `tls`, it uses plain TCP; without `namespace`, its key's."""
+
+    addresses: tuple[Address, ...]
+    api_key: str
+    tls: ssl.SSLContext | None
+    namespace: str = ""
+
+    def __repr__(self) -> str:
+        return masked_repr(self)
+
+    @property
+    def urls(self) -> tuple[str, ...]:
+        """The addresses with the namespace, for a client or another process."""
+        return Location(self.addresses, self.namespace).urls
+
+
+class ConnectionListener(Protocol):
+    """The worker's callbacks for connection events."""
+
+    def held_leases(self) -> list[LeaseKey]: ...
+
+    def on_registered(self, connection: Requester, lost: list[LeaseKey]) -> None: ...
+
+    def on_disconnected(self) -> None: ...
+
+    def on_deliver(self, deliveries: tuple[Delivery, ...]) -> None: ...
+
+    def on_abort(self, push: Abort) -> None: ...
+
+    def on_recall(self, push: Recall) -> None: ...
+
+    def on_drain(self, push: Drain) -> None: ...
+
+    def send_heartbeat(self, connection: Requester, deadline: float) -> asyncio.Future[Reply]: ...
+
+
+class BrokerConnection:
+    def __init__(
+        self,
+        identity: WorkerIdentity,
+        connect: ConnectOptions,
+        capacity: int,
+        listener: ConnectionListener,
+        rng: random.Random,
+        read_stack: Callable[[LeaseKey, Callable[[str], None]], None] | None = None,
+    ) -> None:
+        """read_stack: passes a lease's stack to its callback. None if the worker cannot find its handlers."""
+        self._read_stack = read_stack
+        self._identity = identity
+        self._connect_options = connect
+        self.capacity = capacity
+        self._ceiling = CAPACITY_MAX
+        self._listener = listener
+        self._rng = rng
+        self._rotation = NodeSelector(connect.addresses, time.monotonic)
+        self._connection: ClientConnection | None = None
+        self._lost: asyncio.Future[TqError] | None = None
+        self._has_registered = False
+        self._is_leaving = False
+        self._pause_s = 0.0
+        self._seen = SendBufferProbe()
+        self._was_progressing = False
+        self._redirects = 0
+        self.reconnects = 0
+        self.protocol_version = 0
+        self.is_namespace_missing = False
+
+    @property
+    def is_registered(self) -> bool:
+        return self._connection is not None
+
+    async def run(self) -> None:
+        """Stay connected until cancelled or deregistered.
+
+        Raises if the first registration is rejected, or once the namespace has been deleted.
+        """
+        while not self._is_leaving:
+            address = self._rotation.current
+            try:
+                connection = await self._register(address)
+            except TqError as error:
+                await asyncio.sleep(self._after_failure(address, error))
+                continue
+            reason = await self._serve(connection)
+            if self._is_leaving:
+                return
+            log.warning("disconnected", f"{reason.text}; running tasks continue", address=str(address))
+            self._listener.on_disconnected()
+            await asyncio.sleep(self._pause_s)
+            self._pause_s = 0.0
+
+    async def check(self) -> Address:
+        """Register without capacity, deregister, and return the address that accepted the worker.
+
+        Raises the broker's rejection, or the last error if no leader is found within REGISTER_TIMEOUT_S.
+        """
+        self._identity = self._identity._replace(release="")  # a check is not a deploy
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + REGISTER_TIMEOUT_S
+        while True:
+            address = self._rotation.current
+            try:
+                connection = await self._connect(address, on_closed=None)
+                await self._open_session(connection, capacity=0)
+            except TqError as error:
+                pause_s = self._after_failure(address, error)
+                if loop.time() + pause_s >= deadline:
+                    raise self._rotation.explained(error) from error
+                await asyncio.sleep(pause_s)
+            else:
+                self._connection = connection
+                await self.deregister()
+                return address
+
+    def is_progressing(self, seen: SendBufferProbe) -> bool:
+        """Whether bytes have moved to or from the broker since the last call with `seen`."""
+        return self._connection is not None and self._connection.is_progressing(seen)
+
+    def set_capacity(self, capacity: int) -> None:
+        """Send the new capacity now, or with the next registration."""
+        self.capacity = capacity
+        if self._connection is not None:
+            self._connection.request(SetCapacity(self._offered)).add_done_callback(self._note_failure)
+
+    def set_ceiling(self, ceiling: int | None) -> None:
+        """Offer the broker at most this much of the capacity, or with None all of it again."""
+        self._ceiling = CAPACITY_MAX if ceiling is None else ceiling
+        self.set_capacity(self.capacity)
+
+    def check_session(self) -> None:
+        """Send a heartbeat now. If the session has moved to the lease keeper, this causes a reconnect."""
+        if (connection := self._connection) is not None:
+            deadline = asyncio.get_running_loop().time() + REGISTER_TIMEOUT_S
+            reply = self._listener.send_heartbeat(connection, deadline)
+            reply.add_done_callback(lambda done: self._on_heartbeat_reply(connection, done))
+
+    async def caught_up(self) -> bool:
+        """Whether every task that was ready for this worker at the time of the call has been delivered.
+
+        SetCapacity goes through the log. Tasks that were ready before it are leased before its reply, and
+        tasks leased in the same entry are delivered before the reply to a second one.
+        """
+        connection = self._connection
+        try:
+            for _ in range(2):
+                if connection is None:
+                    return False
+                await connection.request(SetCapacity(self._offered))
+        except TqError:
+            return False
+        return connection is self._connection
+
+    async def deregister(self) -> None:
+        """Close the session, which requeues any remaining leases without using a retry."""
+        self._is_leaving = True
+        connection, self._connection = self._connection, None
+        if connection is None:
+            return
+        with suppress(TqError, TimeoutError):
+            async with asyncio.timeout(DEREGISTER_TIMEOUT_S):
+                await connection.request(Deregister())
+        connection.close()
+        await connection.wait_closed()
+
+    # Internals
+
+    @property
+    def _offered(self) -> int:
+        return min(self.capacity, self._ceiling)
+
+    async def _register(self, address: Address) -> ClientConnection:
+        lost: asyncio.Future[TqError] = asyncio.get_running_loop().create_future()
+        connection = await self._connect(
+            address, lambda error: None if lost.done() else lost.set_result(error)
+        )
+        capacity = self._offered
+        reply = await self._open_session(connection, capacity)
+        self._on_registered(connection, lost, reply)
+        if capacity != self._offered:
+            self.set_capacity(self.capacity)  # it changed during registration
+        return connection
+
+    async def _connect(
+        self, address: Address, on_closed: Callable[[TqError], None] | None
+    ) -> ClientConnection:
+        return await ClientConnection.open(
+            address,
+            role="worker",
+            token=self._connect_options.api_key,
+            name=self._identity.worker_id,
+            namespace=self._connect_options.namespace,
+            tls=self._connect_options.tls,
+            reach_s=self._rotation.reach_s,
+            on_push=self._on_push,
+            on_closed=on_closed,
+        )
+
+    async def _open_session(self, connection: ClientConnection, capacity: int) -> Registered:
+        """Send the registration. Closes the connection if it fails."""
+        identity = self._identity
+        holds = self._listener.held_leases()
+        self.protocol_version = connection.welcomed.version if connection.welcomed else 0
+        try:
+            async with asyncio.timeout(REGISTER_TIMEOUT_S):
+                reply = await connection.request(
+                    Register(
+                        session_id=identity.session_id,
+                        worker_id=identity.worker_id,
+                        queues=identity.queues,
+                        task_types=identity.task_types,
+                        capacity=capacity,
+                        holds=tuple(holds[:BATCH_ITEMS_MAX]),
+                        heartbeat_ms=identity.heartbeat_ms,
+                        host=identity.host,
+                        pid=identity.pid,
+                        version=identity.version,
+                        any_type=identity.any_type,
+                        queue_weights=identity.queue_weights,
+                        runs_batches=identity.runs_batches,
+                        reports_stacks=self._read_stack is not None,
+                        release=identity.release,
+                        parameters=identity.parameters,
+                        batch_size=identity.batch_size,
+                    )
+                )
+        except TimeoutError as error:
+            connection.close()
+            raise NotLeader(f"{connection.address} did not answer the registration") from error
+        except BaseException:
+            connection.close()
+            raise
+        assert isinstance(reply, Registered)
+        return reply
+
+    def _on_registered(
+        self, connection: ClientConnection, lost: asyncio.Future[TqError], reply: Registered
+    ) -> None:
+        self._connection, self._lost = connection, lost
+        self._rotation.connected()
+        self._redirects = 0
+        event = "reconnected" if self._has_registered else "ready"
+        self.reconnects += self._has_registered
+        self._has_registered = True
+        unit = "items for a batch handler" if self._identity.runs_batches else "slots"
+        log.info(
+            event,
+            f"registered with {connection.address}, {self.capacity} {unit}",
+            worker_id=self._identity.worker_id,
+            address=str(connection.address),
+            namespace=(connection.welcomed and connection.welcomed.namespace) or DEFAULT_NAMESPACE,
+            queues=self._identity.queues,
+            task_types=self._identity.task_types,
+            capacity=self.capacity,
+        )
+        self._listener.on_registered(connection, list(reply.lost))
+
+    async def _serve(self, connection: ClientConnection) -> TqError:
+        """Send heartbeats until the connection is lost, and return the reason."""
+        assert self._lost is not None
+        interval_s = self._identity.heartbeat_ms / 1000
+        poll_s = interval_s if len(self._connect_options.addresses) == 1 else min(interval_s, PING_S)
+        loop = asyncio.get_running_loop()
+        heartbeat_at = loop.time() + interval_s
+        try:
+            while True:
+                await asyncio.wait([self._lost], timeout=poll_s)
+                if self._lost.done():
+                    return self._lost.result()
+                self._was_progressing = connection.is_progressing(self._seen)
+                if loop.time() + poll_s / 2 < heartbeat_at:
+                    self._ping(connection, loop.time() + PING_TIMEOUT_S)
+                    continue
+                heartbeat_at = loop.time() + interval_s
+                heartbeat = self._listener.send_heartbeat(
+                    connection, loop.time() + MISSED_HEARTBEATS_MAX * interval_s
+                )
+                heartbeat.add_done_callback(lambda done: self._on_heartbeat_reply(connection, done))
+        finally:
+            self._connection = None
+
+    def _ping(self, connection: ClientConnection, deadline: float) -> None:
+        """Switch nodes if this one does not reply: it may have lost leadership without noticing."""
+
+        def on_reply(done: asyncio.Future[Reply]) -> None:
+            if done.cancelled() or done.exception() is None or not connection.is_open:
+                return
+            if not self._is_reply_delayed(connection):
+                log.warning("broker_silent", f"{connection.address} is not responding; trying another node")
+                self._rotation.leave(connection.address)
+                connection.close()
+
+        connection.request(Ping(), deadline).add_done_callback(on_reply)
+
+    def _on_heartbeat_reply(self, connection: ClientConnection, done: asyncio.Future[Reply]) -> None:
+        """Reconnect if a heartbeat was rejected or timed out."""
+        error = None if done.cancelled() else done.exception()
+        if error is None or not connection.is_open:
+            return
+        if isinstance(error, OutcomeUnknown) and self._is_reply_delayed(connection):
+            return
+        log.warning("heartbeat_failed", f"heartbeat failed: {error}")
+        connection.close()
+
+    def _is_reply_delayed(self, connection: ClientConnection) -> bool:
+        """Whether a missing reply may be queued behind a large payload on a slow network."""
+        return self._was_progressing or connection.is_progressing(self._seen)
+
+    def _on_push(self, push: Push) -> None:
+        if isinstance(push, Deliver):
+            if not self._is_leaving:  # deregistering requeues them, so they must not start
+                self._listener.on_deliver(push.tasks)
+        elif isinstance(push, Abort):
+            self._listener.on_abort(push)
+        elif isinstance(push, Recall):
+            self._listener.on_recall(push)
+        elif isinstance(push, StackWanted) and self._read_stack is not None:
+            self._read_stack((push.task_id, push.token), partial(self._report_stack, push))
+        elif isinstance(push, Drain):
+            self._listener.on_drain(push)
+        elif isinstance(push, Draining):
+            log.info("broker_draining", push.reason or "the broker is stopping")
+            self._pause_s = push.retry_after_ms / 1000
+            self._rotation.leave(self._rotation.current)
+
+    def _report_stack(self, wanted: StackWanted, stack: str) -> None:
+        """If this fails, the broker tells the operator that the worker did not answer."""
+        if self._connection is not None:
+            reply = self._connection.request(ReportStack(wanted.task_id, wanted.token, stack))
+            reply.add_done_callback(lambda done: done.cancelled() or done.exception())
+
+    def _after_failure(self, address: Address, error: TqError) -> float:
+        """Choose the next address and return the seconds to wait before trying it."""
+        self.is_namespace_missing = isinstance(error, NamespaceNotFound)
+        if self.is_namespace_missing or (error.outcome is Outcome.REJECTED and not self._has_registered):
+            raise error
+        if isinstance(error, NotLeader) and error.leader:
+            self._rotation.redirect(address, error.leader)
+            if (search_pause_s := self._rotation.search_pause_s(self._rng)) is not None:
+                return search_pause_s
+            self._redirects += 1
+            # Follow the first redirect at once. Further ones may be two nodes pointing at each other.
+            return 0.0 if self._redirects == 1 else back_off_s(self._redirects, self._rng)
+        if isinstance(error, NotLeader):
+            self._rotation.leave(address)  # it was reached, so it must not be remembered as unreachable
+        pause_s = max(self._rotation.failed(address, self._rng, error), error.retry_after_ms / 1000)
+        if pause_s > 0:
+            text = f"{self._rotation.explained(error).text}; trying again"
+            log.warning("unreachable", text, address=str(address), pause_s=round(pause_s, 2))
+        return pause_s
+
+    def _note_failure(self, done: asyncio.Future[Reply]) -> None:
+        """Log a failed SetCapacity. The next registration carries the capacity, so no retry is needed."""
+        if not done.cancelled() and done.exception() is not None and not self._is_leaving:
+            log.warning("capacity_not_set", f"could not change the worker's capacity: {done.exception()}")

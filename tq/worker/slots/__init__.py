@@ -1,0 +1,1 @@
+"""Decides when a delivered task starts, and tracks its attempt until it has a result."""
