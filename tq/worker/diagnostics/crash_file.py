@@ -23,8 +23,8 @@ from typing import NamedTuple
 
 from tq.app.asyncio_internals import Frame
 
-STACK_SIGNAL = signal.SIGRTMAX - 3 if hasattr(signal, "SIGRTMAX") else signal.SIGURG
-"""Applications and Celery use SIGUSR1 and SIGUSR2."""
+STACK_SIGNAL = signal.SIGRTMAX - 3 if hasattr(signal, "SIGRTMAX") else getattr(signal, "SIGURG", 0)
+"""Applications and Celery use SIGUSR1 and SIGUSR2. Windows has none, and only imports this module."""
 THREADS_MAX = 1_024
 RING_BYTES = 256 * 1024
 DUMP_BYTES_MAX = 4 * 1024**2
@@ -37,12 +37,12 @@ _DUMP_AT = _RING_AT + RING_BYTES
 
 _FATAL = re.compile(r"^Fatal Python error: (.*)$", re.MULTILINE)
 _SIGNALS = {
-    "Segmentation fault": signal.SIGSEGV,
-    "Aborted": signal.SIGABRT,
-    "Bus error": signal.SIGBUS,
-    "Illegal instruction": signal.SIGILL,
-    "Floating point exception": signal.SIGFPE,
-    "Floating-point exception": signal.SIGFPE,
+    "Segmentation fault": "SIGSEGV",
+    "Aborted": "SIGABRT",
+    "Bus error": "SIGBUS",
+    "Illegal instruction": "SIGILL",
+    "Floating point exception": "SIGFPE",
+    "Floating-point exception": "SIGFPE",
 }
 _HEADING = re.compile(r"(?:(Current thread|Thread) (0x[0-9a-f]+)|Stack) .*most recent call first")
 _FRAME = re.compile(r'  File "(.*)", line (\d+|\?+) in (.*)')
@@ -68,7 +68,7 @@ def parse_dump(text: str) -> Dump:
     """Parse `faulthandler`'s output. A fatal error's dump replaces any before it."""
     number = 0
     if fatal := list(_FATAL.finditer(text)):
-        number, text = _SIGNALS.get(fatal[-1][1], 0), text[fatal[-1].end() :]
+        number, text = getattr(signal, _SIGNALS.get(fatal[-1][1], ""), 0), text[fatal[-1].end() :]
     threads: dict[int, list[Frame]] = {}
     frames: list[Frame] = []
     current = None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import signal
 import struct
@@ -62,6 +61,8 @@ def find_return_code(pid: int, pidfd: int | None) -> int | None:
     /proc has it until the process is reaped. From Linux 6.15, a pidfd has it afterwards.
     """
     if pidfd is not None:
+        import fcntl  # Windows lacks it, and `tq.testing` imports this module
+
         with suppress(OSError):
             info = fcntl.ioctl(pidfd, _PIDFD_GET_INFO, _PIDFD_INFO.pack(_PIDFD_INFO_EXIT, 0))
             mask, status = _PIDFD_INFO.unpack(info)
