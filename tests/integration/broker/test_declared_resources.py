@@ -139,6 +139,15 @@ async def test_on_a_nearly_full_disk_only_reads_and_upkeep_continue(broker, oper
     assert (refusal is not None) == bool(operation.uses & (Resource.NEW_DATA | Resource.RESERVE))
 
 
+async def test_emitted_values_need_room_for_a_callers_copy(broker):
+    value = bytes(MIB * 3 // 4)
+    broker.set_free(RESERVE_MIB // 2 + 4)
+
+    with pytest.raises(BrokerUnavailable, match="6 MiB needed"):
+        await broker.call(m.Emit(*broker.state.lease, 0, (value,)))
+    await broker.call(m.SaveStep(m.StepRef(*broker.state.lease, "step", 1), value))
+
+
 @every_operation
 @pytest.mark.parametrize(
     "settings",

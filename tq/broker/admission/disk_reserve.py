@@ -19,7 +19,7 @@ from tq.broker.backend import ReplyCallback
 from tq.broker.routing.cluster_view import ClusterView
 from tq.broker.routing.peer_client import PeerClients
 from tq.errors import BrokerUnavailable, TqError
-from tq.messages import GetHealth, Health, Reply, Request, SubmitWorkflow
+from tq.messages import Emit, GetHealth, Health, Reply, Request, SubmitWorkflow
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("broker")
@@ -90,6 +90,8 @@ class DiskReserve:
         if self._usable_bytes() - whole_bytes > self.reserve_bytes + NEAR_BYTES and not self._quorum_problem:
             return on_reply
         size = COPIES * len(msgpack.packb(request))
+        if type(request) is Emit:
+            size *= 2  # the broker may copy the values to the stream of a caller
         refusal = self._refuse_output(size) if uses_reserve else self.refuse_new_data(max(size, whole_bytes))
         if refusal is not None:
             return refusal
