@@ -4,9 +4,12 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass
 from fractions import Fraction
 
-from tq.broker.machine.commands import ReopenKeys, SettleTasks, Tick, UpdatePrefetch
+from tq.broker.machine.commands import CancelTask, RecordStep, ReopenKeys, SettleTasks, Tick, UpdatePrefetch
 from tq.broker.machine.flow.selection import has_work
-from tq.messages import SETTLED_LEASE_LOST
+from tq.broker.machine.versions import PROBE_STEPS_VERSION
+from tq.errors import TqError
+from tq.messages import SETTLED_LEASE_LOST, Step
+from tq.messages.workflows import DONE, FAILED
 from tq.task import PENDING, UNIT_COST, BreakerSpec, Cause, ConcurrencySpec, FlowSpec, RateSpec
 
 FLOWS = (
@@ -28,13 +31,22 @@ ROUNDING_MS = 1
 
 @dataclass
 class Ledger:
-    """What the model knows of one key. full_ms: when its bucket is full again."""
+    """What the model knows of one key.
+
+    full_ms: when its bucket is full again.
+    fallback: the probe that has saved a failure.
+    trial: the first lease token and the end of the start times of the attempts that are on trial.
+    """
 
     full_ms: Fraction = Fraction()
     closed_until_ms: int = 0
     failures: int = 0
     is_broken: bool = False
     probe: tuple | None = None
+    results: int = 0
+    fallback: tuple | None = None
+    trial: tuple[int, int] = (0, 0)
+    failed_trials: int = 0
 
 
 def limits_of(task):
@@ -63,6 +75,7 @@ def wait_ms(ledger, rate, cost, now_ms):
 class LimitChecker:
     """Works from the commands and the leases, not from the machine's keys. It knows no overrides.
 
+    The reply to a resent step is that of its first save, so each save must have a value of its own.
     Each start must take at least 100 ms of a rate, because faster rates make up for late timers.
     """
 
@@ -109,10 +122,13 @@ class LimitChecker:
             if closure := key.closure:
                 ledger.closed_until_ms, ledger.failures, ledger.is_broken = closure[:3]
                 probes = (one for one in leases if key_id in leases[one] and one[1] == closure.probe_token)
-                ledger.probe = next(probes, None)
+                ledger.probe = next(probes, None) if closure.is_broken else None
+                ledger.results, ledger.failed_trials = closure.results, closure.failed_trials
+                ledger.fallback = ledger.probe if closure.has_saved_failure else None
+                ledger.trial = closure.probe_token, closure.trial_until_ms
 
     def _follow(self, state, commands, outcome):
-        ended = {}
+        ended, cancelled = {}, set()
         for position, (command, reply) in enumerate(zip(commands, outcome.replies, strict=True)):
             if isinstance(command, SettleTasks):
                 for item, code in zip(command.items, reply.codes, strict=True):
@@ -132,6 +148,13 @@ class LimitChecker:
                 returned = unstarted.intersection(command.returned)
                 unstarted -= returned
                 self._refund(returned, state.clock_ms)
+            reply = outcome.replies[position]
+            if isinstance(command, CancelTask) and not isinstance(reply, TqError):
+                cancelled.add(command.task_id)
+            if isinstance(command, RecordStep) and state.version >= PROBE_STEPS_VERSION:
+                is_held = command.step[:2] in self._started_ms and command.step.task_id not in cancelled
+                if is_held and isinstance(reply, Step) and reply.value == command.value:
+                    self._save(command.step[:2], command.state, state.clock_ms)
             if isinstance(command, ReopenKeys):
                 for key_id, ledger in self._ledgers.items():
                     is_closed = ledger.is_broken or ledger.closed_until_ms >= state.clock_ms
@@ -144,6 +167,20 @@ class LimitChecker:
             held_ms = now_ms - min(map(self._started_ms.get, charged))
             refund_ms = sum(charge_ms(self._leases[lease][key_id]) for lease in charged) - held_ms
             self._ledgers[key_id].full_ms -= max(0, refund_ms)
+
+    def _save(self, lease, outcome, now_ms):
+        for key_id, limit in self._leases.get(lease, {}).items():
+            ledger = self._ledgers[key_id]
+            if ledger.probe != lease or ledger.fallback == lease:
+                continue
+            if outcome == FAILED:
+                ledger.results, ledger.fallback = 0, lease
+            elif outcome == DONE:
+                ledger.results += 1
+                if ledger.results > ledger.failed_trials:
+                    self.seen["trial"] += 1
+                    ledger.failures, ledger.is_broken, ledger.probe = 0, False, None
+                    ledger.trial = lease[1], now_ms + limit.cooldown_ms
 
     def _end(self, lease, item, now_ms):
         limits, cause = self._leases[lease], Cause.TIMEOUT if item is None else item.cause
@@ -158,11 +195,17 @@ class LimitChecker:
                 continue
             if cause == Cause.DONE:
                 self.seen["recovery"] += ledger.is_broken
-                ledger.failures, ledger.is_broken, ledger.probe = 0, False, None
+                self._ledgers[key_id] = Ledger(closed_until_ms=ledger.closed_until_ms)
             elif cause in (Cause.ERROR, Cause.TIMEOUT):
                 ledger.failures += 1
+                if lease[1] >= ledger.trial[0] and self._started_ms[lease] < ledger.trial[1]:
+                    self.seen["failed trial"] += 1
+                    ledger.failures = max(ledger.failures, limits[key_id].failures)
+                    ledger.failed_trials += 1
+                elif not ledger.is_broken and ledger.failures >= limits[key_id].failures:
+                    ledger.failed_trials = 0
                 if ledger.failures >= limits[key_id].failures:
-                    ledger.is_broken = True
+                    ledger.is_broken, ledger.results, ledger.trial = True, 0, (0, 0)
                     self._close(key_id, now_ms + limits[key_id].cooldown_ms)
 
     def _close(self, key_id, until_ms):

@@ -20,10 +20,13 @@ from tq.messages import (
     Register,
     Registered,
     Reply,
+    SaveStep,
     Settle,
     Settled,
     SettleItem,
+    StepRef,
 )
+from tq.messages.workflows import DONE, FAILED
 from tq.task import CRASH_LIMIT, Cause, Limit
 
 HEARTBEAT_SECONDS = 1.0
@@ -37,6 +40,7 @@ POISON_SHARE = 64
 """One task in this many crashes twice, so that its last attempt runs alone."""
 VENDOR_OUTCOMES = ((Cause.DONE, ""), (Cause.ERROR, "")) * 3 + ((Cause.SNOOZED, "api"), (Cause.ERROR, "*"))
 """The (cause, pause) of tasks with a breaker."""
+VENDOR_STEPS, STEP_OUTCOMES = (0, 0, 1, 2), (DONE, DONE, DONE, FAILED)
 
 Lease = tuple[bytes, int]
 
@@ -205,7 +209,18 @@ class Worker:
 
     def _start(self, lease: Lease) -> None:
         self._running.add(lease)
-        self._world.after(self._rng.uniform(*RUN_SECONDS), partial(self._finish, lease))
+        seconds = self._rng.uniform(*RUN_SECONDS)
+        self._world.after(seconds, partial(self._finish, lease))
+        if lease in self._with_breaker:
+            for _ in range(self._rng.choice(VENDOR_STEPS)):
+                self._world.after(self._rng.uniform(0, seconds), partial(self._save_step, lease))
+
+    def _save_step(self, lease: Lease) -> None:
+        """It is sent once, and the reply is ignored."""
+        if self._connection is not None and lease in self._running:
+            value, process = self._rng.randbytes(8), self._connection.process
+            saving = SaveStep(StepRef(*lease, value.hex(), 1), value, state=self._rng.choice(STEP_OUTCOMES))
+            process.loop.call_soon(process.broker.handle, None, saving, lambda _: None)
 
     def _fill_slots(self) -> None:
         while self._prefetched and len(self._running) < CAPACITY:

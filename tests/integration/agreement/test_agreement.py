@@ -318,6 +318,21 @@ def test_retrying_the_root_cause_resumes_the_run(world, task, effects):
     assert world.finish(handle) == ["page"]
 
 
+def test_probe_that_saves_a_step_reopens_its_breaker(world, task, effects):
+    @task(breaker=Breaker(1, SOON))
+    def agent():
+        current().step("model", effects.failing, "model")
+        current().wait_for_signal("approval")
+
+    handle = agent.send()
+    world.until(is_waiting(handle))
+
+    assert effects == ["model failed", "model"]
+    assert not [key for key in world.app.client.limits().keys if key.name == agent.name and key.closed]
+    handle.signal("approval")
+    world.finish(handle)
+
+
 def test_pause_and_breaker_use_no_retries(world, task, effects):
     @task(
         rate=["100/s", Rate("100/s", name="api", cost=2)],

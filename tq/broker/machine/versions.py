@@ -103,6 +103,8 @@ STEP_NOTES_VERSION = 4
 """The size check of a step left out its `emitted`, which still counted after a later outcome replaced it."""
 EMPTY_RESTART_VERSION = 4
 """`Emit.drops_checkpoint` had no effect without values or a checkpoint."""
+PROBE_STEPS_VERSION = 4
+"""Only a probe that completed reopened a broken key, whatever steps it had saved."""
 
 
 def require_supported(version: int) -> None:

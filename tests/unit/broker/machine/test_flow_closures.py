@@ -9,13 +9,14 @@ from tests.unit.broker.machine.harness import describe_result
 from tests.unit.broker.machine.scenario import Scenario, codes, leased, leased_to, open_command, spec, task_id
 from tq.broker.engine.commit.codec import unpack_entry
 from tq.broker.machine import commands
-from tq.broker.machine.commands import ReopenKeys, SetOverride, SubmitTasks, UpdatePrefetch
+from tq.broker.machine.commands import RecordStep, ReopenKeys, SetOverride, SubmitTasks, UpdatePrefetch
 from tq.broker.machine.effects import RecallTasks
 from tq.broker.machine.flow import closures
 from tq.broker.machine.flow.keys import Key
 from tq.broker.machine.gated_fields import find_gated_field
 from tq.broker.tables import Table
-from tq.messages import SETTLED_UNKNOWN_LIMIT, Reopened, SettleItem
+from tq.messages import SETTLED_UNKNOWN_LIMIT, Reopened, SettleItem, StepRef
+from tq.messages.workflows import DONE, FAILED, SIGNAL, WAITING
 from tq.task import (
     DEAD_LETTER,
     PENDING,
@@ -406,6 +407,122 @@ def test_breaker_counts_across_idle_times_until_it_is_forgotten(broker):
     assert is_forgotten(broker)
 
 
+# ---------------------------------------------------------------- durable probes
+
+
+@pytest.fixture
+def durable(probing):
+    probing.apply(commands.RaiseVersion(4))
+    return probing
+
+
+def ref(broker, number, name):
+    return StepRef(task_id(number), broker.token(number), name, 1)
+
+
+def save(broker, number, name="step", **fields):
+    outcome = broker.apply(RecordStep(ref(broker, number, name), b"", **fields))
+    restart(broker)
+    return outcome
+
+
+def is_broken(broker):
+    return bool(broker.machine.state.flow.closed_counts["broken"])
+
+
+def test_result_of_a_probe_reopens_the_key_while_it_runs(durable):
+    assert leased(save(durable, 3)) == [4]
+    assert leased(durable.settle(4)) == [5]
+
+
+def test_version_3_ignores_steps_and_keeps_its_row(probing):
+    assert leased(save(probing, 3)) == []
+    assert len(probing.machine.state.flow.keys["breaker", "send", ""].record()[9]) == 7
+
+
+@pytest.mark.parametrize(
+    "act",
+    [
+        lambda broker: save(broker, 3, state=WAITING),
+        lambda broker: save(broker, 3, closes_signals=True),
+        lambda broker: broker.apply(commands.WaitForStep(ref(broker, 3, "approval"), SIGNAL, 0)),
+        lambda broker: [save(broker, 3, state=FAILED), save(broker, 3, "fallback")],
+        lambda broker: [save(broker, 3, state=FAILED, is_cancelled=True), save(broker, 3, "fallback")],
+    ],
+    ids=["withdrawal", "forwarding", "wait", "fallback", "cancelled step"],
+)
+def test_other_things_that_a_probe_saves_are_no_evidence(durable, act):
+    act(durable)
+
+    assert is_broken(durable)
+
+
+def test_result_of_a_cancelled_probe_is_no_evidence(durable):
+    stopping = ref(durable, 3, "late")
+    save(durable, 3, "first", state=WAITING)
+    durable.cancel(3, force=True)
+
+    assert durable.apply(RecordStep(stopping, b"")).replies[0].state == DONE
+    assert is_broken(durable)
+
+
+def test_saved_failure_concerns_only_its_own_probe(durable):
+    save(durable, 3, state=FAILED)
+
+    assert leased(snooze(durable, 3, "", 60_000)) == [4]
+    assert leased(save(durable, 4)) == [5]
+
+
+@pytest.mark.parametrize("failing", [3, 4])
+def test_failure_on_trial_breaks_the_key_again_and_uses_no_retry(durable, failing):
+    save(durable, 3)
+
+    assert leased(fail(durable, failing)) == []
+    assert leased(fail(durable, 7 - failing)) == []
+    assert [durable.task(number).counters.errors for number in (3, 4)] == [0, 0]
+    assert leased(durable.wait(1_000)) == [5]
+
+
+def test_unrelated_step_causes_one_failed_trial_in_an_outage(durable):
+    save(durable, 3, "unrelated")
+    fail(durable, 3, 4)
+    assert leased(durable.wait(1_000)) == [5]
+    assert leased(save(durable, 5, "unrelated")) == []
+    fail(durable, 5)
+    assert leased(durable.wait(1_000)) == [3]
+
+    assert leased(save(durable, 3, "unrelated")) == []  # a resend
+    assert leased(save(durable, 3, "service")) == []
+    assert leased(snooze(durable, 3, "", 60_000)) == [4]
+    assert leased(save(durable, 4, "service")) == [5]
+
+
+def test_attempt_that_starts_after_the_trial_counts_as_usual(durable):
+    save(durable, 3)
+    durable.wait(1_000)
+    assert leased(snooze(durable, 4, "", 60_000)) == [5]
+
+    fail(durable, 5)
+
+    assert not is_broken(durable)
+    assert durable.task(5).counters.errors == 1
+
+
+def test_attempt_from_before_the_trip_neither_starts_nor_fails_a_trial(broker):
+    broker.apply(commands.RaiseVersion(4))
+    broker.open(capacity=4)
+    submit(broker, (1, 2, 3), BREAKER)
+    broker.settle(1, 2, cause=Cause.ERROR, delay_ms=60_000)
+    submit(broker, (4,), BREAKER)
+    assert leased(broker.wait(1_000)) == [4]
+
+    save(broker, 3)
+    assert is_broken(broker)
+    save(broker, 4)
+    fail(broker, 3)
+    assert not is_broken(broker)
+
+
 # ---------------------------------------------------------------- against the model
 
 CAUSES = (*[Cause.DONE] * 6, *[Cause.ERROR] * 5, Cause.SNOOZED, *Cause)
@@ -419,6 +536,9 @@ def random_command(rng, broker):
     if roll < 0.2:
         fields = {"queue": rng.choice("xy"), "priority": rng.choice((0, 9)), "timeout_ms": 1_000}
         return SubmitTasks((spec(number, flow=rng.choice(FLOWS + 3 * VERSION_3_FLOWS), **fields),))
+    if roll < 0.35 and leases and state.version >= 4:
+        step = StepRef(*rng.choice(leases), rng.choice("abcdef"), 1)
+        return RecordStep(step, rng.randbytes(8), state=rng.choice((*[DONE] * 4, FAILED, WAITING)))
     if roll < 0.75 and leases:
         cause = rng.choice(CAUSES)
         pause = rng.choice(("", "", "", "*", "api", "tenant", "unknown")) if cause in (1, 7) else ""
@@ -458,6 +578,14 @@ def test_machine_agrees_with_the_model_through_failovers(broker, seed):
     seen = follow_model(broker, seed)
 
     assert all(seen[event] for event in ("closed rate", "closed breaker", "recovery", "debt"))
+
+
+def test_durable_probes_agree_with_the_model(broker):
+    broker.apply(commands.RaiseVersion(4))
+
+    seen = follow_model(broker, seed=5)
+
+    assert all(seen[event] for event in ("trial", "failed trial", "recovery"))
 
 
 @pytest.mark.parametrize(

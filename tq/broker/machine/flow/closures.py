@@ -8,6 +8,7 @@ from tq.broker.machine.flow.control import flow_of
 from tq.broker.machine.flow.keys import BREAKER, CONCURRENCY, FAIRNESS, NO_CLOSURE, RATE, TYPE, Closure, Key
 from tq.broker.machine.records import Lease, LiveTask
 from tq.broker.machine.state import MachineState
+from tq.broker.machine.versions import PROBE_STEPS_VERSION
 from tq.messages import Reopened
 from tq.task import PAUSE_ALL, BreakerSpec
 
@@ -68,18 +69,57 @@ def count_success(state: MachineState, task: LiveTask, lease: Lease) -> None:
         state.flow.set_closure(key, Closure(closure.until_ms))
 
 
+def count_step(state: MachineState, task: LiveTask, token: int, *, is_failure: bool) -> None:
+    """Count a step's new outcome. A probe's results reopen its key on trial.
+
+    A step may not use the service at all. So each failed trial raises the number of results that it takes.
+    """
+    flow = None if task.extras is None else task.extras.flow
+    if flow is None or flow.breaker is None or state.version < PROBE_STEPS_VERSION:
+        return
+    key, breaker = _breaker_of(task)
+    closure = key.closure or NO_CLOSURE
+    if not closure.is_probing or closure.probe_token != token or closure.has_saved_failure:
+        return
+    if is_failure:
+        closure = closure._replace(results=0, has_saved_failure=True)
+    elif closure.results < closure.failed_trials:
+        closure = closure._replace(results=closure.results + 1)
+    else:
+        trial_until_ms = state.clock_ms + breaker.cooldown_ms
+        closure = closure._replace(
+            failures=0,
+            is_broken=False,
+            is_probing=False,
+            forget_ms=trial_until_ms + BREAKER_IDLE_MS,
+            trial_until_ms=trial_until_ms,
+        )
+    state.flow.set_closure(key, closure)
+
+
 def count_failure(state: MachineState, task: LiveTask, lease: Lease) -> bool:
-    """Count an error or timeout. Return whether it uses no retry, because the key was broken already."""
+    """Count an error or timeout. Return whether it uses no retry, because the key was broken or on trial."""
     key, breaker = _breaker_of(task)
     before = key.closure or NO_CLOSURE
     forget_ms = state.clock_ms + breaker.cooldown_ms + BREAKER_IDLE_MS
     closure = before._replace(failures=before.failures + 1, forget_ms=forget_ms)
-    if before.probe_token == lease.token if before.is_broken else closure.failures >= breaker.failures:
-        closure = closure._replace(is_broken=True, broken_ms=before.broken_ms or state.clock_ms)
-        _close(state, key, closure, breaker.cooldown_ms, leases=key.running)
-    else:
+    is_on_trial = lease.token >= before.probe_token and lease.started_ms < before.trial_until_ms
+    if is_on_trial:
+        failures = max(closure.failures, breaker.failures)
+        closure = closure._replace(failures=failures, probe_token=0, failed_trials=before.failed_trials + 1)
+    elif not before.is_broken and closure.failures >= breaker.failures:
+        closure = Closure(before.until_ms, closure.failures, forget_ms=forget_ms)
+    elif not before.is_broken or before.probe_token != lease.token:
         state.flow.set_closure(key, closure)
-    return before.is_broken and state.clock_ms - before.broken_ms < OUTAGE_MS_MAX
+        return before.is_broken and _spares_retries(state, before)
+    broken_ms = closure.broken_ms or state.clock_ms
+    closure = closure._replace(is_broken=True, broken_ms=broken_ms, results=0, trial_until_ms=0)
+    _close(state, key, closure, breaker.cooldown_ms, leases=key.running)
+    return (before.is_broken or is_on_trial) and _spares_retries(state, before)
+
+
+def _spares_retries(state: MachineState, closure: Closure) -> bool:
+    return state.clock_ms - closure.broken_ms < OUTAGE_MS_MAX
 
 
 def probe_backoff_ms(task: LiveTask) -> int:

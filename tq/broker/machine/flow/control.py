@@ -160,7 +160,10 @@ class FlowControl:
                 for node in key.nodes.values():
                     tree.refresh(node)
             elif key.closure is not None and key.closure.is_broken:
-                self.set_closure(key, key.closure._replace(probe_token=state.index, is_probing=True))
+                probed = key.closure._replace(
+                    probe_token=state.index, is_probing=True, has_saved_failure=False
+                )
+                self.set_closure(key, probed)
             if key.is_throttled or key.running >= key.size.concurrency > 0:
                 self.reindex(key)
         if extras is not None and extras.flow is not None:

@@ -76,7 +76,8 @@ def _check_closures(state: MachineState) -> None:
         assert key.is_throttled or not reservation.cost, f"{key.id} is closed while it saves up"
     for key in flow.keys.values():
         closure = key.closure or NO_CLOSURE
-        assert closure.is_probing == ((key, closure.probe_token) in leases), f"the probe of {key.id} runs"
+        has_probe = closure.is_broken and (key, closure.probe_token) in leases
+        assert closure.is_probing == has_probe, f"the probe of {key.id} runs"
         assert not key.is_cap or key.closure or key.id[:2] in flow.overrides, f"{key.id} has no purpose"
 
 

@@ -76,7 +76,11 @@ class Closure(NamedTuple):
     is_broken: after `until_ms` it admits only one task at a time, the probe.
     probe_token: the lease token of the latest probe, which `is_probing` while it holds the lease.
     forget_ms: until when an unused breaker keeps its state.
-    broken_ms: since when it `is_broken`.
+    broken_ms: since when it `is_broken`, including any trials.
+    results: the step results that probes have saved since one last failed.
+    has_saved_failure: the latest probe has handled a failure, so its further results do not count.
+    trial_until_ms: results have reopened the key, and an attempt that starts before this time can undo that.
+    failed_trials: how often that has happened since `broken_ms`.
     """
 
     until_ms: int = 0
@@ -86,6 +90,10 @@ class Closure(NamedTuple):
     is_probing: bool = False
     forget_ms: int = 0
     broken_ms: int = 0
+    results: int = 0
+    has_saved_failure: bool = False
+    trial_until_ms: int = 0
+    failed_trials: int = 0
 
     @property
     def is_holding(self) -> bool:
@@ -96,7 +104,12 @@ class Closure(NamedTuple):
         """BROKEN, PAUSED, or empty if it only counts failures."""
         return BROKEN if self.is_broken else PAUSED if self.until_ms else ""
 
+    def record(self) -> tuple[object, ...]:
+        """Return its fields, without those of version 4 unless one is set."""
+        return self if any(self[_RELEASED_CLOSURE_FIELDS:]) else self[:_RELEASED_CLOSURE_FIELDS]
 
+
+_RELEASED_CLOSURE_FIELDS = Closure._fields.index("results")
 NO_CLOSURE = Closure()
 
 
@@ -233,7 +246,12 @@ class Key:
         row = *self.id, self.declared, self.owner, self.arrival_us, self.is_throttled, self.turn
         if self.closure is None and self.reservation is None:
             return (*row, self.size) if with_size else row
-        return *row, self.size if with_size else None, self.closure, self.reservation
+        return (
+            *row,
+            self.size if with_size else None,
+            self.closure and self.closure.record(),
+            self.reservation,
+        )
 
 
 def key_from_record(record: Any) -> Key:

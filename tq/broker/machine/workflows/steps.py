@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tq.broker.machine.commands import RecordStep
+from tq.broker.machine.flow.closures import count_step
 from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.versions import STEP_NOTES_VERSION, STEP_RESETS_ERRORS_VERSION
@@ -177,6 +178,8 @@ def record_step(state: MachineState, command: RecordStep) -> Step | TqError:
     store_value(state, owner, number, value)
     if closes_signals:
         owner.refuses_signals = True
+    elif outcome != WAITING and not owner.stopping_token:
+        count_step(state, state.live_tasks[owner.task_id], ref.token, is_failure=outcome == FAILED)
     return step_view(step, value, owner.unread_signals)
 
 
