@@ -15,6 +15,8 @@ JSON_ARGUMENTS = "tq.json_arguments"
 """The arguments were sent as JSON and repacked as msgpack. The value is the `tq.payloads.call_form`."""
 LIMITS_OFF = "tq.limits_off"
 """The declared limits that the sender turned off, separated by commas."""
+PROPAGATED = "tq.propagated"
+"""The keys that the sender's OpenTelemetry propagator added beside the W3C trace, separated by commas."""
 
 _OWN_KEYS = (SCHEDULED_AT, JSON_ARGUMENTS, LIMITS_OFF)
 
@@ -29,7 +31,12 @@ def with_entries(task: TaskSpec, entries: Mapping[str, str]) -> TaskSpec:
 
 def application_entries(metadata: Mapping[str, str]) -> dict[str, str]:
     """Return a copy without tq's entries, which describe one task and must not be passed on."""
-    return {name: text for name, text in metadata.items() if name not in _OWN_KEYS}
+    own = (*_OWN_KEYS, *propagated_keys(metadata))
+    return {name: text for name, text in metadata.items() if name not in own}
+
+
+def propagated_keys(metadata: Mapping[str, str]) -> list[str]:
+    return [PROPAGATED, *metadata[PROPAGATED].split(",")] if PROPAGATED in metadata else []
 
 
 def due_time_entry(due_ms: int) -> dict[str, str]:

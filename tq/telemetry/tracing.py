@@ -4,6 +4,8 @@
 - Other libraries import it too, so spans are also skipped when there is no tracer provider and no active
   trace. `is_tracing` runs for every task and must stay cheap.
 - The trace context is stored in task metadata (see `trace_context`). It propagates even without an SDK.
+- The application's global propagator adds its entries, such as baggage. W3C's are always written and take
+  precedence, because the APIs, `ctx.trace` and older workers know only those.
 - Spans contain names, ids and outcomes, but no payloads, results or error messages.
 """
 
@@ -11,17 +13,21 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache
-from typing import TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 from tq import ids
 from tq.messages import Delivery
 from tq.task import Cause, TaskSpec
-from tq.task_metadata import with_entries
-from tq.telemetry.trace_context import TRACEPARENT, trace_metadata, trace_of
+from tq.task_metadata import PROPAGATED, with_entries
+from tq.telemetry.logs import get_logger
+from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE, trace_metadata, trace_of
 from tq.version import VERSION
+
+if TYPE_CHECKING:
+    from opentelemetry.context import Context
 
 SUBMIT_SPAN, RUN_SPAN = "tq.submit", "tq.run"
 SYSTEM = "tq"
@@ -34,7 +40,7 @@ OutcomeRecorder: TypeAlias = Callable[[int], None]
 
 
 def is_tracing() -> bool:
-    """Whether spans are being recorded, or there is an active trace to propagate."""
+    """Whether spans are being recorded, or there is an active trace or baggage to propagate."""
     trace = sys.modules.get(_LIBRARY)
     if trace is None:
         return False
@@ -42,7 +48,7 @@ def is_tracing() -> bool:
     # Check the private variable first, and fall back to the public call if a release lacks it.
     if (getattr(trace, "_TRACER_PROVIDER", trace) is not None or _is_provider_named()) and _is_recorded():
         return True
-    return bool(sys.modules[_CONTEXTS].get_current()) and _has_active_span()
+    return bool(sys.modules[_CONTEXTS].get_current()) and _has_span_or_baggage()
 
 
 @cache
@@ -57,10 +63,11 @@ def _is_recorded() -> bool:
     return not isinstance(get_tracer_provider(), ProxyTracerProvider)
 
 
-def _has_active_span() -> bool:
+def _has_span_or_baggage() -> bool:
+    from opentelemetry.baggage import get_all
     from opentelemetry.trace import get_current_span
 
-    return get_current_span().get_span_context().is_valid
+    return get_current_span().get_span_context().is_valid or bool(get_all())
 
 
 def submit_span(tasks: tuple[TaskSpec, ...]) -> AbstractContextManager[tuple[TaskSpec, ...]]:
@@ -76,7 +83,9 @@ def run_span(delivery: Delivery) -> AbstractContextManager[OutcomeRecorder]:
 
     Yields a function that records the outcome.
     """
-    if _LIBRARY in sys.modules and (is_tracing() or trace_of(delivery.metadata)):
+    if _LIBRARY in sys.modules and (
+        is_tracing() or trace_of(delivery.metadata) or PROPAGATED in delivery.metadata
+    ):
         return _run_span(delivery)
     return _NO_SPAN
 
@@ -110,11 +119,49 @@ def _submit_span(tasks: tuple[TaskSpec, ...]) -> Iterator[tuple[TaskSpec, ...]]:
         carrier: dict[str, str] = {}
         TraceContextTextMapPropagator().inject(carrier)
         try:
-            yield _with_trace(tasks, carrier)
+            yield _with_trace(tasks, carrier, _propagated_entries())
         except Exception as error:
             span.set_attribute("error.type", type(error).__qualname__)
             span.set_status(StatusCode.ERROR, type(error).__qualname__)
             raise
+
+
+def _propagated_entries() -> dict[str, str]:
+    """Return what the global propagator adds to the W3C trace."""
+    carrier: dict[str, object] = {}
+    try:
+        from opentelemetry.propagate import inject
+
+        inject(carrier)
+    except Exception as error:  # noqa: BLE001  any propagator, or an unknown one in OTEL_PROPAGATORS
+        _warn_about_propagator(type(error).__name__)
+        return {}
+    return {name: str(value) for name, value in carrier.items() if name not in (TRACEPARENT, TRACESTATE)}
+
+
+def sender_context(metadata: Mapping[str, str]) -> Context:
+    """Return the current context with the span and baggage of a task's sender. Needs OpenTelemetry."""
+    from opentelemetry.trace import INVALID_SPAN, set_span_in_context
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+    context = set_span_in_context(INVALID_SPAN)  # a task without a trace never joins the thread's
+    if others := {name: text for name, text in metadata.items() if name not in (TRACEPARENT, TRACESTATE)}:
+        try:
+            from opentelemetry.propagate import extract
+
+            context = extract(others | trace_of(metadata), context)
+        except Exception as error:  # noqa: BLE001  as above
+            _warn_about_propagator(type(error).__name__)
+    return TraceContextTextMapPropagator().extract(trace_of(metadata), context)
+
+
+@cache
+def _warn_about_propagator(error_type: str) -> None:
+    get_logger("task").warning(
+        "propagator_failed",
+        f"OpenTelemetry's global propagator raised {error_type}, so only the W3C trace context is passed on;"
+        " check OTEL_PROPAGATORS and set_global_textmap",
+    )
 
 
 def with_trace_headers(
@@ -124,25 +171,33 @@ def with_trace_headers(
 
     A task that already has a trace context keeps it. Invalid headers are ignored, as the standard requires.
     """
-    return _with_trace(tasks, trace_metadata(traceparent, tracestate))
+    return _with_trace(tasks, trace_metadata(traceparent, tracestate), {})
 
 
-def _with_trace(tasks: Sequence[TaskSpec], carrier: dict[str, str]) -> tuple[TaskSpec, ...]:
-    return tuple(_with_its_trace(task, carrier) for task in tasks) if carrier else tuple(tasks)
+def _with_trace(
+    tasks: Sequence[TaskSpec], trace: dict[str, str], others: dict[str, str]
+) -> tuple[TaskSpec, ...]:
+    if not (tasks and (trace or others)):
+        return tuple(tasks)
+    shared = _with_its_trace(tasks[0]._replace(metadata={}), trace, others).metadata  # never mutated
+    return tuple(
+        _with_its_trace(task, trace, others) if task.metadata else task._replace(metadata=shared)
+        for task in tasks
+    )
 
 
-def _with_its_trace(task: TaskSpec, carrier: dict[str, str]) -> TaskSpec:
-    if not task.metadata:
-        return task._replace(metadata=carrier)  # shared by the batch and never mutated
+def _with_its_trace(task: TaskSpec, trace: dict[str, str], others: dict[str, str]) -> TaskSpec:
+    """The task's own entries stay. If the others do not fit, it still gets the trace."""
     if TRACEPARENT in task.metadata:
         return task
-    return with_entries(task, carrier)
+    traced = with_entries(task, trace)
+    added = {name: text for name, text in others.items() if name not in task.metadata}
+    return with_entries(traced, added | {PROPAGATED: ",".join(added)}) if added else traced
 
 
 @contextmanager
 def _run_span(delivery: Delivery) -> Iterator[OutcomeRecorder]:
     from opentelemetry.trace import SpanKind, StatusCode, get_tracer
-    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
     attributes: dict[str, str | int] = {
         "messaging.system": SYSTEM,
@@ -154,16 +209,16 @@ def _run_span(delivery: Delivery) -> Iterator[OutcomeRecorder]:
         "tq.attempt": delivery.attempt,
     }
     tracer = get_tracer(SYSTEM, VERSION)
-    # Without a trace this is an empty context, so the span never inherits from the thread's last task.
-    parent = TraceContextTextMapPropagator().extract(trace_of(delivery.metadata))
-    with tracer.start_as_current_span(
-        RUN_SPAN,
-        context=parent,
-        kind=SpanKind.CONSUMER,
-        attributes=attributes,
-        record_exception=False,
-        set_status_on_exception=False,
-    ) as span:
+    with (
+        _attached(sender_context(delivery.metadata)),
+        tracer.start_as_current_span(
+            RUN_SPAN,
+            kind=SpanKind.CONSUMER,
+            attributes=attributes,
+            record_exception=False,
+            set_status_on_exception=False,
+        ) as span,
+    ):
 
         def ended(cause: int) -> None:
             outcome = Cause(cause).name.lower()
@@ -173,6 +228,17 @@ def _run_span(delivery: Delivery) -> Iterator[OutcomeRecorder]:
                 span.set_status(StatusCode.ERROR, outcome)
 
         yield ended
+
+
+@contextmanager
+def _attached(context: Context) -> Iterator[None]:
+    from opentelemetry.context import attach, detach
+
+    token = attach(context)
+    try:
+        yield
+    finally:
+        detach(token)
 
 
 def _ignore_outcome(_cause: int) -> None:

@@ -7,10 +7,13 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from opentelemetry import trace
+from opentelemetry import baggage, propagate, trace
+from opentelemetry.context import attach, detach
+from opentelemetry.propagators.textmap import TextMapPropagator
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor, SpanExporter
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -19,13 +22,16 @@ from opentelemetry.trace import NonRecordingSpan, SpanContext, SpanKind, StatusC
 from lab.processes import broker_address
 from tests.integration.worker.harness import running_worker
 from tests.support.brokers import start_broker
+from tests.support.logged import logged
 from tq import AsyncClient, QueueFull, current
 from tq.app.app import App
 from tq.app.serialization import pack_arguments
+from tq.broker.stackduck.model.tasks import job_of_task
 from tq.client.routing import parse_addresses
 from tq.ids import new_id, to_text
 from tq.messages import Delivery
 from tq.task import METADATA_BYTES_MAX, Cause, TaskSpec
+from tq.telemetry import tracing
 from tq.telemetry.tracing import is_tracing, run_span, submit_span
 from tq.worker.link.connection import ConnectOptions
 from tq.worker.runtime import Worker, WorkerOptions
@@ -321,3 +327,108 @@ def test_a_rejected_submit_has_the_error_type_but_not_the_message(spans: InMemor
     span = only(spans)
     assert (span.status.status_code, span.attributes["error.type"]) == (StatusCode.ERROR, "QueueFull")
     assert SECRET not in span.to_json()
+
+
+# ---------------------------------------------------------------- the global propagator
+
+
+class OwnPropagator(TextMapPropagator):
+    """Carries the span in one header, as B3 does."""
+
+    fields = frozenset({"x-span"})
+
+    def inject(self, carrier, context=None, setter=None):
+        span = trace.get_current_span(context).get_span_context()
+        carrier["x-span"] = f"{span.trace_id}-{span.span_id}"
+
+    def extract(self, carrier, context=None, getter=None):
+        span = SpanContext(*map(int, carrier["x-span"].split("-")), True, TraceFlags(1))
+        return trace.set_span_in_context(NonRecordingSpan(span), context)
+
+
+@pytest.fixture
+def use_propagator():
+    before = propagate.get_global_textmap()
+    yield propagate.set_global_textmap
+    propagate.set_global_textmap(before)
+
+
+@contextmanager
+def carrying(**entries):
+    context = None
+    for name, value in entries.items():
+        context = baggage.set_baggage(name, value, context)
+    token = attach(context)
+    try:
+        yield
+    finally:
+        detach(token)
+
+
+@pytest.mark.parametrize("is_recorded", [True, False])
+def test_baggage_reaches_a_task_and_its_children_but_not_their_metadata(request, tq_app, is_recorded):
+    if is_recorded:
+        request.getfixturevalue("spans")
+    app = App("nowhere.invalid:1")
+
+    @app.task
+    def child():
+        return dict(baggage.get_all()), current().metadata.keys() <= {"traceparent"}
+
+    @app.task
+    def parent():
+        with carrying(stage="second"):
+            return current().call("child", child.s())
+
+    with carrying(tenant="acme", stage="first"):
+        handle = parent.send()
+
+    assert list(tq_app.finish(handle)) == [{"tenant": "acme", "stage": "second"}, True]
+    assert not baggage.get_all()
+
+
+def test_own_propagator_works_beside_the_w3c_trace(spans, use_propagator):
+    use_propagator(OwnPropagator())
+    with submit_span((spec(),)) as [sent]:
+        pass
+    own, w3c = ({name: sent.metadata[name]} for name in ("x-span", "traceparent"))
+
+    for metadata in (own, w3c, w3c | {"x-span": "1-1"}):
+        with run_span(delivery(metadata)):
+            pass
+
+    submitted, *runs = spans.get_finished_spans()
+    assert [run.parent.span_id for run in runs] == [submitted.context.span_id] * 3
+
+
+def test_failing_propagator_costs_a_warning_and_keeps_the_trace(spans, use_propagator):
+    use_propagator(None)
+    tracing._warn_about_propagator.cache_clear()
+
+    with (
+        logged("warning") as log,
+        submit_span((spec(metadata={"user": "7"}),)) as [sent],
+        run_span(delivery(sent.metadata)),
+    ):
+        pass
+
+    run, submitted = spans.get_finished_spans()
+    assert run.parent.span_id == submitted.context.span_id
+    assert log.text.count("check OTEL_PROPAGATORS") == 1
+
+
+def test_baggage_gives_way_to_the_tasks_own_metadata_and_to_the_trace(spans):
+    own, large = {"baggage": "suitcase"}, {"large": "x" * (METADATA_BYTES_MAX - 200)}
+
+    with carrying(tenant="a" * 300), submit_span((spec(metadata=own), spec(metadata=large))) as sent:
+        pass
+
+    assert sent[0].metadata["baggage"] == "suitcase"
+    assert [task.metadata.keys() - {"traceparent"} for task in sent] == [{"baggage"}, {"large"}]
+
+
+def test_stackduck_accepts_a_task_with_baggage(spans):
+    task = spec()
+    with carrying(tenant="acme"), submit_span((task,)) as [sent]:
+        assert sent.metadata["baggage"] == "tenant=acme"
+        assert job_of_task(sent, 0) == job_of_task(task, 0)

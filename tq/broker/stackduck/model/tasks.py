@@ -44,7 +44,7 @@ from tq.task import (
     TaskSpec,
     TaskView,
 )
-from tq.task_metadata import LIMITS_OFF
+from tq.task_metadata import LIMITS_OFF, propagated_keys
 from tq.task_options import OPTIONS
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 
@@ -113,7 +113,7 @@ def _unsupported_option(spec: TaskSpec) -> str:
             return label
     if spec.timeout_ms not in (DEFAULT_TIMEOUT_MS, LEASE_MS):
         return "timeout_seconds: every attempt has 30 minutes"
-    if spec.metadata and not spec.metadata.keys() <= _METADATA:
+    if spec.metadata and spec.metadata.keys() - _METADATA - {*propagated_keys(spec.metadata)}:
         return "metadata"
     return ""
 
