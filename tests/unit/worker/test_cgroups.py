@@ -51,6 +51,27 @@ def test_limits_of_an_ancestor_apply_and_file_cache_is_available(tmp_path, files
     assert usable_cores(group) == 1
 
 
+@pytest.mark.parametrize(
+    ("files", "statistics", "prefix"),
+    [(V2, "sys/fs/cgroup/pod/memory.stat", ""), (V1_CONTAINER, "sys/fs/cgroup/memory/memory.stat", "total_")],
+    ids=["v2", "v1"],
+)
+def test_active_file_cache_is_available_but_shared_memory_is_not(tmp_path, files, statistics, prefix):
+    sizes = {"active_file": 250, "inactive_file": 50, "shmem": 60, "file": 360}
+    text = "\n".join(f"{prefix}{key} {mib * MIB}" for key, mib in sizes.items())
+
+    assert group_of(tmp_path, files | {statistics: text}).memory() == [Memory(1000 * MIB, 900 * MIB)]
+
+
+@pytest.mark.parametrize("own", [V1_UNLIMITED, V1_CONTAINER], ids=["unlimited", "higher"])
+def test_v1_limit_of_a_hidden_ancestor_applies(tmp_path, own):
+    statistics = f"hierarchical_memory_limit {512 * MIB}\ntotal_inactive_file 0"
+
+    group = group_of(tmp_path, own | {"sys/fs/cgroup/memory/memory.stat": statistics})
+
+    assert group.memory() == [Memory(512 * MIB, 112 * MIB)]
+
+
 @pytest.mark.parametrize("files", [{}, V1_UNLIMITED, {"proc/self/cgroup": "garbage"}])
 def test_without_limits_the_cores_are_those_of_the_affinity(tmp_path, files):
     group = group_of(tmp_path, files)

@@ -42,20 +42,22 @@ class ControlGroup:
                 self._paths |= dict.fromkeys(controllers.split(","), path.lstrip("/"))
 
     def memory(self) -> list[Memory]:
-        """Return each limit. File cache that the kernel would reclaim counts as available."""
+        """Return each limit. File cache, active or not, counts as available, since the kernel reclaims it."""
         found = []
-        for controller, limit_file, usage_file, cache_key in (
-            ("", "memory.max", "memory.current", "inactive_file"),
-            ("", "memory.high", "memory.current", "inactive_file"),
-            ("memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
-        ):
-            for directory in self._ancestors(controller):
-                with suppress(OSError, ValueError, KeyError):
-                    if (limit := int((directory / limit_file).read_text())) < UNLIMITED_BYTES:
-                        used = int((directory / usage_file).read_text())
-                        used -= _read_statistic(directory / "memory.stat", cache_key)
-                        found.append(Memory(limit, max(0, limit - used)))
-        return found
+        for directory in self._ancestors(""):
+            for limit_file in ("memory.max", "memory.high"):
+                with suppress(OSError, ValueError):
+                    limit = int((directory / limit_file).read_text())
+                    statistics = _read_statistics(directory / "memory.stat")
+                    found.append(_memory_of(limit, directory / "memory.current", statistics, ""))
+        for directory in self._ancestors("memory"):
+            with suppress(OSError, ValueError):
+                statistics = _read_statistics(directory / "memory.stat")
+                # This also covers the groups above a container, which it cannot see.
+                inherited = statistics.get("hierarchical_memory_limit", UNLIMITED_BYTES)
+                limit = min(inherited, int((directory / "memory.limit_in_bytes").read_text()))
+                found.append(_memory_of(limit, directory / "memory.usage_in_bytes", statistics, "total_"))
+        return [each for each in found if each.total_bytes < UNLIMITED_BYTES]
 
     def cpu_quota(self) -> CpuQuota | None:
         """Return the lowest quota."""
@@ -64,7 +66,7 @@ class ControlGroup:
             with suppress(OSError, ValueError, KeyError):
                 quota, period = map(int, (directory / "cpu.max").read_text().split())
                 found.append(
-                    CpuQuota(quota / period, _read_statistic(directory / "cpu.stat", "usage_usec") / 1e6)
+                    CpuQuota(quota / period, _read_statistics(directory / "cpu.stat")["usage_usec"] / 1e6)
                 )
         for directory in self._ancestors("cpu"):
             with suppress(OSError, ValueError):
@@ -79,7 +81,7 @@ class ControlGroup:
         paths += [directory / "memory.oom_control" for directory in self._ancestors("memory")]
         for path in (*paths, self._vmstat):
             with suppress(OSError, ValueError, KeyError):
-                return _read_statistic(path, "oom_kill")
+                return _read_statistics(path)["oom_kill"]
         return None
 
     def _ancestors(self, controller: str) -> Iterator[Path]:
@@ -96,8 +98,15 @@ def usable_cores(group: ControlGroup | None = None) -> int:
     return cores if quota is None else min(cores, math.ceil(quota.cores))
 
 
-def _read_statistic(path: Path, key: str) -> int:
-    return int(dict(line.split() for line in path.read_text().splitlines())[key])
+def _memory_of(limit: int, usage_file: Path, statistics: dict[str, int], prefix: str) -> Memory:
+    """Shared memory and tmpfs files are not on the two lists of file pages, so they count as used."""
+    cache = sum(statistics.get(prefix + key, 0) for key in ("active_file", "inactive_file"))
+    used = max(0, int(usage_file.read_text()) - cache)
+    return Memory(limit, max(0, limit - used))
+
+
+def _read_statistics(path: Path) -> dict[str, int]:
+    return {key: int(value) for key, value in map(str.split, path.read_text().splitlines())}
 
 
 def _read_v1_usage_s(directory: Path) -> float:
