@@ -46,7 +46,7 @@ services:
   worker:
     build: *build
     # Without MODULE:APP it serves the built-in handlers: echo, sleep, compute, fail.
-    command: [tq-worker, --broker-addr, "host1:6379,host2:6379,host3:6379", --concurrency, auto]
+    command: [tq-worker, --init, --broker-addr, "host1:6379,host2:6379,host3:6379", --concurrency, auto]
     restart: unless-stopped
     stop_grace_period: 70s
     depends_on: [broker1, broker2, broker3]

@@ -24,7 +24,8 @@ spec:
           # Use an image with your application, and set TQ_APP to its MODULE:APP. Without that, the worker
           # serves the built-in handlers: echo, sleep, compute, fail.
           image: tq
-          command: [tq-worker]
+          # With --init, the container outlives a crashed worker until the crash is reported.
+          command: [tq-worker, --init]
           env:
             - name: TQ_BROKER_ADDR
               value: tq-0.tq-peers:6379,tq-1.tq-peers:6379,tq-2.tq-peers:6379

@@ -468,6 +468,13 @@ class WorkerSection:
         "Do not store a failed attempt's last log lines with the task.",
         flag="discard-task-logs",
     )
+    init: bool = setting(
+        False,
+        Boolean(),
+        "Run under a small parent process that reaps orphans and stays until a crash has been reported. "
+        "A container's first process always does.",
+        flag="init",
+    )
 
 
 _REDIS_URL = Optional(

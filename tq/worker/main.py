@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 from tq.version import VERSION
 
 if TYPE_CHECKING:
+    from socket import socket
+
     from tq.config import WorkerSection
 
 BUILTIN_APP = "tq.worker.builtin:make_app"
@@ -44,6 +46,7 @@ exit codes:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command and return its exit code."""
+    is_command = arguments is None  # otherwise the caller may have started threads, which a fork would lose
     arguments = sys.argv[1:] if arguments is None else arguments
     from tq.config.flags import parse_flags
 
@@ -52,9 +55,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     from tq.config import ConfigProblems, load_worker
     from tq.config.load import terminal_defaults
     from tq.telemetry.logs import configure
-    from tq.worker.cli.serve import serve
-    from tq.worker.runtime import EXIT_USAGE
-    from tq.worker.supervision.supervised import inherited_link
+    from tq.worker.supervision.init import adopts_orphans, fork_under_init
+    from tq.worker.supervision.parent_link import inherited_link
 
     app_path = flags.pop("app") or os.environ.get("TQ_APP", "")
     file, check, dev, brokers = (flags.pop(name) for name in ("config", "check", "dev", "broker"))
@@ -67,15 +69,22 @@ def main(arguments: Sequence[str] | None = None) -> int:
         defaults = terminal_defaults() | ({("worker", "concurrency"): "auto"} if dev else {})
         config = load_worker(file, env, named, defaults=defaults)
     except ConfigProblems as problems:
+        from tq.worker.runtime import EXIT_USAGE
+
         sys.stderr.write(f"{problems}\n")
         return EXIT_USAGE
     configure(config.monitoring.log_level, config.monitoring.log_format)
     section, link = config.worker, inherited_link()
+    needs_init = link is None and not check and (section.init or (is_command and adopts_orphans()))
+    init_link = fork_under_init() if needs_init else None  # before the large imports, which it need not hold
     needs_supervisor = dev or section.processes != 1 or section.max_tasks or section.max_memory
     if needs_supervisor and link is None and not check:
-        return _supervise(section, arguments, dev=dev)
+        return _supervise(section, arguments, init_link, dev=dev)
+    from tq.worker.cli.serve import serve
+
     app_path = app_path or section.app or BUILTIN_APP
-    return serve(app_path, config, link, check=check, dev=dev, is_address_repeated=len(lists) > 1 and not dev)
+    is_repeated = len(lists) > 1 and not dev
+    return serve(app_path, config, link, init_link, check=check, dev=dev, is_address_repeated=is_repeated)
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -112,16 +121,18 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _supervise(section: WorkerSection, arguments: Sequence[str], *, dev: bool) -> int:
+def _supervise(
+    section: WorkerSection, arguments: Sequence[str], init_link: socket | None, *, dev: bool
+) -> int:
     import asyncio
 
     if dev:
         from tq.worker.supervision.dev import run_dev
 
-        return asyncio.run(run_dev(section, arguments))
+        return asyncio.run(run_dev(section, arguments, init_link))
     from tq.worker.supervision.supervisor import Supervisor
 
-    return asyncio.run(Supervisor(section, arguments).run())
+    return asyncio.run(Supervisor(section, arguments).run(init_link))
 
 
 if __name__ == "__main__":

@@ -25,6 +25,8 @@ from tq.worker.framework import FrameworkApp
 from tq.worker.link.connection import ConnectOptions
 from tq.worker.loops import new_event_loop
 from tq.worker.runtime import EXIT_CHECK_FAILED, EXIT_FAILED, EXIT_OK, EXIT_USAGE, Worker, WorkerOptions
+from tq.worker.supervision.parent_link import end_link
+from tq.worker.supervision.stop_requests import StopRequests
 from tq.worker.supervision.supervised import SupervisedWorker
 
 log = get_logger("worker")
@@ -40,12 +42,13 @@ def serve(
     app_path: str,
     config: WorkerConfig,
     link: socket.socket | None,
+    init_link: socket.socket | None,
     *,
     check: bool,
     dev: bool,
     is_address_repeated: bool = False,
 ) -> int:
-    """Return the exit code. `link` is the connection to the supervisor, if there is one."""
+    """Return the exit code. `link` leads to the supervisor and `init_link` to the init process, if any."""
     startup = startup_settings(config, app_path)
     try:
         options = worker_options(config.worker, startup)
@@ -66,6 +69,8 @@ def serve(
     try:
         if link is not None:
             options = replace(options, metrics_port=None, supervisor_fd=link.fileno())  # it serves metrics
+        elif init_link is not None:
+            options = replace(options, supervisor_fd=init_link.fileno())
         if dev:
             options = replace(options, is_log_throttled=False)
             _warn_about_other_broker(app, (*startup.broker_addrs, DEFAULT_BROKER)[0])
@@ -75,7 +80,9 @@ def serve(
         if dev and connect.namespace:
             _create_dev_namespace(connect)
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
-            return runner.run(_check(app, options, connect) if check else _run(app, options, connect, link))
+            if check:
+                return runner.run(_check(app, options, connect))
+            return runner.run(_run(app, options, connect, link, init_link))
     except TqError as error:
         if check:
             log.error("check_failed", error.text)
@@ -114,19 +121,28 @@ async def _check(app: App, options: WorkerOptions, connect: ConnectOptions) -> i
     return EXIT_OK if await checks.check_start(worker, connect, submits=submits) else EXIT_CHECK_FAILED
 
 
-async def _run(app: App, options: WorkerOptions, connect: ConnectOptions, link: socket.socket | None) -> int:
+async def _run(
+    app: App,
+    options: WorkerOptions,
+    connect: ConnectOptions,
+    link: socket.socket | None,
+    init_link: socket.socket | None,
+) -> int:
     worker = Worker(app, options, connect)
-    runner = _StandaloneWorker(worker) if link is None else SupervisedWorker(worker, link)
+    supervised = None if link is None else SupervisedWorker(worker, link)
+    requests = supervised or StopRequests(worker.drain, worker.stop_now, init_link)
 
     def on_signal(number: signal.Signals) -> None:
-        runner.on_signal()
+        requests.on_signal()
         if isinstance(app, FrameworkApp):
             app.on_stop_signal(number.name)
 
     for number in signals.STOP_SIGNALS:
         asyncio.get_running_loop().add_signal_handler(number, on_signal, number)
     signals.reset_signals_after_fork()
-    exit_code = await runner.run()
+    exit_code = await (supervised or worker).run()
+    if init_link is not None:
+        end_link(init_link)
     # All results are settled, so a stuck thread must not keep the process alive.
     sys.stdout.flush()
     sys.stderr.flush()
@@ -137,19 +153,3 @@ async def _run(app: App, options: WorkerOptions, connect: ConnectOptions, link: 
     timer.daemon = True
     timer.start()
     return exit_code
-
-
-class _StandaloneWorker:
-    """Drains on the first signal and requeues running tasks on the second."""
-
-    def __init__(self, worker: Worker) -> None:
-        self.run = worker.run
-        self._worker = worker
-        self._was_signalled = False
-
-    def on_signal(self) -> None:
-        if self._was_signalled:
-            self._worker.stop_now()
-        else:
-            self._worker.drain()
-        self._was_signalled = True

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-import os
 import socket
 from contextlib import suppress
 from typing import Any
 
 from tq.worker.lease_keeper.watch import WorkerWatch
 from tq.worker.signals import ignore_stop_signals
+from tq.worker.supervision.parent_link import end_link
 
 LAZY_HEARTBEAT_MS_MIN = 5_000
 """With shorter heartbeats there is no time to import the client after a stall has been detected."""
@@ -30,11 +30,12 @@ def main() -> None:
     # A worker that stops in an orderly way kills its keeper first.
     fds = settings["fds"]
     code = watch.wait_for_return_code(fds.get("worker"), fds.get("supervisor"))
-    if "supervisor" in fds:
-        os.close(fds["supervisor"])  # it waits for the end of the link before it starts a replacement
     from tq.worker.lease_keeper.crash_report import report_crash
 
     report_crash(settings, code, watch.oom)
+    if "supervisor" in fds:
+        with socket.socket(fileno=fds["supervisor"]) as link:
+            end_link(link)
 
 
 def _cover_stalls(watch: WorkerWatch, settings: dict[str, Any], *, is_lazy: bool) -> None:

@@ -1,1 +1,1 @@
-"""Runs workers as child processes: `--processes` and `--dev`."""
+"""Runs workers as child processes: `--processes`, `--dev` and `--init`."""

@@ -45,7 +45,7 @@ if os.getppid() == broker:
 """Runs a command until its standard input closes, so that the broker stops even if this process is killed."""
 
 
-async def run_dev(section: WorkerSection, arguments: Sequence[str]) -> int:
+async def run_dev(section: WorkerSection, arguments: Sequence[str], init_link: socket.socket | None) -> int:
     """Run until stopped by a signal, and return the exit code. `arguments` are passed to the worker."""
     try:
         broker = await _start_broker(_broker_port(section))
@@ -61,14 +61,16 @@ async def run_dev(section: WorkerSection, arguments: Sequence[str]) -> int:
         text = f"broker at {addresses['tcp']}, dashboard at http://{addresses['rest']}/, data in {DATA_DIR}"
         log.info("dev_ready", text)
         supervisor = Supervisor(section, ["--broker-addr", addresses["tcp"], *arguments], reloads=True)
-        return await _supervise(supervisor, broker.stdout)
+        return await _supervise(supervisor, broker.stdout, init_link)
     finally:
         broker.stdin.close()
         await _relay_log(broker.stdout)
         await broker.wait()
 
 
-async def _supervise(supervisor: Supervisor, broker_log: asyncio.StreamReader) -> int:
+async def _supervise(
+    supervisor: Supervisor, broker_log: asyncio.StreamReader, init_link: socket.socket | None
+) -> int:
     async def follow_broker() -> None:
         await _relay_log(broker_log)
         log.critical("broker_exited", "the development broker exited")
@@ -78,7 +80,7 @@ async def _supervise(supervisor: Supervisor, broker_log: asyncio.StreamReader) -
     async with asyncio.TaskGroup() as group:
         following = group.create_task(follow_broker())
         group.create_task(_reload_on_change(supervisor, stopped))
-        exit_code = await supervisor.run()
+        exit_code = await supervisor.run(init_link)
         following.cancel()
         stopped.set()
     return exit_code

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
@@ -11,10 +10,9 @@ from typing import NamedTuple
 
 from tq.worker.executors.pipe import pack
 from tq.worker.runtime import Worker
+from tq.worker.supervision.parent_link import STOP_NOW
 
-LINK_VARIABLE = "_TQ_SUPERVISOR_FD"
 REPORT_INTERVAL_S = 1.0
-STOP_NOW = b"!"
 
 
 class StatusReport(NamedTuple):
@@ -27,16 +25,6 @@ class StatusReport(NamedTuple):
     is_final: bool
     """Distinguishes a clean exit from a task that called `os._exit(0)`."""
     is_namespace_missing: bool = False
-
-
-def inherited_link() -> socket.socket | None:
-    """Return the link to the supervisor, if there is one, and hide it from processes that tasks start."""
-    descriptor = os.environ.pop(LINK_VARIABLE, None)
-    if descriptor is None:
-        return None
-    link = socket.socket(fileno=int(descriptor))
-    link.set_inheritable(False)
-    return link
 
 
 class SupervisedWorker:

@@ -13,6 +13,7 @@ import sys
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 
 from tq.config import WorkerSection
 from tq.telemetry.logs import get_logger
@@ -22,7 +23,9 @@ from tq.worker.diagnostics.exits import describe_exit
 from tq.worker.executors.pipe import MessageBuffer
 from tq.worker.runtime import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_RESTART, EXIT_USAGE
 from tq.worker.signals import STOP_SIGNALS
-from tq.worker.supervision.supervised import LINK_VARIABLE, STOP_NOW, StatusReport
+from tq.worker.supervision.parent_link import CRASH_REPORT_WAIT_S, LINK_VARIABLE, STOP_NOW
+from tq.worker.supervision.stop_requests import StopRequests
+from tq.worker.supervision.supervised import StatusReport
 
 log = get_logger("worker")
 
@@ -93,7 +96,8 @@ class WorkerProcess:
             code = await self._process.wait()
             if not self.report.is_final and not self._writer.is_closing():
                 self._writer.write(b"%d\n" % code)  # its lease keeper shares the link, and reports the crash
-            await asyncio.wait([reading], timeout=LAST_REPORT_TIMEOUT_S)
+            wait_s = LAST_REPORT_TIMEOUT_S if self.report.is_final else CRASH_REPORT_WAIT_S
+            await asyncio.wait([reading], timeout=wait_s)
             return code
         finally:
             reading.cancel()
@@ -139,11 +143,12 @@ class Supervisor:
         self._is_stopping = False
         self._exit_code = EXIT_OK
 
-    async def run(self) -> int:
+    async def run(self, init_link: socket.socket | None = None) -> int:
         """Supervise until every child has finished, and return the exit code."""
         section, metrics = self._section, None
+        requests = StopRequests(self.stop, partial(self.stop, now=True), init_link)
         for number in STOP_SIGNALS:
-            asyncio.get_running_loop().add_signal_handler(number, self._on_signal)
+            asyncio.get_running_loop().add_signal_handler(number, requests.on_signal)
         if section.metrics_port is not None:
             from tq.worker.metrics import WorkerMetrics  # deferred: prometheus_client is slow to import
 
@@ -171,9 +176,6 @@ class Supervisor:
         grace_s = 0 if now else self._section.graceful_shutdown_timeout_secs
         for child in self._children:
             child.stop(grace_s + EXIT_TIMEOUT_S, now=now)
-
-    def _on_signal(self) -> None:
-        self.stop(now=self._is_stopping)
 
     async def _keep_running(self, number: int) -> None:
         loop, delay_s = asyncio.get_running_loop(), 0.0

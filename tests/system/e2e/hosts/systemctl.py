@@ -26,6 +26,7 @@ class Unit:
     def start(self):
         user = pwd.getpwnam(self.settings["User"])
         env = dict(assignments(Path("/run/environment").read_text())) | {"HOME": user.pw_dir}
+        env |= (value.split("=", 1) for name, value in self.lines if name == "Environment")
         for path in (value for name, value in self.lines if name == "EnvironmentFile"):
             env |= assignments(Path(path.lstrip("-")).read_text())
         state = env["STATE_DIRECTORY"] = f"/var/lib/{self.settings['StateDirectory']}"
