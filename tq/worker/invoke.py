@@ -13,6 +13,7 @@ from tq.app.context import CURRENT, TaskContext
 from tq.app.control import Drained, Fatal, ReplayFailed, RetryLater, Snooze
 from tq.app.encryption import MissingKey, decrypt
 from tq.app.middleware import AsyncCall, SyncCall, wrap_async, wrap_sync
+from tq.app.resources.users import begin_use
 from tq.app.serialization import is_unknown_class
 from tq.errors import BadRequest
 from tq.messages import Delivery
@@ -49,13 +50,18 @@ async def invoke_async(
     CURRENT.set(context)
     context.enable_steps(app, definition.types)
     context.handler_id = id(asyncio.current_task())
+    user = begin_use(context)
     result: AttemptResult | None = None
     try:
         with sentry.scoped(run_span(context.delivery), context) as ended:
-            if definition.batch is None:
-                result = await _run_async(app, definition, context, payload)
-            else:
-                result = await _run_batch_async(app, definition, context)
+            try:
+                if definition.batch is None:
+                    result = await _run_async(app, definition, context, payload)
+                else:
+                    result = await _run_batch_async(app, definition, context)
+            finally:
+                if user is not None:
+                    await user.afinish()
             flush_task_output(context)
             ended(result.cause)
     except BaseException as error:  # noqa: BLE001  a late stop, or an error in the tracer
@@ -96,13 +102,18 @@ def invoke_sync(
             return result_from_exception(error)
     CURRENT.set(context)
     context.enable_steps(app, definition.types)
+    user = begin_use(context)
     result: AttemptResult | None = None
     try:
         with sentry.scoped(run_span(context.delivery), context) as ended:
-            if definition.batch is None:
-                result = _run_sync(app, definition, context, payload, may_defer)
-            else:
-                result = _run_batch_sync(app, definition, context)
+            try:
+                if definition.batch is None:
+                    result = _run_sync(app, definition, context, payload, may_defer)
+                else:
+                    result = _run_batch_sync(app, definition, context)
+            finally:
+                if user is not None:
+                    user.finish()
             flush_task_output(context)
             ended(result.cause)
     except BaseException as error:  # noqa: BLE001  as above

@@ -9,8 +9,9 @@ from contextlib import asynccontextmanager, contextmanager
 import pytest
 
 from tests.support.logged import logged
-from tests.support.waiting import async_wait_until
+from tests.support.waiting import async_wait_until, wait_until
 from tq import App, BadRequest
+from tq.app.resources import values
 
 
 @pytest.fixture
@@ -329,3 +330,82 @@ async def test_get_in_a_start_up_hook_says_when_the_resource_opens(app):
     async with app.resources.running():
         with pytest.raises(RuntimeError, match="it opens after the start-up hooks"):
             http.get()
+
+
+def test_a_reset_outside_a_task_closes_at_once_and_an_override_ignores_it(app, events):
+    db = sync_resource(app, events, "db")
+    db.reset()
+    db.get()
+    with db.override("fake"):
+        db.reset()
+    assert events == ["open db"]
+    db.reset()
+    assert events == ["open db", "close db"]
+    assert (db.get(), len(events)) == ("db", 3)
+
+
+def test_a_generator_may_reset_a_resource_that_it_finds_broken(app, events):
+    device = sync_resource(app, events, "device")
+
+    @app.resource
+    def model():
+        device.get()
+        device.reset()
+        yield device.get()
+
+    assert (model.get(), events) == ("device", ["open device", "close device", "open device"])
+
+
+def test_resources_that_need_each_other_in_two_threads_fail_instead_of_hanging(app):
+    began = {"hen": threading.Event(), "egg": threading.Event()}
+
+    def meet(own, other):
+        began[own].set()
+        began[other].wait()
+
+    @app.resource
+    def hen():
+        meet("hen", "egg")
+        yield egg.get()
+
+    @app.resource
+    def egg():
+        meet("egg", "hen")
+        yield hen.get()
+
+    with ThreadPoolExecutor(2) as threads:
+        for future in [threads.submit(hen.get), threads.submit(egg.get)]:
+            assert "need each other" in str(future.exception())
+
+
+def test_a_slow_opening_is_logged_with_its_name(app, monkeypatch):
+    monkeypatch.setattr(values, "SLOW_OPENING_S", 0.001)
+
+    @app.resource
+    def model():
+        wait_until(lambda: log.text.endswith("\n"))
+        yield
+
+    with logged("warning") as log:
+        model.get()
+    assert "model is still opening" in log.lines("resource_slow")[0]["message"]
+
+
+def test_a_task_that_waits_for_another_under_tq_app_does_not_hang_on_a_reset(
+    tq_app, app, events, monkeypatch
+):
+    monkeypatch.setattr(values, "STUCK_S_MAX", 0.01)
+    db = sync_resource(app, events, "db")
+
+    @app.task
+    def inner():
+        return db.get()
+
+    @app.task
+    def outer():
+        db.get()
+        db.reset()
+        return inner.send().result()
+
+    assert tq_app.finish(outer.send()) == "db"
+    assert events == ["open db", "open db", "close db"]

@@ -19,6 +19,7 @@ from typing import Any, cast
 from tq.app.app import App
 from tq.app.context import TaskContext
 from tq.app.definition import ExecutorKind
+from tq.app.resources.waits import with_awaited_resource
 from tq.clock import Clock, SystemClock
 from tq.messages import Delivery
 from tq.worker.attempt import FAILURES, AttemptResult, result_from_exception
@@ -198,6 +199,8 @@ class Child:
 
     def _send_stack(self, task_id: bytes) -> None:
         delivery, stack = self._delivery, thread_stack(threading.main_thread().ident)
+        if (context := self._task_context) is not None:
+            stack = with_awaited_resource(stack, context)
         is_running = delivery is not None and delivery.task_id == task_id and delivery is self._delivery
         self._send(STACK, task_id, stack if is_running else "")
 

@@ -14,10 +14,17 @@ import asyncio
 import threading
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from contextvars import Context, copy_context
 
 from tq.app.app import App
+from tq.app.resources.waits import (
+    PAUSE_S_MAX,
+    is_in_generator,
+    resource_blocking,
+    time_limit_paused,
+    with_awaited_resource,
+)
 from tq.clock import Clock
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import RELEASED, AttemptResult, RunningAttempt
@@ -70,6 +77,7 @@ class AsyncExecutor:
         self._mailbox = ResultMailbox(loop, self._on_finished)
         self._active = HandlerLoop(app, self._mailbox, loop, buffer)
         self._abandoned: set[RunningAttempt] = set()
+        self._paused: dict[RunningAttempt, ExitStack] = {}
         self._is_closed = False
 
     @property
@@ -90,7 +98,8 @@ class AsyncExecutor:
 
     def read_stack(self, run: RunningAttempt, on_stack: Callable[[str], None]) -> None:
         handler_loop = self._loop_of(run)
-        on_stack(handler_loop.blocks.annotate(handler_loop.stack_of(run), run.context, run.started_ms))
+        stack = handler_loop.blocks.annotate(handler_loop.stack_of(run), run.context, run.started_ms)
+        on_stack(with_awaited_resource(stack, run.context))
 
     def stop(self, run: RunningAttempt) -> None:
         handler_loop = self._loop_of(run)
@@ -106,6 +115,7 @@ class AsyncExecutor:
 
     async def close(self) -> None:
         self._is_closed = True
+        self._resume()
         self._app.resources.release(self)
         await self._active.close()
 
@@ -113,6 +123,21 @@ class AsyncExecutor:
         if not self._is_closed:
             self._loop.call_later(SAMPLE_S, self._sample)
             self._active.blocks.sample(self._clock.monotonic_ms())
+            self._pause_behind_resource()
+
+    def _pause_behind_resource(self) -> None:
+        """While `get` blocks the loop to open a resource, every attempt on the loop is waiting for that."""
+        if (resource := resource_blocking(self._active.thread_id)) is None:
+            self._resume()
+            return
+        for run in self._active.unfinished():
+            if run not in self._paused and not run.ended:
+                pause = self._paused[run] = ExitStack()
+                pause.enter_context(time_limit_paused(run.context, resource, PAUSE_S_MAX))
+
+    def _resume(self) -> None:
+        while self._paused:
+            self._paused.popitem()[1].close()
 
     def _interrupt(self, run: RunningAttempt) -> None:
         """Interrupt the attempt if it blocks the loop. Retry later if it is in a blocking call."""
@@ -191,6 +216,10 @@ class HandlerLoop:
         self._interrupter: ThreadInterrupter | None = None
         self._tasks: dict[RunningAttempt, asyncio.Task[None]] = {}
 
+    @property
+    def thread_id(self) -> int | None:
+        return self._thread.ident
+
     def start(self) -> None:
         self._thread.start()
 
@@ -217,6 +246,8 @@ class HandlerLoop:
     def interrupt(self, run: RunningAttempt) -> bool:
         """Raise Stopped in the attempt if it blocks the loop. False means that the caller should retry."""
         if self._interrupter is None or not self._interrupter.has_run() or self.blocker() is not run:
+            return False
+        if is_in_generator(self._thread.ident):
             return False
         self._interrupter.throw_stopped(lambda: run in self._tasks and self._thread.is_alive())
         return True

@@ -2,7 +2,7 @@
 
 Python cannot kill a thread. Stopping an attempt first sets `ctx.cancelled`, then raises Stopped in the
 thread. A thread in a blocking call is abandoned and replaced. It is a daemon thread, takes no more work and
-receives Stopped when the call returns.
+receives Stopped when the call returns. So does a thread that is opening a resource, which other tasks need.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from queue import SimpleQueue
 
 from tq.app.app import App
 from tq.app.control import Stopped
+from tq.app.resources.waits import is_in_generator, with_awaited_resource
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import AttemptResult, RunningAttempt
 from tq.worker.deferred import DeferredResult
@@ -74,7 +75,8 @@ class ThreadExecutor:
     def read_stack(self, run: RunningAttempt, on_stack: Callable[[str], None]) -> None:
         thread = run.runner
         stack = thread_stack(thread.ident) if isinstance(thread, HandlerThread) else ""
-        on_stack(stack if isinstance(thread, HandlerThread) and thread.is_running(run) else "")
+        is_running = isinstance(thread, HandlerThread) and thread.is_running(run)
+        on_stack(with_awaited_resource(stack, run.context) if is_running else "")
 
     def stop(self, run: RunningAttempt) -> None:
         if isinstance(run.runner, HandlerThread):
@@ -183,11 +185,11 @@ class HandlerThread(threading.Thread):
             self._interrupter.has_run()
 
     def interrupt(self, run: RunningAttempt) -> bool:
-        """Raise Stopped if the thread still runs this attempt. False means that it is in a blocking call."""
+        """Raise Stopped if the thread still runs this attempt. False means that the caller should retry."""
         with self._guard:
             if self._run is not run or self._interrupter is None:
                 return True
-            if not self._interrupter.has_run():
+            if not self._interrupter.has_run() or is_in_generator(self.ident):
                 return False
             self._was_interrupted = True
             self._interrupter.throw_stopped(lambda: self.is_running(run))

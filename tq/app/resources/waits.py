@@ -1,0 +1,101 @@
+"""Records who waits for a resource, and keeps that time out of an attempt's time limit.
+
+A sync resource opens in the thread that asks for it, because some clients work only in their own thread.
+The executors read these records so that they neither interrupt an opening nor blame a task for one.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from tq.app.running import RunningTask
+
+if TYPE_CHECKING:
+    from tq.app.resources.resource import Resource
+
+PAUSE_S_MAX = 1_800.0
+"""How long an attempt may wait for resources before its time limit runs again."""
+
+LOCK = threading.RLock()
+"""Guards the records of all resources. It is never held while application code runs."""
+
+
+@dataclass(slots=True)
+class _Pause:
+    resources: list[Resource[Any]]
+    remaining_s: float
+    deadline_ms: int
+
+
+_PAUSES: dict[RunningTask, _Pause] = {}
+_BLOCKED: dict[int | None, tuple[Resource[Any], bool]] = {}
+"""By thread: the resource that keeps it, and whether the thread is running a resource's generator."""
+
+
+@contextmanager
+def time_limit_paused(task: RunningTask, resource: Resource[Any], seconds_max: float) -> Iterator[None]:
+    """Extend the deadline and the lease by `seconds_max`, and take back the unused part afterwards.
+
+    Blocks may overlap, in any threads. An extension that the task makes meanwhile stands.
+    """
+    with LOCK:
+        if (pause := _PAUSES.get(task)) is None:
+            if (remaining_s := task.remaining) > 0:
+                task.extend(remaining_s + seconds_max)
+            pause = _PAUSES[task] = _Pause([], remaining_s, task.deadline_ms)
+        pause.resources.append(resource)
+    try:
+        yield
+    finally:
+        with LOCK:
+            pause.resources.remove(resource)
+            if not pause.resources:
+                del _PAUSES[task]
+                if task.deadline_ms == pause.deadline_ms and task.remaining > pause.remaining_s:
+                    task.extend(pause.remaining_s)
+
+
+def with_awaited_resource(stack: str, task: RunningTask) -> str:
+    """Put before an attempt's stack which resource it is waiting for, if any."""
+    pause = _PAUSES.get(task)
+    if not (resources := pause.resources[-1:] if pause else []):
+        return stack
+    return f"It is waiting for resource {resources[0]._name} to open or close.\n\n{stack}".rstrip()
+
+
+@contextmanager
+def thread_blocked(resource: Resource[Any], *, runs_generator: bool) -> Iterator[None]:
+    thread = threading.get_ident()
+    outer = _BLOCKED.get(thread)
+    try:
+        _BLOCKED[thread] = resource, runs_generator or is_in_generator(thread)
+        yield
+    finally:
+        if outer is None:
+            _BLOCKED.pop(thread, None)
+        else:
+            _BLOCKED[thread] = outer
+
+
+def resource_blocking(thread: int | None) -> Resource[Any] | None:
+    """Return the resource that this thread is opening, closing or waiting for."""
+    entry = _BLOCKED.get(thread)
+    return entry[0] if entry else None
+
+
+def is_in_generator(thread: int | None) -> bool:
+    """Whether this thread is opening or closing a resource, which an interrupt would leave half done."""
+    entry = _BLOCKED.get(thread)
+    return entry is not None and entry[1]
+
+
+def poll_delays() -> Iterator[float]:
+    """Waits poll: a thread that is blocked on a lock could not be interrupted."""
+    delay_s = 0.001
+    while True:
+        yield delay_s
+        delay_s = min(1.5 * delay_s, 0.1)
