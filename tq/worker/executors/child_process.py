@@ -83,6 +83,7 @@ class ChildProcess:
 
     runs: the attempts sent to it that have no result yet, in order. It runs one at a time.
     tasks_run: the results it has sent.
+    index: its TQ_PROCESS_INDEX.
     started: set when it is ready or has failed to start.
     is_killed: it was sent SIGKILL, or will be once it has reported its stack. It gets no more work.
     """
@@ -94,9 +95,11 @@ class ChildProcess:
         command: ChildCommand,
         directory: str,
         oom: OomWatch,
+        index: int,
     ) -> None:
         """Start the child in the background, in `directory`."""
         self.runs: deque[RunningAttempt] = deque()
+        self.index = index
         self.pid = 0
         self.is_ready = False
         self.tasks_run = 0
@@ -239,6 +242,7 @@ class ChildProcess:
                 pass_fds=(theirs.fileno(), tickets.read_fd, crash_file.fd),
                 start_new_session=True,
                 cwd=directory,
+                env=os.environ | {"TQ_PROCESS_INDEX": str(self.index)},
             )
         except OSError as error:
             ours.close()

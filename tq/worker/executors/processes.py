@@ -7,6 +7,9 @@ on the main loop.
 
 A busy child also holds a short queue of tasks lent by the prefetch buffer, so that it need not wait for the
 worker between tasks. They count as prefetched until their turn comes, and can be recalled (see `tickets`).
+
+Each child has an index below the pool's size. A worn child's replacement has the same index and loads the App
+meanwhile, but gets no task until that child has exited, so that the two never use one device together.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ import os
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from itertools import pairwise
+from itertools import islice, pairwise
 
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import CRASH, RELEASED, AttemptResult, RunningAttempt, truncate_error
@@ -38,6 +41,8 @@ START_FAILURES_MAX = 3
 START_PAUSE_S = 0.5
 """Delay after a startup failure, so that a broken App does not use a whole core."""
 CLOSE_WAIT_S = 2.0
+RETIRE_WAIT_S = 10.0
+"""A replaced child is killed after this long, because its replacement is waiting for it to exit."""
 OOM_SAMPLE_S = 1.0
 
 
@@ -85,7 +90,7 @@ class ProcessExecutor:
     async def open(self) -> None:
         """Start one child, so that an import failure is detected before any task is taken."""
         self._sample_oom_kills()
-        child = self._add_child()
+        child = self._add_child(0)
         await child.started.wait()
         if not child.is_ready:
             raise RuntimeError(
@@ -130,7 +135,7 @@ class ProcessExecutor:
             self._stall_timer.cancel()
         children = [*self._children, *self._retired]
         # Idle children get time to run their shutdown hooks and flush logs and error reports.
-        idle = list(self._idle)
+        idle = [child for child in self._children if child.is_ready and not child.runs]
         for child in idle:
             child.retire()
         await _wait_for_exit([*idle, *self._retired])
@@ -143,9 +148,10 @@ class ProcessExecutor:
 
     def on_ready(self, child: ChildProcess) -> None:
         self._start_failures = 0
-        self._give_work(child)
-        if worn := self._worn_children():
-            self._replace(worn[0])
+        if (worn := self._twin_of(child)) is None:
+            self._give_work(child)
+        elif not worn.recycling.is_spent:
+            self._replace(worn)
 
     def on_ended(self, child: ChildProcess, run: RunningAttempt, result: AttemptResult) -> None:
         recycling = child.recycling
@@ -184,8 +190,10 @@ class ProcessExecutor:
             return
         if not child.is_ready:
             self._start_failed(how)
-        else:
-            self._add_children()
+            return
+        if child.recycling.is_due and (replacement := self._twin_of(child)) and replacement.is_ready:
+            self._give_work(replacement)
+        self._add_children()
 
     # Pipelining
 
@@ -267,9 +275,10 @@ class ProcessExecutor:
             child.notify(run)
         child.send([run])
 
-    def _worn_children(self) -> list[ChildProcess]:
-        """The children that work on until their replacements are ready."""
-        return [child for child in self._children if child.recycling.is_due and not child.recycling.is_spent]
+    def _twin_of(self, child: ChildProcess) -> ChildProcess | None:
+        """Return the other live child with this index: its replacement, or the one that it replaces."""
+        others = (self._children | self._retired) - {child}
+        return next((each for each in others if each.index == child.index), None)
 
     def _replace(self, child: ChildProcess) -> None:
         """Give the child no more tasks, and let it exit once it is idle."""
@@ -279,22 +288,31 @@ class ProcessExecutor:
             child.retire()
             self._children.discard(child)
             self._retired.add(child)
+            self._loop.call_later(RETIRE_WAIT_S, lambda: None if child.exited.is_set() else child.kill())
             if child in self._idle:
                 self._idle.remove(child)
         self._add_children()
 
     def _add_children(self) -> None:
-        """Start a child for each waiting attempt or one spare, and a replacement for each worn child."""
-        starting = sum(not child.is_ready for child in self._children)
+        """Start a replacement for each worn child, and a child for each waiting attempt or one spare."""
+        if self._is_closing:
+            return
+        fresh = {child.index: child for child in self._children if not child.recycling.is_due}
+        working = {child.index for child in self._children if child.recycling.is_due}
+        leaving = {child.index for child in self._retired}
+        for index in (working | leaving) - fresh.keys():
+            fresh[index] = self._add_child(index)
         spare = 0 if self._idle or self._start_failures else 1
-        wanted = max(len(self._waiting), spare) + len(self._worn_children()) - starting
-        fresh = sum(not child.recycling.is_due for child in self._children)
-        for _ in range(min(wanted, self._size - fresh, 2 * self._size - len(self._children))):
-            if not self._is_closing:
-                self._add_child()
+        if len(fresh) < self._size and (wanted := max(len(self._waiting), spare)):
+            coming = sum(
+                index in leaving or not (child.is_ready or index in working) for index, child in fresh.items()
+            )
+            free = (index for index in range(self._size) if index not in fresh)
+            for index in islice(free, max(0, wanted - coming)):
+                self._add_child(index)
 
-    def _add_child(self) -> ChildProcess:
-        child = ChildProcess(self, self._loop, self._command, self._directory, self._oom)
+    def _add_child(self, index: int) -> ChildProcess:
+        child = ChildProcess(self, self._loop, self._command, self._directory, self._oom, index)
         self._children.add(child)
         return child
 
