@@ -26,6 +26,7 @@ from tq.worker.attempt import CRASH, RELEASED, AttemptResult, RunningAttempt, tr
 from tq.worker.diagnostics.exits import OomWatch
 from tq.worker.executors.base import REQUEUE_DELAY_MS, FinishedCallback
 from tq.worker.executors.child_process import ChildCommand, ChildProcess
+from tq.worker.executors.code_watch import CodeWatch
 from tq.worker.executors.tickets import TICKETS_MAX
 from tq.worker.slots.prefetch_buffer import PrefetchBuffer
 
@@ -73,6 +74,7 @@ class ProcessExecutor:
         self._start_failures = 0
         self._is_closing = False
         self._oom = OomWatch()
+        self._code = CodeWatch(command.app_path)
 
     @property
     def abandoned(self) -> int:
@@ -148,6 +150,7 @@ class ProcessExecutor:
 
     def on_ready(self, child: ChildProcess) -> None:
         self._start_failures = 0
+        self._code.check_soon()
         if (worn := self._twin_of(child)) is None:
             self._give_work(child)
         elif not worn.recycling.is_spent:
@@ -323,6 +326,7 @@ class ProcessExecutor:
 
     def _start_failed(self, how: str) -> None:
         self._start_failures += 1
+        self._code.check_soon()
         log.error("child_failed", f"a child process {how} while loading {self._command.app_path}")
         if self._start_failures % START_FAILURES_MAX == 0:
             error = f"it did not run: the process for it {how}"
