@@ -18,6 +18,9 @@ from tq.parsing import namespace_in, parse_location
 from tq.worker.loading import load_app
 from tq.worker.output import application_logging
 
+INDEX_VARIABLE = "TQ_PROCESS_INDEX"
+"""Numbers a process among its siblings, so that an App can choose a GPU or a port when it is imported."""
+
 
 class StartupSettings(NamedTuple):
     """The settings that children inherit. Sent over a pipe, to keep the API key out of `ps`."""

@@ -19,6 +19,7 @@ from tq.task import Cause
 
 JOBS = """
     import ctypes, resource, subprocess
+    assert os.environ["TQ_PROCESS_INDEX"] == "0"
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
     @app.task

@@ -14,6 +14,7 @@ from tests.support.waiting import wait_until
 
 JOBS = """
 leaked = []
+open(f"index-{os.environ['TQ_PROCESS_INDEX']}-{os.getpid()}", "w").close()
 
 @app.task
 def pid(seconds=0, leak_mib=0):
@@ -48,6 +49,12 @@ def fetch(url):
         return response.read().decode()
 
 
+def indexes(project):
+    """The index with which each process imported the App, by process id."""
+    names = (path.name.split("-") for path in project.directory.glob("index-*"))
+    return {int(pid): int(index) for _, index, pid in names}
+
+
 def start_two_busy_processes(project):
     project.write(JOBS)
     worker = project.start("--processes", "2", "--concurrency", "1")
@@ -76,11 +83,12 @@ def test_second_signal_requeues_running_tasks(project):
 
 def test_dead_child_is_restarted_and_children_exit_without_their_supervisor(project):
     project.write(JOBS)
-    worker = project.start("--processes", "2", "--worker-id", "w")
+    worker = project.start("--processes", "2", "--worker-id", "w", env={"TQ_PROCESS_INDEX": "7"})
     assert {line["worker_id"] for line in wait_for_events(worker, "ready", 2)} == {"w-1", "w-2"}
-    os.kill(project.result(project.send("pid")), signal.SIGKILL)
+    os.kill(killed := project.result(project.send("pid")), signal.SIGKILL)
     assert "SIGKILL" in worker.wait_for_event("process_died")["message"]
     wait_for_events(worker, "ready", 3)
+    assert sorted(indexes(project).values()) == sorted([0, 1, indexes(project)[killed]])
 
     children = psutil.Process(worker.pid).children(recursive=True)
     os.kill(worker.pid, signal.SIGKILL)
@@ -90,9 +98,10 @@ def test_dead_child_is_restarted_and_children_exit_without_their_supervisor(proj
 def test_max_tasks_recycles_and_metrics_add_up(project):
     project.write(JOBS)
     metrics = ("--metrics-host", "127.0.0.1", "--metrics-port", "0")
-    worker = project.start("--max-tasks", "2", "--concurrency", "1", *metrics)
+    worker = project.start("--max-tasks", "2", "--concurrency", "1", *metrics, env={"TQ_PROCESS_INDEX": "7"})
     tasks = [project.send("pid") for _ in range(5)]
     assert list(Counter(map(project.result, tasks)).values()) == [2, 2, 1]
+    assert set(indexes(project).values()) == {7}
 
     url = f"http://127.0.0.1:{worker.wait_for_event('metrics')['port']}/metrics"
     wait_until(

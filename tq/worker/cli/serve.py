@@ -25,6 +25,7 @@ from tq.worker.framework import FrameworkApp
 from tq.worker.link.connection import ConnectOptions
 from tq.worker.loops import new_event_loop
 from tq.worker.runtime import EXIT_CHECK_FAILED, EXIT_FAILED, EXIT_OK, EXIT_USAGE, Worker, WorkerOptions
+from tq.worker.startup import INDEX_VARIABLE
 from tq.worker.supervision.parent_link import end_link
 from tq.worker.supervision.stop_requests import StopRequests
 from tq.worker.supervision.supervised import SupervisedWorker
@@ -49,6 +50,7 @@ def serve(
     is_address_repeated: bool = False,
 ) -> int:
     """Return the exit code. `link` leads to the supervisor and `init_link` to the init process, if any."""
+    os.environ[INDEX_VARIABLE] = os.environ.get(INDEX_VARIABLE) or "0"
     startup = startup_settings(config, app_path)
     try:
         options = worker_options(config.worker, startup)

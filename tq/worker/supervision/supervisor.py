@@ -23,6 +23,7 @@ from tq.worker.diagnostics.exits import describe_exit
 from tq.worker.executors.pipe import MessageBuffer
 from tq.worker.runtime import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_RESTART, EXIT_USAGE
 from tq.worker.signals import STOP_SIGNALS
+from tq.worker.startup import INDEX_VARIABLE
 from tq.worker.supervision.parent_link import CRASH_REPORT_WAIT_S, LINK_VARIABLE, STOP_NOW
 from tq.worker.supervision.stop_requests import StopRequests
 from tq.worker.supervision.supervised import StatusReport
@@ -79,7 +80,7 @@ class WorkerProcess:
         self._process: asyncio.subprocess.Process | None = None
         self._writer: asyncio.StreamWriter | None = None
 
-    async def run(self, arguments: Sequence[str]) -> int:
+    async def run(self, arguments: Sequence[str], index: str) -> int:
         """Return the child's return code. Raises OSError if it cannot be spawned."""
         ours, theirs = socket.socketpair()
         reader, self._writer = await asyncio.open_connection(sock=ours)
@@ -87,7 +88,7 @@ class WorkerProcess:
         try:
             with theirs:
                 command = [sys.executable, "-P", "-m", "tq.worker.main", *arguments]
-                env = os.environ | {LINK_VARIABLE: str(theirs.fileno())}
+                env = os.environ | {LINK_VARIABLE: str(theirs.fileno()), INDEX_VARIABLE: index}
                 self._process = await asyncio.create_subprocess_exec(
                     *command, env=env, pass_fds=[theirs.fileno()]
                 )
@@ -209,9 +210,12 @@ class Supervisor:
         arguments = list(self._arguments)
         if self._section.worker_id and self._section.processes != 1:
             arguments.append(f"--worker-id={self._section.worker_id}-{number}")
+        index = str(number - 1)
+        if self._section.processes == 1 and not self._reloads:
+            index = os.environ.get(INDEX_VARIABLE) or index  # whoever starts lone workers may number them
         self._children.add(child)
         try:
-            return await child.run(arguments)
+            return await child.run(arguments, index)
         except OSError as error:
             log.error("cannot_start", f"cannot start a worker process: {error}")
             return EXIT_FAILED
