@@ -475,6 +475,13 @@ class WorkerSection:
         "A container's first process always does.",
         flag="init",
     )
+    disable_fault_handler: bool = setting(
+        False,
+        Boolean(),
+        "Do not enable Python's `faulthandler`, for native code that conflicts with it. Crashes then leave "
+        "no stack.",
+        flag="disable-fault-handler",
+    )
 
 
 _REDIS_URL = Optional(

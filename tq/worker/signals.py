@@ -28,6 +28,16 @@ def ignore_stop_signals() -> None:
         signal.siginterrupt(number, False)
 
 
+def reclaim_stop_signals() -> None:
+    """Install Python's handlers again, in case native code has replaced them. Call on the main thread.
+
+    A JVM that a task starts does so, and would exit on SIGTERM without a drain.
+    """
+    for number in STOP_SIGNALS:
+        signal.signal(number, signal.getsignal(number))
+        signal.siginterrupt(number, False)
+
+
 def _block_signals() -> None:
     _fork.mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
 

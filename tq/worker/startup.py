@@ -15,6 +15,7 @@ from tq.client.role import declare_worker_process
 from tq.client.tls import client_context
 from tq.credentials import masked_repr
 from tq.parsing import namespace_in, parse_location
+from tq.worker.diagnostics.crash_file import install_fault_handler
 from tq.worker.loading import load_app
 from tq.worker.output import application_logging
 
@@ -36,6 +37,7 @@ class StartupSettings(NamedTuple):
     tls_cert: str | None
     tls_key: str | None
     keep_task_logs: bool = True
+    uses_fault_handler: bool = True
 
     def __repr__(self) -> str:
         return masked_repr(self)
@@ -49,6 +51,8 @@ class StartupSettings(NamedTuple):
     def loading_app(self) -> Iterator[App]:
         """The same, but the block counts as part of the import, so it may still configure `logging`."""
         declare_worker_process()
+        if self.uses_fault_handler:
+            install_fault_handler()
         sys.path.insert(0, os.getcwd())
         with application_logging(self.log_level, self.log_format):
             yield load_app(self.app_path)

@@ -36,6 +36,7 @@ EXIT_WAIT_S = 5.0
 """How long leftover threads and the application's exit handlers may delay the exit."""
 SWITCH_INTERVAL_S = 0.0005
 """The GIL switch interval. At the default of 5 ms, a CPU-bound handler delays every frame by that much."""
+RECLAIM_SIGNALS_S = 0.5
 _LOADER_MODULES = ("tq.", "importlib", "contextlib")
 
 
@@ -142,7 +143,9 @@ async def _run(
     for number in signals.STOP_SIGNALS:
         asyncio.get_running_loop().add_signal_handler(number, on_signal, number)
     signals.reset_signals_after_fork()
+    reclaiming = asyncio.create_task(_keep_stop_signals())
     exit_code = await (supervised or worker).run()
+    reclaiming.cancel()
     if init_link is not None:
         end_link(init_link)
     # All results are settled, so a stuck thread must not keep the process alive.
@@ -155,3 +158,9 @@ async def _run(
     timer.daemon = True
     timer.start()
     return exit_code
+
+
+async def _keep_stop_signals() -> None:
+    while True:
+        await asyncio.sleep(RECLAIM_SIGNALS_S)
+        signals.reclaim_stop_signals()

@@ -95,6 +95,7 @@ def startup_settings(config: WorkerConfig, app_path: str) -> StartupSettings:
         tls_cert=section.tls_cert,
         tls_key=section.tls_key,
         keep_task_logs=not section.discard_task_logs,
+        uses_fault_handler=not section.disable_fault_handler,
     )
 
 

@@ -29,6 +29,7 @@ THREADS_MAX = 1_024
 RING_BYTES = 256 * 1024
 DUMP_BYTES_MAX = 4 * 1024**2
 
+_STDERR = 2
 _THREAD = struct.Struct("Q16s")
 _POSITION = struct.Struct("Q")
 _POSITION_AT = THREADS_MAX * _THREAD.size
@@ -91,6 +92,21 @@ def _line_prefix(task_id: bytes, token: int) -> bytes:
     return f"{task_id.hex()}:{token} ".encode()
 
 
+def install_fault_handler() -> None:
+    """Call before importing the App. Dumps go to standard error until there is a CrashRecorder.
+
+    A runtime such as a JVM takes SIGSEGV in normal operation, so its handler must come after this one. It
+    then passes on the faults that are not its own.
+    """
+    faulthandler.enable(_STDERR)
+
+
+def _redirect_fault_handler(fd: int, *, all_threads: bool = True) -> None:
+    """While `faulthandler` is enabled, enabling it again replaces no signal handler."""
+    if faulthandler.is_enabled():
+        faulthandler.enable(fd, all_threads)
+
+
 class CrashFile:
     """The reader's side."""
 
@@ -147,7 +163,7 @@ class CrashRecorder:
         self._free_rows = list(range(THREADS_MAX))
         self._is_forked = False
         os.set_inheritable(file.fd, False)
-        faulthandler.enable(file.fd)
+        _redirect_fault_handler(file.fd)
         faulthandler.register(STACK_SIGNAL, file.fd, all_threads=dumps_all_threads)
         os.register_at_fork(after_in_child=self._detach)
 
@@ -182,4 +198,4 @@ class CrashRecorder:
     def _detach(self) -> None:
         """The crash of a process that a task has forked is not this one's."""
         self._is_forked = True
-        faulthandler.disable()
+        _redirect_fault_handler(_STDERR)
