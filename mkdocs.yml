@@ -28,6 +28,7 @@ nav:
       - Streaming output and progress: streams.md
       - Debugging a task: debugging.md
       - Calling a rate-limited API: rate-limited-api.md
+      - Serving a machine-learning model: machine-learning.md
       - Schedules: schedules.md
       - Python clients: client.md
       - Key-value store and topics: kv.md
