@@ -11,15 +11,17 @@ import math
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from contextvars import ContextVar
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Never, ParamSpec, Protocol, TypeVar, cast, overload
 
 from tq import ids
 from tq.app.control import Fatal, Stopped, Suspended
+from tq.app.hints import warn_once
+from tq.app.progress_reports import EXPECTED_FORM, read_progress
 from tq.app.running import RUNNING
 from tq.clock import Clock, SystemClock
-from tq.limits import PROGRESS_CHARS_MAX
 from tq.messages import Delivery
 from tq.messages.workflows import CALL, COMPENSATION, SIGNAL, SLEEP, STEP
 from tq.parsing import Duration, duration_ms
@@ -73,15 +75,18 @@ class TaskContext:
         "_delivery",
         "_is_extended",
         "_origin",
+        "_permille",
         "_reporter",
         "_step_ends_ms",
         "_stop_reason",
         "handler_id",
+        "has_ended",
         "has_progressed",
         "is_batch",
         "is_draining",
         "log_lines",
         "steps",
+        "unfinished_lines",
     )
 
     def __init__(self, delivery: Delivery, reporter: Reporter, clock: Clock, now_ms: int) -> None:
@@ -94,11 +99,12 @@ class TaskContext:
         self._stop_reason = ""
         self._origin: tuple[StepApp, ValueTypes] | None = None
         self._step_ends_ms = 0.0
-        self.handler_id = 0
+        self.handler_id = self._permille = 0
         """The `id` of the asyncio task that runs the handler. A reference to it would form a cycle."""
         self.steps: Steps | None = None
         self.log_lines: deque[str] | None = None
-        self.is_draining = self.has_progressed = self.is_batch = False
+        self.unfinished_lines: dict[tuple[str, int], str] | None = None
+        self.is_draining = self.has_progressed = self.is_batch = self.has_ended = False
 
     @property
     def task_id(self) -> str:
@@ -187,15 +193,22 @@ class TaskContext:
         if self._stop_reason:
             raise Stopped(self._stop_reason)
 
-    def progress(self, fraction: float, text: str = "") -> None:
-        """Report progress from 0.0 to 1.0. Callers see the latest report within a second.
+    def progress(
+        self, fraction: float | None = None, text: str = "", *extra: Never, **unknown: Never
+    ) -> None:
+        """Report progress from 0.0 to 1.0, or only a new text. Callers see the latest report within a second.
 
         It stays visible through waits and failures, until the task reports again, completes or is restarted.
+        This never raises: of a mistaken report it uses what is clear, and warns once.
         """
-        permille = min(1000, max(0, round(fraction * 1000)))
-        # Replace lone surrogates now; they would make the heartbeat impossible to encode.
-        sendable = text[:PROGRESS_CHARS_MAX].encode("utf-8", "replace").decode()
-        self._reporter.report_progress(self._delivery, permille, sendable)
+        permille, sendable, problem = read_progress(fraction, text)
+        if problem or extra or unknown:
+            warn_once(f"{self.task_type}: ctx.progress got {problem or 'other arguments'}; {EXPECTED_FORM}")
+        if permille is not None:
+            self._permille = permille
+        if (permille is not None or sendable) and not self.has_ended:
+            with suppress(OSError):  # a child process has lost its worker
+                self._reporter.report_progress(self._delivery, self._permille, sendable)
 
     def emit(self, value: object) -> None:
         """Append a value of at most 1 MiB to the task's stream; see `Handle.stream`.
@@ -220,7 +233,9 @@ class TaskContext:
 
     @property
     def logger(self) -> TaskLogger:
-        """A logger that adds the task id, task type and attempt to every line."""
+        """A logger that adds the task id, task type and attempt to every line, until the attempt ends."""
+        if self.has_ended:
+            return TaskLogger("task", {})
         return TaskLogger(
             "task", {"task_id": self.task_id, "task_type": self.task_type, "attempt": self.attempt}
         )

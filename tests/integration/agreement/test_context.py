@@ -123,3 +123,19 @@ def test_a_member_of_a_restarted_workflow_counts_the_restart(world, task):
     until_status(world, handle, "dead_letter")
     handle.retry(restart=True)
     assert world.finish(handle) == [0, 1]
+
+
+def test_mistaken_progress_reports_warn_once_and_do_not_fail_the_task(world, task):
+    @task
+    def count():
+        for _ in range(2):
+            current().progress(3, 10)
+            current().progress(float("nan"), "counting")
+            current().progress(done=3, total=10)
+        raise Snooze("1h")
+
+    handle = count.send()
+    until_status(world, handle, "scheduled")
+
+    assert shown(handle) == (0.3, "counting")
+    assert world.log.text.count("write ctx.progress(done / total") == 2
