@@ -152,8 +152,10 @@ class _Sink:
         try:
             # Escape characters that the stream cannot encode.
             text = line.encode(self._encoding, "backslashreplace").decode(self._encoding)
+            # A worker wraps `write` to keep what tasks print, and keeps their log lines by other means.
+            write = getattr(self._stream.write, "__wrapped__", self._stream.write)
             # A single write keeps lines from different threads apart.
-            self._stream.write(text + "\n")
+            write(text + "\n")
             self._stream.flush()
         except (BrokenPipeError, ValueError):
             # Permanent failure: the reader exited, or the file is closed (ValueError).

@@ -31,7 +31,8 @@ from tq.worker.attempt import (
 from tq.worker.batches.call import BatchCall
 from tq.worker.deferred import DeferredResult
 from tq.worker.diagnostics import sentry
-from tq.worker.output import flush_task_output
+from tq.worker.diagnostics.task_logs import keep_command_errors
+from tq.worker.output import end_task_output
 
 if TYPE_CHECKING:
     from tq.app.app import App
@@ -62,7 +63,7 @@ async def invoke_async(
             finally:
                 if user is not None:
                     await user.afinish()
-            flush_task_output(context)
+            end_task_output(context)
             ended(result.cause)
     except BaseException as error:  # noqa: BLE001  a late stop, or an error in the tracer
         return result or result_from_exception(error)
@@ -82,6 +83,7 @@ async def _run_async(app: App, definition: Definition, context: TaskContext, pay
             return await asyncio.shield(asyncio.wrap_future(result.final))
         return result
     except BaseException as error:  # noqa: BLE001  any exception fails only the task
+        keep_command_errors(error)
         result = _suspended(context) or result_from_exception(error, definition)
         if context.steps is not None and not isinstance(error, GeneratorExit):
             await context.steps.afinish(error, is_final=_is_final(result, context))
@@ -114,7 +116,7 @@ def invoke_sync(
             finally:
                 if user is not None:
                     user.finish()
-            flush_task_output(context)
+            end_task_output(context)
             ended(result.cause)
     except BaseException as error:  # noqa: BLE001  as above
         return result or result_from_exception(error)
@@ -134,6 +136,7 @@ def _run_sync(
             context.steps.finish(value if isinstance(value, Snooze) else None)
         return result.final.result() if isinstance(result, DeferredResult) and not may_defer else result
     except BaseException as error:  # noqa: BLE001  as above
+        keep_command_errors(error)
         result = _suspended(context) or result_from_exception(error, definition)
         if context.steps is not None:
             context.steps.finish(error, is_final=_is_final(result, context))
@@ -148,6 +151,7 @@ async def _run_batch_async(app: App, definition: Definition, context: TaskContex
         value = await wrap_async(app.async_middleware, call, context)() if batch.values else None
         return batch.returned(value)
     except BaseException as error:  # noqa: BLE001  any exception fails only the items
+        keep_command_errors(error)
         return batch.raised(error)
 
 
@@ -158,6 +162,7 @@ def _run_batch_sync(app: App, definition: Definition, context: TaskContext) -> A
         call = partial(_call_to_completion, partial(definition.function, batch.values))
         return batch.returned(wrap_sync(app.sync_middleware, call, context)() if batch.values else None)
     except BaseException as error:  # noqa: BLE001  as above
+        keep_command_errors(error)
         return batch.raised(error)
 
 

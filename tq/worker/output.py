@@ -11,7 +11,7 @@ from typing import Any, TextIO
 
 from tq.app.context import CURRENT, TaskContext
 from tq.telemetry import logs
-from tq.worker.diagnostics.task_logs import keep_line
+from tq.worker.diagnostics.task_logs import finish_logs, keep_text, record_unfinished
 
 PARTIAL_LINES_MAX = 10_000
 """Attempts with an unfinished line. Beyond this, output is logged without waiting for the newline."""
@@ -45,9 +45,17 @@ def application_logging(level: str, log_format: str) -> Iterator[None]:
         sys.stdout = _TaskStdout(sys.stdout)
 
 
-def flush_task_output(context: TaskContext) -> None:
+def end_task_output(context: TaskContext) -> None:
+    """Call when the handler has returned. Code that it has left running no longer logs in its name."""
+    if _partial_lines:
+        _log_partial_line(context)
+    finish_logs(context)
+    context.has_ended = True
+
+
+def _log_partial_line(context: TaskContext) -> None:
     """Log whatever the attempt printed without a final newline."""
-    if _partial_lines and (text := _partial_lines.pop(context, "")):
+    if text := _partial_lines.pop(context, ""):
         _log_output(context, text)
 
 
@@ -69,7 +77,7 @@ class _ApplicationHandler(logs.StandardLogHandler):
             if name not in _RECORD_ATTRIBUTES
         }
         context = CURRENT.get(None)
-        return extra if context is None else extra | _task_fields(context)
+        return extra if context is None or context.has_ended else extra | _task_fields(context)
 
 
 class _TaskStdout:
@@ -80,8 +88,9 @@ class _TaskStdout:
 
     def write(self, text: str) -> int:
         context = CURRENT.get(None)
-        if context is None:
+        if context is None or context.has_ended:
             return self.unwrapped.write(text)
+        keep_text(context, "stdout", text)
         *lines, rest = (_partial_lines.pop(context, "") + text).split("\n")
         for line in lines:
             _log_output(context, line)
@@ -97,7 +106,8 @@ class _TaskStdout:
 
     def flush(self) -> None:
         if (context := CURRENT.get(None)) is not None:
-            flush_task_output(context)
+            _log_partial_line(context)
+            record_unfinished(context, "stdout")
         self.unwrapped.flush()
 
     def __getattr__(self, name: str) -> Any:
@@ -107,8 +117,6 @@ class _TaskStdout:
 def _log_output(context: TaskContext, line: str) -> None:
     """Log at any configured level, and split long lines, so that no printed text is lost."""
     logger, fields = logs.get_logger("task"), _task_fields(context)
-    if line:
-        keep_line("INFO", "stdout", line)
     for start in range(0, len(line), logs.TEXT_CHARS_MAX):
         logger.emit("info", "task_output", line[start : start + logs.TEXT_CHARS_MAX], fields)
 

@@ -387,3 +387,71 @@ def test_no_logs_are_stored_if_they_are_turned_off_or_the_task_is_encrypted(proj
     for name in ("thread", "child"):
         attempt = project.finished(project.send(name, True)).attempts[0]
         assert attempt.error.startswith("AssertionError") and attempt.logs == ""
+
+
+OUTPUT = """
+    import subprocess, sys
+
+    held_stdout, held_stderr = sys.stdout, sys.stderr
+    ended, background = asyncio.Event(), []
+
+    def noise(name):
+        print(f"held stdout of {name}", file=held_stdout)
+        print(f"held stderr of {name}", file=held_stderr)
+        for percent in range(60):
+            print(f"\\r{percent}%", end="", flush=True)
+        print()
+        return ["echo", f"command of {name}"]
+
+    @app.task
+    def thread():
+        subprocess.run(noise("thread"))
+        raise ValueError
+
+    @app.task
+    async def coroutine():
+        await (await asyncio.create_subprocess_exec(*noise("coroutine"))).wait()
+        raise ValueError
+
+    @app.task(kind="process")
+    def child():
+        subprocess.run(noise("child"))
+        raise ValueError
+
+    @app.task(kind="process")
+    def crashing():
+        print("loading", end="", flush=True)
+        os._exit(1)
+
+    @app.task
+    async def starter():
+        async def linger():
+            await ended.wait()
+            sys.stdout.write("lingering print\\n")
+            logging.warning("lingering record")
+            current().logger.warning("lingering event")
+
+        background.append(asyncio.create_task(linger()))
+
+    @app.task
+    async def releaser():
+        ended.set()
+        await background[0]
+"""
+
+
+def test_output_is_kept_for_its_attempt_and_reaches_the_workers_own_once(project):
+    project.write(OUTPUT)
+    worker = project.start("--concurrency", "2")
+    for name in ("thread", "coroutine", "child"):
+        texts = [f"held stdout of {name}", f"held stderr of {name}", "59%", f"command of {name}"]
+        logs = first_attempt(project, project.send(name)).logs
+        assert [line.partition(": ")[2] for line in logs.splitlines()] == texts
+
+    for name in ("starter", "releaser"):
+        assert project.finished(project.send(name)).status == "completed"
+    assert first_attempt(project, project.send("crashing")).logs.endswith("stdout: loading")
+
+    output = worker.log_path.read_text()
+    assert [output.count(text) for text in texts if "%" not in text] == [1, 1, 1]
+    assert ["task_id" in line for line in output.splitlines() if "lingering" in line] == [False] * 3

@@ -1,4 +1,4 @@
-"""Keeps the last lines that each running attempt has logged, in case it fails.
+"""Keeps the last lines that each running attempt has logged or printed, in case it fails.
 
 A task that logs nothing pays nothing. Records are observed in `Logger.callHandlers`, as Sentry does. Another
 handler would miss loggers that do not propagate, be removed by `dictConfig` and Celery, and switch off
@@ -7,11 +7,16 @@ handler would miss loggers that do not propagate, be removed by `dictConfig` and
 
 from __future__ import annotations
 
+import io
 import logging
+import re
+import subprocess
 import sys
 import time
 from collections import deque
 from collections.abc import Iterable
+from contextvars import ContextVar
+from functools import wraps
 from traceback import walk_tb
 
 from tq.app.asyncio_internals import Frame
@@ -19,12 +24,20 @@ from tq.app.context import CURRENT, TaskContext
 from tq.app.definition import Registry
 from tq.task import LOG_CHARS_MAX, LOG_LINES_MAX
 from tq.telemetry.task_logger import TaskLogger
+from tq.worker.diagnostics.command_output import capture_commands, finish_commands
 from tq.worker.diagnostics.crash_file import CrashRecorder
 from tq.worker.diagnostics.stacks import format_frame
 
 LINE_CHARS_MAX = 1_000
 LAST_FRAMES_MAX = 5
 """Of a logged exception."""
+CAUSES_MAX = 20
+"""The exceptions that are searched for failed commands."""
+_ESCAPE_SEQUENCE = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]")
+_UP_AND_DOWN = "\x1b[A\n"
+"""How a nested progress bar returns to its line."""
+_IS_KEPT = ContextVar("tq_output_is_kept", default=False)
+"""Whether what is written now is kept already, as a log record or by an outer stream."""
 
 
 class _Capture:
@@ -38,45 +51,157 @@ def capture_task_logs(registry: Registry | None = None, recorder: CrashRecorder 
     """Start keeping lines on each task's context and, unless the task is encrypted, in the recorder."""
     if recorder is not None and registry is not None:
         _Capture.copy = recorder, registry
+    for source in ("stdout", "stderr"):
+        for stream in (getattr(sys, source), getattr(sys, f"__{source}__")):
+            _observe(getattr(stream, "unwrapped", stream), source)
     if _Capture.is_installed:
         return
     _Capture.is_installed = True
     call_handlers = logging.Logger.callHandlers
 
     def call_handlers_and_keep(self: logging.Logger, record: logging.LogRecord) -> None:
-        call_handlers(self, record)
-        if CURRENT.get(None) is not None:
-            keep_line(record.levelname, record.name, _message_of(record), record.exc_info)
+        if CURRENT.get(None) is None:
+            call_handlers(self, record)
+            return
+        token = _IS_KEPT.set(True)
+        try:
+            call_handlers(self, record)
+        finally:
+            _IS_KEPT.reset(token)
+        keep_line(record.levelname, record.name, _message_of(record), record.exc_info)
 
     logging.Logger.callHandlers = call_handlers_and_keep  # type: ignore[method-assign]
     TaskLogger.observer = keep_line
+    capture_commands(keep_text)
+
+
+def _observe(stream: object, source: str) -> None:
+    """Wrap `write` on the stream itself: loguru and others have held it since they were imported."""
+    if not isinstance(stream, io.TextIOBase) or "write" in getattr(stream, "__dict__", ("write",)):
+        return
+    write = stream.write
+
+    @wraps(write)
+    def write_and_keep(text: str) -> int:
+        if (context := CURRENT.get(None)) is None or _IS_KEPT.get():
+            return write(text)
+        token = _IS_KEPT.set(True)  # the stream may pass the text on to another
+        try:
+            count = write(text)
+        finally:
+            _IS_KEPT.reset(token)
+        keep_text(context, source, text)
+        return count
+
+    stream.write = write_and_keep  # type: ignore[method-assign]
 
 
 def keep_line(level: str, source: str, message: str, exc_info: object = None) -> None:
     """Add a line to those of the current task, if there is one. An exception adds a line for each frame."""
-    if not _Capture.is_installed or (context := CURRENT.get(None)) is None:
+    if not _Capture.is_installed or (context := CURRENT.get(None)) is None or context.has_ended:
         return
-    now_ms = time.time_ns() // 1_000_000
-    stamp = f"{time.strftime('%H:%M:%S', time.gmtime(now_ms // 1000))}.{now_ms % 1000:03}Z"
-    text = f"{stamp} {level} {source}: {message[:LINE_CHARS_MAX]}"
+    text = _stamped(level, source, message)
     if (error := _exception_of(exc_info)) is None:
         lines = [_fit(text)]
     else:
         summary = f" ({_fit(_summary_of(error), LINE_CHARS_MAX // 2)})"
         lines = [_fit(text, LINE_CHARS_MAX - len(summary)) + summary, *map(_fit, _frames_of(error))]
+    _add(context, lines)
+    _record(context, lines)
+    if error is not None:
+        keep_command_errors(error)
+
+
+def keep_text(context: TaskContext, source: str, text: str, stream: int = 0) -> None:
+    """Add what was written to a stream. Of a line that is redrawn, only the last state is kept."""
+    if not _Capture.is_installed or context.has_ended or _IS_KEPT.get():
+        return
+    if context.unfinished_lines is None:
+        context.unfinished_lines = {}
+    before = context.unfinished_lines.pop((source, stream), "")
+    *ended, rest = (before + text).replace(_UP_AND_DOWN, "\r").split("\n")
+    if rest:
+        drawn, separator, last = rest.rpartition("\r")
+        context.unfinished_lines[source, stream] = _visible(drawn) + separator + last[:LINE_CHARS_MAX]
+    if lines := _printed(source, ended[-LOG_LINES_MAX:]):
+        _add(context, lines)
+        _record(context, lines)
+
+
+def record_unfinished(context: TaskContext, source: str) -> None:
+    """Let a line that was flushed without its newline survive a crash, unless it is being redrawn."""
+    unfinished = context.unfinished_lines or {}
+    text = unfinished.get((source, 0), "")
+    if text and "\r" not in text:
+        _record(context, _printed(source, [text]))
+        unfinished[source, 0] = f"\r{text}"  # so that a row of dots is recorded only once before it ends
+
+
+def keep_command_errors(error: BaseException) -> None:
+    """Add the captured stderr of the failed commands behind an exception, whose messages leave it out."""
+    if (context := CURRENT.get(None)) is None:
+        return
+    found = [error]
+    for each in found:
+        if isinstance(each, subprocess.CalledProcessError | subprocess.TimeoutExpired) and each.stderr:
+            tail = each.stderr[-LOG_CHARS_MAX:] if isinstance(each.stderr, str | bytes) else ""
+            text = tail if isinstance(tail, str) else tail.decode(errors="replace")
+            keep_text(context, "subprocess stderr", f"{text}\n")
+        cause = each.__cause__ or (None if each.__suppress_context__ else each.__context__)
+        members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+        for other in (cause, *members[:CAUSES_MAX]):
+            if other is not None and len(found) < CAUSES_MAX and not any(other is one for one in found):
+                found.append(other)
+
+
+def finish_logs(context: TaskContext) -> None:
+    """Call when the handler has returned."""
+    finish_commands(context)
+    if context.unfinished_lines:
+        lines, context.unfinished_lines = _unfinished(context), None
+        _add(context, lines)
+
+
+def logs_of(context: TaskContext) -> str:
+    """Thread-safe."""
+    if context.log_lines is None and not context.unfinished_lines:
+        return ""
+    return join_lines([*(context.log_lines or deque()).copy(), *_unfinished(context)])
+
+
+def _unfinished(context: TaskContext) -> list[str]:
+    texts = (context.unfinished_lines or {}).copy()
+    return [line for (source, _), text in texts.items() for line in _printed(source, [text])]
+
+
+def _printed(source: str, texts: list[str]) -> list[str]:
+    return [_fit(_stamped("INFO", source, shown)) for shown in map(_visible, texts) if shown]
+
+
+def _visible(line: str) -> str:
+    """Return the last state of a line that is not blank, without a terminal's escape sequences."""
+    states = (_ESCAPE_SEQUENCE.sub("", each[: 2 * LINE_CHARS_MAX]) for each in reversed(line.split("\r")))
+    return next((state for state in states if state.strip()), "")
+
+
+def _stamped(level: str, source: str, message: str) -> str:
+    now_ms = time.time_ns() // 1_000_000
+    stamp = f"{time.strftime('%H:%M:%S', time.gmtime(now_ms // 1000))}.{now_ms % 1000:03}Z"
+    return f"{stamp} {level} {source}: {message[:LINE_CHARS_MAX]}"
+
+
+def _add(context: TaskContext, lines: list[str]) -> None:
     if context.log_lines is None:
         context.log_lines = deque(maxlen=LOG_LINES_MAX)
     context.log_lines.extend(lines)
+
+
+def _record(context: TaskContext, lines: list[str]) -> None:
     if _Capture.copy is not None:
         (recorder, registry), delivery = _Capture.copy, context.delivery
         if (definition := registry.find(delivery.task_type)) is not None and definition.encryption is None:
             for line in lines:
                 recorder.add_line(delivery.task_id, delivery.token, line)
-
-
-def logs_of(context: TaskContext) -> str:
-    """Thread-safe."""
-    return "" if context.log_lines is None else join_lines(context.log_lines.copy())
 
 
 def join_lines(lines: Iterable[str]) -> str:
