@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import codecs
+import io
 import re
-from typing import Any, Self
+import sys
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, redirect_stderr
+from typing import Any, Self, TextIO
 
 from tq.errors import AuthenticationFailed, BadRequest
 from tq.limits import TOKEN_CHARS_MAX
@@ -20,6 +24,8 @@ _NOT_UTF_8 = re.compile("[\ud800-\udfff]")
 _USER_INFO = re.compile(r"^(\s*[a-z][a-z0-9+]*://)?.*@", re.IGNORECASE | re.DOTALL)
 _KEY_WITHOUT_HOST = re.compile(r"://:(?!:|[0-9]{1,5}\Z).+", re.DOTALL)
 _QUERY = re.compile(r"\?.+", re.DOTALL)
+_FLAG = "--api-key"
+_JOINED_KEY = re.compile(rf"{_FLAG}(?![=-]|s?$)\s*(.+)", re.DOTALL)
 
 
 class ApiKey(str):
@@ -88,3 +94,44 @@ def masked_repr(settings: Any, secret: str = "api_key") -> str:
     """The repr of a NamedTuple with one field masked, for those that may be built from a plain string."""
     shown = settings._asdict() | ({secret: MASK} if getattr(settings, secret) else {})
     return f"{type(settings).__name__}({', '.join(f'{name}={value!r}' for name, value in shown.items())})"
+
+
+def stray_keys(arguments: Sequence[str]) -> list[str]:
+    """Return the words that may be keys which a missing or extra space has parted from their flag.
+
+    `--api-key= WORD` is not refused, because it is also what an empty variable leaves.
+    """
+    found = []
+    for position, word in enumerate(arguments):
+        before = list(arguments[max(0, position - 2) : position])
+        if joined := _JOINED_KEY.fullmatch(word):
+            found.append(joined[1])
+        elif word and not word.startswith("--") and (before[-1:] == [f"{_FLAG}="] or before == [_FLAG, "="]):
+            found.append(word)
+    return found
+
+
+@contextmanager
+def hiding_stray_keys(arguments: Sequence[str], known: Collection[str] = ()) -> Iterator[None]:
+    """Mask them in whatever the block writes to stderr, since parsers quote the words that they reject."""
+    if keys := [key for key in stray_keys(arguments) if key not in known]:
+        with redirect_stderr(_MaskingStream(sys.stderr, keys)):  # type: ignore[type-var]
+            yield
+    else:
+        yield
+
+
+class _MaskingStream(io.TextIOBase):
+    def __init__(self, stream: TextIO, keys: Sequence[str]) -> None:
+        self._stream = stream
+        # Only whole words, so that a short one does not garble the message. A parser may cut one at "=".
+        words = "|".join(re.escape(key.partition("=")[0] or key) for key in keys)
+        self._keys = re.compile(rf"(?:(?<!\w)|(?<={_FLAG}))(?:{words})(?!\w)(?:=[^\s'\")]*)?")
+
+    def write(self, text: str) -> int:
+        self._stream.write(self._keys.sub(MASK, text))
+        return len(text)
+
+    def flush(self) -> None:
+        if not self._stream.closed:
+            self._stream.flush()

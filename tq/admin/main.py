@@ -34,7 +34,7 @@ from tq.admin.commands import (
 from tq.admin.output.humanize import escape_lines
 from tq.admin.output.printer import FORMATS
 from tq.admin.session import EXIT_DONE, Options, exit_code_of, print_message
-from tq.credentials import ApiKey
+from tq.credentials import ApiKey, hiding_stray_keys
 from tq.errors import TqError
 from tq.version import VERSION
 
@@ -71,6 +71,12 @@ GROUPS = {
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command. Returns the exit code."""
     given = sys.argv[1:] if arguments is None else arguments
+    commands = (*COMMANDS, *(command for _, members in GROUPS.values() for command in members))
+    with hiding_stray_keys(given, known=[*GROUPS, *(command.name for command in commands)]):
+        return _run(given)
+
+
+def _run(given: Sequence[str]) -> int:
     try:
         make_app()(args=hoist_global_options(given), prog_name="tq-admin", obj=repeats_broker_addr(given))
     except SystemExit as end:

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from argparse import ArgumentParser
 from collections.abc import Sequence
 from functools import reduce
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
 from typing import Any
 
 from tq.config.settings import Setting, flags_of
-from tq.credentials import mask_address
+from tq.credentials import hiding_stray_keys, mask_address, stray_keys
 
 
 def add_flags(parser: ArgumentParser, model: type[Any], *, repeatable: tuple[str, ...] = ()) -> None:
@@ -29,13 +33,25 @@ def add_flags(parser: ArgumentParser, model: type[Any], *, repeatable: tuple[str
 
 def parse_flags(parser: ArgumentParser, arguments: Sequence[str]) -> dict[str, Any]:
     """Like `parse_args`, but the error hides the values of unknown flags, such as a misspelled --api-key."""
-    flags, unknown = parser.parse_known_args(arguments)
-    if (app := getattr(flags, "app", None)) and app.startswith("--"):  # any word with a space is positional
-        unknown.append(app)
-    if unknown:
-        names = [word.partition("=")[0] for word in unknown if word.startswith("-")]
-        parser.error(f"unrecognized arguments: {' '.join(names or map(mask_address, unknown))}")
+    with hiding_stray_keys(arguments):
+        flags, unknown = parser.parse_known_args(arguments)
+        if (app := getattr(flags, "app", None)) and app.startswith("--"):  # a word with a space is positional
+            unknown.append(app)
+        elif app in stray_keys(arguments) and not _may_be_app(app):
+            parser.error("the word after --api-key= names no App; if it is the key, remove the space")
+        if unknown:
+            names = [word.partition("=")[0] for word in unknown if word.startswith("-")]
+            parser.error(f"unrecognized arguments: {' '.join(names or map(mask_address, unknown))}")
     return vars(flags)
+
+
+def _may_be_app(word: Any) -> bool:
+    """Whether it starts with a file or a package that exists. Nothing is imported."""
+    module = word.partition(":")[0]
+    package = module.partition(".")[0]
+    if os.path.exists(module) or package in sys.modules:
+        return True
+    return bool(package and (PathFinder.find_spec(package, [os.getcwd()]) or find_spec(package)))
 
 
 def _help(setting: Setting, default: object) -> str:
