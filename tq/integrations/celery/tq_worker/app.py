@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 from celery import signals
+from celery._state import _set_task_join_will_block
 from celery.app import trace
 from celery.exceptions import ImproperlyConfigured
 
@@ -171,6 +172,7 @@ class CeleryApp(FrameworkApp):
         for task in list(app.tasks.values()):
             build_tracer(node, task)
         if flags.is_child:
+            _set_task_join_will_block(True)  # a task that waits for another could deadlock the children
             app.loader.init_worker_process()
             signals.worker_process_init.send(sender=node.hostname)
 

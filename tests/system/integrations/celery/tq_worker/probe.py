@@ -9,6 +9,7 @@ from pathlib import Path
 from celery import Celery, Task, bootsteps, signals
 from celery.app import trace
 from celery.exceptions import Ignore, Reject
+from celery.result import assert_will_not_block
 from celery.utils.dispatch import Signal
 from celery.utils.log import get_task_logger
 from celery.worker import state, strategy
@@ -110,6 +111,15 @@ class Filtered(Task):
             return default(message, body, ack, reject, callbacks)
 
         return handle
+
+
+@app.task(name="may_wait")
+def may_wait():
+    try:
+        assert_will_not_block()
+    except RuntimeError:
+        return False
+    return True
 
 
 @app.task(name="pid")

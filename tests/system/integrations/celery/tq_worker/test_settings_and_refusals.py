@@ -276,3 +276,9 @@ def test_a_success_is_logged_once_by_tq_or_by_celery(start_probe, level, logged)
 def test_a_worker_reports_its_release(site, start_probe):
     with start_probe("released", "--release", "v41", "--kind", "thread") as probe:
         assert site.worker_of(probe.worker).release == "v41"
+
+
+@pytest.mark.parametrize(("kind", "may_wait"), [("process", False), ("thread", True)])
+def test_a_child_may_not_wait_for_a_result_as_in_the_prefork_pool(start_probe, kind, may_wait):
+    with start_probe(f"join-{kind}", "--kind", kind) as probe:
+        assert probe.send("may_wait").get(DEADLINE_S) is may_wait
