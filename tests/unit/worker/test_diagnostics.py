@@ -68,6 +68,60 @@ def test_tasks_of_one_type_on_an_event_loop_share_the_blame():
     )
 
 
+def test_a_dump_without_a_thread_id_is_matched_by_the_handlers_frame():
+    dump = """Fatal Python error: Segmentation fault
+
+<Cannot show all threads while the GIL is disabled>
+Stack (most recent call first):
+  File "/app/jobs.py", line 5 in parse
+
+Current thread's C stack trace (most recent call first):
+  Binary file "/usr/bin/python3.14t", at _Py_DumpStack+0x4a [0x55b37a4b5b9e]
+"""
+    snapshot = Snapshot(parse_dump(dump), {}, [["/app/jobs.py", "parse", "parse"]])
+
+    culprit, other = blame(snapshot, "died", [lease(1, "parse"), lease(2, "other")], frozenset())
+
+    assert (culprit.cause, other.cause) == (Cause.CRASH, Cause.RELEASED)
+
+
+CRASH_IN_OLDEST_THREAD = """
+import ctypes, resource, sys, threading
+from tq.worker.diagnostics.crash_file import CrashFile, CrashRecorder, install_fault_handler
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+fd, threads, depth = map(int, sys.argv[1:])
+install_fault_handler()
+recorder = CrashRecorder(CrashFile(fd), dumps_all_threads=True)
+started = threading.Barrier(threads)
+
+def parse(number, depth):
+    if depth:
+        parse(number, depth - 1)
+    started.wait()
+    ctypes.string_at(0) if number == 0 else threading.Event().wait()
+
+for number in range(threads):
+    def work(row, number=number):
+        row[:] = bytes([number]) * 16
+        parse(number, depth)
+    threading.Thread(target=recorder.run_thread, args=[work]).start()
+"""
+
+
+@pytest.mark.parametrize(("threads", "depth"), [(150, 0), (3, 150)], ids=["many threads", "a deep stack"])
+def test_the_culprit_is_found_beyond_the_limits_of_a_dump(threads, depth):
+    file = CrashFile.create()
+    command = [sys.executable, "-c", CRASH_IN_OLDEST_THREAD, *map(str, (file.fd, threads, depth))]
+    subprocess.run(command, pass_fds=[file.fd], check=False)
+    snapshot = Snapshot.read(file, {"handlers": [["<string>", "parse", "parse"]]})
+    file.close()
+
+    outcomes = blame(snapshot, "died", [lease(number, "parse") for number in range(threads)], frozenset())
+
+    (culprit,) = (each for each in outcomes if each.cause != Cause.RELEASED)
+    assert culprit.task_id == bytes(16) and "in parse\n" in culprit.error
+
+
 def test_a_deep_stack_loses_its_middle():
     lines = format_stack([Frame("/app/jobs.py", number, "f") for number in range(1_000)]).splitlines()
     assert len(lines) == FRAMES_MAX + 2 and "line 0," in lines[1] and "line 999," in lines[-1]

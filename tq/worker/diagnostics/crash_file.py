@@ -18,7 +18,9 @@ import signal
 import struct
 import tempfile
 import threading
+from collections.abc import Callable
 from contextlib import suppress
+from types import FunctionType
 from typing import NamedTuple
 
 from tq.app.asyncio_internals import Frame
@@ -26,10 +28,14 @@ from tq.app.asyncio_internals import Frame
 STACK_SIGNAL = signal.SIGRTMAX - 3 if hasattr(signal, "SIGRTMAX") else getattr(signal, "SIGURG", 0)
 """Applications and Celery use SIGUSR1 and SIGUSR2. Windows has none, and only imports this module."""
 THREADS_MAX = 1_024
+DUMPED_THREADS_MAX = 80
+"""`faulthandler` dumps only the newest 100 threads. The margin is for those that start between two counts."""
 RING_BYTES = 256 * 1024
 DUMP_BYTES_MAX = 4 * 1024**2
 
 _STDERR = 2
+_THREAD_FRAME = "handler_thread_"
+"""Followed by the thread's identifier, it names a frame at the bottom of each handler thread."""
 _THREAD = struct.Struct("Q16s")
 _POSITION = struct.Struct("Q")
 _POSITION_AT = THREADS_MAX * _THREAD.size
@@ -53,7 +59,7 @@ _ESCAPE = re.compile(r"\\(x[0-9a-f]{2}|u[0-9a-f]{4}|U[0-9a-f]{8})")
 class Dump(NamedTuple):
     """signal: the fatal one, or 0.
     threads: frames by thread identifier, outermost first.
-    current: the thread that got the signal, if the dump has it.
+    current: the thread that got the signal, if the dump has it. Its identifier is 0 if that is unknown.
     """
 
     signal: int
@@ -81,6 +87,9 @@ def parse_dump(text: str) -> Dump:
         elif found := _FRAME.fullmatch(line):
             line_number = int(found[2]) if found[2].isdigit() else 0
             frames.insert(0, Frame(_unescape(found[1]), line_number, _unescape(found[3])))
+    for frame in threads.get(0, ()):
+        if (name := frame.function.removeprefix(_THREAD_FRAME)) != frame.function and name.isdigit():
+            return Dump(number, {int(name): threads[0]}, int(name))
     return Dump(number, threads, current)
 
 
@@ -105,6 +114,10 @@ def _redirect_fault_handler(fd: int, *, all_threads: bool = True) -> None:
     """While `faulthandler` is enabled, enabling it again replaces no signal handler."""
     if faulthandler.is_enabled():
         faulthandler.enable(fd, all_threads)
+
+
+def _call(work: Callable[[memoryview | None], None], row: memoryview | None) -> None:
+    work(row)
 
 
 class CrashFile:
@@ -155,28 +168,48 @@ class CrashRecorder:
     """The writer's side. A process has at most one, because `faulthandler` has one destination."""
 
     def __init__(self, file: CrashFile, *, dumps_all_threads: bool) -> None:
-        """dumps_all_threads: on STACK_SIGNAL. That is safe only while one thread holds the GIL throughout."""
+        """dumps_all_threads: handlers run in several threads.
+
+        On STACK_SIGNAL, such a dump is safe only while one thread holds the GIL throughout.
+        """
         self.file = file
         self._memory = mmap.mmap(file.fd, _DUMP_AT)
         self._position = 0
         self._lock = threading.RLock()  # a signal handler may log
         self._free_rows = list(range(THREADS_MAX))
         self._is_forked = False
+        self._dumps_all_threads = dumps_all_threads
         os.set_inheritable(file.fd, False)
-        _redirect_fault_handler(file.fd)
+        self.count_threads()
         faulthandler.register(STACK_SIGNAL, file.fd, all_threads=dumps_all_threads)
         os.register_at_fork(after_in_child=self._detach)
 
-    def claim_row(self) -> memoryview | None:
-        """Return the bytes in which the calling thread keeps its task's id, or None if the table is full."""
+    def count_threads(self) -> None:
+        """Choose what a crash dumps. Call regularly, because tasks start threads too.
+
+        A dump of all threads has their identifiers, but may leave out the one that crashed. A dump of that
+        one alone is identified by its frames, of which it has only the last 100.
+        """
+        with self._lock:
+            is_complete = self._dumps_all_threads and threading.active_count() <= DUMPED_THREADS_MAX
+            _redirect_fault_handler(self.file.fd, all_threads=is_complete)
+
+    def run_thread(self, work: Callable[[memoryview | None], None]) -> None:
+        """Run a handler thread. `work` gets the bytes for its task's id, or None if the table is full."""
+        self.count_threads()
+        code = _call.__code__.replace(co_name=f"{_THREAD_FRAME}{threading.get_ident()}")
+        FunctionType(code, globals())(work, self._claim_row())
+        self._release_row()
+
+    def _claim_row(self) -> memoryview | None:
         with suppress(IndexError):
             start = self._free_rows.pop() * _THREAD.size
             _THREAD.pack_into(self._memory, start, threading.get_ident(), b"")
             return memoryview(self._memory)[start + _THREAD.size - 16 : start + _THREAD.size]
         return None
 
-    def release_row(self) -> None:
-        """Call before a thread that has claimed a row exits, since its identifier will be reused."""
+    def _release_row(self) -> None:
+        """The thread's identifier will be reused."""
         for row, (ident, _) in enumerate(_THREAD.iter_unpack(self._memory[:_POSITION_AT])):
             if ident == threading.get_ident():
                 _THREAD.pack_into(self._memory, row * _THREAD.size, 0, b"")

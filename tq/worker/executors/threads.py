@@ -161,7 +161,12 @@ class HandlerThread(threading.Thread):
 
     def run(self) -> None:
         self._interrupter = ThreadInterrupter()
-        row = None if self._recorder is None else self._recorder.claim_row()
+        if self._recorder is None:
+            self._work(None)
+        else:
+            self._recorder.run_thread(self._work)
+
+    def _work(self, row: memoryview | None) -> None:
         while not self._is_retired and (run := self._waiting.get()) is not None:
             while run is not None:
                 if row is not None:
@@ -169,8 +174,6 @@ class HandlerThread(threading.Thread):
                 result = self._attempt(run)
                 finished, run = run, None if result.pause else self._buffer.take_after(run)
                 self._post(finished, result)
-        if self._recorder is not None:
-            self._recorder.release_row()
 
     @property
     def is_idle(self) -> bool:

@@ -69,7 +69,9 @@ def blame(
     dump, summary = snapshot.dump, f"the worker process {how}"
     stack = format_stack(dump.current_frames) if dump.signal else ""
     started = [task for task in leases if not task.is_prefetched]
-    culprits = snapshot.tasks_on(dump.current, leases, batch_types) if stack and dump.current else []
+    culprits = []
+    if stack and dump.current is not None:
+        culprits = snapshot.tasks_on(dump.current, leases, batch_types)
     if not culprits:
         stacks = snapshot.stacks(leases, batch_types) if dump.signal else {}
         others = f"It was one of {len(started)} tasks in the process, and any of them may be the cause."

@@ -53,9 +53,8 @@ async def run_lease_keeper(
         try:
             with ExitStack() as opened:
                 fds = _descriptors(evidence, opened)
-                await _run_process(
-                    json.dumps(settings | {"fds": fds}), list(fds.values()), tick_s, on_takeover
-                )
+                line = json.dumps(settings | {"fds": fds})
+                await _run_process(line, list(fds.values()), tick_s, evidence.recorder, on_takeover)
         except OSError as error:
             log.warning(
                 "lease_keeper_failed", f"the lease keeper is not running and will be restarted: {error}"
@@ -86,7 +85,13 @@ def _descriptors(evidence: Evidence, opened: ExitStack) -> dict[str, int]:
     return fds
 
 
-async def _run_process(settings: str, fds: list[int], tick_s: float, on_takeover: Callable[[], None]) -> None:
+async def _run_process(
+    settings: str,
+    fds: list[int],
+    tick_s: float,
+    recorder: CrashRecorder | None,
+    on_takeover: Callable[[], None],
+) -> None:
     """Raises OSError if the process cannot start or has exited."""
     loop = asyncio.get_running_loop()
     ours, theirs = socket.socketpair()
@@ -98,6 +103,8 @@ async def _run_process(settings: str, fds: list[int], tick_s: float, on_takeover
             await loop.sock_sendall(ours, settings.encode() + b"\n")
             while True:
                 await asyncio.sleep(tick_s)
+                if recorder is not None:
+                    recorder.count_threads()
                 with suppress(BlockingIOError):
                     ours.send(b".")
                     if ours.recv(65_536):
