@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import re
 from pathlib import Path
 
 from tq.errors import StoreDamaged
+
+try:
+    import fcntl
+except ImportError:  # Windows, where only the in-memory broker of `tq.testing` runs
+    fcntl = None  # type: ignore[assignment]
 
 FULL_FSYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
 """Set on macOS, where `fsync` does not flush the drive's write cache."""

@@ -12,9 +12,7 @@
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import sys
-import termios
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -484,9 +482,12 @@ class TcpConnection(asyncio.Protocol):
 def _kernel_unsent_bytes(transport: asyncio.Transport) -> int:
     """Return the bytes in the socket's send queue, or 0 where the system does not report them."""
     try:
+        import fcntl  # Windows has neither, and `tq.testing` runs this server there
+        import termios
+
         socket = transport.get_extra_info("socket")
         queue = b"" if socket is None else fcntl.ioctl(socket.fileno(), termios.TIOCOUTQ, bytes(4))
-    except (OSError, ValueError):
+    except (ImportError, OSError, ValueError):
         return 0
     return int.from_bytes(queue, sys.byteorder)
 
