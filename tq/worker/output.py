@@ -49,7 +49,8 @@ def end_task_output(context: TaskContext) -> None:
     """Call when the handler has returned. Code that it has left running no longer logs in its name."""
     if _partial_lines:
         _log_partial_line(context)
-    finish_logs(context)
+    if context.unfinished_lines is not None:  # it has printed, or started a command
+        finish_logs(context)
     context.has_ended = True
 
 

@@ -107,6 +107,8 @@ class _Reader:
             pipe, writing = _open_pipe(undo)
             wakeup, waker = _open_pipe(undo)
             self._wakers.append(waker)
+            if self._context.unfinished_lines is None:
+                self._context.unfinished_lines = {}
             siblings = _readers.setdefault(self._context, set())
             siblings.add(self)
             undo.callback(siblings.discard, self)
