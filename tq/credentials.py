@@ -115,7 +115,7 @@ def stray_keys(arguments: Sequence[str]) -> list[str]:
 def hiding_stray_keys(arguments: Sequence[str], known: Collection[str] = ()) -> Iterator[None]:
     """Mask them in whatever the block writes to stderr, since parsers quote the words that they reject."""
     if keys := [key for key in stray_keys(arguments) if key not in known]:
-        with redirect_stderr(_MaskingStream(sys.stderr, keys)):  # type: ignore[type-var]
+        with redirect_stderr(_MaskingStream(sys.stderr, keys)):
             yield
     else:
         yield

@@ -60,17 +60,13 @@ def hide_linux_files(event, arguments):
             raise FileNotFoundError(arguments[0])
 
 
-def refuse(*_):
-    raise NotImplementedError
-
-
 def become_windows():
     socket.socketpair = partial(socket.socketpair, socket.AF_UNIX)  # Windows has an emulation
     remove(POSIX_ONLY)
     remove({"signal": " ".join(signal.Signals.__members__.keys() - WINDOWS_SIGNALS)})
     sys.modules.update(dict.fromkeys(POSIX_MODULES))
     for name in SELECTOR_LOOP_ONLY:
-        setattr(asyncio.SelectorEventLoop, name, refuse)
+        setattr(asyncio.SelectorEventLoop, name, getattr(asyncio.AbstractEventLoop, name))  # which raises
 
 
 if __name__ == "__main__":
