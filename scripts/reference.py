@@ -89,10 +89,9 @@ INTERNAL = {
     "Watch": "deliver request",
     "Subscription": "deliver request",
     "AppUnderTest": "async_client_of client_of schedules_of",
-    "Worker": """held_leases is_namespace_missing is_recycling on_abort on_deliver on_disconnected on_drain
-        on_idle on_recall on_received on_registered on_session_open on_settled send_heartbeat totals""",
-    "Session": """held_leases on_abort on_deliver on_disconnected on_drain on_recall on_registered
-        send_heartbeat""",
+    "Worker": "is_namespace_missing is_recycling totals",
+    "Session": """before_register held_leases load on_abort on_cancel on_deliver on_disconnected on_drain
+        on_lost on_recall on_received on_registered on_session_open on_settled send_heartbeat""",
 }
 """Members that only other parts of tq call."""
 INTRODUCTION = """\

@@ -6,7 +6,7 @@ import os
 import re
 import traceback
 from types import TracebackType
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import tq.app
 from tq.app.context import TaskContext
@@ -19,6 +19,10 @@ from tq.errors import TaskFailed, TqError
 from tq.messages import Delivery
 from tq.task import ERROR_CHARS_MAX, Cause
 from tq.worker.diagnostics import sentry
+
+if TYPE_CHECKING:
+    from tq.worker.link.worker_session import WorkerSession
+    from tq.worker.slots.reporter import AttemptReporter
 
 # Plain ints, because they are compared for every task and enum lookups are slower.
 DONE, ERROR, TIMEOUT, CRASH, LEASE_LOST, RELEASED, CANCELLED, SNOOZED, FATAL = (int(cause) for cause in Cause)
@@ -158,7 +162,7 @@ class RunningAttempt:
     `PrefetchBuffer.take_after`.
 
     key: (task_id, token). Two leases of one task are separate attempts.
-    started_ms: when it started or, while `is_waiting` in the prefetch buffer, when it arrived (monotonic).
+    started_ms: when it started or, while `is_waiting` for a slot, when it arrived (monotonic).
     is_confirmed: the broker counts it as started.
     successor: the attempt that took over its slot.
     stop_cause, stop_ms: why it was asked to stop (a Cause, or -1) and when (monotonic).
@@ -178,6 +182,7 @@ class RunningAttempt:
         "is_stop_deferred",
         "is_waiting",
         "key",
+        "session",
         "stack",
         "started_ms",
         "stop_cause",
@@ -188,7 +193,15 @@ class RunningAttempt:
         "runner",
     )
 
-    def __init__(self, delivery: Delivery, definition: Definition, context: TaskContext, now_ms: int) -> None:
+    def __init__(
+        self,
+        delivery: Delivery,
+        definition: Definition,
+        context: TaskContext,
+        now_ms: int,
+        session: WorkerSession,
+    ) -> None:
+        self.session = session
         self.delivery = delivery
         self.definition = definition
         self.context = context
@@ -210,10 +223,19 @@ class RunningAttempt:
         return self.delivery.task_type if self.definition.is_fallback else self.definition.name
 
     def begin(self, now_ms: int) -> None:
-        """Start a prefetched attempt. Its wait does not count toward the timeout."""
+        """Start an attempt that has waited for a slot. That does not count toward the timeout."""
         self.started_ms = now_ms
         self.context.begin()
         self.is_waiting = False
+
+    def settle(self, result: AttemptResult, took_ms: int, reporter: AttemptReporter) -> None:
+        """Report the attempt's end, and send its result."""
+        if result.cause != DONE:
+            logs = reporter.logs_to_keep(self, result) if result.cause in FAILURES else ""
+            result = result._replace(logs=logs)
+        reporter.report_task(self, result, took_ms)
+        self.session.prefetch.record_task(took_ms)
+        self.session.settle(self.key, result)
 
     def mark_stopped(self, cause: int, reason: str, now_ms: int) -> None:
         """Record a stop request. The first cause wins, except that a lost lease overrides any other."""

@@ -14,7 +14,6 @@ from tq.worker.executors.child_process import ChildProcess
 from tq.worker.executors.pipe import pack_app_message
 from tq.worker.executors.processes import ProcessExecutor
 from tq.worker.framework import HeldTask
-from tq.worker.link.prefetch import PrefetchController
 from tq.worker.slots.consumer import Consumer
 
 
@@ -25,12 +24,11 @@ class FrameworkView:
     queues: Sequence[str]
     _loop: asyncio.AbstractEventLoop
     _consumer: Consumer
-    _prefetch: PrefetchController
     _pool: ProcessExecutor | None
 
     @property
     def prefetch_limit(self) -> int:
-        return self._prefetch.limit
+        return self._consumer.session.prefetch.limit
 
     @property
     def child_pids(self) -> Sequence[int]:

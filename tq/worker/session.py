@@ -11,7 +11,7 @@ import os
 import random
 import socket
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Protocol
 
@@ -19,14 +19,14 @@ from tq import ids
 from tq.app.connection import ConnectionSettings
 from tq.clock import SystemClock
 from tq.limits import CAPACITY_MAX, HEARTBEAT_MS_ADVISED
-from tq.messages import Abort, Delivery, Drain, Recall, Reply, SettleItem
-from tq.task import Cause
+from tq.messages import Abort, Delivery, Drain, Reply
 from tq.version import VERSION
+from tq.worker.attempt import DONE, AttemptResult
 from tq.worker.cli.settings import connect_options
-from tq.worker.link.connection import BrokerConnection, WorkerIdentity
-from tq.worker.link.heartbeat import HeartbeatSender
-from tq.worker.link.result_sender import LeaseKey, Requester, ResultSender
+from tq.worker.link.connection import WorkerIdentity
+from tq.worker.link.result_sender import LeaseKey, Requester
 from tq.worker.link.session_prefetch import SessionPrefetch
+from tq.worker.link.worker_session import Load, SessionContext, WorkerSession
 from tq.worker.loops import new_event_loop
 
 __all__ = ["FLUSH_SECONDS", "LeaseKey", "Session", "SessionListener"]
@@ -69,7 +69,7 @@ class Session:
 
     def __init__(self, dialing: ConnectionSettings, worker_id: str, listener: SessionListener) -> None:
         host, self._pid = socket.gethostname(), os.getpid()
-        self._identity = WorkerIdentity(
+        identity = WorkerIdentity(
             session_id=ids.new_id(),
             worker_id=worker_id or f"{host}-{self._pid}",
             queues=(),
@@ -80,19 +80,14 @@ class Session:
             version=VERSION,
             any_type=True,
         )
-        self._connect_options = connect_options(dialing)
         self._listener = listener
-        self._rng = random.Random()
         self._loop = new_event_loop()
         self._settled = asyncio.Event()
-        self._results = ResultSender(self._loop, self._rng, self._settled.set, lambda _: None)
-        self._heartbeats = HeartbeatSender(self._loop, SystemClock(), lambda _: None)
+        context = SessionContext(connect_options(dialing), self._loop, SystemClock(), random.Random(), self)
+        self._session = WorkerSession(identity, context, self)
         self._prefetch: SessionPrefetch | None = None
-        self._held: set[LeaseKey] = set()
-        self._outbox: deque[SettleItem] = deque()
+        self._outbox: deque[tuple[LeaseKey, AttemptResult]] = deque()
         self._is_lingering = False
-        self._connection: BrokerConnection | None = None
-        self._requester: Requester | None = None
         self._running: asyncio.Task[None] | None = None
         self._change: asyncio.TimerHandle | None = None
         self._closing = asyncio.Event()
@@ -128,10 +123,10 @@ class Session:
         delay_ms: the time until the next attempt; -1 uses the retry policy.
         backlog: the number of tasks waiting to start. While it lasts, settles share a commit.
         """
-        if cause == Cause.DONE:
-            self._outbox.append(SettleItem(*key, result=text.encode("utf-8", "replace")))
+        if cause == DONE:
+            self._outbox.append((key, AttemptResult(DONE, text.encode("utf-8", "replace"))))
         else:
-            self._outbox.append(SettleItem(*key, int(cause), error=text, delay_ms=delay_ms))
+            self._outbox.append((key, AttemptResult(int(cause), error=text, delay_ms=delay_ms)))
         if len(self._outbox) >= backlog:
             self._call(self._flush)
         elif not self._is_lingering:
@@ -142,48 +137,59 @@ class Session:
         """Send the remaining settles, then requeue what is still held."""
         self._call(self._closing.set)
 
-    # ConnectionListener
+    # LeaseHolder and SessionEvents
 
-    def held_leases(self) -> list[LeaseKey]:
-        return [*self._held, *self._results.keys()]
-
-    def on_registered(self, connection: Requester, lost: list[LeaseKey]) -> None:
-        self._requester = connection
-        for key in self._held.intersection(lost):
-            self._listener.on_lease_lost(key)
-        self._results.discard(set(lost))
-        self._results.connect(connection)
-        if self._prefetch is not None:
-            self._prefetch.connect(connection)
-
-    def on_disconnected(self) -> None:
-        self._results.disconnect()
-        if self._prefetch is not None:
-            self._prefetch.disconnect()
-
-    def on_deliver(self, deliveries: tuple[Delivery, ...]) -> None:
-        unsettled = set(self._results.keys())
+    def on_deliver(self, deliveries: Sequence[Delivery]) -> None:
         for delivery in deliveries:
-            key = (delivery.task_id, delivery.token)
-            if key not in self._held and key not in unsettled:
-                self._held.add(key)
-                if self._prefetch is not None:
-                    self._prefetch.add(delivery)
-                self._listener.on_delivery(delivery)
+            if self._prefetch is not None:
+                self._prefetch.add(delivery)
+            self._listener.on_delivery(delivery)
 
-    def on_abort(self, push: Abort) -> None:
-        for task_id, token, _ in push.items:
-            if (task_id, token) in self._held:
-                self._listener.on_cancelled((task_id, token))
+    def on_cancel(self, reasons: Mapping[LeaseKey, str]) -> None:
+        for key in reasons:
+            self._listener.on_cancelled(key)
 
-    def on_recall(self, push: Recall) -> None:
+    def on_lost(self, keys: Sequence[LeaseKey]) -> None:
+        for key in keys:
+            self._listener.on_lease_lost(key)
+
+    def on_recall(self, keys: Sequence[LeaseKey]) -> None:
         """The framework owns its deliveries, so they count as running."""
+
+    def before_register(self) -> None:
+        """`SessionPrefetch` reports afterwards which tasks have not started."""
+
+    def on_session_open(self, session: WorkerSession) -> None:
+        pass
+
+    def on_received(self, session: WorkerSession, deliveries: Sequence[Delivery]) -> None:
+        pass
+
+    def load(self) -> Load:
+        return Load(self._session.held)
+
+    def on_settled(self) -> None:
+        self._settled.set()
 
     def on_drain(self, push: Drain) -> None:
         self._listener.on_drain()
 
+    # 0.2.0 exposed its ConnectionListener methods
+
+    def held_leases(self) -> list[LeaseKey]:
+        return self._session.held_leases()
+
+    def on_registered(self, connection: Requester, lost: list[LeaseKey]) -> None:
+        self._session.on_registered(connection, lost)
+
+    def on_disconnected(self) -> None:
+        self._session.on_disconnected()
+
+    def on_abort(self, push: Abort) -> None:
+        self._session.on_abort(push)
+
     def send_heartbeat(self, connection: Requester, deadline: float) -> asyncio.Future[Reply]:
-        return self._heartbeats.send_heartbeat(connection, len(self._held), deadline)
+        return self._session.send_heartbeat(connection, deadline)
 
     # Internals
 
@@ -194,28 +200,27 @@ class Session:
 
     async def _serve(self) -> None:
         await self._closing.wait()
-        if self._connection is None or self._running is None:
+        if self._running is None:
             return
         self._flush()
-        if self._results.count:
+        if self._session.results.count:
             self._settled.clear()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._settled.wait(), FLUSH_SECONDS)
-        await self._connection.deregister()
+        await self._session.connection.deregister()
         self._running.cancel()
         await asyncio.wait([self._running])
 
     def _configure(self, queues: tuple[str, ...], capacity: int, prefetch: int | None) -> None:
         if prefetch is not None and self._prefetch is None:
             self._prefetch = SessionPrefetch(self._loop, self._set_capacity)
-            if self._requester is not None and self._connection and self._connection.is_registered:
-                self._prefetch.connect(self._requester)
+            self._session.add_sender(self._prefetch)
         if self._change is not None:
             self._change.cancel()
-        if self._connection is None:
+        if self._running is None:
             if queues:
                 self._register(queues, capacity, prefetch)
-        elif queues == self._identity.queues:
+        elif queues == self._session.identity.queues:
             self._resize(capacity, prefetch)
         else:
             self._resize(0, 0)
@@ -231,8 +236,7 @@ class Session:
             self._prefetch.resize(capacity, max(0, min(prefetch or 0, CAPACITY_MAX - capacity)))
 
     def _set_capacity(self, capacity: int) -> None:
-        if self._connection is not None:
-            self._connection.set_capacity(capacity)
+        self._session.connection.set_capacity(capacity)
 
     def _register(self, queues: tuple[str, ...], capacity: int, prefetch: int | None) -> None:
         """Other queues need a new registration. The session id stays, and with it the leases."""
@@ -240,13 +244,9 @@ class Session:
             return
         if self._running is not None:
             self._running.cancel()
-        if self._requester is not None:
-            self.on_disconnected()
-            self._requester.close()
-        self._identity = self._identity._replace(queues=queues)
-        self._connection = BrokerConnection(self._identity, self._connect_options, capacity, self, self._rng)
+        self._session.replace_connection(self._session.identity._replace(queues=queues), capacity)
         self._resize(capacity, prefetch)
-        self._running = self._loop.create_task(self._connection.run())
+        self._running = self._loop.create_task(self._session.connection.run())
         self._running.add_done_callback(self._on_stopped)
 
     def _on_stopped(self, running: asyncio.Task[None]) -> None:
@@ -259,9 +259,7 @@ class Session:
 
     def _flush(self) -> None:
         while self._outbox:
-            item = self._outbox.popleft()
-            key = (item.task_id, item.token)
-            self._held.discard(key)
+            key, result = self._outbox.popleft()
             if self._prefetch is not None:
                 self._prefetch.remove(key)
-            self._results.add(item)
+            self._session.settle(key, result)

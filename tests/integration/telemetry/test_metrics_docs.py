@@ -87,7 +87,7 @@ async def exported_by_a_worker() -> dict[str, Described]:
 
     async with running_worker(app) as it:
         await it.broker.settlement(it.broker.submit("job", pack_arguments((), {}, of="job")))
-        return described(WorkerMetrics(lambda: it.worker.counts, it.worker._consumer).registry)
+        return described(WorkerMetrics(lambda: it.worker.counts, it.worker.totals).registry)
 
 
 async def test_the_page_describes_exactly_what_is_exported(engine: Engine) -> None:

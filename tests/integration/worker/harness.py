@@ -26,12 +26,13 @@ T = TypeVar("T")
 
 
 class RunningWorker:
-    """A worker and its broker. `ended` resolves to the worker's exit code."""
+    """A worker and its broker. `ended` resolves to the worker's exit code, and `session` takes pushes."""
 
     def __init__(self, broker: BrokerDouble, worker: Worker, ended: asyncio.Task[int]) -> None:
         self.broker = broker
         self.worker = worker
         self.ended = ended
+        self.session = worker._consumer.session
 
     async def exit_code(self) -> int:
         async with asyncio.timeout(DEADLINE_S):

@@ -32,7 +32,7 @@ async def test_attempts_are_counted_by_type_and_cause() -> None:
 
     async with running_worker(app, WorkerOptions()) as it:
         await it.broker.settlement(it.broker.submit('odd "name"', NO_ARGUMENTS))
-        text = exported(WorkerMetrics(lambda: it.worker.counts, it.worker._consumer).registry)
+        text = exported(WorkerMetrics(lambda: it.worker.counts, it.worker.totals).registry)
 
     found = values(parse(text))
     assert value(found, "tq_worker_tasks_total", task_type='odd "name"', cause="done") == 1
@@ -63,7 +63,7 @@ async def test_every_metric_is_documented() -> None:
 
     async with running_worker(app, WorkerOptions()) as it:
         await it.broker.settlement(it.broker.submit("job", NO_ARGUMENTS))
-        text = exported(WorkerMetrics(lambda: it.worker.counts, it.worker._consumer).registry)
+        text = exported(WorkerMetrics(lambda: it.worker.counts, it.worker.totals).registry)
 
     names = {sample.name for family in parse(text) for sample in family.samples}
     worker = {name for name in names if name.startswith("tq_worker_")}

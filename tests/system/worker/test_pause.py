@@ -67,8 +67,8 @@ async def test_task_that_arrives_before_the_pause_is_acknowledged_waits_for_it(t
         it.broker.submit("thread", arguments)
         await it.broker.until(lambda: bool(it.broker.settle_frames))
         covered, other = it.broker.submit("thread", arguments), it.broker.submit("thread", arguments)
-        await until(lambda: len(it.worker.held_leases()) == 3)
-        it.worker.on_recall(Recall((covered,)))
+        await until(lambda: len(it.session.held_leases()) == 3)
+        it.session.on_recall(Recall((covered,)))
         it.broker.settle_gate.set()
 
         await it.broker.settlement(other)
@@ -79,7 +79,7 @@ async def test_recall_returns_only_the_tasks_that_have_not_started(tmp_path):
     async with running_worker(app, options("thread"), clock=ManualClock()) as it:
         it.broker.settle_gate.clear()
         running, waiting, _ = prefetch(it, *[("thread", str(tmp_path / "log"))] * 3)
-        it.worker.on_recall(Recall((running, waiting)))
+        it.session.on_recall(Recall((running, waiting)))
 
         await it.broker.until(lambda: returned(it) == [waiting])
 

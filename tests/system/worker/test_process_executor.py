@@ -193,7 +193,7 @@ async def test_a_child_that_is_killed_as_its_task_ends_gets_no_other(tmp_path: P
         # Block the worker while the result arrives, so that it sees the cancel first.
         (tmp_path / "end").touch()
         wait_until((tmp_path / "ended").exists, DEADLINE_S, what=lambda: "the outcome was not sent")
-        it.worker.on_abort(Abort(((*first, "by request"),)))
+        it.session.on_abort(Abort(((*first, "by request"),)))
         assert (await it.broker.settlement(first)).cause == Cause.CANCELLED
         assert (await it.broker.settlement(second)).cause == Cause.DONE
 

@@ -63,7 +63,7 @@ def prefetch(it, *calls, timeout_ms=60_000):
     )
     leases = {(each.task_id, each.token): each for each in deliveries}
     it.broker.leased.update(leases)
-    it.worker.on_deliver(deliveries)
+    it.session.on_deliver(deliveries)
     return list(leases)
 
 
@@ -115,7 +115,7 @@ async def test_a_queued_task_that_is_cancelled_or_returned_never_starts(tmp_path
             it, ("pid",), ("exit_on_request", str(tmp_path)), ("append", str(log)), ("append", str(log))
         )
         pid = msgpack.unpackb((await it.broker.settlement(first)).result)
-        it.worker.on_abort(Abort(((*cancelled, "by request"),)))
+        it.session.on_abort(Abort(((*cancelled, "by request"),)))
         clock.advance(PREFETCH_WAIT_MS_MAX + 1)
         await it.broker.until(lambda: any(overdue in each.returned for each in it.broker.of_type(Prefetch)))
         (tmp_path / "end").touch()
@@ -134,7 +134,7 @@ async def test_time_queued_in_a_child_does_not_count_toward_the_timeout(tmp_path
         (tmp_path / "end").touch()
         # The sweep that reports it as started also checks its deadline.
         await it.broker.until(lambda: any(queued in each.started for each in it.broker.of_type(Prefetch)))
-        it.worker.on_abort(Abort(((*queued, "by request"),)))
+        it.session.on_abort(Abort(((*queued, "by request"),)))
         assert await causes(it, [queued]) == [Cause.CANCELLED]
 
 
@@ -145,7 +145,7 @@ async def test_cancelling_a_finished_task_does_not_kill_the_next(tmp_path, tasks
         pid = msgpack.unpackb((await it.broker.settlement(keys[0])).result)
         (tmp_path / "end").touch()
         wait_until(log.exists, DEADLINE_S, what=lambda: "it did not run")  # blocks the worker
-        it.worker.on_abort(Abort(((*keys[1], "by request"),)))
+        it.session.on_abort(Abort(((*keys[1], "by request"),)))
         assert await causes(it, keys[1:]) == [Cause.CANCELLED, Cause.DONE]
         assert await pid_of(it) == pid
 

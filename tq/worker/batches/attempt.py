@@ -3,44 +3,60 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeAlias
 
 from tq.app.context import TaskContext
 from tq.app.definition import Definition
 from tq.clock import Clock
 from tq.messages import Delivery
-from tq.worker.attempt import FAILURES, RELEASED, TIMEOUT, AttemptResult, RunningAttempt
+from tq.worker.attempt import CRASH, FAILURES, RELEASED, TIMEOUT, AttemptResult, RunningAttempt
 from tq.worker.batches.envelope import pack_batch, unpack_results
 from tq.worker.link.heartbeat import HeartbeatSender
 from tq.worker.link.result_sender import LeaseKey
-
-Outcomes: TypeAlias = list[tuple[Delivery, AttemptResult]]
+from tq.worker.link.worker_session import WorkerSession
+from tq.worker.slots.reporter import FAILURE_VERBS, AttemptReporter
 
 
 class BatchAttempt(RunningAttempt):
-    """withdrawn: the results of the items that were cancelled or lost while it ran.
-    settle: settles the items, given the batch's result and run time, and returns their outcomes.
-    """
+    """withdrawn: the results of the items that were cancelled or lost while it ran."""
 
-    __slots__ = ("items", "settle", "withdrawn")
+    __slots__ = ("_clock", "_on_end", "items", "withdrawn")
 
     def __init__(
         self,
         items: list[Delivery],
         definition: Definition,
-        heartbeats: HeartbeatSender,
+        session: WorkerSession,
         clock: Clock,
-        settle: Callable[[BatchAttempt, AttemptResult, int], Outcomes],
+        on_end: Callable[[BatchAttempt, list[Delivery], int], None],
     ) -> None:
+        """`on_end` receives the items that were not settled and must run again, and the run time."""
         delivery, now_ms = pack_batch(items), clock.monotonic_ms()
-        context = TaskContext(delivery, _ItemReporter(items, heartbeats), clock, now_ms)
-        super().__init__(delivery, definition, context, now_ms)
+        context = TaskContext(delivery, _ItemReporter(items, session.heartbeats), clock, now_ms)
+        super().__init__(delivery, definition, context, now_ms, session)
         self.key = (items[0].task_id, items[0].token)
         self.items = items
-        self.settle = settle
         self.withdrawn: dict[LeaseKey, AttemptResult] = {}
+        self._clock = clock
+        self._on_end = on_end
 
-    def outcomes(self, result: AttemptResult, took_ms: int) -> Outcomes:
+    def settle(self, result: AttemptResult, took_ms: int, reporter: AttemptReporter) -> None:
+        """Report and settle each item as a task of its own."""
+        result = result._replace(logs=reporter.logs_to_keep(self, result))
+        outcomes = self._outcomes(result, took_ms)
+        crashed = [item for item, own in outcomes if own.cause == CRASH]
+        if len(crashed) > 1:
+            outcomes = [(item, own) for item, own in outcomes if own.cause != CRASH]
+        name, session = self.definition.name, self.session
+        for item, own in outcomes:
+            reporter.report_item(name, item, own.cause, took_ms)
+            if own.cause in FAILURE_VERBS:
+                context = TaskContext(item, session.heartbeats, self._clock, self.started_ms)
+                reporter.report_failure(name, context, own, took_ms)
+            session.settle((item.task_id, item.token), own)
+        reporter.report_batch(self, result, took_ms)
+        self._on_end(self, crashed if len(crashed) > 1 else [], took_ms)
+
+    def _outcomes(self, result: AttemptResult, took_ms: int) -> list[tuple[Delivery, AttemptResult]]:
         outcomes = list(zip(self.items, unpack_results(result, len(self.items)), strict=True))
         if result.cause == TIMEOUT:
             # An item whose own timeout has not passed uses no retry.

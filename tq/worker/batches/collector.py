@@ -1,27 +1,24 @@
-"""The session of one batch handler: collects its items, starts them as batches and settles each item."""
+"""The session of one batch handler: collects its items, and offers them to the scheduler as batches."""
 
 from __future__ import annotations
 
 import asyncio
-import random
 from collections import deque
-from collections.abc import Callable, Container, Iterable, Mapping
-from typing import Protocol
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 
 from tq.app.definition import Definition
-from tq.clock import Clock
 from tq.limits import CAPACITY_MAX
-from tq.messages import Abort, Delivery, Drain, Recall, Reply, SettleItem
+from tq.messages import Delivery
 from tq.task import LEASE_SLACK_MS, TIMEOUT_MS_MAX, lease_ms
-from tq.worker.attempt import CANCELLED, CRASH, DONE, LEASE_LOST, AttemptResult
-from tq.worker.batches.attempt import BatchAttempt, Outcomes
+from tq.worker.attempt import CANCELLED, LEASE_LOST, AttemptResult
+from tq.worker.batches.attempt import BatchAttempt
 from tq.worker.batches.backlog import Backlog
-from tq.worker.batches.sharing import SLOT_WAIT_MS_MAX
-from tq.worker.link.connection import BrokerConnection, ConnectOptions, WorkerIdentity
-from tq.worker.link.heartbeat import HeartbeatSender
-from tq.worker.link.prefetch import PrefetchController
-from tq.worker.link.result_sender import LeaseKey, Requester, ResultSender
+from tq.worker.link.connection import WorkerIdentity
+from tq.worker.link.result_sender import LeaseKey
+from tq.worker.link.worker_session import Load, SessionContext, WorkerSession
 from tq.worker.slots.consumer import Consumer
+from tq.worker.slots.scheduler import SLOT_WAIT_MS_MAX
+from tq.worker.worker_options import WorkerOptions
 
 COVERED_WAIT_MS = LEASE_SLACK_MS // 2 - SLOT_WAIT_MS_MAX
 """With a longer `wait`, each lease is extended on arrival."""
@@ -31,210 +28,156 @@ RENEW_MS = 30_000
 """How often the leases of a crashed batch are extended while its halves wait for a slot."""
 
 
-class CollectorListener(Protocol):
-    """The worker's callbacks."""
-
-    def on_received(self, deliveries: tuple[Delivery, ...], protocol_version: int) -> None: ...
-
-    def on_session_open(self, session_id: bytes) -> None: ...
-
-    def on_idle(self) -> None: ...
-
-    def on_settled(self) -> None: ...
-
-    def on_drain(self, push: Drain) -> None: ...
-
-
 class BatchCollector:
-    """Runs on the main loop. Implements `ConnectionListener` and `sharing.Claimant`."""
+    """Runs on the main loop. Implements `LeaseHolder` and `SlotConsumer`."""
 
     def __init__(
         self,
         definition: Definition,
+        options: WorkerOptions,
         identity: WorkerIdentity,
-        connect: ConnectOptions,
+        context: SessionContext,
         consumer: Consumer,
-        listener: CollectorListener,
-        *,
-        slots_max: int,
-        items_max: int | None,
-        clock: Clock,
-        rng: random.Random,
+        on_idle: Callable[[], None],
     ) -> None:
-        """slots_max: the worker's limit for all executors. items_max: a cap on the items that it holds."""
         assert definition.batch is not None
-        self._loop = loop = asyncio.get_running_loop()
+        self._loop, self._clock = context.loop, context.clock
         self._definition, self._policy = definition, definition.batch
-        self._consumer = consumer
-        self._listener = listener
-        self._slots_max = slots_max
-        self._items_max = min(items_max or CAPACITY_MAX, CAPACITY_MAX)
-        self._clock = clock
+        self._consumer, self._scheduler = consumer, consumer.scheduler
+        self._on_idle = on_idle
+        self._slots_max = options.slots_max
+        self._items_max = min(options.max_tasks or CAPACITY_MAX, CAPACITY_MAX)
         self._backlog = Backlog(self._policy)
         self._halves: deque[list[Delivery]] = deque()
         """Parts of crashed batches, and isolated items. They run before the backlog, and stay here."""
-        self._held: dict[LeaseKey, BatchAttempt | None] = {}
-        """Every item without a result, and its batch if that is running."""
+        self._running: dict[LeaseKey, BatchAttempt] = {}
+        """The batch of each running item."""
         self._timer: asyncio.TimerHandle | None = None
         self._renewed_ms = 0
         self._is_fast = self._is_closing = self._is_draining = False
-        self.identity = identity = identity._replace(batch_size=self._policy.size)
-        self.results = ResultSender(loop, rng, listener.on_settled, lambda latency_s: None)
-        self._heartbeats = HeartbeatSender(loop, clock, self._on_lost)
-        self._returns = PrefetchController(loop, 0, self.results.requeue)
-        self.connection = BrokerConnection(
-            identity, connect, self._wanted_capacity(), self, rng, self.read_stack
+        self.session = WorkerSession(
+            identity._replace(batch_size=self._policy.size),
+            context,
+            self,
+            capacity=self._wanted_capacity(),
+            read_stack=self._read_stack,
         )
+        self._scheduler.add_batch_consumer(self)
 
     @property
     def is_idle(self) -> bool:
-        return not self._held
-
-    @property
-    def returned(self) -> int:
-        """The number of items that went back to the broker without having started."""
-        return self._returns.returned
+        return not self.session.held
 
     def flush(self) -> None:
         """Start the items that have arrived without waiting for more."""
         self._backlog.flush(self._clock.monotonic_ms())
-        self._consumer.grant_slots()
+        self._scheduler.schedule()
 
     def take_no_more(self) -> None:
         """Stop collecting. What has arrived, or still does, no longer waits for a full batch."""
         self._is_closing = True
-        self.connection.set_capacity(0)
-        self._backlog.flush(self._clock.monotonic_ms())
+        self.session.connection.set_capacity(0)
+        self.flush()
 
     def drain(self) -> None:
         """Return the items that have not started, and any that still arrive."""
-        self._is_draining = True
+        self._is_closing = self._is_draining = True
+        self.session.connection.set_capacity(0)
         halves, self._halves = self._halves, deque()
         self._give_back([item for half in halves for item in half] + self._backlog.clear())
 
+    def sweep(self, now_ms: int) -> None:
+        self._give_back(self._backlog.remove_expired(now_ms))
+        connection = self.session.connection
+        if not self._is_closing and (capacity := self._wanted_capacity()) != connection.capacity:
+            connection.set_capacity(capacity)
+        if self._halves and now_ms - self._renewed_ms >= RENEW_MS:
+            self._renew_halves()
+
     def close(self) -> None:
+        self._backlog.clear()
+        self._halves.clear()
+        self.session.close()
         if self._timer is not None:
             self._timer.cancel()
 
-    # ConnectionListener
+    # LeaseHolder
 
-    def held_leases(self) -> list[LeaseKey]:
-        self._returns.forget_unsent()  # unlisted leases are delivered again
-        return [*self._held, *self.results.keys()]
-
-    def on_registered(self, connection: Requester, lost: list[LeaseKey]) -> None:
-        self._on_lost(lost)
-        self.results.discard(set(lost))
-        self.results.connect(connection)
-        self._heartbeats.connect(connection)
-        self._returns.connect(connection)
-        self._listener.on_session_open(self.identity.session_id)
-
-    def on_disconnected(self) -> None:
-        self.results.disconnect()
-        self._heartbeats.disconnect()
-        self._returns.disconnect()
-
-    def on_deliver(self, deliveries: tuple[Delivery, ...]) -> None:
-        held, unsettled = self._held, set(self.results.keys())
-        items = []
-        for item in deliveries:
-            if (key := (item.task_id, item.token)) not in held and key not in unsettled:
-                held[key] = None
-                items.append(item)
-        self._listener.on_received(deliveries, self.connection.protocol_version)
+    def on_deliver(self, deliveries: Sequence[Delivery]) -> None:
         if self._is_draining:
-            self._give_back(items)
+            self._give_back(deliveries)
             return
-        if isolated := [[item] for item in items if item.is_isolated]:
-            items = [item for item in items if not item.is_isolated]
-            self._halves.extend(isolated)
+        items = [item for item in deliveries if not item.is_isolated]
+        if len(items) < len(deliveries):
+            self._halves.extend([item] for item in deliveries if item.is_isolated)
             self._renew_halves()
         if self._policy.wait_ms > COVERED_WAIT_MS:
             self._keep_leases(items, self._policy.wait_ms + SLOT_WAIT_MS_MAX)
         self._backlog.add(items, self._clock.monotonic_ms())
         # A running batch frees places when it ends, so until then more items may yet come.
-        if self._is_closing or (any(item.is_blocking for item in items) and not self._count_running()):
+        if self._is_closing or (any(item.is_blocking for item in items) and not self._running):
             self._backlog.flush(self._clock.monotonic_ms())
-        self._consumer.grant_slots()
+        self._scheduler.schedule()
         self._set_timer()
 
-    def on_abort(self, push: Abort) -> None:
-        self._withdraw(
-            {
-                (task_id, token): AttemptResult(CANCELLED, error=reason or "cancelled")
-                for task_id, token, reason in push.items
-            }
-        )
+    def on_cancel(self, reasons: Mapping[LeaseKey, str]) -> None:
+        self._withdraw({key: AttemptResult(CANCELLED, error=reason) for key, reason in reasons.items()})
 
-    def on_recall(self, push: Recall) -> None:
-        self._give_back(self._remove_waiting(set(push.leases)))
+    def on_lost(self, keys: Sequence[LeaseKey]) -> None:
+        self._withdraw(dict.fromkeys(keys, AttemptResult(LEASE_LOST, error="its lease was lost")))
 
-    def on_drain(self, push: Drain) -> None:
-        self._listener.on_drain(push)
+    def on_recall(self, keys: Sequence[LeaseKey]) -> None:
+        self._give_back(self._remove_waiting(set(keys)))
 
-    def send_heartbeat(self, connection: Requester, deadline: float) -> asyncio.Future[Reply]:
-        return self._heartbeats.send_heartbeat(connection, self._count_running(), deadline, slots=self._slots)
+    def before_register(self) -> None:
+        """Waiting items hold ordinary leases, so all are kept."""
 
-    def read_stack(self, key: LeaseKey, on_stack: Callable[[str], None]) -> None:
-        """An item's stack is that of its batch."""
-        run = self._held.get(key)
-        self._consumer.read_stack(key if run is None else run.key, on_stack)
+    def load(self) -> Load:
+        return Load(len(self._running), slots=self._slots)
 
-    # Claimant
+    # SlotConsumer
 
-    @property
-    def has_pause(self) -> bool:
-        return self.results.has_pause
-
-    @property
-    def has_room(self) -> bool:
-        return self._consumer.has_slot(self._definition.lane)
-
-    def waited_ms(self, now_ms: int) -> int | None:
+    def waited_ms(self, now_ms: int) -> Mapping[str, int]:
         due_ms = self._backlog.due_ms
         if due_ms is not None and due_ms <= now_ms:
-            return now_ms - due_ms
-        return 0 if self._halves else None
+            return {self._definition.lane: now_ms - due_ms}
+        return {self._definition.lane: 0} if self._halves else {}
 
-    def start_next(self) -> bool:
-        now_ms = self._clock.monotonic_ms()
+    def take(self, has_room: Callable[[str], bool], now_ms: int) -> BatchAttempt | None:
         self._give_back(self._backlog.remove_expired(now_ms))
-        if self.waited_ms(now_ms) is None or not self.has_room:
-            return False
+        if not (self.waited_ms(now_ms) and has_room(self._definition.lane)):
+            return None
         items = self._halves.popleft() if self._halves else self._backlog.take()
-        run = BatchAttempt(items, self._definition, self._heartbeats, self._clock, self._settle)
-        for item in items:
-            self._held[item.task_id, item.token] = run
-        self._consumer.start_batch(run)
+        run = BatchAttempt(items, self._definition, self.session, self._clock, self._on_end)
+        self._running.update(dict.fromkeys(_keys(items), run))
+        self._consumer.track(run)
         self._set_timer()
-        return True
+        return run
 
-    def hand_back(self) -> None:
-        self.connection.set_ceiling(len(self._held) - len(self._backlog))
+    def suspend(self) -> None:
+        self.session.suspend(self.session.held - len(self._backlog))
         self._give_back(self._backlog.clear())
 
-    def on_resumed(self) -> None:
-        self._backlog.flush(self._clock.monotonic_ms())  # they were due when they were returned
-
-    def sweep(self, now_ms: int) -> None:
-        self._give_back(self._backlog.remove_expired(now_ms))
-        if not self._is_closing and (capacity := self._wanted_capacity()) != self.connection.capacity:
-            self.connection.set_capacity(capacity)
-        if self._halves and now_ms - self._renewed_ms >= RENEW_MS:
-            self._renew_halves()
+    def resume(self) -> None:
+        self.session.resume(self._on_resumed)
 
     # Internals
 
     @property
     def _slots(self) -> int:
-        return min(self._slots_max, self._consumer.pools[self._definition.lane].limit)
+        return min(self._slots_max, self._scheduler.pools[self._definition.lane].limit)
 
     def _wanted_capacity(self) -> int:
         return min((self._slots + self._is_fast) * self._policy.size, self._items_max)
 
-    def _count_running(self) -> int:
-        return len(self._held) - len(self._backlog) - sum(map(len, self._halves))
+    def _on_resumed(self) -> None:
+        self._backlog.flush(self._clock.monotonic_ms())  # they were due when they were returned
+        self._scheduler.on_resumed()
+
+    def _read_stack(self, key: LeaseKey, on_stack: Callable[[str], None]) -> None:
+        """An item's stack is that of its batch."""
+        run = self._running.get(key)
+        self._consumer.read_stack(key if run is None else run.key, on_stack)
 
     def _set_timer(self) -> None:
         """Ask for a slot when the next batch is due. Later items never make it due later."""
@@ -246,55 +189,44 @@ class BatchCollector:
     def _on_timer(self) -> None:
         self._timer = None
         self._set_timer()
-        self._consumer.grant_slots()
+        self._scheduler.schedule()
 
     def _keep_leases(self, items: list[Delivery], hold_ms: int) -> None:
         """Extend the leases, so that time spent waiting here does not count toward the timeout."""
         if items:
             longest_ms = max([item.timeout_ms for item in items])
-            self._heartbeats.request_extensions(items, min(hold_ms + lease_ms(longest_ms), TIMEOUT_MS_MAX))
+            self.session.heartbeats.request_extensions(
+                items, min(hold_ms + lease_ms(longest_ms), TIMEOUT_MS_MAX)
+            )
 
     def _renew_halves(self) -> None:
         self._renewed_ms = self._clock.monotonic_ms()
         self._keep_leases([item for half in self._halves for item in half], 2 * RENEW_MS)
 
-    def _give_back(self, items: list[Delivery]) -> None:
-        if keys := [(item.task_id, item.token) for item in items]:
-            self._returns.give_back(keys)
-            self._forget(keys)
+    def _give_back(self, items: Sequence[Delivery]) -> None:
+        if items:
+            self.session.give_back(_keys(items))
+            self._notify_if_idle()
 
-    def _forget(self, keys: Iterable[LeaseKey]) -> None:
-        for key in keys:
-            del self._held[key]
-            self._heartbeats.discard(key)
-        if not self._held:
-            self._listener.on_idle()
-
-    def _on_lost(self, keys: list[LeaseKey]) -> None:
-        self._withdraw(dict.fromkeys(keys, AttemptResult(LEASE_LOST, error="its lease was lost")))
+    def _notify_if_idle(self) -> None:
+        if self.is_idle:
+            self._on_idle()
 
     def _withdraw(self, results: Mapping[LeaseKey, AttemptResult]) -> None:
         """Give these items their results. A running batch goes on for its other items, if it has any."""
-        waiting = set()
-        continuing: set[BatchAttempt] = set()
+        runs: dict[BatchAttempt, AttemptResult] = {}
         for key, result in results.items():
-            if key not in self._held:
-                continue
-            if (run := self._held[key]) is None:
-                waiting.add(key)
-                self.results.add(SettleItem(key[0], key[1], *result))
-                continue
-            run.withdrawn[key] = result
-            if len(run.withdrawn) == len(run.items):
-                self._consumer.stop_batch(run, result.cause, result.error)
+            if (run := self._running.get(key)) is None:
+                self.session.settle(key, result)
             else:
-                continuing.add(run)
-        for run in continuing:
-            if run.stop_cause < 0:
+                run.withdrawn[key] = runs[run] = result
+        self._remove_waiting(results)
+        self._notify_if_idle()
+        for run, result in runs.items():
+            if len(run.withdrawn) == len(run.items):
+                self._consumer.stop(run, result.cause, result.error)
+            elif run.stop_cause < 0:
                 self._consumer.read_stack(run.key, run.keep_stack)
-        if waiting:
-            self._remove_waiting(waiting)
-            self._forget(waiting)
 
     def _remove_waiting(self, keys: Container[LeaseKey]) -> list[Delivery]:
         removed = [one for half in self._halves for one in half if (one.task_id, one.token) in keys]
@@ -302,24 +234,20 @@ class BatchCollector:
         self._halves = deque(filter(None, halves))
         return removed + self._backlog.remove(keys)
 
-    def _settle(self, run: BatchAttempt, result: AttemptResult, took_ms: int) -> Outcomes:
+    def _on_end(self, run: BatchAttempt, crashed: list[Delivery], took_ms: int) -> None:
         self._is_fast = took_ms < SHORT_RUN_MS
-        outcomes = run.outcomes(result, took_ms)
-        if result.cause == CRASH and len(crashed := [item for item, own in outcomes if own is result]) > 1:
-            outcomes = [(item, own) for item, own in outcomes if own is not result]
-            self._split(crashed)
-        for item, own in outcomes:
-            progress = None if own.cause == DONE else self._heartbeats.last_progress(item.task_id)
-            self.results.add(SettleItem(item.task_id, item.token, *own, progress))
-        self._forget([(item.task_id, item.token) for item, _ in outcomes])
-        return outcomes
-
-    def _split(self, items: list[Delivery]) -> None:
-        """Run a crashed batch again in halves, so that only an item that crashes alone is blamed."""
-        middle = len(items) // 2
-        self._halves.extendleft((items[middle:], items[:middle]))
-        for item in items:
-            self._held[item.task_id, item.token] = None
+        for key in _keys(run.items):
+            del self._running[key]
         if self._is_draining:
-            self.drain()
-        self._renew_halves()
+            self._give_back(crashed)
+        elif crashed:
+            # Run them again in halves, so that only an item that crashes alone is blamed.
+            middle = len(crashed) // 2
+            self._halves.extendleft((crashed[middle:], crashed[:middle]))
+            self._renew_halves()
+        self._scheduler.schedule()
+        self._notify_if_idle()
+
+
+def _keys(items: Iterable[Delivery]) -> list[LeaseKey]:
+    return [(item.task_id, item.token) for item in items]

@@ -10,7 +10,7 @@ from tq.messages import Delivery
 from tq.task import Limit
 from tq.telemetry.logs import get_logger
 from tq.worker.concurrency.resources import has_busy_children
-from tq.worker.slots.consumer import Consumer
+from tq.worker.slots.scheduler import SlotScheduler
 
 log = get_logger("worker")
 
@@ -22,11 +22,11 @@ IDLE_CORES_MAX = 0.3
 class ConcurrencyAdvisor:
     """Logs once if there is also a backlog. The broker, which sees the queues, gets `needs_slots`."""
 
-    def __init__(self, consumer: Consumer, slots: int, on_change: Callable[[], None]) -> None:
+    def __init__(self, scheduler: SlotScheduler, slots: int, on_change: Callable[[], None]) -> None:
         """on_change: called when `needs_slots` has changed."""
         self.needs_slots = False
         self._has_seen_backlog = False
-        self._consumer = consumer
+        self._scheduler = scheduler
         self._slots = slots
         self._on_change = on_change
         self._has_logged = False
@@ -37,12 +37,12 @@ class ConcurrencyAdvisor:
             self._has_seen_backlog = any(not each.limits & Limit.CONCURRENCY for each in deliveries)
 
     async def run(self) -> None:
-        pools = self._consumer.pools
+        pools = self._scheduler.pools
         while True:
-            busy_s, cpu_s, began_s = self._consumer.busy_s(), time.process_time(), time.monotonic()
+            busy_s, cpu_s, began_s = self._scheduler.busy_s(), time.process_time(), time.monotonic()
             await asyncio.sleep(WINDOW_S)
             seconds = time.monotonic() - began_s
-            is_full = self._consumer.busy_s() - busy_s >= BUSY_SHARE_MIN * self._slots * seconds
+            is_full = self._scheduler.busy_s() - busy_s >= BUSY_SHARE_MIN * self._slots * seconds
             is_idle = time.process_time() - cpu_s < IDLE_CORES_MAX * seconds
             needs_slots = is_full and is_idle and not await asyncio.to_thread(has_busy_children)
             if needs_slots and self._has_seen_backlog and not self._has_logged:

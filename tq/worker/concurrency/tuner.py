@@ -24,8 +24,6 @@ log = get_logger("worker")
 
 CEILINGS = {"thread": 32, "async": 500}
 """Nothing reveals a connection limit before it is hit, and each thread may hold a connection."""
-SLOTS_MAX = 1_000
-"""For all executors together, unless `max_concurrency` is lower."""
 POLL_S, IDLE_POLL_S = 0.02, 0.1
 IN_USE_MS = 1_000
 """An executor counts towards the capacity for this long after it last had a task."""
@@ -35,11 +33,11 @@ KNOWN_TYPE_ATTEMPTS_MIN = 16
 _NOUNS = {"thread": "threads", "async": "coroutines"}
 
 
-class _LaneEnvironment:
+class _ExecutorEnvironment:
     """Implements `controller.Environment` for one executor."""
 
-    def __init__(self, lane: str, consumer: Consumer, clock: Clock, resources: Resources) -> None:
-        self._lane = lane
+    def __init__(self, executor: str, consumer: Consumer, clock: Clock, resources: Resources) -> None:
+        self._executor = executor
         self._clock = clock
         self._consumer = consumer
         self.has_room_to_grow = resources.has_room_to_grow
@@ -58,11 +56,11 @@ class _LaneEnvironment:
 
     def _running(self) -> list[RunningAttempt]:
         runs = self._consumer.attempts()
-        return [run for run in runs if run.definition.lane == self._lane and not run.is_waiting]
+        return [run for run in runs if run.definition.lane == self._executor and not run.is_waiting]
 
     def _is_short(self, name: str) -> bool:
-        is_known = self._consumer.count_ended(name) >= KNOWN_TYPE_ATTEMPTS_MIN
-        return is_known and self._consumer.last_run_ms[name] < LONG_RUN_S * 1000
+        is_known = self._consumer.reporter.count_ended(name) >= KNOWN_TYPE_ATTEMPTS_MIN
+        return is_known and self._consumer.reporter.last_run_ms[name] < LONG_RUN_S * 1000
 
 
 class SlotTuner:
@@ -89,21 +87,22 @@ class SlotTuner:
         self._set_capacity = set_capacity
         self._slots_max = slots_max
         self._resources = resources
-        self._pools = pools = {lane: consumer.pools[lane] for lane in executors}
+        self._pools = pools = {executor: consumer.scheduler.pools[executor] for executor in executors}
         now_ms = clock.monotonic_ms()
         self._controllers = {
-            lane: SlotController(
+            executor: SlotController(
                 min(ceiling, slots_max),
-                _LaneEnvironment(lane, consumer, clock, resources),
-                pools[lane].usage(now_ms),
+                _ExecutorEnvironment(executor, consumer, clock, resources),
+                pools[executor].usage(now_ms),
             )
-            for lane, ceiling in CEILINGS.items()
-            if lane in pools
+            for executor, ceiling in CEILINGS.items()
+            if executor in pools
         }
-        for lane, pool in pools.items():
-            pool.limit = self._controllers[lane].slots if lane in self._controllers else children
+        for executor in pools:
+            controller = self._controllers.get(executor)
+            consumer.scheduler.resize(executor, children if controller is None else controller.slots)
         self._last_use = dict.fromkeys(pools, (0, now_ms - IN_USE_MS))
-        """lane -> (attempts ended, when it last had any)"""
+        """executor -> (attempts ended, when it last had any)"""
         self._reported: dict[str, tuple[int, str]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._is_idle, self._is_stopped = True, False
@@ -140,12 +139,12 @@ class SlotTuner:
 
     def _update(self) -> None:
         now_ms = self._clock.monotonic_ms()
-        for lane, controller in self._controllers.items():
-            pool = self._pools[lane]
+        for executor, controller in self._controllers.items():
+            pool = self._pools[executor]
             controller.update(pool.usage(now_ms), pool.running)
             if controller.slots != pool.limit:
-                self._consumer.resize(lane, controller.slots)
-                self._report(lane, controller)
+                self._consumer.scheduler.resize(executor, controller.slots)
+                self._report(executor, controller)
         if isinstance(self._threads, ThreadExecutor):
             self._threads.trim(self._pools["thread"].limit)
         if (capacity := self._find_capacity(now_ms)) != self.capacity:
@@ -154,10 +153,10 @@ class SlotTuner:
 
     def _find_capacity(self, now_ms: int) -> int:
         in_use, overflowing = [], []
-        for lane, pool in self._pools.items():
-            ended, used_ms = self._last_use[lane]
+        for executor, pool in self._pools.items():
+            ended, used_ms = self._last_use[executor]
             if pool.running or pool.ended != ended:
-                self._last_use[lane] = (pool.ended, used_ms := now_ms)
+                self._last_use[executor] = (pool.ended, used_ms := now_ms)
             if now_ms - used_ms < IN_USE_MS:
                 in_use.append(pool.limit)
             if pool.has_returned_tasks or pool.longest_wait_ms(now_ms) >= OVERFLOW_MS:
@@ -166,12 +165,12 @@ class SlotTuner:
         capacity = min(overflowing, default=sum(in_use)) or min(pool.limit for pool in self._pools.values())
         return min(capacity, self._slots_max)
 
-    def _report(self, lane: str, controller: SlotController) -> None:
+    def _report(self, executor: str, controller: SlotController) -> None:
         """Log at INFO why growth stopped, unless that was the last thing logged."""
         slots, cause = outcome = controller.slots, controller.cause
-        text = f"running up to {slots} {_NOUNS[lane]}"
-        if cause and self._reported.get(lane) != outcome:
-            self._reported[lane] = outcome
-            log.info("slots_limited", f"{text}: {cause}", executor=lane, slots=slots)
+        text = f"running up to {slots} {_NOUNS[executor]}"
+        if cause and self._reported.get(executor) != outcome:
+            self._reported[executor] = outcome
+            log.info("slots_limited", f"{text}: {cause}", executor=executor, slots=slots)
         else:
-            log.debug("slots_changed", text, executor=lane, slots=slots)
+            log.debug("slots_changed", text, executor=executor, slots=slots)

@@ -90,7 +90,8 @@ class ResultSender:
     def add(self, item: SettleItem) -> None:
         """Queue a result. Results added in one loop iteration are sent together."""
         self._waiting.append(item)
-        self._flush_soon()
+        if not (self._flush_due or self._in_flight):  # saves a call for most results
+            self._flush_soon()
 
     def requeue(self, keys: Iterable[LeaseKey]) -> None:
         """Release tasks that did not start. It uses none of their retries."""

@@ -4,21 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import NamedTuple
 
 from tq.client.transport.send_buffer import SendBufferProbe
-from tq.worker.link.connection import BrokerConnection, WorkerIdentity
-from tq.worker.link.result_sender import ResultSender
-
-
-class Member(NamedTuple):
-    identity: WorkerIdentity
-    connection: BrokerConnection
-    results: ResultSender
+from tq.worker.link.worker_session import WorkerSession
 
 
 class SessionGroup:
-    def __init__(self, members: Sequence[Member]) -> None:
+    def __init__(self, members: Sequence[WorkerSession]) -> None:
+        self.members = members
         self.identities = [each.identity for each in members]
         self.connections = [each.connection for each in members]
         self.results = [each.results for each in members]
@@ -31,6 +24,11 @@ class SessionGroup:
     @property
     def unsettled(self) -> int:
         return sum(each.count for each in self.results)
+
+    @property
+    def returned(self) -> int:
+        """The number of tasks that went back to the broker without having started."""
+        return sum(each.prefetch.returned for each in self.members)
 
     def is_progressing(self) -> bool:
         """Whether any session has moved bytes since the last call."""

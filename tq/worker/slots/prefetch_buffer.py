@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 
 from tq.clock import Clock
 from tq.limits import PREFETCH_WAIT_MS_MAX
@@ -21,16 +21,14 @@ class PrefetchBuffer:
     recalls them when it needs them. Only `take_after` may be called from another thread.
     """
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, contended: Container[str]) -> None:
+        """contended: the executors that must now give their slots back, instead of passing them on."""
+        self._contended = contended
         self._clock = clock
         self._waiting: deque[RunningAttempt] = deque()
         self._lent: set[RunningAttempt] = set()
         self._recall: Callable[[], None] = lambda: None
         self._lock = threading.Lock()
-        self.closed_lanes: set[str] = set()
-        """Executors that must give their slots back to the consumer, instead of passing them on."""
-        self.is_held = False
-        """No task starts, because one of them may be under a key that this worker is pausing."""
 
     def __len__(self) -> int:
         return len(self._waiting) + len(self._lent)
@@ -44,16 +42,16 @@ class PrefetchBuffer:
         run.is_waiting = True
         self._waiting.append(run)
 
-    def take(self, has_slot: Callable[[str], bool]) -> RunningAttempt | None:
+    def take(self, has_room: Callable[[str], bool]) -> RunningAttempt | None:
         """Start the oldest task's clock and return it, unless it is overdue or its executor has no slot."""
-        if self._lent and not self._waiting and has_slot("process"):
+        if self._lent and not self._waiting and has_room("process"):
             self._recall()  # a slot is free, so nothing should wait in a busy child
-        return self._take_oldest(has_slot)
+        return self._take_oldest(has_room)
 
     def _take_oldest(self, is_wanted: Callable[[str], bool]) -> RunningAttempt | None:
         now_ms = self._clock.monotonic_ms()
         with self._lock:
-            if not self._waiting or self.is_held:
+            if not self._waiting:
                 return None
             run = self._waiting[0]
             if now_ms - run.started_ms > PREFETCH_WAIT_MS_MAX or not is_wanted(run.definition.lane):
@@ -68,10 +66,10 @@ class PrefetchBuffer:
         Executors call this before they post the result, and must run the task that it returns.
         They must not call it after a result with a pause.
         """
-        lane = finished.definition.lane
-        if not self._waiting or finished.stop_cause >= 0 or lane in self.closed_lanes:
+        executor = finished.definition.lane
+        if not self._waiting or finished.stop_cause >= 0 or executor in self._contended:
             return None
-        run = finished.successor = self._take_oldest(lane.__eq__)
+        run = finished.successor = self._take_oldest(executor.__eq__)
         return run
 
     def remove(self, run: RunningAttempt) -> bool:
@@ -83,8 +81,7 @@ class PrefetchBuffer:
                 self._waiting.remove(run)
             return run.is_waiting
 
-    def hold(self) -> None:
-        self.is_held = True
+    def recall_lent(self) -> None:
         self._recall()
 
     def clear(self) -> list[RunningAttempt]:
@@ -110,15 +107,15 @@ class PrefetchBuffer:
         """`recall` must pass every lent task to either `restore` or `start_lent`."""
         self._recall = recall
 
-    def lend(self, lane: str, count: int, payload_bytes_max: int) -> list[RunningAttempt]:
-        """Lend up to `count` of the oldest tasks. Stops at one that is overdue, large or for another lane."""
+    def lend(self, executor: str, count: int, payload_bytes_max: int) -> list[RunningAttempt]:
+        """Lend up to `count` of the oldest tasks. Stops at one that is overdue, large or not its own."""
         oldest_ms = self._clock.monotonic_ms() - PREFETCH_WAIT_MS_MAX
         runs: list[RunningAttempt] = []
         with self._lock:
-            while self._waiting and len(runs) < count and lane not in self.closed_lanes and not self.is_held:
+            while self._waiting and len(runs) < count and executor not in self._contended:
                 run = self._waiting[0]
                 is_small = len(run.delivery.payload) <= payload_bytes_max
-                if run.started_ms < oldest_ms or run.definition.lane != lane or not is_small:
+                if run.started_ms < oldest_ms or run.definition.lane != executor or not is_small:
                     break
                 runs.append(self._waiting.popleft())
         self._lent.update(runs)

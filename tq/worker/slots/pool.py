@@ -10,9 +10,9 @@ from tq.worker.concurrency.controller import Usage
 
 
 class SlotPool:
-    """Counted by the consumer, and resized by the tuner. With a fixed concurrency it has no limit of its own.
+    """Only the scheduler changes it. With a fixed concurrency it has no limit of its own.
 
-    waiting: ordinary deliveries above the limit. The broker knows only the total of all pools.
+    waiting: ordinary tasks that have no slot. The broker knows only the total of all pools.
     reduced_ms: when the limit was last lowered. Attempts that began earlier do not count as failed.
     has_returned_tasks: some waited for too long, and no slot has been free since.
     """
@@ -35,6 +35,17 @@ class SlotPool:
         """The times at which slots were freed, minus those at which they were taken."""
         self.waiting: deque[RunningAttempt] = deque()
         self.has_returned_tasks = False
+
+    @property
+    def is_overloaded(self) -> bool:
+        """Whether the next free slot is not for a prefetched task."""
+        return bool(self.waiting) or self.has_returned_tasks or self.running > self.limit
+
+    def clear(self) -> list[RunningAttempt]:
+        """Remove and return the waiting tasks."""
+        runs = list(self.waiting)
+        self.waiting.clear()
+        return runs
 
     def usage(self, now_ms: int) -> Usage:
         busy_ms = self.busy_ms + self.running * now_ms

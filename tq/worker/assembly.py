@@ -1,0 +1,316 @@
+"""Builds the parts of one worker, and passes events between them."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import platform
+import random
+import socket
+from collections.abc import Callable, Mapping, Sequence
+from typing import cast
+
+from tq import ids
+from tq.app.app import App
+from tq.app.asyncio_internals import self_check
+from tq.app.definition import Registry
+from tq.clock import Clock
+from tq.errors import BadRequest
+from tq.limits import NAMES_MAX, RELEASE_CHARS_MAX
+from tq.messages import Delivery, Drain
+from tq.parameters import UNKNOWN, Parameters
+from tq.task import NAME_CHARS_MAX
+from tq.telemetry.logs import get_logger
+from tq.version import VERSION
+from tq.worker.attempt import DONE, RELEASED
+from tq.worker.batches.collector import BatchCollector
+from tq.worker.concurrency.advice import ConcurrencyAdvisor
+from tq.worker.concurrency.resources import Resources
+from tq.worker.concurrency.tuner import SlotTuner
+from tq.worker.counts import WorkerCounts
+from tq.worker.diagnostics.crash_file import CrashFile, CrashRecorder
+from tq.worker.diagnostics.missing_limits import REPORTED_SINCE_VERSION, MissingLimits
+from tq.worker.diagnostics.task_logs import capture_task_logs
+from tq.worker.executors.base import Executor
+from tq.worker.executors.child_process import ChildCommand
+from tq.worker.executors.event_loop import AsyncExecutor
+from tq.worker.executors.processes import ProcessExecutor
+from tq.worker.executors.threads import ThreadExecutor
+from tq.worker.framework import FrameworkApp
+from tq.worker.framework_view import FrameworkView
+from tq.worker.link.connection import ConnectOptions, WorkerIdentity
+from tq.worker.link.session_group import SessionGroup
+from tq.worker.link.worker_session import SessionContext, WorkerSession
+from tq.worker.slots.consumer import Consumer
+from tq.worker.worker_options import WorkerOptions
+
+log = get_logger("worker")
+
+
+class Assembly:
+    """Implements `SessionEvents` and `ConsumerListener`.
+
+    idle, settled, registered: set when that may have become true. A waiter clears the event and checks.
+    """
+
+    def __init__(
+        self,
+        app: App,
+        options: WorkerOptions,
+        connect: ConnectOptions,
+        clock: Clock,
+        rng: random.Random,
+        *,
+        on_received: Callable[[], None],
+        on_drain: Callable[[], None],
+        on_exhausted: Callable[[], None],
+    ) -> None:
+        self._app, self._options = app, options
+        self._loop, self._clock = asyncio.get_running_loop(), clock
+        self._on_received, self._on_drain, self._on_exhausted = on_received, on_drain, on_exhausted
+        self.idle, self.settled, self.registered = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self.delivered = 0
+        self.registry = app.registry(options.kind)
+        self._missing_limits = MissingLimits(self.registry)
+        self.identity = _identity(self.registry, options)._replace(parameters=_parameters(app))
+        context = SessionContext(connect, self._loop, clock, rng, self)
+        self.consumer = Consumer(self.registry, options, self.identity, context, self)
+        self.recorder = _start_diagnostics(self.registry, options)
+        self._executors = self._make_executors()
+        self.tuner: SlotTuner | None = None
+        self.advisor: ConcurrencyAdvisor | None = None
+        connection = self.consumer.session.connection
+        capacity = min(options.slots_max, options.max_tasks or options.slots_max)
+        if options.concurrency == "auto":
+            self.tuner = self._make_tuner(capacity, connection.set_capacity)
+        elif options.startup is not None and not options.max_concurrency:
+            self.advisor = ConcurrencyAdvisor(self.consumer.scheduler, capacity, connection.check_session)
+        connection.set_capacity(capacity if self.tuner is None else self.tuner.capacity)
+        self.collectors = self._make_collectors(context)
+        # An App that has only batch handlers opens no session for ordinary tasks.
+        ordinary = [self.consumer.session] if self.identity.task_types else []
+        self.sessions = SessionGroup(ordinary + [each.session for each in self.collectors])
+
+    @property
+    def is_idle(self) -> bool:
+        return self.consumer.is_idle and all(each.is_idle for each in self.collectors)
+
+    @property
+    def process_pool(self) -> ProcessExecutor | None:
+        return cast("ProcessExecutor | None", self._executors.get("process"))
+
+    def count(self, periodic_errors: int) -> WorkerCounts:
+        consumer, reporter, sessions = self.consumer, self.consumer.reporter, self.sessions
+        return WorkerCounts(
+            slots=self._options.slots_max if self.tuner is None else self.tuner.capacity,
+            running=consumer.scheduler.running,
+            abandoned=consumer.abandoned,
+            settled=sum(each.settled for each in sessions.results),
+            lost=sum(each.lost for each in sessions.results),
+            unsettled=sessions.unsettled,
+            reconnects=sum(each.reconnects for each in sessions.connections),
+            connected=int(sessions.is_registered),
+            completed=reporter.ended_by(DONE),
+            retried=reporter.retried,
+            dead_lettered=reporter.dead_lettered,
+            requeued=reporter.ended_by(RELEASED),
+            periodic_errors=periodic_errors,
+            prefetch_limit=consumer.session.prefetch.limit,
+            returned=sessions.returned,
+        )
+
+    async def open(self) -> None:
+        """Start the executors. Raises if a startup hook fails."""
+        for problem in await self_check():
+            log.warning("asyncio_unsupported", f"on Python {platform.python_version()}, {problem}")
+        if isinstance(self._app, FrameworkApp):
+            self._app.attach(
+                FrameworkView(self.identity.queues, self._loop, self.consumer, self.process_pool)
+            )
+        for executor in self._executors.values():
+            await executor.open()
+        self.consumer.open(self._executors)
+
+    def take_no_more(self) -> None:
+        """Ask for no more work, but run what has been delivered for a slot."""
+        if self.tuner is not None:
+            self.tuner.stop()
+        self.consumer.take_no_more()
+        for collector in self.collectors:
+            collector.take_no_more()
+
+    def drain(self) -> None:
+        """Ask for no more work, and return what has not started."""
+        if self.tuner is not None:
+            self.tuner.stop()
+        self.consumer.take_no_more()
+        for collector in self.collectors:
+            collector.drain()
+        self.consumer.drain()
+
+    async def close(self) -> None:
+        if self.tuner is not None:
+            self.tuner.stop()
+        for collector in self.collectors:
+            collector.close()
+        self.consumer.close()
+        for executor in self._executors.values():
+            await executor.close()
+
+    # SessionEvents
+
+    def on_session_open(self, session: WorkerSession) -> None:
+        if session is self.sessions.members[0]:  # the one that declares schedules
+            self.registered.set()
+
+    def on_received(self, session: WorkerSession, deliveries: Sequence[Delivery]) -> None:
+        self.delivered += len(deliveries)
+        if self.tuner is not None:
+            self.tuner.on_deliver()
+        if session.connection.protocol_version >= REPORTED_SINCE_VERSION:
+            self._missing_limits.check(deliveries)
+        self._on_received()
+
+    def on_settled(self) -> None:
+        self.settled.set()
+
+    def on_drain(self, push: Drain) -> None:
+        log.info("drain_asked", push.reason or "the broker requested a drain")
+        self._on_drain()
+
+    # ConsumerListener
+
+    @property
+    def has_pause(self) -> bool:
+        return any(each.has_pause for each in self.sessions.results)
+
+    @property
+    def needs_slots(self) -> bool:
+        return self.advisor is not None and self.advisor.needs_slots
+
+    def on_backlog(self, deliveries: Sequence[Delivery]) -> None:
+        if self.advisor is not None:
+            self.advisor.record_backlog(deliveries)
+
+    def on_failure(self) -> None:
+        if self.tuner is not None:
+            self.tuner.on_failure()
+
+    def on_sweep(self, now_ms: int) -> None:
+        for collector in self.collectors:
+            collector.sweep(now_ms)
+
+    def on_idle(self) -> None:
+        self.idle.set()
+
+    def on_exhausted(self) -> None:
+        self._on_exhausted()
+
+    # Internals
+
+    def _make_executors(self) -> Mapping[str, Executor]:
+        """Create the executors that the tasks need, and always the async one, which runs the hooks."""
+        needed = {definition.lane for definition in self.registry.values()}
+        finished, buffer = self.consumer.finished, self.consumer.scheduler.buffer
+        executors: dict[str, Executor] = {
+            "async": AsyncExecutor(self._app, self._loop, finished, buffer, self._clock)
+        }
+        if "thread" in needed:
+            executors["thread"] = ThreadExecutor(self._app, self._loop, finished, buffer, self.recorder)
+        if "process" in needed:
+            if not self._options.app_path:
+                raise BadRequest(
+                    "tasks of kind 'process' need the app's path, MODULE:APP, for child processes to import"
+                )
+            options = self._options
+            framework = self._app if isinstance(self._app, FrameworkApp) else None
+            executors["process"] = ProcessExecutor(
+                ChildCommand(
+                    options.app_path,
+                    options.kind,
+                    options.startup,
+                    options.child_limits,
+                    framework,
+                    options.flags,
+                ),
+                options.children,
+                self._loop,
+                finished,
+                buffer,
+            )
+        return executors
+
+    def _make_tuner(self, slots_max: int, set_capacity: Callable[[int], None]) -> SlotTuner:
+        return SlotTuner(
+            self.consumer,
+            {each.lane: self._executors[each.lane] for each in self.registry.values()},
+            self._clock,
+            set_capacity,
+            slots_max=slots_max,
+            children=self._options.children,
+            resources=Resources(),
+        )
+
+    def _make_collectors(self, context: SessionContext) -> list[BatchCollector]:
+        identity = self.identity._replace(any_type=False, runs_batches=True)
+        return [
+            BatchCollector(
+                definition,
+                self._options,
+                identity._replace(session_id=ids.new_id(), task_types=task_types),
+                context,
+                self.consumer,
+                self.on_idle,
+            )
+            for definition, task_types in self.registry.batch_types.items()
+        ]
+
+
+def _start_diagnostics(registry: Registry, options: WorkerOptions) -> CrashRecorder | None:
+    """An embedded worker leaves `faulthandler` to its program, and has no lease keeper to read a crash."""
+    recorder = None
+    if options.startup is not None:
+        try:
+            recorder = CrashRecorder(CrashFile.create(), dumps_all_threads=True)
+        except OSError as error:
+            log.warning("no_crash_file", f"a crash of this worker will leave no stack: {error}")
+    if options.keep_task_logs:
+        capture_task_logs(registry, recorder)
+    return recorder
+
+
+def _parameters(app: App) -> tuple[tuple[str, Parameters], ...]:
+    """Return what a registration can carry. The arguments of other task types are shown without names."""
+    declared = [
+        (name, parameters)
+        for name, parameters in app.declared_parameters().items()
+        if parameters != UNKNOWN and 0 < len(name) <= NAME_CHARS_MAX and name.isprintable()
+    ]
+    return tuple(declared[:NAMES_MAX])
+
+
+def _identity(registry: Registry, options: WorkerOptions) -> WorkerIdentity:
+    if not registry:
+        raise BadRequest("the app has no tasks; is the module that defines them imported?")
+    weighted = [queue for queue, _ in options.queue_weights]
+    queues = options.queues or tuple(dict.fromkeys((*registry.queues, *weighted)))
+    if unserved := [queue for queue in weighted if queue not in queues]:
+        raise BadRequest(f"--queue-weights names {unserved[0]!r}, which is not in --queues")
+    if len(options.release) > RELEASE_CHARS_MAX:
+        raise BadRequest(
+            f"the release has {len(options.release)} characters; the limit is {RELEASE_CHARS_MAX}"
+        )
+    host, pid = socket.gethostname(), os.getpid()
+    return WorkerIdentity(
+        session_id=ids.new_id(),
+        worker_id=options.worker_id or f"{host}-{pid}",
+        queues=queues,
+        task_types=registry.ordinary_types,
+        heartbeat_ms=options.heartbeat_ms,
+        host=host,
+        pid=pid,
+        version=VERSION,
+        any_type=registry.fallback is not None,
+        queue_weights=options.queue_weights,
+        release=options.release,
+    )

@@ -1,0 +1,151 @@
+"""Counts and logs the attempts that have ended."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections import Counter
+from collections.abc import Iterable
+
+from tq.app.context import TaskContext
+from tq.messages import Delivery
+from tq.task import Cause
+from tq.telemetry.logs import LINES_MAX, LogThrottle, get_logger
+from tq.worker.attempt import (
+    CRASH,
+    DONE,
+    ERROR,
+    FATAL,
+    TIMEOUT,
+    AttemptResult,
+    RunningAttempt,
+    traceback_frames,
+)
+from tq.worker.diagnostics import completion_log, sentry
+from tq.worker.diagnostics.task_logs import logs_of
+from tq.worker.worker_options import WorkerOptions
+
+SLOW_MS = 10_000
+"""Attempts that take longer log a warning."""
+FAILURE_VERBS = {ERROR: "raised", TIMEOUT: "timed out", CRASH: "crashed", FATAL: "failed permanently"}
+"""The causes that are the handler's fault."""
+_ERROR_TYPE = re.compile(r"[A-Za-z_][\w.]*(?=:|\n|$)")
+"""Matches the exception type at the start of a stored error."""
+
+
+class AttemptReporter:
+    """Runs on the main loop. Its owner calls `tick` periodically, and `flush` at the end."""
+
+    def __init__(
+        self, task_types: Iterable[str], options: WorkerOptions, worker_id: str, now_ms: int
+    ) -> None:
+        self._task_types = tuple(task_types)
+        self._options = options
+        self._log = log = get_logger("worker").bind(worker_id=worker_id)
+        self._throttle = LogThrottle(log, now_ms, LINES_MAX if options.is_log_throttled else sys.maxsize)
+        lines_max = completion_log.LINES_MAX if options.is_log_throttled else sys.maxsize
+        self._completions = completion_log.CompletionLog(
+            log, now_ms, lines_max if options.logs_completions else 0
+        )
+        self.ended: Counter[tuple[str, int]] = Counter()
+        """Finished attempts by (task type, cause)."""
+        self.run_ms: Counter[str] = Counter()
+        """Total run time by task type."""
+        self.last_run_ms: dict[str, int] = {}
+        self.retried = 0
+        self.dead_lettered = 0
+
+    def ended_by(self, cause: int) -> int:
+        """Count the attempts that ended with this cause. Thread-safe."""
+        return sum(self.ended[name, cause] for name in self._task_types)
+
+    def count_ended(self, name: str) -> int:
+        return sum(self.ended[name, cause] for cause in Cause)
+
+    def tick(self, now_ms: int) -> None:
+        self._throttle.tick(now_ms)
+        self._completions.tick(now_ms)
+
+    def flush(self, now_ms: int) -> None:
+        self._throttle.flush(now_ms)
+        self._completions.flush(now_ms)
+
+    def logs_to_keep(self, run: RunningAttempt, result: AttemptResult) -> str:
+        """Return the lines to store with a failure. A child process sends them with the result."""
+        may_keep = self._options.keep_task_logs and run.definition.encryption is None
+        return (result.logs or logs_of(run.context)) if may_keep else ""
+
+    def report_task(self, run: RunningAttempt, result: AttemptResult, took_ms: int) -> None:
+        name, cause = run.definition.name, result.cause
+        self.run_ms[name] += took_ms
+        self.last_run_ms[name] = took_ms
+        self.ended[name, cause] += 1
+        if cause == DONE:
+            self._completions.add(run.delivery, took_ms)
+        elif cause in FAILURE_VERBS:
+            self.report_failure(run.name, run.context, result, took_ms)
+            return
+        if took_ms > SLOW_MS:
+            self._report_slow(run, took_ms)
+
+    def report_batch(self, run: RunningAttempt, result: AttemptResult, took_ms: int) -> None:
+        """Report one call of a batch handler. Each item that it ends is reported as a task of its own."""
+        self.run_ms[run.definition.name] += took_ms
+        self.last_run_ms[run.definition.name] = took_ms
+        if result.cause == DONE and took_ms > SLOW_MS:
+            self._report_slow(run, took_ms)
+
+    def report_item(self, name: str, item: Delivery, cause: int, took_ms: int) -> None:
+        self.ended[name, cause] += 1
+        if cause == DONE:
+            self._completions.add(item, took_ms)
+
+    def report_failure(self, name: str, context: TaskContext, result: AttemptResult, took_ms: int) -> None:
+        """The last attempt logs an error, and earlier ones a warning.
+
+        By default the exception's message is omitted, because it may quote the payload.
+        """
+        is_last = result.cause == FATAL or context.is_out_of_retries
+        self.dead_lettered += is_last
+        self.retried += not is_last
+        if not self._throttle.allows("error" if is_last else "warning", "task_failed", name):
+            return
+        fields, text = _fields(context, took_ms), f"{name} {FAILURE_VERBS[result.cause]}"
+        if result.cause in (TIMEOUT, CRASH):
+            sentry.report_failure(context, text)
+        elif found := _ERROR_TYPE.match(result.error):
+            text = f"{text}: {found[0]}"
+        if details := result.error if self._options.log_error_text else traceback_frames(result.error):
+            fields["exception"] = details
+        (self._log.error if is_last else self._log.warning)("task_failed", text, **fields)
+
+    def report_lost(self, run: RunningAttempt) -> None:
+        if self._throttle.allows("warning", "lease_lost", run.delivery.task_type):
+            text = "a running task's lease was lost; stopping it"
+            self._log.warning("lease_lost", text, task_id=run.context.task_id)
+
+    def report_abandoned(self, run: RunningAttempt) -> None:
+        self._log.error(
+            "handler_abandoned",
+            f"{run.name} did not stop and was abandoned; its slot is free but it may still run",
+            task_id=run.context.task_id,
+        )
+
+    def report_unknown(self, task_type: str) -> None:
+        if self._throttle.allows("error", "unknown_type", task_type):
+            text = f"the broker sent a task of type {task_type!r}, which is not served here"
+            self._log.error("unknown_type", text)
+
+    def _report_slow(self, run: RunningAttempt, took_ms: int) -> None:
+        if self._throttle.allows("warning", "task_slow", run.name):
+            text = f"{run.name} took {took_ms / 1000:.1f} s"
+            self._log.warning("task_slow", text, **_fields(run.context, took_ms))
+
+
+def _fields(context: TaskContext, took_ms: int) -> dict[str, object]:
+    return {
+        "task_id": context.task_id,
+        "task_type": context.delivery.task_type,
+        "attempt": context.delivery.attempt,
+        "duration_ms": took_ms,
+    }
