@@ -167,3 +167,20 @@ def test_the_time_limit_of_a_batch_is_paused_during_an_opening(world, request):
     for handle in [remaining.send(0), remaining.send(1)]:
         during, after = world.finish(handle)
         assert after <= 300 < during
+
+
+def test_a_task_that_gives_up_a_value_also_lets_go_of_what_that_used(world, task, events):
+    device = numbered(world.app, events, "device")
+
+    @world.app.resource
+    def model():
+        if events:
+            device.reset()
+        yield device.get()
+
+    @task
+    def use():
+        return [model.get(), model.reset(), model.get()]
+
+    assert world.finish(use.send()) == [1, None, 2]
+    assert events == ["open device", "close device", "open device"]

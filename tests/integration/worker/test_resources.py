@@ -2,7 +2,6 @@
 
 import asyncio
 import threading
-import time
 from contextlib import suppress
 
 import msgpack
@@ -10,6 +9,7 @@ import pytest
 
 from tests.integration.worker.harness import running_worker, until
 from tests.support.logged import logged
+from tests.support.waiting import wait_until
 from tq import App, current
 from tq.app.resources import values, waits
 from tq.app.serialization import pack_arguments
@@ -52,8 +52,7 @@ class Model:
         def in_thread(name="", resets=False):
             self.contexts[name] = current()
             number = resource.get()
-            while self._holds(name):
-                time.sleep(0.001)
+            wait_until(lambda: not self._holds(name))
             return self._end(number, resets)
 
         async def on_loop(name="", resets=False):
@@ -252,3 +251,33 @@ async def test_an_abandoned_user_keeps_its_value_and_does_not_prevent_the_replac
             model.let_go.add("hangs")
             await until(lambda: "close 1" in model.events)
     assert "beside its old value" in log.lines("resource_reset")[-1]["message"]
+
+
+async def test_get_snoozes_instead_of_blocking_behind_an_opening_that_waits_for_its_loop():
+    model = Model()
+
+    @model.app.resource
+    def pipeline():
+        model.holding.add("pipeline")
+        yield model.resource.get()
+
+    @model.app.task(name="opens")
+    def opens():
+        return pipeline.get()
+
+    @model.app.task(name="blocks")
+    async def blocks():
+        try:
+            return pipeline.get()
+        finally:
+            model.let_go.add("holder")
+
+    async with model.worker() as it:
+        send(it, "aget", "holder")
+        await until(lambda: model.holding)
+        assert await result(it, send(it, "thread", "breaks", True)) == 1
+        opener = send(it, "opens")
+        await until(lambda: "pipeline" in model.holding)
+        assert (await it.broker.settlement(send(it, "blocks"))).cause == Cause.SNOOZED
+        assert await result(it, opener) == 2
+        assert model.events == ["open 1", "close 1", "open 2"]

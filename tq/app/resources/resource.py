@@ -7,7 +7,6 @@ import atexit
 import inspect
 import os
 import threading
-import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager
@@ -83,16 +82,17 @@ class Resource(Generic[T]):
         if self._is_async:
             return self._get_async()
         if not (found := self._take(None)):
-            self._check_can_block()
             with self._waiting(), thread_blocked(self, runs_generator=False):
                 delays = poll_delays()
                 while not (found := self._take(None)):
                     value = SyncValue(self)
                     try:
-                        if self._claim(value):
+                        current = self._claim(value)
+                        self._check_can_block()
+                        if current is value:
                             value.open()
                         else:
-                            time.sleep(next(delays))
+                            current.after_opening.wait(next(delays))
                     finally:
                         value.discard_if_failed()
         return found[0]
@@ -108,7 +108,7 @@ class Resource(Generic[T]):
                 while not (found := self._take(loop)):
                     if loop is not None:
                         await self._open_on(loop)
-                    elif self._claim(value := SyncValue(self)):
+                    elif self._claim(value := SyncValue(self)) is value:
                         await _open_in_thread(value)
                     else:
                         await asyncio.sleep(next(delays))
@@ -179,12 +179,12 @@ class Resource(Generic[T]):
                     holder.hold(value)
             return (cast("T", value.value),)
 
-    def _claim(self, value: SyncValue) -> bool:
-        """Return whether the caller is the one to open this value."""
+    def _claim(self, value: SyncValue) -> Value:
+        """Return the current value. If there was none, that is this one, which the caller must open."""
         with LOCK:
-            if is_first := self._current(None) is None:
+            if (current := self._current(None)) is None:
                 value.register()
-            return is_first
+            return current or value
 
     @contextmanager
     def _waiting(self) -> Iterator[None]:
@@ -209,11 +209,12 @@ class Resource(Generic[T]):
         if (user := current_user()) is None or not _is_on_event_loop():
             return
         with LOCK:
-            holders = [each for value in self._values if value.is_reset for each in value.holders]
-        for each in holders:
+            old = [value for path in openings_behind(self) for value in path[-1].replaced]
+            holders = [(each, value) for value in old for each in value.holders]
+        for each, value in holders:
             is_outer = isinstance(each, ResourceUser) and each.inner > 0
             if each.thread == user.thread and each is not user and not is_outer:
-                raise self._postpone(user)
+                raise value.resource._postpone(user)
 
     def _postpone(self, user: ResourceUser) -> Exception:
         """A task that has reset something must use a retry, or it could run again without end."""

@@ -67,15 +67,16 @@ class ResourceUser(Holder):
     def ask(self, resource: Resource[Any]) -> None:
         """If it has given up its value of this resource, let go of all that keeps the replacement waiting."""
         self.asked.add(resource)
-        if self._given_up:
-            related = {
-                each for value in self._given_up for each in (value, *value.holders, *value.held.values())
-            }
-            old = [each for each in self.held.values() if each.is_reset and each in related]
-            if self.held.get(resource) in old:
-                self._given_up.clear()
-                for each in old:
-                    self.release(each)
+        if not self._given_up:
+            return
+        related = {each for value in self._given_up for each in (value, *value.holders, *value.held.values())}
+        old = {each for each in self.held.values() if each.is_reset and each in related}
+        if self.held.get(resource) in old:
+            self._given_up.clear()
+            used = {each for each in self.held.values() if each.resource in self.asked} - old
+            kept = {each for value in used for each in (value, *value.held.values())} - old
+            for each in set(self.held.values()) - kept:
+                self.release(each)
 
     @contextmanager
     def paused(self, resource: Resource[Any]) -> Iterator[None]:

@@ -17,6 +17,7 @@ import gc
 import inspect
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import (
     AbstractAsyncContextManager,
@@ -28,7 +29,7 @@ from contextlib import (
 from contextvars import Context, ContextVar
 from typing import TYPE_CHECKING, Any
 
-from tq.app.resources.waits import LOCK, poll_delays, resource_blocking, thread_blocked
+from tq.app.resources.waits import LOCK, Latch, poll_delays, resource_blocking, thread_blocked
 from tq.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -83,13 +84,13 @@ class Holder:
     def is_stuck(self) -> bool:
         """Whether it waits for the holders of a reset value, who may in turn be waiting for it."""
         awaited = [*self.awaited, *filter(None, [resource_blocking(self.thread)])]
-        return any(path[-1].awaits_holders for each in awaited for path in openings_behind(each))
+        return any(path[-1].replaced for each in awaited for path in openings_behind(each))
 
 
-class Value(Holder):
+class Value(Holder, ABC):
     """value: what the generator has yielded, while `is_open`.
     has_tried: its opening has ended, one way or the other.
-    awaits_holders: its opening is waiting for the values that it replaces to close.
+    replaced: the reset values that must close before it opens.
     """
 
     def __init__(self, resource: Resource[Any], loop: asyncio.AbstractEventLoop | None) -> None:
@@ -98,22 +99,23 @@ class Value(Holder):
         self.loop = loop
         self.value: object = None
         self.holders: set[Holder] = set()
-        self.has_tried = self.is_open = self.is_reset = self.is_closed = self.awaits_holders = False
+        self.has_tried = self.is_open = self.is_reset = self.is_closed = False
         self.is_replacement = False
-        self._replaced: list[Value] = []
+        self.after_opening, self.after_closing = Latch(), Latch()
+        self.replaced: list[Value] = []
 
     def register(self) -> None:
         """Make it the resource's current value. Call under LOCK."""
         old = [each for each in self.resource._values if each.is_reset and each.loop is self.loop]
-        self._replaced = [*old, *(each for one in old for each in one.held.values() if each.is_reset)]
+        self.replaced = [*old, *(each for one in old for each in one.held.values() if each.is_reset)]
         self.is_replacement = bool(old)
         self.resource._values.append(self)
 
-    def close(self) -> None:
-        raise NotImplementedError
+    @abstractmethod
+    def close(self) -> None: ...
 
-    async def aclose(self) -> None:
-        raise NotImplementedError
+    @abstractmethod
+    async def aclose(self) -> None: ...
 
     def mark_reset(self) -> None:
         self.is_reset = True
@@ -149,15 +151,14 @@ class Value(Holder):
         """Yield delays until the replaced values have closed, or have been stuck for too long."""
         moved_s = time.monotonic()
         for delay_s in poll_delays():
-            self._replaced = [each for each in self._replaced if not each.is_closed]
-            self.awaits_holders = bool(self._replaced)
-            if not all(each.is_stuck() for each in self._replaced):
+            self.replaced = [each for each in self.replaced if not each.is_closed]
+            if not all(each.is_stuck() for each in self.replaced):
                 moved_s = time.monotonic()
-            elif self._replaced and time.monotonic() - moved_s >= STUCK_S_MAX:
+            elif self.replaced and time.monotonic() - moved_s >= STUCK_S_MAX:
                 text = "opens again beside its old value, whose users are stuck or abandoned"
                 log.warning("resource_reset", f"resource {self.resource._name} {text}")
-                self._replaced, self.awaits_holders = [], False
-            if not self._replaced:
+                self.replaced = []
+            if not self.replaced:
                 return
             yield delay_s
 
@@ -186,6 +187,7 @@ class Value(Holder):
         with LOCK:
             self.resource._owner.record(self)
             self.has_tried = self.is_open = True
+            self.after_opening.set()
 
     def _mark_closing(self) -> None:
         with LOCK:
@@ -200,6 +202,8 @@ class Value(Holder):
                 self.resource._values.remove(self)
             for each in list(self.held.values()):
                 self.release(each)
+            self.after_opening.set()
+            self.after_closing.set()
 
 
 def openings_behind(resource: Resource[Any], path: tuple[Value, ...] = ()) -> Iterator[tuple[Value, ...]]:
@@ -222,9 +226,9 @@ class SyncValue(Value):
         self._opener = threading.current_thread()
         with self._opening():
             for delay_s in self._waits_for_replaced():
-                for each in self._replaced:
+                for each in self.replaced:
                     each.close_if_unused()
-                time.sleep(delay_s)
+                self.replaced[0].after_closing.wait(delay_s)
             with thread_blocked(self.resource, runs_generator=True):
                 made: Any = self.resource._function()
                 manager = contextmanager(lambda: made)() if inspect.isgenerator(made) else made
@@ -298,7 +302,7 @@ class AsyncValue(Value):
     async def _open(self) -> AbstractAsyncContextManager[object]:
         """If the generator `get`s a resource that is not open yet, open that one and start again."""
         for delay_s in self._waits_for_replaced():
-            for each in self._replaced:
+            for each in self.replaced:
                 await each.aclose_if_unused()
             await asyncio.sleep(delay_s)
         needed: set[Resource[Any]] = set()

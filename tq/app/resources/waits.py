@@ -93,8 +93,27 @@ def is_in_generator(thread: int | None) -> bool:
     return entry is not None and entry[1]
 
 
+class Latch:
+    """An event that is set once. Unlike `threading.Event`, it survives a `Stopped` at any point of a wait."""
+
+    def __init__(self) -> None:
+        self._is_set = False
+        self._gate = threading.Lock()
+        self._gate.acquire()
+
+    def set(self) -> None:
+        """Call under LOCK."""
+        if not self._is_set:
+            self._is_set = True
+            self._gate.release()
+
+    def wait(self, timeout_s: float) -> None:
+        if self._gate.acquire(timeout=timeout_s):
+            self._gate.release()
+
+
 def poll_delays() -> Iterator[float]:
-    """Waits poll: a thread that is blocked on a lock could not be interrupted."""
+    """Waits are short and repeated, because a thread cannot be interrupted during one."""
     delay_s = 0.001
     while True:
         yield delay_s
