@@ -41,7 +41,7 @@ from tq.worker.executors.pipe import (
 from tq.worker.executors.recycling import ChildLimits, RecyclePolicy
 from tq.worker.executors.tickets import TicketIssuer
 from tq.worker.framework import FrameworkApp, WorkerFlags
-from tq.worker.startup import StartupSettings
+from tq.worker.startup import INDEX_VARIABLE, StartupSettings
 
 log = get_logger("worker")
 
@@ -242,7 +242,7 @@ class ChildProcess:
                 pass_fds=(theirs.fileno(), tickets.read_fd, crash_file.fd),
                 start_new_session=True,
                 cwd=directory,
-                env=os.environ | {"TQ_PROCESS_INDEX": str(self.index)},
+                env=os.environ | {INDEX_VARIABLE: str(self.index)},
             )
         except OSError as error:
             ours.close()
