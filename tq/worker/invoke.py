@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -104,6 +105,7 @@ def invoke_sync(
             return result_from_exception(error)
     CURRENT.set(context)
     context.enable_steps(app, definition.types)
+    context.handler_id = id(threading.current_thread())
     user = begin_use(context)
     result: AttemptResult | None = None
     try:
