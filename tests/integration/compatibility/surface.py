@@ -51,7 +51,10 @@ def breaking_changes(old: Surface, new: Surface) -> list[str]:
         if name not in new:
             changes.append(f"{name} is gone")
             continue
-        changes += [f"{name} lost {fact}" for fact in sorted(facts - new[name]) if fact[0] != "!"]
+        # A required parameter may gain a default.
+        optional = {fact.partition("=")[0] for fact in new[name] if "=" in fact}
+        relaxed = {fact for fact in facts & optional if f"!{fact.rpartition(':')[2]}" in facts}
+        changes += [f"{name} lost {fact}" for fact in sorted(facts - new[name] - relaxed) if fact[0] != "!"]
         changes += [f"{name} now requires {fact[1:]}" for fact in sorted(new[name] - facts) if fact[0] == "!"]
     return changes
 

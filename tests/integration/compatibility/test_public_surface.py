@@ -149,6 +149,8 @@ def test_released_modules_run_with_python_m(command: str, output: str, tmp_path:
     ("function", "changes"),
     [
         (lambda a, b=1, c=2, *, d=3: None, []),
+        (lambda a=0, b=1: None, []),
+        (lambda c=0, b=1: None, ["f lost 0:a"]),
         (lambda a: None, ["f lost 1:b=1"]),
         (lambda a, b=2: None, ["f lost 1:b=1"]),
         (lambda a, c=2, b=1: None, ["f lost 1:b=1"]),
