@@ -120,5 +120,7 @@ def test_command_that_outlives_its_attempt_can_still_write(kept, capfd):
 
 
 def test_command_that_cannot_start_leaves_no_thread(kept):
+    before = set(threading.enumerate())
+
     assert kept(lambda: subprocess.run([os.devnull], check=True)) == []
-    wait_until(lambda: all(thread.name != "tq-command-output" for thread in threading.enumerate()))
+    wait_until(lambda: all(each.name != "tq-command-output" for each in set(threading.enumerate()) - before))
