@@ -4,12 +4,13 @@ import asyncio
 from contextlib import suppress
 from typing import NamedTuple
 
-from tests.model.programs import LOOP_TURNS, SIGNAL_NAMES, branch_label
+from tests.model.programs import LOOP_TURNS, SIGNAL_NAMES, branch_label, statements
 from tests.model.reference import Effect, observe
 from tq import Fatal, RetryLater, Snooze, TaskFailed, current
 
 SOON = 0.002
 WAIT_SECONDS = 0.005
+PACE_SECONDS = 0.003
 
 
 class Refused(Exception):
@@ -197,6 +198,8 @@ class Interpreter:
 
     async def emit(self, statement, path, label, seen):
         for value in statement.emits:
+            if statement.option == "paced":
+                await asyncio.sleep(PACE_SECONDS)
             await self._ctx.aemit(value)
 
     async def feed(self, statement, path, label, seen):
@@ -215,7 +218,9 @@ class Interpreter:
         return await step
 
     async def sleep(self, statement, path, label, seen):
-        await self._ctx.asleep("sleep", WAIT_SECONDS)
+        """Branches can share a name only if they come to it in the same order in every run."""
+        is_paced = any(each.option == "paced" for each in statements(self._world.program.body))
+        await self._ctx.asleep(f"{label * is_paced}sleep", WAIT_SECONDS)
 
     async def signal(self, statement, path, label, seen):
         value = None

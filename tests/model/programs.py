@@ -26,9 +26,12 @@ class Program(NamedTuple):
 
 
 class _Place(NamedTuple):
+    """is_timed: the code looks at which branch ends first, so a branch cannot keep its own pace."""
+
     depth: int = 2
     is_in_step: bool = False
     is_in_branch: bool = False
+    is_timed: bool = False
 
 
 class Generator:
@@ -36,6 +39,7 @@ class Generator:
 
     def __init__(self, seed, *, has_new_calls=True):
         self._rng = random.Random(seed)
+        self._pacing = random.Random(f"pacing {seed}")
         self._has_new_calls = has_new_calls
         self._is_blocking = self._rng.random() < 0.2
 
@@ -70,6 +74,8 @@ class Generator:
                 return Statement(kind, emits=self._values())
             case "flaky":
                 return Statement(kind, self._pick(["error", "retry", "snooze"]), self._values())
+            case "emit" if self._has_new_calls and not (self._is_blocking or place.is_timed):
+                return Statement(kind, self._pacing.choice(("", "paced")), self._values() or "x")
             case "emit" | "feed":
                 return Statement(kind, emits=self._values() or "x")
             case "signal":
@@ -88,7 +94,7 @@ class Generator:
             case "nest":
                 return Statement(kind, blocks=(self._block(inner._replace(is_in_step=True)),))
             case "gather" | "group" | "wait":
-                branch = inner._replace(is_in_branch=True)
+                branch = inner._replace(is_in_branch=True, is_timed=place.is_timed or kind == "wait")
                 return Statement(
                     kind, blocks=tuple(self._block(branch) for _ in range(self._pick([2, 2, 3])))
                 )

@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.waiting import DEADLINE_S
 from tq import BadRequest, Fatal, Restarted, Retry, Snooze, TaskFailed, current, ids
+from tq.app.streams import late
 from tq.app.streams.buffer import BUFFER_VALUES_MAX
 from tq.limits import STEP_BYTES_MAX
 
@@ -491,3 +492,110 @@ def test_progress_is_visible_while_the_task_runs(world, task):
     assert handle.progress().fraction == 0
     assert world.finish(handle) == [[0.25, 0, 1, 0.25, "reading"], [0.5, 0, 1, 0.5, "writing"]]
     assert (handle.progress(), handle.progress().fraction, handle.progress().text) == ((1, 1), 1, "")
+
+
+WORDS = ["one", "two", "three", "two", "four"]
+
+
+def pace_thread(sleeps_first):
+    """The long pause makes a replay wait long enough for a thread on a busy machine."""
+    for value in WORDS:
+        threading.Event().wait(0.4 if value == WORDS[-1] else SOON * (sleeps_first or value != WORDS[0]))
+        current().emit(value)
+
+
+async def pace(sleeps_first):
+    for value in WORDS:
+        await asyncio.sleep(SOON * sleeps_first)
+        await current().aemit(value)
+        await asyncio.sleep(SOON * (not sleeps_first))
+
+
+def last_pass(items):
+    markers = [at for at, item in enumerate(items) if isinstance(item, Restarted)]
+    return items[markers[-1] + 1 :] if markers else items
+
+
+@pytest.mark.parametrize("sleeps_first", [False, True])
+@pytest.mark.parametrize("interruption", ["wait", "retry"])
+@pytest.mark.parametrize("pacer", ["branch", "thread"])
+def test_a_branch_that_keeps_its_own_pace_repeats_no_value(task, streamed, pacer, interruption, sleeps_first):
+    @task
+    async def narrated():
+        paced = pace(sleeps_first) if pacer == "branch" else asyncio.to_thread(pace_thread, sleeps_first)
+        pacing = asyncio.ensure_future(paced)
+        await current().astep("work", finished, pacing)
+        await current().asleep("wait", SOON) if interruption == "wait" else fail_first()
+        await current().astep("more", aemit, "new")
+        await pacing
+
+    async def finished(pacing):
+        await pacing
+
+    items = last_pass(streamed(narrated.send()))
+    assert items == [*WORDS, "new"]
+
+
+def test_a_handler_that_keeps_its_own_pace_repeats_no_value(task, streamed):
+    @task
+    async def narrated():
+        has_spoken = asyncio.Event()
+        step = asyncio.ensure_future(current().astep("work", has_spoken.wait))
+        await pace(sleeps_first=True)
+        has_spoken.set()
+        await step
+        fail_first()
+
+    assert last_pass(streamed(narrated.send())) == WORDS
+
+
+def test_a_branch_that_is_fed_by_steps_may_emit_the_same_values_again(task, streamed):
+    @task
+    async def chat():
+        queue = asyncio.Queue()
+
+        async def consume():
+            await current().aemit("header")
+            while True:
+                await current().aemit(await queue.get())
+                queue.task_done()
+
+        async def produce():
+            for word in WORDS:
+                queue.put_nowait(word)
+            await queue.join()
+
+        consumer = asyncio.ensure_future(consume())
+        try:
+            for _ in range(3):
+                await current().astep("turn", produce)
+                await current().asleep("wait", SOON)
+        finally:
+            consumer.cancel()
+
+    assert streamed(chat.send()) == ["header", *WORDS * 3]
+
+
+def test_a_branch_that_is_too_slow_to_wait_for_gets_a_warning(world, task, streamed, monkeypatch):
+    monkeypatch.setattr(late, "PAUSE_MS_MAX", 0)
+
+    async def tick(may_tick):
+        await asyncio.sleep(SOON)
+        await may_tick.wait()
+        await current().aemit("tick")
+
+    @task
+    async def slow():
+        may_tick = asyncio.Event()
+        ticking = asyncio.ensure_future(tick(may_tick))
+
+        async def work():
+            may_tick.set()
+            await ticking
+
+        await current().astep("work", work)
+        fail_first()
+        await current().astep("more", work)
+
+    assert last_pass(streamed(slow.send())) == ["tick", "tick"]
+    assert "inside ctx.step" in world.log.lines("values_may_repeat")[0]["message"]

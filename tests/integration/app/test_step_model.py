@@ -7,6 +7,7 @@ from tests.model.search import Search
 from tq.app.steps.cancellations import Cancellations
 from tq.app.steps.history import History
 from tq.app.streams.emitter import Emitter
+from tq.app.streams.late import LateValues
 
 
 @pytest.mark.parametrize(("seeds", "faults_max"), [(range(150), 2), (range(4), 0)])
@@ -17,8 +18,14 @@ def test_generated_programs_obey_the_rules(seeds, faults_max):
         assert finding is None, f"seed {seed}: {Search().shrink(finding)}"
 
 
+@pytest.mark.parametrize("seed", [248, 1301, 2352, 3505, 5682, 7157, 7517, 7589, 36976])
+def test_programs_that_once_violated_a_rule_obey_them(seed):
+    assert Search(2).check(Generator(seed).program(), seed) is None
+
+
 RACE = Statement("race", blocks=((Statement("signal", "a"),), (Statement("signal", "b"),)))
 WAIT = Statement("wait", blocks=((Statement("step"), Statement("step")), (Statement("step"),)))
+PACED = Statement("gather", blocks=((Statement("emit", "paced", "x"),), (Statement("step"),) * 3))
 
 
 @pytest.mark.parametrize(
@@ -26,11 +33,12 @@ WAIT = Statement("wait", blocks=((Statement("step"), Statement("step")), (Statem
     [
         (Cancellations, "record_wait", RACE, "signals"),
         (Emitter, "take_back", Statement("fallback", "step", "x", ((),)), "streams"),
-        (Emitter, "on_replayed", Statement("feed", emits="x"), "streams"),
+        (Emitter, "_restore", Statement("feed", emits="x"), "streams"),
+        (LateValues, "is_repeat", PACED, "streams"),
         (History, "new_position", WAIT, "steps"),
     ],
 )
 def test_the_model_notices_a_missing_mechanism(monkeypatch, cls, method, statement, rule):
-    monkeypatch.setattr(cls, method, lambda *_: 0)
+    monkeypatch.setattr(cls, method, lambda *_, **__: 0)
 
     assert Search().check(Program((statement, Statement("sleep"))), 0).violation.rule == rule

@@ -70,7 +70,7 @@ class Children:
     ) -> Any:
         key = op.key
         _check(key, workflow, "the second argument")
-        saved = self._waits.reach(op)
+        saved = await self._waits.reach(op)
         self._history.skip_inside(key)
         step = saved or await self._open_call(op, workflow, timeout, undo, is_streamed)
         self._open[key] = ids.to_text(step.child_id or b"")

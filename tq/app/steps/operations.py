@@ -31,6 +31,7 @@ TIMER_SLACK_SECONDS = 1.0
 """How much later than in the first run a timer may cancel a step."""
 WATCH_SECONDS, WATCH_SECONDS_MIN = 1.0, 0.005
 """While steps keep a run going, its waits ask for their outcomes this often, and at their deadlines."""
+HOLD_POLL_SECONDS = 0.005
 WATCHERS_MAX = 5
 """Up to this many waits also ask whenever a step returns. More than that ask less often."""
 
@@ -108,6 +109,11 @@ class Operation:
 
     async def pause(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251  there is no event loop
+
+    async def hold(self, is_over: Callable[[], bool], *, must_finish: bool) -> None:
+        """Wait for a condition or the attempt's cancellation, and give no branch an outcome meanwhile."""
+        while not (is_over() or self._shared.context.cancelled):
+            await self.pause(HOLD_POLL_SECONDS)
 
     # Turns; see `Sequencer`
 
@@ -253,6 +259,19 @@ class AsyncOperation(Operation):
 
     async def pause(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
+
+    async def hold(self, is_over: Callable[[], bool], *, must_finish: bool) -> None:
+        self._sequencer.requests += 1
+        try:
+            while not (is_over() or self._shared.context.cancelled):
+                try:
+                    await asyncio.sleep(HOLD_POLL_SECONDS)
+                except asyncio.CancelledError as cancel:
+                    if not must_finish:
+                        raise
+                    self._defer(cancel)
+        finally:
+            self._end_request(1)
 
     @property
     def is_alone(self) -> bool:

@@ -252,7 +252,7 @@ class Steps:
         if saved.position:
             op.place(saved.position)
             await op.await_place()
-        self._emitter.on_replayed(saved, op.enclosing)
+        await self._emitter.on_replayed(op, saved)
         if saved.state == FAILED:
             raise carried(self._failures.replay(key, saved, types))
         return history.replay(key, saved, types)
@@ -262,6 +262,8 @@ class Steps:
         is_resumed = bool(self.history.saved) and self.history.has_steps_inside(op.key)
         if not is_resumed:  # otherwise it is part of the replay
             await op.await_start()
+            if self._emitter.is_used:
+                await self._emitter.await_late_values(op, is_last=True)
         self._emitter.on_starting(is_resumed=is_resumed)
         if self._emitter.is_used and self._emitter.has_work:
             await op.run(self._emitter.write())
@@ -323,7 +325,7 @@ class Steps:
         if emitter.is_used:
             own, outside = emitter.take_own(key), emitter.take_unnoted(op.enclosing, emitter.count)
             emitted = yield from emitter.store(own)
-            before = yield from emitter.store(outside)
+            before = yield from emitter.store(outside, is_outside=True)
         if self._cancellations.unsaved:  # a replay will not come to the waits inside this step
             yield from self._cancellations.save(only_signals=True)
         ref = self.history.new_ref(key, before)

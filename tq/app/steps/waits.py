@@ -56,12 +56,12 @@ class Waits:
         self._emitter = emitter
         self._ending = ending
 
-    def reach(self, op: Operation) -> Step | None:
+    async def reach(self, op: Operation) -> Step | None:
         """Return what an earlier run saved of a wait or call."""
         step = self._history.reach(op.key)
         if step is not None:
-            self._emitter.on_replayed(step, op.enclosing)
             op.cancellation = AwaitStep(self._history.ref(op.key), op.key.kind)
+            await self._emitter.on_replayed(op, step)
         return step
 
     async def new_ref(self, op: Operation) -> StepRef:
@@ -71,7 +71,8 @@ class Waits:
         self._emitter.on_starting(is_resumed=not op.is_alone)
         await op.run(self._emitter.write(), must_finish=True)
         before = self._emitter.take_unnoted(op.enclosing, op.emitted_count)
-        return self._history.new_ref(op.key, await op.run(self._emitter.store(before), must_finish=True))
+        note = await op.run(self._emitter.store(before, is_outside=True), must_finish=True)
+        return self._history.new_ref(op.key, note)
 
     async def watch(self, op: Operation, step: Step) -> Step:
         """Return the outcome of an open wait if it comes while other branches keep the run going."""
@@ -86,7 +87,7 @@ class Waits:
             raise waiting_for(op.key)
         is_new = is_new or not (step.position or op.is_alone)
         await op.receive(step)
-        self._emitter.on_passed(op.key, is_new=is_new)
+        await self._emitter.on_passed(op, is_new=is_new)
 
     async def sleep(self, op: Operation, until: Deadline) -> None:
         await self._outcome(op, until)
@@ -130,7 +131,7 @@ class Waits:
 
     async def _outcome(self, op: Operation, deadline: Deadline, signals: tuple[str, ...] = ()) -> Step:
         """A wait that has begun keeps its deadline, so the argument counts only the first time."""
-        key, saved = op.key, self.reach(op)
+        key, saved = op.key, await self.reach(op)
         if saved is not None and saved.is_cancelled:
             await op.await_cancel(saved)
             if key.kind == SIGNAL:

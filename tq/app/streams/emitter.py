@@ -19,15 +19,18 @@ from tq.app.encryption import decrypt, encrypt
 from tq.app.running import RunningTask
 from tq.app.serialization import pack_step_value
 from tq.app.steps.exchanges import BestEffort, Exchange, StepApp, request
+from tq.app.steps.handling import current_owner
 from tq.app.steps.history import History, unreadable
 from tq.app.steps.keys import STREAM, Key, refusal
+from tq.app.steps.operations import Operation
 from tq.app.streams.buffer import EmitBuffer
-from tq.app.streams.notes import Checkpoint, NoteReader, pack_note, read_child, unpack_note
+from tq.app.streams.late import PAUSE_MS_MAX, LateValues
+from tq.app.streams.notes import Checkpoint, NoteReader, pack_note, read_child, unpack_note, unpack_pauses
 from tq.app.value_types import ValueTypes
 from tq.errors import BadRequest, TqError, Unsupported
-from tq.limits import STEP_BYTES_MAX, WAITS_MAX
-from tq.messages import Emit
-from tq.messages.workflows import Step
+from tq.limits import STEP_BYTES_MAX, STREAM_VALUES_MAX, WAITS_MAX
+from tq.messages import Emit, ReadStream
+from tq.messages.workflows import CALL, Step
 
 
 @dataclass(eq=False, slots=True)
@@ -94,6 +97,8 @@ class Emitter:
         self._follows: dict[bytes, int] = {}
         self._blocked: list[Key] = []
         self._can_continue = True
+        self._late = LateValues(context.handler_id, is_replay=not self.is_live)
+        self._has_restored = self._has_looked = self._expects_all = False
 
     # Emitting
 
@@ -119,12 +124,17 @@ class Emitter:
             buffer = self._buffer
             if self._needs_marker or self._unwritten or (buffer and (buffer.is_full or buffer.is_rejected)):
                 return False
+            if self._has_restored and self._late.needs_values:
+                return False
+            if not self.is_live:
+                self._replayed_values.append(plain)
+            if not enclosing and self._is_late(plain):
+                return True
             part = self._last_part(enclosing)
             if self.is_live:
                 self._append(part, stored)
             else:
                 part.values.append(stored)
-                self._replayed_values.append(plain)
             self.count, self._unnoted = self.count + (not enclosing), self._unnoted + (not enclosing)
         return True
 
@@ -132,6 +142,7 @@ class Emitter:
         """Like `try_add`, but always succeeds."""
         while not self.try_add(plain, stored, enclosing):
             yield from self.write()
+            yield from self._read_noted()
             if (buffer := self._buffer) is not None and (buffer.is_full or buffer.is_rejected):
                 yield from buffer.flush()
 
@@ -192,7 +203,7 @@ class Emitter:
                 (), numbers=numbers[:taken], offsets=self._outside[max(0, end - taken) : max(0, end)]
             )
 
-    def store(self, part: _Part) -> Exchange[bytes]:
+    def store(self, part: _Part, *, is_outside: bool = False) -> Exchange[bytes]:
         """Wait until the values are in the stream, and return the note by which a later run can find them."""
         numbers, buffer = part.numbers, self._buffer
         if part.offsets and buffer is not None:
@@ -207,7 +218,8 @@ class Emitter:
                     return b""
                 buffer.acknowledge(emit, emitted)
             numbers = [*numbers, *(buffer.start + offset for offset in part.offsets)]
-        return pack_note(numbers) if numbers else b""
+        with self._lock:
+            return pack_note(numbers, self._late.pauses if is_outside else None) if numbers else b""
 
     def follow(self, key: Key, child_id: bytes, enclosing: Sequence[Key]) -> Exchange[None]:
         """Make a child's values part of the pass, until the call has ended or is taken back."""
@@ -245,51 +257,76 @@ class Emitter:
                 if self.is_live and not self._is_continuing:
                     self._unwritten.append(part)
 
-    def on_replayed(self, step: Step, enclosing: Sequence[Key]) -> None:
+    async def on_replayed(self, op: Operation, step: Step) -> None:
         """If the code has emitted fewer values on its way to a saved step than it once did, restore those."""
-        if enclosing or not self._history.noted_values:
+        if op.enclosing or not self._history.noted_values:
             return
         with self._lock:
             numbers = unpack_note(step.emitted_before) if step.emitted_before else []
             self._noted, self._unnoted = self._noted + len(numbers), self._unnoted - len(numbers)
+            self._late.expect(numbers)
             if self._unnoted < 0:
-                later = self._parts[self._gap_start :]
-                own = [part for part in later if not part.steps]
-                count = sum(len(part.values or part.numbers or part.offsets) for part in own) - self._unnoted
-                for part in own:
-                    part.is_void = True
-                self.is_used, self._unnoted = True, 0
-                self._parts.insert(self._gap_start, restored := _Part((), numbers=numbers[-count:]))
-                if self.is_live and not self._is_continuing:
-                    self._needs_marker |= bool(later)
-                    self._unwritten.append(restored)
+                self._restore(numbers, -self._unnoted)
+                if self._has_caught_up or self._late.is_past:  # another branch has gone ahead
+                    self._stand_still(op)
             self._gap_start = len(self._parts)
+            if numbers and self._expects_all:
+                self._restore_unnoted()
+        await self.await_late_values(op, is_last=False, must_finish=True)
 
-    def on_passed(self, key: Key, *, is_new: bool) -> None:
+    def _restore(self, numbers: list[int], missing: int) -> None:
+        """Replace the run's own values since the last saved step by the last of these. Call with the lock."""
+        later = self._parts[self._gap_start :]
+        own = [part for part in later if not part.steps]
+        count = sum(len(part.values or part.numbers or part.offsets) for part in own) + missing
+        for part in own:
+            part.is_void = True
+        self.is_used = self._has_restored = True
+        self._unnoted += missing
+        self._parts.insert(self._gap_start, restored := _Part((), numbers=numbers[-count:]))
+        if self.is_live and not self._is_continuing:
+            self._needs_marker |= bool(later)
+            self._unwritten.append(restored)
+
+    def _restore_unnoted(self) -> None:
+        """The same for the last values of the run that this one continues, once it is past all the notes."""
+        unnoted = self._earlier_numbers[self._noted :]
+        if self._noted == self._history.noted_values and self._unnoted < len(unnoted):
+            self._restore(unnoted, len(unnoted) - self._unnoted)
+
+    async def on_passed(self, op: Operation, *, is_new: bool) -> None:
         """Note that a wait has its outcome. is_new: no earlier run can have gone on from it."""
-        if self._delivery.saved_steps:
-            self._passed.add(key)
-            self._has_caught_up |= is_new or self._checksum(key) in self._awaited
+        must_finish = op.key.kind == CALL
+        # Another branch may have emitted in the last run, and not yet in this one.
+        if not (self._is_loaded or self._has_looked) and (op.enclosing or not op.is_alone):
+            await op.run(self._load_if_streamed(), must_finish=must_finish)
+        if self._has_restored or self._is_continuing:
+            is_last = is_new or self._checksum(op.key) in self._awaited
+            await self.await_late_values(op, is_last=is_last, must_finish=must_finish)
+        self._pass(op.key, is_new=is_new)
 
     def on_blocked(self, key: Key, enclosing: Sequence[Key]) -> None:
         """Note that a wait ends the run. The steps around it will be called again."""
         self._blocked.append(key)
-        self.on_passed(key, is_new=False)
+        self._pass(key, is_new=False)
         self._can_continue &= not any(each in self._parts_of for each in enclosing)
 
-    def _load(self) -> Exchange[None]:
+    def _pass(self, key: Key, *, is_new: bool) -> None:
+        if self._delivery.saved_steps:
+            self._passed.add(key)
+            self._has_caught_up |= is_new or self._checksum(key) in self._awaited
+
+    def _load(self, *, is_optional: bool = False) -> Exchange[None]:
+        """is_optional: a cancelled attempt goes on without it, since the code has finished work to see."""
         if self._is_loaded:
             return
         yield from self._history.load()
-        emitted = yield request(Emit(self._delivery.task_id, self._delivery.token))
+        asking = request(Emit(self._delivery.task_id, self._delivery.token))
+        if (emitted := (yield BestEffort(asking, is_repeated=True) if is_optional else asking)) is None:
+            return
         waits, note = Checkpoint.unpack(emitted.checkpoint) if emitted.checkpoint else ((), pack_note(()))
         numbers = unpack_note(note)
-        try:
-            values = [
-                decrypt(each, self._history.encryption) for each in (yield from self._reader.read(numbers))
-            ]
-        except BadRequest as error:
-            raise unreadable(STREAM, error) from None
+        values = yield from self._read_plain(numbers)
         with self._lock:
             if not self._is_loaded:  # another branch may have been faster
                 self._awaited, self._earlier_numbers, self._earlier_values = frozenset(waits), numbers, values
@@ -298,11 +335,21 @@ class Emitter:
                 self._has_caught_up |= self._has_passed_awaited()
                 self._is_loaded = True
 
+    def _read_plain(self, numbers: Sequence[int]) -> Exchange[list[bytes]]:
+        values = yield from self._reader.read(numbers)
+        try:
+            return [decrypt(each, self._history.encryption) for each in values]
+        except BadRequest as error:
+            raise unreadable(STREAM, error) from None
+
     def _checksum(self, key: Key) -> int:
         return crc32(repr(tuple(self._history.stored(key))).encode())
 
     def _has_passed_awaited(self) -> bool:
-        return not self._awaited.isdisjoint(map(self._checksum, list(self._passed)))
+        if not self._awaited:
+            return False
+        passed = [*self._passed, *self._history.inside_skipped()]
+        return not self._awaited.isdisjoint(map(self._checksum, passed))
 
     def _may_be_repeated(self) -> bool:
         """Whether an earlier run has emitted more values outside steps than this one has so far."""
@@ -319,8 +366,77 @@ class Emitter:
         self.is_live, self._replayed_values, self._earlier_values = True, [], []
         if not self._is_continuing:
             self._unwritten = list(self._parts)
-        elif replayed != earlier and not (len(replayed) < len(earlier) and self._has_passed_awaited()):
+        elif len(replayed) < len(earlier) and self._has_passed_awaited():
+            self._restore_unnoted()
+        elif replayed != earlier:
             self._needs_marker = True
+
+    # Values that a branch emits late
+
+    async def await_late_values(self, op: Operation, *, is_last: bool, must_finish: bool = False) -> None:
+        """Stand still before the replay ends, if values are missing. is_last: it ends with `op`."""
+        late = self._late
+        if late.is_past or not (self._has_restored or self._is_continuing):
+            return
+        await op.run(self._load(is_optional=True), must_finish=must_finish)
+        with self._lock:
+            # After the last note, nothing would restore a value that was taken for a repeat.
+            is_last |= not self._is_continuing and self._noted == self._history.noted_values
+            if late.is_replaying and is_last:
+                self._stand_still(op)
+        if not late.is_replaying:
+            await op.run(self._read_noted(), must_finish=must_finish)
+            await op.hold(self._try_go_on, must_finish=must_finish)
+
+    def _load_if_streamed(self) -> Exchange[None]:
+        """Loading takes a commit, and this only a read."""
+        self._has_looked = True
+        page = yield BestEffort(request(ReadStream(self._delivery.task_id, STREAM_VALUES_MAX)))
+        if page is not None and page.total:
+            yield from self._load(is_optional=True)
+
+    def _notes(self) -> list[bytes]:
+        return [step.emitted_before for step in self._history.saved.values() if step.emitted_before]
+
+    def _read_noted(self) -> Exchange[None]:
+        if self._has_restored and self._late.needs_values:
+            numbers = sorted(number for note in self._notes() for number in unpack_note(note))
+            noted = dict(zip(numbers, (yield from self._read_plain(numbers)), strict=True))
+            with self._lock:
+                if self._late.needs_values:  # another branch may have been faster
+                    self._late.set_values(noted, self._earlier_values[len(numbers) :])
+
+    def _stand_still(self, op: Operation) -> None:
+        if self._earlier_values and (self._checksum(op.key) in self._awaited or self._has_passed_awaited()):
+            self._late.expect_all(self._earlier_values)
+            self._expects_all = True
+            self._restore_unnoted()
+        self._late.stand_still(
+            op.owner,
+            (pause for note in self._notes() for pause in unpack_pauses(note)),
+            # A handler that reads a queue is common, and each turn of a conversation would wait for it.
+            awaits_handler=not self._is_continuing,
+            knows_pauses=len(self._earlier_values) <= self._history.noted_values,
+        )
+
+    def _try_go_on(self) -> bool:
+        with self._lock:
+            return self._late.try_go_on()
+
+    def _is_late(self, plain: bytes) -> bool:
+        late, branch = self._late, current_owner()
+        if late.is_replaying and (self._has_caught_up or (self.is_live and not self._has_restored)):
+            late.go_on()
+        may_be_noted = self._noted < self._history.noted_values
+        if late.is_repeat(plain, branch, self._noted + self._unnoted, may_be_noted=may_be_noted):
+            return True
+        if late.may_be_repeat(plain, branch):
+            self._history.warn(
+                "values_may_repeat",
+                f"a concurrent branch emits outside steps and pauses for over {PAUSE_MS_MAX // 1000} s, so a"
+                " replay may repeat its values; run that code inside ctx.step",
+            )
+        return False
 
     # Writing
 

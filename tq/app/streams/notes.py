@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import msgpack
@@ -30,20 +30,27 @@ class Checkpoint(NamedTuple):
         return cls(*msgpack.unpackb(packed))
 
 
-def pack_note(numbers: Sequence[int]) -> bytes:
-    """Use the first number and a bitmap, since concurrent steps interleave their values."""
+def pack_note(numbers: Sequence[int], pauses: Mapping[int, int] | None = None) -> bytes:
+    """Use the first number and a bitmap, since concurrent steps interleave their values.
+
+    pauses: see `LateValues`. Release 0.3.0 cannot read a note that has them.
+    """
     first = min(numbers, default=0)
     bitmap = bytearray((max(numbers, default=0) - first) // 8 + 1)
     for number in numbers:
         byte, bit = divmod(number - first, 8)
         bitmap[byte] |= 1 << bit
-    note: bytes = msgpack.packb((first, bitmap))
+    note: bytes = msgpack.packb((first, bitmap, *(pauses or {}).items()))
     return note
 
 
 def unpack_note(note: bytes) -> list[int]:
-    first, bitmap = msgpack.unpackb(note)
+    first, bitmap, *_ = msgpack.unpackb(note)
     return [first + 8 * at + bit for at, byte in enumerate(bitmap) for bit in range(8) if byte >> bit & 1]
+
+
+def unpack_pauses(note: bytes) -> list[tuple[int, int]]:
+    return [(name, pause_ms) for name, pause_ms in msgpack.unpackb(note)[2:]]
 
 
 def count_note(note: bytes) -> int:
