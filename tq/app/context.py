@@ -79,6 +79,7 @@ class TaskContext:
         "_reporter",
         "_step_ends_ms",
         "_stop_reason",
+        "expects_dead_letter",
         "handler_id",
         "has_ended",
         "has_progressed",
@@ -105,6 +106,8 @@ class TaskContext:
         self.log_lines: deque[str] | None = None
         self.unfinished_lines: dict[tuple[str, int], str] | None = None
         self.is_draining = self.has_progressed = self.is_batch = self.has_ended = False
+        self.expects_dead_letter = False
+        """`is_out_of_retries` has said so, and the handler may have acted on it."""
 
     @property
     def task_id(self) -> str:
@@ -419,7 +422,7 @@ class TaskContext:
         Call it before that step.
         """
         if self._origin is not None:
-            self._durable().history.rename(old, to)
+            self._durable().replay.rename(old, to)
 
     @property
     def suspension(self) -> Suspended | None:
@@ -484,7 +487,8 @@ class TaskContext:
         """Whether an error or a timeout now dead-letters the task. A newly saved step resets the count."""
         delivery = self._delivery
         failures = delivery.attempt - 1 if delivery.failures < 0 else delivery.failures
-        return (0 if self.has_progressed else failures) >= delivery.max_retries
+        self.expects_dead_letter = (0 if self.has_progressed else failures) >= delivery.max_retries
+        return self.expects_dead_letter
 
     @property
     def limit(self) -> str:

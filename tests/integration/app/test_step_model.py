@@ -5,7 +5,7 @@ import pytest
 from tests.model.programs import Generator, Program, Statement
 from tests.model.search import Search
 from tq.app.steps.cancellations import Cancellations
-from tq.app.steps.history import History
+from tq.app.steps.replay import Replay
 from tq.app.streams.emitter import Emitter
 from tq.app.streams.late import LateValues
 
@@ -35,7 +35,7 @@ PACED = Statement("gather", blocks=((Statement("emit", "paced", "x"),), (Stateme
         (Emitter, "take_back", Statement("fallback", "step", "x", ((),)), "streams"),
         (Emitter, "_restore", Statement("feed", emits="x"), "streams"),
         (LateValues, "is_repeat", PACED, "streams"),
-        (History, "new_position", WAIT, "steps"),
+        (Replay, "new_position", WAIT, "steps"),
     ],
 )
 def test_the_model_notices_a_missing_mechanism(monkeypatch, cls, method, statement, rule):

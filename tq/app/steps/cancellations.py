@@ -8,32 +8,32 @@ from __future__ import annotations
 from tq.app.running import RunningTask
 from tq.app.steps.deadlines import elapsed_ms
 from tq.app.steps.exchanges import BestEffort, Exchange, request
-from tq.app.steps.history import History
 from tq.app.steps.keys import Key
+from tq.app.steps.replay import Replay
 from tq.messages.workflows import CANCELLED_TEXT, FAILED, NO_PROGRESS, SIGNAL, AwaitStep, SaveStep
 
 
 class Cancellations:
     """Those of one run. Like failures, they are saved once the task goes on."""
 
-    def __init__(self, context: RunningTask, history: History) -> None:
+    def __init__(self, context: RunningTask, replay: Replay) -> None:
         self.unsaved: dict[Key, SaveStep | AwaitStep] = {}
         self._context = context
-        self._history = history
+        self._replay = replay
 
     def record_step(self, key: Key, began_s: float) -> None:
-        history = self._history
+        replay = self._replay
         saving = SaveStep(
-            history.ref(key)._replace(depth=NO_PROGRESS),
+            replay.ref(key)._replace(depth=NO_PROGRESS),
             state=FAILED,
             error=CANCELLED_TEXT,
             duration_ms=elapsed_ms(began_s),
         )
-        self.unsaved[key] = saving._replace(position=history.new_position(), is_cancelled=True)
+        self.unsaved[key] = saving._replace(position=replay.new_position(), is_cancelled=True)
 
     def record_wait(self, key: Key, opening: AwaitStep) -> None:
         """opening: the request that opens the wait, which may not have reached the broker."""
-        self.unsaved[key] = opening._replace(position=self._history.new_position(), is_cancelled=True)
+        self.unsaved[key] = opening._replace(position=self._replay.new_position(), is_cancelled=True)
 
     def save(self, *, only_signals: bool = False) -> Exchange[None]:
         for key in [key for key in list(self.unsaved) if key.kind == SIGNAL or not only_signals]:
@@ -43,9 +43,9 @@ class Cancellations:
             step = yield BestEffort(request(message), is_repeated=True)
             self.unsaved.pop(key, None)
             if step is not None:
-                self._history.unread_signals = step.unread_signals
+                self._replay.unread_signals = step.unread_signals
             elif key.kind == SIGNAL and not self._context.cancelled:
-                self._history.warn(
+                self._replay.warn(
                     "wait_not_cancelled",
                     f"the broker did not accept that the wait for {key} was cancelled, which needs cluster"
                     " version 4, so that wait may still take a signal",

@@ -13,12 +13,12 @@ from tq.app.namespace_checks import Origin
 from tq.app.running import RunningTask
 from tq.app.steps import deadlines
 from tq.app.steps.deadlines import Deadline
-from tq.app.steps.ending import UNWIND_SECONDS, Ending
 from tq.app.steps.exchanges import REQUEST_SECONDS, BestEffort, Exchange, ask, once, request
-from tq.app.steps.handling import Handling, Owner, Raised
-from tq.app.steps.history import History
+from tq.app.steps.failure_tracker import BranchRunner, FailureTracker, Raised
+from tq.app.steps.in_progress import UNWIND_SECONDS, StepsInProgress
 from tq.app.steps.keys import Key, refusal
 from tq.app.steps.operations import Operation
+from tq.app.steps.replay import Replay
 from tq.app.steps.waits import Waits
 from tq.app.streams.emitter import Emitter
 from tq.app.workflows import Composition, Workflow, check_workflow
@@ -41,11 +41,11 @@ class Children:
         self,
         context: RunningTask,
         app: Origin,
-        history: History,
-        handling: Handling,
+        replay: Replay,
+        tracker: FailureTracker,
         waits: Waits,
         emitter: Emitter,
-        ending: Ending,
+        in_progress: StepsInProgress,
     ) -> None:
         self.failed: dict[Key, Raised] = {}
         """The calls that have failed or timed out in this run."""
@@ -54,11 +54,11 @@ class Children:
         self._polls = GRACE_POLLS
         self._context = context
         self._app = app
-        self._history = history
-        self._handling = handling
+        self._replay = replay
+        self._tracker = tracker
         self._waits = waits
         self._emitter = emitter
-        self._ending = ending
+        self._in_progress = in_progress
 
     async def call(
         self,
@@ -71,7 +71,7 @@ class Children:
         key = op.key
         _check(key, workflow, "the second argument")
         saved = await self._waits.reach(op)
-        self._history.skip_inside(key)
+        self._replay.skip_inside(key)
         step = saved or await self._open_call(op, workflow, timeout, undo, is_streamed)
         self._open[key] = ids.to_text(step.child_id or b"")
         if is_streamed:
@@ -81,17 +81,17 @@ class Children:
         if saved is not None and (step.is_cancelled or step.state not in (DONE, TIMED_OUT)):
             step = await self._ask(op)
         step = await self._waits.watch(op, step)
-        if step.state == WAITING and self._ending.is_final and not self._context.cancelled:
+        if step.state == WAITING and self._in_progress.is_final and not self._context.cancelled:
             await self._await_child(op, key)  # another branch has failed the task
             step = await self._ask(op)
         if step.state == DONE and not op.is_alone:  # saving its position tells the broker not to name it
-            self._ending.mark_saving(key)
+            self._in_progress.mark_saving(key)
         await self._waits.receive(op, step, is_new=saved is None or saved.state == WAITING)
         del self._open[key]
         if step.state != DONE:
             self._emitter.take_back(key)
             if undo is not None and isinstance(workflow, Composition) and not step.position:
-                self._history.warn(
+                self._replay.warn(
                     "call_not_compensated",
                     f"{key} did not complete, so its compensation is not registered, even if some of its"
                     " tasks did; to undo those, call each with its own compensate=",
@@ -103,8 +103,8 @@ class Children:
         if step.state == FAILED:
             raise self._failing(key, await op.run(_failure(step), must_finish=True))
         if workflow.has_raw_result:
-            return self._history.replay(key, step, workflow.result_types(), lambda data, _: data) or b""
-        return self._history.replay(key, step, workflow.result_types())
+            return self._replay.saved_value(key, step, workflow.result_types(), lambda data, _: data) or b""
+        return self._replay.saved_value(key, step, workflow.result_types())
 
     async def _open_call(
         self,
@@ -127,27 +127,27 @@ class Children:
         child_id = await op.run(
             self._submit(await self._waits.new_ref(op), root, **options), must_finish=True
         )
-        op.cancellation = AwaitStep(self._history.ref(key), CALL)
+        op.cancellation = AwaitStep(self._replay.ref(key), CALL)
         return Step(*key, WAITING, child_id=ids.from_text(child_id))
 
     async def _ask(self, op: Operation) -> Step:
-        step: Step = await op.run(ask(AwaitStep(self._history.ref(op.key), CALL)), must_finish=True)
+        step: Step = await op.run(ask(AwaitStep(self._replay.ref(op.key), CALL)), must_finish=True)
         return step
 
     async def let_finish(self, op: Operation) -> None:
         """Call when the handler has failed, for the children that no branch waits for any more."""
-        if not self._ending.is_final:
+        if not self._in_progress.is_final:
             return
-        for key in self._history.unreached() if self._handling.branches > 1 else ():
-            if key.kind == CALL and (step := self._history.saved[key]).state == DONE and not step.position:
-                self._history.warn(
+        for key in self._replay.unreached() if self._tracker.branches > 1 else ():
+            if key.kind == CALL and (step := self._replay.saved[key]).state == DONE and not step.position:
+                self._replay.warn(
                     "call_not_received",
                     f"the task has failed before its code got the result of {key}, so that work may not be"
                     " compensated; pass compensate= to ctx.call",
                 )
         for key in list(self._open):
             if not await self._await_child(op, key):
-                self._history.warn(
+                self._replay.warn(
                     "call_not_finished",
                     f"the task has failed while the child of {key} was running; it is cancelled, and"
                     " whatever it has done is not compensated",
@@ -165,26 +165,26 @@ class Children:
 
     async def compensate(self, op: Operation, workflow: Workflow[Any]) -> None:
         _check(op.key, workflow, "the second argument")
-        if self._history.reach(op.key) is None:
-            root, ref = self._compensation(op.key, workflow), self._history.new_ref(op.key)
+        if self._replay.reach(op.key) is None:
+            root, ref = self._compensation(op.key, workflow), self._replay.new_ref(op.key)
             await op.run(self._submit(ref, root, is_compensation=True), is_save=True)
 
-    def report_uncaught(self, error: BaseException, handler: Owner) -> Exchange[None]:
+    def report_uncaught(self, error: BaseException, handler: BranchRunner) -> Exchange[None]:
         """Keep the failures of calls from becoming final because other branches have saved steps since."""
         for key, raised in list(self.failed.items()):
             is_uncaught = raised.is_in(error) or raised.has_ended_its_branch()
-            if is_uncaught and not self._handling.is_handled(raised, handler):
+            if is_uncaught and not self._tracker.is_handled(raised, handler):
                 with suppress(Unsupported):
-                    yield request(AwaitStep(self._history.ref(key), CALL, is_uncaught=True))
+                    yield request(AwaitStep(self._replay.ref(key), CALL, is_uncaught=True))
 
     def _failing(self, key: Key, error: Exception) -> Exception:
-        self.failed[key] = self._handling.raised(error, lists_branches=True)
+        self.failed[key] = self._tracker.raised(error, lists_branches=True)
         return mark_final(error)
 
     def _submit(self, caller: StepRef, root: Node, **options: object) -> Exchange[str]:
         submit = methodcaller("submit_workflow", root, caller=caller, call_timeout=REQUEST_SECONDS, **options)
         child_id: str = yield submit
-        self._history.on_saved(caller)
+        self._replay.on_saved(caller)
         return child_id
 
     def _compensation(self, key: Key, workflow: Workflow[Any], *, has_input: bool = False) -> Node:
@@ -194,7 +194,7 @@ class Children:
             task, flow = call.task, call.task.flow
             if not task.unique_key and not (flow and flow.debounce_ms):
                 return call
-            self._history.warn(
+            self._replay.warn(
                 "compensation_option_ignored",
                 f"{key}: {task.task_type} is unique or debounced, which a compensation cannot be; it is sent"
                 " once without that option",
@@ -234,7 +234,7 @@ class Children:
 
         root = _map_calls(root, inherit)
         if left_out:
-            self._history.warn(
+            self._replay.warn(
                 "metadata_not_inherited",
                 f"{key}: {left_out:,} of its tasks do not inherit this task's {size:,} bytes of metadata,"
                 " which would exceed a size limit",

@@ -14,9 +14,9 @@ from tq.app.encryption import encrypt
 from tq.app.steps.deadlines import elapsed_ms
 from tq.app.steps.exceptions import pack_exception, safe_text, summary, unpack_exception
 from tq.app.steps.exchanges import Exchange, request
-from tq.app.steps.handling import Handling, Owner, Raised, contexts, members, origins
-from tq.app.steps.history import History, listed
+from tq.app.steps.failure_tracker import BranchRunner, FailureTracker, Raised, contexts, members, origins
 from tq.app.steps.keys import Key
+from tq.app.steps.replay import Replay, listed
 from tq.app.value_types import ValueTypes
 from tq.errors import TqError, Unsupported
 from tq.limits import STEP_BYTES_MAX
@@ -49,7 +49,7 @@ class _Failure:
 class Failures:
     """The step failures of one run. The caller runs one of its exchanges at a time."""
 
-    def __init__(self, history: History, handling: Handling) -> None:
+    def __init__(self, replay: Replay, tracker: FailureTracker) -> None:
         self.unsaved: dict[Key, _Failure] = {}
         self.has_withdrawn = False
         self._saved: dict[Key, _Failure] = {}
@@ -57,8 +57,8 @@ class Failures:
         self._last_raised: dict[int, _Failure] = {}
         """The earliest and the latest failure of each exception object, by its id."""
         self._unsaved_results: dict[Key, TqError] = {}
-        self._history = history
-        self._handling = handling
+        self._replay = replay
+        self._tracker = tracker
 
     def record(
         self,
@@ -75,9 +75,9 @@ class Failures:
         replay_as: what later runs raise in its place, which is `error` itself unless that is a cancellation.
         """
         failure = _Failure(
-            key, self._handling.raised(error), function=function, began_s=began_s, position=position
+            key, self._tracker.raised(error), function=function, began_s=began_s, position=position
         )
-        encryption = self._history.encryption
+        encryption = self._replay.encryption
         message = safe_text(replay_as) if encryption is None else ""  # it repeats the exception's arguments
         failure.text = summary(f"{type(replay_as).__name__}: {message}".removesuffix(": "))
         try:
@@ -111,7 +111,7 @@ class Failures:
     def check_caught(self) -> None:
         """Warn of the exceptions that the task has gone on from, although they were not a step's failure."""
         for key, error in list(self._unsaved_results.items()):
-            self._history.warn(
+            self._replay.warn(
                 "step_result_not_saved",
                 f"{key} succeeded, but the task caught the error about its result ({error.text}) and went"
                 " on as if it had failed; return a value that can be saved",
@@ -119,7 +119,7 @@ class Failures:
         for failure in list(self._last_raised.values()):
             if isinstance(outcome := failure.raised.error, Snooze | RetryLater | Fatal):
                 name = type(outcome).__name__
-                self._history.warn(
+                self._replay.warn(
                     "outcome_caught",
                     f"{failure.key} raised {name}, and the task caught it and went on, so it has no effect;"
                     f" put `except {name}: raise` before `except Exception`",
@@ -133,8 +133,8 @@ class Failures:
 
     def replay(self, key: Key, step: Step, types: ValueTypes) -> Exception:
         """Return the exception that an earlier run saved."""
-        error: Exception = self._history.replay(key, step, types, unpack_exception)
-        self._saved[key] = _Failure(key, self._handling.raised(error))
+        error: Exception = self._replay.saved_value(key, step, types, unpack_exception)
+        self._saved[key] = _Failure(key, self._tracker.raised(error))
         return error
 
     def save(self, scope: str = "") -> Exchange[None]:
@@ -147,7 +147,7 @@ class Failures:
                     failure.problem = "saving a failure needs cluster version 3"
             self.unsaved.pop(failure.key, None)
             if failure.problem:
-                self._history.warn(
+                self._replay.warn(
                     "step_failure_not_saved",
                     f"{failure.key} failed and the task went on to later steps, but {failure.problem}; the"
                     " step will run again in the next run, which may take another branch",
@@ -155,28 +155,28 @@ class Failures:
 
     def _save(self, failure: _Failure) -> Exchange[None]:
         key = failure.key
-        saving = SaveStep(self._history.new_ref(key), failure.value, failure.function, FAILED, failure.text)
+        saving = SaveStep(self._replay.new_ref(key), failure.value, failure.function, FAILED, failure.text)
         yield request(saving._replace(duration_ms=elapsed_ms(failure.began_s), position=failure.position))
-        if self._history.stored(key) not in self._history.saved:
-            self._history.on_saved(saving.step)
+        if self._replay.stored(key) not in self._replay.saved:
+            self._replay.on_saved(saving.step)
         self._saved[key] = failure
         for each in failure.inner:
             yield from self._withdraw(each)
         if failure.has_outside_values:
-            self._history.warn(
+            self._replay.warn(
                 "values_not_taken_back",
                 f"{key} failed, but readers keep the values that were emitted outside it meanwhile; if they"
                 " are its output, emit them inside the step",
             )
         if failure.lost_attributes:
-            self._history.warn(
+            self._replay.warn(
                 "step_failure_incomplete",
                 f"{key}: later runs get its {type(failure.raised.error).__name__} without the attributes"
                 f" that cannot be serialized ({', '.join(failure.lost_attributes):.200}); read them inside"
                 " the step",
             )
 
-    def withdraw(self, error: BaseException, handler: Owner) -> Exchange[None]:
+    def withdraw(self, error: BaseException, handler: BranchRunner) -> Exchange[None]:
         """Let the retry call the steps whose exceptions left the task as `error`, or were dropped."""
         self.unsaved.clear()
         raised = self._saved_in(error)
@@ -187,20 +187,20 @@ class Failures:
         for failure in raised:
             yield from self._withdraw(failure)
         for failure in list(self._saved.values()):
-            if failure.raised.has_ended_its_branch() and not self._handling.is_handled(
+            if failure.raised.has_ended_its_branch() and not self._tracker.is_handled(
                 failure.raised, handler
             ):
                 yield from self._withdraw(failure)
         for failure in raised:
             if between := self._saved_since(failure, handler, raised):
-                self._history.warn(
+                self._replay.warn(
                     "step_failure_raised_again",
                     f"{failure.key} will run again in a retry, because its exception left the task; saved"
                     f" since it failed, and neither undone nor repeated: {listed(between)}; to undo work when"
                     " a task fails, use ctx.compensate",
                 )
 
-    def _retried_by(self, outcome: BaseException, handler: Owner) -> list[_Failure]:
+    def _retried_by(self, outcome: BaseException, handler: BranchRunner) -> list[_Failure]:
         """Return the saved failures that the code was handling when it raised a Snooze or RetryLater.
 
         A failure further out is kept if a step has completed since, because that step is its fallback.
@@ -219,19 +219,19 @@ class Failures:
             is_innermost &= not failures and id(handled) not in self._last_raised
         return found
 
-    def _saved_since(self, failure: _Failure, handler: Owner, withdrawn: list[_Failure]) -> list[Key]:
+    def _saved_since(self, failure: _Failure, handler: BranchRunner, withdrawn: list[_Failure]) -> list[Key]:
         """Return the steps that have handled a failure, and that a retry will not call again."""
-        failed = {self._history.stored(each.key) for each in withdrawn}
+        failed = {self._replay.stored(each.key) for each in withdrawn}
         failed.update({each.key for each in self._last_raised.values()} - self._saved.keys())
-        later = map(self._history.stored, self._handling.handlers(failure.raised, handler))
-        return [key for key in later if key in self._history.reached and key not in failed]
+        later = map(self._replay.stored, self._tracker.handlers(failure.raised, handler))
+        return [key for key in later if key in self._replay.reached and key not in failed]
 
     @property
     def is_empty(self) -> bool:
         return not (self._saved or self.unsaved)
 
     def _withdraw(self, failure: _Failure) -> Exchange[None]:
-        yield request(SaveStep(self._history.ref(failure.key), state=WAITING))
+        yield request(SaveStep(self._replay.ref(failure.key), state=WAITING))
         self._saved.pop(failure.key, None)
         self.has_withdrawn = True
 
@@ -253,7 +253,7 @@ class Failures:
         """Explain a retry that will get nowhere: a new exception in the `except` block of a saved one."""
         if error.__context__ is not None and id(error) not in self._last_raised:
             for failure in self._saved_in(error.__context__):
-                self._history.warn(
+                self._replay.warn(
                     "step_failure_kept",
                     f"{type(error).__name__} was raised while handling the saved failure of {failure.key}, so"
                     " the next run gets it too; to call the step again, use `raise ... from error`",

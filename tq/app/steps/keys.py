@@ -30,7 +30,7 @@ class Key(NamedTuple):
         return f"{KIND_NAMES.get(self.kind, 'step')} {self.name!r:.80}" if self.occurrence else self.name
 
 
-HISTORY, STREAM = Key(STEP, "the saved steps", 0), Key(STEP, "ctx.emit", 0)
+SAVED_STEPS, STREAM = Key(STEP, "the saved steps", 0), Key(STEP, "ctx.emit", 0)
 """They stand for the requests that concern no single step."""
 
 

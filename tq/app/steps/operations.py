@@ -17,10 +17,10 @@ from tq.app.asyncio_internals import check_soon
 from tq.app.control import mark_final
 from tq.app.running import RunningTask
 from tq.app.steps.exchanges import REQUEST_TRIES_MAX, BestEffort, Exchange, Exchanges, once, request
-from tq.app.steps.handling import Owner
-from tq.app.steps.history import History
-from tq.app.steps.keys import HISTORY, Key
+from tq.app.steps.failure_tracker import BranchRunner
+from tq.app.steps.keys import SAVED_STEPS, Key
 from tq.app.steps.order import ThreadOrder
+from tq.app.steps.replay import Replay
 from tq.app.steps.sequencer import ARRIVED, BLOCKED, PLACED, REACTION_ITERATIONS, STARTING, Sequencer, Turn
 from tq.errors import BadRequest
 from tq.messages.workflows import CALL, COMPENSATION, STEP, AwaitStep, Step
@@ -39,9 +39,9 @@ WATCHERS_MAX = 5
 class Shared:
     """What the operations of one run share."""
 
-    def __init__(self, context: RunningTask, history: History, exchanges: Exchanges) -> None:
+    def __init__(self, context: RunningTask, replay: Replay, exchanges: Exchanges) -> None:
         self.context = context
-        self.history = history
+        self.replay = replay
         self.exchanges = exchanges
         self.catching_up = threading.Lock()
         self.thread_order = ThreadOrder()
@@ -68,10 +68,10 @@ class Operation:
     cancellation: AwaitStep | None = None
     is_settled = False
 
-    def __init__(self, shared: Shared, key: Key, enclosing: Sequence[Key], owner: Owner) -> None:
+    def __init__(self, shared: Shared, key: Key, enclosing: Sequence[Key], runner: BranchRunner) -> None:
         self.key = key
         self.enclosing = enclosing
-        self.owner = owner
+        self.runner = runner
         self._shared = shared
         self._claimed = key
 
@@ -89,7 +89,7 @@ class Operation:
         """With either flag, a cancellation is deferred. See `Exchanges` for `is_save`."""
         return self._shared.exchanges.run(self.key, exchange, is_save=is_save)
 
-    async def catch_up(self, exchange: Callable[[], Exchange[None]], key: Key = HISTORY) -> None:
+    async def catch_up(self, exchange: Callable[[], Exchange[None]], key: Key = SAVED_STEPS) -> None:
         """Run an exchange that may be repeated, while no other branch runs one."""
         with self._shared.catching_up:
             self._shared.exchanges.run(key, exchange())
@@ -187,27 +187,27 @@ class AsyncOperation(Operation):
     that arrives meanwhile is deferred to the task's next await or step.
     """
 
-    owner: asyncio.Task[Any]
+    runner: asyncio.Task[Any]
     _turn: Turn | None = None
     _number = 0
     _was_quiet = False
 
-    def __init__(self, shared: Shared, key: Key, enclosing: Sequence[Key], owner: Owner) -> None:
-        super().__init__(shared, key, enclosing, owner)
+    def __init__(self, shared: Shared, key: Key, enclosing: Sequence[Key], runner: BranchRunner) -> None:
+        super().__init__(shared, key, enclosing, runner)
         self._sequencer = shared.sequencer()
         self._cancels: list[asyncio.CancelledError] = []
 
     def enter(self) -> None:
         sequencer = self._sequencer
-        if id(self.owner) != sequencer.handler_id:
-            sequencer.add_branch(self.owner)
-        if sequencer.owed_cancels and sequencer.take_owed_cancel(self.owner):
+        if id(self.runner) != sequencer.handler_id:
+            sequencer.add_branch(self.runner)
+        if sequencer.owed_cancels and sequencer.take_owed_cancel(self.runner):
             self._cancels.append(asyncio.CancelledError())
             if self.key.kind != COMPENSATION:
                 self._raise_cancel()
         if sequencer.has_had_branches:
             self._number = next(sequencer.numbers)
-            sequencer.order.enter(self.key, self.owner)
+            sequencer.order.enter(self.key, self.runner)
 
     def leave(self) -> None:
         if self._turn is not None:
@@ -215,7 +215,7 @@ class AsyncOperation(Operation):
         if self._sequencer.has_had_branches:
             self._sequencer.order.leave(self._claimed)
         if self._cancels:
-            self._sequencer.owe_cancel(self.owner)
+            self._sequencer.owe_cancel(self.runner)
 
     def claim_name(self) -> None:
         """`enter` has."""
@@ -232,7 +232,7 @@ class AsyncOperation(Operation):
         finally:
             self._end_request(change)
 
-    async def catch_up(self, exchange: Callable[[], Exchange[None]], key: Key = HISTORY) -> None:
+    async def catch_up(self, exchange: Callable[[], Exchange[None]], key: Key = SAVED_STEPS) -> None:
         self._sequencer.requests += 1
         try:
             while True:
@@ -247,7 +247,7 @@ class AsyncOperation(Operation):
     async def call(self, function: Callable[..., Any], args: Sequence[object], kwargs: Any) -> Any:
         if self._cancels:
             self._cancels.clear()
-            self._sequencer.owe_cancel(self.owner)
+            self._sequencer.owe_cancel(self.runner)
         self._sequencer.working.add(self.key)
         try:
             value = function(*args, **kwargs)
@@ -278,11 +278,11 @@ class AsyncOperation(Operation):
         return not self._sequencer.branches
 
     def place(self, position: int = 0) -> int:
-        history = self._shared.history
-        if not (position or self._sequencer.has_had_branches or history.has_positions):
+        replay = self._shared.replay
+        if not (position or self._sequencer.has_had_branches or replay.has_positions):
             return 0  # the code implies the order
-        is_next = self.is_alone and (not position or history.is_next(position))
-        position = position or history.new_position()
+        is_next = self.is_alone and (not position or replay.is_next(position))
+        position = position or replay.new_position()
         self._enqueue((PLACED, position), is_next=is_next)
         return position
 
@@ -295,10 +295,10 @@ class AsyncOperation(Operation):
             except asyncio.CancelledError as cancel:
                 self._defer(cancel)
         if turn.rank[0] == PLACED:
-            self._shared.history.last_position = turn.rank[1]
+            self._shared.replay.last_position = turn.rank[1]
 
     async def receive(self, step: Step) -> None:
-        history, is_work = self._shared.history, step.kind == CALL
+        replay, is_work = self._shared.replay, step.kind == CALL
         if step.position:
             self.is_settled = True
             self.place(step.position)
@@ -309,16 +309,16 @@ class AsyncOperation(Operation):
         else:
             self._enqueue((ARRIVED, step.ended_ms, step.arrival, self._number))
         await (self.await_place() if is_work else self._await_turn())
-        history.last_position = position = step.position or history.new_position()
+        replay.last_position = position = step.position or replay.new_position()
         if not step.position:
-            receipt = request(AwaitStep(history.ref(self.key), step.kind, position=position))
+            receipt = request(AwaitStep(replay.ref(self.key), step.kind, position=position))
             # A cancelled attempt cannot save this, but must still get the result of a child.
             await self.run(
                 once(BestEffort(receipt, is_repeated=True) if is_work else receipt), must_finish=is_work
             )
 
     async def await_start(self) -> None:
-        if self._shared.history.has_backlog:
+        if self._shared.replay.has_backlog:
             self._enqueue((STARTING,))
             await self._await_turn()
             self._end_turn()
@@ -395,7 +395,7 @@ class AsyncOperation(Operation):
             f"an asyncio timeout around {self.key} cannot fire, because a wait ends the run; pass timeout= to"
             " the call or the wait for a signal instead"
         )
-        check_soon(lambda _: self._shared.history.warn("wait_inside_timeout", text))
+        check_soon(lambda _: self._shared.replay.warn("wait_inside_timeout", text))
 
     def _enqueue(self, rank: tuple[int, ...], *, is_next: bool = False) -> Turn:
         self._end_turn()

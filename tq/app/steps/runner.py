@@ -17,13 +17,13 @@ from tq.app.serialization import pack_step_value
 from tq.app.steps.cancellations import Cancellations
 from tq.app.steps.children import Children
 from tq.app.steps.deadlines import elapsed_ms
-from tq.app.steps.ending import Ending
 from tq.app.steps.exchanges import POSTPONE_MS, EndRun, Exchange, Exchanges, StepApp, request, waiting_for
+from tq.app.steps.failure_tracker import FailureTracker, current_runner
 from tq.app.steps.failures import Failures
-from tq.app.steps.handling import Handling, current_owner
-from tq.app.steps.history import History
-from tq.app.steps.keys import HISTORY, STREAM, Key, function_name, refusal
+from tq.app.steps.in_progress import StepsInProgress
+from tq.app.steps.keys import SAVED_STEPS, STREAM, Key, function_name, refusal
 from tq.app.steps.operations import AsyncOperation, Operation, Shared, carried, complete, unwrapped
+from tq.app.steps.replay import Replay
 from tq.app.steps.waits import Waits
 from tq.app.streams.emitter import Emitter
 from tq.app.value_types import ValueTypes
@@ -46,18 +46,18 @@ class Steps:
 
     def __init__(self, context: RunningTask, app: StepApp, types: ValueTypes) -> None:
         self.suspension: Suspended | None = None
-        self.history = history = History(context, app.encryption)
+        self.replay = replay = Replay(context, app.encryption)
         self._context = context
         self._types = types
-        self._shared = Shared(context, history, Exchanges(context, app))
-        self._handling = Handling()
-        self._failures = Failures(history, self._handling)
-        self._cancellations = Cancellations(context, history)
-        self._ending = Ending(context, history)
-        self._emitter = Emitter(context, app, history, types)
-        self.waits = Waits(context, app, history, self._emitter, self._ending)
+        self._shared = Shared(context, replay, Exchanges(context, app))
+        self._tracker = FailureTracker()
+        self._failures = Failures(replay, self._tracker)
+        self._cancellations = Cancellations(context, replay)
+        self._in_progress = StepsInProgress(context, replay)
+        self._emitter = Emitter(context, app, replay, types)
+        self.waits = Waits(context, app, replay, self._emitter, self._in_progress)
         self.children = Children(
-            context, app, history, self._handling, self.waits, self._emitter, self._ending
+            context, app, replay, self._tracker, self.waits, self._emitter, self._in_progress
         )
         self._must_yield = False
         self._outer_steps: set[Key] = set()
@@ -86,17 +86,19 @@ class Steps:
 
         is_final: the error dead-letters the task.
         """
-        if self._ending.begin(has_returned=error is None and self.suspension is None, is_final=is_final):
-            self._ending.wait()
+        if self._in_progress.end_handler(
+            has_returned=error is None and self.suspension is None, is_final=is_final
+        ):
+            self._in_progress.wait()
         complete(self._finish(Operation, error))
 
     async def afinish(self, error: BaseException | None, *, is_final: bool = False) -> None:
-        is_first = self._ending.begin(
+        is_first = self._in_progress.end_handler(
             has_returned=error is None and self.suspension is None, is_final=is_final
         )
         # After an error, a branch may be between a step and its compensation.
-        if is_first and (self._ending.in_progress or (error is not None and self.suspension is None)):
-            await self._ending.await_branches()
+        if is_first and (self._in_progress.runners or (error is not None and self.suspension is None)):
+            await self._in_progress.await_branches()
         await self._finish(AsyncOperation, error)
 
     # Every operation
@@ -106,17 +108,17 @@ class Steps:
             await self._await_emits(cls)
         self._check_not_suspended()
         enclosing = _ENCLOSING.get()
-        key = self.history.number(kind, name, enclosing[-1] if enclosing else None)
-        op = cls(self._shared, key, enclosing, current_owner())
+        key = self.replay.number(kind, name, enclosing[-1] if enclosing else None)
+        op = cls(self._shared, key, enclosing, current_runner())
         op.emitted_count, began_s = self._emitter.count, time.monotonic()
-        self._ending.enter(key, op.owner)
+        self._in_progress.enter(key, op.runner)
         if enclosing:
             self._outer_steps.update(enclosing)
         try:
             self._enter(op)
             if kind == SIGNAL and not op.is_alone:  # an older signal may be about to be passed on
                 await op.await_cancellations()
-            if not self.history.is_loaded or self._failures.unsaved or self._cancellations.unsaved:
+            if not self.replay.is_loaded or self._failures.unsaved or self._cancellations.unsaved:
                 await op.catch_up(self._catching_up)
             if kind != STEP:
                 op.claim_name()
@@ -127,30 +129,30 @@ class Steps:
             self._on_cancelled(op, began_s)
             raise
         except Stopped:
-            if len(self._ending.in_progress) > len(enclosing) + 1:  # a TaskGroup would cancel the others
+            if len(self._in_progress.runners) > len(enclosing) + 1:  # a TaskGroup would cancel the others
                 await op.await_quiet()
             raise
         finally:
             op.leave()
-            self._ending.leave(key)
+            self._in_progress.leave(key)
 
     def _enter(self, op: Operation) -> None:
         """A cancelled attempt, branch or handler can still register compensations."""
         key = op.key
         op.enter()
         if key.kind == COMPENSATION:
-            self._ending.mark_saving(key)
+            self._in_progress.mark_saving(key)
         else:
             self._context.check_cancelled()
-            self._ending.check_not_begun(key, op.enclosing)
-        self._handling.begin(key, op.owner)
-        if self._handling.failures and key.kind in (STEP, CALL):
+            self._in_progress.check_not_ended(key, op.enclosing)
+        self._tracker.begin(key, op.runner)
+        if self._tracker.failures and key.kind in (STEP, CALL):
             self._failures.check_not_fallback()
 
     def _catching_up(self) -> Exchange[None]:
-        """Load the history, and save what the task has gone on from."""
-        yield from self.history.load()
-        if not self._ending.has_begun:
+        """Load the saved steps, and save what the task has gone on from."""
+        yield from self.replay.load()
+        if not self._in_progress.has_handler_ended:
             yield from self._failures.save()
             yield from self._cancellations.save()
         elif enclosing := _ENCLOSING.get():  # only a step in progress can still handle a failure
@@ -174,7 +176,11 @@ class Steps:
             if _urgency(end.suspension) == 0:
                 op.warn_of_timeout()
             await op.await_quiet()
-            if isinstance(op, AsyncOperation) and self._ending.has_begun and self.suspension is None:
+            if (
+                isinstance(op, AsyncOperation)
+                and self._in_progress.has_handler_ended
+                and self.suspension is None
+            ):
                 raise asyncio.CancelledError(f"{op.key} is abandoned, because the task has ended")
         except asyncio.CancelledError:
             self._on_cancelled(op, began_s)
@@ -183,13 +189,13 @@ class Steps:
         if self._failures.unsaved or self._cancellations.unsaved:  # of other branches, since it began
             with suppress(EndRun):
                 await op.catch_up(self._catching_up)
-        if isinstance(op.owner, asyncio.Task):  # or asyncio logs it, if the code only looks at one branch
-            op.owner.add_done_callback(lambda task: task.cancelled() or task.exception())
+        if isinstance(op.runner, asyncio.Task):  # or asyncio logs it, if the code only looks at one branch
+            op.runner.add_done_callback(lambda task: task.cancelled() or task.exception())
         return self._suspend(end)
 
     def _suspend(self, end: EndRun) -> Suspended:
         is_more_urgent = self.suspension is None or _urgency(end.suspension) > _urgency(self.suspension)
-        if is_more_urgent and not self._ending.has_begun:
+        if is_more_urgent and not self._in_progress.has_handler_ended:
             self.suspension = end.suspension
         return end.suspension
 
@@ -206,17 +212,17 @@ class Steps:
         args: Sequence[object],
         kwargs: Mapping[str, object],
     ) -> Any:
-        key, history = op.key, self.history
+        key, replay = op.key, self.replay
         if not callable(function):
             problem = f"step {key.name!r} needs a function and its arguments, not a {type(function).__name__}"
             raise mark_final(BadRequest(f"{problem}; write ctx.step(name, f, x) instead of f(x)"))
         types, identity = self._types.extended(function), function_name(function)
-        saved = history.saved.get(history.stored(key)) if history.saved else None
+        saved = replay.saved.get(replay.stored(key)) if replay.saved else None
         if saved is not None and saved.state != WAITING:
-            return await self._replay(op, saved, identity, types)
+            return await self._replay_step(op, saved, identity, types)
         if saved is not None and saved.is_cancelled:
-            history.skip_inside(key)
-            history.reach(key)
+            replay.skip_inside(key)
+            replay.reach(key)
             await op.await_cancel(saved)
         await self._start(op)
         began_s = time.monotonic()
@@ -237,16 +243,16 @@ class Steps:
             if not self._context.cancelled and await has_expired():
                 op.is_settled = True
                 self._failures.record(
-                    key, error, identity, types, TimeoutError(), began_s, history.new_position()
+                    key, error, identity, types, TimeoutError(), began_s, replay.new_position()
                 )
             raise
         return await self._save(op, value, identity, types, began_s)
 
-    async def _replay(self, op: Operation, saved: Step, function: str, types: ValueTypes) -> Any:
-        key, history = op.key, self.history
-        history.reach(key)
-        history.skip_inside(key)
-        history.check_function(key, saved.function, function)
+    async def _replay_step(self, op: Operation, saved: Step, function: str, types: ValueTypes) -> Any:
+        key, replay = op.key, self.replay
+        replay.reach(key)
+        replay.skip_inside(key)
+        replay.check_function(key, saved.function, function)
         op.is_settled = True
         self._emitter.repeat(saved, op.enclosing)
         if saved.position:
@@ -255,11 +261,11 @@ class Steps:
         await self._emitter.on_replayed(op, saved)
         if saved.state == FAILED:
             raise carried(self._failures.replay(key, saved, types))
-        return history.replay(key, saved, types)
+        return replay.saved_value(key, saved, types)
 
     async def _start(self, op: Operation) -> None:
         """Return when the step's function is to be called."""
-        is_resumed = bool(self.history.saved) and self.history.has_steps_inside(op.key)
+        is_resumed = bool(self.replay.saved) and self.replay.has_steps_inside(op.key)
         if not is_resumed:  # otherwise it is part of the replay
             await op.await_start()
             if self._emitter.is_used:
@@ -273,9 +279,9 @@ class Steps:
             raise EndRun(Drained(f"the worker is draining, so {op.key} runs on another"))
         if self._must_yield and not op.enclosing:  # the broker is short of disk space
             raise waiting_for(op.key, POSTPONE_MS)
-        self.history.start(op.key)
+        self.replay.start(op.key)
         self._shared.has_called_step = True
-        self._ending.mark_saving(op.key)
+        self._in_progress.mark_saving(op.key)
 
     async def _fail(
         self, op: Operation, error: Exception, function: str, types: ValueTypes, began_s: float
@@ -285,7 +291,7 @@ class Steps:
         position = op.place()
         await op.await_place()
         self._failures.record(op.key, error, function, types, error, began_s, position)
-        if self._emitter.count > op.emitted_count and len(self._ending.in_progress) == 1:
+        if self._emitter.count > op.emitted_count and len(self._in_progress.runners) == 1:
             self._failures.note_outside_values(op.key)
 
     async def _save(
@@ -308,11 +314,11 @@ class Steps:
             raise
         if position:
             await op.await_place()
-        return self.history.replay(key, step, types)  # the first run sees what a replay will
+        return self.replay.saved_value(key, step, types)  # the first run sees what a replay will
 
     def _packed(self, key: Key, value: object, types: ValueTypes) -> bytes:
         try:
-            return pack_step_value(value, types, "the result", self.history.encryption)
+            return pack_step_value(value, types, "the result", self.replay.encryption)
         except TqError as error:
             raise refusal(key, error) from error
 
@@ -328,12 +334,12 @@ class Steps:
             before = yield from emitter.store(outside, is_outside=True)
         if self._cancellations.unsaved:  # a replay will not come to the waits inside this step
             yield from self._cancellations.save(only_signals=True)
-        ref = self.history.new_ref(key, before)
+        ref = self.replay.new_ref(key, before)
         step: Step = yield request(
             SaveStep(ref, value, function, emitted=emitted, duration_ms=duration_ms, position=position)
         )
-        self._must_yield, self.history.unread_signals = step.must_yield, step.unread_signals
-        self.history.on_saved(ref)
+        self._must_yield, self.replay.unread_signals = step.must_yield, step.unread_signals
+        self.replay.on_saved(ref)
         return step
 
     # The stream
@@ -341,15 +347,15 @@ class Steps:
     def _emitted(self, value: object) -> tuple[bytes, bytes, Sequence[Key]]:
         """Return the arguments of `Emitter.add`."""
         enclosing: Sequence[Key] = _ENCLOSING.get()
-        if RUNNING.get(None) is None and len(self._ending.in_progress) == 1:
+        if RUNNING.get(None) is None and len(self._in_progress.runners) == 1:
             # A thread of a pool does not share the context of the step that uses it.
-            enclosing = [key for key in list(self._ending.in_progress) if key.kind == STEP]
+            enclosing = [key for key in list(self._in_progress.runners) if key.kind == STEP]
         if not enclosing:
             self._check_not_suspended()
         return *self._emitter.pack(value), enclosing
 
     async def _emit(self, cls: type[Operation], emitted: tuple[bytes, bytes, Sequence[Key]]) -> None:
-        op = cls(self._shared, STREAM, (), current_owner())
+        op = cls(self._shared, STREAM, (), current_runner())
         self._waiting_emits.add(op)
         try:
             await op.catch_up(lambda: self._emitter.add(*emitted), STREAM)
@@ -361,14 +367,17 @@ class Steps:
 
     async def _await_emits(self, cls: type[Operation]) -> None:
         """Keep the order of branches, although only a replay's first emit has to wait for the broker."""
-        op = cls(self._shared, STREAM, (), current_owner())
+        op = cls(self._shared, STREAM, (), current_runner())
         await op.catch_up(_nothing)
         op.leave()
 
     # The end of the run
 
     async def _finish(self, cls: type[Operation], error: BaseException | None) -> None:
-        op, has_returned = cls(self._shared, HISTORY, (), current_owner()), self._ending.has_returned
+        op, has_returned = (
+            cls(self._shared, SAVED_STEPS, (), current_runner()),
+            self._in_progress.has_returned,
+        )
         if error is not None and self.suspension is None and not self._context.cancelled:
             # If this fails, the retry replays the failure and withdraws it then.
             with suppress(EndRun, Stopped, TqError):
@@ -381,8 +390,8 @@ class Steps:
                 await op.run(self._cancellations.save(only_signals=True))
             op.key = STREAM
             await op.run(self._emitter.close(has_returned=has_returned, is_waiting=is_waiting))
-            if has_returned and self.history.unread_signals:
-                await op.run(self.history.warn_of_unread_signals())
+            if has_returned and self.replay.unread_signals:
+                await op.run(self.replay.warn_of_unread_signals())
         # A task completes only once all that is stored. Any other outcome stands without it.
         except EndRun as end:
             if has_returned:
@@ -396,17 +405,17 @@ class Steps:
         self._report(error)
 
     def _withdrawing(self, error: BaseException, op: Operation) -> Exchange[None]:
-        yield from self._failures.withdraw(error, op.owner)
-        if self._handling.branches > 1:
-            yield from self.children.report_uncaught(error, op.owner)
+        yield from self._failures.withdraw(error, op.runner)
+        if self._tracker.branches > 1:
+            yield from self.children.report_uncaught(error, op.runner)
 
     def _report(self, error: BaseException | None) -> None:
-        history, suspension = self.history, self.suspension
-        history.check_unreached(
+        replay, suspension = self.replay, self.suspension
+        replay.check_unreached(
             is_cut_short=error is not None if suspension is None else _urgency(suspension) > 0
         )
         if suspension is not None and error is None:
-            history.warn(
+            replay.warn(
                 "suspension_swallowed",
                 f"the task returned although its run had ended ({suspension}), so its result is ignored and"
                 " the code after that point ran too early; do not catch BaseException around a wait, and"
@@ -415,9 +424,9 @@ class Steps:
         if suspension is not None or error is None:
             self._failures.check_caught()
         elif not is_snooze(error):
-            history.check_depth()
+            replay.check_depth()
         elif not self._failures.has_withdrawn:
-            history.check_progress(has_called_step=self._shared.has_called_step)
+            replay.check_progress(has_called_step=self._shared.has_called_step)
 
 
 def _nothing() -> Exchange[None]:

@@ -43,7 +43,7 @@ class Sequencer:
     """That of one run on one event loop.
 
     working: the steps whose functions are running.
-    catching_up: held while the history is loaded, or while what the code has done since is saved.
+    catching_up: held while the saved steps are loaded, or while what the code has done since is saved.
     branches: the unfinished asyncio tasks that have begun a step, apart from the handler's own.
     requests: those in flight. No turn comes while a reply may still bring an earlier one.
     watchers: the BLOCKED turns of the waits that may yet get an outcome in this run.

@@ -15,12 +15,12 @@ from tq.app.running import RunningTask
 from tq.app.serialization import is_msgpack
 from tq.app.steps import deadlines
 from tq.app.steps.deadlines import NO_TIMEOUT, Deadline
-from tq.app.steps.ending import Ending
 from tq.app.steps.exceptions import summary
 from tq.app.steps.exchanges import BestEffort, Exchange, StepApp, ask, once, request, waiting_for
-from tq.app.steps.history import History, unreadable
+from tq.app.steps.in_progress import StepsInProgress
 from tq.app.steps.keys import Key, refusal
 from tq.app.steps.operations import Operation
+from tq.app.steps.replay import Replay, unreadable
 from tq.app.streams.emitter import Emitter
 from tq.app.typed_values import unpacker_for
 from tq.errors import BadRequest, Unsupported
@@ -48,36 +48,41 @@ DECODE_RETRIES_MIN = 4
 
 class Waits:
     def __init__(
-        self, context: RunningTask, app: StepApp, history: History, emitter: Emitter, ending: Ending
+        self,
+        context: RunningTask,
+        app: StepApp,
+        replay: Replay,
+        emitter: Emitter,
+        in_progress: StepsInProgress,
     ) -> None:
         self._context = context
         self._app = app
-        self._history = history
+        self._replay = replay
         self._emitter = emitter
-        self._ending = ending
+        self._in_progress = in_progress
 
     async def reach(self, op: Operation) -> Step | None:
         """Return what an earlier run saved of a wait or call."""
-        step = self._history.reach(op.key)
+        step = self._replay.reach(op.key)
         if step is not None:
-            op.cancellation = AwaitStep(self._history.ref(op.key), op.key.kind)
+            op.cancellation = AwaitStep(self._replay.ref(op.key), op.key.kind)
             await self._emitter.on_replayed(op, step)
         return step
 
     async def new_ref(self, op: Operation) -> StepRef:
         """Return the reference with which to open a wait or call."""
         if not self._emitter.is_used:
-            return self._history.new_ref(op.key)
+            return self._replay.new_ref(op.key)
         self._emitter.on_starting(is_resumed=not op.is_alone)
         await op.run(self._emitter.write(), must_finish=True)
         before = self._emitter.take_unnoted(op.enclosing, op.emitted_count)
         note = await op.run(self._emitter.store(before, is_outside=True), must_finish=True)
-        return self._history.new_ref(op.key, note)
+        return self._replay.new_ref(op.key, note)
 
     async def watch(self, op: Operation, step: Step) -> Step:
         """Return the outcome of an open wait if it comes while other branches keep the run going."""
         while step.state == WAITING and await op.watch(step):
-            asking = BestEffort(request(AwaitStep(self._history.ref(op.key), op.key.kind)))
+            asking = BestEffort(request(AwaitStep(self._replay.ref(op.key), op.key.kind)))
             step = await op.run(once(asking), must_finish=op.key.kind == CALL) or step
         return step
 
@@ -113,13 +118,13 @@ class Waits:
         unpack, signals = unpacker_for(hint), () if tuple(names) == (op.key.name,) else tuple(names)
         while True:
             key, step = op.key, await self._outcome(op, deadline, signals)
-            self._history.skip_inside(key)
-            self._ending.check_not_begun(key, op.enclosing)
+            self._replay.skip_inside(key)
+            self._in_progress.check_not_ended(key, op.enclosing)
             if step.state == TIMED_OUT and not step.is_cancelled:
                 return None
             if step.state == DONE:
                 try:
-                    value = self._history.decode(key, step.value or b"", self._app.value_types, unpack)
+                    value = self._replay.decode(key, step.value or b"", self._app.value_types, unpack)
                     return step.signal or names[0], value
                 except MissingKey as error:  # the signal is valid, so it must not be skipped
                     raise unreadable(key, error) from None
@@ -127,7 +132,7 @@ class Waits:
                     await self._reject(op, step, error)
             if step.due_ms and not step.is_cancelled:
                 deadline = (step.due_ms - self._context.clock.now_ms()) / 1000
-            op.key, op.is_settled = self._history.number(SIGNAL, key.name), False
+            op.key, op.is_settled = self._replay.number(SIGNAL, key.name), False
 
     async def _outcome(self, op: Operation, deadline: Deadline, signals: tuple[str, ...] = ()) -> Step:
         """A wait that has begun keeps its deadline, so the argument counts only the first time."""
@@ -140,12 +145,12 @@ class Waits:
             await self.receive(op, saved, is_new=False)
             return saved
         timeout_ms = deadlines.timeout_ms(key, deadline, self._context.clock) if saved is None else NO_TIMEOUT
-        ref = await self.new_ref(op) if saved is None else self._history.ref(key)
+        ref = await self.new_ref(op) if saved is None else self._replay.ref(key)
         op.cancellation = opening = AwaitStep(ref, key.kind, timeout_ms, signals=signals)
         step: Step = await op.run(ask(opening))
-        self._history.unread_signals = step.unread_signals
+        self._replay.unread_signals = step.unread_signals
         if saved is None:
-            self._history.on_saved(ref)
+            self._replay.on_saved(ref)
         step = await self.watch(op, step)
         await self.receive(op, step, is_new=True)
         return step
@@ -160,16 +165,16 @@ class Waits:
             await self._wait_for_newer_worker(op, step, error)
         reason = "its value is not msgpack" if is_junk else summary(error.text)
         try:
-            await op.run(ask(AwaitStep(self._history.ref(key), SIGNAL, rejection=reason)))
+            await op.run(ask(AwaitStep(self._replay.ref(key), SIGNAL, rejection=reason)))
         except Unsupported:
             if not is_junk:  # without a saved rejection, a newer worker would take another branch
                 raise unreadable(key, error) from None
-        self._history.warn("signal_rejected", f"{key} is ignored, and the task waits for the next: {reason}")
+        self._replay.warn("signal_rejected", f"{key} is ignored, and the task waits for the next: {reason}")
 
     def _was_used(self, key: Key, signal: Step) -> bool:
         """Whether an earlier run, with other code, went on from this signal."""
-        later = (each for each in self._history.unreached() if each.name != _pause_name(key))
-        return any(self._history.saved[each].created_ms >= signal.ended_ms for each in later)
+        later = (each for each in self._replay.unreached() if each.name != _pause_name(key))
+        return any(self._replay.saved[each].created_ms >= signal.ended_ms for each in later)
 
     async def _wait_for_newer_worker(self, op: Operation, step: Step, error: BadRequest) -> None:
         """Sleep between tries. Unlike failed attempts, sleeps cannot use up the task's retries."""
@@ -177,12 +182,12 @@ class Waits:
         try:
             for tries, delay_ms in enumerate(DECODE_DELAYS_MS):
                 op.key = Key(SLEEP, _pause_name(key), tries + 1)
-                if op.key not in self._history.saved:
+                if op.key not in self._replay.saved:
                     is_overdue = 0 < step.due_ms <= self._context.clock.now_ms()
-                    if tries >= DECODE_RETRIES_MIN and (is_overdue or self._history.unread_signals):
+                    if tries >= DECODE_RETRIES_MIN and (is_overdue or self._replay.unread_signals):
                         return
                     if not tries:
-                        self._history.warn("signal_not_decoded", f"{key} will be tried again: {error.text}")
+                        self._replay.warn("signal_not_decoded", f"{key} will be tried again: {error.text}")
                 await self._outcome(op, delay_ms / 1000)
         finally:
             op.key, op.cancellation, op.is_settled = key, cancellation, False
@@ -206,15 +211,15 @@ class Waits:
                     " .options(unique=None) and without a unique_key"
                 )
             )
-        self._history.reach(op.key)
+        self._replay.reach(op.key)
         await op.run(self._forwarding(op.key, target_id))
 
     def _forwarding(self, key: Key, target_id: bytes) -> Exchange[None]:
-        history = self._history
-        yield request(SaveStep(history.ref(key), closes_signals=True))
-        for each, step in self._unreceived((yield from history.read())):
-            history.reach(each)
-            step = yield request(AwaitStep(history.ref(each), SIGNAL))  # marks it as read
+        replay = self._replay
+        yield request(SaveStep(replay.ref(key), closes_signals=True))
+        for each, step in self._unreceived((yield from replay.read())):
+            replay.reach(each)
+            step = yield request(AwaitStep(replay.ref(each), SIGNAL))  # marks it as read
             origin = self._context.delivery.task_id + repr((*each, step.ended_ms)).encode()
             signal_id = blake2b(origin, digest_size=ids.ID_BYTES).digest()
             signal = Signal(
@@ -223,8 +228,8 @@ class Waits:
             # The successor may have filled up and moved on to a successor of its own.
             while (target_id := (yield request(signal)).task_id) != signal.task_id:
                 signal = signal._replace(task_id=target_id)
-        yield request(SaveStep(history.ref(key), successor_id=target_id))
-        history.unread_signals = 0
+        yield request(SaveStep(replay.ref(key), successor_id=target_id))
+        replay.unread_signals = 0
 
     def _unreceived(self, steps: list[Step]) -> list[tuple[Key, Step]]:
         """Return the signals to send on, oldest first, each with the key under which to read it."""
@@ -238,7 +243,7 @@ class Waits:
         for step in signals:
             last[step.name] += not step.is_awaited
             key = Key(SIGNAL, step.name, step.occurrence if step.is_awaited else last[step.name])
-            if not step.is_awaited or (step.state == DONE and not self._history.has_passed(key)):
+            if not step.is_awaited or (step.state == DONE and not self._replay.has_passed(key)):
                 found.append((key, step))
         return found
 

@@ -19,10 +19,10 @@ from tq.app.encryption import decrypt, encrypt
 from tq.app.running import RunningTask
 from tq.app.serialization import pack_step_value
 from tq.app.steps.exchanges import BestEffort, Exchange, StepApp, request
-from tq.app.steps.handling import current_owner
-from tq.app.steps.history import History, unreadable
+from tq.app.steps.failure_tracker import current_runner
 from tq.app.steps.keys import STREAM, Key, refusal
 from tq.app.steps.operations import Operation
+from tq.app.steps.replay import Replay, unreadable
 from tq.app.streams.buffer import EmitBuffer
 from tq.app.streams.late import PAUSE_MS_MAX, LateValues
 from tq.app.streams.notes import Checkpoint, NoteReader, pack_note, read_child, unpack_note, unpack_pauses
@@ -63,12 +63,12 @@ class Emitter:
     is_live: it has finished replaying, so its values are new.
     """
 
-    def __init__(self, context: RunningTask, app: StepApp, history: History, types: ValueTypes) -> None:
+    def __init__(self, context: RunningTask, app: StepApp, replay: Replay, types: ValueTypes) -> None:
         self.count = 0
         self.is_used = self._is_closed = False
         self._delivery = context.delivery
         self._app = app
-        self._history = history
+        self._replay = replay
         self._types = types
         self._lock = threading.Lock()
         self._reader = NoteReader(context.delivery.task_id)
@@ -108,7 +108,7 @@ class Emitter:
             raise RuntimeError("ctx.emit: the task has ended; wait for the code that emits before returning")
         try:
             plain = pack_step_value(value, self._types, "the value")
-            return plain, encrypt(plain, self._history.encryption, "the value", bytes_max=STEP_BYTES_MAX)
+            return plain, encrypt(plain, self._replay.encryption, "the value", bytes_max=STEP_BYTES_MAX)
         except TqError as error:
             raise refusal(STREAM, error) from error
 
@@ -193,7 +193,7 @@ class Emitter:
         """
         with self._lock:
             later = self.count - count
-            taken = self._unnoted - later - (self._history.noted_values - self._noted)
+            taken = self._unnoted - later - (self._replay.noted_values - self._noted)
             if enclosing or taken <= 0 or not self.is_live or self._unwritten:
                 return _Part(())
             self._unnoted, self._gap_start = self._unnoted - taken, len(self._parts)
@@ -259,7 +259,7 @@ class Emitter:
 
     async def on_replayed(self, op: Operation, step: Step) -> None:
         """If the code has emitted fewer values on its way to a saved step than it once did, restore those."""
-        if op.enclosing or not self._history.noted_values:
+        if op.enclosing or not self._replay.noted_values:
             return
         with self._lock:
             numbers = unpack_note(step.emitted_before) if step.emitted_before else []
@@ -291,7 +291,7 @@ class Emitter:
     def _restore_unnoted(self) -> None:
         """The same for the last values of the run that this one continues, once it is past all the notes."""
         unnoted = self._earlier_numbers[self._noted :]
-        if self._noted == self._history.noted_values and self._unnoted < len(unnoted):
+        if self._noted == self._replay.noted_values and self._unnoted < len(unnoted):
             self._restore(unnoted, len(unnoted) - self._unnoted)
 
     async def on_passed(self, op: Operation, *, is_new: bool) -> None:
@@ -320,7 +320,7 @@ class Emitter:
         """is_optional: a cancelled attempt goes on without it, since the code has finished work to see."""
         if self._is_loaded:
             return
-        yield from self._history.load()
+        yield from self._replay.load()
         asking = request(Emit(self._delivery.task_id, self._delivery.token))
         if (emitted := (yield BestEffort(asking, is_repeated=True) if is_optional else asking)) is None:
             return
@@ -338,24 +338,24 @@ class Emitter:
     def _read_plain(self, numbers: Sequence[int]) -> Exchange[list[bytes]]:
         values = yield from self._reader.read(numbers)
         try:
-            return [decrypt(each, self._history.encryption) for each in values]
+            return [decrypt(each, self._replay.encryption) for each in values]
         except BadRequest as error:
             raise unreadable(STREAM, error) from None
 
     def _checksum(self, key: Key) -> int:
-        return crc32(repr(tuple(self._history.stored(key))).encode())
+        return crc32(repr(tuple(self._replay.stored(key))).encode())
 
     def _has_passed_awaited(self) -> bool:
         if not self._awaited:
             return False
-        passed = [*self._passed, *self._history.inside_skipped()]
+        passed = [*self._passed, *self._replay.inside_skipped()]
         return not self._awaited.isdisjoint(map(self._checksum, passed))
 
     def _may_be_repeated(self) -> bool:
         """Whether an earlier run has emitted more values outside steps than this one has so far."""
         if self._is_continuing:
             return len(self._replayed_values) < len(self._earlier_values)
-        return self._unnoted < self._history.noted_values - self._noted
+        return self._unnoted < self._replay.noted_values - self._noted
 
     def _end_replay(self) -> None:
         """Keep the stream if it has the pass so far. Call with the lock.
@@ -381,7 +381,7 @@ class Emitter:
         await op.run(self._load(is_optional=True), must_finish=must_finish)
         with self._lock:
             # After the last note, nothing would restore a value that was taken for a repeat.
-            is_last |= not self._is_continuing and self._noted == self._history.noted_values
+            is_last |= not self._is_continuing and self._noted == self._replay.noted_values
             if late.is_replaying and is_last:
                 self._stand_still(op)
         if not late.is_replaying:
@@ -396,7 +396,7 @@ class Emitter:
             yield from self._load(is_optional=True)
 
     def _notes(self) -> list[bytes]:
-        return [step.emitted_before for step in self._history.saved.values() if step.emitted_before]
+        return [step.emitted_before for step in self._replay.saved.values() if step.emitted_before]
 
     def _read_noted(self) -> Exchange[None]:
         if self._has_restored and self._late.needs_values:
@@ -412,11 +412,11 @@ class Emitter:
             self._expects_all = True
             self._restore_unnoted()
         self._late.stand_still(
-            op.owner,
+            op.runner,
             (pause for note in self._notes() for pause in unpack_pauses(note)),
             # A handler that reads a queue is common, and each turn of a conversation would wait for it.
             awaits_handler=not self._is_continuing,
-            knows_pauses=len(self._earlier_values) <= self._history.noted_values,
+            knows_pauses=len(self._earlier_values) <= self._replay.noted_values,
         )
 
     def _try_go_on(self) -> bool:
@@ -424,14 +424,14 @@ class Emitter:
             return self._late.try_go_on()
 
     def _is_late(self, plain: bytes) -> bool:
-        late, branch = self._late, current_owner()
+        late, branch = self._late, current_runner()
         if late.is_replaying and (self._has_caught_up or (self.is_live and not self._has_restored)):
             late.go_on()
-        may_be_noted = self._noted < self._history.noted_values
+        may_be_noted = self._noted < self._replay.noted_values
         if late.is_repeat(plain, branch, self._noted + self._unnoted, may_be_noted=may_be_noted):
             return True
         if late.may_be_repeat(plain, branch):
-            self._history.warn(
+            self._replay.warn(
                 "values_may_repeat",
                 f"a concurrent branch emits outside steps and pauses for over {PAUSE_MS_MAX // 1000} s, so a"
                 " replay may repeat its values; run that code inside ctx.step",
@@ -489,7 +489,7 @@ class Emitter:
             acknowledge = yield from buffer.send_marker()
         except Unsupported:
             self._needs_marker = False
-            self._history.warn(
+            self._replay.warn(
                 "values_not_taken_back",
                 "readers keep the values of a step that has failed, because that needs cluster version 4",
             )
@@ -531,7 +531,7 @@ class Emitter:
                     buffer.request()._replace(checkpoint=checkpoint * self._can_continue, follows=follows)
                 )
             except Unsupported:
-                self._history.warn(
+                self._replay.warn(
                     "child_not_followed",
                     "a call's values appear only once it has ended: stream=True needs cluster version 4",
                 )

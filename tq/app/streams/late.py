@@ -17,7 +17,7 @@ from enum import Enum, auto
 from weakref import WeakKeyDictionary, WeakSet
 from zlib import crc32
 
-from tq.app.steps.handling import Owner
+from tq.app.steps.failure_tracker import BranchRunner
 
 PAUSE_MS_MAX = 2_000
 """A longer pause between two values is not waited out."""
@@ -63,8 +63,8 @@ class LateValues:
         # A value is missing while it is expected more often than it has been emitted.
         self._expected: Counter[bytes] = Counter()
         self._emitted: Counter[bytes] = Counter()
-        self._late: WeakSet[Owner] = WeakSet()
-        self._emitted_s: WeakKeyDictionary[Owner, float] = WeakKeyDictionary()
+        self._late: WeakSet[BranchRunner] = WeakSet()
+        self._emitted_s: WeakKeyDictionary[BranchRunner, float] = WeakKeyDictionary()
         self._began_s = _now_s()
         self._wait_s = 0.0
         self._asked_s: float | None = None
@@ -99,7 +99,7 @@ class LateValues:
         """Record that the run has come as far as the one that it continues, which emitted these."""
         self._values, self._expected = {}, Counter(values)
 
-    def is_repeat(self, value: bytes, branch: Owner, position: int, *, may_be_noted: bool) -> bool:
+    def is_repeat(self, value: bytes, branch: BranchRunner, position: int, *, may_be_noted: bool) -> bool:
         """Record a value from outside steps, and return whether the pass has it already.
 
         position: how many such values the pass has. may_be_noted: the replay has not passed the last note.
@@ -117,12 +117,17 @@ class LateValues:
             self._late.add(branch)
         return is_repeat
 
-    def may_be_repeat(self, value: bytes, branch: Owner) -> bool:
+    def may_be_repeat(self, value: bytes, branch: BranchRunner) -> bool:
         """Whether a value that counts as new is missing, and its branch was too slow to be waited for."""
         return self._is_missing(value) and self._earlier_pauses.get(self._name(branch), 0) > PAUSE_MS_MAX
 
     def stand_still(
-        self, branch: Owner, pauses: Iterable[tuple[int, int]], *, awaits_handler: bool, knows_pauses: bool
+        self,
+        branch: BranchRunner,
+        pauses: Iterable[tuple[int, int]],
+        *,
+        awaits_handler: bool,
+        knows_pauses: bool,
     ) -> None:
         """Begin to wait for the other branches that are alive. pauses: those of earlier runs, by name."""
         self._earlier_pauses = dict(sorted(pauses))
@@ -152,14 +157,14 @@ class LateValues:
     def _is_missing(self, value: bytes) -> bool:
         return value in self._expected and self._expected[value] > self._emitted[value]
 
-    def _measure(self, branch: Owner) -> None:
+    def _measure(self, branch: BranchRunner) -> None:
         now_s, name = _now_s(), self._name(branch)
         pause_ms = round((now_s - self._emitted_s.get(branch, self._began_s)) * 1000)
         self._emitted_s[branch] = now_s
         if name in self.pauses or len(self.pauses) < NAMES_MAX:
             self.pauses[name] = max(pause_ms, self.pauses.get(name, 0))
 
-    def _name(self, branch: Owner) -> int:
+    def _name(self, branch: BranchRunner) -> int:
         if id(branch) == self._handler_id:
             return HANDLER
         if not isinstance(branch, asyncio.Task):
@@ -167,7 +172,7 @@ class LateValues:
         return crc32(getattr(branch.get_coro(), "__qualname__", "").encode())
 
 
-def _other_tasks(branch: Owner) -> Iterable[Owner]:
+def _other_tasks(branch: BranchRunner) -> Iterable[BranchRunner]:
     """Those of other attempts are among them, which can only make the run wait in vain."""
     return asyncio.all_tasks() - {branch} if isinstance(branch, asyncio.Task) else ()
 

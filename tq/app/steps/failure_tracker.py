@@ -19,7 +19,7 @@ from weakref import WeakKeyDictionary
 
 from tq.app.steps.keys import Key
 
-Owner: TypeAlias = "asyncio.Task[Any] | threading.Thread"
+BranchRunner: TypeAlias = "asyncio.Task[Any] | threading.Thread"
 
 
 @dataclass(eq=False, slots=True)
@@ -31,7 +31,7 @@ class _Branch:
     """
 
     run: object
-    owner: Owner
+    runner: BranchRunner
     parent: _Branch | None
     failures_before: int
     listed_before: int
@@ -56,7 +56,7 @@ class Raised(NamedTuple):
 
     def has_ended_its_branch(self) -> bool:
         """Whether it ended an asyncio task. Of several such exceptions, `gather` passes on only the first."""
-        task = self.branch and self.branch.owner
+        task = self.branch and self.branch.runner
         if not isinstance(task, asyncio.Task) or not task.done() or task.cancelled():
             return False
         return (error := task.exception()) is not None and self.is_in(error)
@@ -66,7 +66,7 @@ class Raised(NamedTuple):
         return not set(map(id, origins(error))).isdisjoint(map(id, members(self.error)))
 
 
-class Handling:
+class FailureTracker:
     """The failures of one run, and the steps that began after the first.
 
     branches: how many asyncio tasks and threads have begun a step. failures: how many there have been.
@@ -77,13 +77,13 @@ class Handling:
         self._run = object()
         self.failures = 0
         self._begun: list[tuple[Key, _Branch, BaseException | None]] = []
-        self._first_seen: WeakKeyDictionary[Owner, int] | None = None
+        self._first_seen: WeakKeyDictionary[BranchRunner, int] | None = None
 
-    def begin(self, key: Key, owner: Owner) -> None:
+    def begin(self, key: Key, runner: BranchRunner) -> None:
         branch = self._branch()
-        if branch is None or branch.owner is not owner:
-            seen = self._first_seen.get(owner, self.failures) if self._first_seen else self.failures
-            _BRANCH.set(branch := _Branch(self._run, owner, branch, self.failures, seen))
+        if branch is None or branch.runner is not runner:
+            seen = self._first_seen.get(runner, self.failures) if self._first_seen else self.failures
+            _BRANCH.set(branch := _Branch(self._run, runner, branch, self.failures, seen))
             self.branches += 1
         if self.failures:
             self._begun.append((key, branch, sys.exception()))
@@ -92,26 +92,26 @@ class Handling:
         """Call in the branch that is about to get the exception."""
         branch, number = self._branch(), self.failures
         self.failures += 1
-        if lists_branches and branch and isinstance(branch.owner, asyncio.Task) and not branch.has_failed:
+        if lists_branches and branch and isinstance(branch.runner, asyncio.Task) and not branch.has_failed:
             branch.has_failed = True
             self._first_seen = self._first_seen or WeakKeyDictionary()
             for task in asyncio.all_tasks():  # siblings that have not begun a step yet
                 self._first_seen.setdefault(task, number)
         return Raised(error, branch, number, len(self._begun), lists_branches)
 
-    def handlers(self, raised: Raised, handler: Owner) -> Iterator[Key]:
+    def handlers(self, raised: Raised, handler: BranchRunner) -> Iterator[Key]:
         """Yield the steps that handle a failure. `handler` runs the task's function."""
-        own = {handler, *(each.owner for each in _lineage(raised.branch))}
+        own = {handler, *(each.runner for each in _lineage(raised.branch))}
         for key, branch, handled in self._begun[raised.position :]:
             is_sibling = any(
                 (each.listed_before if raised.lists_branches else each.failures_before) <= raised.number
-                and each.owner not in own
+                and each.runner not in own
                 for each in _lineage(branch)
             )
             if not is_sibling or any(map(raised.is_in, contexts(handled))):
                 yield key
 
-    def is_handled(self, raised: Raised, handler: Owner) -> bool:
+    def is_handled(self, raised: Raised, handler: BranchRunner) -> bool:
         return next(self.handlers(raised, handler), None) is not None
 
     def _branch(self) -> _Branch | None:
@@ -120,7 +120,7 @@ class Handling:
         return branch if branch is not None and branch.run is self._run else None
 
 
-def current_owner() -> Owner:
+def current_runner() -> BranchRunner:
     try:
         return asyncio.current_task() or threading.current_thread()
     except RuntimeError:

@@ -13,9 +13,9 @@ from collections.abc import Iterator, Sequence
 
 from tq.app.control import Stopped
 from tq.app.running import RunningTask
-from tq.app.steps.handling import Owner, current_owner
-from tq.app.steps.history import History, listed
+from tq.app.steps.failure_tracker import BranchRunner, current_runner
 from tq.app.steps.keys import Key
+from tq.app.steps.replay import Replay, listed
 from tq.app.steps.sequencer import QUIET_ITERATIONS
 from tq.messages.workflows import CALL, STEP
 
@@ -26,33 +26,35 @@ UNWIND_SECONDS = 0.2
 """The wait ends this long before the attempt's timeout, so that the handler's own outcome is settled."""
 
 
-class Ending:
-    """in_progress: who runs each step or wait.
+class StepsInProgress:
+    """runners: who runs each step or wait.
 
-    has_begun: the handler has ended. has_returned: it did so with a result. is_final: the task has failed.
+    has_returned: the handler has ended with a result. is_final: the task has failed.
     """
 
-    def __init__(self, context: RunningTask, history: History) -> None:
-        self.in_progress: dict[Key, Owner] = {}
-        self.has_begun = self.has_returned = self.is_final = False
+    def __init__(self, context: RunningTask, replay: Replay) -> None:
+        self.runners: dict[Key, BranchRunner] = {}
+        self.has_handler_ended = self.has_returned = self.is_final = False
         self._context = context
-        self._history = history
+        self._replay = replay
         self._step_ended = threading.Event()
         self._saving: set[Key] = set()
         self._lock = threading.Lock()
 
-    def enter(self, key: Key, owner: Owner) -> None:
-        """Call before `check_not_begun`, so that the handler's thread either sees the step or stops it."""
-        self.in_progress[key] = owner
+    def enter(self, key: Key, runner: BranchRunner) -> None:
+        """Call before `check_not_ended`, so that the handler's thread either sees the step or stops it."""
+        self.runners[key] = runner
 
-    def check_not_begun(self, key: Key, enclosing: Sequence[Key]) -> None:
+    def check_not_ended(self, key: Key, enclosing: Sequence[Key]) -> None:
         """Once the handler has ended, allow only what is inside a step in progress."""
-        if not self.has_begun or any(each in self.in_progress for each in enclosing):
+        if not self.has_handler_ended or any(each in self.runners for each in enclosing):
             return
         text = f"{key} is not started, because the task has ended"
         if self.has_returned and key.kind in (STEP, CALL):
-            self._history.warn("step_not_started", f"{text}; await every branch before returning")
-        raise Stopped(text) if isinstance(current_owner(), threading.Thread) else asyncio.CancelledError(text)
+            self._replay.warn("step_not_started", f"{text}; await every branch before returning")
+        raise (
+            Stopped(text) if isinstance(current_runner(), threading.Thread) else asyncio.CancelledError(text)
+        )
 
     def mark_saving(self, key: Key) -> None:
         """Tell the worker that stopping the handler would lose work, until `leave`."""
@@ -61,24 +63,24 @@ class Ending:
             self._context.mark_in_step(True)
 
     def leave(self, key: Key) -> None:
-        self.in_progress.pop(key, None)
+        self.runners.pop(key, None)
         if key in self._saving:
             with self._lock:
                 self._saving.discard(key)
                 self._context.mark_in_step(bool(self._saving))
-        if self.has_begun:
+        if self.has_handler_ended:
             self._step_ended.set()
 
-    def begin(self, *, has_returned: bool, is_final: bool) -> bool:
+    def end_handler(self, *, has_returned: bool, is_final: bool) -> bool:
         """Return False if the handler had ended already."""
-        if self.has_begun:
+        if self.has_handler_ended:
             return False
-        self.has_begun, self.has_returned, self.is_final = True, has_returned, is_final
+        self.has_handler_ended, self.has_returned, self.is_final = True, has_returned, is_final
         return True
 
     def wait(self) -> None:
         """Wait for other threads. They cannot be stopped."""
-        if self._owners():
+        if self._active_runners():
             for seconds in self._pauses(is_async=False):
                 self._step_ended.wait(seconds)
                 self._step_ended.clear()
@@ -94,8 +96,8 @@ class Ending:
                 self._warn_of_unfinished()
         finally:
             loop = asyncio.get_running_loop()
-            owners = self._owners()
-            left = {each for each in owners if isinstance(each, asyncio.Task) and each.get_loop() is loop}
+            runners = self._active_runners()
+            left = {each for each in runners if isinstance(each, asyncio.Task) and each.get_loop() is loop}
             for each in left:
                 if not each.cancelling():
                     each.cancel()
@@ -114,23 +116,23 @@ class Ending:
                 ends = time.monotonic() + self._context.remaining - UNWIND_SECONDS
             if time.monotonic() >= ends:
                 return
-            owners = self._owners()
-            if owners and (not is_async or any(isinstance(each, threading.Thread) for each in owners)):
+            runners = self._active_runners()
+            if runners and (not is_async or any(isinstance(each, threading.Thread) for each in runners)):
                 quiet_pause = POLL_SECONDS
-            turns, spins = 0 if owners else turns + 1, spins + 1
-            yield POLL_SECONDS if owners and spins > SPINS_MAX else quiet_pause
+            turns, spins = 0 if runners else turns + 1, spins + 1
+            yield POLL_SECONDS if runners and spins > SPINS_MAX else quiet_pause
 
-    def _owners(self) -> list[Owner]:
+    def _active_runners(self) -> list[BranchRunner]:
         """Return those that can still finish. A sync handler may leave tasks on a stopped loop."""
         return [
             each
-            for each in list(self.in_progress.values())
+            for each in list(self.runners.values())
             if isinstance(each, threading.Thread) or each.get_loop().is_running()
         ]
 
     def _warn_of_unfinished(self) -> None:
-        if keys := list(self.in_progress):
-            self._history.warn(
+        if keys := list(self.runners):
+            self._replay.warn(
                 "step_not_finished",
                 f"the task ended, and its time ran out before {listed(keys)} did, so that work is not saved;"
                 " await or cancel every branch",

@@ -28,7 +28,7 @@ LISTED_MAX = 5
 """Steps that a warning names."""
 
 
-class History:
+class Replay:
     """The steps of one run. Its threads and asyncio tasks may share it.
 
     encryption: the keys of the saved values.
@@ -207,7 +207,7 @@ class History:
             for problem in problems:
                 self.warn("step_value_changed", f"{key}: {problem}")
 
-    def replay(
+    def saved_value(
         self,
         key: Key,
         step: Step,
