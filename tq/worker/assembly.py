@@ -22,7 +22,7 @@ from tq.parameters import UNKNOWN, Parameters
 from tq.task import NAME_CHARS_MAX
 from tq.telemetry.logs import get_logger
 from tq.version import VERSION
-from tq.worker.attempt import DONE, RELEASED
+from tq.worker.attempt import DONE, RELEASED, RunningAttempt
 from tq.worker.batches.collector import BatchCollector
 from tq.worker.concurrency.advice import ConcurrencyAdvisor
 from tq.worker.concurrency.resources import Resources
@@ -191,6 +191,11 @@ class Assembly:
     def on_backlog(self, deliveries: Sequence[Delivery]) -> None:
         if self.advisor is not None:
             self.advisor.record_backlog(deliveries)
+
+    def is_growth_suspect(self, run: RunningAttempt) -> bool:
+        if self.tuner is None or isinstance(self._app, FrameworkApp):  # a framework has recorded the failure
+            return False
+        return self.tuner.is_growth_suspect(run)
 
     def on_failure(self) -> None:
         if self.tuner is not None:

@@ -180,7 +180,10 @@ def _suspended(context: TaskContext) -> AttemptResult | None:
 
 
 def _is_final(result: AttemptResult, context: TaskContext) -> bool:
-    return result.cause == FATAL or (result.cause == ERROR and context.is_out_of_retries)
+    expected = context.expects_dead_letter
+    is_final = result.cause == FATAL or (result.cause == ERROR and context.is_out_of_retries)
+    context.expects_dead_letter = expected  # the handler has not been told
+    return is_final
 
 
 def _snooze_if_suspended(call: SyncCall, context: TaskContext) -> object:

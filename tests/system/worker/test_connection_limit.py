@@ -36,6 +36,7 @@ def test_it_backs_off_from_postgresqls_connection_limit_and_closes_its_connectio
         tasks = project.client.wait_for_tasks(task_ids, 120)
 
         assert all(task.succeeded for task in tasks)
-        assert 0 < sum(task.retry_count for task in tasks) <= 40
+        failed = sum(len(project.client.get_task(task_id).attempts) - 1 for task_id in task_ids)
+        assert 0 < failed <= 40
         count = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'shop'"
         wait_until(lambda: admin.execute(count).fetchone()[0] <= 8, every=0.1)

@@ -6,12 +6,14 @@ throughput (Little's law): tasks that share the GIL, a pool or a saturated serve
 
 Tasks that wait for seconds would make that take minutes, so their slots are doubled on idle CPU alone, and
 checked afterwards.
+
+Growth is unconfirmed until a sample has been accepted. `forgiveness` spares the tasks that fail meanwhile.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from math import sqrt
+from math import inf, sqrt
 from typing import NamedTuple, Protocol
 
 SLOTS_MIN = 4
@@ -41,6 +43,8 @@ MEMORY_PAUSE_S = 1.0
 """The time between reductions for lack of memory."""
 FAILURE_PAUSE_S = 5.0
 """The wait after failures that no growth caused. They are usually an outage."""
+STEADY_SAMPLES = 4
+"""Slots that are unchanged for as many tasks as this many samples need are steady, even if few are in use."""
 SHRINK_PAUSE_SAMPLES = 30
 """The wait after fewer slots proved slower, which bounds the cost of such trials to about 5 %."""
 
@@ -117,7 +121,7 @@ class FailureRate:
 
     def is_exceeded(self, window: Usage) -> bool:
         """Whether failures rose by five points, and by more than three standard deviations."""
-        known = max(self._ended, QUICK_SAMPLE_TASKS_MIN)
+        known = max(self._ended, SAMPLE_TASKS_MIN)
         share = self._failed / self._ended if self._ended else 0.0
         # The usual share is an estimate too, and none in `known` tasks does not mean never.
         variance = window.ended * (share + 1 / known) * (1 + window.ended / known)
@@ -164,10 +168,25 @@ class SlotController:
         self._ramp_start: Usage | None = usage
         """From when ended tasks count against a ramp. None after one, until a sample has been accepted."""
         self._ramp: _Ramp | None = None
+        self._steady = self.slots
+        """The most running tasks that are known to do no harm."""
+        self._above_steady_s = -inf
+        """When more than that last ran."""
+        self._ended_at_change = usage.ended
+        self._is_outage = False
+        """Most tasks failed in the last accepted sample, so further failures say nothing about growth."""
+
+    def is_growth_suspect(self, started_s: float, running: int) -> bool:
+        """Whether an attempt that fails now ran during growth that is unconfirmed, or was taken back.
+
+        `running` includes the attempt.
+        """
+        return not self._is_outage and (running > self._steady or started_s <= self._above_steady_s)
 
     def update(self, usage: Usage, running: int) -> None:
         is_idle = not running and usage.ended == self._usage.ended
         self._usage, window = usage, usage.since(self._window_start)
+        self._track_steady(running)
         if self.slots > self._floor and self._failures.is_exceeded(window):
             self._retreat_from_failures(window)
         elif self._must_free_memory():
@@ -177,6 +196,18 @@ class SlotController:
         elif not (self._undo_ramp(running) or self._extend_ramp(running)):
             self._measure(window, running)
         self._give_up_unused(running)
+
+    def _track_steady(self, running: int) -> None:
+        if running > self._steady:
+            self._above_steady_s = self._usage.seconds
+        # The tasks that a reduction leaves running are no growth.
+        self._steady = min(self._steady, max(self.slots, running))
+        sample_tasks = max(SAMPLE_TASKS_MIN, SAMPLE_TURNOVERS * self.slots)
+        if self._usage.ended - self._ended_at_change >= STEADY_SAMPLES * sample_tasks:
+            self._confirm_slots()
+
+    def _confirm_slots(self) -> None:
+        self._steady, self._above_steady_s = max(self._steady, self.slots), -inf
 
     # ------------------------------------------------------------ measured changes
 
@@ -220,6 +251,9 @@ class SlotController:
 
     def _accept(self, sample: Usage, task_s: float, *, is_new: bool) -> None:
         """Keep the slots, which are busy and have done no harm, and try more."""
+        if self.slots > self._steady:
+            self._failures.add(sample)
+        self._confirm_slots()
         self._slower.clear_up_to(self.slots)
         is_false_alarm = 2 * sample.failed >= self._alarm_share * sample.ended
         self._failing.clear_up_to(self._ceiling if is_false_alarm else self.slots)
@@ -228,7 +262,8 @@ class SlotController:
             self._task_s = task_s
         elif task_s < self._task_s:  # a gradual slowdown must not become the norm
             self._task_s -= (self._task_s - task_s) / 4
-        is_worthwhile = task_s >= RUN_S_MIN and 2 * sample.failed < sample.ended
+        self._is_outage = 2 * sample.failed >= sample.ended
+        is_worthwhile = task_s >= RUN_S_MIN and not self._is_outage
         if is_worthwhile and (slots := self._next_slots()) and self._environment.has_room_to_grow():
             self._try(slots, task_s)
 
@@ -334,16 +369,18 @@ class SlotController:
         if self._usage.seconds - self._peak_since_s >= IDLE_S:
             if (slots := max(2 * self._peak, self._floor)) < self.slots:
                 self._change(slots)
+            self._is_outage &= self._peak > 0
             self._peak, self._peak_since_s = running, self._usage.seconds
 
     def _change(self, slots: int, cause: str = "") -> None:
         self.slots, self.cause = max(slots, self._floor), cause
         self._slots_before, self._is_settling, self._changed_s = 0, True, self._usage.seconds
-        self._doubted_s = 0.0
+        self._doubted_s, self._ended_at_change = 0.0, self._usage.ended
         self._start_window()
 
     def _start_window(self) -> None:
-        self._failures.add(self._usage.since(self._window_start))
+        if self.slots <= self._steady:  # or the failures that growth causes would come to count as usual
+            self._failures.add(self._usage.since(self._window_start))
         self._window_start = self._usage
 
 

@@ -125,6 +125,12 @@ class SlotTuner:
             self._resources.start_measuring()
             self._poll()
 
+    def is_growth_suspect(self, run: RunningAttempt) -> bool:
+        """Call for a failed attempt that still has its slot."""
+        controller = self._controllers.get(executor := run.definition.lane)
+        running = self._pools[executor].running
+        return controller is not None and controller.is_growth_suspect(run.started_ms / 1000, running)
+
     def on_failure(self) -> None:
         """Decide at once: slots above a connection limit fail a task every few milliseconds."""
         if self._timer is not None:

@@ -17,6 +17,7 @@ from tq.app.definition import Registry
 from tq.limits import CAPACITY_MAX
 from tq.messages import Delivery
 from tq.worker.attempt import CANCELLED, LEASE_LOST, RELEASED, TIMEOUT, AttemptResult, RunningAttempt
+from tq.worker.concurrency.forgiveness import forgive
 from tq.worker.executors.base import ABANDON_AFTER_MS, Executor
 from tq.worker.link.connection import WorkerIdentity
 from tq.worker.link.result_sender import LeaseKey
@@ -50,6 +51,10 @@ class ConsumerListener(Protocol):
 
     def on_backlog(self, deliveries: Sequence[Delivery]) -> None:
         """These tasks had to wait for a slot, here or in the broker."""
+        ...
+
+    def is_growth_suspect(self, run: RunningAttempt) -> bool:
+        """Whether automatic concurrency may have caused this attempt's failure."""
         ...
 
     def on_failure(self) -> None:
@@ -251,9 +256,10 @@ class Consumer:
         took_ms = (successor.started_ms if successor else self._clock.monotonic_ms()) - run.started_ms
         if result.pause:
             self._pause()
-        self.scheduler.release(run, took_ms)
-        if result.cause in FAILURE_VERBS and self.scheduler.count_failure(run):
-            self._listener.on_failure()
+        if result.cause in FAILURE_VERBS:
+            result = self._release_failed(run, result, took_ms)
+        else:
+            self.scheduler.release(run, took_ms)
         run.settle(result, took_ms, self.reporter)
         if successor is None:
             self.scheduler.refill(run.definition.lane)
@@ -261,6 +267,16 @@ class Consumer:
             run.successor = None  # or an attempt that is still referenced would keep all later ones alive
         if not self._runs:
             self._listener.on_idle()
+
+    def _release_failed(self, run: RunningAttempt, result: AttemptResult, took_ms: int) -> AttemptResult:
+        """Free the slot, and return the result to settle."""
+        forgiven = forgive(run, result) if self._listener.is_growth_suspect(run) else None
+        self.scheduler.release(run, took_ms)
+        if self.scheduler.count_failure(run):
+            self._listener.on_failure()
+        if forgiven is not None:
+            self.reporter.report_forgiven(run, result, took_ms)
+        return forgiven or result
 
     def _end_unstarted(self, run: RunningAttempt, cause: int, reason: str) -> None:
         self.session.settle(run.key, AttemptResult(cause, error=reason, delay_ms=0))

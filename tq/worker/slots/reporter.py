@@ -95,6 +95,11 @@ class AttemptReporter:
         if result.cause == DONE and took_ms > SLOW_MS:
             self._report_slow(run, took_ms)
 
+    def report_split(self, run: RunningAttempt, result: AttemptResult, items: int) -> None:
+        if self._throttle.allows("warning", "batch_split", run.name):
+            text = f"{run.name} {FAILURE_VERBS[result.cause]} with {items} items; splitting the batch"
+            self._log.warning("batch_split", text, task_type=run.delivery.task_type, items=items)
+
     def report_item(self, name: str, item: Delivery, cause: int, took_ms: int) -> None:
         self.ended[name, cause] += 1
         if cause == DONE:
@@ -118,6 +123,12 @@ class AttemptReporter:
         if details := result.error if self._options.log_error_text else traceback_frames(result.error):
             fields["exception"] = details
         (self._log.error if is_last else self._log.warning)("task_failed", text, **fields)
+
+    def report_forgiven(self, run: RunningAttempt, failure: AttemptResult, took_ms: int) -> None:
+        if self._throttle.allows("warning", "task_requeued", run.name):
+            text = f"{run.name} {FAILURE_VERBS[failure.cause]} while the worker was trying more slots"
+            remedy = "this uses no retry; set --max-concurrency if it needs a small pool"
+            self._log.warning("task_requeued", f"{text}; {remedy}", **_fields(run.context, took_ms))
 
     def report_lost(self, run: RunningAttempt) -> None:
         if self._throttle.allows("warning", "lease_lost", run.delivery.task_type):

@@ -1,0 +1,39 @@
+"""A worker on automatic concurrency settles a failure during growth without using a retry."""
+
+import threading
+
+import pytest
+
+from tests.integration.worker.harness import running_worker, until
+from tests.support.waiting import DEADLINE_S
+from tq import App, Fatal
+from tq.task import Cause
+from tq.worker.concurrency.controller import SLOTS_MIN
+from tq.worker.concurrency.resources import Resources
+from tq.worker.runtime import WorkerOptions
+
+
+@pytest.mark.parametrize(("concurrency", "expected"), [("auto", Cause.RELEASED), (16, Cause.ERROR)])
+async def test_only_automatic_growth_forgives_an_error_and_never_a_fatal_one(
+    monkeypatch, concurrency, expected
+):
+    monkeypatch.setattr(Resources, "has_room_to_grow", lambda self: True)  # the machine may be saturated
+    monkeypatch.setattr(Resources, "is_memory_short", lambda self: False)
+    app, started, may_end = App(), [], threading.Event()
+
+    @app.handler("fail")
+    def fail(payload):
+        started.append(payload)
+        may_end.wait(DEADLINE_S)
+        raise Fatal("never") if payload else ValueError("no connection")
+
+    async with running_worker(app, WorkerOptions(concurrency=concurrency)) as it:
+        fatal = it.broker.submit("fail", b"fatal")
+        keys = [it.broker.submit("fail", max_retries=0) for _ in range(2 * SLOTS_MIN)]
+        await until(lambda: len(started) == len(keys) + 1)
+        may_end.set()
+
+        items = [await it.broker.settlement(key) for key in keys]
+        assert {item.cause for item in items} == {expected}
+        assert all("ValueError: no connection" in item.error for item in items)
+        assert (await it.broker.settlement(fatal)).cause == Cause.FATAL
