@@ -49,6 +49,7 @@ from tq.testing.namespaces import REFUSAL, SingleNamespace
 from tq.testing.reports import describe_call, describe_tasks
 from tq.worker.attempt import FAILURES, AttemptResult
 from tq.worker.batches.envelope import pack_batch, unpack_results
+from tq.worker.batches.splitting import BatchSplitter
 from tq.worker.diagnostics.missing_limits import MissingLimits
 from tq.worker.diagnostics.task_logs import capture_task_logs, logs_of
 from tq.worker.invoke import invoke_async, invoke_sync
@@ -356,16 +357,38 @@ class AppUnderTest:
             if not (deliveries := await claimer.claim(served)):
                 return ran
             entry = registry.get(deliveries[0].task_type) or registry[FALLBACK_NAME]
-            results = await self._invoke(*entry, deliveries, call_sync)
-            await claimer.settle(deliveries, results, self._progress.take(deliveries))
-            self._namespace.check()
-            for delivery, result in zip(deliveries, results, strict=True):
-                ran.append(self._finished.read(ids.to_text(delivery.task_id)))
-                if result.cause in (Cause.ERROR, Cause.FATAL):
-                    self._failures.append(_failure(ran[-1], result))
+            ran += await self._run_claimed(claimer, *entry, deliveries, call_sync)
             if must_stop():
                 return ran
         raise RuntimeError(f"{RUNS_MAX} tasks have run and there are more: does one send itself?")
+
+    async def _run_claimed(
+        self,
+        claimer: Claimer,
+        app: App,
+        definition: Definition,
+        deliveries: list[Delivery],
+        call_sync: CallPlain,
+    ) -> list[Sent]:
+        """Run a task, or a batch and any parts of it, and return the tasks that were settled."""
+        splitter, ran = BatchSplitter(deliveries), []
+        while splitter:
+            part = splitter.take()
+            result = await self._invoke(app, definition, part, call_sync)
+            outcomes = splitter.record(
+                *(unpack_results(result, len(part)) if definition.batch else ([result], result))
+            )
+            await claimer.settle(outcomes, self._progress.take(part))
+            if splitter:
+                await claimer.give_back(splitter.remove(await claimer.recalled()))
+            if not splitter:
+                await claimer.deregister()
+            self._namespace.check()
+            for delivery, own in outcomes:
+                ran.append(self._finished.read(ids.to_text(delivery.task_id)))
+                if own.cause in (Cause.ERROR, Cause.FATAL):
+                    self._failures.append(_failure(ran[-1], own))
+        return ran
 
     async def _start_apps(self, hooks: AsyncExitStack) -> None:
         """Run the startup hooks of the Apps that are not running yet."""
@@ -396,7 +419,7 @@ class AppUnderTest:
 
     async def _invoke(
         self, app: App, definition: Definition, deliveries: list[Delivery], call_sync: CallPlain
-    ) -> list[AttemptResult]:
+    ) -> AttemptResult:
         if definition not in self._missing_limits:
             self._missing_limits[definition] = MissingLimits(app.registry())
         self._missing_limits[definition].check(deliveries)
@@ -413,9 +436,10 @@ class AppUnderTest:
             result = await asyncio.create_task(invoke_async(app, definition, context, payload))
         else:
             result = await call_sync(partial(invoke_sync, app, definition, context, payload))
-        results = [result] if definition.batch is None else unpack_results(result, len(deliveries))
-        logs = logs_of(context) if definition.encryption is None else ""
-        return [each._replace(logs=logs) if each.cause in FAILURES else each for each in results]
+        is_wanted = result.cause in FAILURES or definition.batch is not None
+        return (
+            result._replace(logs=logs_of(context)) if is_wanted and definition.encryption is None else result
+        )
 
     def _find(self, task_type: str) -> Definition | None:
         registry = self._registry()

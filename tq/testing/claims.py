@@ -18,9 +18,11 @@ from tq.messages import (
     Delivery,
     Deregister,
     ListQueues,
+    Ping,
     Prefetch,
     Push,
     Queues,
+    Recall,
     Register,
     Settle,
     Settled,
@@ -29,7 +31,7 @@ from tq.messages import (
 from tq.version import VERSION
 from tq.worker.attempt import DONE, AttemptResult
 from tq.worker.batches.backlog import Backlog
-from tq.worker.link.result_sender import describe_unknown_limit
+from tq.worker.link.result_sender import LeaseKey, describe_unknown_limit
 
 NAME = "tq.testing"
 
@@ -41,6 +43,7 @@ class Claimer:
 
     def __init__(self) -> None:
         self._received: list[Delivery] = []
+        self._recalled: set[LeaseKey] = set()
 
     async def open(self, address: str) -> None:
         self._connection = await ClientConnection.open(
@@ -67,20 +70,32 @@ class Claimer:
             )
             if deliveries := await (self._claim(1) if batch is None else self._claim_batch(batch)):
                 return deliveries
-            await self._connection.request(Deregister())
+            await self.deregister()
         return []
 
     async def settle(
-        self, deliveries: list[Delivery], results: list[AttemptResult], progress: tuple[int, str] | None
+        self, outcomes: list[tuple[Delivery, AttemptResult]], progress: tuple[int, str] | None
     ) -> None:
         """Sends one request each, because together they may exceed a frame."""
-        for delivery, result in zip(deliveries, results, strict=True):
+        for delivery, result in outcomes:
             item = SettleItem(
                 delivery.task_id, delivery.token, *result, None if result.cause == DONE else progress
             )
             if await self._connection.request(Settle((item,))) == Settled(bytes([SETTLED_UNKNOWN_LIMIT])):
                 warnings.warn(f"{delivery.task_type}: {describe_unknown_limit(item.pause)}", stacklevel=1)
+
+    async def recalled(self) -> set[LeaseKey]:
+        """Return the leases that the broker wants back, because a pause or a breaker now covers them."""
+        await self._connection.request(Ping())  # a recall follows the reply to the settle that caused it
+        return self._recalled
+
+    async def give_back(self, deliveries: list[Delivery]) -> None:
+        if keys := tuple((each.task_id, each.token) for each in deliveries):
+            await self._connection.request(Prefetch(0, returned=keys))
+
+    async def deregister(self) -> None:
         await self._connection.request(Deregister())
+        self._recalled.clear()
 
     async def _claim(self, limit: int) -> list[Delivery]:
         return list(cast("Claimed", await self._connection.request(Claim(limit))).tasks)
@@ -94,14 +109,15 @@ class Claimer:
         backlog = Backlog(policy)
         backlog.add(received, 0)
         batch = backlog.take()
-        if rest := tuple((each.task_id, each.token) for each in backlog.clear()):
-            await self._connection.request(Prefetch(0, returned=rest))
+        await self.give_back(backlog.clear())
         return batch
 
     def _on_push(self, push: Push) -> None:
         """What does not fit the reply to a claim is pushed."""
         if isinstance(push, Deliver):
             self._received += push.tasks
+        elif isinstance(push, Recall):
+            self._recalled.update(push.leases)
 
     async def _queues_to_serve(self, served: Registry) -> tuple[str, ...]:
         """Return the declared queues, and any other in which a task of a known type is due."""

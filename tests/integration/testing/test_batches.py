@@ -9,7 +9,19 @@ from dataclasses import dataclass
 import pydantic
 import pytest
 
-from tq import App, BadRequest, Concurrency, Encryption, Fatal, RetryLater, Snooze, TaskFailed, current, group
+from tq import (
+    App,
+    BadRequest,
+    Breaker,
+    Concurrency,
+    Encryption,
+    Fatal,
+    RetryLater,
+    Snooze,
+    TaskFailed,
+    current,
+    group,
+)
 
 
 @dataclass
@@ -240,3 +252,16 @@ def test_a_failed_item_keeps_the_log_lines_of_its_batch(tq_app, app):
 
     assert bad.info().attempts[0].logs.endswith("WARNING shop: checking 2 items")
     assert good.info().attempts[0].logs == ""
+
+
+def test_an_open_breaker_takes_back_the_rest_of_a_split_batch(tq_app, app, calls):
+    @app.batch(max_retries=0, breaker=Breaker(2, "1m"))
+    def write(numbers):
+        calls.append(len(numbers))
+        raise OSError("the database is down")
+
+    handles = write.send_many([(number,) for number in range(8)])
+    tq_app.drain()
+
+    assert calls == [8, 4, 2, 1, 1]
+    assert [handle.status() for handle in handles].count("dead_letter") == 2

@@ -64,9 +64,12 @@ async def running_worker(
 
 
 @asynccontextmanager
-async def worker_of_broker(app: App, address: str, **options: object) -> AsyncIterator[Worker]:
+async def worker_of_broker(
+    app: App, address: str, clock: Clock | None = None, **options: object
+) -> AsyncIterator[Worker]:
     """Run a worker against a real broker, then stop it and wait for it to exit."""
-    worker = Worker(app, WorkerOptions(**options), ConnectOptions(parse_addresses(address), "", None))
+    connect = ConnectOptions(parse_addresses(address), "", None)
+    worker = Worker(app, WorkerOptions(**options), connect, clock=clock)
     ended = asyncio.get_running_loop().create_task(worker.run())
     try:
         yield worker

@@ -8,6 +8,7 @@ import pytest
 from tests.integration.worker.harness import until, worker_of_broker
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq import App, Breaker, Concurrency, Rate, Snooze, TaskFailed, current
+from tq.clock import ManualClock
 from tq.testing.memory_broker import MemoryBroker
 
 NEVER = "1h"
@@ -339,3 +340,47 @@ async def test_a_probe_does_not_wait_for_a_full_batch(app, broker):
         await until_status(write.send_many([("down",)] * 2), "dead_letter")
         broker.advance("1s")
         assert await results([write.send("probe")]) == ["probe"]
+
+
+@pytest.mark.parametrize("kind", ["async", "thread"])
+async def test_only_the_item_that_hangs_runs_out_of_time(app, broker, kind):
+    clock = ManualClock()
+
+    async def hang(names):
+        if "slow" in names:
+            clock.advance(10_000)
+            context = current()
+            await until(lambda: context.cancelled)
+
+    handler = hang if kind == "async" else lambda names: asyncio.run(hang(names))
+    write = app.batch(name="write", size=3, wait=NEVER, max_retries=0, timeout=5)(handler)
+    first, slow, last = write.send_many([("first",), ("slow",), ("last",)])
+    async with worker_of_broker(app, broker.address, clock=clock):
+        assert await results([first, last]) == [None, None]
+        with pytest.raises(TaskFailed, match="ran longer than its time limit"):
+            await slow.aresult(DEADLINE_S)
+
+
+async def test_the_waiting_items_of_a_split_batch_can_be_cancelled_and_are_returned_by_a_drain(
+    app, broker, gate
+):
+    calls = []
+
+    @app.batch(size=4, wait=NEVER, max_retries=0)
+    def write(numbers):
+        calls.append(numbers)
+        if len(calls) == 1:
+            raise OSError("a row is bad")
+        gate.wait(DEADLINE_S)
+
+    handles = write.send_many(items(4))
+    async with worker_of_broker(app, broker.address) as worker:
+        await until(lambda: len(calls) == 2)
+        handles[2].cancel(force=True)
+        await until(lambda: worker._sessions.members[0].held == 3)
+        worker.drain()
+        await until_status(handles[3:], "pending")
+        gate.set()
+        await results(handles[:2])
+    assert calls == [[0, 1, 2, 3], [0, 1]]
+    assert [handle.status() for handle in handles[2:]] == ["cancelled", "pending"]

@@ -18,7 +18,7 @@ def test_only_the_item_that_kills_its_process_is_blamed(project):
         def parse(items):
             if "poison" in items:
                 os._exit(9)
-            return items
+            return [each.lower() for each in items]
 
         @app.batch(size=3, wait="1h", kind="process")
         async def render(sizes):
@@ -28,6 +28,9 @@ def test_only_the_item_that_kills_its_process_is_blamed(project):
     project.start("--concurrency", "1")
     assert [project.result(each) for each in innocent] == ["a", "b", "c"]
     assert "crashed or lost its worker 3 times" in project.finished(poison).state_reason
+    good, bad = send_items(project, "parse", ["D", None])
+    assert project.result(good) == "d"
+    assert "AttributeError" in project.finished(bad).error
     # Together these results exceed the largest message between processes.
     assert [len(project.result(each)) for each in send_items(project, "render", [6_000_000] * 3)] == [
         6_000_000

@@ -8,33 +8,42 @@ from tq.app.context import TaskContext
 from tq.app.definition import Definition
 from tq.clock import Clock
 from tq.messages import Delivery
-from tq.worker.attempt import CRASH, FAILURES, RELEASED, TIMEOUT, AttemptResult, RunningAttempt
+from tq.worker.attempt import RELEASED, TIMEOUT, AttemptResult, RunningAttempt
 from tq.worker.batches.envelope import pack_batch, unpack_results
+from tq.worker.batches.splitting import BatchSplitter
 from tq.worker.link.heartbeat import HeartbeatSender
 from tq.worker.link.result_sender import LeaseKey
 from tq.worker.link.worker_session import WorkerSession
 from tq.worker.slots.reporter import FAILURE_VERBS, AttemptReporter
 
+_NOT_TIMED_OUT = AttemptResult(RELEASED, error="another item of its batch timed out", delay_ms=0)
+"""An item whose own timeout has not passed uses no retry."""
+
 
 class BatchAttempt(RunningAttempt):
-    """withdrawn: the results of the items that were cancelled or lost while it ran."""
+    """One call of a batch handler.
 
-    __slots__ = ("_clock", "_on_end", "items", "withdrawn")
+    withdrawn: the results of the items that were cancelled or lost while it ran.
+    """
+
+    __slots__ = ("_clock", "_on_end", "items", "splitter", "withdrawn")
 
     def __init__(
         self,
-        items: list[Delivery],
+        splitter: BatchSplitter,
         definition: Definition,
         session: WorkerSession,
         clock: Clock,
-        on_end: Callable[[BatchAttempt, list[Delivery], int], None],
+        on_end: Callable[[BatchAttempt, int], None],
     ) -> None:
-        """`on_end` receives the items that were not settled and must run again, and the run time."""
+        """Takes its items from `splitter`, which keeps any that must run again. `on_end` gets its time."""
+        items = splitter.take()
         delivery, now_ms = pack_batch(items), clock.monotonic_ms()
         context = TaskContext(delivery, _ItemReporter(items, session.heartbeats), clock, now_ms)
         super().__init__(delivery, definition, context, now_ms, session)
         self.key = (items[0].task_id, items[0].token)
         self.items = items
+        self.splitter = splitter
         self.withdrawn: dict[LeaseKey, AttemptResult] = {}
         self._clock = clock
         self._on_end = on_end
@@ -42,39 +51,30 @@ class BatchAttempt(RunningAttempt):
     def settle(self, result: AttemptResult, took_ms: int, reporter: AttemptReporter) -> None:
         """Report and settle each item as a task of its own."""
         result = result._replace(logs=reporter.logs_to_keep(self, result))
-        outcomes = self._outcomes(result, took_ms)
-        crashed = [item for item, own in outcomes if own.cause == CRASH]
-        if len(crashed) > 1:
-            outcomes = [(item, own) for item, own in outcomes if own.cause != CRASH]
         name, session = self.definition.name, self.session
-        for item, own in outcomes:
+        for item, own in self.splitter.record(*self._item_results(result, took_ms)):
             reporter.report_item(name, item, own.cause, took_ms)
             if own.cause in FAILURE_VERBS:
                 context = TaskContext(item, session.heartbeats, self._clock, self.started_ms)
                 reporter.report_failure(name, context, own, took_ms)
             session.settle((item.task_id, item.token), own)
         reporter.report_batch(self, result, took_ms)
-        self._on_end(self, crashed if len(crashed) > 1 else [], took_ms)
+        if self.splitter and result.cause in FAILURE_VERBS and len(self.items) > 1:
+            reporter.report_split(self, result, len(self.items))
+        self._on_end(self, took_ms)
 
-    def _outcomes(self, result: AttemptResult, took_ms: int) -> list[tuple[Delivery, AttemptResult]]:
-        outcomes = list(zip(self.items, unpack_results(result, len(self.items)), strict=True))
-        if result.cause == TIMEOUT:
-            # An item whose own timeout has not passed uses no retry.
+    def _item_results(
+        self, result: AttemptResult, took_ms: int
+    ) -> tuple[list[AttemptResult | None], AttemptResult]:
+        results, shared = unpack_results(result, len(self.items))
+        if result.cause == TIMEOUT or self.withdrawn:
             passed_ms = max(took_ms, self.delivery.timeout_ms)
-            requeued = AttemptResult(RELEASED, error="another item of its batch timed out", delay_ms=0)
-            outcomes = [(item, own if item.timeout_ms <= passed_ms else requeued) for item, own in outcomes]
-        if self.withdrawn:
-            stopped = {
-                key: own._replace(error=self.with_stack(own.error)) for key, own in self.withdrawn.items()
-            }
-            outcomes = [(item, stopped.get((item.task_id, item.token), own)) for item, own in outcomes]
-        if result.logs:
-            outcomes = [(item, _with_logs(own, result.logs)) for item, own in outcomes]
-        return outcomes
-
-
-def _with_logs(own: AttemptResult, logs: str) -> AttemptResult:
-    return own._replace(logs=logs) if own.cause in FAILURES and not own.logs else own
+            for position, item in enumerate(self.items):
+                if own := self.withdrawn.get((item.task_id, item.token)):
+                    results[position] = own._replace(error=self.with_stack(own.error), logs=result.logs)
+                elif result.cause == TIMEOUT and item.timeout_ms > passed_ms:
+                    results[position] = _NOT_TIMED_OUT
+        return results, shared
 
 
 class _ItemReporter:

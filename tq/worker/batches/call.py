@@ -8,6 +8,7 @@ from typing import Any
 from tq.app.control import Fatal
 from tq.app.definition import Definition
 from tq.app.hints import warn_once
+from tq.app.outcomes import decide
 from tq.messages import Delivery
 from tq.worker.attempt import DONE, AttemptResult, result_from_exception, result_from_value
 from tq.worker.batches.envelope import pack_results, unpack_batch
@@ -49,7 +50,7 @@ class BatchCall:
         if len(value) != self._count:
             return self._refuse(f"{len(value)} result{'' if len(value) == 1 else 's'}")
         failures: dict[int, AttemptResult] = {}  # an exception that stands for many items is formatted once
-        results = []
+        results: list[AttemptResult | None] = []
         for each in list(value):
             if not isinstance(each, BaseException):
                 results.append(result_from_value(self._definition, each))
@@ -67,8 +68,10 @@ class BatchCall:
         return self._combine(_DONE, results)
 
     def raised(self, error: BaseException) -> AttemptResult:
+        """Snooze and RetryLater apply to all items. Any other exception may be the fault of one."""
         result = result_from_exception(error, self._definition)
-        return self._combine(result, [result] * self._count)
+        is_request = result.pause or not decide(error).is_unexpected
+        return self._combine(result, [result if is_request else None] * self._count)
 
     def _is_reordered(self) -> bool:
         """Whether the handler's list holds the same objects as it did, in another order."""
@@ -83,16 +86,17 @@ class BatchCall:
         return args[0] if args else next(iter(kwargs.values()))
 
     def _refuse(self, returned: str) -> AttemptResult:
-        """Not retried, like a result that cannot be serialized: the work may have been done."""
+        """Neither retried nor split, like a result that cannot be serialized: the work may have been done."""
         items = f"{self._count} item{'' if self._count == 1 else 's'}"
-        return self.raised(
+        result = result_from_exception(
             Fatal(
                 f"{self._definition.name} returned {returned} for {items}; a batch handler must return"
                 " a list with one value or exception per item, in order, or None"
             )
         )
+        return self._combine(result, [result] * self._count)
 
-    def _combine(self, overall: AttemptResult, results: list[AttemptResult]) -> AttemptResult:
+    def _combine(self, overall: AttemptResult, results: list[AttemptResult | None]) -> AttemptResult:
         for position, result in self._undecoded.items():
             results.insert(position, result)
-        return pack_results(overall, results) if self._is_packed else results[0]
+        return pack_results(overall, results) if self._is_packed else results[0] or overall

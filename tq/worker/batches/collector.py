@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 
 from tq.app.definition import Definition
@@ -13,6 +12,7 @@ from tq.task import LEASE_SLACK_MS, TIMEOUT_MS_MAX, lease_ms
 from tq.worker.attempt import CANCELLED, LEASE_LOST, AttemptResult
 from tq.worker.batches.attempt import BatchAttempt
 from tq.worker.batches.backlog import Backlog
+from tq.worker.batches.splitting import BatchSplitter
 from tq.worker.link.connection import WorkerIdentity
 from tq.worker.link.result_sender import LeaseKey
 from tq.worker.link.worker_session import Load, SessionContext, WorkerSession
@@ -25,7 +25,7 @@ COVERED_WAIT_MS = LEASE_SLACK_MS // 2 - SLOT_WAIT_MS_MAX
 SHORT_RUN_MS = SLOT_WAIT_MS_MAX // 2
 """While batches are shorter, one more is collected than there are slots, so that none waits for a commit."""
 RENEW_MS = 30_000
-"""How often the leases of a crashed batch are extended while its halves wait for a slot."""
+"""How often the leases of a split batch are extended while they wait for their call."""
 
 
 class BatchCollector:
@@ -48,8 +48,8 @@ class BatchCollector:
         self._slots_max = options.slots_max
         self._items_max = min(options.max_tasks or CAPACITY_MAX, CAPACITY_MAX)
         self._backlog = Backlog(self._policy)
-        self._halves: deque[list[Delivery]] = deque()
-        """Parts of crashed batches, and isolated items. They run before the backlog, and stay here."""
+        self._splitters: list[BatchSplitter] = []
+        """Batches that have begun, and isolated items. They run before the backlog, and wait for any time."""
         self._running: dict[LeaseKey, BatchAttempt] = {}
         """The batch of each running item."""
         self._timer: asyncio.TimerHandle | None = None
@@ -83,20 +83,21 @@ class BatchCollector:
         """Return the items that have not started, and any that still arrive."""
         self._is_closing = self._is_draining = True
         self.session.connection.set_capacity(0)
-        halves, self._halves = self._halves, deque()
-        self._give_back([item for half in halves for item in half] + self._backlog.clear())
+        self._give_back([item for each in self._splitters for item in each.clear()] + self._backlog.clear())
 
     def sweep(self, now_ms: int) -> None:
         self._give_back(self._backlog.remove_expired(now_ms))
         connection = self.session.connection
         if not self._is_closing and (capacity := self._wanted_capacity()) != connection.capacity:
             connection.set_capacity(capacity)
-        if self._halves and now_ms - self._renewed_ms >= RENEW_MS:
-            self._renew_halves()
+        if now_ms - self._renewed_ms >= RENEW_MS:
+            self._renewed_ms = now_ms
+            self._keep_leases([item for each in self._splitters for item in each], 2 * RENEW_MS)
 
     def close(self) -> None:
         self._backlog.clear()
-        self._halves.clear()
+        for splitter in self._splitters:
+            splitter.clear()
         self.session.close()
         if self._timer is not None:
             self._timer.cancel()
@@ -108,9 +109,9 @@ class BatchCollector:
             self._give_back(deliveries)
             return
         items = [item for item in deliveries if not item.is_isolated]
-        if len(items) < len(deliveries):
-            self._halves.extend([item] for item in deliveries if item.is_isolated)
-            self._renew_halves()
+        if isolated := [item for item in deliveries if item.is_isolated]:
+            self._splitters += [BatchSplitter([item]) for item in isolated]
+            self._keep_leases(isolated, 2 * RENEW_MS)
         if self._policy.wait_ms > COVERED_WAIT_MS:
             self._keep_leases(items, self._policy.wait_ms + SLOT_WAIT_MS_MAX)
         self._backlog.add(items, self._clock.monotonic_ms())
@@ -141,15 +142,16 @@ class BatchCollector:
         due_ms = self._backlog.due_ms
         if due_ms is not None and due_ms <= now_ms:
             return {self._definition.lane: now_ms - due_ms}
-        return {self._definition.lane: 0} if self._halves else {}
+        return {self._definition.lane: 0} if self._find_ready() else {}
 
     def take(self, has_room: Callable[[str], bool], now_ms: int) -> BatchAttempt | None:
         self._give_back(self._backlog.remove_expired(now_ms))
         if not (self.waited_ms(now_ms) and has_room(self._definition.lane)):
             return None
-        items = self._halves.popleft() if self._halves else self._backlog.take()
-        run = BatchAttempt(items, self._definition, self.session, self._clock, self._on_end)
-        self._running.update(dict.fromkeys(_keys(items), run))
+        if (splitter := self._find_ready()) is None:
+            self._splitters.append(splitter := BatchSplitter(self._backlog.take()))
+        run = BatchAttempt(splitter, self._definition, self.session, self._clock, self._on_end)
+        self._running.update(dict.fromkeys(_keys(run.items), run))
         self._consumer.track(run)
         self._set_timer()
         return run
@@ -169,6 +171,9 @@ class BatchCollector:
 
     def _wanted_capacity(self) -> int:
         return min((self._slots + self._is_fast) * self._policy.size, self._items_max)
+
+    def _find_ready(self) -> BatchSplitter | None:
+        return next((each for each in self._splitters if each and not each.part), None)
 
     def _on_resumed(self) -> None:
         self._backlog.flush(self._clock.monotonic_ms())  # they were due when they were returned
@@ -199,10 +204,6 @@ class BatchCollector:
                 items, min(hold_ms + lease_ms(longest_ms), TIMEOUT_MS_MAX)
             )
 
-    def _renew_halves(self) -> None:
-        self._renewed_ms = self._clock.monotonic_ms()
-        self._keep_leases([item for half in self._halves for item in half], 2 * RENEW_MS)
-
     def _give_back(self, items: Sequence[Delivery]) -> None:
         if items:
             self.session.give_back(_keys(items))
@@ -229,22 +230,20 @@ class BatchCollector:
                 self._consumer.read_stack(run.key, run.keep_stack)
 
     def _remove_waiting(self, keys: Container[LeaseKey]) -> list[Delivery]:
-        removed = [one for half in self._halves for one in half if (one.task_id, one.token) in keys]
-        halves = ([one for one in half if (one.task_id, one.token) not in keys] for half in self._halves)
-        self._halves = deque(filter(None, halves))
+        removed = [item for each in self._splitters for item in each.remove(keys)]
+        self._splitters = [each for each in self._splitters if each or each.part]
         return removed + self._backlog.remove(keys)
 
-    def _on_end(self, run: BatchAttempt, crashed: list[Delivery], took_ms: int) -> None:
+    def _on_end(self, run: BatchAttempt, took_ms: int) -> None:
         self._is_fast = took_ms < SHORT_RUN_MS
         for key in _keys(run.items):
             del self._running[key]
         if self._is_draining:
-            self._give_back(crashed)
-        elif crashed:
-            # Run them again in halves, so that only an item that crashes alone is blamed.
-            middle = len(crashed) // 2
-            self._halves.extendleft((crashed[middle:], crashed[:middle]))
-            self._renew_halves()
+            self._give_back(run.splitter.clear())
+        if not run.splitter:
+            self._splitters.remove(run.splitter)
+        elif len(run.items) > 1:  # some may wait again
+            self._keep_leases([item for item in run.items if self.session.holds(item)], 2 * RENEW_MS)
         self._scheduler.schedule()
         self._notify_if_idle()
 

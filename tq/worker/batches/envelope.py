@@ -8,7 +8,7 @@ from typing import cast
 import msgpack
 
 from tq.messages import Delivery
-from tq.worker.attempt import AttemptResult
+from tq.worker.attempt import FAILURES, AttemptResult
 
 _PREFIX = b"\xc1batch"
 """Starts neither msgpack nor JSON."""
@@ -42,14 +42,26 @@ def unpack_batch(payload: bytes) -> list[Delivery] | None:
     return list(map(Delivery._make, msgpack.unpackb(memoryview(payload)[len(_PREFIX) :])))
 
 
-def pack_results(overall: AttemptResult, results: Sequence[AttemptResult]) -> AttemptResult:
-    """`overall` says how the handler itself ended. It also gets a pause if any item asks for one."""
-    pause = next((each.pause for each in results if each.pause), "")
+def pack_results(overall: AttemptResult, results: Sequence[AttemptResult | None]) -> AttemptResult:
+    """`overall` says how the handler itself ended. It also gets a pause if any item asks for one.
+
+    A result of None means that the call failed, and that any item may be the cause.
+    """
+    pause = next((each.pause for each in results if each and each.pause), "")
     return overall._replace(result=cast("bytes", msgpack.packb(results)), pause=pause)
 
 
-def unpack_results(result: AttemptResult, count: int) -> list[AttemptResult]:
-    """Return each item's result. A batch that was stopped or crashed has the same one for all."""
+def unpack_results(result: AttemptResult, count: int) -> tuple[list[AttemptResult | None], AttemptResult]:
+    """Return each item's result, and the one for which None stands. The failed ones get the batch's logs.
+
+    A batch that was stopped or crashed has the same result for all.
+    """
     if not result.result:
-        return [result] * count
-    return list(map(AttemptResult._make, msgpack.unpackb(result.result, use_list=False)))
+        return [None] * count, result if result.cause in FAILURES else result._replace(logs="")
+    rows = msgpack.unpackb(result.result, use_list=False)
+    results = [row and AttemptResult._make(row) for row in rows]
+    if result.logs:
+        results = [
+            each._replace(logs=result.logs) if each and each.cause in FAILURES else each for each in results
+        ]
+    return results, result._replace(result=b"", pause="")

@@ -115,6 +115,9 @@ class WorkerSession:
         """The number of leases that have no result yet."""
         return len(self._held)
 
+    def holds(self, delivery: Delivery) -> bool:
+        return (delivery.task_id, delivery.token) in self._held
+
     def add_sender(self, sender: Sender) -> None:
         self._senders.append(sender)
         if self._requester is not None:
