@@ -274,12 +274,20 @@ async def self_check() -> list[str]:
     problems = []
     for probe, problem in ((_finds_timeouts, _TIMEOUTS_PROBLEM), (_finds_awaits, _AWAITS_PROBLEM)):
         try:
-            works = await asyncio.create_task(probe())
+            works = await _run_apart(probe)
         except Exception:  # noqa: BLE001  a changed internal may raise anything
             works = False
         if not works:
             problems.append(problem)
     return problems
+
+
+async def _run_apart(probe: Callable[[], Coroutine[Any, Any, bool]]) -> bool:
+    """Wait through an event, since the search would find the timeouts of any task that awaits the probe."""
+    task, has_ended = asyncio.create_task(probe()), asyncio.Event()
+    task.add_done_callback(lambda _: has_ended.set())
+    await has_ended.wait()
+    return task.result()
 
 
 async def _finds_timeouts() -> bool:

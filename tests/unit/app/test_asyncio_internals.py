@@ -293,6 +293,10 @@ def test_the_self_check_passes_and_leaves_no_task(runner):
     assert not asyncio.all_tasks(runner.get_loop())
 
 
+def test_the_self_check_ignores_its_callers_timeouts(runner):
+    assert runner.run(asyncio.wait_for(self_check(), 3_600)) == []
+
+
 @pytest.mark.parametrize(
     ("internal", "replacement", "lost"),
     [
