@@ -10,7 +10,6 @@ from typing import Any
 
 import click
 from celery import signals
-from celery._state import _set_task_join_will_block
 from celery.app import trace
 from celery.exceptions import ImproperlyConfigured
 
@@ -30,6 +29,7 @@ from tq.integrations.celery.tq_worker.log_signals import (
     worker_log_handler,
 )
 from tq.integrations.celery.tq_worker.node import Node
+from tq.integrations.celery.tq_worker.result_waits import warn_of_waits_for_results
 from tq.integrations.celery.tq_worker.receiving import check_request_classes
 from tq.integrations.celery.tq_worker.remote_control import RemoteControl
 from tq.integrations.celery.tq_worker.runner import Runner, build_tracer
@@ -172,7 +172,7 @@ class CeleryApp(FrameworkApp):
         for task in list(app.tasks.values()):
             build_tracer(node, task)
         if flags.is_child:
-            _set_task_join_will_block(True)  # a task that waits for another could deadlock the children
+            warn_of_waits_for_results()
             app.loader.init_worker_process()
             signals.worker_process_init.send(sender=node.hostname)
 

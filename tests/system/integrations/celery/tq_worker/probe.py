@@ -9,7 +9,7 @@ from pathlib import Path
 from celery import Celery, Task, bootsteps, signals
 from celery.app import trace
 from celery.exceptions import Ignore, Reject
-from celery.result import assert_will_not_block
+from celery.result import EagerResult, allow_join_result
 from celery.utils.dispatch import Signal
 from celery.utils.log import get_task_logger
 from celery.worker import state, strategy
@@ -113,13 +113,15 @@ class Filtered(Task):
         return handle
 
 
-@app.task(name="may_wait")
-def may_wait():
-    try:
-        assert_will_not_block()
-    except RuntimeError:
-        return False
-    return True
+@app.task(name="joins")
+def joins():
+    return EagerResult("id", 7, "SUCCESS").get()
+
+
+@app.task(name="joins_deliberately")
+def joins_deliberately():
+    with allow_join_result():
+        return joins()
 
 
 @app.task(name="pid")

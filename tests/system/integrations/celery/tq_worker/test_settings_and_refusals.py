@@ -77,6 +77,7 @@ def test_a_child_is_replaced_after_max_tasks_per_child_and_the_next_one_knows_ea
 def test_a_child_is_replaced_above_max_memory_per_child(start_probe):
     with start_probe("one-kib", worker_max_memory_per_child=1) as probe:
         assert len(set(pids_of(probe, 2))) == 2
+        assert probe.worker.wait_for_event("memory_limit_too_low")["limit_bytes"] == 1024
 
 
 def test_arguments_are_listed_by_parameter_name(site, start_probe):
@@ -278,7 +279,8 @@ def test_a_worker_reports_its_release(site, start_probe):
         assert site.worker_of(probe.worker).release == "v41"
 
 
-@pytest.mark.parametrize(("kind", "may_wait"), [("process", False), ("thread", True)])
-def test_a_child_may_not_wait_for_a_result_as_in_the_prefork_pool(start_probe, kind, may_wait):
-    with start_probe(f"join-{kind}", "--kind", kind) as probe:
-        assert probe.send("may_wait").get(DEADLINE_S) is may_wait
+def test_a_child_warns_of_a_wait_that_the_prefork_pool_would_refuse(start_probe):
+    with start_probe("joining", "--kind", "process") as probe:
+        assert [probe.send(name).get(DEADLINE_S) for name in ("joins_deliberately", "joins")] == [7, 7]
+        wait_until(lambda: "joins waits for another task's result" in probe.worker.log_path.read_text())
+        assert "joins_deliberately waits" not in probe.worker.log_path.read_text()
