@@ -29,9 +29,9 @@ from tq.integrations.celery.tq_worker.log_signals import (
     worker_log_handler,
 )
 from tq.integrations.celery.tq_worker.node import Node
-from tq.integrations.celery.tq_worker.result_waits import warn_of_waits_for_results
 from tq.integrations.celery.tq_worker.receiving import check_request_classes
 from tq.integrations.celery.tq_worker.remote_control import RemoteControl
+from tq.integrations.celery.tq_worker.result_waits import warn_of_waits_for_results
 from tq.integrations.celery.tq_worker.runner import Runner, build_tracer
 from tq.integrations.celery.tq_worker.shared_state import SharedState
 from tq.integrations.celery.tq_worker.strategies import check_strategies
