@@ -28,6 +28,7 @@ from tq.version import VERSION
 
 if TYPE_CHECKING:
     from opentelemetry.context import Context
+    from opentelemetry.trace import Link
 
 SUBMIT_SPAN, RUN_SPAN = "tq.submit", "tq.run"
 SYSTEM = "tq"
@@ -78,15 +79,17 @@ def submit_span(tasks: tuple[TaskSpec, ...]) -> AbstractContextManager[tuple[Tas
     return _submit_span(tasks) if tasks and is_tracing() else nullcontext(tasks)
 
 
-def run_span(delivery: Delivery) -> AbstractContextManager[OutcomeRecorder]:
+def run_span(
+    delivery: Delivery, read_items: Callable[[bytes], Sequence[Delivery] | None] | None = None
+) -> AbstractContextManager[OutcomeRecorder]:
     """Make a consumer span, a child of the submit span, current for one attempt.
 
-    Yields a function that records the outcome.
+    Yields a function that records the outcome. For a batch, `read_items` finds its items in the payload.
     """
     if _LIBRARY in sys.modules and (
         is_tracing() or trace_of(delivery.metadata) or PROPAGATED in delivery.metadata
     ):
-        return _run_span(delivery)
+        return _run_span(delivery, (read_items(delivery.payload) or [delivery]) if read_items else ())
     return _NO_SPAN
 
 
@@ -196,7 +199,7 @@ def _with_its_trace(task: TaskSpec, trace: dict[str, str], others: dict[str, str
 
 
 @contextmanager
-def _run_span(delivery: Delivery) -> Iterator[OutcomeRecorder]:
+def _run_span(delivery: Delivery, items: Sequence[Delivery]) -> Iterator[OutcomeRecorder]:
     from opentelemetry.trace import SpanKind, StatusCode, get_tracer
 
     attributes: dict[str, str | int] = {
@@ -208,6 +211,8 @@ def _run_span(delivery: Delivery) -> Iterator[OutcomeRecorder]:
         "tq.task_type": delivery.task_type,
         "tq.attempt": delivery.attempt,
     }
+    if items:
+        attributes["messaging.batch.message_count"] = len(items)
     tracer = get_tracer(SYSTEM, VERSION)
     with (
         _attached(sender_context(delivery.metadata)),
@@ -215,6 +220,7 @@ def _run_span(delivery: Delivery) -> Iterator[OutcomeRecorder]:
             RUN_SPAN,
             kind=SpanKind.CONSUMER,
             attributes=attributes,
+            links=_links_to_senders(items) if items else (),
             record_exception=False,
             set_status_on_exception=False,
         ) as span,
@@ -228,6 +234,20 @@ def _run_span(delivery: Delivery) -> Iterator[OutcomeRecorder]:
                 span.set_status(StatusCode.ERROR, outcome)
 
         yield ended
+
+
+def _links_to_senders(items: Sequence[Delivery]) -> list[Link]:
+    """Return a link for each item that has a valid trace."""
+    from opentelemetry.context import Context
+    from opentelemetry.trace import Link, get_current_span
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+    links, propagator = [], TraceContextTextMapPropagator()
+    for item in items:
+        sender = get_current_span(propagator.extract(trace_of(item.metadata), Context())).get_span_context()
+        if sender.is_valid:
+            links.append(Link(sender, {"messaging.message.id": ids.to_text(item.task_id)}))
+    return links
 
 
 @contextmanager

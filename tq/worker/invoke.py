@@ -30,6 +30,7 @@ from tq.worker.attempt import (
     truncate_error,
 )
 from tq.worker.batches.call import BatchCall
+from tq.worker.batches.envelope import unpack_batch
 from tq.worker.deferred import DeferredResult
 from tq.worker.diagnostics import sentry
 from tq.worker.diagnostics.task_logs import keep_command_errors
@@ -55,7 +56,8 @@ async def invoke_async(
     user = begin_use(context)
     result: AttemptResult | None = None
     try:
-        with sentry.scoped(run_span(context.delivery), context) as ended:
+        span = run_span(context.delivery, None if definition.batch is None else unpack_batch)
+        with sentry.scoped(span, context) as ended:
             try:
                 if definition.batch is None:
                     result = await _run_async(app, definition, context, payload)
@@ -109,7 +111,8 @@ def invoke_sync(
     user = begin_use(context)
     result: AttemptResult | None = None
     try:
-        with sentry.scoped(run_span(context.delivery), context) as ended:
+        span = run_span(context.delivery, None if definition.batch is None else unpack_batch)
+        with sentry.scoped(span, context) as ended:
             try:
                 if definition.batch is None:
                     result = _run_sync(app, definition, context, payload, may_defer)

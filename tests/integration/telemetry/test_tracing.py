@@ -210,6 +210,23 @@ def test_an_attempt_is_a_consumer_span_under_the_one_that_submitted_it(spans: In
     }
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_batch_links_to_the_sender_of_each_item(spans, tq_app, is_async):
+    async def on_loop(numbers):
+        pass
+
+    write = App().batch(name="write")(on_loop if is_async else lambda numbers: None)
+    handles = [write.send(number) for number in range(3)]
+    write.options(metadata={"traceparent": "garbage"}).send(3)
+    tq_app.drain()
+
+    *submits, run = spans.get_finished_spans()
+    assert run.attributes["messaging.batch.message_count"] == 4
+    assert [(link.context.span_id, link.attributes["messaging.message.id"]) for link in run.links] == [
+        (submit.context.span_id, handle.id) for submit, handle in zip(submits[:3], handles, strict=True)
+    ]
+
+
 @pytest.mark.parametrize("metadata", [{}, {"traceparent": "garbage"}], ids=["none", "garbage"])
 def test_a_task_without_a_good_trace_begins_one(
     spans: InMemorySpanExporter, metadata: dict[str, str]
