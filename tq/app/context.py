@@ -25,7 +25,7 @@ from tq.clock import Clock, SystemClock
 from tq.messages import Delivery
 from tq.messages.workflows import CALL, COMPENSATION, SIGNAL, SLEEP, STEP
 from tq.parsing import Duration, duration_ms
-from tq.task import DEFAULT_PRIORITY, TIMEOUT_MS_MAX, lease_ms
+from tq.task import DEFAULT_PRIORITY, TIMEOUT_MS_MAX
 from tq.task_metadata import application_entries, due_time_of
 from tq.telemetry.task_logger import TaskLogger
 from tq.telemetry.trace_context import trace_of
@@ -53,7 +53,8 @@ class Reporter(Protocol):
 
     def report_progress(self, delivery: Delivery, permille: int, text: str) -> None: ...
 
-    def request_extension(self, delivery: Delivery, ms: int) -> None: ...
+    def request_extension(self, delivery: Delivery, ms: int) -> None:
+        """The deadline is now `ms` away. The lease must last longer, so that the worker reports a timeout."""
 
 
 class NullReporter:
@@ -228,7 +229,7 @@ class TaskContext:
             await self._streaming().aemit(value)
 
     def extend(self, duration: Duration) -> None:
-        """Move the deadline and the lease to `duration` from now, at most 30 days."""
+        """Move the deadline to `duration` from now, at most 30 days, and extend the lease to cover it."""
         ms = min(duration_ms(duration, "extend"), TIMEOUT_MS_MAX)
         self._deadline_ms = self._clock.monotonic_ms() + ms
         self._is_extended = True
@@ -507,7 +508,7 @@ class TaskContext:
         timeout_ms, before_ms = self._delivery.timeout_ms, self._deadline_ms
         self._deadline_ms = self._clock.monotonic_ms() + timeout_ms
         if self._deadline_ms - before_ms > WAITED_MS_MAX:
-            self._reporter.request_extension(self._delivery, min(lease_ms(timeout_ms), TIMEOUT_MS_MAX))
+            self._reporter.request_extension(self._delivery, timeout_ms)
 
     def mark_stopped(self, reason: str) -> None:
         """Make `cancelled` true."""

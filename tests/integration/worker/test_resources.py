@@ -15,7 +15,7 @@ from tq.app.resources import values, waits
 from tq.app.serialization import pack_arguments
 from tq.clock import ManualClock
 from tq.messages import Extend
-from tq.task import Cause
+from tq.task import Cause, lease_ms
 from tq.worker.runtime import WorkerOptions
 
 TIMEOUT_MS = 60_000
@@ -123,7 +123,7 @@ async def test_an_opening_counts_toward_no_time_limit_or_lease(model, use):
     async with model.worker() as it:
         keys = [send(it, use, "first"), send(it, use, "second")]
         await until(lambda: all(extensions(it, key) for key in keys))
-        assert [extensions(it, key)[0] for key in keys] == 2 * [TIMEOUT_MS + PAUSE_MS]
+        assert [extensions(it, key)[0] for key in keys] == 2 * [lease_ms(TIMEOUT_MS + PAUSE_MS)]
         await pass_time(model, 10 * TIMEOUT_MS)
         model.may_open.set()
         assert [await result(it, key) for key in keys] == [1, 1]
@@ -138,7 +138,7 @@ async def test_the_time_limit_runs_again_once_the_resource_is_open(model, use):
         model.clock.advance(10 * TIMEOUT_MS)
         model.may_open.set()
         await until(lambda: model.contexts["holder"].remaining == TIMEOUT_MS / 1000)
-        await until(lambda: extensions(it, key)[-1:] == [TIMEOUT_MS])
+        await until(lambda: extensions(it, key)[-1:] == [lease_ms(TIMEOUT_MS)])
         model.clock.advance(TIMEOUT_MS)
         assert (await it.broker.settlement(key)).cause == Cause.TIMEOUT
 

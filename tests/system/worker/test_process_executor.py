@@ -26,7 +26,7 @@ from tq.client.routing import Address
 from tq.clock import ManualClock
 from tq.errors import BadRequest
 from tq.messages import Abort, Extend, Heartbeat
-from tq.task import Cause
+from tq.task import Cause, lease_ms
 from tq.worker.link.connection import ConnectOptions
 from tq.worker.link.result_sender import LeaseKey
 from tq.worker.runtime import EXIT_FAILED, Worker, WorkerOptions
@@ -94,7 +94,7 @@ async def test_leftover_thread_cannot_report_for_the_next_task() -> None:
         await it.broker.until(lambda: bool(it.broker.of_type(Extend)))
         items = [item for asked in it.broker.of_type(Extend) for item in asked.items]
         assert [item[:2] for item in items] == [key]
-        assert items[0][2] <= 30_000
+        assert items[0][2] <= lease_ms(30_000)
 
 
 async def test_progress_is_sent_with_the_next_heartbeat() -> None:

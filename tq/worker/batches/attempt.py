@@ -8,6 +8,7 @@ from tq.app.context import TaskContext
 from tq.app.definition import Definition
 from tq.clock import Clock
 from tq.messages import Delivery
+from tq.task import lease_ms
 from tq.worker.attempt import RELEASED, TIMEOUT, AttemptResult, RunningAttempt
 from tq.worker.batches.envelope import pack_batch, unpack_results
 from tq.worker.batches.splitting import BatchSplitter
@@ -89,4 +90,4 @@ class _ItemReporter:
             self._heartbeats.report_progress(item, permille, text)
 
     def request_extension(self, delivery: Delivery, ms: int) -> None:
-        self._heartbeats.request_extensions(self._items, ms)
+        self._heartbeats.request_extensions(self._items, lease_ms(ms))

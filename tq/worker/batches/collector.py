@@ -8,7 +8,7 @@ from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from tq.app.definition import Definition
 from tq.limits import CAPACITY_MAX
 from tq.messages import Delivery
-from tq.task import LEASE_SLACK_MS, TIMEOUT_MS_MAX, lease_ms
+from tq.task import LEASE_SLACK_MS, lease_ms
 from tq.worker.attempt import CANCELLED, LEASE_LOST, AttemptResult
 from tq.worker.batches.attempt import BatchAttempt
 from tq.worker.batches.backlog import Backlog
@@ -200,9 +200,7 @@ class BatchCollector:
         """Extend the leases, so that time spent waiting here does not count toward the timeout."""
         if items:
             longest_ms = max([item.timeout_ms for item in items])
-            self.session.heartbeats.request_extensions(
-                items, min(hold_ms + lease_ms(longest_ms), TIMEOUT_MS_MAX)
-            )
+            self.session.heartbeats.request_extensions(items, hold_ms + lease_ms(longest_ms))
 
     def _give_back(self, items: Sequence[Delivery]) -> None:
         if items:

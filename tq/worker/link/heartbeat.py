@@ -14,6 +14,7 @@ from tq.clock import Clock
 from tq.errors import LeaseLost
 from tq.limits import BATCH_ITEMS_MAX, CAPACITY_MAX
 from tq.messages import SETTLED_OK, Delivery, Extend, Heartbeat, Reply, Settled
+from tq.task import TIMEOUT_MS_MAX, lease_ms
 from tq.worker.link.result_sender import LeaseKey, Requester
 
 PROGRESS_SECONDS = 0.2
@@ -52,12 +53,13 @@ class HeartbeatSender:
                 self._loop.call_soon_threadsafe(self._send_progress)
 
     def request_extension(self, delivery: Delivery, ms: int) -> None:
-        self.request_extensions((delivery,), ms)
+        self.request_extensions((delivery,), lease_ms(ms))
 
     def request_extensions(self, deliveries: Iterable[Delivery], ms: int) -> None:
+        """ms: how long the leases are to last from now."""
         keys = [(each.task_id, each.token) for each in deliveries]
         with suppress(RuntimeError):  # an abandoned handler outlived the loop
-            self._loop.call_soon_threadsafe(self._extend, keys, ms)
+            self._loop.call_soon_threadsafe(self._extend, keys, min(ms, TIMEOUT_MS_MAX))
 
     # Called on the main loop
 
