@@ -1,12 +1,17 @@
 """Whether a worker has CPU time for more tasks, on a virtual clock and a virtual machine of two cores."""
 
+import subprocess
+import sys
 from typing import NamedTuple
 
+import psutil
 import pytest
 
+from tests.support.waiting import wait_until
 from tq.worker.concurrency import resources
 from tq.worker.concurrency.cgroups import ControlGroup, Memory
 from tq.worker.concurrency.resources import Resources
+from tq.worker.lease_keeper import KEEPER_MODULE
 
 CORES = 2
 
@@ -60,3 +65,15 @@ def test_only_tasks_that_wait_get_more_slots(
     machine.run(0.5, own_cores=own_cores, other_cores=other_cores)
 
     assert measured.has_room_to_grow() == has_room
+
+
+@pytest.mark.parametrize(("name", "is_busy"), [("task", True), (KEEPER_MODULE, False)])
+def test_the_lease_keeper_is_no_busy_child(monkeypatch, name, is_busy):
+    command = [sys.executable, "-S", "-c", "print(flush=True)\nwhile True: pass", name]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as child:
+        try:
+            child.stdout.readline()
+            monkeypatch.setattr(psutil.Process, "children", lambda *_, **__: [psutil.Process(child.pid)])
+            wait_until(lambda: resources.has_busy_children() == is_busy)
+        finally:
+            child.kill()

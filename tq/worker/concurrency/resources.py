@@ -9,6 +9,7 @@ from typing import NamedTuple
 import psutil
 
 from tq.worker.concurrency.cgroups import ControlGroup, Memory
+from tq.worker.lease_keeper import KEEPER_MODULE
 
 OWN_CORES_MAX = 0.7
 """Handlers share the GIL, so a worker that uses this much of one core gains nothing from more slots."""
@@ -103,10 +104,13 @@ class Resources:
 
 
 def has_busy_children() -> bool:
-    """Whether any descendant of this process is on a core or waiting for one."""
+    """Whether any descendant of this process is on a core or waiting for one.
+
+    The lease keeper does not count: it runs no task, and wakes at every tick.
+    """
     for child in psutil.Process().children(recursive=True):
         with suppress(psutil.Error):
-            if child.status() == psutil.STATUS_RUNNING:
+            if child.status() == psutil.STATUS_RUNNING and KEEPER_MODULE not in child.cmdline():
                 return True
     return False
 

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from tq.app.definition import Registry
 from tq.telemetry.logs import get_logger
 from tq.worker.diagnostics.crash_file import CrashRecorder
+from tq.worker.lease_keeper import KEEPER_MODULE
 from tq.worker.lease_keeper.watch import tick_interval_s
 from tq.worker.link.connection import ConnectOptions, WorkerIdentity
 from tq.worker.startup import StartupSettings
@@ -116,6 +117,4 @@ async def _run_process(
 
 def _spawn(pipe: socket.socket, fds: list[int]) -> subprocess.Popen[bytes]:
     # -P: modules in the application's directory must not shadow the standard library.
-    return subprocess.Popen(
-        [sys.executable, "-P", "-m", "tq.worker.lease_keeper"], stdin=pipe.fileno(), pass_fds=fds
-    )
+    return subprocess.Popen([sys.executable, "-P", "-m", KEEPER_MODULE], stdin=pipe.fileno(), pass_fds=fds)

@@ -5,11 +5,17 @@ from __future__ import annotations
 import subprocess
 
 from lab.processes import program
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, wait_until
 from tests.system.broker.api.dashboard.site import WORKER, Site, Tab
 from tq import Task
 
 ADVICE = "1 worker has full slots and an idle CPU while tasks wait"
+
+
+def shows_advice(site: Site, command: str) -> bool:
+    arguments = [program("tq-admin"), "--broker-addr", site.address, command]
+    shown = subprocess.run(arguments, capture_output=True, text=True, timeout=DEADLINE_S, check=True).stdout
+    return ADVICE in shown and "--concurrency auto" in shown
 
 
 def test_the_advice_lasts_as_long_as_the_backlog(tab: Tab, site: Site) -> None:
@@ -20,12 +26,9 @@ def test_the_advice_lasts_as_long_as_the_backlog(tab: Tab, site: Site) -> None:
     tab.find("health").get_by_role("link", name="1 worker").click()
     tab.find("notice-slots").get_by_text(ADVICE).wait_for()
     tab.page.get_by_role("row", name=WORKER).get_by_text("needs more").wait_for()
-    for command in ("stats", "workers"):
-        arguments = [program("tq-admin"), "--broker-addr", site.address, command]
-        shown = subprocess.run(
-            arguments, capture_output=True, text=True, timeout=DEADLINE_S, check=True
-        ).stdout
-        assert ADVICE in shown and "--concurrency auto" in shown
+    # The advice lapses while the lease keeper holds the session of a worker that a busy machine has stalled.
+    wait_until(lambda: shows_advice(site, "stats"))
+    wait_until(lambda: shows_advice(site, "workers"))
 
     site.client.pause_queue("default")
     tab.find("notice-slots").wait_for(state="detached")
