@@ -35,6 +35,7 @@ from tq.worker.executors.base import Executor
 from tq.worker.executors.child_process import ChildCommand
 from tq.worker.executors.event_loop import AsyncExecutor
 from tq.worker.executors.processes import ProcessExecutor
+from tq.worker.executors.recycling import warn_if_over_limit
 from tq.worker.executors.threads import ThreadExecutor
 from tq.worker.framework import FrameworkApp
 from tq.worker.framework_view import FrameworkView
@@ -130,6 +131,7 @@ class Assembly:
         for executor in self._executors.values():
             await executor.open()
         self.consumer.open(self._executors)
+        self._check_memory_limits()
 
     def take_no_more(self) -> None:
         """Ask for no more work, but run what has been delivered for a slot."""
@@ -244,6 +246,15 @@ class Assembly:
                 buffer,
             )
         return executors
+
+    def _check_memory_limits(self) -> None:
+        options, pool = self._options, self.process_pool
+        warn_if_over_limit(os.getpid(), "the worker", "--max-memory", options.max_memory)
+        for pid in pool.pids[:1] if pool else ():
+            warn_if_over_limit(pid, "a child process", "--max-memory", options.max_memory)
+            warn_if_over_limit(
+                pid, "a child process", "the memory limit per child", options.child_limits.rss_bytes
+            )
 
     def _make_tuner(self, slots_max: int, set_capacity: Callable[[int], None]) -> SlotTuner:
         return SlotTuner(

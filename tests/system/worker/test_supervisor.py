@@ -118,6 +118,15 @@ def test_max_memory_recycles_after_running_tasks_finish(project, kind):
     assert "MiB" in worker.wait_for_event("recycling")["message"]
     assert project.result(leaking) != project.result(project.send("pid"))
     assert len(project.finished(leaking).attempts) == 1
+    assert "memory_limit_too_low" not in worker.log_path.read_text()
+
+
+def test_a_memory_limit_below_the_size_at_startup_gets_a_warning(project):
+    project.write(JOBS)
+    worker = project.start("--max-memory", "16MiB", "--kind", "process", "--concurrency", "1")
+    own, child = (line["message"] for line in wait_for_events(worker, "memory_limit_too_low", 2))
+    assert re.match(r"--max-memory is 16 MiB, but the worker uses \d+ MiB at start-up", own)
+    assert re.match(r"--max-memory is 16 MiB, but a child process uses \d+ MiB at start-up", child)
 
 
 def test_burst_empties_the_queue_across_recycling(project):

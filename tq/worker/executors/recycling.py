@@ -7,6 +7,10 @@ from typing import NamedTuple
 
 import psutil
 
+from tq.telemetry.logs import get_logger
+
+log = get_logger("worker")
+
 TASKS_PER_CHILD = 1_000
 AGE_S_MIN = 30.0
 """A child is replaced once it reaches both. Starting one costs as much CPU as thousands of quick tasks."""
@@ -72,6 +76,20 @@ class RecyclePolicy:
         if tasks_max and tasks_run >= tasks_max:
             return True
         return bool(rss_bytes_max and (usage := _usage_of(pid)) and usage.rss_bytes > rss_bytes_max)
+
+
+def warn_if_over_limit(pid: int, process: str, limit: str, limit_bytes: int | None) -> None:
+    """Call for a process that has loaded the App and run no task. `process` and `limit` are their names."""
+    if limit_bytes and (usage := _usage_of(pid)) and usage.rss_bytes > limit_bytes:
+        sizes = (
+            f"{limit} is {limit_bytes / 2**20:g} MiB, but {process} uses {usage.rss_bytes / 2**20:.0f} MiB"
+        )
+        log.warning(
+            "memory_limit_too_low",
+            f"{sizes} at start-up, so it will be replaced whenever it has run a task; raise the limit",
+            limit_bytes=limit_bytes,
+            rss_bytes=usage.rss_bytes,
+        )
 
 
 def _usage_of(pid: int) -> Usage | None:
