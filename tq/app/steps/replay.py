@@ -157,9 +157,9 @@ class Replay:
         """Whether the run has come to a step, or to one that it is inside."""
         return key in self.reached or not self._skipped_scopes().isdisjoint(_scopes_of(key.name))
 
-    def inside_skipped(self) -> list[Key]:
-        """Return the saved steps inside those that the run has replayed."""
-        scopes = self._skipped_scopes() if self._inside else None
+    def inside(self, keys: Sequence[Key]) -> list[Key]:
+        """Return the saved steps that are inside these."""
+        scopes = {each.scope for key in keys for each in self._spellings(key)}
         return [key for key in self.saved if not scopes.isdisjoint(_scopes_of(key.name))] if scopes else []
 
     def _skipped_scopes(self) -> set[str]:

@@ -30,7 +30,7 @@ from tq.app.value_types import ValueTypes
 from tq.errors import BadRequest, TqError, Unsupported
 from tq.limits import STEP_BYTES_MAX, STREAM_VALUES_MAX, WAITS_MAX
 from tq.messages import Emit, ReadStream
-from tq.messages.workflows import CALL, Step
+from tq.messages.workflows import CALL, STEP, Step
 
 
 @dataclass(eq=False, slots=True)
@@ -91,6 +91,8 @@ class Emitter:
         self._is_continuing = self._has_caught_up = False
         self._awaited: frozenset[int] = frozenset()
         self._passed: set[Key] = set()
+        self._passed_outer: list[Key] = []
+        """Replayed steps with others inside them, which may be the waits of the checkpoint."""
         self._earlier_numbers: list[int] = []
         self._earlier_values: list[bytes] = []
         self._replayed_values: list[bytes] = []
@@ -259,6 +261,8 @@ class Emitter:
 
     async def on_replayed(self, op: Operation, step: Step) -> None:
         """If the code has emitted fewer values on its way to a saved step than it once did, restore those."""
+        if op.key.kind == STEP and self._replay.has_steps_inside(op.key):
+            self._passed_outer.append(op.key)
         if op.enclosing or not self._replay.noted_values:
             return
         with self._lock:
@@ -348,7 +352,7 @@ class Emitter:
     def _has_passed_awaited(self) -> bool:
         if not self._awaited:
             return False
-        passed = [*self._passed, *self._replay.inside_skipped()]
+        passed = [*self._passed, *self._replay.inside(list(self._passed_outer))]
         return not self._awaited.isdisjoint(map(self._checksum, passed))
 
     def _may_be_repeated(self) -> bool:
