@@ -18,7 +18,7 @@ from tests.system.worker.test_supervisor import fetch
 from tq.task import Cause
 
 JOBS = """
-    import ctypes, resource, subprocess
+    import ctypes, resource, select, subprocess
     assert os.environ["TQ_PROCESS_INDEX"] == "0"
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
@@ -26,7 +26,7 @@ JOBS = """
     def wait(name, crashes=False):
         open(f"started-{name}", "w").close()
         while not os.path.exists(name):
-            time.sleep(0.02)
+            select.select([], [], [], 0.02)
         if crashes:
             logging.warning("about to crash")
             ctypes.string_at(0)
