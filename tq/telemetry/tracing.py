@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 SUBMIT_SPAN, RUN_SPAN = "tq.submit", "tq.run"
 SYSTEM = "tq"
 _LIBRARY, _CONTEXTS = "opentelemetry.trace", "opentelemetry.context"
+_BAGGAGE_LIBRARY, _BAGGAGE = "opentelemetry.baggage", "baggage"
 _PROVIDER_VARIABLE = "OTEL_PYTHON_TRACER_PROVIDER"
 _FAILURES = frozenset({Cause.ERROR, Cause.TIMEOUT, Cause.CRASH, Cause.FATAL})
 
@@ -44,7 +45,7 @@ def is_tracing() -> bool:
     """Whether spans are being recorded, or there is an active trace or baggage to propagate."""
     trace = sys.modules.get(_LIBRARY)
     if trace is None:
-        return False
+        return _BAGGAGE_LIBRARY in sys.modules and _has_span_or_baggage()
     # The public get_tracer_provider() reads the environment on each call, which would dominate the cost.
     # Check the private variable first, and fall back to the public call if a release lacks it.
     if (getattr(trace, "_TRACER_PROVIDER", trace) is not None or _is_provider_named()) and _is_recorded():
@@ -86,8 +87,8 @@ def run_span(
 
     Yields a function that records the outcome. For a batch, `read_items` finds its items in the payload.
     """
-    if _LIBRARY in sys.modules and (
-        is_tracing() or trace_of(delivery.metadata) or PROPAGATED in delivery.metadata
+    if (_LIBRARY in sys.modules or _BAGGAGE_LIBRARY in sys.modules) and (
+        is_tracing() or trace_of(metadata := delivery.metadata) or {PROPAGATED, _BAGGAGE} & metadata.keys()
     ):
         return _run_span(delivery, (read_items(delivery.payload) or [delivery]) if read_items else ())
     return _NO_SPAN

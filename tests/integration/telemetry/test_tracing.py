@@ -444,6 +444,17 @@ def test_baggage_gives_way_to_the_tasks_own_metadata_and_to_the_trace(spans):
     assert [task.metadata.keys() - {"traceparent"} for task in sent] == [{"baggage"}, {"large"}]
 
 
+def test_baggage_needs_neither_a_trace_nor_the_tracing_api(tq_app, monkeypatch):
+    app = App("nowhere.invalid:1")
+    tenant = app.task(name="tenant")(lambda: baggage.get_baggage("tenant"))
+    assert tq_app.finish(tenant.options(metadata={"baggage": "tenant=rest"}).send()) == "rest"
+
+    monkeypatch.setattr(tracing, "_LIBRARY", "not imported")
+    with carrying(tenant="acme"):
+        handle = tenant.send()
+    assert tq_app.finish(handle) == "acme"
+
+
 def test_stackduck_accepts_a_task_with_baggage(spans):
     task = spec()
     with carrying(tenant="acme"), submit_span((task,)) as [sent]:
