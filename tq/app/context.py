@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Never, ParamSpec, Protocol, TypeVar, cast
 from tq import ids
 from tq.app.control import Fatal, Stopped, Suspended
 from tq.app.hints import warn_once
-from tq.app.progress_reports import EXPECTED_FORM, read_progress
+from tq.app.progress_reports import EXPECTED_FORM, read_progress, with_doubled_arguments
 from tq.app.running import RUNNING
 from tq.clock import Clock, SystemClock
 from tq.messages import Delivery
@@ -197,6 +197,7 @@ class TaskContext:
         if self._stop_reason:
             raise Stopped(self._stop_reason)
 
+    @with_doubled_arguments
     def progress(
         self, fraction: float | None = None, text: str = "", *extra: Never, **unknown: Never
     ) -> None:
@@ -205,8 +206,8 @@ class TaskContext:
         It stays visible through waits and failures, until the task reports again, completes or is restarted.
         This never raises: of a mistaken report it uses what is clear, and warns once.
         """
-        permille, sendable, problem = read_progress(fraction, text)
-        if problem or extra or unknown:
+        permille, sendable, problem = read_progress(fraction, text, extra)
+        if problem or unknown:
             warn_once(f"{self.task_type}: ctx.progress got {problem or 'other arguments'}; {EXPECTED_FORM}")
         if permille is not None:
             self._permille = permille

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import math
-from typing import Any, NamedTuple
+from collections.abc import Callable, Sequence
+from functools import wraps
+from typing import Any, NamedTuple, ParamSpec
 
 from tq.limits import PROGRESS_CHARS_MAX
+
+P = ParamSpec("P")
 
 EXPECTED_FORM = 'write ctx.progress(done / total, "text"), with a fraction from 0.0 to 1.0'
 ROUNDING = 0.001
@@ -20,8 +24,28 @@ class Report(NamedTuple):
     problem: str = ""
 
 
-def read_progress(fraction: object, text: object) -> Report:
-    """Also accept `(done, total)`, and a text in place of the fraction."""
+def with_doubled_arguments(method: Callable[P, None]) -> Callable[P, None]:
+    """Accept a keyword whose position is taken, as in `progress(3, 10, text="rows")`."""
+
+    @wraps(method)
+    def call(*args: P.args, **kwargs: P.kwargs) -> None:
+        if len(args) > 1 and "fraction" in kwargs:
+            kwargs["second_fraction"] = kwargs.pop("fraction")
+        text = [kwargs.pop("text")] if len(args) > 2 and "text" in kwargs else []
+        method(*args, *text, **kwargs)  # type: ignore[arg-type]
+
+    return call
+
+
+def read_progress(fraction: object, text: object, extra: Sequence[object] = ()) -> Report:
+    """Also accept `(done, total)`, with or without a text, and a text in place of the fraction."""
+    report = _read_pair(fraction, text)
+    if len(extra) == 1 and isinstance(extra[0], str) and not report.text:
+        return report._replace(text=_sendable(extra[0]))
+    return report._replace(problem=report.problem or "other arguments") if extra else report
+
+
+def _read_pair(fraction: object, text: object) -> Report:
     if isinstance(fraction, str):
         return Report(None, _sendable(text or fraction if isinstance(text, str) else fraction), "no fraction")
     if fraction is None:

@@ -129,7 +129,8 @@ def test_mistaken_progress_reports_warn_once_and_do_not_fail_the_task(world, tas
     @task
     def count():
         for _ in range(2):
-            current().progress(3, 10)
+            current().progress(1, fraction=0.1)
+            current().progress(3, 10, text="rows")
             current().progress(float("nan"), "counting")
             current().progress(done=3, total=10)
         raise Snooze("1h")
