@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import msgpack
@@ -251,6 +252,25 @@ async def test_an_abandoned_user_keeps_its_value_and_does_not_prevent_the_replac
             model.let_go.add("hangs")
             await until(lambda: "close 1" in model.events)
     assert "beside its old value" in log.lines("resource_reset")[-1]["message"]
+
+
+async def test_a_pool_thread_of_a_user_does_not_wait_for_that_user(monkeypatch):
+    monkeypatch.setattr(values, "STUCK_S_MAX", 0.01)
+    model = Model()
+
+    @model.app.task(name="pooled")
+    def pooled():
+        model.holding.add(model.resource.get())
+        wait_until(lambda: model.let_go)
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(model.resource.get).result()
+
+    async with model.worker() as it:
+        key = send(it, "pooled")
+        await until(lambda: model.holding)
+        assert await result(it, send(it, "thread", "breaks", True)) == 1
+        model.let_go.add("pooled")
+        assert await result(it, key) == 2
 
 
 async def test_get_snoozes_instead_of_blocking_behind_an_opening_that_waits_for_its_loop():

@@ -24,6 +24,7 @@ from tq.app.resources.users import (
 )
 from tq.app.resources.values import (
     OPENING,
+    UNATTRIBUTED,
     AsyncValue,
     Holder,
     NotOpen,
@@ -189,7 +190,7 @@ class Resource(Generic[T]):
     @contextmanager
     def _waiting(self) -> Iterator[None]:
         holder = _current_holder()
-        awaited = [] if holder is None else holder.awaited
+        awaited = (holder or UNATTRIBUTED).awaited
         try:
             with LOCK:
                 awaited.append(self)

@@ -7,7 +7,7 @@ The rules of a reset:
 2. Resetting a value resets the values that hold it. It is given to nobody new.
 3. A value that was reset closes once nothing holds it.
 4. Its replacement opens only then, because two copies of a model may not fit in memory. The exception is a
-   value whose holders are all stuck.
+   value whose holders are all stuck, or may be.
 """
 
 from __future__ import annotations
@@ -87,6 +87,10 @@ class Holder:
         return any(path[-1].replaced for each in awaited for path in openings_behind(each))
 
 
+UNATTRIBUTED = Holder(None)
+"""Stands for the threads without an attempt's context while they wait. Any holder may be waiting for them."""
+
+
 class Value(Holder, ABC):
     """value: what the generator has yielded, while `is_open`.
     has_tried: its opening has ended, one way or the other.
@@ -152,10 +156,11 @@ class Value(Holder, ABC):
         moved_s = time.monotonic()
         for delay_s in poll_delays():
             self.replaced = [each for each in self.replaced if not each.is_closed]
-            if not all(each.is_stuck() for each in self.replaced):
+            paths = (path for each in list(UNATTRIBUTED.awaited) for path in openings_behind(each))
+            if not (any(self in path for path in paths) or all(each.is_stuck() for each in self.replaced)):
                 moved_s = time.monotonic()
             elif self.replaced and time.monotonic() - moved_s >= STUCK_S_MAX:
-                text = "opens again beside its old value, whose users are stuck or abandoned"
+                text = "opens again beside its old value, whose users may be stuck or abandoned"
                 log.warning("resource_reset", f"resource {self.resource._name} {text}")
                 self.replaced = []
             if not self.replaced:
