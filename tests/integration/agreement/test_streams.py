@@ -577,7 +577,7 @@ def test_a_branch_that_is_fed_by_steps_may_emit_the_same_values_again(task, stre
 
 
 def test_a_branch_that_is_too_slow_to_wait_for_gets_a_warning(world, task, streamed, monkeypatch):
-    monkeypatch.setattr(late, "PAUSE_MS_MAX", 0)
+    monkeypatch.setattr(late, "STANDING_SECONDS_MAX", 0)
 
     async def tick(may_tick):
         await asyncio.sleep(SOON)
@@ -599,3 +599,69 @@ def test_a_branch_that_is_too_slow_to_wait_for_gets_a_warning(world, task, strea
 
     assert last_pass(streamed(slow.send())) == ["tick", "tick"]
     assert "inside ctx.step" in world.log.lines("values_may_repeat")[0]["message"]
+
+
+def test_a_long_series_is_repeated_without_being_waited_out(task, streamed, monkeypatch):
+    monkeypatch.setattr(late, "STANDING_SECONDS_MAX", 30 * SOON)
+
+    async def count():
+        for number in range(60):
+            await current().aemit(number)
+            await asyncio.sleep(SOON)
+
+    @task
+    async def counting():
+        counter = asyncio.ensure_future(count())
+        await current().astep("work", lambda: counter)
+        await current().asleep("wait", SOON)
+        await counter
+
+    assert streamed(counting.send()) == list(range(60))
+
+
+def test_words_that_share_a_queue_with_paced_values_are_all_kept(task, streamed):
+    @task
+    async def chat():
+        queue = asyncio.Queue()
+
+        async def produce(values):
+            for value in values:
+                queue.put_nowait(value)
+                await asyncio.sleep(SOON)
+            await queue.join()
+
+        async def consume():
+            while True:
+                await current().aemit(await queue.get())
+                queue.task_done()
+
+        branches = [asyncio.ensure_future(each) for each in (consume(), produce(range(6)))]
+        try:
+            for _ in range(3):
+                await current().astep("turn", produce, WORDS)
+                await current().asleep("wait", SOON)
+        finally:
+            for branch in branches:
+                branch.cancel()
+
+    assert [item for item in last_pass(streamed(chat.send())) if isinstance(item, str)] == 3 * WORDS
+
+
+def test_a_branch_that_emits_after_a_wait_has_ended_the_run_gets_a_warning(world, task, streamed):
+    @task
+    async def hasty():
+        may_emit = asyncio.Event()
+
+        async def consume():
+            await may_emit.wait()
+            await current().aemit("queued")
+
+        consumer = asyncio.ensure_future(consume())
+        try:
+            await current().asleep("wait", SOON)
+        finally:
+            may_emit.set()
+            await asyncio.wait([consumer])
+
+    streamed(hasty.send())
+    assert "queue.join()" in world.log.lines("emit_after_wait")[0]["message"]

@@ -18,7 +18,7 @@ from tq.app.steps.cancellations import Cancellations
 from tq.app.steps.children import Children
 from tq.app.steps.deadlines import elapsed_ms
 from tq.app.steps.exchanges import POSTPONE_MS, EndRun, Exchange, Exchanges, StepApp, request, waiting_for
-from tq.app.steps.failure_tracker import FailureTracker, current_runner
+from tq.app.steps.failure_tracker import BranchRunner, FailureTracker, current_runner
 from tq.app.steps.failures import Failures
 from tq.app.steps.in_progress import StepsInProgress
 from tq.app.steps.keys import SAVED_STEPS, STREAM, Key, function_name, refusal
@@ -189,8 +189,7 @@ class Steps:
         if self._failures.unsaved or self._cancellations.unsaved:  # of other branches, since it began
             with suppress(EndRun):
                 await op.catch_up(self._catching_up)
-        if isinstance(op.runner, asyncio.Task):  # or asyncio logs it, if the code only looks at one branch
-            op.runner.add_done_callback(lambda task: task.cancelled() or task.exception())
+        _silence(op.runner)
         return self._suspend(end)
 
     def _suspend(self, end: EndRun) -> Suspended:
@@ -350,9 +349,19 @@ class Steps:
         if RUNNING.get(None) is None and len(self._in_progress.runners) == 1:
             # A thread of a pool does not share the context of the step that uses it.
             enclosing = [key for key in list(self._in_progress.runners) if key.kind == STEP]
-        if not enclosing:
-            self._check_not_suspended()
+        if not enclosing and self.suspension is not None:
+            self._refuse_late_emit()
         return *self._emitter.pack(value), enclosing
+
+    def _refuse_late_emit(self) -> None:
+        if id(runner := current_runner()) != self._context.handler_id:
+            _silence(runner)
+            self.replay.warn(
+                "emit_after_wait",
+                "a concurrent branch was still emitting when a wait ended the run, so any values that a step"
+                " has queued for it are lost; let it finish first, as with `await queue.join()` in the step",
+            )
+        self._check_not_suspended()
 
     async def _emit(self, cls: type[Operation], emitted: tuple[bytes, bytes, Sequence[Key]]) -> None:
         op = cls(self._shared, STREAM, (), current_runner())
@@ -427,6 +436,12 @@ class Steps:
             replay.check_depth()
         elif not self._failures.has_withdrawn:
             replay.check_progress(has_called_step=self._shared.has_called_step)
+
+
+def _silence(runner: BranchRunner) -> None:
+    """Keep asyncio from logging the exception that ends the run, if the code does not look at this branch."""
+    if isinstance(runner, asyncio.Task):
+        runner.add_done_callback(lambda task: task.cancelled() or task.exception())
 
 
 def _nothing() -> Exchange[None]:

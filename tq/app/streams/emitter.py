@@ -24,7 +24,7 @@ from tq.app.steps.keys import STREAM, Key, refusal
 from tq.app.steps.operations import Operation
 from tq.app.steps.replay import Replay, unreadable
 from tq.app.streams.buffer import EmitBuffer
-from tq.app.streams.late import PAUSE_MS_MAX, LateValues
+from tq.app.streams.late import LateValues
 from tq.app.streams.notes import Checkpoint, NoteReader, pack_note, read_child, unpack_note, unpack_pauses
 from tq.app.value_types import ValueTypes
 from tq.errors import BadRequest, TqError, Unsupported
@@ -437,8 +437,8 @@ class Emitter:
         if late.may_be_repeat(plain, branch):
             self._replay.warn(
                 "values_may_repeat",
-                f"a concurrent branch emits outside steps and pauses for over {PAUSE_MS_MAX // 1000} s, so a"
-                " replay may repeat its values; run that code inside ctx.step",
+                "a concurrent branch is emitting the same values as in an earlier run, too late for the"
+                " replay to tell whether they are new, so readers get them again; emit them inside ctx.step",
             )
         return False
 

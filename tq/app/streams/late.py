@@ -3,15 +3,17 @@
 A replay can pass a saved step with fewer values than the first run had emitted by then. These *missing*
 values stay in the pass. Either a step's function fed them to the code, and they will not come again, or a
 branch that keeps its own pace is *late* with them. To tell which, the run stands still before it does
-anything new, for as long as its branches have paused between values. One that emits a missing value
-meanwhile is late.
+anything new, while its branches keep emitting missing values at their earlier pace.
+
+Afterwards every value is new, with one exception, so that a long series need not be waited out: if the run
+stops waiting while a branch is still repeating the last of the earlier values, in order, it may finish that.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum, auto
 from weakref import WeakKeyDictionary, WeakSet
@@ -19,14 +21,15 @@ from zlib import crc32
 
 from tq.app.steps.failure_tracker import BranchRunner
 
-PAUSE_MS_MAX = 2_000
-"""A longer pause between two values is not waited out."""
+STANDING_SECONDS_MAX = 3.0
 UNKNOWN_PAUSE_MS = 1_000
 """Assumed for values that no note refers to: the last of a run, and those that release 0.3.0 emitted."""
 PAUSE_FACTOR, PAUSE_SLACK_MS = 1.5, 50
 """How much longer than before a pause may take."""
 STALL_SECONDS = 0.02
 """More than this between two calls of `try_go_on` is a stall, which has held up the late branches too."""
+SUSPECT_VALUES = 3
+"""A branch that emits this many missing values in order, but too late, gets a warning."""
 NAMES_MAX = 20
 HANDLER, THREAD = 0, 1
 """The names of branches. That of any other asyncio task is the checksum of its function's name."""
@@ -40,7 +43,7 @@ class _Phase(Enum):
     STANDING = auto()
     """Any, which shows that it is late."""
     PAST = auto()
-    """Only those that are late."""
+    """Only one that is late, and only the next."""
 
 
 class LateValues:
@@ -59,14 +62,16 @@ class LateValues:
         self._passed_numbers: list[int] = []
         self._ahead: Counter[bytes] = Counter()
         """The values that are expected already, although the replay has not passed their note."""
-        self._earlier_pauses: dict[int, int] = {}
         # A value is missing while it is expected more often than it has been emitted.
         self._expected: Counter[bytes] = Counter()
         self._emitted: Counter[bytes] = Counter()
         self._late: WeakSet[BranchRunner] = WeakSet()
+        self._rest: deque[bytes] = deque()
+        """The missing values in order, once the run has gone on."""
+        self._matched: WeakKeyDictionary[BranchRunner, int] = WeakKeyDictionary()
         self._emitted_s: WeakKeyDictionary[BranchRunner, float] = WeakKeyDictionary()
         self._began_s = _now_s()
-        self._wait_s = 0.0
+        self._pause_s = self._stood_s = self._silent_s = 0.0
         self._asked_s: float | None = None
 
     @property
@@ -95,9 +100,9 @@ class LateValues:
             self._expected.update(values - self._ahead)
             self._ahead -= values
 
-    def expect_all(self, values: Iterable[bytes]) -> None:
+    def expect_all(self, values: Sequence[bytes]) -> None:
         """Record that the run has come as far as the one that it continues, which emitted these."""
-        self._values, self._expected = {}, Counter(values)
+        self._values, self._sequence, self._expected = {}, values, Counter(values)
 
     def is_repeat(self, value: bytes, branch: BranchRunner, position: int, *, may_be_noted: bool) -> bool:
         """Record a value from outside steps, and return whether the pass has it already.
@@ -105,21 +110,29 @@ class LateValues:
         position: how many such values the pass has. may_be_noted: the replay has not passed the last note.
         """
         self._measure(branch)
-        may_repeat = self._phase is not _Phase.PAST or branch in self._late
         if self._phase is _Phase.REPLAYING and value in self._sequence[position : position + 1]:
-            may_repeat = False
+            is_repeat = False
             self._ahead[value] += 1
             self._expected[value] += 1
-        is_repeat = may_repeat and self._is_missing(value)
+        elif self._phase is _Phase.PAST:
+            is_repeat = branch in self._late and self._take_next(value)
+        else:
+            is_repeat = self._expected[value] > self._emitted[value]
         if is_repeat or may_be_noted or self._phase is not _Phase.PAST:
             self._emitted[value] += 1
         if is_repeat and self._phase is _Phase.STANDING:
             self._late.add(branch)
+            self._silent_s = 0.0
         return is_repeat
 
     def may_be_repeat(self, value: bytes, branch: BranchRunner) -> bool:
-        """Whether a value that counts as new is missing, and its branch was too slow to be waited for."""
-        return self._is_missing(value) and self._earlier_pauses.get(self._name(branch), 0) > PAUSE_MS_MAX
+        """Whether a branch has begun with the missing values after the run stopped waiting for them."""
+        if not self._rest or id(branch) == self._handler_id:
+            return False
+        matched, suspect = self._matched.get(branch, 0), min(SUSPECT_VALUES, len(self._rest))
+        is_matching = matched < suspect and self._rest[matched] == value
+        self._matched[branch] = matched + 1 if is_matching else SUSPECT_VALUES
+        return is_matching and matched + 1 == suspect
 
     def stand_still(
         self,
@@ -130,32 +143,49 @@ class LateValues:
         knows_pauses: bool,
     ) -> None:
         """Begin to wait for the other branches that are alive. pauses: those of earlier runs, by name."""
-        self._earlier_pauses = dict(sorted(pauses))
         names = {THREAD, HANDLER, *map(self._name, _other_tasks(branch))}
         if not awaits_handler or id(branch) == self._handler_id:
             names.remove(HANDLER)
-        awaited = [pause_ms for name, pause_ms in self._earlier_pauses.items() if name in names]
+        awaited = [pause_ms for name, pause_ms in pauses if name in names]
         if not knows_pauses:
             awaited.append(UNKNOWN_PAUSE_MS)
-        wait_ms = min(max(awaited), PAUSE_MS_MAX) * PAUSE_FACTOR + PAUSE_SLACK_MS if awaited else 0
-        self._phase, self._wait_s, self._asked_s = _Phase.STANDING, wait_ms / 1000, None
+        self._pause_s = (max(awaited) * PAUSE_FACTOR + PAUSE_SLACK_MS) / 1000 if awaited else 0
+        self._phase, self._stood_s, self._silent_s, self._asked_s = _Phase.STANDING, 0.0, 0.0, None
 
     def try_go_on(self) -> bool:
         """Stop standing still, unless values are missing and there is time left for them."""
         now_s = _now_s()
-        self._wait_s -= min(now_s - (self._asked_s or now_s), STALL_SECONDS)
-        self._asked_s = now_s
-        if self._phase is _Phase.STANDING and (self._wait_s <= 0 or self._expected <= self._emitted):
-            self.go_on()
+        if self._phase is _Phase.STANDING:
+            elapsed_s, self._asked_s = min(now_s - (self._asked_s or now_s), STALL_SECONDS), now_s
+            self._stood_s, self._silent_s = self._stood_s + elapsed_s, self._silent_s + elapsed_s
+            if self._silent_s >= self._pause_s or self._expected <= self._emitted:
+                self._late.clear()
+                self.go_on()
+            elif self._stood_s >= STANDING_SECONDS_MAX:
+                if self._silent_s > STANDING_SECONDS_MAX / 3:  # it may be waiting to be fed
+                    self._late.clear()
+                self.go_on()
         return self._phase is _Phase.PAST
 
     def go_on(self) -> None:
         self._phase, self._began_s = _Phase.PAST, _now_s()
+        missing, self._rest = self._expected - self._emitted, deque()
+        expected = self._sequence[: self._expected.total()]
+        for value in reversed(expected if missing else ()):
+            if missing[value]:
+                missing[value] -= 1
+                self._rest.appendleft(value)
+        if list(self._rest) != list(expected[len(expected) - len(self._rest) :]):
+            self._late.clear()  # some were passed over, so they were fed, and new ones may equal them
         # The time that the run has stood still is no pause of a branch that waits to be fed.
-        self._emitted_s = WeakKeyDictionary({each: self._emitted_s[each] for each in self._late})
+        self._emitted_s = WeakKeyDictionary()
 
-    def _is_missing(self, value: bytes) -> bool:
-        return value in self._expected and self._expected[value] > self._emitted[value]
+    def _take_next(self, value: bytes) -> bool:
+        if is_next := bool(self._rest) and self._rest[0] == value:
+            self._rest.popleft()
+        else:
+            self._late.clear()
+        return is_next
 
     def _measure(self, branch: BranchRunner) -> None:
         now_s, name = _now_s(), self._name(branch)
