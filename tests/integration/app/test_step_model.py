@@ -18,7 +18,9 @@ def test_generated_programs_obey_the_rules(seeds, faults_max):
         assert finding is None, f"seed {seed}: {Search().shrink(finding)}"
 
 
-@pytest.mark.parametrize("seed", [248, 1301, 2352, 3505, 5682, 6303, 7157, 7517, 7589, 36976])
+@pytest.mark.parametrize(
+    "seed", [248, 1301, 2352, 3505, 5682, 6303, 7157, 7517, 7589, 17038, 27478, 29640, 34841, 36976]
+)
 def test_programs_that_once_violated_a_rule_obey_them(seed):
     for faults_max in (1, 2):
         assert Search(faults_max).check(Generator(seed).program(), seed) is None

@@ -11,6 +11,7 @@ run assembles it from parts: the values that it emits, and those that the saved 
 from __future__ import annotations
 
 import threading
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from zlib import crc32
@@ -96,6 +97,10 @@ class Emitter:
         self._earlier_numbers: list[int] = []
         self._earlier_values: list[bytes] = []
         self._replayed_values: list[bytes] = []
+        self._restored = 0
+        """How many restored values the code has not emitted again."""
+        self._early: list[_Part] = []
+        """New values from before the end of the replay."""
         self._follows: dict[bytes, int] = {}
         self._blocked: list[Key] = []
         self._can_continue = True
@@ -128,15 +133,19 @@ class Emitter:
                 return False
             if self._has_restored and self._late.needs_values:
                 return False
-            if not self.is_live:
+            is_late = not enclosing and self._is_late(plain)
+            is_new = self._expects_all and not is_late  # the run stands where the last one ended
+            if not (self.is_live or is_new):
                 self._replayed_values.append(plain)
-            if not enclosing and self._is_late(plain):
+            if is_late and (self.is_live or self._restored):  # otherwise no part has it yet
+                self._restored = max(0, self._restored - 1)
                 return True
-            part = self._last_part(enclosing)
             if self.is_live:
-                self._append(part, stored)
+                self._append(self._last_part(enclosing), stored)
+            elif is_new:
+                self._early.append(self._add(_Part(enclosing, values=[stored])))
             else:
-                part.values.append(stored)
+                self._last_part(enclosing).values.append(stored)
             self.count, self._unnoted = self.count + (not enclosing), self._unnoted + (not enclosing)
         return True
 
@@ -268,7 +277,8 @@ class Emitter:
         with self._lock:
             numbers = unpack_note(step.emitted_before) if step.emitted_before else []
             self._noted, self._unnoted = self._noted + len(numbers), self._unnoted - len(numbers)
-            self._late.expect(numbers)
+            if numbers:
+                self._late.expect(step.emitted_before)
             if self._unnoted < 0:
                 self._restore(numbers, -self._unnoted)
                 if self._has_caught_up or self._late.is_past:  # another branch has gone ahead
@@ -286,7 +296,7 @@ class Emitter:
         for part in own:
             part.is_void = True
         self.is_used = self._has_restored = True
-        self._unnoted += missing
+        self._unnoted, self._restored = self._unnoted + missing, self._restored + missing
         self._parts.insert(self._gap_start, restored := _Part((), numbers=numbers[-count:]))
         if self.is_live and not self._is_continuing:
             self._needs_marker |= bool(later)
@@ -368,10 +378,12 @@ class Emitter:
         """
         replayed, earlier = self._replayed_values, self._earlier_values
         self.is_live, self._replayed_values, self._earlier_values = True, [], []
+        self._unwritten += self._early
         if not self._is_continuing:
             self._unwritten = list(self._parts)
         elif len(replayed) < len(earlier) and self._has_passed_awaited():
             self._restore_unnoted()
+            self._needs_marker |= not Counter(replayed) <= Counter(earlier)
         elif replayed != earlier:
             self._needs_marker = True
 
@@ -383,13 +395,13 @@ class Emitter:
         if late.is_past or not (self._has_restored or self._is_continuing):
             return
         await op.run(self._load(is_optional=True), must_finish=must_finish)
+        await op.run(self._read_noted(), must_finish=must_finish)
         with self._lock:
             # After the last note, nothing would restore a value that was taken for a repeat.
             is_last |= not self._is_continuing and self._noted == self._replay.noted_values
             if late.is_replaying and is_last:
                 self._stand_still(op)
         if not late.is_replaying:
-            await op.run(self._read_noted(), must_finish=must_finish)
             await op.hold(self._try_go_on, must_finish=must_finish)
 
     def _load_if_streamed(self) -> Exchange[None]:
@@ -412,7 +424,7 @@ class Emitter:
 
     def _stand_still(self, op: Operation) -> None:
         if self._earlier_values and (self._checksum(op.key) in self._awaited or self._has_passed_awaited()):
-            self._late.expect_all(self._earlier_values)
+            self._late.expect_all(self._earlier_values, self._notes())
             self._expects_all = True
             self._restore_unnoted()
         self._late.stand_still(

@@ -20,6 +20,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from zlib import crc32
 
 from tq.app.steps.failure_tracker import BranchRunner
+from tq.app.streams.notes import unpack_note, unpack_pauses
 
 STANDING_SECONDS_MAX = 3.0
 UNKNOWN_PAUSE_MS = 1_000
@@ -59,12 +60,16 @@ class LateValues:
         # Earlier runs
         self._values: dict[int, bytes] | None = None
         self._sequence: Sequence[bytes] = ()
-        self._passed_numbers: list[int] = []
+        self._passed_notes: list[bytes] = []
         self._ahead: Counter[bytes] = Counter()
         """The values that are expected already, although the replay has not passed their note."""
         # A value is missing while it is expected more often than it has been emitted.
         self._expected: Counter[bytes] = Counter()
         self._emitted: Counter[bytes] = Counter()
+        # A branch repeats a value only as often as a branch of its name can have emitted it.
+        self._noted_by: Counter[tuple[int, bytes]] | None = None
+        self._unnoted: Counter[bytes] = Counter()
+        self._emitted_by: Counter[tuple[int, bytes]] = Counter()
         self._late: WeakSet[BranchRunner] = WeakSet()
         self._rest: deque[bytes] = deque()
         """The missing values in order, once the run has gone on."""
@@ -89,19 +94,28 @@ class LateValues:
     def set_values(self, noted: Mapping[int, bytes], unnoted: Sequence[bytes]) -> None:
         """Take the values that earlier runs emitted outside steps, in order. noted: by item number."""
         self._values, self._sequence = dict(noted), [*noted.values(), *unnoted]
-        self.expect(self._passed_numbers)
+        self._unnoted, self._noted_by = Counter(unnoted), Counter()
+        for note in self._passed_notes:
+            self.expect(note)
 
-    def expect(self, numbers: Iterable[int]) -> None:
+    def expect(self, note: bytes) -> None:
         """Record that the replay has passed a note."""
         if self._values is None:
-            self._passed_numbers += numbers
+            self._passed_notes.append(note)
         elif self._values:
-            values = Counter(self._values[number] for number in numbers)
+            values = Counter(self._values[number] for number in unpack_note(note))
             self._expected.update(values - self._ahead)
             self._ahead -= values
+            for name, _ in unpack_pauses(note):
+                assert self._noted_by is not None, "it is set with the values"
+                self._noted_by.update({(name, value): count for value, count in values.items()})
 
-    def expect_all(self, values: Sequence[bytes]) -> None:
+    def expect_all(self, values: Sequence[bytes], notes: Iterable[bytes]) -> None:
         """Record that the run has come as far as the one that it continues, which emitted these."""
+        if self._values:
+            self._noted_by = Counter()
+            for note in notes:
+                self.expect(note)
         self._values, self._sequence, self._expected = {}, values, Counter(values)
 
     def is_repeat(self, value: bytes, branch: BranchRunner, position: int, *, may_be_noted: bool) -> bool:
@@ -109,17 +123,24 @@ class LateValues:
 
         position: how many such values the pass has. may_be_noted: the replay has not passed the last note.
         """
-        self._measure(branch)
+        origin = self._name(branch), value
+        self._measure(branch, origin[0])
         if self._phase is _Phase.REPLAYING and value in self._sequence[position : position + 1]:
             is_repeat = False
             self._ahead[value] += 1
             self._expected[value] += 1
+            if self._noted_by is not None:
+                self._noted_by[origin] += 1
         elif self._phase is _Phase.PAST:
             is_repeat = branch in self._late and self._take_next(value)
         else:
-            is_repeat = self._expected[value] > self._emitted[value]
+            is_repeat = self._expected[value] > self._emitted[value] and (
+                self._noted_by is None
+                or self._noted_by[origin] + self._unnoted[value] > self._emitted_by[origin]
+            )
         if is_repeat or may_be_noted or self._phase is not _Phase.PAST:
             self._emitted[value] += 1
+            self._emitted_by[origin] += 1
         if is_repeat and self._phase is _Phase.STANDING:
             self._late.add(branch)
             self._silent_s = 0.0
@@ -187,8 +208,8 @@ class LateValues:
             self._late.clear()
         return is_next
 
-    def _measure(self, branch: BranchRunner) -> None:
-        now_s, name = _now_s(), self._name(branch)
+    def _measure(self, branch: BranchRunner, name: int) -> None:
+        now_s = _now_s()
         pause_ms = round((now_s - self._emitted_s.get(branch, self._began_s)) * 1000)
         self._emitted_s[branch] = now_s
         if name in self.pauses or len(self.pauses) < NAMES_MAX:
