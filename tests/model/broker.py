@@ -5,7 +5,6 @@ from functools import partial
 from types import SimpleNamespace
 
 from tq.broker.engine.dispatcher import TaskDispatcher
-from tq.broker.engine.handlers.streams import Streams
 from tq.broker.engine.workflows.handlers import WorkflowHandlers
 from tq.broker.engine.workflows.reader import WorkflowReader
 from tq.broker.machine.commands import OpenSession, RaiseVersion, Tick
@@ -15,6 +14,11 @@ from tq.broker.tables import KV_TABLE, Table
 from tq.client.aio import AsyncClient
 from tq.client.sync import Client
 from tq.errors import TqError, Unsupported
+
+try:
+    from tq.broker.engine.handlers.streams import Streams
+except ModuleNotFoundError:  # the model also runs on release 0.3.0
+    from tq.broker.engine.streams import Streams
 
 SESSION = b"worker"
 

@@ -25,9 +25,11 @@ PRIVATE_NAMES = {
     "tq.broker.checks:Checks": None,
     "tq.broker.keys:Key": None,
     "tq.broker.keys:KeyAccess": None,
+    "tq.broker.machine:journal": "tq.broker.machine.timeline",
     "tq.broker.observe:Observer": None,
     "tq.broker.admission:Admission": None,
     "tq.broker.admission:Limits": None,
+    "tq.worker.periodic:PeriodicSubmitter": "tq.worker.link.periodic:PeriodicSubmitter",
 }
 """Private names that the releases' test modules import, and where they are now.
 

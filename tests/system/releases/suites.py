@@ -78,6 +78,11 @@ SUITES = {
                 "DID NOT RAISE",
                 "As in 0.2.0, RetryLater calls the failed step again, so the task completes.",
             ),
+            Difference(
+                "app/test_timeline.py::test_long_histories_are_cut_and_say_so",
+                "has no attribute 'JOURNAL_ENTRIES_MAX'",
+                "It patches a constant of the broker that has been renamed.",
+            ),
             _SIGNAL_IN_STEP,
         ),
     ),
