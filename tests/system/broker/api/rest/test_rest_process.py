@@ -20,7 +20,8 @@ from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S
 from tq.ids import new_id, to_text
 
-FUZZ_SECONDS_MAX = 250
+FUZZ_SECONDS_MAX = 900
+"""Only a hang should reach it: the fuzzer needs minutes of CPU, and shares the machine with a browser."""
 FUZZ_SEED = "20"
 FUZZ_EXAMPLES = "3"
 
@@ -106,6 +107,7 @@ def test_rest_serves_tls_with_the_broker_certificate(tmp_path: Path) -> None:
             httpx.get(f"https://{address}/livez")
 
 
+@pytest.mark.timeout(FUZZ_SECONDS_MAX + 60)
 def test_api_conforms_to_its_openapi_schema(tmp_path: Path) -> None:
     hooks = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
     # A standalone broker answers cluster requests with 501. Any other 5xx is a failure.
