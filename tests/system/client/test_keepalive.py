@@ -163,3 +163,10 @@ def test_probe_reports_progress_only_while_the_peer_reads() -> None:
 
 def until(condition: Callable[[], bool]) -> None:
     wait_until(condition, DEADLINE_S, what=lambda: "bytes that move, or that stop")
+
+
+def test_a_connection_that_has_just_closed_is_not_draining():
+    with socket.socket() as closed:
+        pass
+    assert not SendBufferProbe().is_draining(closed)
+    assert not SendBufferProbe().is_draining(None)

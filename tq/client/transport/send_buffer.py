@@ -29,21 +29,25 @@ class SendBufferProbe:
     def __init__(self) -> None:
         self._taken = self._unsent = 0
 
-    def is_draining(self, sock: Socket) -> bool:
+    def is_draining(self, sock: Socket | None) -> bool:
         """Whether data was queued at the last call and the peer has acknowledged some since.
 
         False for a frozen process: its kernel accepts data immediately until its buffer is full, then none.
+        Also false once the connection is closing, when a transport has no socket or a closed one.
         """
         had_to_wait, taken = self._unsent > 0, self._taken
         self._taken, self._unsent = _progress(sock)
         return had_to_wait and self._taken > taken
 
 
-def _progress(sock: Socket) -> tuple[int, int]:
+def _progress(sock: Socket | None) -> tuple[int, int]:
     """Return (acknowledged bytes, unsent bytes)."""
-    if _TCP_INFO is None:
+    if _TCP_INFO is None or sock is None:
         return 0, 0
-    info = sock.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _PROGRESS.size)
+    try:
+        info = sock.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _PROGRESS.size)
+    except OSError:
+        return 0, 0
     if len(info) < _PROGRESS.size:
         return 0, 0  # an old kernel
     taken, unsent = _PROGRESS.unpack(info)
