@@ -114,7 +114,7 @@ class BlockingClient:
             raise reply
         return reply
 
-    _call = call
+    _call = _read = call
 
     def get_task(self, *_, **__):
         raise Unsupported("only error messages need it")
@@ -136,4 +136,4 @@ class LoopClient(BlockingClient):
             raise reply
         return reply
 
-    _call = call
+    _call = _read = call

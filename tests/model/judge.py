@@ -97,8 +97,9 @@ def _compensation(program, record, expected):
     due = [] if record.status == "completed" else booked
     if extra := Counter(record.undone) - Counter(due):
         return Violation("compensation", f"{list(extra)} should not be compensated, or only once")
+    counted = sum(map(int, re.findall(r"and (\d+) more", record.reason)))  # a reason names only a few
     for path in sorted(set(due) - set(record.undone)):
-        is_named = any(f"book {path}." in text for text in (record.reason, *record.warnings))
-        if not (is_named and expected.bookings[path] in ("call", "saga")):
+        counted -= not any(f"book {path}." in text for text in (record.reason, *record.warnings))
+        if not (counted >= 0 and expected.bookings[path] in ("call", "saga")):
             return Violation("compensation", f"{path} is not compensated: {record.reason}")
     return None

@@ -26,7 +26,7 @@ from tq.messages import Delivery
 from tq.messages.workflows import CALL, COMPENSATION, SIGNAL, SLEEP, STEP
 from tq.parsing import Duration, duration_ms
 from tq.task import DEFAULT_PRIORITY, TIMEOUT_MS_MAX
-from tq.task_metadata import application_entries, due_time_of
+from tq.task_metadata import application_entries, due_time_of, earlier_restarts
 from tq.telemetry.task_logger import TaskLogger
 from tq.telemetry.trace_context import trace_of
 
@@ -134,7 +134,7 @@ class TaskContext:
 
         With `task_id` it makes an idempotency key that is new whenever the task starts over.
         """
-        return self._delivery.restarts
+        return self._delivery.restarts + earlier_restarts(self._delivery.metadata)
 
     @property
     def max_retries(self) -> int:

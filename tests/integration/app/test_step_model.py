@@ -9,6 +9,12 @@ from tq.app.steps.replay import Replay
 from tq.app.streams.emitter import Emitter
 from tq.app.streams.late import LateValues
 
+FOUND_SEEDS = (
+    248, 1016, 1301, 2352, 3505, 4784, 5682, 6303, 6778, 7157, 7517, 7589, 8770, 17038, 25513, 27478, 28928,
+    29640, 32028, 32429, 34841, 36880, 36976, 39599, 43992, 65249, 66583, 71187, 71346, 73461, 74826, 77134,
+    86267, 87486, 88660, 90877, 92202, 92857, 93673, 94605, 94807, 96031, 96794, 97829, 98619,
+)  # fmt: skip
+
 
 @pytest.mark.parametrize(("seeds", "faults_max"), [(range(150), 2), (range(4), 0)])
 def test_generated_programs_obey_the_rules(seeds, faults_max):
@@ -18,9 +24,7 @@ def test_generated_programs_obey_the_rules(seeds, faults_max):
         assert finding is None, f"seed {seed}: {Search().shrink(finding)}"
 
 
-@pytest.mark.parametrize(
-    "seed", [248, 1301, 2352, 3505, 5682, 6303, 7157, 7517, 7589, 17038, 27478, 29640, 34841, 36976]
-)
+@pytest.mark.parametrize("seed", FOUND_SEEDS)
 def test_programs_that_once_violated_a_rule_obey_them(seed):
     for faults_max in (1, 2):
         assert Search(faults_max).check(Generator(seed).program(), seed) is None

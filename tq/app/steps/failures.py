@@ -30,6 +30,7 @@ class _Failure:
     """An exception that a step has raised in this run, or that was replayed.
 
     problem: why it cannot be saved, if so.
+    emitted_count: how many values the run had emitted outside steps by then.
     inner: saved failures inside this step that it passed on. They share its fate.
     """
 
@@ -41,6 +42,7 @@ class _Failure:
     problem: str = ""
     began_s: float = 0.0
     position: int = 0
+    emitted_count: int = 0
     has_outside_values: bool = False
     lost_attributes: list[str] = field(default_factory=list)
     inner: list[_Failure] = field(default_factory=list)
@@ -69,14 +71,14 @@ class Failures:
         replay_as: Exception,
         began_s: float,
         position: int,
+        emitted_count: int,
     ) -> None:
         """Remember that a step has raised, until it is known whether the task handles the exception.
 
         replay_as: what later runs raise in its place, which is `error` itself unless that is a cancellation.
         """
-        failure = _Failure(
-            key, self._tracker.raised(error), function=function, began_s=began_s, position=position
-        )
+        failure = _Failure(key, self._tracker.raised(error), function=function, began_s=began_s)
+        failure.position, failure.emitted_count = position, emitted_count
         encryption = self._replay.encryption
         message = safe_text(replay_as) if encryption is None else ""  # it repeats the exception's arguments
         failure.text = summary(f"{type(replay_as).__name__}: {message}".removesuffix(": "))
@@ -134,12 +136,23 @@ class Failures:
     def replay(self, key: Key, step: Step, types: ValueTypes) -> Exception:
         """Return the exception that an earlier run saved."""
         error: Exception = self._replay.saved_value(key, step, types, unpack_exception)
-        self._saved[key] = _Failure(key, self._tracker.raised(error))
+        self._saved[key] = self._first_raised[id(error)] = _Failure(key, self._tracker.raised(error))
         return error
 
     def save(self, scope: str = "") -> Exchange[None]:
         """Save the failures in `scope` that the task has gone on from."""
-        for failure in [each for each in list(self.unsaved.values()) if each.key.name.startswith(scope)]:
+        return self._save_all(
+            [each for each in list(self.unsaved.values()) if each.key.name.startswith(scope)]
+        )
+
+    def save_before_values(self, emitted_count: int) -> Exchange[None]:
+        """Save the failures that values have followed, so that a replay comes to those values too."""
+        return self._save_all(
+            [each for each in list(self.unsaved.values()) if each.emitted_count < emitted_count]
+        )
+
+    def _save_all(self, failures: list[_Failure]) -> Exchange[None]:
+        for failure in failures:
             if not failure.problem:
                 try:
                     yield from self._save(failure)

@@ -60,11 +60,12 @@ class Operation:
 
     enclosing: the steps whose functions it is in, outermost first.
     emitted_count: how many values the run had emitted when it began.
+    saved_position: that of the outcome that an earlier run saved for it, if any.
     cancellation: what to tell the broker if the code cancels it.
     is_settled: its outcome or cancellation is known already, so a cancellation now is not to be saved.
     """
 
-    emitted_count = 0
+    emitted_count = saved_position = 0
     cancellation: AwaitStep | None = None
     is_settled = False
 
@@ -111,7 +112,7 @@ class Operation:
         time.sleep(seconds)  # noqa: ASYNC251  there is no event loop
 
     async def hold(self, is_over: Callable[[], bool], *, must_finish: bool) -> None:
-        """Wait for a condition or the attempt's cancellation, and give no branch an outcome meanwhile."""
+        """Wait for a condition or the attempt's cancellation. Only earlier saved outcomes come meanwhile."""
         while not (is_over() or self._shared.context.cancelled):
             await self.pause(HOLD_POLL_SECONDS)
 
@@ -120,6 +121,11 @@ class Operation:
     @property
     def is_alone(self) -> bool:
         return True
+
+    @property
+    def is_overtaken(self) -> bool:
+        """Whether the replay has gone past its saved outcome, so its branch is late."""
+        return 0 < self.saved_position < self._shared.replay.furthest_position
 
     def place(self, position: int = 0) -> int:
         """Queue a step's outcome at its saved position or, by default, at a new one. Return that."""
@@ -261,17 +267,27 @@ class AsyncOperation(Operation):
         await asyncio.sleep(seconds)
 
     async def hold(self, is_over: Callable[[], bool], *, must_finish: bool) -> None:
-        self._sequencer.requests += 1
-        try:
-            while not (is_over() or self._shared.context.cancelled):
-                try:
+        if is_over():
+            return
+        replay, had_turn = self._shared.replay, self._turn is not None
+        position = self.saved_position or replay.first_new_position
+        replay.furthest_position = max(position, replay.furthest_position)
+        turn = self._enqueue((PLACED, position - 1, 1))  # after the turn before it
+        turn.is_held = True
+        while not turn.has_come:
+            try:
+                if turn.is_held and not (is_over() or self._shared.context.cancelled):
                     await asyncio.sleep(HOLD_POLL_SECONDS)
-                except asyncio.CancelledError as cancel:
-                    if not must_finish:
-                        raise
-                    self._defer(cancel)
-        finally:
-            self._end_request(1)
+                else:
+                    turn.is_held = False
+                    self._sequencer.postpone()
+                    await self._sequencer.wait(turn)
+            except asyncio.CancelledError as cancel:
+                if not must_finish:
+                    raise
+                self._defer(cancel)
+        if not had_turn:
+            self._end_turn()
 
     @property
     def is_alone(self) -> bool:
@@ -295,7 +311,7 @@ class AsyncOperation(Operation):
             except asyncio.CancelledError as cancel:
                 self._defer(cancel)
         if turn.rank[0] == PLACED:
-            self._shared.replay.last_position = turn.rank[1]
+            self._shared.replay.pass_position(turn.rank[1])
 
     async def receive(self, step: Step) -> None:
         replay, is_work = self._shared.replay, step.kind == CALL
@@ -309,7 +325,7 @@ class AsyncOperation(Operation):
         else:
             self._enqueue((ARRIVED, step.ended_ms, step.arrival, self._number))
         await (self.await_place() if is_work else self._await_turn())
-        replay.last_position = position = step.position or replay.new_position()
+        replay.pass_position(position := step.position or replay.new_position())
         if not step.position:
             receipt = request(AwaitStep(replay.ref(self.key), step.kind, position=position))
             # A cancelled attempt cannot save this, but must still get the result of a child.

@@ -36,6 +36,7 @@ class Replay:
     reached: the steps that this run has come to, in order and under their saved names.
     unread_signals: how many signals the task has not asked for, as of the broker's last reply.
     last_position: that of the outcome that the code got last.
+    furthest_position: the highest that the code has got, or at which the run has stood still.
     noted_values: how many values from outside steps the saved steps refer to.
     """
 
@@ -44,7 +45,7 @@ class Replay:
         self.saved: dict[Key, Step] = {}
         self.is_loaded = not context.delivery.saved_steps
         self.reached: dict[Key, None] = {}
-        self.unread_signals = self.last_position = self.noted_values = 0
+        self.unread_signals = self.last_position = self.furthest_position = self.noted_values = 0
         self._context = context
         self._task_id, self._token = context.delivery.task_id, context.delivery.token
         self._uses: dict[tuple[int, str], Iterator[int]] = {}
@@ -173,6 +174,13 @@ class Replay:
     @property
     def has_positions(self) -> bool:
         return self._highest_position > 0
+
+    @property
+    def first_new_position(self) -> int:
+        return self._positions[-1] + 1 if self._positions else 1
+
+    def pass_position(self, position: int) -> None:
+        self.last_position, self.furthest_position = position, max(position, self.furthest_position)
 
     def new_position(self) -> int:
         self._highest_position += 1

@@ -241,9 +241,8 @@ class Steps:
             # The task is about to see a TimeoutError, and may handle it like any other failure.
             if not self._context.cancelled and await has_expired():
                 op.is_settled = True
-                self._failures.record(
-                    key, error, identity, types, TimeoutError(), began_s, replay.new_position()
-                )
+                position, count = replay.new_position(), self._emitter.count
+                self._failures.record(key, error, identity, types, TimeoutError(), began_s, position, count)
             raise
         return await self._save(op, value, identity, types, began_s)
 
@@ -252,7 +251,7 @@ class Steps:
         replay.reach(key)
         replay.skip_inside(key)
         replay.check_function(key, saved.function, function)
-        op.is_settled = True
+        op.is_settled, op.saved_position = True, saved.position
         self._emitter.repeat(saved, op.enclosing)
         if saved.position:
             op.place(saved.position)
@@ -289,7 +288,7 @@ class Steps:
         self._emitter.take_back(op.key)
         position = op.place()
         await op.await_place()
-        self._failures.record(op.key, error, function, types, error, began_s, position)
+        self._failures.record(op.key, error, function, types, error, began_s, position, self._emitter.count)
         if self._emitter.count > op.emitted_count and len(self._in_progress.runners) == 1:
             self._failures.note_outside_values(op.key)
 
@@ -306,6 +305,10 @@ class Steps:
                 await op.await_cancellations()
             if self._waiting_emits:  # they may be the step's own values, passed on through a queue
                 await op.catch_up(_nothing)
+            if self._failures.unsaved:
+                self._failures.forget_inside(key)
+                if self._emitter.count and not op.enclosing:  # the step will refer to those values
+                    await op.catch_up(lambda: self._failures.save_before_values(self._emitter.count))
             step = await op.run(self._saving(op, packed, function, duration_ms, position), is_save=True)
         except TqError as error:
             self._failures.mark_unsaved_result(key, error)
@@ -325,8 +328,6 @@ class Steps:
         self, op: Operation, value: bytes, function: str, duration_ms: int, position: int
     ) -> Exchange[Step]:
         key, emitter, emitted, before = op.key, self._emitter, b"", b""
-        if self._failures.unsaved:
-            self._failures.forget_inside(key)
         if emitter.is_used:
             own, outside = emitter.take_own(key), emitter.take_unnoted(op.enclosing, emitter.count)
             emitted = yield from emitter.store(own)

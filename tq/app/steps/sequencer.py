@@ -30,12 +30,13 @@ QUIET_ITERATIONS = 20
 
 @dataclass(order=True, slots=True)
 class Turn:
-    """enclosing: the steps whose functions wait for it."""
+    """enclosing: the steps whose functions wait for it. is_held: neither it nor a later turn may come yet."""
 
     rank: tuple[int, ...]
     number: int
     enclosing: Sequence[Key] = field(compare=False)
     has_come: bool = field(default=False, compare=False)
+    is_held: bool = field(default=False, compare=False)
     waiter: asyncio.Future[None] | None = field(default=None, compare=False)
 
 
@@ -136,7 +137,7 @@ class Sequencer:
         while turns and turns[0].has_come:
             heappop(turns)
         self._is_ticking = False
-        if not turns or self._current is not None or self.requests:
+        if not turns or self._current is not None or self.requests or turns[0].is_held:
             return
         self._iterations += 1
         purpose = turns[0].rank[0]

@@ -66,6 +66,7 @@ class Waits:
         step = self._replay.reach(op.key)
         if step is not None:
             op.cancellation = AwaitStep(self._replay.ref(op.key), op.key.kind)
+            op.saved_position = step.position
             await self._emitter.on_replayed(op, step)
         return step
 

@@ -11,8 +11,9 @@ run assembles it from parts: the values that it emits, and those that the saved 
 from __future__ import annotations
 
 import threading
+from bisect import bisect_left
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from zlib import crc32
 
@@ -26,7 +27,15 @@ from tq.app.steps.operations import Operation
 from tq.app.steps.replay import Replay, unreadable
 from tq.app.streams.buffer import EmitBuffer
 from tq.app.streams.late import LateValues
-from tq.app.streams.notes import Checkpoint, NoteReader, pack_note, read_child, unpack_note, unpack_pauses
+from tq.app.streams.notes import (
+    Checkpoint,
+    NoteReader,
+    first_of_note,
+    pack_note,
+    read_child,
+    unpack_note,
+    unpack_pauses,
+)
 from tq.app.value_types import ValueTypes
 from tq.errors import BadRequest, TqError, Unsupported
 from tq.limits import STEP_BYTES_MAX, STREAM_VALUES_MAX, WAITS_MAX
@@ -52,6 +61,7 @@ class _Part:
     copied: int = 0
     is_void: bool = False
     void_in: int = 0
+    is_restored: bool = False
 
 
 class Emitter:
@@ -92,13 +102,14 @@ class Emitter:
         self._is_continuing = self._has_caught_up = False
         self._awaited: frozenset[int] = frozenset()
         self._passed: set[Key] = set()
+        self._unpassed_notes: list[bytes] | None = None
         self._passed_outer: list[Key] = []
         """Replayed steps with others inside them, which may be the waits of the checkpoint."""
         self._earlier_numbers: list[int] = []
         self._earlier_values: list[bytes] = []
         self._replayed_values: list[bytes] = []
         self._restored = 0
-        """How many restored values the code has not emitted again."""
+        """How many restored values the code may still emit again."""
         self._early: list[_Part] = []
         """New values from before the end of the replay."""
         self._follows: dict[bytes, int] = {}
@@ -242,7 +253,8 @@ class Emitter:
             )
             self._gap_start = len(self._parts)
             # One that a replay comes to, and that the last run did not wait for, is in the stream already.
-            if not self._is_continuing or child_id in self._follows or self._has_passed_awaited():
+            is_written = self._is_continuing and key in self._replay.saved and child_id not in self._follows
+            if not is_written or self._has_passed_awaited():
                 self._followed[key] = part
 
     def end_following(self, key: Key) -> Exchange[None]:
@@ -267,6 +279,16 @@ class Emitter:
                 part = self._add(_Part((*enclosing, STREAM), numbers=unpack_note(step.emitted)))
                 if self.is_live and not self._is_continuing:
                     self._unwritten.append(part)
+                elif self._has_restored:
+                    self._move_restored_after(part.numbers[0])
+
+    def _move_restored_after(self, number: int) -> None:
+        """Keep the order of a late branch: its step may precede values that another's note has restored."""
+        for part in [part for part in self._parts if part.is_restored and not part.is_void]:
+            if part.numbers and (later := part.numbers[bisect_left(part.numbers, number) :]):
+                del part.numbers[-len(later) :]
+                self._add(_Part((), numbers=later, is_restored=True))
+                self._gap_start = len(self._parts)
 
     async def on_replayed(self, op: Operation, step: Step) -> None:
         """If the code has emitted fewer values on its way to a saved step than it once did, restore those."""
@@ -275,18 +297,27 @@ class Emitter:
         if op.enclosing or not self._replay.noted_values:
             return
         with self._lock:
-            numbers = unpack_note(step.emitted_before) if step.emitted_before else []
-            self._noted, self._unnoted = self._noted + len(numbers), self._unnoted - len(numbers)
-            if numbers:
-                self._late.expect(step.emitted_before)
-            if self._unnoted < 0:
-                self._restore(numbers, -self._unnoted)
-                if self._has_caught_up or self._late.is_past:  # another branch has gone ahead
-                    self._stand_still(op)
+            noted, last = self._noted, first_of_note(step.emitted_before) if step.emitted_before else -1
+            has_restored = self._pass_notes(lambda note: first_of_note(note) <= last)
+            if has_restored and (self._has_caught_up or self._late.is_past):  # another branch has gone ahead
+                self._stand_still(op)
             self._gap_start = len(self._parts)
-            if numbers and self._expects_all:
+            if self._noted > noted and self._expects_all:
                 self._restore_unnoted()
         await self.await_late_values(op, is_last=False, must_finish=True)
+
+    def _pass_notes(self, is_due: Callable[[bytes], bool]) -> bool:
+        """Pass notes oldest first, also those of skipped steps. Return whether that has restored values."""
+        if self._unpassed_notes is None:
+            self._unpassed_notes = sorted(self._notes(), key=first_of_note, reverse=True)
+        numbers: list[int] = []
+        while self._unpassed_notes and is_due(self._unpassed_notes[-1]):
+            self._late.expect(note := self._unpassed_notes.pop())
+            numbers += (passed := unpack_note(note))
+            self._noted, self._unnoted = self._noted + len(passed), self._unnoted - len(passed)
+        if is_short := self._unnoted < 0:
+            self._restore(numbers, -self._unnoted)
+        return is_short
 
     def _restore(self, numbers: list[int], missing: int) -> None:
         """Replace the run's own values since the last saved step by the last of these. Call with the lock."""
@@ -296,8 +327,8 @@ class Emitter:
         for part in own:
             part.is_void = True
         self.is_used = self._has_restored = True
-        self._unnoted, self._restored = self._unnoted + missing, self._restored + missing
-        self._parts.insert(self._gap_start, restored := _Part((), numbers=numbers[-count:]))
+        self._unnoted, self._restored = self._unnoted + missing, self._restored + count
+        self._parts.insert(self._gap_start, restored := _Part((), numbers=numbers[-count:], is_restored=True))
         if self.is_live and not self._is_continuing:
             self._needs_marker |= bool(later)
             self._unwritten.append(restored)
@@ -369,6 +400,10 @@ class Emitter:
         """Whether an earlier run has emitted more values outside steps than this one has so far."""
         if self._is_continuing:
             return len(self._replayed_values) < len(self._earlier_values)
+        is_missing = self._restored > 0 and not self._late.is_past
+        return is_missing or self._lacks_noted_values()
+
+    def _lacks_noted_values(self) -> bool:
         return self._unnoted < self._replay.noted_values - self._noted
 
     def _end_replay(self) -> None:
@@ -394,12 +429,15 @@ class Emitter:
         late = self._late
         if late.is_past or not (self._has_restored or self._is_continuing):
             return
+        if op.is_overtaken:
+            return  # its own branch may have the missing values
         await op.run(self._load(is_optional=True), must_finish=must_finish)
         await op.run(self._read_noted(), must_finish=must_finish)
         with self._lock:
             # After the last note, nothing would restore a value that was taken for a repeat.
             is_last |= not self._is_continuing and self._noted == self._replay.noted_values
             if late.is_replaying and is_last:
+                self._pass_notes(lambda _: self._noted <= late.doubtful_position)
                 self._stand_still(op)
         if not late.is_replaying:
             await op.hold(self._try_go_on, must_finish=must_finish)
@@ -535,7 +573,14 @@ class Emitter:
             yield from self.write()
         buffer = self._buffer or EmitBuffer(self._app, self._delivery)
         yield from buffer.flush()
-        if is_waiting and self._blocked and (self._buffer or followed or self._follows):
+        # A late branch may not have come as far as it did before.
+        reached = {part.child_id for part in self._parts}
+        self._can_continue &= not self._lacks_noted_values() and self._follows.keys() <= reached
+        if (
+            is_waiting
+            and self._blocked
+            and (self._buffer or followed or self._follows or self._earlier_numbers)
+        ):
             yield from self._save_checkpoint(buffer, tuple((part.child_id, part.copied) for part in followed))
 
     def _save_checkpoint(self, buffer: EmitBuffer, follows: tuple[tuple[bytes, int], ...]) -> Exchange[None]:

@@ -51,10 +51,13 @@ class LateValues:
     """Those of one run. The caller holds the emitter's lock.
 
     pauses: the longest time in milliseconds that this run's branches took for a value, by name.
+    doubtful_position: that of the last value that was taken for a repeat, although it may have been the next
+    of the pass; or -1. The note that covers this position settles it.
     """
 
     def __init__(self, handler_id: int, *, is_replay: bool) -> None:
         self.pauses: dict[int, int] = {}
+        self.doubtful_position = -1
         self._handler_id = handler_id
         self._phase = _Phase.REPLAYING if is_replay else _Phase.PAST
         # Earlier runs
@@ -104,8 +107,8 @@ class LateValues:
             self._passed_notes.append(note)
         elif self._values:
             values = Counter(self._values[number] for number in unpack_note(note))
-            self._expected.update(values - self._ahead)
-            self._ahead -= values
+            values, self._ahead = values - self._ahead, self._ahead - values
+            self._expected.update(values)
             for name, _ in unpack_pauses(note):
                 assert self._noted_by is not None, "it is set with the values"
                 self._noted_by.update({(name, value): count for value, count in values.items()})
@@ -113,7 +116,7 @@ class LateValues:
     def expect_all(self, values: Sequence[bytes], notes: Iterable[bytes]) -> None:
         """Record that the run has come as far as the one that it continues, which emitted these."""
         if self._values:
-            self._noted_by = Counter()
+            self._noted_by, self._ahead = Counter(), Counter()
             for note in notes:
                 self.expect(note)
         self._values, self._sequence, self._expected = {}, values, Counter(values)
@@ -125,7 +128,13 @@ class LateValues:
         """
         origin = self._name(branch), value
         self._measure(branch, origin[0])
-        if self._phase is _Phase.REPLAYING and value in self._sequence[position : position + 1]:
+        is_missing = self._expected[value] > self._emitted[value] and (
+            self._noted_by is None or self._noted_by[origin] + self._unnoted[value] > self._emitted_by[origin]
+        )
+        is_in_place = self._phase is _Phase.REPLAYING and value in self._sequence[position : position + 1]
+        if is_in_place and is_missing and may_be_noted:
+            is_repeat, self.doubtful_position = True, position
+        elif is_in_place:
             is_repeat = False
             self._ahead[value] += 1
             self._expected[value] += 1
@@ -134,10 +143,7 @@ class LateValues:
         elif self._phase is _Phase.PAST:
             is_repeat = branch in self._late and self._take_next(value)
         else:
-            is_repeat = self._expected[value] > self._emitted[value] and (
-                self._noted_by is None
-                or self._noted_by[origin] + self._unnoted[value] > self._emitted_by[origin]
-            )
+            is_repeat = is_missing
         if is_repeat or may_be_noted or self._phase is not _Phase.PAST:
             self._emitted[value] += 1
             self._emitted_by[origin] += 1

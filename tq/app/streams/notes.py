@@ -53,6 +53,11 @@ def unpack_pauses(note: bytes) -> list[tuple[int, int]]:
     return [(name, pause_ms) for name, pause_ms in msgpack.unpackb(note)[2:]]
 
 
+def first_of_note(note: bytes) -> int:
+    first: int = msgpack.unpackb(note)[0]
+    return first
+
+
 def count_note(note: bytes) -> int:
     return int.from_bytes(msgpack.unpackb(note)[1]).bit_count()
 
