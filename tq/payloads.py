@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from base64 import b64encode
 from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
@@ -99,6 +100,8 @@ SCALARS: dict[type, Scalar] = {
 SCALAR_OF_CODE = {scalar.code: scalar for scalar in SCALARS.values()}
 TAGS = frozenset(map(int, Tag))
 ENCRYPTED_PREFIX: bytes = b"\x92" + msgpack.packb(msgpack.ExtType(Tag.OBJECT, ENCRYPTED_CLASS))
+FAILURE_PREFIX: bytes = b"\x92" + msgpack.packb(msgpack.ExtType(Tag.OBJECT, FAILURE_CLASS))
+_ENCRYPTED_TEXT = re.compile(r"(?:\[encrypted:[\w-]{32,}\]\n\n)?\[encrypted:[\w-]{32,}[]…]?")
 _KEY_ID_BYTES_MAX = 128
 
 
@@ -114,6 +117,11 @@ class _Encrypted(dict[str, object]):
 
     def __init__(self, key_id: str) -> None:
         super().__init__(encrypted=True, key_id=key_id)
+
+
+def without_ciphertext(error: str) -> str:
+    """Shorten the encrypted parts of an error for display. See `tq.app.encrypted_text`."""
+    return _ENCRYPTED_TEXT.sub("[encrypted]", error)
 
 
 def encryption_key_id(data: bytes) -> str | None:

@@ -15,10 +15,13 @@ JSON_ARGUMENTS = "tq.json_arguments"
 """The arguments were sent as JSON and repacked as msgpack. The value is the `tq.payloads.call_form`."""
 LIMITS_OFF = "tq.limits_off"
 """The declared limits that the sender turned off, separated by commas."""
+RESTARTS = "tq.restarts"
+"""What `ctx.restarts` adds to the broker's count, which starts at 0 in a task recovered from a backup."""
 PROPAGATED = "tq.propagated"
 """The keys that the sender's OpenTelemetry propagator added beside the W3C trace, separated by commas."""
 
-_OWN_KEYS = (SCHEDULED_AT, JSON_ARGUMENTS, LIMITS_OFF)
+_OWN_KEYS = (SCHEDULED_AT, JSON_ARGUMENTS, LIMITS_OFF, RESTARTS)
+_RESTARTS_DIGITS_MAX = 18
 
 
 def with_entries(task: TaskSpec, entries: Mapping[str, str]) -> TaskSpec:
@@ -37,6 +40,12 @@ def application_entries(metadata: Mapping[str, str]) -> dict[str, str]:
 
 def propagated_keys(metadata: Mapping[str, str]) -> list[str]:
     return [PROPAGATED, *metadata[PROPAGATED].split(",")] if PROPAGATED in metadata else []
+
+
+def earlier_restarts(metadata: Mapping[str, str]) -> int:
+    """Return 0 unless the entry holds a count. Any sender can set it."""
+    text = metadata.get(RESTARTS, "")
+    return int(text) if text.isdecimal() and len(text) <= _RESTARTS_DIGITS_MAX else 0
 
 
 def due_time_entry(due_ms: int) -> dict[str, str]:

@@ -89,6 +89,10 @@ class App(AppConnection):
 
     commit_hook: ClassVar[Callable[[App, Prepared[Any]], None] | None] = None
     """Submits a call if the current database transaction commits. Set by a framework integration."""
+    default_concurrency: int | None = None
+    """The slots of a `tq-worker` that was given no number, or `auto`. Set by a framework integration."""
+    settings_check: Callable[[int], Iterable[str]] | None = None
+    """Returns the framework's start-up warnings, given the most tasks that the worker runs at once."""
 
     def __init__(
         self,

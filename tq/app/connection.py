@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, ClassVar, NamedTuple, TypedDict
 
+from tq.app.encrypted_text import give_keys
 from tq.app.hints import warn_once
 from tq.app.namespace_checks import Destination
 from tq.credentials import mask_address, optional_key
@@ -96,7 +97,7 @@ class AppConnection:
             if self._client is None:
                 from tq.client.sync import Client  # deferred: most worker processes never send
 
-                self._client = Client(**self.dialing())
+                self._client = give_keys(Client(**self.dialing()), self._encryption)
                 _CONNECTED.add(self)
             return self._client
 
@@ -107,7 +108,7 @@ class AppConnection:
             if self._async_client is None:
                 from tq.client.aio import AsyncClient
 
-                self._async_client = AsyncClient(**self.dialing())
+                self._async_client = give_keys(AsyncClient(**self.dialing()), self._encryption)
                 _CONNECTED.add(self)
             return self._async_client
 

@@ -14,7 +14,10 @@ from __future__ import annotations
 
 import hmac
 import os
+import re
+from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import msgpack
@@ -23,8 +26,8 @@ from tq.errors import BadRequest, PayloadTooLarge
 from tq.installation import install_extra
 from tq.limits import PAYLOAD_BYTES_MAX
 from tq.messages.workflows import AS_ARGUMENT
-from tq.payloads import CALL_WITHOUT_INPUT, ENCRYPTED_PREFIX
-from tq.workflow_values import with_input
+from tq.payloads import CALL_WITHOUT_INPUT, ENCRYPTED_PREFIX, FAILURE_PREFIX
+from tq.workflow_values import failure_value, with_input
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESSIV
@@ -36,6 +39,10 @@ _SHOWN_ID_CHARS_MAX = 8
 """A longer id may be a key that was passed in its place."""
 _CHECK_BYTES, _NONCE_BYTES, _DIGEST_BYTES = 4, 16, 16
 _HEADER_BYTES = _CHECK_BYTES + _NONCE_BYTES
+_TEXT_NONCE_BYTES, _TAG_BYTES = 8, 16
+TEXT_OVERHEAD_BYTES = _TEXT_NONCE_BYTES + _TAG_BYTES
+_TEXT = re.compile(r"(?:\[encrypted:[\w-]+\]\n\n)?\[encrypted:([\w-]+)\]|encrypted-key:([\w-]+)", re.ASCII)
+"""Of two in a row, the second includes the first. See `tq.app.encrypted_text`."""
 _VALUE, _CALL = b"v", b"c"
 """The first byte of a plaintext."""
 _CALL_WITH_INPUT = b"\x92\x91"
@@ -52,17 +59,21 @@ class MissingKey(DecryptionFailed):
 
 
 class Encryption:
-    """The keys with which an App encrypts arguments, results, steps and signals."""
+    """The keys with which an App encrypts arguments, results, steps, signals and errors."""
 
-    __slots__ = ("_current", "_digest_key", "_keys")
+    __slots__ = ("_current", "_digest_key", "_keys", "encrypts_errors")
 
-    def __init__(self, keys: Mapping[str, bytes]) -> None:
+    def __init__(self, keys: Mapping[str, bytes], *, encrypt_errors: bool = True) -> None:
         """keys: 32 random bytes for each key id. The first key encrypts, and all of them decrypt.
 
         An id has 1 to 64 printable ASCII characters, and is stored in plain text with each value.
+        encrypt_errors: False stores messages, tracebacks and the keys of breakers as plain text.
         Raises BadRequest, or ImportError without the `encryption` extra.
         """
         _check_keys(keys)
+        if not isinstance(encrypt_errors, bool):
+            raise BadRequest(f"encrypt_errors is a {type(encrypt_errors).__name__}; pass True or False")
+        self.encrypts_errors = encrypt_errors
         self._keys = {key_id: _Key(key_id, bytes(secret)) for key_id, secret in keys.items()}
         self._current = next(iter(self._keys.values()))
         # Independent of the order, so that digests change once in a rotation, not at each of its steps.
@@ -105,13 +116,39 @@ def decrypt(data: bytes, encryption: Encryption | None) -> bytes:
 
     Raises MissingKey, or DecryptionFailed if a value has been changed.
     """
-    if ENCRYPTED_PREFIX not in data:
+    if ENCRYPTED_PREFIX not in data and (encryption is None or FAILURE_PREFIX not in data):
         return data
     if _is_one_value(data):
-        return _decrypt_items(data, {} if encryption is None else encryption._keys)
+        return _decrypt_items(data, encryption)
     if data.startswith((ENCRYPTED_PREFIX, CALL_WITHOUT_INPUT + ENCRYPTED_PREFIX)):
         raise _malformed()
     return data  # a raw payload, such as an archive, that merely contains encrypted values
+
+
+def encrypt_text(text: str, encryption: Encryption, *, is_deterministic: bool = False) -> str:
+    """Return URL-safe Base64. It has no key id, because the broker's summaries are short."""
+    key, nonce = encryption._current, os.urandom(_TEXT_NONCE_BYTES)
+    if is_deterministic:
+        key, nonce = encryption._keys[min(encryption._keys)], bytes(_TEXT_NONCE_BYTES)
+    body = nonce + key._cipher.encrypt(text.encode(errors="replace"), [b"text", nonce])
+    return urlsafe_b64encode(body).decode().rstrip("=")
+
+
+def decrypt_text(text: str, encryption: Encryption | None) -> str:
+    """Replace the encrypted errors and breaker keys in a text. Those that no key decrypts stay."""
+    if encryption is None or "encrypted" not in text:
+        return text
+    from cryptography.exceptions import InvalidTag  # deferred: an optional dependency
+
+    def decrypt_one(found: re.Match[str]) -> str:
+        for key in encryption._keys.values():
+            with suppress(InvalidTag, ValueError):
+                body = urlsafe_b64decode((found[1] or found[2]) + "==")
+                nonce, ciphertext = body[:_TEXT_NONCE_BYTES], body[_TEXT_NONCE_BYTES:]
+                return key._cipher.decrypt(ciphertext, [b"text", nonce]).decode()
+        return found[0]
+
+    return _TEXT.sub(decrypt_one, text)
 
 
 def can_decrypt(reader: Encryption, writer: Encryption) -> bool:
@@ -210,13 +247,14 @@ def _is_one_value(data: bytes) -> bool:
     return bool(unpacker.tell() == len(data))
 
 
-def _decrypt_items(data: bytes, keys: Mapping[str, _Key]) -> bytes:
+def _decrypt_items(data: bytes, encryption: Encryption | None) -> bytes:
     """Search the arrays that the broker builds: argument lists, and the results of nested groups."""
-    unpacker = _unpacker(data)
+    unpacker, keys = _unpacker(data), {} if encryption is None else encryption._keys
     parts: list[bytes] = []
     while (start := unpacker.tell()) < len(data):
         is_encrypted = data.startswith(ENCRYPTED_PREFIX, start)
-        if data[start] in _ARRAY_MARKERS and not is_encrypted:
+        is_failure = data.startswith(FAILURE_PREFIX, start)
+        if data[start] in _ARRAY_MARKERS and not (is_encrypted or is_failure):
             unpacker.read_array_header()
         else:
             unpacker.skip()
@@ -225,6 +263,8 @@ def _decrypt_items(data: bytes, keys: Mapping[str, _Key]) -> bytes:
             kind, item = _decrypt_value(item, keys)
             if kind == _CALL:
                 return _joined_call(b"".join(parts), item, is_last=unpacker.tell() == len(data))
+        elif is_failure:
+            item = _decrypt_failure(item, encryption)
         elif (header := _BIN_HEADER_BYTES.get(item[0])) and item.startswith(ENCRYPTED_PREFIX, header):
             # The broker passes a raw handler's result on as bytes.
             item = msgpack.packb(_decrypt_value(item[header:], keys)[1])
@@ -248,6 +288,14 @@ def _decrypt_value(stored: bytes, keys: Mapping[str, _Key]) -> tuple[bytes, byte
         )
     plaintext = keys[key_id].decrypt(body)
     return plaintext[:1], plaintext[1:]
+
+
+def _decrypt_failure(stored: bytes, encryption: Encryption | None) -> bytes:
+    """Decrypt the error in the record that stands for a failed member of a group."""
+    with suppress(ValueError, TypeError):  # the record of another writer is left to the decoder
+        fields = msgpack.unpackb(stored[len(FAILURE_PREFIX) :])
+        return failure_value(**{**fields, "error": decrypt_text(fields.get("error", ""), encryption)})
+    return stored
 
 
 def _joined_call(before: bytes, call: bytes, *, is_last: bool) -> bytes:

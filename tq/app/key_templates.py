@@ -9,7 +9,9 @@ from functools import cached_property
 from string import Formatter
 from typing import Any
 
+from tq.app.encrypted_text import encrypt_key
 from tq.app.encryption import Encryption, digest
+from tq.app.hints import warn_once
 from tq.app.options import SubmitOptions
 from tq.app.value_types import signature_of
 from tq.client.flow import Rate, fit_key, flow_spec, listed
@@ -64,7 +66,7 @@ class KeyTemplates:
             if self._encryption is not None and (debounce := self._templates.get("debounce_key")):
                 flow = flow._replace(debounce_key=fit_key(self._identity(debounce, values)))
         if flow is not None and self._others:
-            flow = self._apply_others(flow, values)
+            flow = self._hide_breaker_key(self._apply_others(flow, values))
         if self._unique is None:
             return spec._replace(flow=flow)
         return spec._replace(
@@ -90,6 +92,27 @@ class KeyTemplates:
             ),
             flow.breaker and flow.breaker._replace(key=key_of(flow.breaker.key)),
         )
+
+    def _hide_breaker_key(self, flow: FlowSpec) -> FlowSpec:
+        encryption, declared = self._encryption, self._flow
+        template = declared.breaker.key if declared is not None and declared.breaker is not None else ""
+        if (
+            encryption is None
+            or not encryption.encrypts_errors
+            or flow.breaker is None
+            or "{" not in template
+        ):
+            return flow
+        key, others = flow.breaker.key, [flow.concurrency_key, flow.rate_key, flow.fair_key]
+        others += [one.key for one in flow.more_concurrency] + [one.key for one in flow.more_rates]
+        # A pause covers the limits whose name and key are the same, so equal keys must stay equal.
+        if key and key in others:
+            warn_once(
+                f"{self._name}: the breaker's key {template!r} is not encrypted, because another limit has"
+                " the same key, and those are plain text; format them from ids"
+            )
+            return flow
+        return flow._replace(breaker=flow.breaker._replace(key=key and encrypt_key(key, encryption)))
 
     def _cost(self, template: str, values: Mapping[str, object]) -> int:
         text = self._format(template, values, "cost")

@@ -57,7 +57,7 @@ class ValueTypes:
     ) -> None:
         """Both collections may grow later. A registered None selects the built-in converter.
 
-        is_confidential: errors must not quote values, because their text is stored without encryption.
+        is_confidential: errors must not quote values, because their text may be stored without encryption.
         """
         self.is_confidential = is_confidential
         self._functions = functions

@@ -29,6 +29,7 @@ from tq.client.flow import (
 )
 from tq.client.info import SearchResult, TaskInfo, TaskList, state_of
 from tq.client.task import PriorityLike, RetryLike, Task, priority_number, task_spec
+from tq.client.text_cipher import NO_CIPHER, may_have_plain_key
 from tq.client.tls import client_context
 from tq.client.transport.aio_connection import CONNECT_SECONDS
 from tq.client.transport.aio_pool import PoolOptions
@@ -38,6 +39,7 @@ from tq.client.workflows import part_error, traced
 from tq.clock import SystemClock
 from tq.credentials import ApiKey
 from tq.errors import BadRequest, OutcomeUnknown, TqError
+from tq.messages.flow import KEYS_SHOWN_MAX
 from tq.namespaces import DEFAULT_NAMESPACE
 from tq.parsing import Duration, Timestamp, duration_ms, duration_s, parse_location, to_epoch_ms
 from tq.protocol.validate import check_request
@@ -120,6 +122,7 @@ class AsyncClient:
         self._rng = random.Random()
         self._pools: dict[object, ClientTransport] = {}
         self._is_closed = False
+        self._cipher = NO_CIPHER
 
     @property
     def kv(self) -> AsyncKeyValue:
@@ -134,7 +137,7 @@ class AsyncClient:
     @property
     def streams(self) -> AsyncStreams:
         """The values that tasks emit."""
-        return AsyncStreams(self._pool)
+        return AsyncStreams(self._pool, self._cipher)
 
     @property
     def topics(self) -> AsyncTopics:
@@ -296,7 +299,7 @@ class AsyncClient:
     ) -> messages.WorkflowTree:
         """Get the tree below a task, chain or group; see `tq.messages.GetWorkflow`. Raises TaskNotFound."""
         request = check_request(messages.GetWorkflow(ids.from_text(task_id), offset, members_max, nodes_max))
-        return await self._call(request, messages.WorkflowTree, call_timeout)
+        return await self._read(request, messages.WorkflowTree, call_timeout)
 
     async def list_steps(
         self, task_id: str | UUID, *, call_timeout: Duration | None = None
@@ -305,7 +308,7 @@ class AsyncClient:
         steps: list[messages.Step] = []
         while True:
             request = messages.ListSteps(ids.from_text(task_id), len(steps))
-            page = await self._call(request, messages.StepPage, call_timeout)
+            page = await self._read(request, messages.StepPage, call_timeout)
             steps += page.steps
             if not page.steps or len(steps) >= page.total:
                 return steps
@@ -314,7 +317,7 @@ class AsyncClient:
         self, task_id: str | UUID, *, call_timeout: Duration | None = None
     ) -> messages.Timeline:
         """Get a task's runs, steps and waits in time order. Raises TaskNotFound."""
-        return await self._call(messages.GetTimeline(ids.from_text(task_id)), messages.Timeline, call_timeout)
+        return await self._read(messages.GetTimeline(ids.from_text(task_id)), messages.Timeline, call_timeout)
 
     async def signal(
         self, task_id: str | UUID, name: str, value: bytes = b"", *, call_timeout: Duration | None = None
@@ -334,7 +337,7 @@ class AsyncClient:
     ) -> TaskInfo:
         """Get a task, including its result and attempts. Raises TaskNotFound."""
         request = messages.GetTask(ids.from_text(task_id), with_payload=with_payload)
-        return TaskInfo(await self._call(request, TaskView, call_timeout))
+        return TaskInfo(await self._read(request, TaskView, call_timeout))
 
     async def wait_for_result(self, task_id: str | UUID, timeout: Duration | None = None) -> bytes:
         """Wait for a task and return its result. The broker pushes it, and the wait survives reconnects.
@@ -365,7 +368,7 @@ class AsyncClient:
         except TimeoutError as error:
             first = next((task_id for task_id in wanted if task_id not in found), wanted[0])
             raise TimeoutError(f"{await self._describe_unfinished(first)}; {error}") from error.__cause__
-        return [TaskInfo(found[task_id]) for task_id in wanted]
+        return [TaskInfo(self._cipher.decrypt(found[task_id])) for task_id in wanted]
 
     async def list_tasks(
         self,
@@ -392,7 +395,7 @@ class AsyncClient:
         request = messages.ListTasks(
             state, task_type, queue, limit, offset, cursor, top_level=top_level, awaited_signal=awaited_signal
         )
-        page = await self._call(request, messages.TaskPage, call_timeout)
+        page = await self._read(request, messages.TaskPage, call_timeout)
         return TaskList(tuple(TaskInfo(view) for view in page.tasks), page.total, page.next_cursor)
 
     async def search_tasks(
@@ -425,7 +428,7 @@ class AsyncClient:
         request = messages.SearchTasks(
             text, task_type, argument, metadata, state, queue, since_ms, until_ms, limit, cursor
         )
-        page = await self._call(request, messages.SearchPage, call_timeout)
+        page = await self._read(request, messages.SearchPage, call_timeout)
         tasks = tuple(TaskInfo(view, match) for view, match in zip_longest(page.tasks, page.matches))
         return SearchResult(tasks, page.scanned, page.next_cursor)
 
@@ -545,7 +548,7 @@ class AsyncClient:
 
     async def limits(self, limit: int = 100, *, call_timeout: Duration | None = None) -> messages.Limits:
         """List the closed and the busiest flow-control keys, and every override."""
-        return await self._call(messages.ListLimits(limit), messages.Limits, call_timeout)
+        return await self._read(messages.ListLimits(limit), messages.Limits, call_timeout)
 
     async def set_limit(
         self,
@@ -578,12 +581,16 @@ class AsyncClient:
     ) -> int:
         """Reopen a limit's paused or broken key, or all its keys. Return how many were closed."""
         request = check_request(messages.ReopenLimit(name, key))
-        count = 0
-        while True:
-            reply = await self._call(request, messages.Reopened, call_timeout)
-            count += reply.keys
-            if not reply.has_more:
-                return count
+        count, forms = 0, [key and self._cipher.encrypt_key(key)]
+        if key and forms != [key]:
+            listed = await self._call(messages.ListLimits(KEYS_SHOWN_MAX), messages.Limits, call_timeout)
+            forms += [key] * may_have_plain_key(listed, name, key)
+        for stored in forms:
+            has_more = True
+            while has_more:
+                reply = await self._call(request._replace(key=stored), messages.Reopened, call_timeout)
+                count, has_more = count + reply.keys, reply.has_more
+        return count
 
     # ------------------------------------------------------------ administration
 
@@ -655,13 +662,19 @@ class AsyncClient:
         pool = self._pools.get(current_scope()) or self._pool()
         return cast(Awaitable[_Reply], pool.call(request, self._timeout_for(call_timeout)))
 
+    async def _read(
+        self, request: messages.Request, reply_type: type[_Reply], call_timeout: Duration | None
+    ) -> _Reply:
+        """`_call` for a reply that may have errors or breaker keys."""
+        return self._cipher.decrypt(await self._call(request, reply_type, call_timeout))
+
     def _timeout_for(self, call_timeout: Duration | None) -> float:
         return self._timeout_s if call_timeout is None else duration_s(call_timeout, "call_timeout")
 
     async def _describe_unfinished(self, task_id: bytes) -> str:
         text = f"task {ids.to_text(task_id)}"
         with suppress(TqError):
-            task = await self._call(messages.GetTask(task_id, with_result=False), TaskView, REASON_SECONDS)
+            task = await self._read(messages.GetTask(task_id, with_result=False), TaskView, REASON_SECONDS)
             return f"{text} is {task.status}: {task.state_reason}".removesuffix(": ")
         return f"{text} could not be read"
 

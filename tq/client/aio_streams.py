@@ -9,6 +9,7 @@ from uuid import UUID
 
 from tq import ids
 from tq.client.info import Restarted, TaskInfo
+from tq.client.text_cipher import NO_CIPHER, TextCipher
 from tq.client.transport.aio_transport import ClientTransport
 from tq.client.transport.aio_waits import clock, pause
 from tq.errors import Outcome, TqError
@@ -27,8 +28,9 @@ RETRY_SECONDS = 0.1
 class AsyncStreams:
     """The values that tasks emit, as msgpack. `Handle.stream` decodes them."""
 
-    def __init__(self, transport: Callable[[], ClientTransport]) -> None:
+    def __init__(self, transport: Callable[[], ClientTransport], cipher: TextCipher = NO_CIPHER) -> None:
         self._transport = transport
+        self._cipher = cipher
 
     async def read(
         self, task_id: str | UUID, *, after: int = 0, timeout: Duration | None = None
@@ -56,7 +58,7 @@ class AsyncStreams:
                 return
             if is_last or (not left_s and page.state < COMPLETED):
                 view = await self._call(GetTask(request.task_id, with_result=False), 0.0, deadline)
-                _raise_if_over(TaskInfo(cast("TaskView", view)), is_last=is_last)
+                _raise_if_over(TaskInfo(cast("TaskView", self._cipher.decrypt(view))), is_last=is_last)
 
     async def try_emit(self, requests: Sequence[Emit], timeout_s: float) -> list[Reply | TqError]:
         """Send the requests together and once, and return the reply or error of each."""

@@ -32,6 +32,7 @@ from tq.client.sync_schedules import Schedules
 from tq.client.sync_streams import Streams
 from tq.client.sync_topics import Topics
 from tq.client.task import PriorityLike, RetryLike, Task, priority_number, task_spec
+from tq.client.text_cipher import NO_CIPHER, may_have_plain_key
 from tq.client.tls import client_context
 from tq.client.transport.sync_connection import CONNECT_SECONDS
 from tq.client.transport.sync_pool import PoolOptions
@@ -41,6 +42,7 @@ from tq.client.workflows import part_error, traced
 from tq.clock import SystemClock
 from tq.credentials import ApiKey
 from tq.errors import BadRequest, OutcomeUnknown, TqError
+from tq.messages.flow import KEYS_SHOWN_MAX
 from tq.namespaces import DEFAULT_NAMESPACE
 from tq.parsing import Duration, Timestamp, duration_ms, duration_s, parse_location, to_epoch_ms
 from tq.protocol.validate import check_request
@@ -123,6 +125,7 @@ class Client:
         self._rng = random.Random()
         self._pools: dict[object, ClientTransport] = {}
         self._is_closed = False
+        self._cipher = NO_CIPHER
 
     @property
     def kv(self) -> KeyValue:
@@ -137,7 +140,7 @@ class Client:
     @property
     def streams(self) -> Streams:
         """The values that tasks emit."""
-        return Streams(self._pool)
+        return Streams(self._pool, self._cipher)
 
     @property
     def topics(self) -> Topics:
@@ -299,21 +302,21 @@ class Client:
     ) -> messages.WorkflowTree:
         """Get the tree below a task, chain or group; see `tq.messages.GetWorkflow`. Raises TaskNotFound."""
         request = check_request(messages.GetWorkflow(ids.from_text(task_id), offset, members_max, nodes_max))
-        return self._call(request, messages.WorkflowTree, call_timeout)
+        return self._read(request, messages.WorkflowTree, call_timeout)
 
     def list_steps(self, task_id: str | UUID, *, call_timeout: Duration | None = None) -> list[messages.Step]:
         """List a task's steps and signals, oldest first, without values above 1 KiB. Raises TaskNotFound."""
         steps: list[messages.Step] = []
         while True:
             request = messages.ListSteps(ids.from_text(task_id), len(steps))
-            page = self._call(request, messages.StepPage, call_timeout)
+            page = self._read(request, messages.StepPage, call_timeout)
             steps += page.steps
             if not page.steps or len(steps) >= page.total:
                 return steps
 
     def get_timeline(self, task_id: str | UUID, *, call_timeout: Duration | None = None) -> messages.Timeline:
         """Get a task's runs, steps and waits in time order. Raises TaskNotFound."""
-        return self._call(messages.GetTimeline(ids.from_text(task_id)), messages.Timeline, call_timeout)
+        return self._read(messages.GetTimeline(ids.from_text(task_id)), messages.Timeline, call_timeout)
 
     def signal(
         self, task_id: str | UUID, name: str, value: bytes = b"", *, call_timeout: Duration | None = None
@@ -333,7 +336,7 @@ class Client:
     ) -> TaskInfo:
         """Get a task, including its result and attempts. Raises TaskNotFound."""
         request = messages.GetTask(ids.from_text(task_id), with_payload=with_payload)
-        return TaskInfo(self._call(request, TaskView, call_timeout))
+        return TaskInfo(self._read(request, TaskView, call_timeout))
 
     def wait_for_result(self, task_id: str | UUID, timeout: Duration | None = None) -> bytes:
         """Wait for a task and return its result. The broker pushes it, and the wait survives reconnects.
@@ -364,7 +367,7 @@ class Client:
         except TimeoutError as error:
             first = next((task_id for task_id in wanted if task_id not in found), wanted[0])
             raise TimeoutError(f"{self._describe_unfinished(first)}; {error}") from error.__cause__
-        return [TaskInfo(found[task_id]) for task_id in wanted]
+        return [TaskInfo(self._cipher.decrypt(found[task_id])) for task_id in wanted]
 
     def list_tasks(
         self,
@@ -391,7 +394,7 @@ class Client:
         request = messages.ListTasks(
             state, task_type, queue, limit, offset, cursor, top_level=top_level, awaited_signal=awaited_signal
         )
-        page = self._call(request, messages.TaskPage, call_timeout)
+        page = self._read(request, messages.TaskPage, call_timeout)
         return TaskList(tuple(TaskInfo(view) for view in page.tasks), page.total, page.next_cursor)
 
     def search_tasks(
@@ -424,7 +427,7 @@ class Client:
         request = messages.SearchTasks(
             text, task_type, argument, metadata, state, queue, since_ms, until_ms, limit, cursor
         )
-        page = self._call(request, messages.SearchPage, call_timeout)
+        page = self._read(request, messages.SearchPage, call_timeout)
         tasks = tuple(TaskInfo(view, match) for view, match in zip_longest(page.tasks, page.matches))
         return SearchResult(tasks, page.scanned, page.next_cursor)
 
@@ -540,7 +543,7 @@ class Client:
 
     def limits(self, limit: int = 100, *, call_timeout: Duration | None = None) -> messages.Limits:
         """List the closed and the busiest flow-control keys, and every override."""
-        return self._call(messages.ListLimits(limit), messages.Limits, call_timeout)
+        return self._read(messages.ListLimits(limit), messages.Limits, call_timeout)
 
     def set_limit(
         self,
@@ -571,12 +574,16 @@ class Client:
     def reopen_limit(self, name: str, key: str | None = None, *, call_timeout: Duration | None = None) -> int:
         """Reopen a limit's paused or broken key, or all its keys. Return how many were closed."""
         request = check_request(messages.ReopenLimit(name, key))
-        count = 0
-        while True:
-            reply = self._call(request, messages.Reopened, call_timeout)
-            count += reply.keys
-            if not reply.has_more:
-                return count
+        count, forms = 0, [key and self._cipher.encrypt_key(key)]
+        if key and forms != [key]:
+            listed = self._call(messages.ListLimits(KEYS_SHOWN_MAX), messages.Limits, call_timeout)
+            forms += [key] * may_have_plain_key(listed, name, key)
+        for stored in forms:
+            has_more = True
+            while has_more:
+                reply = self._call(request._replace(key=stored), messages.Reopened, call_timeout)
+                count, has_more = count + reply.keys, reply.has_more
+        return count
 
     # ------------------------------------------------------------ administration
 
@@ -640,13 +647,19 @@ class Client:
         pool = self._pools.get(current_scope()) or self._pool()
         return cast(_Reply, pool.call(request, self._timeout_for(call_timeout)))
 
+    def _read(
+        self, request: messages.Request, reply_type: type[_Reply], call_timeout: Duration | None
+    ) -> _Reply:
+        """`_call` for a reply that may have errors or breaker keys."""
+        return self._cipher.decrypt(self._call(request, reply_type, call_timeout))
+
     def _timeout_for(self, call_timeout: Duration | None) -> float:
         return self._timeout_s if call_timeout is None else duration_s(call_timeout, "call_timeout")
 
     def _describe_unfinished(self, task_id: bytes) -> str:
         text = f"task {ids.to_text(task_id)}"
         with suppress(TqError):
-            task = self._call(messages.GetTask(task_id, with_result=False), TaskView, REASON_SECONDS)
+            task = self._read(messages.GetTask(task_id, with_result=False), TaskView, REASON_SECONDS)
             return f"{text} is {task.status}: {task.state_reason}".removesuffix(": ")
         return f"{text} could not be read"
 

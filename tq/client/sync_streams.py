@@ -12,6 +12,7 @@ from uuid import UUID
 
 from tq import ids
 from tq.client.info import Restarted, TaskInfo
+from tq.client.text_cipher import NO_CIPHER, TextCipher
 from tq.client.transport.sync_transport import ClientTransport
 from tq.client.transport.sync_waits import clock, pause
 from tq.errors import Outcome, TqError
@@ -30,8 +31,9 @@ RETRY_SECONDS = 0.1
 class Streams:
     """The values that tasks emit, as msgpack. `Handle.stream` decodes them."""
 
-    def __init__(self, transport: Callable[[], ClientTransport]) -> None:
+    def __init__(self, transport: Callable[[], ClientTransport], cipher: TextCipher = NO_CIPHER) -> None:
         self._transport = transport
+        self._cipher = cipher
 
     def read(
         self, task_id: str | UUID, *, after: int = 0, timeout: Duration | None = None
@@ -59,7 +61,7 @@ class Streams:
                 return
             if is_last or (not left_s and page.state < COMPLETED):
                 view = self._call(GetTask(request.task_id, with_result=False), 0.0, deadline)
-                _raise_if_over(TaskInfo(cast("TaskView", view)), is_last=is_last)
+                _raise_if_over(TaskInfo(cast("TaskView", self._cipher.decrypt(view))), is_last=is_last)
 
     def try_emit(self, requests: Sequence[Emit], timeout_s: float) -> list[Reply | TqError]:
         """Send the requests together and once, and return the reply or error of each."""

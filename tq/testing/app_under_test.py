@@ -16,6 +16,8 @@ from tq.app.app import App
 from tq.app.connection import AppConnection
 from tq.app.context import TaskContext
 from tq.app.definition import FALLBACK_NAME, Definition, Registry
+from tq.app.encrypted_text import give_keys
+from tq.app.encryption import Encryption
 from tq.app.handle import Handle
 from tq.app.schedules import AppSchedules, declared_spec
 from tq.app.task_function import TaskFunction
@@ -47,7 +49,7 @@ from tq.testing.inline import AsyncDrainingClient, DrainingClient, PollingContex
 from tq.testing.memory_broker import MemoryBroker
 from tq.testing.namespaces import REFUSAL, SingleNamespace
 from tq.testing.reports import describe_call, describe_tasks
-from tq.worker.attempt import FAILURES, AttemptResult
+from tq.worker.attempt import FAILURES, AttemptResult, as_stored
 from tq.worker.batches.envelope import pack_batch, unpack_results
 from tq.worker.batches.splitting import BatchSplitter
 from tq.worker.diagnostics.missing_limits import MissingLimits
@@ -84,8 +86,8 @@ class AppUnderTest:
         self._progress = ProgressReports()
         self._failures: list[TaskFailed] = []
         """One for each failed attempt, also of the drains that waiting tasks run."""
-        self._client: Client | None = None
-        self._async_clients: dict[asyncio.AbstractEventLoop, AsyncClient] = {}
+        self._clients: dict[Encryption | None, Client] = {}
+        self._async_clients: dict[asyncio.AbstractEventLoop, dict[Encryption | None, AsyncClient]] = {}
 
     @property
     def address(self) -> str:
@@ -105,9 +107,13 @@ class AppUnderTest:
     @property
     def client(self) -> Client:
         """A blocking client of the broker."""
-        if self._client is None:
-            self._client = DrainingClient(self.address, self.drain, self._namespace.name, self._progress)
-        return self._client
+        return self._client_with(None)
+
+    def _client_with(self, encryption: Encryption | None) -> Client:
+        if encryption not in self._clients:
+            client = DrainingClient(self.address, self.drain, self._namespace.name, self._progress)
+            self._clients[encryption] = give_keys(client, encryption)
+        return self._clients[encryption]
 
     def serve(self, app: App) -> None:
         """Let `drain` run this App's tasks, and start the schedules that it declares.
@@ -144,17 +150,16 @@ class AppUnderTest:
     def client_of(self, app: AppConnection) -> Client:
         """Replaces `App.client`."""
         self._register(app)
-        return self.client
+        return self._client_with(app.encryption)
 
     def async_client_of(self, app: AppConnection) -> AsyncClient:
         """Replaces `App.async_client`, with one client per event loop."""
         self._register(app)
-        loop = asyncio.get_running_loop()
-        if loop not in self._async_clients:
-            self._async_clients[loop] = AsyncDrainingClient(
-                self.address, self.adrain, self._namespace.name, self._progress
-            )
-        return self._async_clients[loop]
+        clients = self._async_clients.setdefault(asyncio.get_running_loop(), {})
+        if app.encryption not in clients:
+            client = AsyncDrainingClient(self.address, self.adrain, self._namespace.name, self._progress)
+            clients[app.encryption] = give_keys(client, app.encryption)
+        return clients[app.encryption]
 
     def register_members(self, workflow: Workflow[R]) -> Workflow[R]:
         """Called before a workflow is sent. Its tasks may belong to Apps that send nothing."""
@@ -305,13 +310,12 @@ class AppUnderTest:
             app.resources.close_sync()
         self._broker.before_advance = lambda: None
         self._broker.namespace_refusal = ""
-        if self._client is not None:
-            self._client.close()
+        for client in self._clients.values():
+            client.close()
 
     async def aclose(self) -> None:
-        """Close the async client of the running loop, if it was used."""
-        client = self._async_clients.pop(asyncio.get_running_loop(), None)
-        if client is not None:
+        """Close the async clients of the running loop."""
+        for client in self._async_clients.pop(asyncio.get_running_loop(), {}).values():
             await client.close()
 
     # Internals
@@ -378,7 +382,8 @@ class AppUnderTest:
             outcomes = splitter.record(
                 *(unpack_results(result, len(part)) if definition.batch else ([result], result))
             )
-            await claimer.settle(outcomes, self._progress.take(part))
+            stored = [(delivery, as_stored(own, definition)) for delivery, own in outcomes]
+            await claimer.settle(stored, self._progress.take(part))
             if splitter:
                 await claimer.give_back(splitter.remove(await claimer.recalled()))
             if not splitter:
@@ -464,13 +469,15 @@ class AppUnderTest:
 
     def _reason_of(self, sent: Sent) -> str:
         """Say why a task has not completed. The broker blames a missing worker for one that is due."""
+        definition = self._find(sent.task_type)
+        client = self._client_with(None if definition is None else definition.encryption)
         try:
-            reason = self.client.get_task(sent.task_id).state_reason.partition("\n")[0]
+            reason = client.get_task(sent.task_id).state_reason.partition("\n")[0]
         except TaskNotFound:
             return ""
         if sent.status != "pending" or not reason.startswith("no connected worker"):
             return reason
-        if self._find(sent.task_type) is None:
+        if definition is None:
             return "no App has this task; pass its App to tq_app.serve"
         return "it is due; tq_app.drain() runs it"
 

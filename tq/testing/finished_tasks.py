@@ -8,6 +8,7 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from tq.app.definition import Definition
+from tq.app.encrypted_text import decrypt_reply
 from tq.app.encryption import DecryptionFailed, decrypt
 from tq.app.serialization import STANDARD_TYPES, unpack_arguments, unpack_result
 from tq.client.info import TaskInfo
@@ -93,6 +94,7 @@ class FinishedTasks:
         definition = self._find(info.task_type)
         payload, result = info.payload or b"", info.result
         if definition is not None:
+            info = decrypt_reply(info, definition.encryption)
             with suppress(DecryptionFailed):  # the task's error gives the reason
                 payload = decrypt(payload, definition.encryption)
             with suppress(DecryptionFailed):

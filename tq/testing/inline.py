@@ -102,7 +102,7 @@ class DrainingClient(Client):
 
 class _DrainingStreams(Streams):
     def __init__(self, client: DrainingClient) -> None:
-        super().__init__(client._pool)
+        super().__init__(client._pool, client._cipher)
         self._client = client
 
     def read(
@@ -154,7 +154,7 @@ class AsyncDrainingClient(AsyncClient):
 
 class _AsyncDrainingStreams(AsyncStreams):
     def __init__(self, client: AsyncDrainingClient) -> None:
-        super().__init__(client._pool)
+        super().__init__(client._pool, client._cipher)
         self._client = client
 
     async def read(

@@ -12,6 +12,7 @@ import tq.app
 from tq.app.context import TaskContext
 from tq.app.control import Snooze
 from tq.app.definition import Definition
+from tq.app.encrypted_text import encrypt_error
 from tq.app.encryption import encrypt
 from tq.app.outcomes import Meaning, decide
 from tq.app.serialization import checked_result, pack_result
@@ -48,6 +49,14 @@ class AttemptResult(NamedTuple):
     delay_ms: int = -1
     pause: str = ""
     logs: str = ""
+
+
+def as_stored(result: AttemptResult, definition: Definition) -> AttemptResult:
+    """Encrypt the error, once the worker has no more use for it."""
+    if definition.encryption is None:
+        return result
+    error = encrypt_error(result.error, result.cause, definition.name, definition.encryption)
+    return result._replace(error=error)
 
 
 def result_from_value(definition: Definition, value: object) -> AttemptResult:
@@ -235,7 +244,7 @@ class RunningAttempt:
             result = result._replace(logs=logs)
         reporter.report_task(self, result, took_ms)
         self.session.prefetch.record_task(took_ms)
-        self.session.settle(self.key, result)
+        self.session.settle(self.key, as_stored(result, self.definition) if result.error else result)
 
     def mark_stopped(self, cause: int, reason: str, now_ms: int) -> None:
         """Record a stop request. The first cause wins, except that a lost lease overrides any other."""

@@ -1,12 +1,13 @@
 """An application that hands a marked value to the broker in every way there is."""
 
+import asyncio
 import hashlib
 import os
 
 import tq
 
 PLACES = """argument keyword result step exception attribute signal child compensation raw raw_result group
-json_result schedule declared debounce unique prepared async process emitted"""
+json_result schedule declared debounce unique prepared async process emitted error timeout breaker"""
 SECRETS = {place: hashlib.sha256(place.encode()).hexdigest() for place in PLACES.split()}
 KEY = b"clinic-key-material-0123456789ab"
 
@@ -40,6 +41,17 @@ def make_app(address=None, *, is_encrypted=True):
     def in_process(value):
         return tq.current().step("copy", str, value)
 
+    @app.task(name="fails", kind="process", max_retries=0, breaker=tq.Breaker(1, "1h", key="{host}"))
+    def fails(host):
+        return int(SECRETS["error"])
+
+    @app.task(name="hangs", timeout="100ms", max_retries=0)
+    async def hangs():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            raise Declined(SECRETS["timeout"])
+
     @app.handler("raw")
     def raw(payload):
         return payload + SECRETS["raw_result"].encode()
@@ -59,7 +71,7 @@ def make_app(address=None, *, is_encrypted=True):
 
     app.schedules.declare("declared", tq.chain(echo.s(SECRETS["declared"])), every="1000h")
     app.echo, app.look_up, app.in_loop, app.in_process = echo, look_up, in_loop, in_process
-    app.raw, app.durable = raw, durable
+    app.raw, app.durable, app.fails, app.hangs = raw, durable, fails, hangs
     return app
 
 

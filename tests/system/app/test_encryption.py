@@ -14,7 +14,7 @@ from tests.support.admin import Admin
 from tests.support.brokers import start_broker
 from tests.support.waiting import DEADLINE_S, wait_until
 from tests.system.app.clinic import KEY, SECRETS, make_app
-from tq import Debounce, group
+from tq import Debounce, TaskFailed, group
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto import taskqueue_pb2_grpc as services
 
@@ -26,7 +26,7 @@ def secrets(places):
 
 
 def use_every_feature(app):
-    """Check the results, and return the handles of a task with arguments and of one with steps."""
+    """Check the results, and return the handles of a plain, a durable and a failed task."""
     echo, raw_result = app.echo, SECRETS["raw_result"]
     plain, durable = echo.send(SECRETS["argument"], **{SECRETS["keyword"]: 1}), app.durable.send()
     durable.signal("go", SECRETS["signal"])
@@ -50,7 +50,11 @@ def use_every_feature(app):
     }
     assert [handle.result(DEADLINE_S) for handle in expected] == list(expected.values())
     assert list(durable.stream()) == secrets("emitted")
-    return plain, durable
+    failed = app.fails.send(SECRETS["breaker"])
+    for handle, place in ((failed, "error"), (app.hangs.send(), "timeout")):
+        with pytest.raises(TaskFailed, match=SECRETS[place]):
+            handle.result(DEADLINE_S)
+    return plain, durable, failed
 
 
 def contents(directory):
@@ -65,9 +69,10 @@ def contents(directory):
     return b"".join(found)
 
 
-def check_displays(app, addresses, plain, durable):
+def check_displays(app, addresses, plain, durable, failed):
     admin = Admin(addresses["tcp"])
     assert admin.run("status", plain.id).out.count("encrypted with the key 'k1'") == 2
+    assert "ValueError: [encrypted]" in admin.run("status", failed.id).out
     with httpx.Client(
         base_url=f"http://{addresses['rest']}/api/v1", timeout=DEADLINE_S, trust_env=False
     ) as rest:

@@ -9,7 +9,7 @@ from tq.app.definition import Definition
 from tq.clock import Clock
 from tq.messages import Delivery
 from tq.task import lease_ms
-from tq.worker.attempt import RELEASED, TIMEOUT, AttemptResult, RunningAttempt
+from tq.worker.attempt import RELEASED, TIMEOUT, AttemptResult, RunningAttempt, as_stored
 from tq.worker.batches.envelope import pack_batch, unpack_results
 from tq.worker.batches.splitting import BatchSplitter
 from tq.worker.link.heartbeat import HeartbeatSender
@@ -58,7 +58,7 @@ class BatchAttempt(RunningAttempt):
             if own.cause in FAILURE_VERBS:
                 context = TaskContext(item, session.heartbeats, self._clock, self.started_ms)
                 reporter.report_failure(name, context, own, took_ms)
-            session.settle((item.task_id, item.token), own)
+            session.settle((item.task_id, item.token), as_stored(own, self.definition))
         reporter.report_batch(self, result, took_ms)
         if self.splitter and result.cause in FAILURE_VERBS and len(self.items) > 1:
             reporter.report_split(self, result, len(self.items))

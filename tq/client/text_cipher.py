@@ -1,0 +1,32 @@
+"""Lets an App that has keys decrypt the errors and breaker keys in its client's replies."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from tq.messages import Limits
+
+T = TypeVar("T")
+
+KEY_PREFIX = "encrypted-key:"
+
+
+class TextCipher:
+    """That of a client without keys, which changes nothing. See `tq.app.encrypted_text`."""
+
+    def decrypt(self, reply: T) -> T:
+        return reply
+
+    def encrypt_key(self, key: str) -> str:
+        """Return the form in which the broker has the key of a breaker."""
+        return key
+
+
+NO_CIPHER = TextCipher()
+
+
+def may_have_plain_key(listed: Limits, name: str, key: str) -> bool:
+    """Whether to send a key as plain text too. The broker must not see that of a breaker."""
+    own = [each.key for each in listed.keys if each.name == name]
+    is_complete = len(listed.keys) == listed.total_keys
+    return key in own or not (is_complete or any(each.startswith(KEY_PREFIX) for each in own))
