@@ -34,7 +34,7 @@ def load_broker(
     references need not be set. The StackDuck backend also takes StackDuck's variables, from `env` and `.env`.
     `defaults` replace those of the model.
     """
-    config = _load(BrokerConfig, file, env or {}, flags, validation.for_broker, defaults)
+    config, _ = _load(BrokerConfig, file, env or {}, flags, validation.for_broker, defaults)
     return dataclasses.replace(config, raft=_without_itself(config.raft))
 
 
@@ -46,7 +46,17 @@ def load_worker(
     defaults: Mapping[Path, object] | None = None,
 ) -> WorkerConfig:
     """Load the worker's configuration, like `load_broker`."""
-    return _load(WorkerConfig, file, env or {}, flags, validation.for_worker, defaults)
+    return read_worker(file, env or {}, flags, defaults)[0]
+
+
+def read_worker(
+    file: str | None,
+    env: Mapping[str, str],
+    flags: Mapping[str, object],
+    defaults: Mapping[Path, object] | None,
+) -> tuple[WorkerConfig, frozenset[Path]]:
+    """Like `load_worker`, but also return the settings that were given, and so are not defaults."""
+    return _load(WorkerConfig, file, env, flags, validation.for_worker, defaults)
 
 
 def terminal_defaults() -> dict[Path, object]:
@@ -61,7 +71,7 @@ def _load(
     flags: Mapping[str, object],
     check: Callable[[_Config, Mapping[Path, Place]], Iterator[validation.Violation]],
     defaults: Mapping[Path, object] | None = None,
-) -> _Config:
+) -> tuple[_Config, frozenset[Path]]:
     file = file or env.get(FILE_VARIABLE) or None
     own = frozenset(field.name for field in dataclasses.fields(model))
     found = read_settings(file, File, env, own) if file else Collected()
@@ -80,7 +90,7 @@ def _load(
             )
     if found.problems:
         raise ConfigProblems(found.problems)
-    return config
+    return config, frozenset(found.values)
 
 
 def _overlay(

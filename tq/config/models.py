@@ -50,11 +50,13 @@ SECOND_MS, DAY_MS = 1000, 86_400_000
 DAYS_MAX = 3650
 PROCESSES_MAX = 256
 SECRET_CHARS_MIN = 16
+USER_RULES_MAX = 100
 
 _NAME = Text("a name of 1 to 255 characters", chars_max=255)
 _CERTIFICATE = Optional(PATH, "none")
 _KEY_NAMESPACE = Text(f'a namespace ({NAME_RULE}) or "*"', rf"\*|{NAME_PATTERN}")
 """Not `Optional`: an empty variable, or a namespace named `none`, must not give a key to `default`."""
+_TRIMMED = r"(?!\s)[^\x00-\x1f\x7f]+(?<!\s)"
 _RATE = Optional(Number(0.001, 1_000_000), "unlimited")
 
 
@@ -265,6 +267,32 @@ class ApiSection:
 
 
 @dataclass(frozen=True, slots=True)
+class UserRuleSection:
+    """What the matching users of a proxy's key may do."""
+
+    permissions: tuple[str, ...] = required(
+        Listed(Choice(PERMISSIONS)), "Permissions of the matching users. The key must have them too."
+    )
+    group: str | None = setting(
+        None,
+        Text(
+            "a name of 1 to 255 characters, without commas or outer spaces",
+            rf"(?!.*,){_TRIMMED}",
+            chars_max=255,
+        ),
+        "The rule matches the members of this group. Give either `group` or `user`.",
+    )
+    user: str | None = setting(
+        None,
+        Text("a name of 1 to 255 characters, without outer spaces", _TRIMMED, chars_max=255),
+        "The rule matches this user. `*` stands for any characters.",
+    )
+    namespace: str | None = setting(
+        None, _KEY_NAMESPACE, "The namespace that the users reach, within the key's. Without it, the key's."
+    )
+
+
+@dataclass(frozen=True, slots=True)
 class ApiKeySection:
     """An API key and its permissions."""
 
@@ -290,6 +318,9 @@ class ApiKeySection:
         None,
         _KEY_NAMESPACE,
         'The only namespace that the key reaches, or "*" for all. Without it, the key reaches `default`.',
+    )
+    users: tuple[UserRuleSection, ...] = sections(
+        UserRuleSection, "Makes it the key of a proxy that signs users in. The first matching rule applies."
     )
 
 

@@ -6,9 +6,10 @@ import os
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from tq.config.models import BrokerConfig, WorkerConfig
+from tq.config.models import USER_RULES_MAX, ApiKeySection, BrokerConfig, UserRuleSection, WorkerConfig
 from tq.config.parser import Path
 from tq.config.problems import Place
+from tq.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE
 
 HEARTBEATS_PER_ELECTION_MIN = 3
 """With fewer, one late heartbeat on a busy machine costs an election."""
@@ -37,6 +38,7 @@ def for_broker(config: BrokerConfig, given: Mapping[Path, Place]) -> Iterator[Vi
         yield from _raft_members(config)
         yield from _raft_tls(config)
     yield from _auth(config)
+    yield from _user_rules(config, given)
     yield from _backend(config, given)
     yield from _backup(config, given)
 
@@ -228,6 +230,35 @@ def _auth(config: BrokerConfig) -> Iterator[Violation]:
             yield Violation(
                 (path,), f"the key {key.name!r} has no permissions", "add permissions or remove the key"
             )
+
+
+def _user_rules(config: BrokerConfig, given: Mapping[Path, Place]) -> Iterator[Violation]:
+    keys = ("auth", "api_keys")
+    for position, key in enumerate(config.auth.api_keys):
+        entry = ("auth", f"api_keys[{position}]")
+        path = (*entry, "users")
+        # Without rules it would be an ordinary key, and everyone who signs in would get all its permissions.
+        if path in given and not 0 < len(key.users) <= USER_RULES_MAX:
+            yield Violation((path, keys), f"found {len(key.users)} rules", f"expected 1 to {USER_RULES_MAX}")
+        for number, rule in enumerate(key.users):
+            path = (*entry, f"users[{number}]")
+            for text, remedy in _rule_problems(key, rule):
+                # Only a setting has a line, and every rule has this one.
+                yield Violation((path, (*path, "permissions"), keys), text, remedy)
+
+
+def _rule_problems(key: ApiKeySection, rule: UserRuleSection) -> Iterator[tuple[str, str]]:
+    if (rule.group is None) == (rule.user is None):
+        yield "a rule needs either group or user", 'give exactly one; user: "*" matches everyone'
+    if not rule.permissions:
+        yield "the rule has no permissions", "add permissions or remove the rule"
+    excess = [each for each in rule.permissions if each not in key.permissions]
+    if excess and "admin" not in key.permissions:
+        yield f"the key {key.name!r} lacks {', '.join(excess)}", "narrow the rule or widen the key"
+    reach = key.namespace or DEFAULT_NAMESPACE
+    if reach != ANY_NAMESPACE and rule.namespace not in (None, reach):
+        text = f"the key {key.name!r} reaches only the namespace {reach!r}, not {rule.namespace!r}"
+        yield text, 'remove the namespace of the rule, or give the key `namespace: "*"`'
 
 
 def _backup(config: BrokerConfig, given: Mapping[Path, Place]) -> Iterator[Violation]:

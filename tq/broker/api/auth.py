@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from http import HTTPStatus
 from typing import Generic, TypeVar
 
@@ -24,11 +25,11 @@ T = TypeVar("T")
 
 
 async def authenticate_token(
-    service: Service, token: str, address: str, *, wait_s_max: float = WAIT_S_MAX
+    service: Service, token: str, address: str, *, wait_s_max: float = WAIT_S_MAX, accepts_proxy: bool = False
 ) -> Principal:
     """Return the token's principal. Raises AuthenticationFailed, or BrokerUnavailable under overload."""
     verdict: _Verdict[Principal] = _Verdict()
-    service.authenticate(token, verdict, address)
+    service.authenticate(token, verdict, address, accepts_proxy=accepts_proxy)
     found = verdict.found or await verdict.later(wait_s_max, "the key")
     if isinstance(found, TqError):
         raise found
@@ -106,4 +107,4 @@ class ScrapeGate:
             self._counters.rejections[error.code] += 1
             _log.debug("request_refused", error.text, code=error.code)
             return ScrapeRejection(HTTPStatus(status_of(error).http), error.text)
-        return self._exporter.registry_for(who.namespace)
+        return partial(self._exporter.render_for, reach=who.namespace)

@@ -6,7 +6,7 @@
   round robin by host, so a flood of wrong keys delays only its sender.
 - Concurrent requests with the same token share one check.
 - Replacing the keys clears the cache and repeats the checks in progress. Unchanged keys keep their Principal
-  object, which is how revocation is detected.
+  object, which is how revocation is detected. A signed-in user's Principal refers to its key's.
 - Repeated failures from one host are answered after a delay, to slow down guessing.
 """
 
@@ -201,7 +201,7 @@ class KeyAccess:
             self._find(token.encode(), verdict, address)
 
     def is_key_valid(self, who: Principal) -> bool:
-        return self._by_name.get(who.name) is who
+        return self._by_name.get(who.name) is (who.proxy or who)
 
     def replace(self, keys: Sequence[Key]) -> None:
         """Replace the keys, revoking every principal whose key changed in any way."""

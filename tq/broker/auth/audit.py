@@ -22,11 +22,15 @@ from tq.telemetry.logs import ITEMS_MAX, get_logger
 AUDITED = requests_where(lambda operation: operation.is_audited)
 SELECT_NAMESPACE = "SelectNamespace"
 """Logged in place of a request when a key is denied a namespace, which happens before any request is read."""
+SIGN_IN = "SignIn"
+"""Likewise when no rule of a proxy's key matches its user."""
 _MANAGE_NAMESPACES = requests_where(lambda operation: operation.scope is Scope.DIRECTORY)
 
 WINDOW_MS = 1_000
 SUCCESS_LINES_MAX, FAILURE_LINES_MAX = 1_000, 100
-"""Lines per window for one key, namespace, request type and outcome, so that a flood hides nothing else."""
+"""Lines per window for one caller, namespace, request type and outcome, so that a flood hides no others."""
+USER_LIMITS_MAX = 100
+"""Once a window has this many limits, further users share their key's. A proxy can name any number."""
 SUCCESS = "ok"
 
 _RECORD_FIELDS = ("name", "task_type", "queue", "cron", "tz", "every_ms", *NamespaceSettings._fields)
@@ -38,11 +42,12 @@ _log = get_logger("audit")
 
 
 class Actor(NamedTuple):
-    """Who sent a request. `key` is the key's name."""
+    """Who sent a request. `key` is the key's name, and `user` the person that a proxy signed in."""
 
     key: str
     address: str
     namespace: str
+    user: str | None = None
 
 
 class _Kind(NamedTuple):
@@ -52,6 +57,7 @@ class _Kind(NamedTuple):
     namespace: str
     request: str
     outcome: str
+    user: str | None
 
 
 class AuditLog:
@@ -81,12 +87,14 @@ class AuditLog:
     ) -> None:
         self.sweep()
         outcome = reply.code if isinstance(reply, TqError) else SUCCESS
-        kind = _Kind(actor.key, actor.namespace, request, outcome)
+        kind = _Kind(actor.key, actor.namespace, request, outcome, actor.user)
+        if kind not in self._counts and len(self._counts) >= USER_LIMITS_MAX:
+            kind = kind._replace(user=None)
         self._counts[kind] += 1
         if self._counts[kind] <= _lines_max(kind):
             effect = {name: getattr(reply, name) for name in _EFFECT_FIELDS if hasattr(reply, name)}
-            fields = {**actor._asdict(), **kind._asdict(), "target": target, **effect}
-            _log.emit_json("info", "audit", f"{kind.request} by {kind.key}: {outcome}", fields)
+            fields = {**actor._asdict(), "request": request, "outcome": outcome, "target": target, **effect}
+            _log.emit_json("info", "audit", f"{request} by {actor.user or actor.key}: {outcome}", fields)
 
     def sweep(self) -> None:
         """End the window if it is over. Call it periodically."""
@@ -98,7 +106,7 @@ class AuditLog:
         counts, self._counts, self._since_ms = self._counts, Counter(), self._now_ms()
         for kind, count in counts.items():
             if (excess := count - _lines_max(kind)) > 0:
-                text = f"{excess} more {kind.request} by {kind.key}: {kind.outcome}"
+                text = f"{excess} more {kind.request} by {kind.user or kind.key}: {kind.outcome}"
                 _log.emit_json("warning", "audit_withheld", text, {**kind._asdict(), "count": excess})
 
 

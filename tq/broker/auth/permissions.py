@@ -21,6 +21,8 @@ class Principal(NamedTuple):
     """An authenticated identity, with its precomputed request types and its rate limit, if any.
 
     namespace: the key's setting: a name, ANY_NAMESPACE, or empty if it has none.
+    user_rules: those of a proxy's key, which sends requests only for users; see `proxy_users`.
+    user, proxy: a signed-in person's name, and the principal of the key that the request came with.
     """
 
     name: str
@@ -28,9 +30,25 @@ class Principal(NamedTuple):
     request_types: frozenset[type[Request]]
     rate_per_s: float | None = None
     namespace: str = ""
+    user_rules: tuple[UserRule, ...] = ()
+    user: str = ""
+    proxy: Principal | None = None
 
     def reaches(self, namespace: str) -> bool:
         return self.namespace == ANY_NAMESPACE or namespace == (self.namespace or DEFAULT_NAMESPACE)
+
+
+class UserRule(NamedTuple):
+    """What the members of `group` get or, if that is empty, the users who match the pattern `user`."""
+
+    group: str
+    user: str
+    grant: Principal
+
+
+def caller_text(key_name: str, user: str) -> str:
+    """Name a caller in an error."""
+    return f"user {user!r} of API key {key_name!r}" if user else f"API key {key_name!r}"
 
 
 def principal(
@@ -64,10 +82,13 @@ def choose_namespace(who: Principal, named: str) -> str | TqError:
 
 def namespace_denial(who: Principal, namespace: str) -> PermissionDenied:
     """The same error whether or not the namespace exists."""
-    return PermissionDenied(
-        f"API key {who.name!r} reaches only the namespace {who.namespace or DEFAULT_NAMESPACE!r}, not"
-        f" {namespace!r}; use a key for that namespace"
-    )
+    remedy = "only the first rule that matches a user applies" if who.user else "use a key for that namespace"
+    return PermissionDenied(f"{_reach_text(who)}, not {namespace!r}; {remedy}")
+
+
+def _reach_text(who: Principal) -> str:
+    namespace = who.namespace or DEFAULT_NAMESPACE
+    return f"{caller_text(who.name, who.user)} reaches only the namespace {namespace!r}"
 
 
 def prober() -> Principal:
@@ -81,14 +102,14 @@ def denial(who: Principal, request_type: type[Request]) -> PermissionDenied:
     if needed is None:
         return PermissionDenied(f"no permission covers {request_type.__name__}")
     if Permission.ADMIN in who.permissions:
+        remedy = "ask for an admin rule" if who.user else "use an admin key"
         return PermissionDenied(
-            f"API key {who.name!r} reaches only the namespace {who.namespace or DEFAULT_NAMESPACE!r}, but"
-            f' {request_type.__name__} acts beyond it; use an admin key with `namespace: "*"`'
+            f'{_reach_text(who)}, but {request_type.__name__} acts beyond it; {remedy} with `namespace: "*"`'
         )
     if request_type in _WORKERS_ONLY and needed in who.permissions:
         needed = Permission.WORK_TASKS
     return PermissionDenied(
-        f"API key {who.name!r} lacks the {needed} permission, needed for {request_type.__name__}"
+        f"{caller_text(who.name, who.user)} lacks the {needed} permission, needed for {request_type.__name__}"
     )
 
 

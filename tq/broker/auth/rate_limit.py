@@ -1,4 +1,4 @@
-"""Token buckets per API key or, with authentication off, per address.
+"""Token buckets per API key, per signed-in user or, with authentication off, per address.
 
 A bucket holds one second of requests. A submit costs one token per task. A batch larger than the bucket
 passes when the bucket is full and leaves it in debt, so the average rate still holds.
@@ -12,6 +12,7 @@ import ipaddress
 from collections import OrderedDict
 from collections.abc import Callable
 
+from tq.broker.auth.permissions import caller_text
 from tq.broker.token_bucket import Bucket
 from tq.broker.token_bucket import Quota as Quota
 from tq.errors import RateLimited
@@ -24,7 +25,7 @@ from tq.protocol.operations import requests_where
 from tq.telemetry.logs import get_logger
 
 BUCKETS_MAX = 10_000
-"""Beyond this, the least recently used bucket is evicted."""
+"""Beyond this, the least recently used bucket is evicted. Users are counted separately."""
 WARNING_INTERVAL_MS = 10_000
 
 UNMETERED = requests_where(lambda operation: not operation.is_rate_limited)
@@ -43,10 +44,12 @@ class RateLimiter:
         self.per_address = per_address
         self._buckets: OrderedDict[str, Bucket] = OrderedDict()
         """by key name or by address; a broker never uses both"""
+        self._user_buckets: OrderedDict[tuple[str, str], Bucket] = OrderedDict()
+        """by key name and user; kept apart, so that users cannot evict a key's bucket"""
         self._next_warning_ms = 0
 
     def refuse(
-        self, request: Request, *, name: str, rate_per_s: float | None, address: str
+        self, request: Request, *, name: str, rate_per_s: float | None, address: str, user: str = ""
     ) -> RateLimited | None:
         """Charge for the request, or return an error if the caller is over its limit."""
         if type(request) in UNMETERED:
@@ -54,18 +57,20 @@ class RateLimiter:
         cost = max(1, len(request.tasks)) if isinstance(request, Submit) else 1
         if isinstance(request, SubmitWorkflow):
             cost = len(request.nodes) + len(request.compensation.nodes if request.compensation else ())
-        return self.charge(cost, name=name, rate_per_s=rate_per_s, address=address)
+        return self.charge(cost, name=name, rate_per_s=rate_per_s, address=address, user=user)
 
-    def charge(self, cost: int, *, name: str, rate_per_s: float | None, address: str) -> RateLimited | None:
+    def charge(
+        self, cost: int, *, name: str, rate_per_s: float | None, address: str, user: str = ""
+    ) -> RateLimited | None:
         """Like `refuse`, for a given number of tokens."""
-        bucket = self._bucket(name, rate_per_s, address)
+        bucket = self._bucket(name, rate_per_s, address, user)
         if bucket is None:
             return None
         wait_ms = bucket.take(cost, self._now_ms())
         if not wait_ms:
             return None
         if rate_per_s is not None:
-            who, setting = f"API key {name!r}", "the key's rate_limit_per_second"
+            who, setting = caller_text(name, user), "the key's rate_limit_per_second"
         else:
             who, setting = f"address {address}", "auth.address_rate_limit_per_second"
         text = (
@@ -77,13 +82,15 @@ class RateLimiter:
             _log.warning("rate_limited", text)
         return RateLimited(text, retry_after_ms=wait_ms)
 
-    def quota(self, *, name: str, rate_per_s: float | None, address: str) -> Quota | None:
+    def quota(self, *, name: str, rate_per_s: float | None, address: str, user: str = "") -> Quota | None:
         """The caller's quota, or None if it is unlimited."""
-        bucket = self._bucket(name, rate_per_s, address)
+        bucket = self._bucket(name, rate_per_s, address, user)
         return None if bucket is None else bucket.quota(self._now_ms())
 
-    def _bucket(self, name: str, rate_per_s: float | None, address: str) -> Bucket | None:
+    def _bucket(self, name: str, rate_per_s: float | None, address: str, user: str) -> Bucket | None:
         if rate_per_s is not None:
+            if user:
+                return self._user_bucket((name, user), rate_per_s)
             # The configuration bounds the number of keys, so they need no LRU order.
             bucket = self._buckets.get(name)
             if bucket is None or bucket.rate_per_s != rate_per_s:
@@ -94,6 +101,15 @@ class RateLimiter:
         network = _network_of(address)
         bucket = self._buckets.get(network) or self._add(network, self.per_address)
         self._buckets.move_to_end(network)
+        return bucket
+
+    def _user_bucket(self, subject: tuple[str, str], rate_per_s: float) -> Bucket:
+        bucket = self._user_buckets.pop(subject, None)
+        if bucket is None or bucket.rate_per_s != rate_per_s:
+            bucket = Bucket(rate_per_s, self._now_ms())
+        self._user_buckets[subject] = bucket
+        if len(self._user_buckets) > BUCKETS_MAX:
+            self._user_buckets.popitem(last=False)
         return bucket
 
     def _add(self, subject: str, rate_per_s: float) -> Bucket:

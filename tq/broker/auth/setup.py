@@ -9,11 +9,11 @@ from ipaddress import ip_address
 
 from tq.broker.auth.api_keys import Key, KeyAccess, KeyCheckQueue
 from tq.broker.auth.audit import AuditLog
-from tq.broker.auth.permissions import Access, OpenAccess, Permission, principal
+from tq.broker.auth.permissions import Access, OpenAccess, Permission, Principal, UserRule, principal
 from tq.broker.auth.rate_limit import RateLimiter
 from tq.broker.auth.tls import TlsContext, TlsFiles, TlsUnusable
 from tq.clock import Clock
-from tq.config import ApiSection, AuthSection, BrokerConfig, ConfigProblems, Problem
+from tq.config import ApiKeySection, ApiSection, AuthSection, BrokerConfig, ConfigProblems, Problem
 
 SECRET_BYTES = 32
 
@@ -97,18 +97,21 @@ def _files_of(api: ApiSection) -> TlsFiles | None:
 
 
 def _keys_of(auth: AuthSection) -> Sequence[Key]:
-    return [
-        Key(
-            principal(
-                key.name,
-                [Permission(word) for word in key.permissions],
-                key.rate_limit_per_second,
-                key.namespace or "",
-            ),
-            key.key_hash.encode(),
-        )
-        for key in auth.api_keys
-    ]
+    return [Key(_principal_of(key), key.key_hash.encode()) for key in auth.api_keys]
+
+
+def _principal_of(key: ApiKeySection) -> Principal:
+    def grant(permissions: Sequence[str], namespace: str | None) -> Principal:
+        return principal(key.name, map(Permission, permissions), key.rate_limit_per_second, namespace or "")
+
+    if not key.users:
+        return grant(key.permissions, key.namespace)
+    # The configuration has been checked: no rule exceeds the key.
+    rules = tuple(
+        UserRule(rule.group or "", rule.user or "", grant(rule.permissions, rule.namespace or key.namespace))
+        for rule in key.users
+    )
+    return grant((), key.namespace)._replace(user_rules=rules)
 
 
 def _rates_of(auth: AuthSection, clock: Clock) -> RateLimiter | None:

@@ -18,13 +18,16 @@ from starlette.websockets import WebSocket
 
 from tq.broker.api.rest.dispatch import IS_HEAD, charge_if_malformed, rate_headers
 from tq.broker.api.rest.errors import (
+    EVENT_STREAM,
+    TEMPORARY_STATUSES,
     ErrorResponder,
     HttpError,
     internal_error,
     no_such_path,
+    retry_event,
     upgrade_required,
 )
-from tq.broker.api.rest.origins import check_origin
+from tq.broker.api.rest.origins import SAFE_METHODS, check_origin
 from tq.broker.api.rest.prefix import strip_namespace, with_prefixed_location
 from tq.broker.api.rest.routes.dashboard import DashboardFiles
 from tq.broker.service import Service
@@ -37,7 +40,6 @@ Handler: TypeAlias = Callable[[Request], Awaitable[Response]]
 Shortcut: TypeAlias = Callable[[Request], Awaitable[Response] | None]
 """Returns None to pass the request to FastAPI."""
 
-SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 _NOSNIFF = (b"x-content-type-options", b"nosniff")
 
 
@@ -65,6 +67,8 @@ class RootMiddleware:
             await self._open_socket(scope, receive, send)
             return
         is_started = False
+        if scope["path"].endswith("/stream") and EVENT_STREAM in Headers(scope=scope).get("accept", ""):
+            send = _keeping_event_source(scope, receive, send)
 
         async def send_with_headers(message: Message) -> None:
             nonlocal is_started
@@ -117,6 +121,22 @@ class RootMiddleware:
             # HEAD is served as GET, and uvicorn omits the body.
             routed = {**scope, "method": "GET", IS_HEAD: True} if method == "HEAD" else scope
             await self._app(routed, receive, send)
+
+
+def _keeping_event_source(scope: Scope, receive: Receive, send: Send) -> Send:
+    """Return a `send` that replaces the response to any temporary failure with a `retry_event`."""
+    retry_after = b""
+
+    async def send_or_replace(message: Message) -> None:
+        nonlocal retry_after
+        if message.get("status") in TEMPORARY_STATUSES:
+            retry_after = dict(message["headers"]).get(b"retry-after", b"1")
+        elif retry_after:
+            await retry_event(retry_after, message["body"])(scope, receive, send)
+        else:
+            await send(message)
+
+    return send_or_replace
 
 
 def without_query(handler: Handler) -> Shortcut:

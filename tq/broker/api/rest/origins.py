@@ -2,6 +2,9 @@
 
 With authentication off, only these checks protect a local broker from the web pages that its user opens. They
 reject cross-origin requests, and host names that DNS rebinding could point at 127.0.0.1.
+
+They are also the only protection behind a proxy that signs users in, because the browser adds its cookie to
+the requests of other pages.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from starlette.types import Scope
 from tq.broker.api.rest.errors import rebindable_origin
 from tq.errors import PermissionDenied
 
+SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 _DEFAULT_PORTS = {"http": ":80", "https": ":443"}
 
 
@@ -36,6 +40,23 @@ def check_origin(scope: Scope, *, asks_for_keys: bool) -> None:
         raise _foreign_origin(origin, forwarded)
     if not asks_for_keys and _is_loopback(scope["server"]) and not _is_fixed(page.hostname or ""):
         raise rebindable_origin(origin)
+
+
+def check_user_origin(scope: Scope) -> None:
+    """Raise PermissionDenied for a signed-in user's write or subscription from another origin.
+
+    `check_origin` has compared only hosts and ports, which an http:// page shares with an https:// proxy.
+    """
+    if scope.get("method") in SAFE_METHODS:
+        return
+    headers = Headers(scope=scope)
+    origin = headers.get("origin", "")
+    is_https = headers.get("x-forwarded-proto", "").lower().startswith(("https", "wss"))
+    is_downgraded = is_https and origin.lower().startswith("http:")
+    if is_downgraded or headers.get("sec-fetch-site", "none") not in ("same-origin", "none"):
+        raise PermissionDenied(
+            f"cross-origin request from {origin[:100]!r} denied; use the dashboard at the proxy's address"
+        )
 
 
 def _foreign_origin(origin: str, host: str) -> PermissionDenied:

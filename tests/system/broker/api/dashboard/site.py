@@ -154,6 +154,12 @@ class Tab:
         main.wait_for()
         return main
 
+    def chord(self, keys: str) -> None:
+        """Type a shortcut of two keys with the page's clock stopped, so that it cannot expire."""
+        self.page.evaluate("() => { const now = performance.now(); performance.now = () => now; }")
+        self.page.keyboard.type(keys)
+        self.page.evaluate("() => { delete performance.now; }")
+
     def find(self, test: str) -> Locator:
         """By its data-test."""
         return self.page.locator(f'[data-test="{test}"]')

@@ -180,8 +180,7 @@ def test_a_task_is_found_cancelled_and_retried_with_the_keyboard_alone(tab: Tab,
     keys = tab.page.keyboard
     tab.open("/", "overview")
 
-    keys.press("g")
-    keys.press("t")
+    tab.chord("gt")
     tab.shown("tasks")
     keys.press("/")
     keys.type(task_id)

@@ -60,7 +60,7 @@ def test_every_page_loads_and_links_under_the_prefix(tab, site):
 def test_navigation_events_and_writes(tab, site):
     tab.page.locator('body[data-live="live"]').wait_for()
     task_id = site.client.submit_task("unserved")
-    tab.page.keyboard.type("gt")
+    tab.chord("gt")
     tab.shown("tasks")
     assert tab.page.locator("#nav [aria-current=page]").get_attribute("href") == "/tq/tasks"
     tab.page.locator(f'a[href="/tq/tasks/{task_id}"]').click()

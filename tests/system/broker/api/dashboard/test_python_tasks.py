@@ -9,7 +9,10 @@ from pydantic import SecretStr
 
 from lab.processes import start_worker
 from tests.system.broker.api.dashboard.site import eventually
-from tq import App, Encryption
+from tq import App, Client, Encryption, ids
+from tq.app.encrypted_text import encrypt_error
+from tq.messages import Claim, Deregister, Register, Settle, SettleItem
+from tq.task import Cause
 
 JOBS = """
 from datetime import date
@@ -72,3 +75,18 @@ def test_an_encrypted_payload_is_shown_as_such_and_cloned_unchanged(tab, site):
     eventually(lambda: site.client.list_tasks(queue="encrypted").total == 2, "there is no clone")
     clone_id = site.client.list_tasks(queue="encrypted").tasks[0].task_id
     assert site.client.get_task(clone_id, with_payload=True).payload == call.task.payload
+
+
+def test_an_encrypted_error_is_shown_without_its_ciphertext(tab, site):
+    error = encrypt_error("ValueError: 4111\n\nTraceback", Cause.FATAL, "pay", Encryption({"k1": bytes(32)}))
+    task_id = site.client.submit_task("pay", b"", queue="encrypted_errors")
+    with Client(site.address) as worker:
+        worker.call(Register(ids.new_id(), "payer", ("encrypted_errors",), ("pay",), 0))
+        (lease,) = worker.call(Claim(1)).tasks
+        worker.call(Settle((SettleItem(lease.task_id, lease.token, Cause.FATAL, error=error),)))
+        worker.call(Deregister())
+
+    tab.open(f"/tasks/{task_id}", "task")
+
+    assert "ValueError: [encrypted]" in tab.shown("task").inner_text()
+    assert "[encrypted:" not in tab.shown("task").inner_text()

@@ -1,10 +1,11 @@
 /**
  * @file HTTP client: adds the API key and a timeout, and reports every failure as an ApiError. After a 401,
- * requests wait on one shared key prompt and are then retried.
+ * requests wait on one shared key prompt and are then retried. Behind a proxy that signs users in, they fail,
+ * and the user is asked to sign in again.
  */
 
 import { withPrefix } from './prefix.js';
-import { key } from './session.js';
+import { isSignedIn, key } from './session.js';
 
 /** Longer than the broker's own 30 s timeout. */
 const CALL_MS_MAX = 35_000;
@@ -40,6 +41,13 @@ export function setAskForKey(prompt) {
   askForKey = prompt;
 }
 
+let askToSignIn = () => {};
+
+/** Set what happens each time that a proxy requires a new sign-in. @param {() => void} prompt */
+export function setAskToSignIn(prompt) {
+  askToSignIn = prompt;
+}
+
 /**
  * @typedef {Object<string, string|number|boolean|null|undefined>} Query null, undefined and empty values are
  *   omitted
@@ -57,6 +65,10 @@ export async function call(method, path, options = {}) {
   for (;;) {
     const used = key();
     const response = await send(method, path, options);
+    if (await needsSignIn(response)) {
+      askToSignIn();
+      throw new ApiError('Your sign-in has expired.', { status: 401, outcome: 'rejected' });
+    }
     if (response.status !== 401 || options.neverPrompts) return parseResponse(response, options.accept ?? []);
     // Another request may already have prompted for a newer key.
     if (key() === used) {
@@ -64,6 +76,20 @@ export async function call(method, path, options = {}) {
       await pendingPrompt;
     }
   }
+}
+
+/**
+ * Whether a proxy wants a new sign-in. Its 401 lacks the broker's error code, and the broker redirects none of
+ * these requests. A key cannot help a signed-in user, because the proxy replaces it.
+ * @param {Response} response
+ */
+async function needsSignIn(response) {
+  if (response.status !== 401) return response.type === 'opaqueredirect';
+  const document = await response
+    .clone()
+    .json()
+    .catch(() => null);
+  return isSignedIn() || document?.code !== 'AUTHENTICATION_FAILED';
 }
 
 /**
@@ -84,7 +110,8 @@ async function send(method, path, options) {
       signal: options.signal === undefined ? limit : AbortSignal.any([options.signal, limit]),
       ...(options.body === undefined ? {} : { body: JSON.stringify(options.body) }),
       cache: 'no-store',
-      credentials: 'omit',
+      credentials: 'same-origin',
+      redirect: 'manual',
     });
   } catch (error) {
     options.signal?.throwIfAborted();
@@ -110,7 +137,13 @@ function search(query) {
  * @param {number[]} accept
  */
 async function parseResponse(response, accept) {
-  const document = response.status === 204 ? null : await response.json().catch(() => null);
+  const document =
+    response.status === 204
+      ? null
+      : await response
+          .text()
+          .then(parseJson)
+          .catch(() => null);
   if (response.ok || (accept.includes(response.status) && document !== null)) return document;
   throw new ApiError(document?.error ?? `The broker returned status ${response.status}.`, {
     status: response.status,
@@ -118,6 +151,22 @@ async function parseResponse(response, accept) {
     outcome: document?.outcome,
     retryAfterMs: 1000 * Number(response.headers.get('Retry-After') ?? 0),
   });
+}
+
+const ERROR_FIELD = /(error|reason)$/;
+const ENCRYPTED_TEXT = /(\[encrypted:[\w-]{32,}\]\n\n)?\[encrypted:[\w-]{32,}[\]…]?/g;
+
+/**
+ * Shortens the ciphertext in errors, as `without_ciphertext` in tq/payloads.py does.
+ * @param {string} json
+ */
+function parseJson(json) {
+  if (!json.includes('[encrypted:')) return JSON.parse(json);
+  return JSON.parse(json, (name, value) =>
+    typeof value === 'string' && ERROR_FIELD.test(name)
+      ? value.replace(ENCRYPTED_TEXT, '[encrypted]')
+      : value,
+  );
 }
 
 /** Whether the backend, or an older leader, lacks the feature. @param {unknown} error */

@@ -12,7 +12,7 @@ import { ApiError } from './api.js';
 import * as calls from './calls.js';
 import { syncClock } from './clock.js';
 import { withPrefix } from './prefix.js';
-import { key } from './session.js';
+import { isSignedIn, key } from './session.js';
 
 const EVENTS = '/api/v1/events';
 const SILENCE_MS_MAX = 6_000;
@@ -20,6 +20,7 @@ const RETRY_MS_MIN = 500;
 const RETRY_MS_MAX = 15_000;
 const POLL_MS = 4_000;
 const HIDDEN_MS_MAX = 60_000;
+const KEY_REVOKED = 4001;
 
 /** @typedef {import('./types.js').Stats} Stats */
 /** @typedef {import('./types.js').Shared} Shared */
@@ -66,7 +67,15 @@ export class Live {
     this.socket = socket;
     this.expectMessage();
     socket.onmessage = (message) => this.onEvent(JSON.parse(message.data));
-    socket.onclose = () => this.onDisconnect();
+    socket.onclose = ({ code }) => {
+      // The rules changed, and with them perhaps the user's permissions and namespace.
+      if (code === KEY_REVOKED && isSignedIn())
+        calls.me().then(
+          (me) => this.store.set({ me }),
+          () => location.reload(),
+        );
+      this.onDisconnect();
+    };
   }
 
   /** Close the socket without reconnecting. */

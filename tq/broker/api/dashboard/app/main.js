@@ -4,18 +4,26 @@ import { guardBulk } from '../components/bulk.js';
 import { startAges } from '../components/time.js';
 import { toastError } from '../components/toast.js';
 import { missing } from '../pages/missing.js';
-import { unreachable } from '../pages/unreachable.js';
-import { setAskForKey } from './api.js';
+import { noAccess, unreachable } from '../pages/unreachable.js';
+import { setAskForKey, setAskToSignIn } from './api.js';
 import * as calls from './calls.js';
 import { byId } from './dom.js';
 import { Live } from './live.js';
 import { isUnreachable, showNamespace } from './namespace.js';
-import { currentPath, withPrefix } from './prefix.js';
+import { currentPath, NAMED, withPrefix } from './prefix.js';
 import { Router } from './router.js';
 import { Screen } from './screen.js';
 import { setUpSearch } from './search.js';
-import { askForKey, drawShell, help, setUpSignOut, setUpTheme, revealCurrentLink } from './shell.js';
-import { may } from './session.js';
+import {
+  askForKey,
+  askToSignIn,
+  drawShell,
+  help,
+  setUpSignOut,
+  setUpTheme,
+  revealCurrentLink,
+} from './shell.js';
+import { may, noteUser } from './session.js';
 import { setUpShortcuts } from './shortcuts.js';
 import { Store } from './store.js';
 import { watchHealth } from './watch.js';
@@ -51,6 +59,7 @@ function start() {
     /** @type {Shared} */ ({
       me: null,
       unreachable: null,
+      isRefused: false,
       stats: null,
       health: null,
       live: 'off',
@@ -69,6 +78,7 @@ function start() {
   });
   const go = (/** @type {string} */ address) => router.go(address);
   store.listen((now, before) => {
+    noteUser(now.me);
     redrawShell();
     if (now.me !== null && now.me !== before.me) showNamespace(now.me);
     if (now.unreachable !== before.unreachable) router.follow({ isNew: true });
@@ -77,6 +87,7 @@ function start() {
   });
   setInterval(() => store.value.live === 'stale' && redrawShell(), STALE_MARK_MS);
   setAskForKey(askForKey);
+  setAskToSignIn(askToSignIn);
   setUpSearch(go);
   setUpTheme();
   setUpSignOut();
@@ -93,8 +104,8 @@ function start() {
 }
 
 /** The page to show instead of any other, if there is one. @param {Shared} shared @returns {PageLoader|null} */
-function obstacle({ me, unreachable: reason }) {
-  if (reason !== null) return async () => unreachable(reason);
+function obstacle({ me, unreachable: reason, isRefused }) {
+  if (reason !== null) return async () => (isRefused ? noAccess : unreachable)(reason);
   return me !== null && !may(me, 'read_tasks') ? LOCKED : null;
 }
 
@@ -136,7 +147,9 @@ function fetchOthers() {
  */
 async function signIn(store, live, remount) {
   const me = await calls.me().catch((error) => {
-    if (isUnreachable(error)) store.set({ unreachable: error.message });
+    // Unless the path names a namespace, only a user who matches no rule is denied.
+    const isRefused = error.status === 403 && NAMED === '';
+    if (isUnreachable(error)) store.set({ unreachable: error.message, isRefused });
     return null;
   });
   if (store.value.unreachable !== null) return;

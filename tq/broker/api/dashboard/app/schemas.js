@@ -216,6 +216,7 @@
  * @property {string} node_id
  * @property {string} namespace The namespace of this request.
  * @property {string|null} key_namespace The key's setting: a name, or `*` for all.
+ * @property {string|null} user The person that a proxy signed in, whose rule then applies.
  */
 
 /**

@@ -19,6 +19,18 @@ export function forgetKey() {
   sessionStorage.removeItem(NAME);
 }
 
+let hasUser = false;
+
+/** Whether a proxy has signed the caller in. */
+export function isSignedIn() {
+  return hasUser;
+}
+
+/** @param {import('./schemas.js').Me|null} me */
+export function noteUser(me) {
+  hasUser = Boolean(me?.user);
+}
+
 /**
  * Whether the caller has `permission`.
  * @param {import('./schemas.js').Me|null} me

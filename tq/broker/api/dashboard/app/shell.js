@@ -50,7 +50,10 @@ export function drawShell(shared, path) {
   document.body.dataset['live'] = isLeaderless ? 'leaderless' : shared.live;
   patch(byId('live'), [h('i', null), h('span', { title: more }, word)]);
   patch(byId('banner'), isLeaderless ? leaderlessBanner(shared) : staleBanner(shared));
-  byId('forget').hidden = !((shared.me?.keys_on || shared.unreachable !== null) && key() !== '');
+  const user = shared.me?.user ?? '';
+  Object.assign(byId('user'), { hidden: user === '', textContent: user, title: `Signed in as ${user}` });
+  byId('forget').hidden =
+    user !== '' || !((shared.me?.keys_on || shared.unreachable !== null) && key() !== '');
   byId('who').textContent =
     shared.me === null
       ? ''
@@ -146,6 +149,19 @@ export async function askForKey(wasWrong) {
     ),
     fields: [{ name: 'key', label: 'API key', type: 'password', required: true }],
     act: async (values) => setKey((values['key'] ?? '').trim()),
+  });
+}
+
+/** Offer to load the page again, which the proxy answers with its sign-in. */
+export function askToSignIn() {
+  if (document.querySelector('dialog[data-test="sign-in"]') !== null) return;
+  void showDialog({
+    title: 'Your sign-in has expired',
+    test: 'sign-in',
+    isRequired: true,
+    confirm: 'Sign in again',
+    body: h('p', null, 'You will return to this page.'),
+    act: async () => location.reload(),
   });
 }
 

@@ -31,6 +31,7 @@
  * @typedef {object} Shared State available to every page.
  * @property {Me|null} me
  * @property {string|null} unreachable why the namespace cannot be shown
+ * @property {boolean} isRefused the reason is that the signed-in user has no access at all
  * @property {Stats|null} stats
  * @property {Health|null} health latest health report; null = the node is not responding
  * @property {LiveState} live

@@ -87,8 +87,8 @@ function build(spec, finish) {
     'form',
     { novalidate: true },
     h('h2', { id: 'dialog-title' }, spec.title),
-    // The key prompt and the help act on no namespace.
-    spec.test === 'key' || spec.test === 'help-dialog' || shownNamespace() === ''
+    // The prompts to sign in and the help act on no namespace.
+    ['key', 'sign-in', 'help-dialog'].includes(spec.test ?? '') || shownNamespace() === ''
       ? null
       : h(
           'p',

@@ -15,8 +15,8 @@ export const locked = {
   draw: (view) => [
     h('h1', null, 'No read access'),
     emptyState(
-      `${view.shared.me?.name ?? 'This key'} lacks the read_tasks permission`,
-      allowed(view.shared.me?.permissions ?? []),
+      `${view.shared.me?.user ?? view.shared.me?.name ?? 'This key'} lacks the read_tasks permission`,
+      allowed(view.shared.me?.user ? 'You' : 'This key', view.shared.me?.permissions ?? []),
     ),
     view.may('submit_tasks')
       ? h(
@@ -40,11 +40,11 @@ const LABELS = {
   admin: 'do everything',
 };
 
-/** Describe the key's permissions. @param {import('../app/schemas.js').Permission[]} permissions */
-function allowed(permissions) {
+/** @param {string} who @param {import('../app/schemas.js').Permission[]} permissions */
+function allowed(who, permissions) {
   return permissions.length === 0
     ? 'This key has no permissions. Sign out and enter another.'
-    : `This key can only ${permissions.map((one) => LABELS[one]).join(', ')}.`;
+    : `${who} can only ${permissions.map((one) => LABELS[one]).join(', ')}.`;
 }
 
 async function submit() {

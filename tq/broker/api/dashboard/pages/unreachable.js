@@ -1,4 +1,4 @@
-/** @file The page for a namespace that does not exist or that the key does not reach. */
+/** @file The pages for a namespace that does not exist or that the caller does not reach. */
 
 import { h } from '../app/dom.js';
 import { inNamespace, NAMED } from '../app/prefix.js';
@@ -22,6 +22,19 @@ export function unreachable(reason) {
         `The broker says: ${reason}. `,
         NAMED === '' ? null : h('a', { href: home }, 'Open the overview without a namespace'),
       ),
+    ],
+  };
+}
+
+/** For a signed-in user who matches no rule. @type {typeof unreachable} */
+export function noAccess(reason) {
+  return {
+    ...unreachable(reason),
+    heading: 'No access',
+    title: () => 'No access',
+    draw: () => [
+      h('h1', null, 'No access'),
+      emptyState('You are signed in, but have no permissions here', `The broker says: ${reason}.`),
     ],
   };
 }
