@@ -10,8 +10,10 @@ import json
 import os
 import subprocess
 import sys
+from base64 import b64decode
+from collections.abc import Generator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from tq.admin.backups import Backup, sync_directory
 from tq.admin.output.progress import progress
@@ -25,6 +27,40 @@ LIBRARIES = ("rocksdict",)
 
 class OfflineFailed(Exception):
     """The subprocess reported an error."""
+
+
+class Exported(NamedTuple):
+    """An `Item` of `tq.broker.offline.export`, with its value still a row. `size` is in bytes."""
+
+    size: int
+    kind: str
+    value: Any
+    task_id: bytes
+    text: str
+    label: str
+    dependencies: tuple[bytes, ...]
+
+
+def export(backup: Path, namespace: str, queue: str) -> Generator[Exported, None, None]:
+    """Yield what a namespace of a backup holds, its settings first. Raises OfflineFailed."""
+    import msgpack
+
+    command = [*PROGRAM, "export", str(backup), namespace, queue]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as tool:
+        assert tool.stdout is not None
+        assert tool.stderr is not None
+        try:
+            for event in map(_event, tool.stdout):
+                if event.get("event") == "item":
+                    row = b64decode(event["row"])
+                    yield Exported(len(row), *msgpack.unpackb(row, use_list=False))
+                elif event.get("event") == "exported":
+                    return
+                elif event.get("event") == "refused":
+                    raise OfflineFailed(str(event["text"]))
+            raise OfflineFailed(_last_line(tool.stderr.read()) or "tq.broker.offline exited without output")
+        finally:
+            tool.kill()
 
 
 def verify_rows(directory: Path) -> list[str]:

@@ -29,14 +29,18 @@ _log = get_logger("broker")
 
 _CHECK_DISK = "check the disk and the kernel log, run `tq-admin verify` on the data directory, and restart"
 _REPORT = "this is an internal error; restart and report this line. Acknowledged writes are safe"
+_FREE_SPACE = (
+    "free some space and restart. A cluster node that cannot start resyncs if you empty its data directory;"
+    " do that only while all the other nodes are healthy"
+)
 _REMEDIES = {
     errno.EADDRINUSE: (EXIT_UNAVAILABLE, "another process is listening; stop it or choose another port"),
     errno.EADDRNOTAVAIL: (EXIT_UNAVAILABLE, "this machine has no such address; choose another host"),
     errno.EACCES: (EXIT_PERMISSION, "the broker's user lacks permission; change the owner or the mode"),
     errno.EPERM: (EXIT_PERMISSION, "the broker's user lacks permission; change the owner or the mode"),
     errno.EROFS: (EXIT_PERMISSION, "the file system is read-only; choose another directory"),
-    errno.ENOSPC: (EXIT_DISK, "the disk is full; free some space and restart"),
-    errno.EDQUOT: (EXIT_DISK, "the disk quota is used up; free some space and restart"),
+    errno.ENOSPC: (EXIT_DISK, f"the disk is full; {_FREE_SPACE}"),
+    errno.EDQUOT: (EXIT_DISK, f"the disk quota is used up; {_FREE_SPACE}"),
     errno.EMFILE: (EXIT_UNAVAILABLE, "too many files are open; raise `ulimit -n`"),
     errno.EEXIST: (EXIT_CONFIGURATION, "the path is a file, not a directory; choose another path"),
     errno.ENOTDIR: (EXIT_CONFIGURATION, "part of the path is not a directory; choose another path"),

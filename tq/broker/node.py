@@ -19,6 +19,7 @@ from typing import NamedTuple, Protocol
 from tq.broker import garbage
 from tq.broker.admission.disk_reserve import DiskReserve
 from tq.broker.admission.limits import Admission, Limits
+from tq.broker.admission.rejoin import Rejoiner
 from tq.broker.admission.reply_budget import WritePacer
 from tq.broker.api.auth import ScrapeGate
 from tq.broker.api.tcp.server import TcpServer
@@ -28,7 +29,7 @@ from tq.broker.auth.setup import Security
 from tq.broker.auth.tls import TlsContext
 from tq.broker.awaiting import awaited
 from tq.broker.backend import Backend
-from tq.broker.bootstrap import BackendStack, BootContext, open_backend, rebuild_if_damaged
+from tq.broker.bootstrap import BackendStack, BootContext, open_backend, rebuild_if_damaged, restart_process
 from tq.broker.engine.admin.backup_schedule import BackupSchedule
 from tq.broker.events import EVENTS_MAX, EventBus
 from tq.broker.lifecycle import CannotStart, Fatal, opening
@@ -36,6 +37,7 @@ from tq.broker.metrics.exporter import Exporter
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.output.budget import OutputBudget
 from tq.broker.replication.cluster.member import ClusterMember
+from tq.broker.routing.connections import NamespaceConnections
 from tq.broker.routing.namespaces import Routes
 from tq.broker.service import STOPPING_RETRY_MS, FindNamespace, NullPeer, Service
 from tq.broker.service_directory import ServiceDirectory
@@ -177,13 +179,11 @@ class Node:
             await self._open_metrics(stack, metrics, addresses)
             await self._open_raft(addresses)
             if backends.router is not None:
-                reclaimer = garbage.Reclaimer(lambda: backends.routes.backend.depth)
+                reclaimer = garbage.Reclaimer(backends.router.count_waiting_tasks)
                 backends.router.on_deleted.append(lambda _: reclaimer.request())
                 self._run_in_background(stack, reclaimer.run())
             if disk is not None:
-                self._run_in_background(stack, disk.monitor())
-                data_dir = Path(self._config.persistence.data_dir)
-                self._run_in_background(stack, ballast.maintain(data_dir, disk.reserve_bytes))
+                self._watch_disk(stack, disk)
             if backups is not None:
                 self._run_in_background(stack, backups.run())
             self._tcp, self._services_open = server, services
@@ -196,6 +196,19 @@ class Node:
         path, reserve_bytes = self._config.persistence.data_dir, self._config.persistence.disk_reserve_bytes
         with opening(f"the data directory {path}"):
             return DiskReserve(path, reserve_bytes, self._clock.monotonic_ms, self._member)
+
+    def _watch_disk(self, stack: AsyncExitStack, disk: DiskReserve) -> None:
+        data_dir, member = Path(self._config.persistence.data_dir), self._member
+        self._run_in_background(stack, disk.monitor())
+        self._run_in_background(
+            stack,
+            ballast.maintain(data_dir, disk.reserve_bytes, lambda: bool(member and member.is_catching_up)),
+        )
+        if member is not None:
+            rejoiner = Rejoiner(data_dir, member, disk, self._clock, restart_process)
+            member.has_room_for = rejoiner.has_room_for
+            disk.add_cluster_disks = rejoiner.add_to_health
+            self._run_in_background(stack, rejoiner.run())
 
     def _create_backup_schedule(self, backend: Backend) -> BackupSchedule | None:
         config = self._config
@@ -343,6 +356,10 @@ class Node:
                 output=self._output,
                 writes=self._writes,
                 namespace=routes.name,
+                # The entry node has applied the namespace's quota.
+                connections=NamespaceConnections(
+                    routes.name, has_neighbours=routes.connections.has_neighbours
+                ),
                 find_namespace=find,
             )
 
@@ -450,7 +467,9 @@ class Node:
         idlers = IDLE_CONNECTIONS_MAX
         if hard != resource.RLIM_INFINITY:
             idlers = min(idlers, (hard - needed) // max(1, grpc_ports))
-        wanted = needed + grpc_ports * idlers
+        # With several namespaces, a full port still admits each one's share.
+        wanted = needed + grpc_ports * idlers + 2 * self._config.broker.max_connections
+        wanted = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
         if soft != resource.RLIM_INFINITY and soft < wanted:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
         return idlers

@@ -104,6 +104,7 @@ async def disk_full(testbed: ClusterTestbed) -> AsyncIterator[bool]:
         if await testbed.in_thread(testbed.has_given_up, name):
             testbed.ended_by_itself(name)
             await testbed.start(name)
+    await testbed.wait_until_healthy()  # it may be resyncing
 
 
 @asynccontextmanager

@@ -1,21 +1,28 @@
-"""Backup commands. The broker writes a backup; `verify` and `restore` work on local files."""
+"""Backup commands. The broker writes a backup; `verify`, `restore` and `recover` read local files."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from tq.admin import backups, offline
+from tq.admin import backups, offline, values
 from tq.admin.commands import Command
+from tq.admin.commands.tasks import confirm
+from tq.admin.names import warn_unknown
 from tq.admin.output import humanize, tables
 from tq.admin.output.model import KeyValues, Part, TextBlock
 from tq.admin.output.printer import Result, show
 from tq.admin.output.progress import progress
+from tq.admin.recovery import COUNTS, Recovery
 from tq.admin.session import (
     Options,
+    call,
     connected_for_write,
     failure,
     options_of,
@@ -23,7 +30,17 @@ from tq.admin.session import (
     reject_watch,
     require_libraries,
 )
+from tq.errors import TqError
 from tq.json_views import Document
+from tq.messages.namespaces import (
+    CreateNamespace,
+    ListNamespaces,
+    Namespaces,
+    NamespaceSettings,
+    NamespaceView,
+)
+from tq.namespaces import DEFAULT_NAMESPACE
+from tq.parsing import parse_location
 
 PROBLEMS_SHOWN_MAX = 100
 
@@ -115,6 +132,120 @@ def restore(
     show(Result(document, [KeyValues(facts)]), options)
 
 
+def recover(
+    context: typer.Context,
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="The backup, on this machine.")],
+    namespace: Annotated[
+        str, typer.Argument(metavar="NAMESPACE", parser=values.namespace, help="The namespace, or `default`.")
+    ],
+    queue: Annotated[
+        str, typer.Option(metavar="NAME", help="Only this queue, and the workflows that have a task in it.")
+    ] = "",
+    restart: Annotated[
+        bool,
+        typer.Option(
+            "--restart",
+            help="Also recover durable tasks and workflows that had made progress. Their finished steps and"
+            " members run again.",
+        ),
+    ] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only report what would be recovered.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation.")] = False,
+) -> None:
+    """Add a namespace's missing tasks from a backup.
+
+    The cluster keeps serving. Tasks that exist and other namespaces are not changed, and a deleted namespace
+    is created again. It is safe to interrupt and repeat. Exits with 1 if a task is left out, or has failed
+    since the backup.
+    """
+    options = options_of(context)
+    reject_watch(options)
+    require_libraries("recover", *offline.LIBRARIES)
+    if problems := _verify_files(_read(directory)):
+        _show_verdict(directory, problems, options)
+        raise failure(f"{directory} is corrupt; nothing was recovered")
+    if not (yes or dry_run):
+        question = (
+            "Add the backup's missing tasks? Those that have since run and been deleted will run again."
+        )
+        confirm(question, "nothing was recovered", namespace)
+    try:
+        with closing(offline.export(directory, namespace, queue)) as items:
+            recovery = _recover(items, namespace, options, restarts=restart, is_dry=dry_run)
+    except offline.OfflineFailed as error:
+        raise failure(str(error)) from error
+    if recovery.known_queues is not None:
+        warn_unknown(f"the backup has no tasks in the queue {queue!r}", queue, recovery.known_queues)
+    lists = {"left out": recovery.left_out, "dead-lettered or cancelled since the backup": recovery.failed}
+    if totals := [f"tasks {name}: {humanize.number(len(tasks))}" for name, tasks in lists.items() if tasks]:
+        raise failure("; ".join(totals))
+
+
+def _recover(
+    items: Iterator[offline.Exported], namespace: str, options: Options, *, restarts: bool, is_dry: bool
+) -> Recovery:
+    """Show the report also after a failure, since it names the tasks that were restarted until then."""
+    settings = NamespaceSettings(*next(items).value)
+    with values.usage_errors():
+        addresses = ",".join(map(str, parse_location(options.addresses).addresses))
+    exists = namespace == DEFAULT_NAMESPACE
+    if not exists:
+        with connected_for_write(replace(options, addresses=addresses)) as client:
+            listed = call(client, ListNamespaces(), Namespaces).namespaces
+            exists = any(each.name == namespace for each in listed)
+            if not exists and not is_dry:
+                call(client, CreateNamespace(namespace, settings), NamespaceView)
+    with ExitStack() as stack:
+        inside = connected_for_write(replace(options, addresses=f"{addresses}/{namespace}"))
+        target = stack.enter_context(inside) if exists or not is_dry else None
+        recovery = Recovery(target, restarts=restarts, is_dry=is_dry)
+        try:
+            with progress("recovering", None) as advance:
+                recovery.run(items, advance)
+        except (TqError, KeyboardInterrupt, offline.OfflineFailed):
+            print_message("tq-admin: the recovery is incomplete; run the command again to continue it")
+            raise
+        finally:
+            show(_recovery_report(recovery, namespace, is_created=not exists, is_dry=is_dry), options)
+    return recovery
+
+
+def _recovery_report(recovery: Recovery, namespace: str, *, is_created: bool, is_dry: bool) -> Result:
+    counts = {name: recovery.counts[name] for name in COUNTS}
+    lists = {"restarted": recovery.restarted, "left_out": recovery.left_out, "failed": recovery.failed}
+    document: Document = {
+        "namespace": namespace,
+        "created": is_created,
+        "dry_run": is_dry,
+        **counts,
+        **lists,
+        "not_copied": recovery.notes,
+    }
+    facts = [("namespace", namespace + (", created with its former settings" if is_created else ""))]
+    facts += [(name, f"{humanize.number(count):>8}  {COUNTS[name]}") for name, count in counts.items()]
+    parts: list[Part] = [TextBlock("nothing was changed; this is what would be done", "")] if is_dry else []
+    if counts["waiting"] or counts["workflow"]:
+        facts.append(("note", "whatever these tasks did after the backup, steps included, is done again"))
+    parts.append(KeyValues(facts))
+    for title, lines in (
+        ("restarted, so this progress is repeated", [": ".join(each) for each in recovery.restarted.items()]),
+        ("left out", [": ".join(each) for each in recovery.left_out.items()]),
+        (
+            "dead-lettered or cancelled since the backup",
+            [": ".join(each) for each in recovery.failed.items()],
+        ),
+        ("not copied", recovery.notes),
+    ):
+        if (more := len(lines) - PROBLEMS_SHOWN_MAX) > 0:
+            lines = [
+                *lines[:PROBLEMS_SHOWN_MAX],
+                f"and {humanize.number(more)} more; --format json lists all",
+            ]
+        if lines:
+            parts.append(TextBlock("\n".join(lines), title))
+    return Result(document, parts)
+
+
 def _has_content(directory: Path) -> bool:
     """The root of a new ext4 file system holds `lost+found`."""
     try:
@@ -168,6 +299,11 @@ COMMANDS = (
             "/var/backups/tq/monday --data-dir /var/lib/tq",
             "/var/backups/tq/monday --data-dir /var/lib/tq --cluster",
         ],
+    ),
+    Command(
+        "recover",
+        recover,
+        ["/var/backups/tq/monday shop --dry-run", "/var/backups/tq/monday default --queue mail"],
     ),
     Command("verify", verify, ["/var/backups/tq/monday", "/var/lib/tq"]),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from tq.parameters import NamedArguments, render_call
-from tq.payloads import Readable
+from tq.payloads import Readable, without_ciphertext
 
 BYTES_SHOWN_MAX = 4096
 """Tables truncate payloads and results here; `--format json` prints them in full."""
@@ -51,12 +51,14 @@ def number(count: int) -> str:
 
 def escape_line(text: str) -> str:
     """Escape control characters, so that task data cannot send escape sequences to the terminal."""
-    return "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in text)
+    return "".join(
+        letter if letter.isprintable() else repr(letter)[1:-1] for letter in without_ciphertext(text)
+    )
 
 
 def escape_lines(text: str) -> str:
     """Like `escape_line`, but keeps line breaks."""
-    return "\n".join(escape_line(line.expandtabs()) for line in text.splitlines())
+    return "\n".join(escape_line(line.expandtabs()) for line in without_ciphertext(text).splitlines())
 
 
 def data(content: bytes) -> str:
@@ -68,7 +70,7 @@ def data(content: bytes) -> str:
         text = shown.decode(errors="strict" if not tail else "ignore")
     except UnicodeDecodeError:
         return _hexadecimal(shown) + tail
-    if any(not (letter.isprintable() or letter in "\n\r\t") for letter in text):
+    if any(not (letter.isprintable() or letter in "\n\r\t") for letter in without_ciphertext(text)):
         return _hexadecimal(shown) + tail
     return escape_lines(text if tail else _indent_json(text)) + tail
 

@@ -1,6 +1,7 @@
 """Stops writes before the disk fills up, leaving space for purges, compactions and restarts.
 
 As free space falls, new work waits first, then leasing stops, and last results wait on their workers.
+A namespace that has had little part in filling the disk may add work for a little longer than the others.
 
 The leader decides. It goes by its own disk, or by a voter's if the quorum depends on that one and it has less
 space. A full leader hands over if a majority has space, so one full node does not stop the cluster.
@@ -10,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
@@ -18,8 +20,10 @@ import msgpack
 from tq.broker.backend import ReplyCallback
 from tq.broker.routing.cluster_view import ClusterView
 from tq.broker.routing.peer_client import PeerClients
+from tq.broker.shares import SHARE_DIVISOR
 from tq.errors import BrokerUnavailable, TqError
 from tq.messages import Emit, GetHealth, Health, Reply, Request, SubmitWorkflow
+from tq.namespaces import DEFAULT_NAMESPACE
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("broker")
@@ -61,11 +65,15 @@ class DiskReserve:
         self._now_ms = now_ms
         self._measured_ms = now_ms()
         self._cluster = cluster
+        self.add_cluster_disks: Callable[[Health], Health] = lambda health: health
+        """Adds the nodes that cannot catch up to a health report; see `rejoin`."""
         self._quorum_problem = ""
         self._is_leader_refusing = False
         self._lease_floor_bytes = int(min(self.reserve_bytes, default) * LEASE_FLOOR)
         self._result_floor_bytes = int(min(self.reserve_bytes, default) * RESULT_FLOOR)
         self._unmeasured_bytes = 0
+        self._requested: Counter[str] = Counter()
+        """Bytes of the latest weighed requests, by namespace."""
         self._quorum_shortfall_bytes = 0
         """How much less spare space than this node the fullest voter of the best quorum has."""
 
@@ -83,7 +91,12 @@ class DiskReserve:
         return self.free_bytes < self.reserve_bytes
 
     def admit(
-        self, request: Request, on_reply: ReplyCallback, *, uses_reserve: bool
+        self,
+        request: Request,
+        on_reply: ReplyCallback,
+        *,
+        uses_reserve: bool,
+        namespace: str = DEFAULT_NAMESPACE,
     ) -> ReplyCallback | TqError:
         """Return the callback to start the request with, or a retryable error if its data does not fit."""
         whole_bytes = request.total_bytes if type(request) is SubmitWorkflow else 0
@@ -93,7 +106,8 @@ class DiskReserve:
         if type(request) is Emit:
             size *= 2  # the broker may copy the values to the stream of a caller
         refusal = self._refuse_output(size) if uses_reserve else self.refuse_new_data(max(size, whole_bytes))
-        if refusal is not None:
+        self._count_request(namespace, size)
+        if refusal is not None and not self._may_use_reserve(namespace, max(size, whole_bytes)):
             return refusal
         self._unmeasured_bytes += size
 
@@ -102,6 +116,17 @@ class DiskReserve:
             on_reply(reply)
 
         return on_stored
+
+    def _count_request(self, namespace: str, size: int) -> None:
+        self._requested[namespace] += size
+        if self._requested[namespace] > NEAR_BYTES:
+            self._requested = +Counter({name: total // 2 for name, total in self._requested.items()})
+
+    def _may_use_reserve(self, namespace: str, size: int) -> bool:
+        """Half of the space above the floor for leases is left, so that the new tasks can run."""
+        share_bytes = self._requested.total() / (SHARE_DIVISOR * len(self._requested))
+        floor_bytes = (self.reserve_bytes + self._lease_floor_bytes) // 2
+        return self._requested[namespace] <= share_bytes and self._usable_bytes() - size >= floor_bytes
 
     def refuse_new_data(self, size: int = 0) -> BrokerUnavailable | None:
         """Return a retryable error if writing `size` bytes would leave less than the reserve."""
@@ -127,6 +152,7 @@ class DiskReserve:
             health = health._replace(problems=(*health.problems, self._local_problem()))
             if self._is_leader_refusing and not self._is_deciding:
                 health = health.degraded("the leader rejects new work")._replace(takes_tasks=False)
+        health = self.add_cluster_disks(health)
         spare_bytes = self._spare_bytes() if self.reserve_bytes else -1
         return health._replace(is_disk_full=self.is_full, disk_spare_bytes=spare_bytes)
 
@@ -195,7 +221,7 @@ class DiskReserve:
         """A follower that is short of space asks whether the leader is too, for its own health report."""
         is_low = self.free_bytes < WARNING_FACTOR * self.reserve_bytes
         is_asking = is_low and cluster.leader and not cluster.is_leader
-        health = await _health_of(peers, cluster.leader) if is_asking else None
+        health = await health_of(peers, cluster.leader) if is_asking else None
         self._is_leader_refusing = health is not None and not health.takes_tasks
 
     def _local_problem(self, size: int = 0) -> str:
@@ -218,7 +244,7 @@ def _shortfall(own_bytes: int, others: Iterable[Health], voters: int) -> int:
     return own_bytes - min((own_bytes, *needed))
 
 
-async def _health_of(peers: PeerClients, node_id: str) -> Health | None:
+async def health_of(peers: PeerClients, node_id: str) -> Health | None:
     """Return None if the node is unreachable."""
     try:
         health = await peers.call(node_id, GetHealth(), POLL_S)
@@ -231,5 +257,5 @@ async def _poll_voters(cluster: ClusterView, peers: PeerClients) -> dict[str, He
     """Return the health of each other voter."""
     members = cluster.view().members
     voters = [member.node_id for member in members if not member.is_self and member.role != "observer"]
-    healths = await asyncio.gather(*(_health_of(peers, node_id) for node_id in voters))
+    healths = await asyncio.gather(*(health_of(peers, node_id) for node_id in voters))
     return dict(zip(voters, healths, strict=True))

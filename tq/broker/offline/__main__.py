@@ -6,19 +6,25 @@
                                create a data directory whose log continues after a restored store's INDEX;
                                `cluster` if every node of a cluster starts from that store
     raise-format DIR VERSION   record the format of a restored store
+    export DIR NAMESPACE QUEUE list what one namespace of a backup holds; an empty QUEUE means all
 
 `tq-admin` runs this instead of importing the broker. The output is JSON lines; the last `event` is verified,
-digested, begun, raised or refused. Exits 0, 1 if refused, or 2 on a usage error.
+digested, begun, raised, exported or refused. Exits 0, 1 if refused, or 2 on a usage error.
 """
 
 from __future__ import annotations
 
 import json
 import sys
+from base64 import b64encode
 from collections.abc import Sequence
 from contextlib import closing
+from pathlib import Path
+
+import msgpack
 
 from tq.broker.offline.digests import digest_directory
+from tq.broker.offline.export import export_namespace
 from tq.broker.offline.verify import verify_directory
 from tq.broker.replication.journal.records import EntryId
 from tq.broker.replication.journal.rocks import Journal
@@ -36,6 +42,12 @@ def verify(path: str) -> None:
 def digest(path: str) -> None:
     found = digest_directory(path)
     _emit("digested", index=found.index, tables=found.tables)
+
+
+def export(path: str, namespace: str, queue: str) -> None:
+    for item in export_namespace(Path(path), namespace, queue, SystemClock().now_ms()):
+        _emit("item", row=b64encode(msgpack.packb(item)).decode())
+    _emit("exported")
 
 
 def begin_behind(path: str, index: int, *, is_node: bool) -> None:
@@ -59,6 +71,8 @@ def main(arguments: Sequence[str]) -> int:
                 verify(path)
             case ["digest", path]:
                 digest(path)
+            case ["export", path, namespace, queue]:
+                export(path, namespace, queue)
             case ["begin-behind", path, index, *kind] if index.isdecimal() and kind in ([], ["cluster"]):
                 begin_behind(path, int(index), is_node=bool(kind))
             case ["raise-format", path, version] if version.isdecimal():

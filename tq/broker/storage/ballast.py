@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -23,10 +24,20 @@ MARGIN_FILES = 2
 """A file is created only if this many more would fit above the reserve. Logs take back some of the space that
 a purge frees, and the node would stay below the reserve with nothing left to purge."""
 POLL_S = 1.0
+WRITE_BYTES = 1024**2
 AMPLE_RESERVES = 8
 """With this many times the reserve free, no file is created."""
 
 _log = get_logger("broker")
+
+
+def file_bytes(reserve_bytes: int) -> int:
+    return min(reserve_bytes // RESERVE_SHARE, FILE_BYTES_MAX)
+
+
+def allocated_bytes(status: os.stat_result) -> int:
+    """The disk space that a file takes, which is less than its size if it is sparse or compressed."""
+    return status.st_blocks * 512
 
 
 def release_for_start(directory: Path) -> None:
@@ -34,18 +45,22 @@ def release_for_start(directory: Path) -> None:
     _release(directory, NAMES)
 
 
-async def maintain(directory: Path, reserve_bytes: int) -> None:
-    """Delete one file when the disk is nearly full, and create missing ones. Runs until cancelled."""
+async def maintain(directory: Path, reserve_bytes: int, is_catching_up: Callable[[], bool]) -> None:
+    """Delete one file when the disk is nearly full, and create missing ones. Runs until cancelled.
+
+    None is created while the node catches up, since a snapshot may need the space.
+    """
+    await asyncio.to_thread(_delete_sparse, directory)
     while True:
-        await asyncio.to_thread(_adjust, directory, reserve_bytes)
+        await asyncio.to_thread(_adjust, directory, reserve_bytes, may_create=not is_catching_up())
         await asyncio.sleep(POLL_S)
 
 
-def _adjust(directory: Path, reserve_bytes: int) -> None:
-    size = min(reserve_bytes // RESERVE_SHARE, FILE_BYTES_MAX)
+def _adjust(directory: Path, reserve_bytes: int, *, may_create: bool) -> None:
+    size = file_bytes(reserve_bytes)
     needed_bytes = reserve_bytes + (1 + MARGIN_FILES) * size
     _release(directory, NAMES[1:], share=0.5)
-    for path in (directory / name for name in NAMES):
+    for path in (directory / name for name in NAMES if may_create):
         with suppress(OSError):  # the next write reports a failed disk
             free_bytes = shutil.disk_usage(directory).free
             if needed_bytes < free_bytes < AMPLE_RESERVES * reserve_bytes and not path.exists():
@@ -55,7 +70,7 @@ def _adjust(directory: Path, reserve_bytes: int) -> None:
 def _release(directory: Path, names: tuple[str, ...], share: float = 1.0) -> None:
     with suppress(OSError):
         paths = [path for name in names if (path := directory / name).exists()]
-        held_bytes = sum(path.stat().st_size for path in paths)
+        held_bytes = sum(allocated_bytes(path.stat()) for path in paths)
         if shutil.disk_usage(directory).free < share * held_bytes:
             for path in paths:
                 path.unlink()
@@ -66,11 +81,30 @@ def _release(directory: Path, names: tuple[str, ...], share: float = 1.0) -> Non
             )
 
 
+def _delete_sparse(directory: Path) -> None:
+    """Delete files that hold no space, so that they are created again.
+
+    Only once after a start, because ZFS reports the blocks of a new file some seconds late.
+    """
+    for path in (directory / name for name in NAMES):
+        with suppress(OSError):
+            if _is_sparse(path.stat()):
+                path.unlink()
+
+
+def _is_sparse(status: os.stat_result) -> bool:
+    return 2 * allocated_bytes(status) <= status.st_size
+
+
 def _allocate(path: Path, size: int) -> None:
-    """Does nothing without `posix_fallocate` (macOS)."""
-    if hasattr(os, "posix_fallocate"):
-        try:
-            with path.open("wb") as file:
+    """ZFS reserves nothing in `posix_fallocate` and compresses zeros, and macOS lacks the call."""
+    try:
+        with path.open("wb") as file:
+            file.truncate(size)
+            with suppress(AttributeError, OSError):  # a full disk fails the writes too
                 os.posix_fallocate(file.fileno(), 0, size)
-        except OSError:
-            path.unlink(missing_ok=True)
+            if _is_sparse(os.fstat(file.fileno())):
+                for offset in range(0, size, WRITE_BYTES):
+                    file.write(os.urandom(min(WRITE_BYTES, size - offset)))
+    except OSError:
+        path.unlink(missing_ok=True)

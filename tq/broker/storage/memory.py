@@ -6,7 +6,7 @@ import copy
 import errno
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import cache, partial
 from random import Random
 from typing import TypeAlias
 
@@ -24,7 +24,8 @@ class MemoryStore:
         """A write that would exceed `disk_bytes_max` fails with ENOSPC."""
         self._disk_bytes_max = disk_bytes_max
         self._visible: _Content = {table: {} for table in (*Table, *SharedTable)}
-        self._sorted: dict[AnyTable, list[bytes]] = {}
+        self._sorted: dict[AnyTable, Callable[[], list[bytes]]] = {}
+        """Removed after a write, so that keys sorted by another thread during the write are not kept."""
         self._synced: _Content = {table: {} for table in (*Table, *SharedTable)}
         self._unsynced: list[Batch] = []
         self._size_bytes = 0
@@ -43,9 +44,9 @@ class MemoryStore:
         self, table: AnyTable, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         rows = self._visible[table]
-        keys = self._sorted.get(table)
-        if keys is None:
-            keys = self._sorted[table] = sorted(rows)
+        if (sorted_keys := self._sorted.get(table)) is None:
+            sorted_keys = self._sorted[table] = cache(partial(sorted, rows))
+        keys = sorted_keys()
         found = keys[bisect_left(keys, start) : len(keys) if stop is None else bisect_left(keys, stop)]
         for key in reversed(found) if reverse else found:
             value = rows.get(key)
@@ -95,7 +96,9 @@ class MemoryStore:
         return store
 
     def history_bytes(self, tasks: int, shared_tasks: int = 0) -> int:
-        tables: tuple[AnyTable, ...] = (*HISTORY_TABLES, *SHARED_HISTORY_TABLES)
+        tables: tuple[AnyTable, ...] = HISTORY_TABLES * bool(tasks) + SHARED_HISTORY_TABLES * bool(
+            shared_tasks
+        )
         return sum(len(k) + len(v) for table in tables for k, v in self._visible[table].items())
 
     def close(self) -> None:
@@ -126,9 +129,9 @@ class MemoryStore:
         return kept
 
     def _show(self, batch: Batch) -> None:
+        _apply(self._visible, batch)
         for table in {change[0] for change in batch}:
             self._sorted.pop(table, None)
-        _apply(self._visible, batch)
 
     def _check(self, operation: str) -> None:
         error = self._failures.pop(operation, None)

@@ -1,4 +1,7 @@
-"""Quarantines a corrupt data directory so that the node can resync from its peers."""
+"""Empties a data directory so that the node resyncs from its peers, under a new disk generation.
+
+Corrupt data is quarantined. Data that is out of date and fills the disk is discarded.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +12,10 @@ from tq.broker.rocksdb.files import sync_directory, write_durably
 from tq.broker.storage import ballast
 from tq.broker.storage.data_dir import (
     INITIAL_FORMAT,
+    JOURNAL_NAME,
     LOCK_NAME,
     MARKER_NAME,
+    STORE_NAME,
     Marker,
     pack_marker,
     read_marker,
@@ -22,6 +27,9 @@ from tq.ids import new_id, to_text
 QUARANTINE_PREFIX = "damaged-"
 QUARANTINES_MAX = 2
 """Older quarantines are deleted, so that repeated failures cannot fill the disk."""
+DISCARD_NAME = "discard"
+"""An empty file, so that it can be created on a full disk."""
+REPLICA_NAMES = (STORE_NAME, JOURNAL_NAME, "snapshots")
 
 
 def quarantine(directory: Path, clock: Clock) -> Path | None:
@@ -51,6 +59,38 @@ def quarantine(directory: Path, clock: Clock) -> Path | None:
     write_durably(directory / MARKER_NAME, pack_marker(new_marker))
     _delete_older(directory)
     return target
+
+
+def request_discard(directory: Path) -> None:
+    """Make the next start discard the data. The node must acknowledge nothing after this. Raises OSError."""
+    path = directory / DISCARD_NAME
+    path.touch()
+    try:
+        sync_directory(directory)
+    except OSError:
+        path.unlink()
+        raise
+
+
+def finish_discard(directory: Path, clock: Clock) -> None:
+    """Delete the data and start a new disk generation, if that was requested.
+
+    Call it with the directory locked. It can be repeated after a crash. Deletes come first, because the disk
+    may be full. Raises OSError, StoreDamaged or Unsupported.
+    """
+    request = directory / DISCARD_NAME
+    if not request.exists() or (marker := read_marker(directory)) is None:
+        return
+    for path in (directory / name for name in REPLICA_NAMES):
+        if path.exists():
+            shutil.rmtree(path)
+    sync_directory(directory)
+    renewed = Marker(
+        INITIAL_FORMAT, marker.node_uuid, marker.disk_generation + 1, clock.now_ms(), is_new=True
+    )
+    write_durably(directory / MARKER_NAME, pack_marker(renewed))
+    request.unlink()
+    sync_directory(directory)
 
 
 def _delete_older(directory: Path) -> None:

@@ -33,8 +33,12 @@ def test_a_full_node_starts_and_a_purge_makes_it_take_work_again(tmp_path, kind)
                 write_until_refused(lambda _: client.submit_task("large", os.urandom(MIB)))
             else:
                 write_until_refused(lambda number: client.kv.put("large", os.urandom(MIB), field=str(number)))
-            disk.fill()
-            wait_until(lambda: not (disk.outside / "ballast-2").exists() or not broker.is_running)
+
+            def has_reacted_to_full_disk():
+                disk.fill()  # again each time, since a compaction may free space before the node looks
+                return not (disk.outside / "ballast-2").exists() or not broker.is_running
+
+            wait_until(has_reacted_to_full_disk, every=0.05)
             broker.kill()
         filler = disk.fill()
         assert disk.free_bytes == 0

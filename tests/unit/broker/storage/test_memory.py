@@ -108,3 +108,18 @@ def test_deleting_frees_space() -> None:
         store.write([(table, bytes((number,)), None) for table in (Table.LIVE, Table.PAYLOAD)])
 
     assert held(store) == []
+
+
+def test_scan_during_a_write_does_not_hide_its_rows_from_later_scans() -> None:
+    store = MemoryStore()
+
+    class ScanningKey(bytes):
+        """Scans whenever the store looks it up, as the event loop may while the disk thread writes."""
+
+        def __hash__(self) -> int:
+            list(store.scan(Table.LIVE, stop=b"b"))
+            return super().__hash__()
+
+    store.write([(Table.LIVE, b"a", b"x"), (Table.LIVE, ScanningKey(b"b"), b"x")])
+
+    assert [key for key, _ in store.scan(Table.LIVE)] == [b"a", b"b"]

@@ -27,7 +27,14 @@ from tq.broker.replication.journal.rocks import Journal
 from tq.broker.replication.log import OnFatal
 from tq.broker.replication.raft.interfaces import RaftStatus, RaftTimeouts
 from tq.broker.replication.raft.membership import Configuration
-from tq.broker.replication.raft.messages import Message, Refusal, SnapshotChunk, StateDigest, WallTime
+from tq.broker.replication.raft.messages import (
+    Append,
+    Message,
+    Refusal,
+    SnapshotChunk,
+    StateDigest,
+    WallTime,
+)
 from tq.broker.replication.raft.voter_identity import PeerIdentity
 from tq.broker.replication.transport.handshake import UNVERSIONED, PeerVersions
 from tq.broker.replication.transport.peers import PeerTransport
@@ -132,6 +139,11 @@ class ClusterMember:
         self._time_timer: asyncio.TimerHandle | None = None
         self._heard_at_ms: dict[str, int] = {}
         """Peer -> the monotonic time at which it last connected or reported its time."""
+        self.has_room_for: Callable[[int], bool] = lambda size: True
+        """Whether the disk has room for entries of this size. Only a node that is behind asks."""
+        self._dropped_commit = self._dropped_bytes = 0
+        """The leader's commit index in the last append and its size, if it was dropped for lack of room."""
+        self._first_drop_ms = 0
         self._directory = storage.directory
         self._peer_disks: PeerDisks
         self._state: VersionedState | None = None
@@ -295,6 +307,14 @@ class ClusterMember:
         return not self._has_caught_up and not self.log.is_leader
 
     @property
+    def lacks_disk_space(self) -> bool:
+        """Whether this node is behind, and has no room for the entries or the snapshot that it needs."""
+        refused = self.snapshots.refused
+        if refused is not None and self.log.last_index < refused.entry_id.index:
+            return True
+        return self.log.last_index < self._dropped_commit and not self.has_room_for(self._dropped_bytes)
+
+    @property
     def peer_versions(self) -> dict[str, PeerVersions | None]:
         heard = self._heard_peers()
         return {
@@ -405,10 +425,27 @@ class ClusterMember:
             if self._coordinator is not None:
                 self._coordinator.on_digest(peer, message)
             return
-        if type(message) is SnapshotChunk and self.snapshots.is_backing_off:
-            # The leader offers it again with its next heartbeat, and sends no data without a reply.
+        # The leader sends either again after its next heartbeat.
+        if type(message) is SnapshotChunk and self.snapshots.ignores(message.size):
             return
+        if type(message) is Append and message.entries:
+            is_dropped = message.commit > self.log.last_index and self._waits_for_room(message)
+            self._dropped_commit = message.commit if is_dropped else 0
+            if is_dropped:
+                return
         self.log.receive(peer, epoch, message)
+
+    def _waits_for_room(self, append: Append) -> bool:
+        """A node that is behind would only fill its disk and exit. It still tries if a quorum needs it."""
+        self._dropped_bytes = sum(len(data) for _, data in append.entries)
+        if self.has_room_for(self._dropped_bytes):
+            return False
+        now_ms = self._own_clock.monotonic_ms()
+        self._first_drop_ms = self._first_drop_ms or now_ms
+        if now_ms - self._first_drop_ms < SILENT_MS:  # after a start, the other voters may not have connected
+            return True
+        voters = self.log.configuration.voters
+        return 2 * len(self._heard_peers().intersection(voters)) > len(voters)
 
     def _send_wall_time(self) -> None:
         self._time_timer = self._loop.call_later(REPORT_SECONDS, self._send_wall_time)

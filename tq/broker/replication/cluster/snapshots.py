@@ -70,11 +70,15 @@ class SnapshotSpace:
         _log.error(
             "snapshot_without_room",
             f"this node needs the snapshot of entry {index}, which requires {needed / 1e6:,.0f} MB in"
-            f" {self._directory}, but {free / 1e6:,.0f} MB are free; it cannot catch up until space is freed",
+            f" {self._directory}, but {free / 1e6:,.0f} MB are free; add disk space, or purge"
+            " finished tasks until the cluster's data fits",
             index=index,
             needed_bytes=needed,
             free_bytes=free,
         )
+
+    def end_backoff(self) -> None:
+        self._needed = 0
 
     @property
     def is_backing_off(self) -> bool:
@@ -214,6 +218,7 @@ class StoreSnapshots:
             self._refused = info
             return info.size
         self._refused = None
+        self._space.end_backoff()
         if not incoming.exists():
             incoming.mkdir(parents=True)
             write_durably(incoming / "info.json", _pack_info(info))
@@ -223,6 +228,19 @@ class StoreSnapshots:
     def is_backing_off(self) -> bool:
         """Whether to ignore snapshot offers for lack of space."""
         return self._space.is_backing_off
+
+    def ignores(self, size: int) -> bool:
+        """Whether to ignore the offer of a snapshot. A newer one may be small enough."""
+        return self.is_backing_off and not self._space.suffices(size)
+
+    def end_backoff(self) -> None:
+        """Answer the next offer. If that is rejected too, the leader makes a new snapshot."""
+        self._space.end_backoff()
+
+    @property
+    def refused(self) -> SnapshotInfo | None:
+        """The snapshot that was offered last, if it did not fit."""
+        return self._refused
 
     def write(self, info: SnapshotInfo, offset: int, data: bytes) -> None:
         with (self._root / "incoming" / "stream").open("ab") as file:
