@@ -1,5 +1,8 @@
 """Runs every operation against a usual state and against one ten times as large in every dimension.
 
+Stream values, readers, stored logs, releases, closed keys, compensations and namespaces each have a state of
+their own. Select one with a pattern such as `^readers`.
+
 The engine runs in this process on a real store, with a log in memory. Replies and pushes are encoded, but
 there are no sockets. Costs are thread CPU time, the least of some rounds. The stall is the longest iteration
 of the event loop or job of the disk thread. The garbage collector is off, since its pauses fall at random.
@@ -11,6 +14,7 @@ from __future__ import annotations
 
 import argparse
 import gc
+import sys
 import tempfile
 from pathlib import Path
 
@@ -18,6 +22,7 @@ from benchmarks.growth.comparison import GROWTH_MAX, Growth, compare
 from benchmarks.growth.meter import CpuTime
 from benchmarks.growth.state import Sizes
 from benchmarks.harness import SCRATCH
+from tq.telemetry import logs
 
 USUAL = Sizes(
     tasks=10_000,
@@ -31,6 +36,13 @@ USUAL = Sizes(
     history=10_000,
     served=100,
     leases=1_000,
+    values=90_000,
+    readers=100,
+    attempts=10,
+    releases=5,
+    closed=2_000,
+    compensations=900,
+    namespaces=9,
 )
 """Ten times this is about what the default limits allow."""
 BATCH = 200
@@ -69,6 +81,7 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=3, help="rounds per case (default: %(default)s)")
     options = parser.parse_args()
     SCRATCH.mkdir(parents=True, exist_ok=True)
+    logs.configure("critical", "text", sys.stderr)  # the failures are intended
     gc.disable()
     with tempfile.TemporaryDirectory(dir=SCRATCH) as directory:
         results = compare(

@@ -23,6 +23,8 @@ class Trial(NamedTuple):
     error: what the broker replies, if it refuses.
     is_cached: only the first round does the work.
     is_atomic: it handles all its items at once by design, so its stall may grow in proportion to them.
+    paced: completes when clients have the outcome. Until then the broker's clock follows its work, because it
+    spreads that work over turns of the loop by the time taken.
     """
 
     action: m.Request | Callable[[], object]
@@ -31,21 +33,26 @@ class Trial(NamedTuple):
     error: type[TqError] | None = None
     is_cached: bool = False
     is_atomic: bool = False
+    paced: Awaitable[object] | None = None
 
 
 Prepare: TypeAlias = Callable[[Broker], Awaitable[Trial]]
 
 
 class Case(NamedTuple):
-    """operation: None for the broker's own work."""
+    """operation: None for the broker's own work. fill: builds the state, and names a dimension's."""
 
     operation: type[m.Request] | None
     detail: str
     prepare: Prepare
+    fill: Callable[[Broker], Awaitable[None]] = Broker.fill
 
     @property
     def name(self) -> str:
-        return ": ".join(filter(None, (self.operation.__name__ if self.operation else "", self.detail)))
+        dimension = "" if self.fill is Broker.fill else self.fill.__name__.replace("_", " ")
+        return ": ".join(
+            filter(None, (dimension, self.operation.__name__ if self.operation else "", self.detail))
+        )
 
 
 CASES: list[Case] = []

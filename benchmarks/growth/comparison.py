@@ -6,13 +6,17 @@ import asyncio
 import re
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
+from itertools import groupby
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from benchmarks.growth.cases import CASES, Case, Trial
+from benchmarks.growth.dimensions import DIMENSION_CASES
 from benchmarks.growth.meter import Gauge, MeteredLoop, Work
 from benchmarks.growth.state import Broker, Sizes
 from tq.errors import TqError
+from tq.messages import Backup
 from tq.protocol.operations import OPERATIONS
 
 FACTOR = 10
@@ -50,9 +54,15 @@ def compare(
     """Measure the cases whose name matches `pattern`. Raises LookupError if an operation has no case."""
     if missing := OPERATIONS.keys() - {case.operation for case in CASES}:
         raise LookupError(f"add a case for {', '.join(sorted(one.__name__ for one in missing))} to cases.py")
-    cases = [case for case in CASES if re.search(pattern, case.name)]
-    with asyncio.Runner(loop_factory=lambda: MeteredLoop(gauge)) as runner:
-        return runner.run(_compare_all(directory, usual, batch, cases, rounds))
+    cases = [case for case in (*CASES, *DIMENSION_CASES) if re.search(pattern, case.name)]
+    results = []
+    for fill, group in groupby(cases, lambda case: case.fill):
+        with (
+            TemporaryDirectory(fill.__name__, dir=directory) as own,
+            asyncio.Runner(loop_factory=lambda: MeteredLoop(gauge)) as runner,
+        ):
+            results += runner.run(_compare_all(Path(own), usual, batch, list(group), rounds))
+    return results
 
 
 async def _compare_all(
@@ -65,7 +75,9 @@ async def _compare_all(
             brokers.append(broker := Broker(directory / name, sizes, batch))
             await broker.start()
             stack.push_async_callback(broker.stop)
-            await broker.fill()
+            await cases[0].fill(broker)
+            # A backup moves the rows to table files. Otherwise only the large state would have any.
+            await broker.call(Backup(str(broker.directory / "backup")))
         return [await _compare_case(brokers, case, rounds) for case in cases]
 
 
@@ -87,7 +99,7 @@ async def _compare_case(brokers: Sequence[Broker], case: Case, rounds: int) -> G
 async def _measure(broker: Broker, case: Case, trial: Trial) -> Work:
     assert case.operation in (None, type(trial.action)), f"{case.name} sends its operation"
     await broker.flush()
-    broker.start_meter()
+    broker.start_meter(is_paced=trial.paced is not None)
     try:
         if callable(trial.action):
             trial.action()
@@ -96,6 +108,8 @@ async def _measure(broker: Broker, case: Case, trial: Trial) -> Work:
             assert isinstance(reply, trial.error) if trial.error else not isinstance(reply, TqError), (
                 f"{case.name} failed: {reply}"
             )
+        if trial.paced is not None:
+            await trial.paced
         await broker.finish_work()
     finally:
         work = broker.stop_meter()

@@ -22,6 +22,9 @@ class Gauge(Protocol):
     def stop(self) -> int:
         """Return the work since `start`."""
 
+    def elapsed_ns(self) -> int:
+        """Return the time that all the thread's work so far stands for."""
+
 
 class CpuTime(threading.local):
     """Nanoseconds of the thread's CPU time, to which other processes add little."""
@@ -32,12 +35,22 @@ class CpuTime(threading.local):
     def stop(self) -> int:
         return time.thread_time_ns() - self._start_ns
 
+    def elapsed_ns(self) -> int:
+        return time.thread_time_ns()
+
 
 class ExecutedLines(threading.local):
     """Lines of Python, which do not depend on the machine. Work inside a built-in function is not seen."""
 
+    LINE_NS = 5_000
+    """Far more than a line takes, because the states are small too."""
+
+    def __init__(self) -> None:
+        self._counts = [0]
+
     def start(self) -> None:
-        self._counts = counts = [0]
+        counts = self._counts
+        self._start = counts[0]
 
         def trace(frame: FrameType, event: str, argument: object) -> Any:
             counts[0] += 1
@@ -48,7 +61,10 @@ class ExecutedLines(threading.local):
 
     def stop(self) -> int:
         sys.settrace(self._outer)
-        return self._counts[0]
+        return self._counts[0] - self._start
+
+    def elapsed_ns(self) -> int:
+        return self._counts[0] * self.LINE_NS
 
 
 class Work(NamedTuple):
@@ -119,6 +135,7 @@ class MeteredLoop(asyncio.SelectorEventLoop):
     PERIOD_SECONDS_MIN = 0.25
 
     def __init__(self, gauge: Gauge) -> None:
+        self.gauge = gauge
         self.meter = Meter(gauge)
         self.periodic: list[Callable[..., object]] = []
         super().__init__(self.meter)

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks.growth.meter import MeteredDisk, MeteredLoop, Work
+from benchmarks.growth.meter import Gauge, MeteredDisk, MeteredLoop, Work
 from benchmarks.harness import DEPTH_MAX
 from tq import messages as m
+from tq.broker.backend import Backend
 from tq.broker.engine.backend import EngineSettings, NativeBackend
 from tq.broker.events import EventBus
 from tq.broker.replication.memory import MemoryLog
@@ -38,6 +41,10 @@ class Sizes(NamedTuple):
     subscribers: each has a topic of its own, shares the topic `all`, watches a key and is an idle worker.
     history: completed tasks in the queue `history`, and a tenth as many stored values.
     served: queues of one worker. leases: held by one worker, and the items of the largest request.
+
+    The others belong to the states in `dimensions`.
+    values: emitted by one task. readers: of one stream. attempts: with logs, of each task in a batch.
+    closed: keys with a tripped breaker. compensations: saved by one task.
     """
 
     tasks: int
@@ -51,9 +58,35 @@ class Sizes(NamedTuple):
     history: int
     served: int
     leases: int
+    values: int
+    readers: int
+    attempts: int
+    releases: int
+    closed: int
+    compensations: int
+    namespaces: int
 
     def times(self, factor: int) -> Sizes:
         return Sizes(*(size * factor for size in self))
+
+
+class WorkClock(ManualClock):
+    """While it follows a gauge, the work of the loop's thread advances `monotonic_ns`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._gauge: Gauge | None = None
+        self._worked_ns = self._read_ns = 0
+
+    def follow(self, gauge: Gauge | None) -> None:
+        self._gauge, self._thread = gauge, threading.get_ident()
+        self._read_ns = 0 if gauge is None else gauge.elapsed_ns()
+
+    def monotonic_ns(self) -> int:
+        if self._gauge is not None and threading.get_ident() == self._thread:
+            before_ns, self._read_ns = self._read_ns, self._gauge.elapsed_ns()
+            self._worked_ns += self._read_ns - before_ns
+        return super().monotonic_ns() + self._worked_ns
 
 
 class Peer:
@@ -79,12 +112,13 @@ class Broker:
         loop = asyncio.get_running_loop()
         assert isinstance(loop, MeteredLoop), "the broker runs on a metered loop"
         self.directory, self.sizes, self.batch = directory, sizes, batch
-        self.clock = ManualClock()
-        self._loop = loop
+        self.clock = WorkClock()
+        self.loop = loop
         self._numbers = count(1)
         self._encoder = Encoder()
         self._failure: asyncio.Future[None] = loop.create_future()
-        self._disk = MeteredDisk(loop, self._failure.set_exception)
+        self.on_fatal = self._failure.set_exception
+        self._disk = MeteredDisk(loop, self.on_fatal)
         self._store = RocksStore.open(str(directory / "store"), create=True)
         self.backend = NativeBackend(
             self._store,
@@ -93,10 +127,11 @@ class Broker:
             self.clock,
             loop,
             EngineSettings(max_queue_depth=DEPTH_MAX),
-            self._failure.set_exception,
+            self.on_fatal,
             EventBus(EVENTS_KEPT),
         )
         self.client = self.connect()
+        self.cleanup = ExitStack()
         self.dispatched: list[str] = []
         """The task types that cases have added to many queues."""
         self.workers: list[Peer] = []
@@ -104,11 +139,12 @@ class Broker:
 
     async def start(self) -> None:
         self._disk.start()
-        self._loop.periodic.clear()
+        self.loop.periodic.clear()
         await self.backend.start()
-        self.periodic_jobs = list(self._loop.periodic)
+        self.periodic_jobs = list(self.loop.periodic)
 
     async def stop(self) -> None:
+        self.cleanup.close()
         await self.backend.stop()
         await self._disk.stop()
         self._store.close()
@@ -127,16 +163,18 @@ class Broker:
     def task(self, task_type: str = "plain", queue: str = "default", **options: Any) -> TaskSpec:
         return TaskSpec(self.new_id(), task_type, b"payload", queue, **options)
 
-    def send(self, request: m.Request, peer: Peer | None = None) -> asyncio.Future[Any]:
+    def send(
+        self, request: m.Request, peer: Peer | None = None, engine: Backend | None = None
+    ) -> asyncio.Future[Any]:
         """Return a future of the reply or error, which is encoded as it would be for a client."""
-        future = self._loop.create_future()
+        future = self.loop.create_future()
 
         def on_reply(reply: m.Reply | TqError) -> None:
             if not isinstance(reply, TqError):
                 self._encoder.reply(1, reply)
             future.set_result(reply)
 
-        self.backend.handle(peer or self.client, request, on_reply)
+        (engine or self.backend).handle(peer or self.client, request, on_reply)
         return future
 
     async def call_all(self, requests: Iterable[tuple[m.Request, Peer | None]]) -> list[Any]:
@@ -186,15 +224,15 @@ class Broker:
     async def finish_work(self) -> None:
         """Wait for the entries, slices and disk jobs that continue after a reply."""
         while True:
-            done = self._loop.create_future()
+            done = self.loop.create_future()
             self._disk.call(lambda: None, done.set_result)
             jobs = self._disk.jobs
             await done
-            await self._loop.meter.until_idle()
+            await self.loop.meter.until_idle()
             due_ms = self.backend.next_due_ms()
             if due_ms is not None and due_ms <= self.clock.now_ms():
-                done = self._loop.create_future()
-                self._loop.call_at(self._loop.time() + POLL_SECONDS, done.set_result, None)
+                done = self.loop.create_future()
+                self.loop.call_at(self.loop.time() + POLL_SECONDS, done.set_result, None)
                 await done
             elif jobs == self._disk.jobs:
                 return
@@ -203,11 +241,13 @@ class Broker:
         await self.call(m.ListTasks(queue="none"))
         await self.finish_work()
 
-    def start_meter(self) -> None:
-        self._loop.meter.start()
+    def start_meter(self, *, is_paced: bool) -> None:
+        self.clock.follow(self.loop.gauge if is_paced else None)
+        self.loop.meter.start()
 
     def stop_meter(self) -> Work:
-        return self._loop.meter.stop()
+        self.clock.follow(None)
+        return self.loop.meter.stop()
 
     # ------------------------------------------------------------ filling
 
@@ -235,9 +275,6 @@ class Broker:
             m.KvPut(f"key-{number % 2}", str(number), b"value") for number in range(sizes.history // 10)
         ]
         await self.call_all((request, None) for request in requests)
-        # A backup moves the rows to table files. Otherwise only the large state would have any.
-        await self.call(m.Backup(str(self.directory / "backup")))
-        await self.flush()
 
     def schedule(self) -> m.ScheduleSpec:
         return m.ScheduleSpec(self.new_name(), self.task(), every_ms=DAY_MS)

@@ -25,7 +25,7 @@ from tq.broker.engine.handlers.workers import WorkerHandlers
 from tq.broker.engine.kv.handlers import KvHandlers
 from tq.broker.engine.leadership import Leadership
 from tq.broker.engine.limits.depth_limits import DepthLimits
-from tq.broker.engine.queries.batcher import ReadBatcher
+from tq.broker.engine.queries.batcher import ReadBatcher, ReadTurns
 from tq.broker.engine.ticker import Ticker
 from tq.broker.engine.workflows.admission import WorkflowAdmission
 from tq.broker.engine.workflows.handlers import WorkflowHandlers
@@ -121,7 +121,7 @@ class Broker:
             grace_ms=GRACE_MS,
         )
         self._ticker = Ticker(self._loop, next_due_ms=self._next_due_ms, now_ms=self._stamp, tick=self._tick)
-        reads = ReadBatcher(around.disk_thread, self._applier.flush, around.clock.monotonic_ns)
+        reads = ReadBatcher(ReadTurns(around.disk_thread, self._applier.flush), around.clock.monotonic_ns)
         limits = DepthLimits(self.machine.state, self._proposer, now_ms=self._stamp, count_new=len)
         state, proposer = self.machine.state, self._proposer
         admission = WorkflowAdmission(state, proposer, limits, self._stamp)

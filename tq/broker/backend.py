@@ -7,6 +7,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from tq.errors import TqError
 from tq.messages import Push, Reply, Request
+from tq.namespaces import DEFAULT_NAMESPACE
 from tq.task import TaskSpec
 
 ReplyCallback: TypeAlias = Callable[[Reply | TqError], None]
@@ -52,6 +53,11 @@ class PacedPeer(Protocol):
 def is_behind(peer: Peer) -> bool:
     """Read `PacedPeer.is_behind`. This runs for every lease, and `isinstance` would be slower."""
     return bool(getattr(peer, "is_behind", False))
+
+
+def namespace_of(peer: Peer) -> str:
+    """Return the namespace that a peer's pushes are charged to."""
+    return getattr(peer, "namespace", DEFAULT_NAMESPACE)
 
 
 def holds_up_reads(peer: object) -> bool:

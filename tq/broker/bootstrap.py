@@ -34,7 +34,7 @@ from tq.broker.stackduck.model.names import QUEUE as STACKDUCK_QUEUE
 from tq.broker.storage import ballast
 from tq.broker.storage.data_dir import DataDir, locked
 from tq.broker.storage.disk import DiskThread
-from tq.broker.storage.rebuild import quarantine
+from tq.broker.storage.rebuild import finish_discard, quarantine
 from tq.broker.storage.rocks import RocksStore
 from tq.clock import Clock
 from tq.config import BrokerConfig
@@ -118,7 +118,7 @@ async def open_backend(context: BootContext, stack: AsyncExitStack) -> BackendSt
             context = context._replace(
                 pause_s=SNAPSHOT_RECOVERY_PAUSE_S if has_pending_install(path) else RECOVERY_PAUSE_S
             )
-        installed = _finish_install(path) if is_clustered else None
+        installed = _finish_install(path, context.clock) if is_clustered else None
         directory = DataDir.open(path, context.clock)
     stack.callback(directory.close)
 
@@ -273,11 +273,12 @@ def rebuild_if_damaged(config: BrokerConfig, clock: Clock, error: CannotStart) -
     restart_process()
 
 
-def _finish_install(path: Path) -> tuple[EntryId, bytes] | None:
-    """Replace the store with a snapshot received before the restart, if there is one."""
+def _finish_install(path: Path, clock: Clock) -> tuple[EntryId, bytes] | None:
+    """Discard the data or replace the store with a snapshot, if the node restarted for that."""
     if not path.exists():
         return None
     with locked(path):
+        finish_discard(path, clock)
         return finish_install(path)
 
 

@@ -13,7 +13,7 @@ from typing import NamedTuple, TypeAlias
 from tq.broker.admission.disk_reserve import DiskReserve
 from tq.broker.admission.limits import Admission
 from tq.broker.admission.reply_budget import ReplyBudget, WritePacer
-from tq.broker.auth.audit import AUDITED, SELECT_NAMESPACE, Actor, AuditLog
+from tq.broker.auth.audit import AUDITED, SELECT_NAMESPACE, SIGN_IN, Actor, AuditLog
 from tq.broker.auth.permissions import (
     PERMISSION_OF,
     Access,
@@ -23,6 +23,7 @@ from tq.broker.auth.permissions import (
     denial,
     namespace_denial,
 )
+from tq.broker.auth.proxy_users import User, principal_of, refuse_proxy_key
 from tq.broker.auth.rate_limit import Quota, RateLimiter
 from tq.broker.awaiting import awaited
 from tq.broker.backend import Backend, Capabilities, Peer, ReplyCallback
@@ -142,6 +143,7 @@ class Service:
         self.namespace = namespace
         self.event_bus = event_bus or EventBus()
         self._connections = connections or NamespaceConnections(namespace)
+        self.has_neighbours = self._connections.has_neighbours
         self._find_namespace = find_namespace
         self._deletion: TqError | None = None
         self._backend = backend
@@ -155,7 +157,7 @@ class Service:
         self._disk = disk
         self._audit = audit
         self.output = output or OutputBudget(admission.limits.reply_bytes_total_max)
-        self._replies = ReplyBudget(self.output, self._start, writes)
+        self._replies = ReplyBudget(self.output, self._start, writes, namespace, self.has_neighbours)
         self._stage = _Stage.OPEN
         self._is_stopping = False
         self._is_guarded = not access.is_open or rates is not None
@@ -172,9 +174,25 @@ class Service:
     def requires_auth(self) -> bool:
         return not self._access.is_open
 
-    def authenticate(self, token: str, verdict: AuthCallback, address: str = "") -> None:
-        """Resolve an API key and call `verdict` once. Concurrent key checks are limited per `address`."""
-        self._access.authenticate(token, verdict, address)
+    def authenticate(
+        self, token: str, verdict: AuthCallback, address: str = "", *, accepts_proxy: bool = False
+    ) -> None:
+        """Resolve an API key and call `verdict` once. Concurrent key checks are limited per `address`.
+
+        accepts_proxy: the API passes the principal of a key that has `users` to `sign_in`.
+        """
+        self._access.authenticate(
+            token, verdict if accepts_proxy else partial(refuse_proxy_key, verdict), address
+        )
+
+    def sign_in(self, key: Principal, user: User, address: str) -> Principal:
+        """Return the principal of a proxy's user. Raises PermissionDenied."""
+        found = principal_of(key, user)
+        if isinstance(found, Principal):
+            return found
+        if self._audit is not None:
+            self._audit.record(Actor(key.name, address, self.namespace, user.name), SIGN_IN, {}, found)
+        raise found
 
     def select(self, who: Principal, named: str, done: SelectCallback, address: str = "") -> None:
         """Call `done` once with the service of the caller's namespace; usually inline.
@@ -185,7 +203,7 @@ class Service:
         name = choose_namespace(who, named)
         if isinstance(name, TqError):
             if self._audit is not None and isinstance(name, PermissionDenied):
-                actor = Actor(who.name, address, who.namespace or DEFAULT_NAMESPACE)
+                actor = Actor(who.name, address, who.namespace or DEFAULT_NAMESPACE, who.user or None)
                 self._audit.record(actor, SELECT_NAMESPACE, {"namespace": named}, name)
             done(name)
         elif name == self.namespace:
@@ -194,15 +212,11 @@ class Service:
             self._find_namespace(name, done)
 
     def connect(self, peer: Peer) -> TqError | None:
-        """Count a lasting connection towards the namespace's quota, or return an error.
+        """Count a lasting connection or a long poll towards the namespace's quota, or return an error.
 
         It lasts until `disconnected`, and is dismissed if the namespace is deleted.
         """
         return self._deletion or self._connections.add(peer)
-
-    def add_long_poll(self, peer: Peer) -> None:
-        """Dismiss the peer of one waiting call if the namespace is deleted before `disconnected`."""
-        self._connections.add_long_poll(peer)
 
     def is_key_valid(self, caller: Caller) -> bool:
         """False once the caller's key is revoked or changed; its connection should then be closed."""
@@ -223,7 +237,9 @@ class Service:
         if self._rates is None:
             return None
         principal = caller.principal
-        return self._rates.quota(name=principal.name, rate_per_s=principal.rate_per_s, address=caller.address)
+        return self._rates.quota(
+            name=principal.name, rate_per_s=principal.rate_per_s, address=caller.address, user=principal.user
+        )
 
     def charge(self, caller: Caller) -> RateLimited | None:
         """Count a malformed request against the rate limit, so that such requests are limited too."""
@@ -231,7 +247,11 @@ class Service:
             return None
         principal = caller.principal
         return self._rates.charge(
-            1, name=principal.name, rate_per_s=principal.rate_per_s, address=caller.address
+            1,
+            name=principal.name,
+            rate_per_s=principal.rate_per_s,
+            address=caller.address,
+            user=principal.user,
         )
 
     def handle(self, caller: Caller, request: Request, on_reply: ReplyCallback) -> None:
@@ -277,7 +297,9 @@ class Service:
             return
         if self._disk is not None and (checks.is_new_data or checks.uses_reserve):
             uses_reserve = checks.uses_reserve and (caller.is_worker or not checks.is_new_data)
-            admitted = self._disk.admit(request, on_reply, uses_reserve=uses_reserve)
+            admitted = self._disk.admit(
+                request, on_reply, uses_reserve=uses_reserve, namespace=self.namespace
+            )
             if not isinstance(admitted, TqError):
                 on_reply = admitted
             elif not self._is_resend(request):
@@ -294,7 +316,7 @@ class Service:
         return self._audit.recording(self._actor(caller), request, on_reply)
 
     def _actor(self, caller: Caller) -> Actor:
-        return Actor(caller.principal.name, caller.address, self.namespace)
+        return Actor(caller.principal.name, caller.address, self.namespace, caller.principal.user or None)
 
     def _start(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
         """Start a request that may have waited for the output budget."""
@@ -332,7 +354,7 @@ class Service:
 
     def disconnected(self, peer: Peer) -> None:
         """Report a closed connection, once."""
-        self.output.drop(peer)
+        self.output.drop(peer, self.namespace)
         self._connections.remove(peer)
         if self._stage is not _Stage.CLOSED:
             self._backend.disconnected(peer)
@@ -380,10 +402,18 @@ class Service:
             return None
         if caller.cost:
             return self._rates.charge(
-                caller.cost, name=principal.name, rate_per_s=principal.rate_per_s, address=caller.address
+                caller.cost,
+                name=principal.name,
+                rate_per_s=principal.rate_per_s,
+                address=caller.address,
+                user=principal.user,
             )
         return self._rates.refuse(
-            request, name=principal.name, rate_per_s=principal.rate_per_s, address=caller.address
+            request,
+            name=principal.name,
+            rate_per_s=principal.rate_per_s,
+            address=caller.address,
+            user=principal.user,
         )
 
     def _accepts_while_stopping(self, request_type: type[Request]) -> bool:

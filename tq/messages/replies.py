@@ -224,6 +224,8 @@ class Health(NamedTuple):
     is_only_missing_nodes: it is degraded for no other reason, and the cluster has a quorum.
     is_ready: the node should get traffic. A full one still must, for workers and purges.
     disk_spare_bytes: what running tasks may still write on this node; -1 if there is no limit.
+    lacks_disk_space: the node is behind, and has no room to catch up.
+    store_bytes: the size of the leader's store while another node lacks disk space; otherwise -1.
     """
 
     status: str
@@ -238,6 +240,8 @@ class Health(NamedTuple):
     is_only_missing_nodes: Annotated[bool, Since(2)] = False
     is_ready: Annotated[bool, Since(3)] = True
     disk_spare_bytes: Annotated[IntOrUnset, Since(3)] = -1
+    lacks_disk_space: Annotated[bool, Since(4)] = False
+    store_bytes: Annotated[IntOrUnset, Since(4)] = -1
 
     @property
     def passes(self) -> bool:

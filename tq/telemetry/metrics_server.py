@@ -40,8 +40,8 @@ class ScrapeRejection(NamedTuple):
     text: str
 
 
-ScrapeVerdict: TypeAlias = CollectorRegistry | ScrapeRejection
-"""The metrics that a client may see, or why it may see none."""
+ScrapeVerdict: TypeAlias = CollectorRegistry | Callable[[str], Awaitable[MetricsPage]] | ScrapeRejection
+"""The metrics that a client may see, or what renders them for an Accept header, or why it may see none."""
 ScrapeAuthorizer: TypeAlias = Callable[[str, str], Awaitable[ScrapeVerdict]]
 """Takes the Authorization header and the client's host."""
 
@@ -65,9 +65,12 @@ _CONNECTION_ERRORS = (OSError, TimeoutError, asyncio.IncompleteReadError, asynci
 class MetricsServer:
     """Serves `/metrics` on a dedicated port."""
 
-    def __init__(self, source: CollectorRegistry | ScrapeAuthorizer) -> None:
-        """Every client may scrape a registry."""
+    def __init__(
+        self, source: CollectorRegistry | ScrapeAuthorizer, is_ready: Callable[[], bool] | None = None
+    ) -> None:
+        """Every client may scrape a registry. With `is_ready`, the server also answers `/readyz`."""
         self._source = source
+        self._is_ready = is_ready
         self._server: asyncio.Server | None = None
         self._writers: dict[asyncio.StreamWriter, None] = {}
 
@@ -128,32 +131,41 @@ class MetricsServer:
                 or bool(headers.keys() & {"content-length", "transfer-encoding"})
             )
             path = target.partition(" ")[0].partition("?")[0]
-            found = _check_route(method, path) or await self._authorize(headers, writer)
-            if isinstance(found, ScrapeRejection):
-                # A HEAD response has no body, even for errors.
-                has_body = method != "HEAD"
-                response = _response(found.status, _text_page(found.text), is_last=is_last, has_body=has_body)
-            else:
-                page = page_for(found, headers.get("accept", ""))
-                response = _response(HTTPStatus.OK, page, is_last=is_last, has_body=method == "GET")
-            writer.write(response)
+            status, page = await self._answer(method, path, headers, writer)
+            # A HEAD response has no body, even for errors.
+            writer.write(_response(status, page, is_last=is_last, has_body=method != "HEAD"))
             await writer.drain()
         return not is_last
+
+    async def _answer(
+        self, method: str, path: str, headers: dict[str, str], writer: asyncio.StreamWriter
+    ) -> tuple[HTTPStatus, MetricsPage]:
+        if self._is_ready is not None and path == "/readyz" and method in ("GET", "HEAD"):
+            if self._is_ready():
+                return HTTPStatus.OK, _text_page("ready")
+            return HTTPStatus.SERVICE_UNAVAILABLE, _text_page("not ready")
+        found = self._check_route(method, path) or await self._authorize(headers, writer)
+        if isinstance(found, ScrapeRejection):
+            return found.status, _text_page(found.text)
+        accept = headers.get("accept", "")
+        return HTTPStatus.OK, page_for(found, accept) if isinstance(
+            found, CollectorRegistry
+        ) else await found(accept)
+
+    def _check_route(self, method: str, path: str) -> ScrapeRejection | None:
+        """Reject anything other than GET or HEAD /metrics."""
+        paths = "/metrics is" if self._is_ready is None else "/metrics and /readyz are"
+        if method not in ("GET", "HEAD"):
+            return ScrapeRejection(HTTPStatus.METHOD_NOT_ALLOWED, f"only GET {paths} supported")
+        if path != "/metrics":
+            return ScrapeRejection(HTTPStatus.NOT_FOUND, f"only GET {paths} supported")
+        return None
 
     async def _authorize(self, headers: dict[str, str], writer: asyncio.StreamWriter) -> ScrapeVerdict:
         if isinstance(self._source, CollectorRegistry):
             return self._source
         address = writer.get_extra_info("peername")
         return await self._source(headers.get("authorization", ""), str(address[0]) if address else "")
-
-
-def _check_route(method: str, path: str) -> ScrapeRejection | None:
-    """Reject anything other than GET or HEAD /metrics."""
-    if method not in ("GET", "HEAD"):
-        return ScrapeRejection(HTTPStatus.METHOD_NOT_ALLOWED, "only GET /metrics is supported")
-    if path != "/metrics":
-        return ScrapeRejection(HTTPStatus.NOT_FOUND, "only GET /metrics is supported")
-    return None
 
 
 def _headers_of(lines: str) -> dict[str, str]:

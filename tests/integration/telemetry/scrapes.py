@@ -11,6 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families as parse_pla
 
 from tests.integration.broker.engine.harness import Engine
 from tests.support.waiting import DEADLINE_S
+from tq.broker.engine.reporting.slices import run_now
 from tq.broker.metrics.exporter import Exporter
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.metrics.samples import DISK_BOUNDS_NS, BackupSamples, Histogram, LogSamples
@@ -32,11 +33,16 @@ def exporter_of(engine: Engine, observer: RequestCounters | None = None) -> Expo
     )
 
 
+def rendered(exporter: Exporter, accept: str = "") -> bytes:
+    """Render a page without letting the loop turn."""
+    return run_now(exporter.render_for(accept, "").__await__()).body
+
+
 def families(exporter: Exporter) -> dict[str, Metric]:
     """Return metric families by name, checking that both formats have the same ones."""
-    plain = {family.name: family for family in parse_plain(exporter.render_for("", "").body.decode())}
-    page = exporter.render_for("application/openmetrics-text", "")
-    assert {family.name for family in parse_open_metrics(page.body.decode())} == plain.keys()
+    plain = {family.name: family for family in parse_plain(rendered(exporter).decode())}
+    page = rendered(exporter, "application/openmetrics-text")
+    assert {family.name for family in parse_open_metrics(page.decode())} == plain.keys()
     return plain
 
 

@@ -9,12 +9,11 @@ from typing import NamedTuple
 
 import pytest
 import yaml
-from prometheus_client import CollectorRegistry
 from prometheus_client.core import Metric
 from prometheus_client.parser import text_string_to_metric_families as parse
 
 from tests.integration.broker.engine.harness import Engine
-from tests.integration.telemetry.scrapes import exporter_of
+from tests.integration.telemetry.scrapes import exporter_of, rendered
 from tests.integration.telemetry.test_exporter import run_some
 from tests.integration.worker.harness import running_worker
 from tests.static.sources import ROOT, text_of
@@ -46,13 +45,13 @@ def documented() -> dict[str, Described]:
     }
 
 
-def described(registry: CollectorRegistry) -> dict[str, Described]:
+def described(page: bytes) -> dict[str, Described]:
     def of(family: Metric) -> tuple[str, Described]:
         labels = {label for sample in family.samples for label in sample.labels} - {"le"}
         name = f"{family.name}_total" if family.type == "counter" else family.name
         return name, Described(family.type, frozenset(labels))
 
-    return dict(of(family) for family in parse(metrics_server.render(registry).decode()))
+    return dict(of(family) for family in parse(page.decode()))
 
 
 async def exported_by_the_broker(engine: Engine) -> dict[str, Described]:
@@ -62,7 +61,7 @@ async def exported_by_the_broker(engine: Engine) -> dict[str, Described]:
     counters.requests[GetTask] += 1
     counters.rejections["BAD_REQUEST"] += 1
     counters.connections_closed["idle"] += 1
-    return described(exporter_of(engine, counters).registry_for(""))
+    return described(rendered(exporter_of(engine, counters)))
 
 
 async def exported_on_foreign_stores(engine: Engine) -> dict[str, Described]:
@@ -73,9 +72,7 @@ async def exported_on_foreign_stores(engine: Engine) -> dict[str, Described]:
         lambda _: measures, lambda: log, RequestCounters(), node_id="node1", stores=lambda: stores
     )
     return {
-        name: each
-        for name, each in described(exporter.registry_for("")).items()
-        if name.startswith("tq_stackduck_")
+        name: each for name, each in described(rendered(exporter)).items() if name.startswith("tq_stackduck_")
     }
 
 
@@ -87,7 +84,9 @@ async def exported_by_a_worker() -> dict[str, Described]:
 
     async with running_worker(app) as it:
         await it.broker.settlement(it.broker.submit("job", pack_arguments((), {}, of="job")))
-        return described(WorkerMetrics(lambda: it.worker.counts, it.worker.totals).registry)
+        return described(
+            metrics_server.render(WorkerMetrics(lambda: it.worker.counts, it.worker.totals).registry)
+        )
 
 
 async def test_the_page_describes_exactly_what_is_exported(engine: Engine) -> None:

@@ -1,4 +1,4 @@
-from tq.broker.metrics.label_budget import LabelBudget
+from tq.broker.metrics.label_budget import LABELS_MIN, LabelBudget
 from tq.broker.metrics.samples import LABELS_MAX, OTHER
 
 NAMES = [f"name{number}" for number in range(LABELS_MAX)]
@@ -20,7 +20,8 @@ def test_default_keeps_the_labels_that_it_would_have_alone():
     budget = LabelBudget()
     for namespace in ("early", "default", "late"):
         budget.admit(namespace, NAMES)
-    assert [own_count(budget, each) for each in ("early", "default", "late")] == [0, LABELS_MAX, 0]
+    counts = [own_count(budget, each) for each in ("early", "default", "late")]
+    assert counts == [LABELS_MIN, LABELS_MAX, LABELS_MIN]
 
 
 def test_freed_labels_go_to_new_names_so_that_other_never_falls():

@@ -32,7 +32,7 @@ class Account:
     def __init__(self, unread, **options):
         self.unread, self.built, self.held, self.sent = unread, [], [], []
         self.output = OutputBudget(BYTES_MAX, **options)
-        self.output.add_gauge(lambda: self.unread)
+        self.output.add_gauge(lambda: [("default", self.unread)])
         self.output.charge(unread)
         self.replies = ReplyBudget(self.output, self._start)
 

@@ -357,6 +357,7 @@ FIELDS: dict[str, st.SearchStrategy[Any]] = {
     "Annotated[bytes, Since(3)]": blobs,
     "Annotated[bytes, Since(4)]": blobs,
     "Annotated[int, Since(4)]": numbers,
+    "Annotated[IntOrUnset, Since(4)]": sizes,
     "Annotated[bool, Since(4)]": flags,
     "Annotated[str, Since(4)]": lines,
     "Annotated[tuple[str, ...], Since(4)]": listed(lines),

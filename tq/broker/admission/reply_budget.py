@@ -2,6 +2,9 @@
 
 A reply's size is known only once it is built. A read whose reply does not fit is discarded, and repeated when
 there is room. A write is not repeated, so it starts only when the largest reply that it could get would fit.
+
+A read of a stream, and any read in a cluster with several namespaces, also counts its time on the event loop
+towards the budget's slice. However many arrive at once, they are then spread over turns of the loop.
 """
 
 from __future__ import annotations
@@ -10,15 +13,18 @@ from asyncio import Handle, get_running_loop
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from time import perf_counter_ns
 from typing import NamedTuple, TypeAlias
 
 from tq.broker.backend import Peer, ReplyCallback, holds_up_reads
 from tq.broker.output.budget import POLL_S, WAITING_MAX, OutputBudget, Release, exhausted_error
 from tq.broker.output.message_size import message_bytes
+from tq.broker.shares import Shares
 from tq.errors import TqError
 from tq.limits import PASSED_RESULT_BYTES_MAX, STEP_BYTES_MAX
 from tq.messages import AwaitStep, Claim, GetTask, ReadStream, Reply, Request, SaveStep, Step
 from tq.messages.workflows import CALL, SLEEP
+from tq.namespaces import DEFAULT_NAMESPACE
 from tq.protocol.operations import Idempotency, requests_where
 
 WRITING_BYTES_MAX = 128 * 1024 * 1024
@@ -41,30 +47,51 @@ class _Write(NamedTuple):
 class ReplyBudget:
     """Use it only from the event loop."""
 
-    def __init__(self, output: OutputBudget, start: Start, writes: WritePacer | None = None) -> None:
+    def __init__(
+        self,
+        output: OutputBudget,
+        start: Start,
+        writes: WritePacer | None = None,
+        namespace: str = DEFAULT_NAMESPACE,
+        has_neighbours: Callable[[], bool] = lambda: False,
+    ) -> None:
         """`start` passes a request to the backend. The services of one broker share `writes`."""
         self._output = output
         self._start = start
+        self._namespace = namespace
+        self._has_neighbours = has_neighbours
         self._writes = writes or WritePacer(output)
 
     def handle(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
         if type(request) not in _READS:
-            self._writes.handle(self._start, peer, request, on_reply)
+            self._writes.handle(self._start, peer, request, on_reply, self._namespace)
         elif self._output.is_slice_spent or holds_up_reads(peer):
-            self._output.wait(peer, 0, lambda _: self._read(peer, request, on_reply), on_reply)
+            self._output.wait(
+                peer, 0, lambda _: self._read(peer, request, on_reply), on_reply, self._namespace
+            )
         else:
             self._read(peer, request, on_reply)
 
     def _read(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
-        self._start(peer, request, partial(self._on_read, peer, request, on_reply))
+        on_read = partial(self._on_read, peer, request, on_reply)
+        if type(request) is ReadStream or self._has_neighbours():
+            self._start_timed(peer, request, on_read)
+        else:
+            self._start(peer, request, on_read)
+
+    def _start_timed(self, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
+        began_ns = perf_counter_ns()
+        self._start(peer, request, on_reply)
+        self._output.spend_time(perf_counter_ns() - began_ns)
 
     def _on_read(self, peer: Peer, request: Request, on_reply: ReplyCallback, reply: Reply | TqError) -> None:
         size = 0 if isinstance(reply, TqError) else message_bytes(reply)
-        if self._output.take(size, peer):
+        if self._output.take(size, peer, self._namespace):
             on_reply(reply)
         else:
             self._output.spend(size)
-            self._output.wait(peer, size, partial(self._repeat, peer, request, on_reply), on_reply)
+            repeat = partial(self._repeat, peer, request, on_reply)
+            self._output.wait(peer, size, repeat, on_reply, self._namespace)
 
     def _repeat(self, peer: Peer, request: Request, on_reply: ReplyCallback, release: Release) -> None:
         def on_repeated(reply: Reply | TqError) -> None:
@@ -73,58 +100,60 @@ class ReplyBudget:
 
         if isinstance(request, GetTask | ReadStream):
             request = request._replace(wait_ms=0)
-        self._start(peer, request, on_repeated)
+        self._start_timed(peer, request, on_repeated)
 
 
 class WritePacer:
-    """Starts writes in order of arrival, while their largest possible replies fit."""
+    """Starts each namespace's writes in order of arrival, while their largest possible replies fit."""
 
     def __init__(self, output: OutputBudget) -> None:
         self._output = output
-        self._writes: deque[_Write] = deque()
-        self._writing_bytes = 0
-        self._writing_bytes_max = min(output.bytes_max, WRITING_BYTES_MAX)
+        self._writes: dict[str, deque[_Write]] = {}
+        self._writing = Shares(min(output.bytes_max, WRITING_BYTES_MAX))
         self._resumption: Handle | None = None
 
-    def handle(self, start: Start, peer: Peer, request: Request, on_reply: ReplyCallback) -> None:
-        size = reply_bytes_max(request)
+    def handle(
+        self, start: Start, peer: Peer, request: Request, on_reply: ReplyCallback, namespace: str
+    ) -> None:
+        size, writes = reply_bytes_max(request), self._writes.get(namespace, ())
         if not size:
             start(peer, request, on_reply)
-        elif not self._writes and self._has_room(size):
-            self._start_write(start, peer, request, on_reply, size)
-        elif len(self._writes) >= WAITING_MAX:
+        elif not writes and self._has_room(size, namespace):
+            self._writing.add(namespace, size)
+            start(peer, request, partial(self._on_written, on_reply, size, namespace))
+        elif len(writes) >= WAITING_MAX:
             on_reply(exhausted_error())
         else:
+            if not writes:
+                self._resume_in(0)
             deadline = get_running_loop().time() + self._output.wait_s_max
-            self._writes.append(_Write(start, peer, request, on_reply, size, deadline))
-            if len(self._writes) == 1:
-                self._start_writes()
+            write = _Write(start, peer, request, on_reply, size, deadline)
+            self._writes.setdefault(namespace, deque()).append(write)
 
     def _start_writes(self) -> None:
-        loop = get_running_loop()
-        while self._writes:
-            write = self._writes[0]
-            if self._has_room(write.size):
-                self._writes.popleft()
-                self._start_write(write.start, write.peer, write.request, write.on_reply, write.size)
-            elif loop.time() >= write.deadline:
-                self._writes.popleft().on_reply(exhausted_error())
+        now_s = get_running_loop().time()
+        for namespace, writes in list(self._writes.items()):
+            while writes:
+                start, peer, request, on_reply, size, deadline = writes[0]
+                if self._has_room(size, namespace):
+                    writes.popleft()
+                    self._writing.add(namespace, size)
+                    start(peer, request, partial(self._on_written, on_reply, size, namespace))
+                elif now_s >= deadline:
+                    writes.popleft().on_reply(exhausted_error())
+                else:
+                    self._resume_in(POLL_S)
+                    break
             else:
-                self._resume_in(POLL_S)
-                return
+                del self._writes[namespace]
 
-    def _has_room(self, size: int) -> bool:
-        is_busy = self._writing_bytes and self._writing_bytes + size > self._writing_bytes_max
-        return not is_busy and not self._output.is_full
+    def _has_room(self, size: int, namespace: str) -> bool:
+        writing = self._writing
+        is_busy = writing.total and writing.total + size > writing.limit
+        return not (is_busy and not writing.is_within_share(namespace) or self._output.is_full_for(namespace))
 
-    def _start_write(
-        self, start: Start, peer: Peer, request: Request, on_reply: ReplyCallback, size: int
-    ) -> None:
-        self._writing_bytes += size
-        start(peer, request, partial(self._on_written, on_reply, size))
-
-    def _on_written(self, on_reply: ReplyCallback, size: int, reply: Reply | TqError) -> None:
-        self._writing_bytes -= size
+    def _on_written(self, on_reply: ReplyCallback, size: int, namespace: str, reply: Reply | TqError) -> None:
+        self._writing.add(namespace, -size)
         if type(reply) is Step:  # only its value is large
             self._output.charge(len(reply.value or b""))
         on_reply(reply)

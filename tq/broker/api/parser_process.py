@@ -19,7 +19,9 @@ from pathlib import Path
 from subprocess import Popen
 from typing import Any, TypeVar, cast
 
+from tq.broker.shares import Shares
 from tq.errors import BrokerUnavailable
+from tq.namespaces import DEFAULT_NAMESPACE
 from tq.telemetry.logs import get_logger
 
 PARTS_MAX = 10_000
@@ -33,6 +35,8 @@ OOM_SCORE = 500
 _SIZE_BYTES = 8
 
 _log = get_logger("broker")
+_ending: set[asyncio.Task[None]] = set()
+"""Keeps the listeners of killed processes from being collected before they have closed their sockets."""
 T = TypeVar("T")
 
 
@@ -44,28 +48,28 @@ def is_slow_to_parse(json: bytes | str) -> bool:
 
 
 class ParserProcess:
-    """Runs functions in the subprocess, in order. Use it only from the event loop."""
+    """Runs functions in the subprocess, with namespaces taking turns. Use it only from the event loop."""
 
     def __init__(self, *, idle_s: float = IDLE_S, waiting_bytes_max: float = WAITING_BYTES_MAX) -> None:
         """A single request may exceed `waiting_bytes_max`."""
-        self._waiting_bytes_max = waiting_bytes_max
         self._idle_s = idle_s
-        self._waiting_bytes = 0
+        self._waiting = Shares(waiting_bytes_max)
         self._is_closed = False
         self._starting = asyncio.Lock()
         self._child: _Child | None = None
         self._timer: asyncio.TimerHandle | None = None
 
-    async def run(self, function: Callable[[], T]) -> T:
+    async def run(self, function: Callable[[], T], namespace: str = DEFAULT_NAMESPACE) -> T:
         """Run a module-level function, or a `partial` of one, and return or raise its result.
 
         Raises BrokerUnavailable if the queue is full or the process dies.
         """
         request = _framed(function)
         size = len(request)
-        if self._waiting_bytes + size > max(self._waiting_bytes_max, size):
+        is_full = self._waiting.total + size > max(self._waiting.limit, size)
+        if is_full and not self._waiting.is_within_share(namespace):
             raise BrokerUnavailable("too much JSON is waiting to be parsed; try again", retry_after_ms=1_000)
-        self._waiting_bytes += size
+        self._waiting.add(namespace, size)
         future: asyncio.Future[Any] | None = None
         try:
             async with self._starting:
@@ -76,11 +80,11 @@ class ParserProcess:
                     if self._is_closed:
                         self._end()
                         raise _stopping()
-            future = self._child.send(request)
+            future = self._child.send(request, namespace)
             self._reset_idle_timer()
             return cast(T, await future)
         finally:
-            self._waiting_bytes -= size
+            self._waiting.add(namespace, -size)
             # An exception's traceback would keep these alive through this frame.
             del function, request, future
 
@@ -114,17 +118,19 @@ class _Child:
     def __init__(
         self, process: Popen[bytes], source: asyncio.StreamReader, sink: asyncio.StreamWriter
     ) -> None:
-        self.waiting: deque[tuple[asyncio.Future[Any], bytes]] = deque()
-        """The first entry is in progress."""
+        self.waiting: deque[tuple[asyncio.Future[Any], bytes, str]] = deque()
+        """(future, request, namespace). The first entry is in progress."""
+        self._replies = 0
+        self._last_reply_of: dict[str, int] = {}
         self.has_exited = False
         self._process = process
         self._source = source
         self._sink = sink
         self._listening = asyncio.create_task(self._listen())
 
-    def send(self, request: bytes) -> asyncio.Future[Any]:
+    def send(self, request: bytes, namespace: str) -> asyncio.Future[Any]:
         future = asyncio.get_running_loop().create_future()
-        self.waiting.append((future, request))
+        self.waiting.append((future, request, namespace))
         if len(self.waiting) == 1:
             self._sink.write(request)
         return future
@@ -133,6 +139,8 @@ class _Child:
         self.has_exited = True
         self._fail_pending(reason)
         self._process.kill()
+        _ending.add(self._listening)
+        self._listening.add_done_callback(_ending.discard)
 
     async def _listen(self) -> None:
         try:
@@ -158,20 +166,21 @@ class _Child:
     def _on_reply(self, is_done: bool, result: Any) -> None:
         if not self.waiting:
             return  # it was ended
-        future, _ = self.waiting.popleft()
+        future, _, namespace = self.waiting.popleft()
+        self._last_reply_of[namespace] = self._replies = self._replies + 1
         if not future.done():
             if is_done:
                 future.set_result(result)
             else:
                 future.set_exception(result)
-        while self.waiting and self.waiting[0][0].done():
-            self.waiting.popleft()  # the caller was cancelled
+        wanted = (entry for entry in self.waiting if not entry[0].done())  # others' callers were cancelled
+        self.waiting = deque(sorted(wanted, key=lambda entry: self._last_reply_of.get(entry[2], 0)))
         if self.waiting:
             self._sink.write(self.waiting[0][1])
 
     def _fail_pending(self, reason: BrokerUnavailable) -> None:
         while self.waiting:
-            future, _ = self.waiting.popleft()
+            future, _, _ = self.waiting.popleft()
             if not future.done():
                 future.set_exception(reason)
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 
 from tq.broker.backend import Capabilities, Peer, ReplyCallback
 from tq.broker.engine.admin.backups import BackupRunner
+from tq.broker.engine.admin.history_limit import HistoryLimit
 from tq.broker.engine.commit.applier import Applier, Outcomes
 from tq.broker.engine.commit.entry_clock import EntryClock
 from tq.broker.engine.commit.group_commit import GroupCommit
@@ -17,12 +18,13 @@ from tq.broker.engine.limits.lease_limit import DiskSpace
 from tq.broker.engine.limits.usage import ClusterUsage
 from tq.broker.engine.namespace_backend import NamespaceBackend, SharedParts
 from tq.broker.engine.periodic import PeriodicJobs
-from tq.broker.engine.queries.batcher import ReadBatcher
+from tq.broker.engine.queries.batcher import ReadBatcher, ReadTurns
 from tq.broker.engine.reporting.health import ClusterStatus, HealthReporter, Standalone
 from tq.broker.engine.reporting.history.unsaved import Unsaved, take_unsaved, write_unsaved
 from tq.broker.engine.settings import EngineSettings as EngineSettings
 from tq.broker.engine.versioning import DIGEST_INTERVAL_MS, VersionManager
 from tq.broker.events import EVENTS_MAX, EventBus
+from tq.broker.loop_budget import LoopBudget
 from tq.broker.machine.namespaces import DEFAULT_NUMBER, Namespace
 from tq.broker.metrics.samples import BackendSamples
 from tq.broker.replication.log import ReplicatedLog
@@ -35,6 +37,8 @@ from tq.task import TaskSpec
 
 SYNC_SECONDS = 5.0
 """The longest interval between store syncs while entries are being applied."""
+PACED_TURN_NS = 1_000_000
+"""Short, because a reply to a reader causes about ten times as much work in its API server."""
 
 
 class NativeBackend:
@@ -122,6 +126,8 @@ class NativeBackend:
         self._components = Components(
             [*components, self.versions] if self._is_clustered else components, proposer
         )
+        read_turns = ReadTurns(disk, applier.flush)
+        self._reads = ReadBatcher(read_turns, self._clock.monotonic_ns)
         return SharedParts(
             self._loop,
             self._clock,
@@ -129,7 +135,9 @@ class NativeBackend:
             self._log,
             applier,
             self._commit,
-            ReadBatcher(disk, applier.flush, self._clock.monotonic_ns),
+            read_turns,
+            LoopBudget(self._clock.monotonic_ns, PACED_TURN_NS),
+            HistoryLimit(settings.max_history_bytes, applier, self._reads, self._clock.monotonic_ms),
             self._usage,
             self._components.handlers,
             self._now_ms,
@@ -196,7 +204,7 @@ class NativeBackend:
             await hook()
         await self._commit.drain()
         await gather(*self._closing)
-        await self._shared.reads.close()
+        await gather(self._reads.close(), *(backend.reads.close() for backend in backends))
         self._applier.flush()
         # Collected with no await after the flush, so that they count exactly the entries that the store has.
         unsaved = self._collect_unsaved_history()
@@ -283,6 +291,11 @@ class NativeBackend:
         for listener in self.on_deleted:
             listener(backend)
         backend.on_deleted()
-        closing = self._loop.create_task(backend.stop())
+        closing = self._loop.create_task(_close(backend))
         self._closing.add(closing)
         closing.add_done_callback(self._closing.discard)
+
+
+async def _close(backend: NamespaceBackend) -> None:
+    await backend.stop()
+    await backend.reads.close()

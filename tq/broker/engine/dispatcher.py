@@ -11,7 +11,7 @@ from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable, Sequence
 from itertools import chain
 
-from tq.broker.backend import Peer, ReplyCallback, is_behind
+from tq.broker.backend import Peer, ReplyCallback, is_behind, namespace_of
 from tq.broker.engine.commit.write_buffer import WriteBuffer
 from tq.broker.engine.component import Component
 from tq.broker.engine.workflows.inputs import delivered_payload
@@ -327,7 +327,7 @@ def _limits_of(extras: TaskExtras) -> int:
 def _has_room(peer: Peer) -> bool:
     """Payload sizes are unknown before reading, so a chunk may be read until the budget is full."""
     output = output_of(peer)
-    return output is None or not (output.is_slice_spent or output.is_full)
+    return output is None or not (output.is_slice_spent or output.is_full_for(namespace_of(peer)))
 
 
 def _leases_in_mode(tasks: Sequence[LiveTask], mode: int) -> tuple[tuple[bytes, int], ...]:

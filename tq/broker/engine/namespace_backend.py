@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from tq.broker.backend import Capabilities, HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.admin.handlers import AdminHandlers
+from tq.broker.engine.admin.history_limit import HistoryLimit
 from tq.broker.engine.admin.retention import Purger
 from tq.broker.engine.commit.applier import Applier
 from tq.broker.engine.commit.group_commit import GroupCommit
@@ -30,7 +31,7 @@ from tq.broker.engine.limits.lease_limit import DiskSpace, LeaseLimiter
 from tq.broker.engine.limits.submit_rate import SubmitRate
 from tq.broker.engine.limits.usage import ClusterUsage
 from tq.broker.engine.periodic import PeriodicJobs
-from tq.broker.engine.queries.batcher import ReadBatcher
+from tq.broker.engine.queries.batcher import ReadBatcher, ReadTurns
 from tq.broker.engine.queries.reader import TaskReader
 from tq.broker.engine.queries.search import TaskSearcher
 from tq.broker.engine.queries.timeline_reader import TimelineReader
@@ -51,6 +52,7 @@ from tq.broker.engine.workflows.handlers import WorkflowHandlers
 from tq.broker.engine.workflows.reader import WorkflowReader
 from tq.broker.engine.workflows.stopping import StoppingDeadlines
 from tq.broker.events import EventBus
+from tq.broker.loop_budget import LoopBudget
 from tq.broker.machine.commands import Tick
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.namespaces import DEFAULT_NUMBER, Namespace
@@ -86,7 +88,9 @@ class SharedParts(NamedTuple):
     log: ReplicatedLog
     applier: Applier
     commit: GroupCommit
-    reads: ReadBatcher
+    read_turns: ReadTurns
+    loop_budget: LoopBudget
+    history: HistoryLimit
     usage: ClusterUsage
     handlers: HandlerTable
     now_ms: Callable[[], int]
@@ -113,6 +117,7 @@ class NamespaceBackend:
         if namespace.number != DEFAULT_NUMBER:
             self._logger = self._logger.bind(namespace=namespace.name)
         self._proposer = Proposer(shared.commit, namespace.number, shared.version_obstacles)
+        self.reads = ReadBatcher(shared.read_turns, shared.clock.monotonic_ns)
         self._counters = TaskCounters(self._state)
         self._ticker = Ticker(self._loop, next_due_ms=self.next_due_ms, now_ms=self._now_ms, tick=self._tick)
         self._jobs = PeriodicJobs(self._loop)
@@ -175,7 +180,7 @@ class NamespaceBackend:
 
     def _build_query_components(self) -> None:
         loop, clock, settings, store = self._loop, self._clock, self._settings, self._partition.store
-        reads = self._shared.reads
+        reads = self.reads
         self._admin = AdminHandlers(
             store,
             reads,
@@ -204,8 +209,8 @@ class NamespaceBackend:
             now_ms=self._now_ms,
             call_later=loop.call_later,
             completed_max=settings.max_completed_tasks,
-            history_bytes_max=settings.max_history_bytes,
-            history_bytes_job=self._shared.applier.history_bytes_job,
+            history=self._shared.history,
+            logger=self._logger,
         )
         self._kv = KvHandlers(loop, store, reads, self._machine, self._proposer, self._now_ms)
         self._topics = Topics(loop)
@@ -221,6 +226,7 @@ class NamespaceBackend:
         )
         workflow_admission = WorkflowAdmission(state, proposer, self._limits, self._clock.monotonic_ms)
         stager = BatchStager(state, proposer)
+        pace = partial(self._shared.loop_budget.run, self.namespace.name)
         components = [
             leadership,
             self._dispatcher,
@@ -237,9 +243,9 @@ class NamespaceBackend:
             WorkflowHandlers(state, proposer, workflow_admission),
             WorkflowReader(self._machine),
             StoppingDeadlines(state, proposer, self._clock.monotonic_ms),
-            Streams(self._loop, state, proposer, self._waiters, self._registry),
+            Streams(self._loop, state, proposer, self._waiters, self._registry, pace),
             self._reader,
-            TimelineReader(self._partition.store, self._shared.reads, self._machine),
+            TimelineReader(self._partition.store, self.reads, self._machine),
             self._kv,
             self._topics,
             self._schedules,
@@ -278,6 +284,10 @@ class NamespaceBackend:
     def depth(self) -> int:
         return self._limits.broker_depth
 
+    @property
+    def waiting_tasks(self) -> int:
+        return self._state.waiting
+
     def measures(self) -> BackendSamples:
         """Collect metrics; see `TaskCounters.measures`."""
         own = self.namespace.settings
@@ -303,7 +313,7 @@ class NamespaceBackend:
     def disconnected(self, peer: Peer) -> None:
         for hook in self._components.disconnected:
             hook(peer)
-        self._shared.reads.drop(peer)
+        self.reads.drop(peer)
 
     async def start(self) -> None:
         """Nothing to do, because `NativeBackend` starts it."""
@@ -325,11 +335,13 @@ class NamespaceBackend:
         self._admin.finish_replay()
         self._limits.publish_usage()
         self._jobs.every(SWEEP_SECONDS, self._sweep)
-        self._jobs.every(RETENTION_INTERVAL_SECONDS, self._enforce_retention)
-        self._jobs.every(SAVE_SECONDS, self._history.save)
-        self._jobs.every(STATS_SECONDS, self._admin.sample)
-        self._jobs.every(STATS_SECONDS, self._publish_stats)
-        self._jobs.every(STATS_SECONDS, self._task_log.flush_suppressed)
+        # After a restart, these are due in all namespaces at once.
+        pace = partial(self._shared.loop_budget.run, self.namespace.name)
+        self._jobs.every(RETENTION_INTERVAL_SECONDS, self._enforce_retention, pace)
+        self._jobs.every(SAVE_SECONDS, self._history.save, pace)
+        self._jobs.every(STATS_SECONDS, self._admin.sample, pace)
+        self._jobs.every(STATS_SECONDS, self._publish_stats, pace)
+        self._jobs.every(STATS_SECONDS, self._task_log.flush_suppressed, pace)
 
     def on_leadership_change(self, is_leader: bool) -> None:
         """Take over or give up the worker sessions."""
@@ -399,7 +411,7 @@ class NamespaceBackend:
             else len(self._state.processes),
             pending_tasks=self._state.totals[PENDING],
             durability=self._settings.durability,
-            problems=(*self._limits.problems(), *self._lease_limiter.problems()),
+            problems=(*self._limits.problems(), *self._lease_limiter.problems(), *self._purger.problems()),
             takes_tasks=not self._is_stopped and not self._limits.is_broker_full,
             is_ready=not self._is_stopped,
         )

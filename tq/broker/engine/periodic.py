@@ -4,22 +4,31 @@ from __future__ import annotations
 
 from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable
+from functools import partial
+from operator import call
 
 
 class PeriodicJobs:
     def __init__(self, loop: AbstractEventLoop) -> None:
         self._loop = loop
         self._timers: list[TimerHandle] = []
+        self._is_stopped = False
 
-    def every(self, seconds: float, job: Callable[[], None]) -> None:
+    def every(
+        self, seconds: float, job: Callable[[], None], pace: Callable[[Callable[[], None]], None] = call
+    ) -> None:
+        """pace: runs the job once it is due, and may delay it. The next period begins when it runs."""
         slot = len(self._timers)
 
         def run() -> None:
-            self._timers[slot] = self._loop.call_later(seconds, run)
-            job()
+            if not self._is_stopped:
+                self._timers[slot] = self._loop.call_later(seconds, due)
+                job()
 
-        self._timers.append(self._loop.call_later(seconds, run))
+        due = partial(pace, run)
+        self._timers.append(self._loop.call_later(seconds, due))
 
     def stop(self) -> None:
+        self._is_stopped = True
         for timer in self._timers:
             timer.cancel()

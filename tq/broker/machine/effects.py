@@ -66,7 +66,7 @@ class ApplyResult(NamedTuple):
 
     replies: one reply or error per command, in order.
     writes: (table, key, value) in order, not yet encoded.
-    payloads, metadata: those of newly submitted tasks, by seq.
+    payloads, metadata: those of newly submitted or imported tasks, by seq.
     archived: changes to the archive, None for a removal. Like payloads and metadata, it serves reads until
     the writes reach the store.
     ended: tasks that finished. A later command in the entry may have retried or deleted one; `archived` is

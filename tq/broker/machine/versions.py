@@ -105,6 +105,8 @@ EMPTY_RESTART_VERSION = 4
 """`Emit.drops_checkpoint` had no effect without values or a checkpoint."""
 PROBE_STEPS_VERSION = 4
 """Only a probe that completed reopened a broken key, whatever steps it had saved."""
+OWN_KINDS_VERSION = 4
+"""Other namespaces could use up all pairs of queue and task type."""
 
 
 def require_supported(version: int) -> None:

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
-from functools import partial
 
-from prometheus_client import CollectorRegistry, ProcessCollector
+from prometheus_client import ProcessCollector
 from prometheus_client.core import Metric
-from prometheus_client.registry import Collector
 
 from tq.broker.metrics import families
 from tq.broker.metrics.label_budget import SharedLabels
+from tq.broker.metrics.rendering import render_in_slices
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.metrics.samples import BackendSamples, BackupSamples, LogSamples, StoreSamples
 from tq.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE
-from tq.telemetry import metrics_server
+from tq.telemetry.metrics_server import MetricsPage
 from tq.version import VERSION
+
+SLICE_NAMESPACES = 10
+"""Namespaces whose samples are built in one turn of the event loop."""
 
 
 class Exporter:
@@ -47,34 +51,37 @@ class Exporter:
         self._backups = backups
         self._certificates = certificates
         self._labels = SharedLabels()
+        self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        """By reach. Its scrapes run one at a time, so that those that wait hold no page."""
         self._process = ProcessCollector(registry=None)
 
-    def registry_for(self, reach: str) -> CollectorRegistry:
-        """Return the metrics for a key whose `namespace` setting is `reach`.
+    async def render_for(self, accept: str, reach: str) -> MetricsPage:
+        """Render the metrics for a key whose `namespace` setting is `reach`, as the header `Accept` prefers.
 
         A name gives only that namespace, because the node's request and log counts describe the others too.
         """
-        registry = CollectorRegistry(auto_describe=False)
-        registry.register(_LazyCollector(partial(self._collect, reach)))
-        return registry
-
-    def render_for(self, accept: str, reach: str) -> metrics_server.MetricsPage:
-        """Render them in the format that the header `Accept` prefers."""
-        return metrics_server.page_for(self.registry_for(reach), accept)
+        async with self._turns[reach]:
+            return await render_in_slices(await self._collect(reach), accept)
 
     def forget(self, namespace: str) -> None:
         """Call it when a namespace has been deleted."""
         self._labels.forget(namespace)
+        self._turns.pop(namespace, None)
 
-    def _collect(self, reach: str) -> Iterator[Metric]:
+    async def _collect(self, reach: str) -> list[Metric]:
         by_namespace = self._labels.cap(self._namespaces(reach or DEFAULT_NAMESPACE))
-        yield from families.of_namespaces(by_namespace)
+        if len(by_namespace) > SLICE_NAMESPACES:
+            await asyncio.sleep(0)
+        merged: dict[str, Metric] = {}
+        for number, (namespace, samples) in enumerate(by_namespace.items(), start=1):
+            families.add_namespace(merged, namespace, samples)
+            if number % SLICE_NAMESPACES == 0:
+                await asyncio.sleep(0)
         if reach in ("", ANY_NAMESPACE):
-            yield from families.of_engine(by_namespace[DEFAULT_NAMESPACE])
-            yield from self._collect_node()
+            node = [*families.of_engine(by_namespace[DEFAULT_NAMESPACE]), *self._collect_node()]
         else:
-            yield families.leader(self._log())
-        yield families.build(VERSION, self._node_id)
+            node = [families.leader(self._log())]
+        return [*merged.values(), *node, families.build(VERSION, self._node_id)]
 
     def _collect_node(self) -> Iterator[Metric]:
         yield from families.of_log(self._log())
@@ -88,11 +95,3 @@ class Exporter:
         if expiry_s := self._certificates():
             yield from families.of_certificates(expiry_s)
         yield from self._process.collect()
-
-
-class _LazyCollector(Collector):
-    def __init__(self, collect: Callable[[], Iterator[Metric]]) -> None:
-        self._collect = collect
-
-    def collect(self) -> Iterator[Metric]:
-        return self._collect()

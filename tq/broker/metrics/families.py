@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from itertools import accumulate
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -26,18 +26,15 @@ NS = 1_000_000_000
 """Units per second."""
 
 
-def of_namespaces(by_namespace: Mapping[str, BackendSamples]) -> Iterable[Metric]:
-    """Return one family per metric. Series outside `default` get NAMESPACE_LABEL."""
-    merged: dict[str, Metric] = {}
-    for namespace, measures in by_namespace.items():
-        for family in _of_namespace(measures):
-            if namespace != DEFAULT_NAMESPACE:
-                for sample in family.samples:
-                    sample.labels[NAMESPACE_LABEL] = namespace
-            first = merged.setdefault(family.name, family)
-            if first is not family:
-                first.samples += family.samples
-    return merged.values()
+def add_namespace(merged: dict[str, Metric], namespace: str, measures: BackendSamples) -> None:
+    """Add its series to the families, which are by name. Those outside `default` get NAMESPACE_LABEL."""
+    for family in _of_namespace(measures):
+        if namespace != DEFAULT_NAMESPACE:
+            for sample in family.samples:
+                sample.labels[NAMESPACE_LABEL] = namespace
+        first = merged.setdefault(family.name, family)
+        if first is not family:
+            first.samples += family.samples
 
 
 def of_engine(measures: BackendSamples) -> Iterator[Metric]:

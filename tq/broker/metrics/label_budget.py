@@ -13,6 +13,9 @@ from typing import TypeVar
 from tq.broker.metrics.samples import LABELS_MAX, OTHER, BackendSamples, Histogram
 from tq.namespaces import DEFAULT_NAMESPACE
 
+LABELS_MIN = 5
+"""A namespace may have this many labels, whatever the others have."""
+
 K = TypeVar("K")
 V = TypeVar("V")
 
@@ -22,7 +25,8 @@ class LabelBudget:
 
     Once all are taken, a new name takes the newest label of the namespace with the most, if that makes their
     shares more equal. `default` always takes one and never loses one, so its series do not depend on other
-    namespaces. A name never leaves OTHER, whose counters would then fall.
+    namespaces. A name never leaves OTHER, whose counters would then fall. Every namespace keeps LABELS_MIN
+    labels, beyond the limit if necessary.
     """
 
     def __init__(self) -> None:
@@ -49,8 +53,9 @@ class LabelBudget:
             return True
         named = (labels for name, labels in self._own.items() if name != DEFAULT_NAMESPACE)
         largest = max(named, key=len, default={})
-        if len(largest) <= (0 if namespace == DEFAULT_NAMESPACE else len(self._own[namespace]) + 1):
-            return False
+        is_default, count = namespace == DEFAULT_NAMESPACE, len(self._own[namespace])
+        if len(largest) <= max(LABELS_MIN, 0 if is_default else count + 1):
+            return is_default or count < LABELS_MIN
         largest.popitem()
         return True
 

@@ -64,6 +64,9 @@ class Labels:
         self._own.add(name)
         return name
 
+    def has_room_for(self, name: str) -> bool:
+        return name in self._own or len(self._own) < LABELS_MAX
+
 
 class ScheduleSamples(NamedTuple):
     """Schedules by state, and the due times that this node has handled. Names are never labels."""

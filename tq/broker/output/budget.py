@@ -8,25 +8,29 @@
 - One loop iteration produces about SLICE_BYTES, so that a fan-out cannot delay heartbeats.
 - While the account is congested, the servers stop reading from clients that have unread output, and soon
   disconnect those that read none of it.
+- A namespace that has less than its share of the unread output does not wait for the others; see `Shares`.
 """
 
 from __future__ import annotations
 
 from asyncio import Handle, get_running_loop
-from collections import deque
-from collections.abc import Callable
+from collections import Counter, deque
+from collections.abc import Callable, Iterable
 from functools import partial
 from math import inf
 from typing import NamedTuple, TypeAlias
 
-from tq.broker.backend import Peer, holds_up_reads, read_progress
+from tq.broker.backend import Peer, holds_up_reads, namespace_of, read_progress
+from tq.broker.shares import Shares
 from tq.errors import BrokerUnavailable, TqError
+from tq.namespaces import DEFAULT_NAMESPACE
 
 SMALL_BYTES = 4 * 1024
 """Messages up to this size never wait for the account. Each connection may buffer this much."""
 LARGE_BYTES = 256 * 1024
 SLICE_BYTES = 4 * 1024 * 1024
 """About 10 ms of encoding and writing."""
+SLICE_NS = 10_000_000
 SLICE_STARTS = 200
 """Waiting producers that are started per loop iteration."""
 POLL_S = 0.01
@@ -39,9 +43,13 @@ CONGESTED_UNREAD_MS = 5_000
 WAIT_S_MAX = 20.0
 """Below the clients' and the REST server's 30 s timeout."""
 WAITING_MAX = 50_000
+"""Per namespace."""
 RETRY_MS = 1_000
 
 Release: TypeAlias = Callable[[], None]
+Gauge: TypeAlias = Callable[[], Iterable[tuple[str, int]]]
+_Key: TypeAlias = tuple[Peer, bool, str]
+"""(peer, whether the messages are large, namespace)"""
 
 
 class _Waiter(NamedTuple):
@@ -57,17 +65,19 @@ class OutputBudget:
     def __init__(self, bytes_max: int, *, wait_s_max: float = WAIT_S_MAX) -> None:
         self.bytes_max = bytes_max
         self.wait_s_max = wait_s_max
-        self._gauges: list[Callable[[], int]] = []
-        self._counted_bytes = self._charged_bytes = self._reserved_bytes = self._slice_bytes = 0
+        self._gauges: list[Gauge] = []
+        self._counted = Shares(bytes_max)
+        self._reserved_by: Counter[str] = Counter()
+        self._charged_bytes = self._reserved_bytes = self._slice_bytes = 0
         self._counted_s = self._refused_s = -inf
         # In round-robin order. A peer's large messages have their own queue, so that the others can pass.
-        self._waiting: dict[tuple[Peer, bool], deque[_Waiter]] = {}
-        self._waiting_count = 0
+        self._waiting: dict[_Key, deque[_Waiter]] = {}
+        self._waiting_counts: Counter[str] = Counter()
         self._is_large_blocked = False
         self._resumption: Handle | None = None
 
-    def add_gauge(self, unread_bytes: Callable[[], int]) -> None:
-        """Add a function that returns the bytes in a server's buffers."""
+    def add_gauge(self, unread_bytes: Gauge) -> None:
+        """Add a function that returns the namespace and the size of each of a server's buffers."""
         self._gauges.append(unread_bytes)
 
     def charge(self, size: int) -> None:
@@ -80,6 +90,9 @@ class OutputBudget:
             get_running_loop().call_soon(self._end_slice)
         self._slice_bytes += size
 
+    def spend_time(self, elapsed_ns: int) -> None:
+        self.spend(elapsed_ns * SLICE_BYTES // SLICE_NS)
+
     @property
     def is_slice_spent(self) -> bool:
         return self._slice_bytes >= SLICE_BYTES
@@ -87,6 +100,9 @@ class OutputBudget:
     @property
     def is_full(self) -> bool:
         return not self._fits(0, self.bytes_max)
+
+    def is_full_for(self, namespace: str) -> bool:
+        return self.is_full and not self._is_within_share(namespace)
 
     @property
     def is_congested(self) -> bool:
@@ -96,39 +112,51 @@ class OutputBudget:
         """How long a client may leave its output unread."""
         return min(usual_ms, CONGESTED_UNREAD_MS) if self.is_congested else usual_ms
 
-    def take(self, size: int, peer: Peer | None = None) -> bool:
+    def take(self, size: int, peer: Peer | None = None, namespace: str = DEFAULT_NAMESPACE) -> bool:
         """Count a message that is about to be sent, or return False if it must wait."""
-        if size > SMALL_BYTES and (self.is_slice_spent or not self._may_send(size, peer)):
+        if size > SMALL_BYTES and (self.is_slice_spent or not self._may_send(size, peer, namespace)):
             return False
         self._charged_bytes += size
         self.spend(size)
         return True
 
     def wait(
-        self, peer: Peer, size: int, start: Callable[[Release], None], fail: Callable[[TqError], None]
+        self,
+        peer: Peer,
+        size: int,
+        start: Callable[[Release], None],
+        fail: Callable[[TqError], None],
+        namespace: str = DEFAULT_NAMESPACE,
     ) -> None:
         """Later call `start`, once `size` bytes fit and the peer is reading, or else `fail`.
 
         The bytes stay reserved until `start` calls its argument.
         """
-        if self._waiting_count >= WAITING_MAX:
+        if self._waiting_counts[namespace] >= WAITING_MAX:
             fail(exhausted_error())
             return
         loop = get_running_loop()
         waiter = _Waiter(size, loop.time() + self.wait_s_max, start, fail)
-        self._waiting.setdefault((peer, size > LARGE_BYTES), deque()).append(waiter)
-        self._waiting_count += 1
+        self._waiting.setdefault((peer, size > LARGE_BYTES, namespace), deque()).append(waiter)
+        self._waiting_counts[namespace] += 1
         if self._resumption is None:
             self._resumption = loop.call_soon(self._resume)
 
-    def drop(self, peer: Peer) -> None:
+    def drop(self, peer: Peer, namespace: str = DEFAULT_NAMESPACE) -> None:
         """Fail the waiters of a peer that has disconnected."""
         for is_large in (False, True):
-            for waiter in self._waiting.pop((peer, is_large), ()):
-                self._waiting_count -= 1
+            for waiter in self._waiting.pop((peer, is_large, namespace), ()):
+                self._waiting_counts[namespace] -= 1
                 waiter.fail(BrokerUnavailable("the client disconnected"))
 
-    def _may_send(self, size: int, peer: Peer | None) -> bool:
+    def _may_send(self, size: int, peer: Peer | None, namespace: str) -> bool:
+        return self._has_room(size, peer) or self._is_within_share(namespace)
+
+    def _is_within_share(self, namespace: str) -> bool:
+        """Goes by the last count, which is recent whenever something has not fitted."""
+        return self._counted.is_within_share(namespace, -self._reserved_by[namespace])
+
+    def _has_room(self, size: int, peer: Peer | None) -> bool:
         if size <= LARGE_BYTES:
             return self._fits(size, self.bytes_max)
         # Large messages keep their order, or a stream of shorter ones could starve the longest.
@@ -140,13 +168,17 @@ class OutputBudget:
     def _fits(self, size: int, limit: int) -> bool:
         # However large a message is, it fits once the account is half empty.
         room = limit - min(size, limit // 2) - self._reserved_bytes
-        if self._counted_bytes + self._charged_bytes <= room:
+        if self._counted.total + self._charged_bytes <= room:
             return True
         now_s = get_running_loop().time()
         if self._charged_bytes > self.bytes_max // 8 or now_s >= self._counted_s + RECOUNT_S:
-            self._counted_bytes = sum(gauge() for gauge in self._gauges)
+            self._counted = Shares(self.bytes_max)
+            for gauge in self._gauges:
+                for namespace, unread_bytes in gauge():
+                    if unread_bytes:
+                        self._counted.add(namespace, unread_bytes)
             self._charged_bytes, self._counted_s = 0, now_s
-            if self._counted_bytes <= room:
+            if self._counted.total <= room:
                 return True
         self._refused_s = now_s
         return False
@@ -154,7 +186,8 @@ class OutputBudget:
     def _end_slice(self) -> None:
         self._slice_bytes = 0
 
-    def _release(self, size: int) -> None:
+    def _release(self, size: int, namespace: str) -> None:
+        self._reserved_by[namespace] -= size
         self._reserved_bytes -= size
         self._charged_bytes += size
 
@@ -176,28 +209,29 @@ class OutputBudget:
         else:
             self._resumption = loop.call_later(POLL_S, self._resume)
 
-    def _start_first(self, key: tuple[Peer, bool]) -> bool:
+    def _start_first(self, key: _Key) -> bool:
         """Start or fail the first waiter of a queue. Return False if it must go on waiting."""
         queue = self._waiting.get(key)
         if queue is None:
             return False
-        (peer, is_large), waiter = key, queue[0]
+        (peer, is_large, namespace), waiter = key, queue[0]
         is_overdue = get_running_loop().time() >= waiter.deadline
         if not is_overdue and holds_up_reads(peer):
             return False
-        if not is_overdue and waiter.size > SMALL_BYTES and not self._may_send(waiter.size, peer):
+        if not is_overdue and waiter.size > SMALL_BYTES and not self._may_send(waiter.size, peer, namespace):
             self._is_large_blocked |= is_large
             return False
         self._waiting.pop(key).popleft()
-        self._waiting_count -= 1
+        self._waiting_counts[namespace] -= 1
         if queue:
             self._waiting[key] = queue
         if is_overdue:
             waiter.fail(exhausted_error())
         else:
             self._reserved_bytes += waiter.size
+            self._reserved_by[namespace] += waiter.size
             self.spend(waiter.size)
-            waiter.start(partial(self._release, waiter.size))
+            waiter.start(partial(self._release, waiter.size, namespace))
         return True
 
 
@@ -209,7 +243,7 @@ def output_of(peer: Peer) -> OutputBudget | None:
 def take_room(peer: Peer, size: int) -> bool:
     """Count a push that is about to be sent, or return False if it must wait for the account."""
     output = output_of(peer)
-    return output is None or output.take(size, peer)
+    return output is None or output.take(size, peer, namespace_of(peer))
 
 
 def exhausted_error() -> BrokerUnavailable:

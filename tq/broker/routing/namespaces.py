@@ -112,6 +112,9 @@ class NamespaceRouter:
             if reach in (name, ANY_NAMESPACE)
         }
 
+    def count_waiting_tasks(self) -> int:
+        return sum(engine.waiting_tasks for engine in self._native.namespaces.values())
+
     def leader_changed(self, leader: str) -> None:
         for forwarding, _ in self._layers.values():
             forwarding.leader_changed(leader)
@@ -135,7 +138,9 @@ class NamespaceRouter:
             forwarding = ForwardingBackend(backend, cluster, tunnels, self._loop, timeout_s=timeout_s)
             relay = StatsRelay(engine.event_bus, cluster, tunnels, self._loop, now_ms=now_ms)
             self._layers[name] = forwarding, relay
-        connections = NamespaceConnections(name, lambda: engine.namespace.settings.max_connections)
+        connections = NamespaceConnections(
+            name, lambda: engine.namespace.settings.max_connections, lambda: len(self._native.namespaces) > 1
+        )
         routes = self._routes[name] = Routes(name, backend, forwarding, engine.event_bus, connections)
         return routes
 

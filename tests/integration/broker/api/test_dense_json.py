@@ -36,10 +36,10 @@ class Gate:
         self.reached, self.open = asyncio.Event(), asyncio.Event()
         run_at_once = ParserProcess.run
 
-        async def held(offload: ParserProcess, function: Callable[[], Any]) -> Any:
+        async def held(offload: ParserProcess, function: Callable[[], Any], *namespace: str) -> Any:
             self.reached.set()
             await self.open.wait()
-            return await run_at_once(offload, function)
+            return await run_at_once(offload, function, *namespace)
 
         monkeypatch.setattr(ParserProcess, "run", held)
 

@@ -4,6 +4,7 @@ import pytest
 
 from benchmarks.growth.cases import CASES
 from benchmarks.growth.comparison import GROWTH_MAX, compare
+from benchmarks.growth.dimensions import DIMENSION_CASES
 from benchmarks.growth.meter import ExecutedLines
 from benchmarks.growth.state import Sizes
 
@@ -19,6 +20,13 @@ USUAL = Sizes(
     history=60,
     served=20,
     leases=20,
+    values=600,
+    readers=10,
+    attempts=3,
+    releases=1,
+    closed=40,
+    compensations=20,
+    namespaces=1,
 )
 BATCH = 20
 SLICE = 20
@@ -37,6 +45,8 @@ SLICE_SIZES = (
     "tq.broker.engine.queries.dead_letters.STEP_ROWS",
     "tq.broker.engine.queries.pagination.STEP_BUCKETS",
     "tq.broker.engine.queries.pagination.STEP_KINDS",
+    "tq.broker.engine.queries.reader.JOB_ATTEMPTS_MAX",
+    "tq.broker.engine.queries.watches.CHUNK_ATTEMPTS",
     "tq.broker.engine.reporting.counters.KINDS_ON_DEMAND_MAX",
     "tq.broker.engine.reporting.slices.SLICE_ITEMS",
     "tq.broker.engine.reporting.statistics.QUEUES_SHOWN_MAX",
@@ -50,21 +60,28 @@ SLICE_SIZES = (
     "tq.broker.machine.state.DEPENDENTS_MAX",
     "tq.broker.machine.workflows.passes.ENTRY_WORK_MAX",
     "tq.broker.machine.workflows.members.SLICE_MEMBERS_MAX",
+    "tq.broker.machine.workflows.rows.EMIT_VALUES_MAX",
+    "tq.broker.machine.flow.closures.TICK_TASKS_MAX",
+    "tq.broker.metrics.rendering.SLICE_SAMPLES",
 )
 """These bounds are scaled down with the state."""
 STALL_FLOOR_LINES, TOTAL_FLOOR_LINES = 3_000, 400
+FLOOR_LINES_OF = {case.name: 6_000 for case in DIMENSION_CASES}
+"""These cases have unsliced steps per reader or attempt, which limits keep short."""
 
 
 def test_no_operation_does_twice_the_work_in_a_state_ten_times_as_large(tmp_path, monkeypatch):
     for name in SLICE_SIZES:
         monkeypatch.setattr(name, SLICE)
+    monkeypatch.setattr("tq.broker.metrics.exporter.SLICE_NAMESPACES", 2)
 
     results = compare(tmp_path, ExecutedLines(), USUAL, batch=BATCH, rounds=1)
 
     grown = [
         f"{one.name}: {one.usual} grew to {one.large}"
         for one in results
-        if max(one.of_stall(STALL_FLOOR_LINES), one.per_item(TOTAL_FLOOR_LINES)) > GROWTH_MAX
+        if max(one.of_stall(FLOOR_LINES_OF.get(one.name, STALL_FLOOR_LINES)), one.per_item(TOTAL_FLOOR_LINES))
+        > GROWTH_MAX
     ]
     assert not grown, "\n".join(grown)
 

@@ -38,3 +38,17 @@ async def test_page_omits_oversized_attempts(engine: Engine) -> None:
     assert isinstance(page, TaskPage)
     assert [len(task.attempts) for task in page.tasks] == [1] * (count - 1) + [0]
     assert page.tasks[-1].error == error[:1_000]
+
+
+async def test_a_page_that_is_read_in_several_jobs_is_whole(engine: Engine, monkeypatch) -> None:
+    monkeypatch.setattr("tq.broker.engine.queries.reader.JOB_ATTEMPTS_MAX", 2)
+    worker = await engine.worker(capacity=5)
+    await engine.submit(*[spec(max_retries=1) for _ in range(5)])
+    for error in ("first", "second"):
+        tasks = await worker.delivered(5)
+        items = tuple(SettleItem(task.task_id, task.token, Cause.ERROR, b"", error, 0) for task in tasks)
+        await engine.call(Settle(items), worker)
+
+    page = await engine.call(ListTasks(oldest_first=True))
+    assert [task.task_id for task in page.tasks] == [task.task_id for task in tasks]
+    assert [[attempt.error for attempt in task.attempts] for task in page.tasks] == [["first", "second"]] * 5

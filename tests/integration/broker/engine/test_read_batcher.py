@@ -9,7 +9,7 @@ import pytest
 
 from tests.integration.broker.engine.harness import Engine, FakePeer, spec
 from tests.support.waiting import DEADLINE_S
-from tq.broker.engine.queries.batcher import BATCH_NS_MAX, CLOSE_NS_MAX, READS_MAX, ReadBatcher
+from tq.broker.engine.queries.batcher import BATCH_NS_MAX, CLOSE_NS_MAX, READS_MAX, ReadBatcher, ReadTurns
 from tq.broker.storage.disk import DiskThread
 from tq.errors import BrokerUnavailable
 from tq.messages import ListTasks, TaskPage
@@ -25,7 +25,7 @@ class Reader:
         loop = asyncio.get_running_loop()
         self.disk = DiskThread(loop, lambda error: None)
         self.disk.start()
-        self.reads = ReadBatcher(self.disk, self._count, lambda: self.now_ns)
+        self.reads = ReadBatcher(ReadTurns(self.disk, self._count), lambda: self.now_ns)
 
     def _count(self) -> None:
         self.batches += 1

@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.broker.machine.scenario import Scenario, imported, leased, spec, task_id
 from tq.broker.engine.commit.codec import unpack_attempt, unpack_metadata
-from tq.broker.machine.commands import ChangeCapacity, DeleteTasks, SetPause
+from tq.broker.machine.commands import ChangeCapacity, DeleteTasks, ImportTasks, SetPause
 from tq.broker.storage.keys import attempt_key, seq_key
 from tq.broker.tables import Table
 from tq.errors import BadRequest, InvalidStatus, TaskNotFound
@@ -317,6 +317,13 @@ def test_import_keeps_state_times_and_failures(scenario: Scenario) -> None:
     assert unpack_metadata(tables[Table.EXTRA][seq_key(dead.seq)]) == {"a": "b"}
     attempts = {key: unpack_attempt(row).error for key, row in tables[Table.ATTEMPT].items()}
     assert attempts == {attempt_key(dead.seq, 3): "it broke\nbadly"}
+
+
+def test_imported_task_can_be_delivered_before_the_store_has_its_rows(scenario: Scenario) -> None:
+    outcome = scenario.apply(ImportTasks((imported(1, payload=b"in", metadata={"a": "b"}),)))
+
+    seq = scenario.record(1).seq
+    assert (outcome.payloads, outcome.metadata) == ({seq: b"in"}, {seq: {"a": "b"}})
 
 
 def test_task_that_exists_is_not_imported_whatever_it_is(scenario: Scenario) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 
@@ -13,6 +14,7 @@ from tq.broker.api.grpc.runtime.call import Call, CallEnded, Handler
 from tq.broker.api.grpc.runtime.interfaces import Listener, Options, Runtime, Stream
 from tq.broker.api.grpc.runtime.response_limit import ResponseLimit
 from tq.broker.output.budget import CONGESTED_UNREAD_MS, SMALL_BYTES
+from tq.broker.shares import Shares
 from tq.errors import BadRequest, BrokerUnavailable, RateLimited
 
 SLOW_MAX = 32
@@ -33,14 +35,15 @@ class Acceptor:
         self.runtime = runtime
         self._shared = calls
         self.output = calls.default_service.output
-        self.output.add_gauge(lambda: sum(call.unread_bytes for call in self._calls))
+        self.output.add_gauge(lambda: ((call.namespace, call.unread_bytes) for call in self._calls))
         self.admit = calls.admit
         self.refuse = calls.refuse
-        self._calls_max = calls_max
+        self._slots = Shares(calls_max)
+        self._has_neighbours = calls.default_service.has_neighbours
         self.now_s = now_s
         self._handlers: dict[bytes, Handler] = {}
-        self._calls: dict[Call, None] = {}
-        """in arrival order"""
+        self._calls: dict[Call, bool] = {}
+        """In arrival order: whether the call is charged to a namespace."""
         self._responses = ResponseLimit(
             calls.limits.out_max_bytes, take=calls.reserve_bytes, give_back=calls.release_bytes
         )
@@ -86,8 +89,17 @@ class Acceptor:
                 call.abandon()
             await asyncio.shield(self._stopped)
 
+    def charge(self, call: Call) -> RateLimited | None:
+        if self._calls.get(call, True):
+            return None
+        self._calls[call] = True
+        self._slots.add(call.namespace, 1)
+        is_over = self._slots.is_full_for(call.namespace, 1) and self._has_neighbours()
+        return self._too_many() if is_over else None
+
     def on_finished(self, call: Call) -> None:
-        self._calls.pop(call, None)
+        if self._calls.pop(call, False):
+            self._slots.add(call.namespace, -1)
         self._responses.drop(call)
         self._listener.replenish()
 
@@ -123,14 +135,19 @@ class Acceptor:
     def _refuse_slow(self, now_ms: int) -> None:
         """Limit slow uploads, because grpcio does not report how much of them it has buffered.
 
-        The oldest authenticated calls continue, so that some always finish.
+        The oldest authenticated calls of each namespace continue, so that some always finish.
         """
         slow = [
             call
             for call, (has_to_read, since_ms) in self._stalled.items()
             if not has_to_read and since_ms < now_ms
         ]
-        slow.sort(key=lambda call: call.caller is None)
+        counts: Counter[str] = Counter()
+        ranks = {}
+        for call in slow:
+            counts[call.namespace] += call.caller is not None
+            ranks[call] = call.caller is None, counts[call.namespace]
+        slow.sort(key=ranks.__getitem__)
         for call in slow[SLOW_MAX:]:
             text = f"the limit of {SLOW_MAX} slow uploads is reached; try again"
             self.refuse(call, BrokerUnavailable(text, retry_after_ms=OVERLOAD_RETRY_MS))
@@ -158,12 +175,19 @@ class Acceptor:
         call = Call(stream, self._handlers.get(stream.method), self)
         if self._stopped is not None:
             self.refuse(call, BrokerUnavailable("the broker stopped"))
-        elif len(self._calls) >= self._calls_max and not self._evict_idle():
+        elif (
+            len(self._calls) >= self._slots.limit and not self._may_decide_later() and not self._evict_idle()
+        ):
             self.refuse(call, self._too_many())
         else:
-            self._calls[call] = None
+            self._calls[call] = False
             call.begin()
 
+    def _may_decide_later(self) -> bool:
+        """With several namespaces, `charge` decides once the call's is known."""
+        held_max = max(self._slots.limit, self._slots.total) + self._shared.limits.refusals_max
+        return self._has_neighbours() and len(self._calls) < held_max
+
     def _too_many(self) -> RateLimited:
-        text = f"the limit of {self._calls_max} concurrent calls is reached; wait for one, or use batches"
+        text = f"the limit of {self._slots.limit} concurrent calls is reached; wait for one, or use batches"
         return RateLimited(text, retry_after_ms=OVERLOAD_RETRY_MS)

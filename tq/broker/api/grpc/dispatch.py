@@ -37,6 +37,7 @@ from tq.broker.auth.permissions import Principal
 from tq.broker.backend import Peer
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Caller, NullPeer, Service
+from tq.broker.shares import Shares
 from tq.errors import (
     AuthenticationFailed,
     BadRequest,
@@ -87,7 +88,7 @@ class GrpcDispatcher:
         self.limits = admission.limits
         self.counters = counters
         self.null_peer = NullPeer()
-        self._bytes_in_flight = 0
+        self._in_flight = Shares(admission.limits.bytes_in_flight_total_max)
         self._open_calls: dict[LongLivedCall, Caller | None] = {}
         self._ended: TqError | None = None
 
@@ -107,12 +108,12 @@ class GrpcDispatcher:
         def selected(service: Service | TqError) -> None:
             if isinstance(service, TqError):
                 self.refuse(context, service)
+            elif refusal := _bind(context, service, named) or self.refuse_if_full(service.namespace):
+                self.refuse(context, refusal)
             else:
-                _bind(context, service, named)
                 then()
 
         try:
-            self.check_capacity()
             context.headers = headers_of(context)
             token, named = token_of(context.headers), _namespace_of(context, context.headers)
         except TqError as error:
@@ -130,7 +131,9 @@ class GrpcDispatcher:
         address, headers = address_of(context), headers_of(context)
         token, named = token_of(headers), _namespace_of(context, headers)
         principal = await authenticate_token(self.default_service, token, address)
-        _bind(context, await select_service(self.default_service, principal, named, address), named)
+        service = await select_service(self.default_service, principal, named, address)
+        if refusal := _bind(context, service, named):
+            raise refusal
         return Caller(peer or self.null_peer, principal, address)
 
     async def permit(self, context: Context, request: type[Request], peer: Peer | None = None) -> Caller:
@@ -145,15 +148,17 @@ class GrpcDispatcher:
         """A handler that answers with what the method returns, or with the error it raises."""
 
         async def serve(context: Context, data: bytes) -> None:
-            self.reserve_bytes(len(data))
+            self.reserve_bytes(context.namespace, len(data))
             try:
+                if refusal := self.refuse_if_full(context.namespace, len(data)):
+                    raise refusal
                 context.respond((await method(context, data)).SerializeToString())
             except TqError as error:
                 self.refuse(context, error)
             except Exception as error:  # noqa: BLE001  fail only this call
                 self.fail_internally(context, error)
             finally:
-                self.release_bytes(len(data))
+                self.release_bytes(context.namespace, len(data))
 
         return UnaryRequestHandler(serve)
 
@@ -215,25 +220,21 @@ class GrpcDispatcher:
         _log.error("call_failed", f"a gRPC handler raised {type(error).__name__}", exc_info=error)
         self.refuse(context, TqError(INTERNAL_ERROR))
 
-    def reserve_bytes(self, size: int) -> None:
+    def reserve_bytes(self, namespace: str, size: int) -> None:
         """Count bytes against the in-flight limit."""
-        self._bytes_in_flight += size
+        self._in_flight.add(namespace, size)
 
-    def release_bytes(self, size: int) -> None:
-        self._bytes_in_flight -= size
+    def release_bytes(self, namespace: str, size: int) -> None:
+        self._in_flight.add(namespace, -size)
 
-    @property
-    def is_full(self) -> bool:
-        """Whether the bytes in flight exceed their limit."""
-        return self._bytes_in_flight > self.limits.bytes_in_flight_total_max
-
-    def check_capacity(self) -> None:
-        """Raise BrokerUnavailable if the in-flight limit is exceeded."""
-        if self.is_full:
-            raise BrokerUnavailable(
-                "requests in flight have reached the broker's memory limit; try again",
-                retry_after_ms=OVERLOAD_RETRY_MS,
-            )
+    def refuse_if_full(self, namespace: str, own_bytes: int = 0) -> BrokerUnavailable | None:
+        """Return an error if the in-flight limit is exceeded, unless the namespace is within its share."""
+        if not self._in_flight.is_full_for(namespace, own_bytes):
+            return None
+        return BrokerUnavailable(
+            "requests in flight have reached the broker's memory limit; try again",
+            retry_after_ms=OVERLOAD_RETRY_MS,
+        )
 
     def charged(self, caller: Caller, error: TqError) -> TqError:
         """Count a malformed request against the rate limit, and return the error to send."""
@@ -298,10 +299,8 @@ class GrpcDispatcher:
             open_call.end(error)
 
 
-def parse(cls: type[M], data: bytes, calls: GrpcDispatcher | None = None) -> M:
-    """Parse a message, or raise BadRequest. With `calls`, first check the in-flight limit."""
-    if calls is not None:
-        calls.check_capacity()
+def parse(cls: type[M], data: bytes) -> M:
+    """Parse a message, or raise BadRequest."""
     if len(data) >= CHECKED_BYTES_MIN:
         check_item_counts(cls, data)
     return parse_checked(cls, data)
@@ -364,11 +363,11 @@ def _namespace_of(context: Context, headers: Mapping[str, str]) -> str:
     return named
 
 
-def _bind(context: Context, service: Service, named: str) -> None:
+def _bind(context: Context, service: Service, named: str) -> TqError | None:
     """Repeat the namespace in the response, so that a client can tell that it was understood."""
-    context.service = service
     if named or service.namespace != DEFAULT_NAMESPACE:
         context.set_response_metadata(((NAMESPACE_METADATA, service.namespace),))
+    return context.bind(service)
 
 
 def address_of(context: Context) -> str:
@@ -439,11 +438,9 @@ class _UnaryCall(Generic[M, R]):
         self._request: R
 
     def begin(self, cls: type[M], data: bytes) -> None:
-        self._calls.reserve_bytes(self._size)
-        try:
-            self._calls.check_capacity()
-        except TqError as error:
-            self._refuse(error)
+        self._calls.reserve_bytes(self._call.namespace, self._size)
+        if refusal := self._calls.refuse_if_full(self._call.namespace, self._size):
+            self._refuse(refusal)
             return
         caller = self._call.caller
         assert caller is not None, "the request is read only after authentication"
@@ -500,13 +497,13 @@ class _UnaryCall(Generic[M, R]):
 
     def _respond(self, message: Message) -> None:
         data = message.SerializeToString()
-        self._calls.release_bytes(self._size)
+        self._calls.release_bytes(self._call.namespace, self._size)
         self._call.respond(data)
 
     def _refuse(self, error: TqError) -> None:
-        self._calls.release_bytes(self._size)
+        self._calls.release_bytes(self._call.namespace, self._size)
         self._calls.refuse(self._call, error)
 
     def _fail(self, error: Exception) -> None:
-        self._calls.release_bytes(self._size)
+        self._calls.release_bytes(self._call.namespace, self._size)
         self._calls.fail_internally(self._call, error)

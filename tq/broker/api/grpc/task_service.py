@@ -99,7 +99,6 @@ class TaskQueue:
         return submit if isinstance(submit, TqError) else decode.traced(submit, headers)
 
     async def get_task_status(self, context: Context, data: bytes) -> pb.Task:
-        self._calls.check_capacity()
         caller = await self._calls.permit(context, GetTask)
         try:
             message = parse(pb.GetTaskStatusRequest, data)
@@ -122,11 +121,12 @@ class TaskQueue:
     ) -> None:
         """Wait until the task finishes or the time is up."""
         self._calls.register_stream(wait, caller)
-        service.add_long_poll(wait)
         try:
             watching = await service.call(caller, Watch((task_id,)))
             assert isinstance(watching, Watching)
             if not watching.ended and not watching.unknown:
+                if refusal := service.connect(wait):
+                    raise refusal
                 async with asyncio.timeout(seconds):
                     await wait.over.wait()
         except TimeoutError:
@@ -141,6 +141,8 @@ class TaskQueue:
         """Wait on this node's own state, or ask the leader if the task has not been replicated here yet."""
         self._calls.register_stream(wait, caller)
         try:
+            if refusal := service.connect(wait):
+                raise refusal
             request = GetTask(task_id, round(seconds * 1000), consistency=LOCAL, with_result=False)
             service.handle(caller, request, wait.on_reply)
             await wait.over.wait()
@@ -257,7 +259,6 @@ class Updates:
 
     async def stream(self, context: Context, data: bytes) -> None:
         """Stream the task's current state and each change, until it finishes."""
-        self._calls.check_capacity()
         caller = await self._calls.permit(context, GetTask)
         try:
             task_id = read_id(parse(pb.StreamTaskUpdatesRequest, data).task_id, "task_id")

@@ -219,7 +219,9 @@ class Work:
         self._calls = calls
         self._rejecting = 0
         self._streams: set[WorkStream] = set()
-        calls.default_service.output.add_gauge(lambda: sum(stream.waiting_bytes for stream in self._streams))
+        calls.default_service.output.add_gauge(
+            lambda: ((stream.namespace, stream.waiting_bytes) for stream in self._streams)
+        )
 
     def handlers(self) -> dict[str, Handler]:
         """method name -> handler"""
@@ -292,6 +294,10 @@ class WorkStream:
         return self._outbox.waiting_bytes
 
     @property
+    def namespace(self) -> str:
+        return self._context.namespace
+
+    @property
     def is_behind(self) -> bool:
         return self._outbox.waiting_bytes > self._calls.limits.out_high_bytes
 
@@ -342,13 +348,13 @@ class WorkStream:
         return (
             self._unanswered >= REQUESTS_MAX
             or self._unanswered_bytes > self._calls.limits.bytes_in_flight_max
-            or (self._unanswered > 0 and self._calls.is_full)
+            or (self._unanswered > 0 and self._calls.refuse_if_full(self.namespace) is not None)
         )
 
     async def _take(self, request: pb.WorkRequest, size: int) -> None:
         self._unanswered += 1
         self._unanswered_bytes += size
-        self._calls.reserve_bytes(size)
+        self._calls.reserve_bytes(self.namespace, size)
         parts = PendingAnswer(request.request_id, partial(self._answer, size))
         try:
             if request.HasField("register"):
@@ -384,7 +390,7 @@ class WorkStream:
     def _answer(self, size: int, answer: pb.WorkAnswer | None) -> None:
         self._unanswered -= 1
         self._unanswered_bytes -= size
-        self._calls.release_bytes(size)
+        self._calls.release_bytes(self.namespace, size)
         self._can_read.set()
         if answer is not None:
             self._outbox.answer(answer)

@@ -59,7 +59,6 @@ class Workflows:
         self._offload.close()
 
     async def _submit(self, context: Context, data: bytes) -> pb.SubmitWorkflowResponse:
-        self._calls.check_capacity()
         caller = await self._calls.permit(context, SubmitWorkflow)
         service = context.service
         read = partial(read_workflow, data, self._new_id(), context.headers)
@@ -68,7 +67,7 @@ class Workflows:
         if quota is not None and quota.remaining < 1 and (refusal := service.charge(caller)):
             raise refusal
         try:
-            planned = read() if is_small else await self._offload.run(read)
+            planned = read() if is_small else await self._offload.run(read, service.namespace)
         except TqError as error:
             raise self._calls.charged(caller, error) from None
 

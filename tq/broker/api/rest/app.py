@@ -83,7 +83,9 @@ class RestContext:
 
 
 def make_app(context: RestContext, responder: ErrorResponder) -> RootMiddleware:
-    dispatcher = RestDispatcher(context.service, call_s_max=context.call_s_max)
+    dispatcher = RestDispatcher(
+        context.service, call_s_max=context.call_s_max, elapsed_ns=context.clock.monotonic_ns
+    )
     submits = SubmitHandlers(dispatcher, context.bodies, context.parser, context.new_id)
     pages = TaskListHandler(dispatcher)
     app = make_fastapi(context, dispatcher, submits, pages, responder)
@@ -127,7 +129,7 @@ def make_fastapi(
     add_task_routes(api, submits)
     add_read_routes(api, pages, context.stopping)
     add_workflow_routes(api, context.parser, context.new_id)
-    add_stream_routes(api, responder, context.stopping)
+    add_stream_routes(api, responder, context.parser, context.stopping)
     add_event_routes(api, responder, context.stopping, context.check_s)
     root = Router(app.router, dispatcher, context.bodies)
     add_health_routes(root, context.stopping, context.render_metrics)

@@ -9,7 +9,9 @@ from typing import Any, TypeVar
 from pydantic import BaseModel, ValidationError
 from starlette.requests import Request
 
+from tq.broker.api.rest.dispatch import service_of
 from tq.broker.api.rest.errors import FIELD_ERRORS_MAX, unsupported_media, validation_error
+from tq.broker.shares import Shares
 from tq.errors import BrokerUnavailable, PayloadTooLarge
 from tq.limits import FRAME_BYTES_MAX
 
@@ -28,12 +30,15 @@ class BodyReader:
     """Accounts for all buffered request bodies."""
 
     def __init__(self, *, total_bytes_max: int = BODIES_BYTES_MAX) -> None:
-        self._total_bytes_max = total_bytes_max
-        self.held_bytes = 0
+        self._held = Shares(total_bytes_max)
+
+    @property
+    def held_bytes(self) -> int:
+        return self._held.total
 
     @asynccontextmanager
     async def read(self, request: Request, bytes_max: int) -> AsyncIterator[bytes]:
-        """Yield the body, which counts towards the total until the block ends.
+        """Yield an authenticated request's body, which counts towards the total until the block ends.
 
         Raises PayloadTooLarge (before reading, if Content-Length is too large), BrokerUnavailable if the
         total limit is exceeded, or ClientDisconnect.
@@ -41,21 +46,21 @@ class BodyReader:
         if int(request.headers.get("content-length", 0)) > bytes_max:
             raise _too_large(bytes_max)
         chunks: list[bytes] = []
-        held = 0
+        held, namespace = 0, service_of(request).namespace
         try:
             async for chunk in request.stream():
                 held += len(chunk)
-                self.held_bytes += len(chunk)
+                self._held.add(namespace, len(chunk))
                 if held > bytes_max:
                     raise _too_large(bytes_max)
-                if self.held_bytes > self._total_bytes_max:
+                if self._held.is_full_for(namespace, held):
                     raise BrokerUnavailable("too many request bodies are buffered; try again")
                 chunks.append(chunk)
             body = chunks[0] if len(chunks) == 1 else b"".join(chunks)
             del chunks
             yield body
         finally:
-            self.held_bytes -= held
+            self._held.add(namespace, -held)
 
     async def model(self, request: Request, model: type[M]) -> M:
         """Parse a small JSON body. An empty body is treated as `{}`.

@@ -20,7 +20,8 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from uvicorn.server import ServerState
 
 from tq.broker.admission.limits import Limits
-from tq.broker.api.rest.errors import ErrorResponder, HttpError, request_timeout
+from tq.broker.api.rest.dispatch import CHARGE
+from tq.broker.api.rest.errors import EVENT_STREAM, ErrorResponder, HttpError, request_timeout
 from tq.broker.output.budget import SMALL_BYTES, OutputBudget
 from tq.errors import BadRequest, TqError
 
@@ -30,7 +31,8 @@ CHUNKS_MAX, CHUNK_BYTES_MIN = 2_000, 64
 """Beyond CHUNKS_MAX, chunks must average CHUNK_BYTES_MIN: each one costs a callback on the event loop."""
 _HEAD_END = re.compile(rb"\n\r?\n")
 _OTHER_UPGRADE = re.compile(rb"\n(?i:upgrade:(?![ \t]*websocket[ \t]*\r))[^\r\n]*\r(?=\n[^ \t])")
-_PROBE = re.compile(rb"(?:GET|HEAD) /(?:livez|readyz|leaderz|health|api/v1/health) ")
+_PROBE = re.compile(rb"(?:GET|HEAD) (?:/ns/[^/ ]+)?/(?:livez|readyz|leaderz|health|api/v1/health|metrics) ")
+_EVENT_SOURCE = re.compile(rb"GET [^ ?]*/stream[ ?].*\n(?i:accept): *" + EVENT_STREAM.encode(), re.DOTALL)
 _CONTINUE = b"HTTP/1.1 100 "
 _CHUNKED = b"transfer-encoding: chunked\r\n\r\n"
 """How uvicorn ends the headers of a response without a length."""
@@ -59,10 +61,17 @@ class ConnectionOwner(Protocol):
     output: OutputBudget
     errors: ErrorResponder
 
-    @property
-    def is_flooded(self) -> bool: ...
+    def make_room_to_refuse(self) -> bool: ...
 
     def now_ms(self) -> int: ...
+
+    def has_neighbours(self) -> bool: ...
+
+    def charge(self, transport: asyncio.Transport, namespace: str) -> TqError | None: ...
+
+    def namespace_of(self, transport: asyncio.Transport) -> str: ...
+
+    def mark_rejected(self, connection: HttpConnection) -> None: ...
 
     def admit(self, connection: HttpConnection) -> TqError | None: ...
 
@@ -70,7 +79,7 @@ class ConnectionOwner(Protocol):
 
     def mark_busy(self, connection: HttpConnection) -> None: ...
 
-    def on_closed(self, connection: asyncio.Protocol) -> None: ...
+    def on_closed(self, connection: asyncio.Protocol, transport: asyncio.Transport) -> None: ...
 
 
 class HttpConnection(HttpToolsProtocol):
@@ -78,7 +87,7 @@ class HttpConnection(HttpToolsProtocol):
         super().__init__(owner.config, owner.state, {})
         self._owner = owner
         self.refusal: TqError | None = None
-        """Set if the server is full. Sent in response to anything but a health probe."""
+        """Set if the server is full. Sent in response to anything but a health probe or a scrape."""
         self._is_rejected = False
         self._is_last_request = False
         self._is_in_body = False
@@ -95,7 +104,7 @@ class HttpConnection(HttpToolsProtocol):
         # A pipelined request waits until the previous responses are read, so that they cannot add up.
         transport.set_write_buffer_limits(SMALL_BYTES)
         self.refusal = self._owner.admit(self)
-        if self.refusal is not None and self._owner.is_flooded:
+        if self.refusal is not None and not self._owner.make_room_to_refuse():
             self._is_rejected = True
             transport.abort()
 
@@ -103,7 +112,7 @@ class HttpConnection(HttpToolsProtocol):
         super().connection_lost(error)
         self._unset_keepalive_if_required()
         self._unparsed = b""
-        self._owner.on_closed(self)
+        self._owner.on_closed(self, self.transport)
 
     def resume_writing(self) -> None:
         super().resume_writing()
@@ -119,11 +128,14 @@ class HttpConnection(HttpToolsProtocol):
         if self._is_rejected:
             return
         if self.refusal is not None and not self._is_last_request:
-            if not _PROBE.match(data):
-                self._reject(self.refusal)
+            if _PROBE.match(data):
+                # A full broker is still alive, so it serves one probe per connection.
+                self._is_last_request = True
+            elif self._owner.has_neighbours():
+                self.refusal = None  # `_charge` decides once the namespace is known
+            else:
+                self._reject(self.refusal, as_event=_EVENT_SOURCE.match(data) is not None)
                 return
-            # A full broker is still alive, so it serves one probe per connection.
-            self._is_last_request = True
         self._unparsed += data
         self._parse()
 
@@ -189,18 +201,18 @@ class HttpConnection(HttpToolsProtocol):
         else:
             self._reject(_malformed("illegal request target" if error.__context__ else str(error)))
 
-    def _reject(self, error: TqError | HttpError) -> None:
+    def _reject(self, error: TqError | HttpError, *, as_event: bool = False) -> None:
         """Send a final error. The client then disconnects, or the sweep aborts the connection."""
         has_responded = self.phase is Phase.DISCARDING
         self._is_rejected, self._unparsed = True, b""
-        self._owner.mark_busy(self)
+        self._owner.mark_rejected(self)
         if self.cycle is not None:
             self.cycle.disconnected = True
             self.cycle.message_event.set()
         if self.transport.is_closing():  # the client may have left since the sweep began
             return
         if not has_responded:
-            self.transport.write(self._owner.errors.raw(error))
+            self.transport.write(self._owner.errors.raw(error, as_event=as_event))
         if self.transport.can_write_eof():
             # With unread input, close() would reset the connection and lose the response.
             self.transport.write_eof()
@@ -213,6 +225,13 @@ class HttpConnection(HttpToolsProtocol):
         if self._body_bytes_left is None:
             raise _malformed("pipelined after a chunked body")
         super().on_message_begin()
+        cast("dict[str, object]", self.scope)[CHARGE] = self._charge
+
+    def _charge(self, namespace: str) -> TqError | None:
+        refusal = self._owner.charge(self.transport, namespace)
+        if refusal is not None:
+            self.cycle.keep_alive = False
+        return refusal
 
     def on_header(self, name: bytes, value: bytes) -> None:
         if not self._is_in_body:  # trailers must not become headers

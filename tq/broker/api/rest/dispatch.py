@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import TypeVar, cast
 
 from starlette.requests import HTTPConnection
@@ -11,9 +12,12 @@ from starlette.requests import Request as HttpRequest
 from tq.broker.api.auth import authenticate_token, bearer_of, select_service
 from tq.broker.api.errors import with_task_ids
 from tq.broker.api.rest.errors import HttpError, write_timeout
+from tq.broker.api.rest.origins import check_user_origin
 from tq.broker.api.rest.prefix import named_namespace
 from tq.broker.auth.permissions import PERMISSION_OF, Permission, prober
+from tq.broker.auth.proxy_users import user_of
 from tq.broker.backend import Peer
+from tq.broker.loop_budget import LoopBudget
 from tq.broker.service import Caller, NullPeer, Service
 from tq.errors import AuthenticationFailed, BadRequest, BrokerUnavailable, PayloadTooLarge, TqError
 from tq.messages import DeleteNamespace, GetHealth, Health, Reply, Request
@@ -29,7 +33,10 @@ DISPATCHED = "tq.dispatched"
 """ASGI scope key, set once the request has reached the service."""
 IS_HEAD = "tq.is_head"
 """ASGI scope key of a HEAD request, which the routes see as GET."""
+CHARGE = "tq.charge"
+"""ASGI scope key of the function that charges the connection to a namespace, or returns a refusal."""
 NULL_PEER = NullPeer()
+_NEVER_CHARGED = frozenset({"/metrics", "/health", "/api/v1/health"})
 
 _READ_PERMISSIONS = (Permission.READ_TASKS, None)
 """Permissions of read-only requests. Any other request has an unknown outcome after a timeout."""
@@ -37,14 +44,16 @@ _READ_PERMISSIONS = (Permission.READ_TASKS, None)
 _MALFORMED = (HttpError, BadRequest, PayloadTooLarge)
 
 R = TypeVar("R", bound=Reply)
+T = TypeVar("T")
 
 
 class RestDispatcher:
     """The route handlers' interface to the service. Methods raise TqError."""
 
-    def __init__(self, service: Service, *, call_s_max: float) -> None:
+    def __init__(self, service: Service, *, call_s_max: float, elapsed_ns: Callable[[], int]) -> None:
         """service: that of `default`."""
         self._default = service
+        self._conversions = LoopBudget(elapsed_ns)
         self._prober = Caller(NULL_PEER, prober())
         self._call_s_max = call_s_max
         self._loop = asyncio.get_running_loop()
@@ -73,6 +82,10 @@ class RestDispatcher:
         return await self._send(
             service, caller if peer is NULL_PEER else caller._replace(peer=peer), message, reply_type
         )
+
+    async def convert(self, request: HTTPConnection, job: Callable[[], T]) -> T:
+        """Convert a reply once the event loop has time for it, since many can arrive in one turn."""
+        return await self._conversions.call(service_of(request).namespace, job)
 
     async def probe(self) -> Health:
         """Return the health of the node and of `default`, which needs no key."""
@@ -108,7 +121,7 @@ class RestDispatcher:
     async def caller(self, request: HTTPConnection, *, token: str | None = None) -> Caller:
         """Authenticate by `token`, or else by the Authorization header, and select the namespace.
 
-        Raises AuthenticationFailed, or the errors of `Service.select`.
+        Raises AuthenticationFailed, PermissionDenied for a proxy's user, or the errors of `Service.select`.
         """
         known = request.scope.get(CALLER)
         if isinstance(known, Caller):
@@ -116,10 +129,19 @@ class RestDispatcher:
         address = request.client.host if request.client else ""
         if token is None:
             token = parse_authorization(request.headers.getlist("authorization"))
-        principal = await authenticate_token(self._default, token, address, wait_s_max=self._call_s_max)
+        principal = await authenticate_token(
+            self._default, token, address, wait_s_max=self._call_s_max, accepts_proxy=True
+        )
+        if principal.user_rules:
+            user = user_of(principal, request.scope["headers"])
+            check_user_origin(request.scope)
+            principal = self._default.sign_in(principal, user, address)
         request.scope[SERVICE] = await select_service(
             self._default, principal, named_namespace(request.scope), address, wait_s_max=self._call_s_max
         )
+        is_charged = request.scope["path"] not in _NEVER_CHARGED
+        if is_charged and (refusal := request.scope[CHARGE](service_of(request).namespace)):
+            raise refusal
         caller = request.scope[CALLER] = Caller(NULL_PEER, principal, address)
         return caller
 

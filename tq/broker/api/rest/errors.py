@@ -28,6 +28,8 @@ RETRY_AFTER_MS = 1_000
 FIELD_ERRORS_MAX = 50
 """Invalid fields named in one error."""
 JSON = "application/json"
+EVENT_STREAM = "text/event-stream"
+TEMPORARY_STATUSES = (429, 503)
 _log = get_logger("rest")
 
 
@@ -81,11 +83,19 @@ def error_headers(error: TqError | HttpError, status: int) -> dict[str, str]:
     """Return Retry-After (whole seconds), WWW-Authenticate or Allow, as the error requires."""
     if isinstance(error, HttpError):
         return dict(error.headers)
-    if status in (429, 503):
+    if status in TEMPORARY_STATUSES:
         return {"Retry-After": str(max(1, -(-(error.retry_after_ms or RETRY_AFTER_MS) // 1000)))}
     if isinstance(error, AuthenticationFailed):
         return {"WWW-Authenticate": 'Bearer realm="tq"'}
     return {}
+
+
+def retry_event(retry_after: str | bytes, document: bytes) -> Response:
+    """Answer an `EventSource` after a temporary failure. It never reconnects after any status but 200."""
+    body = b"retry: %d\n: %b\n\n" % (int(retry_after) * 1000, document)
+    return Response(
+        body, media_type=EVENT_STREAM, headers={"cache-control": "no-store", "connection": "close"}
+    )
 
 
 class ErrorResponder:
@@ -99,8 +109,13 @@ class ErrorResponder:
         status, document = self.document(error)
         return json_response(document, status, error_headers(error, status))
 
-    def raw(self, error: TqError | HttpError) -> bytes:
-        """Return a serialized response for a connection that is about to close."""
+    def raw(self, error: TqError | HttpError, *, as_event: bool = False) -> bytes:
+        """Return a serialized response for a connection that is about to close. See `retry_event`."""
+        if as_event:
+            refusal = self.response(error)
+            event = retry_event(refusal.headers["retry-after"], bytes(refusal.body))
+            head = b"".join(b"%b: %b\r\n" % header for header in event.raw_headers)
+            return b"HTTP/1.1 200 OK\r\n%b\r\n%b" % (head, bytes(event.body))
         self._count(error)
         return raw_error(error, self._now_ms())
 

@@ -82,7 +82,9 @@ class Router:
                 reply = await self.dispatcher.call(request, message, reply_type)
                 if view is None:
                     return Response(status_code=204)
-                return json_response(view.encode(source(message, reply)))
+                return await self.dispatcher.convert(
+                    request, lambda: json_response(view.encode(source(message, reply)))
+                )
 
             endpoint.__name__, endpoint.__doc__ = translator.__name__, translator.__doc__
             endpoint.__signature__ = _endpoint_signature(annotations)  # type: ignore[attr-defined]

@@ -7,6 +7,7 @@ has no TLS handshake timeout, and cannot release the port before finishing in-fl
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
 from email.utils import formatdate
 from functools import partial
 from typing import cast
@@ -21,8 +22,10 @@ from tq.broker.api.rest.errors import ErrorResponder
 from tq.broker.api.rest.websocket import EventSocket
 from tq.broker.api.timeouts import Sweeper
 from tq.broker.auth.tls import TlsContext
+from tq.broker.shares import Shares
 from tq.errors import TqError
 from tq.messages import Push
+from tq.namespaces import DEFAULT_NAMESPACE
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("rest")
@@ -35,7 +38,7 @@ PING_S = 20.0
 EVICTABLE_MS = 250
 """On a full server, a connection may be evicted after this long without a request."""
 EVICTION_CANDIDATES_MAX = 8
-"""Connections examined per eviction. Those that are uploading are skipped."""
+"""Connections examined per eviction. Uploads, and those of a namespace within its share, are skipped."""
 ABORT_TIMEOUT_S = 1.0
 """An aborted socket closes on the next loop iteration; this is only a backstop."""
 
@@ -49,7 +52,12 @@ class RestServer:
         self.errors = ErrorResponder(context.clock, context.counters)
         self.state = ServerState()
         self.output = context.service.output
-        self.output.add_gauge(lambda: self.unread_bytes)
+        self.output.add_gauge(self._buffers)
+        self.has_neighbours = context.service.has_neighbours
+        self._slots = Shares(self.limits.connections_max)
+        self._charged: dict[asyncio.Transport, str] = {}
+        """By transport, which a connection keeps when it becomes a WebSocket."""
+        self._rejected: dict[HttpConnection, None] = {}
         self.config = Config(
             make_app(context, self.errors),
             http=HttpConnection,
@@ -109,7 +117,30 @@ class RestServer:
     @property
     def unread_bytes(self) -> int:
         """Output that clients have not read."""
-        return sum(connection.transport.get_write_buffer_size() for connection in self.state.connections)
+        return sum(size for _, size in self._buffers())
+
+    def _buffers(self) -> Iterator[tuple[str, int]]:
+        for connection in self.state.connections:
+            yield self.namespace_of(connection.transport), connection.transport.get_write_buffer_size()
+
+    def namespace_of(self, transport: asyncio.Transport) -> str:
+        return self._charged.get(transport, DEFAULT_NAMESPACE)
+
+    def charge(self, transport: asyncio.Transport, namespace: str) -> TqError | None:
+        """Count a connection towards the share of its latest request's namespace, or return an error."""
+        if self._charged.get(transport) == namespace or transport.is_closing():
+            return None
+        self._discharge(transport)
+        is_full = self._slots.total >= self._slots.limit and not self._slots.is_within_share(namespace)
+        if is_full and self.has_neighbours():
+            return self._admission.refuse_connection(self._slots.total)
+        self._charged[transport] = namespace
+        self._slots.add(namespace, 1)
+        return None
+
+    def _discharge(self, transport: asyncio.Transport) -> None:
+        if transport in self._charged:
+            self._slots.add(self._charged.pop(transport), -1)
 
     def admit(self, connection: HttpConnection) -> TqError | None:
         """Admit a new connection, evicting an idle one if necessary, or return the error to send it."""
@@ -117,6 +148,7 @@ class RestServer:
         if refusal is not None and (longest := self._longest_waiting()) is not None:
             # Evicting a connection that was itself over the limit frees no slot.
             refusal = longest.refusal
+            self._discharge(longest.transport)
             longest.evict()
         self._fresh[connection] = self.now_ms()
         self._context.counters.http_connections_open += 1
@@ -131,6 +163,10 @@ class RestServer:
         self._fresh.pop(connection, None)
         self._idle.pop(connection, None)
 
+    def mark_rejected(self, connection: HttpConnection) -> None:
+        self.mark_busy(connection)
+        self._rejected[connection] = None
+
     def _longest_waiting(self) -> HttpConnection | None:
         """Choose a connection to evict, preferring one that has never sent a request."""
         by_ms = self.now_ms() - EVICTABLE_MS
@@ -139,20 +175,28 @@ class RestServer:
                 longest = next(iter(waiting), None)
                 if longest is None or waiting[longest] > by_ms:
                     break
-                if not longest.is_sending:
+                namespace = self._charged.get(longest.transport)
+                if not (longest.is_sending or (namespace and self._slots.is_within_share(namespace))):
                     return longest
                 waiting[longest] = waiting.pop(longest) + EVICTABLE_MS
         return None
 
-    @property
-    def is_flooded(self) -> bool:
-        """Whether so many connections await rejection that further ones are dropped without a response."""
-        return self.connections_held > self.limits.connections_max + self.limits.refusals_max
+    def make_room_to_refuse(self) -> bool:
+        """Return False if an excess connection must be dropped unread, although it may be a probe."""
+        if self.connections_held <= max(self._slots.limit, self._slots.total) + self.limits.refusals_max:
+            return True
+        longest = next(iter(self._rejected), None)
+        if longest is not None:
+            del self._rejected[longest]
+            longest.evict()
+        return longest is not None
 
-    def on_closed(self, connection: asyncio.Protocol) -> None:
+    def on_closed(self, connection: asyncio.Protocol, transport: asyncio.Transport) -> None:
+        self._discharge(transport)
         self._context.counters.http_connections_open -= 1
         if isinstance(connection, HttpConnection):
             self.mark_busy(connection)
+            self._rejected.pop(connection, None)
         if not self.state.connections:
             self._emptied.set()
 

@@ -8,8 +8,9 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import suppress
+from functools import partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from uvicorn.config import Config
 from uvicorn.protocols.utils import ClientDisconnected
@@ -19,6 +20,7 @@ from websockets.exceptions import WebSocketException
 from websockets.http11 import Response
 
 from tq.broker.api.rest.connection import ConnectionOwner, SlowReaderDetector
+from tq.broker.api.rest.dispatch import CHARGE
 from tq.broker.api.rest.errors import JSON, HttpError, internal_error, upgrade_required
 from tq.broker.output.budget import POLL_S
 from tq.errors import BadRequest, TqError
@@ -45,7 +47,7 @@ class EventSocket(WebSocketsSansIOProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        self._owner.on_closed(self)
+        self._owner.on_closed(self, self.transport)
 
     def data_received(self, data: bytes) -> None:
         super().data_received(data)
@@ -64,11 +66,13 @@ class EventSocket(WebSocketsSansIOProtocol):
     async def _wait_for_room(self, size: int) -> None:
         """Wait until the client has read its earlier events and the output budget admits this one."""
         await self.writable.wait()
-        while not self.transport.is_closing() and not self._owner.output.take(size):  # noqa: ASYNC110
+        output, namespace = self._owner.output, self._owner.namespace_of(self.transport)
+        while not self.transport.is_closing() and not output.take(size, None, namespace):  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
 
     async def run_asgi(self) -> None:
         """Run the application. uvicorn's version logs every rejection and shutdown as an error."""
+        cast("dict[str, object]", self.scope)[CHARGE] = partial(self._owner.charge, self.transport)
         try:
             await self.app(self.scope, self.receive, self.send)
         except ClientDisconnected:

@@ -59,15 +59,19 @@ class ConnectionOwner(Protocol):
 
     def on_hello(self, connection: TcpConnection) -> None: ...
 
+    def charge(self, connection: TcpConnection, namespace: str) -> TqError | None: ...
+
+    def is_full_for(self, namespace: str) -> bool: ...
+
     def on_closing(self, connection: TcpConnection, reason: str) -> None: ...
 
     def on_closed(self, connection: TcpConnection) -> None: ...
 
     def on_partial_frame(self, read_bytes: int) -> None: ...
 
-    def reserve_bytes(self, read_bytes: int) -> None: ...
+    def reserve_bytes(self, namespace: str, read_bytes: int) -> None: ...
 
-    def release_bytes(self, read_bytes: int) -> None: ...
+    def release_bytes(self, namespace: str, read_bytes: int) -> None: ...
 
     def flush_soon(self, connection: TcpConnection) -> None: ...
 
@@ -107,12 +111,14 @@ class TcpConnection(asyncio.Protocol):
         "_stuck_since_ms",
         "_transport",
         "_written_bytes",
+        "namespace",
         "output",
     )
 
     def __init__(self, server: ConnectionOwner) -> None:
         self._server = server
         self._service = server.service  # after HELLO, that of the selected namespace
+        self.namespace = server.service.namespace
         self.output = server.service.output
         self._core = Connection(Role.BROKER, server.encoder)
         self._transport: asyncio.Transport  # set by connection_made
@@ -180,7 +186,7 @@ class TcpConnection(asyncio.Protocol):
         server = self._server
         read = _Read(self._received_bytes)
         self._bytes_in_flight += read.bytes
-        server.reserve_bytes(read.bytes)
+        server.reserve_bytes(self.namespace, read.bytes)
         self._received_bytes = 0
         self._last_frame_ms = server.now_ms()
         for event in events:
@@ -239,7 +245,7 @@ class TcpConnection(asyncio.Protocol):
         read.unanswered -= 1
         if not read.unanswered and self._stage < _LINGERING:
             self._bytes_in_flight -= read.bytes
-            self._server.release_bytes(read.bytes)
+            self._server.release_bytes(self.namespace, read.bytes)
 
     def update_flow_control(self) -> None:
         """Pause reading at a limit, and resume at half of it."""
@@ -247,7 +253,7 @@ class TcpConnection(asyncio.Protocol):
         is_full = (
             self._bytes_in_flight > limits.bytes_in_flight_max >> shift
             or self._core.pending_replies >= limits.requests_in_flight_max >> shift
-            or self._server.is_full
+            or (self._server.is_full and self._server.is_full_for(self.namespace))
             or self._stuck_since_ms >= 0
             or self._stage == _AUTHENTICATING
         )
@@ -291,10 +297,12 @@ class TcpConnection(asyncio.Protocol):
             return
         if not self._awaits_verdict:
             return
-        if refusal := service.connect(self):
+        if refusal := self._server.charge(self, service.namespace) or service.connect(self):
             self._refuse_hello(refusal)
             return
-        self._service = service
+        self._server.reserve_bytes(service.namespace, self._bytes_in_flight)
+        self._server.release_bytes(self.namespace, self._bytes_in_flight)
+        self._service, self.namespace = service, service.namespace
         self._caller = Caller(
             self, who, self._host, is_worker=self._is_worker and Settle in who.request_types
         )
@@ -403,7 +411,7 @@ class TcpConnection(asyncio.Protocol):
     def _detach(self, reason: str) -> None:
         if self._stage < _LINGERING:
             self._stage, self._since_ms = _LINGERING, self._server.now_ms()
-            self._server.release_bytes(self._bytes_in_flight)
+            self._server.release_bytes(self.namespace, self._bytes_in_flight)
             self._server.on_closing(self, reason)
             if self._caller is not None:
                 self._service.disconnected(self)
@@ -435,6 +443,8 @@ class TcpConnection(asyncio.Protocol):
     def sweep(self, now_ms: int) -> None:
         """Enforce timeouts. Called about once a second."""
         limits = self._server.limits
+        if not self._is_reading:
+            self.update_flow_control()  # its namespace's share may have grown
         if self._stage == _OPEN and self._transport.get_write_buffer_size() > SMALL_BYTES:
             self._pause_if_congested()
         if self._stage == _LINGERING:

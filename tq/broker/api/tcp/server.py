@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from collections import Counter
 from collections.abc import Callable
 from itertools import accumulate
 
@@ -12,6 +13,7 @@ from tq.broker.api.tcp.connection import TcpConnection
 from tq.broker.api.timeouts import Sweeper
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.service import Service
+from tq.broker.shares import Shares
 from tq.clock import Clock
 from tq.errors import TqError
 from tq.messages import Push
@@ -50,12 +52,15 @@ class TcpServer:
         self.now_ms = clock.monotonic_ms
         self.encoder = Encoder()
         self.is_full = False
-        self._bytes_in_flight = 0
+        self._in_flight = Shares(admission.limits.bytes_in_flight_total_max)
+        self._slots = Shares(admission.limits.connections_max)
+        self._charged: dict[TcpConnection, str] = {}
+        self._closing: dict[TcpConnection, None] = {}
         self._unfinished_bytes = 0
         """Upper bound on the bytes in partial frames; see `on_partial_frame`."""
         self._recount_bytes = admission.limits.bytes_unfinished_total_max
         self._admission = admission
-        service.output.add_gauge(lambda: self.unread_bytes)
+        service.output.add_gauge(lambda: ((each.namespace, each.unread_bytes) for each in self._connections))
         self._warning_count = 0
         self._connections: set[TcpConnection] = set()
         self._awaiting_hello: dict[TcpConnection, int] = {}
@@ -111,7 +116,10 @@ class TcpServer:
     # ------------------------------------------------------------ called by the connections
 
     def on_connected(self, connection: TcpConnection) -> None:
-        """Admit or reject a connection. Rejected ones that are still closing have a separate limit."""
+        """Admit or reject a connection. Rejected ones that are still closing have a separate limit.
+
+        With several namespaces, `charge` decides once the hello has named one.
+        """
         refusal = self._admission.refuse_connection(self.counters.connections_open)
         if refusal is not None and self._evict_one():
             refusal = None
@@ -121,14 +129,32 @@ class TcpServer:
         self.counters.connections_total += 1
         if refusal is None:
             return
+        held_max = max(self.limits.connections_max, self._slots.total) + self.limits.refusals_max
+        is_flooded = len(self._connections) > held_max
+        if self.service.has_neighbours() and (not is_flooded or self._abort_closing_one()):
+            return
         self.counters.rejections[refusal.code] += 1
-        if len(self._connections) > self.limits.connections_max + self.limits.refusals_max:
+        if is_flooded:
             connection.abort()
         else:
             connection.close(refusal, "too_many_connections")
 
     def on_hello(self, connection: TcpConnection) -> None:
         self._awaiting_hello.pop(connection, None)
+
+    def charge(self, connection: TcpConnection, namespace: str) -> TqError | None:
+        """Count the connection towards its namespace's share of the port. Return an error if it is over."""
+        self._charged[connection] = namespace
+        self._slots.add(namespace, 1)
+        is_over = self.service.has_neighbours() and self._slots.is_full_for(namespace, 1)
+        return self._admission.refuse_connection(self.limits.connections_max) if is_over else None
+
+    def _abort_closing_one(self) -> bool:
+        longest = next(iter(self._closing), None)
+        if longest is not None:
+            del self._closing[longest]
+            longest.abort()
+        return longest is not None
 
     def _evict_one(self) -> bool:
         """Evict the oldest connection that has not sent HELLO, and return whether there was one."""
@@ -141,26 +167,36 @@ class TcpServer:
     def on_closing(self, connection: TcpConnection, reason: str) -> None:
         """Stop counting a connection. Its socket may linger."""
         self._awaiting_hello.pop(connection, None)
+        self._closing[connection] = None
+        if connection in self._charged:
+            self._slots.add(self._charged.pop(connection), -1)
         self.counters.connections_open -= 1
         self.counters.connections_closed[reason] += 1
 
     def on_closed(self, connection: TcpConnection) -> None:
         self._connections.discard(connection)
+        self._closing.pop(connection, None)
         self._notify_watcher()
 
-    def reserve_bytes(self, read_bytes: int) -> None:
+    def reserve_bytes(self, namespace: str, read_bytes: int) -> None:
         """Count request bytes as in flight. Above the limit, each connection pauses after its next read."""
-        self._bytes_in_flight += read_bytes
-        if self._bytes_in_flight > self.limits.bytes_in_flight_total_max:
+        self._in_flight.add(namespace, read_bytes)
+        if self._in_flight.total > self._in_flight.limit:
             self.is_full = True
 
-    def release_bytes(self, read_bytes: int) -> None:
+    def release_bytes(self, namespace: str, read_bytes: int) -> None:
         """Release in-flight bytes, and resume reading at half the limit."""
-        self._bytes_in_flight -= read_bytes
-        if self.is_full and self._bytes_in_flight <= self.limits.bytes_in_flight_total_max >> 1:
-            self.is_full = False
+        was_full = self.is_full and self.is_full_for(namespace)
+        self._in_flight.add(namespace, -read_bytes)
+        if not self.is_full:
+            return
+        self.is_full = self._in_flight.total > self._in_flight.limit // 2
+        if not self.is_full or (was_full and not self.is_full_for(namespace)):
             for connection in self._connections:
                 connection.update_flow_control()
+
+    def is_full_for(self, namespace: str) -> bool:
+        return self.is_full and not self._in_flight.is_within_share(namespace)
 
     def on_partial_frame(self, read_bytes: int) -> None:
         """Count bytes that completed no frame. Above the limit, close a connection that holds many.
@@ -184,11 +220,17 @@ class TcpServer:
         """Spare the largest frames that fit in half the limit, and return the holder of the next largest.
 
         The largest frames are closest to completion. If they were rejected, clients that keep resending large
-        requests would displace each other and none would finish.
+        requests would displace each other and none would finish. Only the namespace that holds the most
+        bytes is considered.
         """
-        holders = sorted(self._connections, key=lambda connection: connection.unfinished_bytes, reverse=True)
+        held: Counter[str] = Counter()
+        for connection in self._connections:
+            held[connection.namespace] += connection.unfinished_bytes
+        ((namespace, held_bytes),) = held.most_common(1)
+        holders = [connection for connection in self._connections if connection.namespace == namespace]
+        holders.sort(key=lambda connection: connection.unfinished_bytes, reverse=True)
         totals = accumulate(holder.unfinished_bytes for holder in holders)
-        spared_bytes_max = self.limits.bytes_unfinished_total_max // 2
+        spared_bytes_max = min(held_bytes, self.limits.bytes_unfinished_total_max) // 2
         return next(holder for holder, total in zip(holders, totals, strict=True) if total > spared_bytes_max)
 
     @property

@@ -26,6 +26,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from tq.broker.backend import HandlerTable, ReplyCallback
+from tq.broker.engine.admin.history_limit import HistoryLimit
 from tq.broker.engine.admin.result_expiry import ExpiredResults
 from tq.broker.engine.commit.codec import unpack_ended
 from tq.broker.engine.commit.proposer import Proposer, ignore_reply
@@ -41,6 +42,7 @@ from tq.broker.engine.queries.pagination import (
     bucket_rows,
 )
 from tq.broker.machine.commands import COMMANDS, CancelTask, DeleteTasks, FreeKinds
+from tq.broker.machine.namespaces import DEFAULT_NUMBER
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.state import INDEX_CLASS, MachineState
 from tq.broker.storage.store import Store
@@ -48,6 +50,7 @@ from tq.broker.tables import Table
 from tq.errors import BadRequest, TqError
 from tq.messages import ListTasks, Purge, Purged, Reply
 from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, EXPIRED, IN_PROGRESS
+from tq.telemetry.logs import Logger
 
 STEP_ROWS = 200
 """Rows per job on the disk thread: a few milliseconds."""
@@ -237,12 +240,12 @@ class Purger(Component):
         now_ms: Callable[[], int],
         call_later: CallLater,
         completed_max: int,
-        history_bytes_max: int,
-        history_bytes_job: Callable[[], Callable[[], int]],
+        history: HistoryLimit,
+        logger: Logger,
     ) -> None:
-        """A maximum of 0 means no limit. history_bytes_job: see `Applier`."""
-        self._history_bytes_job = history_bytes_job
-        self._history_bytes_max = history_bytes_max
+        """A maximum of 0 means no limit."""
+        self._history = history
+        self._logger = logger
         self._store = store
         self._completed_max = completed_max
         self._purge_scanner = OldTaskScanner(store, state, honours_result_ttl=False)
@@ -254,7 +257,7 @@ class Purger(Component):
         self._now_ms = now_ms
         self._call_later = call_later
         self._retention_ms: dict[int, int] = {}
-        self._is_enforcing = False
+        self._is_enforcing = self._is_leader = False
         # By request: when the search was interrupted, and the search.
         self._interrupted: dict[Purge, tuple[int, AgeSearch]] = {}
 
@@ -315,19 +318,44 @@ class Purger(Component):
     def _trim_history(self) -> None:
         """Delete completed tasks until the limits on their number and on the size of history are met."""
 
-        def on_size(size: int | Exception) -> None:
+        def on_excess(fraction: float) -> None:
             totals = self._state.totals
-            excess = totals[COMPLETED] - self._completed_max if self._completed_max else 0
-            if not isinstance(size, Exception) and size > self._history_bytes_max:
-                # Every namespace deletes the same share of its tasks, assumed to be of average size. The next
-                # pass measures again.
-                excess = max(excess, math.ceil(sum(totals) * (size - self._history_bytes_max) / size))
-            self._trim_completed(excess, 0)
+            # Tasks are assumed to be of average size. The next pass measures again.
+            count = math.ceil(max(1, sum(totals)) * fraction)
+            if count <= totals[COMPLETED] or not self._is_leader:
+                self._clear_warning()
+            elif self._proposer.number not in self._history.undeletable:
+                self._history.undeletable.add(self._proposer.number)
+                self._logger.warning("history_limit_exceeded", self.problems()[0])
+            surplus = totals[COMPLETED] - self._completed_max if self._completed_max else 0
+            self._trim_completed(max(surplus, min(count, totals[COMPLETED])), 0)
 
-        if self._history_bytes_max and self._state.totals[COMPLETED]:
-            self._reads.call(self._history_bytes_job(), on_size)
-        else:
-            on_size(0)
+        self._history.find_excess(self._proposer.number, on_excess)
+
+    def problems(self) -> tuple[str, ...]:
+        """The health of `default` is also the node's, so it reports the other namespaces, without names."""
+        number, undeletable = self._proposer.number, self._history.undeletable
+        if number not in undeletable and not (undeletable and number == DEFAULT_NUMBER):
+            return ()
+        where = "this namespace" if number in undeletable else "another namespace"
+        return (
+            f"data that retention cannot delete keeps {where} above its part of persistence.max_history_bytes"
+            f" ({self._history.bytes_max:,}), so it loses its results early; finish or purge its waiting"
+            " tasks and dead letters, delete keys, or raise the limit",
+        )
+
+    def _clear_warning(self) -> None:
+        self._history.undeletable.discard(self._proposer.number)
+
+    def on_elected(self) -> None:
+        self._is_leader = True
+
+    def on_step_down(self) -> None:
+        self._is_leader = False
+        self._clear_warning()
+
+    def stop(self) -> None:
+        self.on_step_down()
 
     def _trim_completed(self, count: int, cursor: int) -> None:
         """Delete the `count` earliest submitted completed tasks after the cursor."""

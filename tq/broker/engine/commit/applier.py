@@ -23,6 +23,8 @@ from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.namespaces import DEFAULT_NUMBER
 from tq.broker.machine.restore import RESTORE_ORDER
+from tq.broker.machine.state import KINDS_MAX
+from tq.broker.machine.versions import OWN_KINDS_VERSION
 from tq.broker.storage.disk import DiskThread
 from tq.broker.storage.namespace import NamespaceStore
 from tq.broker.storage.store import NodeStore, Store
@@ -42,6 +44,8 @@ RECOVERY_CHUNK_ROWS = 128
 """Rows restored between pauses: about a millisecond of work."""
 SYNC_ENTRIES = 5_000
 """Entries applied before the store is synced and the log behind it may be trimmed."""
+KINDS_ELSEWHERE_MAX = KINDS_MAX - 1_000
+"""However many pairs of queue and task type the others have, a namespace may use the rest of the limit."""
 
 Outcomes: TypeAlias = dict[int, ApplyResult]
 """What an entry did in each namespace that it reached, by number. `default` is always first."""
@@ -130,10 +134,11 @@ class Applier:
     def partition(self, number: int) -> Partition[Store]:
         return self.default if number == DEFAULT_NUMBER else self.named[number]
 
-    def history_bytes_job(self) -> Callable[[], int]:
-        """Return a job for the disk thread that estimates the size of all namespaces' history."""
+    def history_bytes_job(self) -> Callable[[], tuple[int, int]]:
+        """Return a job for the disk thread that estimates the history of `default`, and of all the others."""
+        tasks, estimate = sum(self._state.totals), self._store.history_bytes
         shared_tasks = sum(sum(each.machine.state.totals) for each in self.named.values())
-        return partial(self._store.history_bytes, sum(self._state.totals), shared_tasks)
+        return lambda: (estimate(tasks, 0), estimate(0, shared_tasks))
 
     def recover(self, pause_s: float = 0.0) -> int:
         """Rebuild the machines from the store and return its applied index.
@@ -160,7 +165,7 @@ class Applier:
 
     def apply(self, index: int, now_ms: int, commands: Sequence[Command], named: NamedCommands) -> Outcomes:
         """Apply `commands` in `default`, then `named`. A deleted namespace gets no outcome."""
-        self._state.kinds_elsewhere = self._named_kinds
+        self._state.kinds_elsewhere = self._named_kinds and self._counted_kinds(self._named_kinds)
         outcomes = {DEFAULT_NUMBER: self.default.apply(index, now_ms, commands)}
         if self._namespaces.by_name is not self._directory or self._state.version != self._version:
             self._match_directory()
@@ -185,10 +190,13 @@ class Applier:
         partition = self._unflushed[number] = self.named[number]
         state = partition.machine.state
         self._named_kinds -= len(state.kinds)
-        state.kinds_elsewhere = self._named_kinds + len(self._state.kinds)
+        state.kinds_elsewhere = self._counted_kinds(self._named_kinds + len(self._state.kinds))
         outcome = partition.apply(index, now_ms, commands)
         self._named_kinds += len(state.kinds)
         return outcome
+
+    def _counted_kinds(self, elsewhere: int) -> int:
+        return min(elsewhere, KINDS_ELSEWHERE_MAX) if self._state.version >= OWN_KINDS_VERSION else elsewhere
 
     def _match_directory(self) -> None:
         """Drop the partitions of deleted namespaces, and add empty ones for the new."""

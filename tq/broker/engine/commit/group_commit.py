@@ -222,6 +222,8 @@ class GroupCommit:
             if new:
                 self.unapplied_tasks -= new
                 self.unapplied_by_namespace[number] -= new
+        if not self.unapplied_tasks:
+            self.unapplied_by_namespace.clear()
         return batch
 
     def _ended(self, future: Future[int]) -> None:

@@ -23,17 +23,18 @@ class Proposer:
     ) -> None:
         """number: the namespace's. version_obstacles: describes what keeps the cluster below a version."""
         self._commit = commit
-        self._number = number
+        self.number = number
         self._version = commit.version
         self._version_obstacles = version_obstacles
         self._largest_output = 0
         self._is_deleted = False
         self.end_lingering = commit.end_lingering
+        self.unapplied_by_namespace = commit.unapplied_by_namespace
 
     @property
     def unapplied_tasks(self) -> int:
         """Submitted tasks that are not applied yet."""
-        return self._commit.unapplied_by_namespace[self._number]
+        return self.unapplied_by_namespace.get(self.number, 0)
 
     @property
     def unapplied_cluster_tasks(self) -> int:
@@ -65,7 +66,7 @@ class Proposer:
             return
         if not new and size > self._largest_output * tasks:
             self._largest_output = size // tasks
-        self._commit.add((self._number, command, on_reply, tasks, size, new), may_linger)
+        self._commit.add((self.number, command, on_reply, tasks, size, new), may_linger)
 
     def on_deleted(self) -> None:
         """Reject further commands. Those already added get the same error when their entry is applied."""

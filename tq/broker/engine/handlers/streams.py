@@ -1,7 +1,7 @@
 """Stores emitted values, and serves the readers of streams.
 
 Readers pull a page at a time, so a slow one costs the broker no memory. A page is a bounded number of point
-look-ups, done on the loop.
+look-ups, done on the loop. Readers that wake together share one page, and get it over several loop turns.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from operator import call
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.commit.proposer import Proposer
@@ -19,7 +20,7 @@ from tq.broker.machine.effects import ApplyResult, StreamExtended
 from tq.broker.machine.progress import read_progress
 from tq.broker.machine.records import EndedRecord
 from tq.broker.machine.state import MachineState
-from tq.broker.machine.workflows.rows import Segment
+from tq.broker.machine.workflows.rows import Segment, Stream
 from tq.broker.sessions.registry import WorkerRegistry, stepped_down_error
 from tq.broker.sessions.waiters import Waiters
 from tq.errors import BadRequest, BrokerUnavailable, PayloadTooLarge, TaskNotFound, TqError
@@ -52,7 +53,12 @@ class Streams(Component):
         proposer: Proposer,
         waiters: Waiters,
         registry: WorkerRegistry,
+        pace: Callable[[Callable[[], None]], None] = call,
     ) -> None:
+        """pace: runs a job once the event loop has time for it."""
+        self._pace = pace
+        self._last_read: tuple[tuple[int, int, int], Segment] | None = None
+        """((log index, task's seq, after), items)"""
         self._loop = loop
         self._state = state
         self._rows = state.workflows.stored
@@ -61,6 +67,7 @@ class Streams(Component):
         self._registry = registry
         self._polls_of_task: dict[bytes, dict[_Poll, None]] = {}
         self._polls_of_peer: dict[Peer, dict[_Poll, None]] = {}
+        self._woken: dict[_Poll, None] = {}
 
     def handlers(self) -> HandlerTable:
         return {Emit: self._emit, ReadStream: self._read}
@@ -123,13 +130,30 @@ class Streams(Component):
             del self._polls_of_task[task_id]
         if not self._polls_of_peer[poll.peer]:
             del self._polls_of_peer[poll.peer]
-        poll.on_reply(error or self._page(poll.request))
+        if error is None:
+            self._woken[poll] = None
+            self._pace(partial(self._reply, poll))
+        else:
+            poll.on_reply(error)
+
+    def _reply(self, poll: _Poll, error: TqError | None = None) -> None:
+        if poll in self._woken:
+            del self._woken[poll]
+            poll.on_reply(error or self._page(poll.request))
 
     def _end_all(self, error: TqError) -> None:
         for poll in [poll for polls in self._polls_of_task.values() for poll in polls]:
             self._end(poll, error)
+        for poll in list(self._woken):
+            self._reply(poll, error)
 
     # ------------------------------------------------------------ pages
+
+    def _items(self, seq: int, stream: Stream, after: int) -> Segment:
+        key = self._state.index, seq, after
+        if self._last_read is None or self._last_read[0] != key:
+            self._last_read = key, self._rows.items(seq, stream, after)
+        return self._last_read[1]
 
     def _page(self, request: ReadStream) -> StreamPage | TqError:
         task_id, after = request.task_id, request.after
@@ -142,7 +166,7 @@ class Streams(Component):
                 f"{to_text(task_id)} is a chain or group, which emits nothing; read the stream of a member"
             )
         stream = self._rows.stream(task.seq)
-        items = self._rows.items(task.seq, stream, after) if after < stream.items else Segment(0, ())
+        items = self._items(task.seq, stream, after) if after < stream.items else Segment(0, ())
         if not isinstance(task, EndedRecord):
             progress = self._registry.progress_of(task) or read_progress(self._rows, task)
             return StreamPage(stream.items, task.state, *items, progress)

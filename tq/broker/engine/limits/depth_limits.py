@@ -3,6 +3,9 @@
 The leader checks them before it proposes any command that adds waiting tasks. The service checks the broker's
 limit for a plain submit, since every backend has that one. The limits of the schedule and the broker apply to
 the sum of all namespaces.
+
+Compensations, automatic retries and calls cannot be refused, and may take a namespace beyond its quota. That
+excess counts against the namespace alone, whichever way it arose.
 """
 
 from __future__ import annotations
@@ -76,12 +79,19 @@ class DepthLimits(Component):
         """Set the namespace's limit; 0 for none."""
         self._quota = max_waiting or INT_MAX
         self.checks_submits = self._checks_queues or bool(max_waiting)
+        self._cluster.quota_room.pop(self._proposer.number, None)
+        self.publish_usage()
 
     @property
     def broker_depth(self) -> int:
         """All namespaces' waiting tasks, also those in flight, without any under the schedule's limit."""
         elsewhere = self._cluster.waiting - self._usage.waiting
-        return elsewhere + self._own_depth() + self._proposer.unapplied_cluster_tasks
+        unapplied = self._proposer.unapplied_cluster_tasks
+        if unapplied and (rooms := self._cluster.quota_room):
+            for number, new in self._proposer.unapplied_by_namespace.items():
+                if new > rooms.get(number, new) and number != self._proposer.number:
+                    unapplied -= new - rooms[number]
+        return elsewhere + self._own_depth() + unapplied
 
     def _own_depth(self) -> int:
         depth = self._state.waiting + self._reserved.get(BROKER, 0)
@@ -98,11 +108,16 @@ class DepthLimits(Component):
     def publish_usage(self) -> None:
         """Bring the namespace's share of the cluster's usage up to date."""
         state, scheduled = self._state, self._own_scheduled() if self._has_schedule else 0
-        self._publish(Usage(self._own_depth(), scheduled, state.totals[IN_PROGRESS], bool(state.sessions)))
+        waiting = self._own_depth()
+        if self._quota != INT_MAX:
+            waiting, scheduled = min(waiting, self._quota), min(scheduled, self._quota)
+            self._cluster.quota_room[self._proposer.number] = self._quota - waiting
+        self._publish(Usage(waiting, scheduled, state.totals[IN_PROGRESS], bool(state.sessions)))
 
     def withdraw_usage(self) -> None:
         """Stop counting a deleted namespace, whatever it releases later."""
         self._publish(Usage())
+        self._cluster.quota_room.pop(self._proposer.number, None)
         self._cluster = ClusterUsage()
 
     def _publish(self, usage: Usage) -> None:

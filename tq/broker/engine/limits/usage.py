@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 
 class Usage(NamedTuple):
-    """One namespace's share.
+    """One namespace's share. Waiting and scheduled tasks count only up to its quota.
 
     waiting: tasks that count towards `queue_depth_threshold`, without those in flight.
     scheduled: tasks that count towards `max_scheduled_tasks`.
@@ -25,6 +25,8 @@ class Usage(NamedTuple):
 class ClusterUsage:
     def __init__(self) -> None:
         self.waiting = self.scheduled = self.running = self.namespaces_with_workers = 0
+        self.quota_room: dict[int, int] = {}
+        """By the number of a namespace with a quota: how many more of its tasks would count."""
 
     def replace(self, old: Usage, new: Usage) -> None:
         self.waiting += new.waiting - old.waiting

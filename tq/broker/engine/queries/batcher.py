@@ -4,6 +4,8 @@ The disk thread runs jobs in order, so a read sees all earlier writes. Only one 
 at once, which bounds the delay to commits. Batches are filled round robin, so a client that floods the broker
 delays only itself. A client with unread replies is skipped, since one small request can produce a 20 MB
 reply.
+
+Each namespace has its own batcher, and their batches take turns.
 """
 
 from __future__ import annotations
@@ -47,11 +49,35 @@ class _Read(NamedTuple):
     done: Callable[[Any], None]
 
 
-class ReadBatcher:
-    def __init__(self, disk: DiskThread, before: Callable[[], None], elapsed_ns: Callable[[], int]) -> None:
-        """before: flushes the writes that the next batch must see. elapsed_ns: a monotonic clock."""
+class ReadTurns:
+    """Passes the batches of all namespaces to the disk thread, one at a time and in order."""
+
+    def __init__(self, disk: DiskThread, before: Callable[[], None]) -> None:
+        """before: flushes the writes that the next batch must see."""
         self._disk = disk
         self._before = before
+        self._batches: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
+
+    def call(self, job: Callable[[], Result], done: Callable[[Result | Exception], None]) -> None:
+        self._batches.append((job, done))
+        if len(self._batches) == 1:
+            self._begin()
+
+    def _begin(self) -> None:
+        self._before()
+        self._disk.call(self._batches[0][0], self._finished)
+
+    def _finished(self, result: object) -> None:
+        _, done = self._batches.popleft()
+        if self._batches:
+            self._begin()
+        done(result)
+
+
+class ReadBatcher:
+    def __init__(self, turns: ReadTurns, elapsed_ns: Callable[[], int]) -> None:
+        """elapsed_ns: a monotonic clock."""
+        self._turns = turns
         self._elapsed_ns = elapsed_ns
         # In round-robin order.
         self._waiting: dict[object, deque[_Read]] = {}
@@ -117,8 +143,7 @@ class ReadBatcher:
                 self._poll_timer = get_running_loop().call_later(POLL_SECONDS, self._poll)
             return
         self._is_reading = True
-        self._before()
-        self._disk.call(partial(self._run, batch), partial(self._finished, batch))
+        self._turns.call(partial(self._run, batch), partial(self._finished, batch))
 
     def _poll(self) -> None:
         self._poll_timer = None

@@ -42,6 +42,7 @@ from tq.broker.storage.store import Store
 from tq.broker.tables import Table
 from tq.errors import TqError
 from tq.messages import DeadLetterGroup, DeadLetters, GroupDeadLetters, ListTasks, Reply
+from tq.payloads import without_ciphertext
 from tq.task import DEAD_LETTER
 
 STEP_ROWS = 400
@@ -215,7 +216,8 @@ class DeadLetterScanner:
         place = (record.seq, task_id, record.kind, record.ended_ms)
         if record.cause_id:
             return DeadLetterRow(*place, "", "")
-        details = self._fingerprint(record.kind, without_left_work(record.reason), self._last_error(record))
+        reason = without_ciphertext(without_left_work(record.reason))
+        details = self._fingerprint(record.kind, reason, without_ciphertext(self._last_error(record)))
         run = find_run(self._workflows, record.member)
         if run is None:
             return DeadLetterRow(*place, *details)

@@ -7,6 +7,7 @@ reflects everything acknowledged before the request.
 from __future__ import annotations
 
 from asyncio import AbstractEventLoop
+from collections import deque
 from collections.abc import Callable, Mapping
 
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
@@ -35,6 +36,9 @@ from tq.errors import TaskNotFound, TqError
 from tq.ids import to_text
 from tq.messages import GetTask, GroupDeadLetters, ListTasks, Reply, TaskPage, Watch, Watching
 from tq.task import COMPLETED, TaskView
+
+JOB_ATTEMPTS_MAX = 500
+"""A page continues in another job after this many repeated attempts. Each is stored with its logs."""
 
 
 class TaskReader(Component):
@@ -226,9 +230,13 @@ class TaskReader(Component):
             on_reply(empty._replace(tasks=tuple(live.values())))
             return
 
-        def complete() -> list[TaskView]:
-            views, budget, declared = [], PageBudget(), DeclaredParameters(self._store, self._state)
-            for seq, task_id in rows:
+        unread, views = deque(rows), list[TaskView]()
+        budget, declared = PageBudget(), DeclaredParameters(self._store, self._state)
+
+        def complete() -> None:
+            attempts = 0
+            while unread and attempts < JOB_ATTEMPTS_MAX:
+                seq, task_id = unread.popleft()
                 view = live.get(task_id)
                 if view is not None:
                     view = self._views.complete(view, seq, whole=False)
@@ -236,18 +244,20 @@ class TaskReader(Component):
                     may_read = with_result and budget.may_read
                     view = self._views.ended(task_id, whole=False, with_result=may_read)
                 if view is not None:
+                    attempts += len(view.attempts[1:])
                     if arguments is not None:
                         view = view._replace(
                             arguments=arguments.read(self._store, seq, declared.of_view(view))
                         )
                     views.append(budget.fit(view))
-            return views
 
-        def read(result: list[TaskView] | Exception) -> None:
-            if isinstance(result, Exception):
-                on_reply(as_error(result))
-                return
-            on_reply(empty._replace(tasks=tuple(result)))
+        def read(error: Exception | None) -> None:
+            if error is not None:
+                on_reply(as_error(error))
+            elif unread:
+                self._reads.call(complete, read, peer)
+            else:
+                on_reply(empty._replace(tasks=tuple(views)))
 
         self._reads.call(complete, read, peer)
 

@@ -181,7 +181,9 @@ class _Scan:
         """Leave out tasks that were deleted, or have left the wanted state, since the index was read."""
         tasks, pages = self._state.live_tasks, PageViews(self._machine)
         live = {one.task_id: pages.of(tasks[one.task_id]) for one in matches if one.task_id in tasks}
-        stored = ViewReader(self._store, self._state.kinds_by_number, count=lambda size: None)
+        stored = ViewReader(
+            self._store, self._state.kinds_by_number, count=lambda size: None, lists_attempts=False
+        )
 
         def read() -> list[TaskView]:
             views = []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import islice
 from typing import Any
 
 from tq.broker.engine.commit.codec import unpack_attempt, unpack_ended, unpack_metadata
@@ -137,8 +138,18 @@ def has_past_attempts(view: TaskView) -> bool:
 class ViewReader:
     """Builds views from stored rows. Runs on the disk thread, so it sees all earlier writes."""
 
-    def __init__(self, store: Store, kinds: dict[int, ReadyQueue], *, count: Callable[[int], None]) -> None:
-        """count: receives the size of every result and payload read."""
+    def __init__(
+        self,
+        store: Store,
+        kinds: dict[int, ReadyQueue],
+        *,
+        count: Callable[[int], None],
+        lists_attempts: bool = True,
+    ) -> None:
+        """count: receives the size of every result and payload read.
+        lists_attempts: if not, only a task's last past attempt is read, for its error.
+        """
+        self._lists_attempts = lists_attempts
         self._count = count
         self._store = store
         self._kinds = kinds
@@ -204,13 +215,21 @@ class ViewReader:
         """Return an empty string unless the task is a dead letter."""
         value = self._store.get(Table.ENDED, task_id)
         record = None if value is None else unpack_ended(value)
-        past = self._attempts(record.seq) if record is not None and record.state == DEAD_LETTER else ()
+        past = self._last_attempt(record.seq) if record is not None and record.state == DEAD_LETTER else ()
         return past[-1].error if past else ""
 
     def _result(self, seq: int) -> bytes:
         return self._store.get(Table.RESULT, keys.seq_key(seq)) or b""
 
+    def _last_attempt(self, seq: int) -> tuple[Attempt, ...]:
+        rows = self._store.scan(
+            Table.ATTEMPT, keys.attempt_key(seq, 0), keys.attempt_key(seq + 1, 0), reverse=True
+        )
+        return tuple([unpack_attempt(value)._replace(logs="") for _, value in islice(rows, 1)])
+
     def _attempts(self, seq: int, *, with_logs: bool = False) -> tuple[Attempt, ...]:
+        if not self._lists_attempts:
+            return self._last_attempt(seq)
         rows = self._store.scan(Table.ATTEMPT, keys.attempt_key(seq, 0), keys.attempt_key(seq + 1, 0))
         attempts = [unpack_attempt(value) for _, value in rows]
         logged = [position for position, attempt in enumerate(attempts) if attempt.logs]

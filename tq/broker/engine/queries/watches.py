@@ -13,7 +13,7 @@ from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
-from tq.broker.backend import Peer, ReplyCallback, is_behind
+from tq.broker.backend import Peer, ReplyCallback, is_behind, namespace_of
 from tq.broker.engine.queries.batcher import ReadBatcher, as_error
 from tq.broker.engine.queries.pagination import variable_size
 from tq.broker.engine.queries.views import ViewReader
@@ -99,6 +99,8 @@ class LongPolls:
 
 CHUNK_BYTES = 2 * 1024 * 1024
 """Bytes of results and errors per chunk, which the last result may exceed: a few milliseconds of work."""
+CHUNK_ATTEMPTS = 500
+"""Repeated attempts, each of which is stored with its logs."""
 CHUNK_TASKS = 500
 POLL_SECONDS, POLL_SECONDS_MAX = 0.005, 0.5
 """Exponential backoff for checking whether a slow peer has caught up."""
@@ -204,9 +206,9 @@ class FinishedTaskSender:
             return
         push = TaskEnded(tuple(view for view in result.values() if view is not None))
         output = output_of(peer)
-        if release is None and output is not None and not output.take(size := message_bytes(push), peer):
+        if release is None and output is not None and not take_room(peer, size := message_bytes(push)):
             start = partial(self._read_next, peer)
-            output.wait(peer, size, start, lambda _: self._send_later(peer))
+            output.wait(peer, size, start, lambda _: self._send_later(peer), namespace_of(peer))
             return
         for task_id in result:
             unsent.pop(task_id, None)
@@ -246,10 +248,12 @@ class FinishedTaskSender:
     def _read_chunk(self, task_ids: Sequence[bytes]) -> dict[bytes, TaskView | None]:
         """Read the first tasks, up to the chunk limits."""
         views: dict[bytes, TaskView | None] = {}
-        budget = CHUNK_BYTES
+        budget, attempts = CHUNK_BYTES, 0
         for task_id in islice(task_ids, CHUNK_TASKS):
             view = views[task_id] = self._views.ended(task_id, whole=False)
-            budget -= variable_size(view) if view is not None else 0
-            if budget <= 0:
+            if view is not None:
+                budget -= variable_size(view)
+                attempts += len(view.attempts[1:])
+            if budget <= 0 or attempts >= CHUNK_ATTEMPTS:
                 break
         return views

@@ -14,13 +14,13 @@ from typing import NamedTuple
 
 from tq.broker.engine.reporting.failures import INTENTIONAL
 from tq.broker.engine.reporting.history.activity import Activity, Tally
-from tq.broker.engine.reporting.slices import Job, SliceRunner, run_now, visit
+from tq.broker.engine.reporting.slices import Job, SliceRunner, run_now, visit, visit_groups
 from tq.broker.engine.reporting.statistics import oldest_age_ms, startable_age_ms
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.records import LiveTask
 from tq.broker.machine.state import MachineState
-from tq.broker.metrics.samples import TASK_BOUNDS_MS, BackendSamples, Histogram, Labels
+from tq.broker.metrics.samples import LABELS_MAX, TASK_BOUNDS_MS, BackendSamples, Histogram, Labels
 from tq.task import COMPLETED, DEAD_LETTER, ENDED_STATES, PENDING, RETRYING, STATUS_OF_STATE, Cause
 
 SUBMITTED = "submitted"
@@ -287,8 +287,16 @@ class TaskCounters:
                     age_ms = startable_age_ms(kind, self._state.flow, now_ms)
                 survey.startable_ms[queue] = max(survey.startable_ms.get(queue, 0), age_ms)
 
+        def add_served(queues: list[str]) -> None:
+            """An autoscaler does not scale down while its metric is missing. These take no label for good."""
+            for queue in queues:
+                if self._queue_labels.has_room_for(queue) and len(survey.pending) < LABELS_MAX:
+                    for gauge in (survey.pending, survey.oldest_ms, survey.startable_ms):
+                        gauge.setdefault(queue, 0)
+
         yield from visit(self._state.kinds.values(), register)
         yield from visit(self._by_kind.values(), add)
+        yield from visit_groups([(group.key[0], add_served) for group in self._state.groups.values()])
         return survey
 
     def by_queue(self) -> dict[str, tuple[int, int]]:

@@ -297,10 +297,12 @@ def _archive_imported(state: MachineState, task: EndedTask) -> None:
 
 
 def _write_body(state: MachineState, seq: int, task: EndedTask, ended_ms: int) -> None:
+    state.payloads[seq] = task.payload  # a retry can lease it before the store has the row
     state.write(Table.PAYLOAD, seq, task.payload)
     if task.result and task.state == COMPLETED:
         state.write(Table.RESULT, seq, task.result)
     if task.metadata:
+        state.metadata[seq] = task.metadata
         state.write(Table.EXTRA, seq, task.metadata)
     if task.failures and task.state != COMPLETED:
         # Only the last failure is known, and for a completed task not even its time.

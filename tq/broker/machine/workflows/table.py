@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 
 from tq.broker.machine.effects import RowValue
@@ -39,7 +40,8 @@ class WorkflowTable(WorkflowRows):
         super().__init__(self._read)
         self.stored = WorkflowRows(read_stored)
         self.rows: dict[bytes, bytes | None] = {}
-        self.agenda: dict[int, int] = {}
+        # A plain dict would scan its deleted entries for each first item.
+        self.agenda: OrderedDict[int, int] = OrderedDict()
         self.forwarded_bytes = 0
         self._stored_turns: dict[int, int] = {}
         self._rescheduled: dict[int, None] = {}
@@ -114,8 +116,7 @@ class WorkflowTable(WorkflowRows):
             self._rescheduled[seq] = None
 
     def take_next(self) -> Owner:
-        seq = next(iter(self.agenda))
-        del self.agenda[seq]
+        seq, _ = self.agenda.popitem(last=False)
         self._rescheduled[seq] = None
         return self.owner(seq)
 

@@ -67,7 +67,7 @@ class Consumers:
 
     async def consume(self, context: Context, data: bytes) -> None:
         """Stream jobs until the client disconnects."""
-        request = parse(pb.ConsumeJobsRequest, data, self._calls)
+        request = parse(pb.ConsumeJobsRequest, data)
         session = ClaimSession(context.service, self._leases.drop)
         caller = await self._calls.caller(context, session)
         if not request.job_types:

@@ -159,7 +159,7 @@ class StackDuck:
         await self._jobs_of(context.service).consumers.consume(context, data)
 
     async def dequeue_job(self, context: Context, data: bytes) -> pb.DequeueJobResponse:
-        request = parse(pb.DequeueJobRequest, data, self._calls)
+        request = parse(pb.DequeueJobRequest, data)
         caller = await self._calls.permit(context, Claim)
         try:
             job = await self._jobs_of(context.service).dequeues.take(caller, request.queue_name)
@@ -169,7 +169,7 @@ class StackDuck:
         return pb.DequeueJobResponse(job=None if job is None else message_of(job), success=True)
 
     async def dequeue_retried_job(self, context: Context, data: bytes) -> pb.DequeueRetriedJobResponse:
-        request = parse(pb.DequeueRetriedJobRequest, data, self._calls)
+        request = parse(pb.DequeueRetriedJobRequest, data)
         await self._calls.permit(context, Claim)
         # In StackDuck this wakes the consumers of a retried job. tq dispatches it without prompting.
         return pb.DequeueRetriedJobResponse(success=request.HasField("job"))

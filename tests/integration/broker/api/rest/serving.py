@@ -194,7 +194,7 @@ async def scripted(
         counters,
         SystemClock(),
         new_id,
-        lambda accept, reach: ("text/plain", b"up 1\n"),
+        lambda accept, reach: asyncio.sleep(0, ("text/plain", b"up 1\n")),
         bodies=bodies or BodyReader(),
         call_s_max=call_s_max,
         check_s=check_s,

@@ -20,6 +20,7 @@ from tq.broker.api.grpc.runtime.response_limit import LARGE_BYTES
 from tq.broker.output.budget import OutputBudget
 from tq.broker.service import Caller, Service
 from tq.errors import BadRequest, TqError, Unsupported
+from tq.namespaces import DEFAULT_NAMESPACE
 from tq.telemetry.logs import get_logger
 
 _log = get_logger("grpc")
@@ -75,6 +76,10 @@ class Host(Protocol):
         """End the call with an error's status."""
         ...
 
+    def charge(self, call: Call) -> TqError | None:
+        """Count the call towards its namespace's share of the port, and return an error if it is over."""
+        ...
+
     def reserve_response(self, call: Call, size: int) -> TqError | None:
         """Reserve `size` bytes for a response until the call finishes, or return the error to send."""
         ...
@@ -108,6 +113,7 @@ class Call:
         self._host = host
         self._task: asyncio.Task[None] | None = None
         self.caller: Caller | None = None
+        self.namespace = DEFAULT_NAMESPACE
         self.headers: Mapping[str, str] = {}
         self._awaits_request = False
         self._is_ended = False
@@ -129,6 +135,11 @@ class Call:
             self._receive()
         else:
             self._host.admit(self, self._receive)
+
+    def bind(self, service: Service) -> TqError | None:
+        """Set the call's namespace, or return the error to end it with."""
+        self.service, self.namespace = service, service.namespace
+        return self._host.charge(self)
 
     @property
     def awaits_request(self) -> bool:

@@ -16,6 +16,8 @@ UNREAD_RETRY_MS = 1_000
 
 
 class HasPeer(Protocol):
+    namespace: str
+
     def peer(self) -> str: ...
 
 
@@ -23,7 +25,7 @@ class ResponseLimit:
     """A connection's first response always fits. `take` and `give_back` track the server's total."""
 
     def __init__(
-        self, bytes_max: int, *, take: Callable[[int], None], give_back: Callable[[int], None]
+        self, bytes_max: int, *, take: Callable[[str, int], None], give_back: Callable[[str, int], None]
     ) -> None:
         self._bytes_max = bytes_max
         self._take = take
@@ -46,14 +48,14 @@ class ResponseLimit:
             )
         self._calls[call] = connection, size
         self._connections[connection] = unread + size
-        self._take(size)
+        self._take(call.namespace, size)
         return None
 
     def drop(self, call: HasPeer) -> None:
         """Release the call's reservation, if any."""
         connection, size = self._calls.pop(call, ("", 0))
         if size:
-            self._give_back(size)
+            self._give_back(call.namespace, size)
             self._connections[connection] -= size
             if not self._connections[connection]:
                 del self._connections[connection]

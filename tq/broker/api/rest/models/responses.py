@@ -53,6 +53,7 @@ ME = View[SimpleNamespace](
     Field("node_id", TEXT),
     Field("namespace", TEXT, description="The namespace of this request."),
     Field("key_namespace", or_null(TEXT), description="The key's setting: a name, or `*` for all."),
+    Field("user", or_null(TEXT), description="The person that a proxy signed in, whose rule then applies."),
     description="The caller. `keys_on` is true if authentication is enabled.",
 )
 PROBE = View[str]("Alive", Field("status", TEXT, itself))

@@ -107,6 +107,7 @@ def add_overview_routes(api: Router, node_id: str) -> None:
             node_id=node_id,
             namespace=service_of(request).namespace,
             key_namespace=who.namespace,
+            user=who.user,
         )
         return json_response(document)
 

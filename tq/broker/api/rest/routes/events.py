@@ -24,6 +24,7 @@ from tq.broker.api.rest.models.types import Name, TaskIdText
 from tq.broker.api.rest.origins import check_origin
 from tq.broker.api.rest.router import Router
 from tq.broker.api.stream_peer import StreamPeer
+from tq.broker.auth.proxy_users import USER_HEADER
 from tq.broker.events import BrokerEvent, EventBus, Subscription
 from tq.broker.service import Caller
 from tq.errors import AuthenticationFailed, BadRequest, TqError
@@ -290,7 +291,8 @@ def _parse_query(socket: WebSocket) -> tuple[EventFilter, int | None]:
 def _offered_key(socket: WebSocket) -> str | None:
     """Return the key offered as a subprotocol, if any. Raises AuthenticationFailed."""
     offered = [name for name in socket.scope["subprotocols"] if name.startswith(BEARER)]
-    if not offered:
+    # A proxy that signs users in replaces the Authorization header, but not the browser's subprotocols.
+    if not offered or (USER_HEADER in socket.headers and "authorization" in socket.headers):
         return None
     text = offered[0].removeprefix(BEARER)
     try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TypeAlias
 
@@ -21,7 +21,7 @@ from tq.errors import AuthenticationFailed, BrokerUnavailable
 from tq.json_views.cluster import HEALTH
 from tq.messages import GetHealth, GetStats, Health, Ping
 
-RenderMetrics: TypeAlias = Callable[[str, str], tuple[str, bytes]]
+RenderMetrics: TypeAlias = Callable[[str, str], Awaitable[tuple[str, bytes]]]
 """Maps an Accept header and a key's `namespace` setting to a content type and body."""
 
 
@@ -88,5 +88,5 @@ def _add_metrics(root: Router, render: RenderMetrics) -> None:
     async def metrics(request: Request, query: NoParameters) -> Response:
         """Get the Prometheus metrics of what the key reaches, or of the namespace in the path."""
         reach = named_namespace(request.scope) or (await root.dispatcher.caller(request)).principal.namespace
-        content_type, page = render(request.headers.get("accept", ""), reach)
+        content_type, page = await render(request.headers.get("accept", ""), reach)
         return Response(page, headers={"content-type": content_type})

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Iterator
-from itertools import islice
+from functools import partial
 from typing import Annotated
 
 from fastapi import Header, Query
@@ -14,26 +13,27 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
+from tq.broker.api.parser_process import ParserProcess
 from tq.broker.api.rest.dispatch import IS_HEAD, RestDispatcher, disconnected, service_of
-from tq.broker.api.rest.errors import ErrorResponder
+from tq.broker.api.rest.errors import EVENT_STREAM, JSON, ErrorResponder
 from tq.broker.api.rest.models.parameters import DIGITS, NoQuery, TaskIdPath, parse_task_id
 from tq.broker.api.rest.openapi import route_spec
 from tq.broker.api.rest.router import Router
+from tq.broker.api.rest.stream_values import Conversions, event, value_event
 from tq.broker.api.stream_peer import StreamPeer
 from tq.errors import BadRequest, Outcome, TaskNotFound, TooManyConnections, TqError
-from tq.json_views.streams import STREAM_ITEMS, VALUE, first_items, items_of
+from tq.json_views.streams import STREAM_ITEMS, restart_item
 from tq.json_views.tasks import PROGRESS
 from tq.limits import INT_MAX
 from tq.messages import GetTask, ReadStream, StreamPage
 from tq.task import COMPLETED, TaskView
 
-EVENT_STREAM = "text/event-stream"
 POLL_MS = 500
 """How soon a stream notices new progress, a client that has left, a revoked key or a shutdown."""
 KEEPALIVE_S = 15.0
 """A comment after this much silence keeps proxies from closing the connection."""
-EVENTS_PER_TURN = 250
-"""Events encoded before yielding to the event loop."""
+PART_EVENTS, PART_BYTES = 250, 64 * 1024
+"""A page is converted in parts of this size, between which the event loop may turn."""
 _HEADERS = [
     (b"content-type", f"{EVENT_STREAM}; charset=utf-8".encode()),
     (b"cache-control", b"no-store"),
@@ -45,17 +45,21 @@ class StreamQuery(NoQuery):
     after: Annotated[int, Field(ge=0, le=INT_MAX, description="Items to skip."), DIGITS] = 0
 
 
-def add_stream_routes(api: Router, responder: ErrorResponder, stopping: asyncio.Event) -> None:
-    @api.translate(
-        "GET /tasks/{task_id}/emitted",
-        STREAM_ITEMS,
-        "A page",
-        source=lambda request, page: first_items(page, request.after),
-        errors=[TaskNotFound],
+def add_stream_routes(
+    api: Router, responder: ErrorResponder, parser: ParserProcess, stopping: asyncio.Event
+) -> None:
+    conversions = Conversions(parser)
+
+    @api.handle(
+        "GET /tasks/{task_id}/emitted", route_spec(ReadStream, STREAM_ITEMS, "A page", errors=[TaskNotFound])
     )
-    def list_emitted(task_id: bytes, query: StreamQuery) -> ReadStream:
+    async def list_emitted(
+        request: Request, task_id: TaskIdPath, query: Annotated[StreamQuery, Query()]
+    ) -> Response:
         """List the items that a task has emitted so far, oldest first."""
-        return ReadStream(task_id, query.after)
+        page = await api.dispatcher.call(request, ReadStream(parse_task_id(task_id), query.after), StreamPage)
+        namespace, pace = service_of(request).namespace, partial(api.dispatcher.convert, request)
+        return Response(await conversions.page_json(page, query.after, namespace, pace), media_type=JSON)
 
     spec = route_spec(ReadStream, text="The events", errors=[TaskNotFound, TooManyConnections])
     spec["responses"][200]["content"] = {EVENT_STREAM: {"schema": {"type": "string"}}}
@@ -70,7 +74,7 @@ def add_stream_routes(api: Router, responder: ErrorResponder, stopping: asyncio.
         """Follow a task's emitted values and progress as server-sent events, until it ends."""
         read = ReadStream(parse_task_id(task_id), _parse_event_id(last_event_id, query.after))
         page = await api.dispatcher.call(request, read, StreamPage)
-        return _EventResponse(api.dispatcher, responder, request, stopping, read, page)
+        return _EventResponse(api.dispatcher, responder, conversions, request, stopping, read, page)
 
 
 def _parse_event_id(text: str, default: int) -> int:
@@ -88,6 +92,7 @@ class _EventResponse(Response):
         self,
         dispatcher: RestDispatcher,
         responder: ErrorResponder,
+        conversions: Conversions,
         request: Request,
         stopping: asyncio.Event,
         read: ReadStream,
@@ -96,6 +101,8 @@ class _EventResponse(Response):
         super().__init__()
         self._dispatcher = dispatcher
         self._responder = responder
+        self._conversions = conversions
+        self._pace = partial(dispatcher.convert, request)
         self._request = request
         self._stopping = stopping
         self._read = read._replace(wait_ms=POLL_MS)
@@ -125,7 +132,7 @@ class _EventResponse(Response):
                 if await self._send_page(send, keeps_alive=loop.time() - sent_s >= KEEPALIVE_S):
                     sent_s = loop.time()
                     # uvicorn waits for a slow client before each write. Nothing is held during this wait.
-                    await _write(send, "")
+                    await _write(send, b"")
                     await asyncio.sleep(0)
         finally:
             gone.cancel()
@@ -133,47 +140,56 @@ class _EventResponse(Response):
     async def _send_page(self, send: Send, *, keeps_alive: bool) -> bool:
         """Return whether anything was sent."""
         events, parts = await self._next_events(), []
-        while part := list(islice(events, EVENTS_PER_TURN)):
-            parts += part
-            if len(part) == EVENTS_PER_TURN:
-                await asyncio.sleep(0)
+        while part := await self._pace(partial(_next_part, events)):
+            parts.append(part)
         if parts or keeps_alive:
-            await _write(send, "".join(parts) or ":\n\n")
+            await _write(send, b"".join(parts) or b":\n\n")
         return bool(parts) or keeps_alive
 
-    async def _next_events(self) -> Iterator[str]:
+    async def _next_events(self) -> Iterator[bytes]:
         call, read = self._dispatcher.call, self._read
         page, self._page = self._page, None
         try:
             page = page or await call(self._request, read, StreamPage)
             if page.item_count or not page.is_last(read.after):
-                return self._events_of(page)
+                namespace = service_of(self._request).namespace
+                return self._events_of(
+                    page, await self._conversions.large_events(page, namespace, self._pace)
+                )
             task = await call(self._request, GetTask(read.task_id, with_result=False), TaskView)
         except TqError as error:
             if error.outcome is not Outcome.REJECTED:  # such as an election
                 await asyncio.sleep(POLL_MS / 1000)
                 return iter(())
             self._has_ended = True
-            return iter([_event("error", self._responder.document(error)[1])])
+            return iter([event("error", self._responder.document(error)[1])])
         self._has_ended = task.state == page.state  # otherwise it has been retried meanwhile
         reason = None if task.state == COMPLETED else task.state_reason
-        return iter([_event("end", {"status": task.status, "reason": reason})] * self._has_ended)
+        return iter([event("end", {"status": task.status, "reason": reason})] * self._has_ended)
 
-    def _events_of(self, page: StreamPage) -> Iterator[str]:
+    def _events_of(self, page: StreamPage, large: dict[bytes, bytes]) -> Iterator[bytes]:
         after = self._read.after
         self._read = self._read._replace(after=after + page.item_count)
-        for item in items_of(page, after):
-            yield f"id: {item.number}\n" + _event("" if item.type == VALUE else item.type, item.data)
+        if page.restarted_attempt:
+            after += 1
+            marker = restart_item(after, page.restarted_attempt)
+            yield b"id: %d\n%b" % (after, event(marker.type, marker.data))
+        for number, value in enumerate(page.values, after + 1):
+            yield b"id: %d\n%b" % (number, large.get(value) or value_event(value))
         if page.progress is not None and page.progress != self._progress:
-            yield _event("progress", PROGRESS.encode(page.progress))
+            yield event("progress", PROGRESS.encode(page.progress))
         self._progress = page.progress
 
 
-def _event(name: str, data: object) -> str:
-    """ASCII JSON contains nothing that any client takes for a line break."""
-    line = f"data: {json.dumps(data, separators=(',', ':'))}\n\n"
-    return f"event: {name}\n{line}" if name else line
+def _next_part(events: Iterator[bytes]) -> bytes:
+    part, size = [], 0
+    for each in events:
+        part.append(each)
+        size += len(each)
+        if len(part) == PART_EVENTS or size >= PART_BYTES:
+            break
+    return b"".join(part)
 
 
-async def _write(send: Send, text: str) -> None:
-    await send({"type": "http.response.body", "body": text.encode(), "more_body": True})
+async def _write(send: Send, body: bytes) -> None:
+    await send({"type": "http.response.body", "body": body, "more_body": True})

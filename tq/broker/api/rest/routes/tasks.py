@@ -145,7 +145,7 @@ class SubmitHandlers:
         if not is_slow_to_parse(body):
             return read(body, self._new_id, False)
         await self._dispatcher.check_quota(request)
-        return await self._parser.run(partial(read, body, self._new_id, True))
+        return await self._parser.run(partial(read, body, self._new_id, True), service_of(request).namespace)
 
 
 def _traced(tasks: tuple[TaskSpec, ...], request: Request) -> tuple[TaskSpec, ...]:
@@ -243,7 +243,9 @@ def add_read_routes(api: Router, pages: TaskListHandler, stopping: asyncio.Event
         if payload is None and _is_result_ambiguous(view):
             message = message._replace(with_payload=True, with_result=False)
             payload = (await dispatcher.call(request, message, TaskView)).payload
-        return json_response(TASK.encode(view) | _decoded_fields(view, payload))
+        return await dispatcher.convert(
+            request, lambda: json_response(TASK.encode(view) | _decoded_fields(view, payload))
+        )
 
     api.handle("GET /tasks", route_spec(ListTasks, TASK_PAGE, "A page"))(pages.list_tasks)
 
@@ -277,7 +279,8 @@ class TaskListHandler:
             top_level=query.top_level,
             awaited_signal=query.awaited_signal,
         )
-        return json_response(TASK_PAGE.encode(await self._dispatcher.call(request, message, TaskPage)))
+        page = await self._dispatcher.call(request, message, TaskPage)
+        return await self._dispatcher.convert(request, lambda: json_response(TASK_PAGE.encode(page)))
 
 
 class _Waiter:
@@ -299,12 +302,17 @@ async def _wait_for_task(
 ) -> None:
     """Wait until the task finishes or the wait times out.
 
-    Raises BrokerUnavailable if the broker stops, or ClientDisconnect.
+    Raises TooManyConnections, BrokerUnavailable if the broker stops, or ClientDisconnect.
     """
     waiter, service = _Waiter(), service_of(request)
-    service.add_long_poll(waiter)
+
+    def count_as_connection() -> None:
+        if refusal := service.connect(waiter):
+            raise refusal
+
     try:
         if query.level == LOCAL:
+            count_as_connection()
             # Watch needs the leader, so use it only if the task has not replicated here yet.
             message = GetTask(task_id, round(query.wait * 1000), consistency=LOCAL, with_result=False)
             with suppress(TaskNotFound):
@@ -314,6 +322,7 @@ async def _wait_for_task(
                 return
         watching = await dispatcher.call(request, Watch((task_id,)), Watching, peer=waiter)
         if not watching.unknown and not watching.ended:
+            count_as_connection()
             await _wait(waiter.is_over.wait(), request, stopping, seconds=query.wait)
     finally:
         service.disconnected(waiter)

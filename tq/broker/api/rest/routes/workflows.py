@@ -12,6 +12,7 @@ from starlette.responses import Response
 
 from tq.broker.api.parser_process import ParserProcess
 from tq.broker.api.rest.bodies import SUBMIT_BODY_BYTES_MAX, check_media_type
+from tq.broker.api.rest.dispatch import service_of
 from tq.broker.api.rest.errors import json_response
 from tq.broker.api.rest.models.parameters import DIGITS, NoParameters, ReadQuery
 from tq.broker.api.rest.models.requests import StrictBody
@@ -69,7 +70,7 @@ def add_workflow_routes(api: Router, parser: ParserProcess, new_id: Callable[[],
                 planned = read()
             else:
                 await api.dispatcher.check_quota(request)
-                planned = await parser.run(read)
+                planned = await parser.run(read, service_of(request).namespace)
             root = await send_parts(
                 planned, lambda part: api.dispatcher.call(request, part, TaskRef, cost=part.total)
             )
