@@ -73,8 +73,11 @@ spec:
   # The Raft membership does not follow this number.
   replicas: 3
   serviceName: tq-peers
-  # The default waits for tq-0 to be ready, which it cannot be alone.
+  # The default waits for tq-0 to be ready, which it cannot be alone. rollout-policy.yaml keeps updates safe.
   podManagementPolicy: Parallel
+  # The controller looks again this long after a pod is ready. Otherwise a rollout that the policies held
+  # could wait for the controller's backoff, which grows to many minutes.
+  minReadySeconds: 5
   selector:
     matchLabels: {app.kubernetes.io/name: tq, app.kubernetes.io/component: broker}
   template:
@@ -94,6 +97,8 @@ spec:
                 matchLabels: {app.kubernetes.io/name: tq, app.kubernetes.io/component: broker}
       securityContext:
         runAsNonRoot: true
+        runAsUser: 999
+        runAsGroup: 999
         fsGroup: 999
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}

@@ -18,6 +18,9 @@ spec:
       terminationGracePeriodSeconds: 75
       securityContext:
         runAsNonRoot: true
+        # The user of tq's image. Change both if yours has another.
+        runAsUser: 999
+        runAsGroup: 999
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: worker
@@ -39,16 +42,24 @@ spec:
             - {name: TQ_METRICS_PORT, value: "9100"}
           ports:
             - {name: metrics, containerPort: 9100}
-          # Holds back a rollout whose application fails to import. There is no liveness probe, because a
-          # task that holds the GIL would fail it.
+          # Allows five minutes to import the application. There is no liveness probe, because a task that
+          # holds the GIL would fail it.
           startupProbe:
             httpGet: {path: /metrics, port: metrics}
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 150
+          # Holds back a rollout whose workers cannot register. Thirty seconds of failures outlast a failover.
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 3
+            timeoutSeconds: 3
+            failureThreshold: 10
           resources:
             requests: {cpu: 500m, memory: 256Mi}
-            limits: {memory: 1Gi}
+            # The CPU limit caps the process pool, which would otherwise grow to the node's cores. It has one
+            # child per core of the limit, and at least four. Raise the two limits together.
+            limits: {cpu: "4", memory: 1Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 BUILTIN_APP = "tq.worker.builtin:make_app"
 DEV_DEFAULTS = {"TQ_LOG_FORMAT": "text", "TQ_LOG_ERROR_TEXT": "true", "TQ_GRACEFUL_SHUTDOWN_TIMEOUT": "2"}
+_CONCURRENCY = ("worker", "concurrency")
 
 EXAMPLES = """\
 examples:
@@ -52,9 +53,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     flags = parse_flags(_parser(), arguments)
 
-    from tq.config import ConfigProblems, load_worker
-    from tq.config.load import terminal_defaults
-    from tq.telemetry.logs import configure
+    from tq.config import ConfigProblems
+    from tq.config.load import read_worker, terminal_defaults
+    from tq.telemetry.logs import configure, get_logger
     from tq.worker.supervision.init import adopts_orphans, fork_under_init
     from tq.worker.supervision.parent_link import inherited_link
 
@@ -66,8 +67,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     env = {**DEV_DEFAULTS, **os.environ} if dev else os.environ
     try:
         named = {name.replace("_", "-"): value for name, value in flags.items()}
-        defaults = terminal_defaults() | ({("worker", "concurrency"): "auto"} if dev else {})
-        config = load_worker(file, env, named, defaults=defaults)
+        defaults = terminal_defaults() | ({_CONCURRENCY: "auto"} if dev else {})
+        config, given_paths = read_worker(file, env, named, defaults)
     except ConfigProblems as problems:
         from tq.worker.runtime import EXIT_USAGE
 
@@ -77,14 +78,32 @@ def main(arguments: Sequence[str] | None = None) -> int:
     section, link = config.worker, inherited_link()
     needs_init = link is None and not check and (section.init or (is_command and adopts_orphans()))
     init_link = fork_under_init() if needs_init else None  # before the large imports, which it need not hold
+    if link is None and not check and not needs_init and adopts_orphans():
+        get_logger("worker").warning(
+            "no_init", "orphaned processes will stay as zombies; start this worker with the tq-worker command"
+        )
     needs_supervisor = dev or section.processes != 1 or section.max_tasks or section.max_memory
     if needs_supervisor and link is None and not check:
         return _supervise(section, arguments, init_link, dev=dev)
     from tq.worker.cli.serve import serve
 
-    app_path = app_path or section.app or BUILTIN_APP
-    is_repeated = len(lists) > 1 and not dev
-    return serve(app_path, config, link, init_link, check=check, dev=dev, is_address_repeated=is_repeated)
+    return serve(
+        app_path or section.app or BUILTIN_APP,
+        config,
+        link,
+        init_link,
+        check=check,
+        dev=dev,
+        is_address_repeated=len(lists) > 1 and not dev,
+        has_given_slots=_CONCURRENCY in given_paths and section.concurrency != "auto",
+    )
+
+
+def should_start_init() -> bool:
+    """Whether a program that calls `main` should pass `--init`. That forks, which would lose its threads."""
+    from tq.worker.supervision.init import adopts_orphans, is_single_threaded
+
+    return adopts_orphans() and is_single_threaded()
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -34,9 +34,9 @@ class WorkerMetrics(Collector):
         self.registry.register(self)
         ProcessCollector(registry=self.registry)
 
-    async def serve(self, host: str, port: int) -> MetricsServer:
-        """Start serving `/metrics`. Raises OSError."""
-        server = MetricsServer(self.registry)
+    async def serve(self, host: str, port: int, is_ready: Callable[[], bool]) -> MetricsServer:
+        """Start serving `/metrics` and `/readyz`. Raises OSError."""
+        server = MetricsServer(self.registry, is_ready)
         _, port = await server.open(host, port)
         get_logger("worker").info("metrics", f"metrics at http://{host}:{port}/metrics", port=port)
         return server

@@ -1,17 +1,22 @@
-"""The worker's Prometheus metrics."""
+"""The worker's Prometheus metrics and its readiness probe."""
 
 from __future__ import annotations
 
+import asyncio
 import re
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.parser import text_string_to_metric_families as parse
 
 from tests.integration.telemetry.scrapes import http_request, value, values
-from tests.integration.worker.harness import running_worker
+from tests.integration.worker.broker_double import BrokerDouble
+from tests.integration.worker.harness import running_worker, until
 from tests.support.paths import ROOT
+from tests.support.waiting import async_wait_until
 from tq.app.app import App
 from tq.app.serialization import pack_arguments
+from tq.errors import BrokerUnavailable
+from tq.messages import Register
 from tq.telemetry import metrics_server
 from tq.worker.metrics import WorkerMetrics
 from tq.worker.runtime import WorkerOptions
@@ -53,6 +58,40 @@ async def test_a_worker_with_a_metrics_port_serves_them_there() -> None:
         status, _, body = await http_request(server.port, b"GET /metrics HTTP/1.1\r\n\r\n")
         assert status == "HTTP/1.1 200 OK"
         assert b"tq_worker_connected 1.0" in body
+
+
+async def test_a_worker_is_ready_only_while_it_is_registered_and_not_draining() -> None:
+    app, broker, started = App(), BrokerDouble(), []
+
+    @app.task(name="endless")
+    async def endless() -> None:
+        started.append(True)
+        await asyncio.Event().wait()
+
+    def refuse_registrations(request):
+        return BrokerUnavailable("no leader") if isinstance(request, Register) else None
+
+    async def answers(status: int, path: str = "/readyz") -> bool:
+        line, _, _ = await http_request(it.worker._metrics.port, f"GET {path} HTTP/1.1\r\n\r\n".encode())
+        return line.startswith(f"HTTP/1.1 {status} ")
+
+    broker.refuse = refuse_registrations
+    options = WorkerOptions(metrics_host="127.0.0.1", metrics_port=0, grace_s=600)
+    async with running_worker(app, options, broker) as it:
+        assert await answers(503) and await answers(200, "/metrics")
+        broker.refuse = lambda _: None
+        await async_wait_until(lambda: answers(200), every=0.02)
+
+        broker.refuse = refuse_registrations
+        broker.drop_connections()
+        await async_wait_until(lambda: answers(503), every=0.02)
+        broker.refuse = lambda _: None
+        await async_wait_until(lambda: answers(200), every=0.02)
+
+        broker.submit("endless", NO_ARGUMENTS)
+        await until(lambda: bool(started))
+        it.worker.drain()
+        assert await answers(503) and await answers(200, "/metrics")
 
 
 async def test_every_metric_is_documented() -> None:

@@ -18,9 +18,9 @@ DIRECTORY = ROOT / "deploy" / "kubernetes"
 NAMESPACE = "shop"
 
 
-def resources():
-    files = yaml.safe_load((DIRECTORY / "kustomization.yaml").read_text())["resources"]
-    return [each for file in files for each in yaml.safe_load_all((DIRECTORY / file).read_text())]
+def resources(directory=DIRECTORY):
+    files = yaml.safe_load((directory / "kustomization.yaml").read_text())["resources"]
+    return [each for file in files for each in yaml.safe_load_all((directory / file).read_text())]
 
 
 def resource(kind, name):

@@ -16,15 +16,21 @@ from tests.support.waiting import wait_until
 from tests.system.deploy.pods import DIRECTORY, Cluster, Pod, resource, resources
 from tq import Client
 from tq.broker.node import STOP_S_MAX
+from tq.worker.concurrency.controller import SLOTS_MIN
+from tq.worker.link.connection import REGISTER_TIMEOUT_S
 
 BROKERS, WORKERS = resource("StatefulSet", "tq"), resource("Deployment", "tq-worker")
 AUTOSCALER = resource("HorizontalPodAutoscaler", "tq-worker")["spec"]
+SCRAPE_KEY = resources(DIRECTORY / "monitoring")[1]["spec"]["endpoints"][0]["authorization"]["credentials"]
 METRIC = AUTOSCALER["metrics"][0]["external"]["metric"]
 
 
-@pytest.mark.parametrize("version", ["1.27", "1.37"])
+@pytest.mark.parametrize("version", ["1.30", "1.37"])
 def test_manifests_fit_the_strict_schemas(version):
-    assert {kubernetes_validate.validate(each, version, strict=True) for each in resources()} == {version}
+    """A custom resource would fail this, and `kubectl apply` on a cluster without its definition."""
+    services = [each for each in resources(DIRECTORY / "monitoring") if each["kind"] == "Service"]
+    checked = {kubernetes_validate.validate(each, version, strict=True) for each in resources() + services}
+    assert checked == {version}
 
 
 def test_schemas_reject_a_misspelt_field():
@@ -62,6 +68,63 @@ def test_grace_periods_cover_the_shutdowns_and_the_autoscaler_watches_the_worker
     assert rule["seriesQuery"].startswith(METRIC["name"] + "{")
 
 
+def labels_of(workload):
+    return workload["spec"]["template"]["metadata"]["labels"]
+
+
+def container_of(workload):
+    return workload["spec"]["template"]["spec"]["containers"][0]
+
+
+def test_the_rollout_policies_are_bound_and_select_the_brokers_and_their_budget():
+    for name in ("tq-rollout-peers", "tq-rollout-budget"):
+        policy = resource("ValidatingAdmissionPolicy", name)["spec"]
+        binding = resource("ValidatingAdmissionPolicyBinding", name)["spec"]
+        assert policy["matchConstraints"]["objectSelector"]["matchLabels"] == labels_of(BROKERS)
+        assert (binding["policyName"], binding["validationActions"]) == (name, ["Deny"])
+        if "selector" in binding["paramRef"]:
+            assert binding["paramRef"]["selector"]["matchLabels"] == labels_of(BROKERS)
+        else:
+            assert resource(policy["paramKind"]["kind"], binding["paramRef"]["name"])
+
+
+def test_network_policies_open_the_client_ports_to_all_and_raft_only_to_brokers():
+    policies = [each["spec"] for each in resources() if each["kind"] == "NetworkPolicy"]
+    brokers = {"podSelector": {"matchLabels": labels_of(BROKERS)}}
+    assert all(each.items() >= brokers.items() and each["policyTypes"] == ["Ingress"] for each in policies)
+    rules = [rule for each in policies for rule in each["ingress"]]
+    sources = [(port["port"], rule.get("from")) for rule in rules for port in rule["ports"]]
+    ports = [port["name"] for port in container_of(BROKERS)["ports"]]
+    assert sorted(sources) == sorted((name, [brokers] if name == "raft" else None) for name in ports)
+
+
+@pytest.mark.parametrize(("job", "workload"), [("tq-broker", BROKERS), ("tq-worker", WORKERS)])
+def test_service_monitors_reach_every_pod_under_the_job_name_of_the_sample(job, workload):
+    service, monitor = (
+        each for each in resources(DIRECTORY / "monitoring") if each["metadata"]["name"] == job
+    )
+    assert monitor["spec"]["selector"]["matchLabels"] == service["metadata"]["labels"]
+    assert service["spec"]["selector"] == labels_of(workload)
+    (endpoint,), (port,) = monitor["spec"]["endpoints"], service["spec"]["ports"]
+    assert endpoint["port"] == port["name"]
+    assert {"name": port["targetPort"], "containerPort": port["port"]} in container_of(workload)["ports"]
+    assert f"job_name: {job}\n" in (ROOT / "deploy/prometheus/prometheus.yml").read_text()
+
+
+def test_the_pods_and_both_images_agree_on_the_user():
+    images = [(ROOT / path).read_text() for path in ("deploy/compose/Dockerfile", "docs/installation.md")]
+    users = [re.search(r"^USER (.*)", text, re.MULTILINE)[1] for text in images]
+    contexts = [each["spec"]["template"]["spec"]["securityContext"] for each in (BROKERS, WORKERS)]
+    assert users == [f"{each['runAsUser']}:{each['runAsGroup']}" for each in contexts] == ["999:999"] * 2
+
+
+def test_a_worker_has_a_cpu_limit_for_its_process_pool_and_stays_ready_through_a_failover():
+    container = container_of(WORKERS)
+    probe = container["readinessProbe"]
+    assert int(container["resources"]["limits"]["cpu"]) <= SLOTS_MIN
+    assert probe["periodSeconds"] * probe["failureThreshold"] > 2 * REGISTER_TIMEOUT_S
+
+
 def generate_secrets(directory):
     """Run the guide's commands."""
     blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "docs" / "production.md").read_text(), re.DOTALL)
@@ -96,6 +159,12 @@ def test_pods_form_a_cluster_answer_probes_and_drain(tmp_path):
         first.start()
         await_probe(first, "startupProbe", 200)
         assert (first.probe("livenessProbe"), first.probe("readinessProbe")) == (200, 503)
+        early = Pod("tq-worker-early", WORKERS, cluster)
+        early.start()
+        await_probe(early, "startupProbe", 200)
+        early.process.wait_for_event("unreachable")
+        assert early.probe("readinessProbe") == 503
+        early.process.kill()
         for pod in others:
             pod.start()
         for pod in brokers:
@@ -106,11 +175,11 @@ def test_pods_form_a_cluster_answer_probes_and_drain(tmp_path):
             assert {member.node_id for member in client.cluster().members} == set(cluster.brokers)
             running = client.submit_task("sleep", b"3")
             for pod in brokers:
-                wait_until(lambda pod=pod: queue_age(pod, secrets["metrics-key"]), every=0.1)
+                wait_until(lambda pod=pod: queue_age(pod, secrets[SCRAPE_KEY["key"]]), every=0.1)
 
             worker = Pod("tq-worker-abc", WORKERS, cluster)
             worker.start()
-            await_probe(worker, "startupProbe", 200)
+            await_probe(worker, "readinessProbe", 200)
             wait_until(lambda: client.get_task(running).status != "pending", READY_SECONDS_MAX, every=0.05)
             worker.process.terminate()
             assert worker.process.wait() == 0

@@ -4,6 +4,7 @@ import os
 import re
 import signal
 from collections import Counter
+from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import psutil
@@ -28,6 +29,10 @@ async def wait_for_file():
     while not os.path.exists("go"):
         await asyncio.sleep(0.02)
 """
+HOLDS_SECOND_PROCESS = """
+while os.environ["TQ_PROCESS_INDEX"] == "1" and not os.path.exists("start"):
+    time.sleep(0.02)
+"""
 
 
 def wait_for_events(worker, event, count):
@@ -47,6 +52,14 @@ def wait_for_text(worker, pattern):
 def fetch(url):
     with urlopen(url, timeout=30) as response:  # noqa: S310
         return response.read().decode()
+
+
+def readiness(worker):
+    try:
+        return fetch(f"http://127.0.0.1:{worker.wait_for_event('metrics')['port']}/readyz").strip()
+    except HTTPError as error:
+        with error:
+            return error.code
 
 
 def indexes(project):
@@ -93,6 +106,28 @@ def test_dead_child_is_restarted_and_children_exit_without_their_supervisor(proj
     children = psutil.Process(worker.pid).children(recursive=True)
     os.kill(worker.pid, signal.SIGKILL)
     wait_until(lambda: all(has_ended(child.pid) for child in children))
+
+
+def test_a_supervisor_is_ready_while_every_process_that_should_run_is_registered(project):
+    project.write(JOBS + HOLDS_SECOND_PROCESS)
+    metrics = ("--metrics-host", "127.0.0.1", "--metrics-port", "0")
+    worker = project.start("--processes", "2", "--worker-id", project.queue, *metrics)
+    url = f"http://127.0.0.1:{worker.wait_for_event('metrics')['port']}/metrics"
+    wait_until(lambda: "tq_worker_connected 1.0" in fetch(url), every=0.1)
+    assert readiness(worker) == 503
+    (project.directory / "start").touch()
+    wait_until(lambda: readiness(worker) == "ready", every=0.1)
+
+    project.client.drain_worker(f"{project.queue}-2")
+    (drained,) = (pid for pid, index in indexes(project).items() if index == 1)
+    wait_until(lambda: has_ended(drained) and readiness(worker) == "ready", every=0.1)
+
+    project.send("wait_for_file")
+    wait_until(lambda: list(project.directory.glob("started-*")), every=0.05)
+    worker.terminate()
+    wait_for_events(worker, "draining", 2)
+    assert readiness(worker) == 503
+    (project.directory / "go").touch()
 
 
 def test_max_tasks_recycles_and_metrics_add_up(project):

@@ -30,6 +30,13 @@ def adopts_orphans() -> bool:
     return os.getpid() == 1 or bool(is_subreaper.value)
 
 
+def is_single_threaded() -> bool:
+    """Threads of native libraries count too. False where it cannot be told."""
+    with suppress(OSError):
+        return len(os.listdir("/proc/self/task")) == 1
+    return False
+
+
 def fork_under_init() -> socket.socket:
     """Fork, and return in the child with its link. The parent becomes its init process and never returns."""
     handled = {*STOP_SIGNALS, signal.SIGCHLD, *(signal.Signals[name] for name in _FORWARDED)}

@@ -25,6 +25,7 @@ class StatusReport(NamedTuple):
     is_final: bool
     """Distinguishes a clean exit from a task that called `os._exit(0)`."""
     is_namespace_missing: bool = False
+    is_ready: bool = False
 
 
 class SupervisedWorker:
@@ -68,4 +69,5 @@ class SupervisedWorker:
             wants_replacement=worker.is_recycling or self._was_signalled,
             is_final=is_final,
             is_namespace_missing=worker.is_namespace_missing,
+            is_ready=worker.is_ready,
         )

@@ -7,6 +7,7 @@ session, so tasks do not pass through the supervisor.
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import socket
 import sys
@@ -37,6 +38,8 @@ EXIT_TIMEOUT_S = 30.0
 """Time after the grace period for a child to settle results and run hooks. It is then killed."""
 LAST_REPORT_TIMEOUT_S = 1.0
 """A process that the child forked may keep its link open after it exits."""
+REPLACEMENT_TIMEOUT_S = 30.0
+"""How long the replacement of a recycled child counts as ready before it has registered."""
 STARTUP_FAILURES = (EXIT_USAGE, EXIT_FAILED, EXIT_REFUSED)
 _GAUGES = ("slots", "running", "abandoned", "unsettled", "connected", "prefetch_limit")
 
@@ -68,15 +71,46 @@ class CombinedTotals:
         self._counts.subtract({name: getattr(counts, name) for name in _GAUGES})
 
 
+class Readiness:
+    """Whether one of the worker processes is ready, across its replacements. Times are in seconds.
+
+    Recycling is no failure. With a small --max-tasks, a probe would seldom find a child registered.
+    """
+
+    def __init__(self) -> None:
+        self._ready_until = -math.inf
+
+    def is_ready(self, now: float) -> bool:
+        return now < self._ready_until
+
+    def on_report(self, report: StatusReport, now: float) -> None:
+        if report.is_ready:
+            self._ready_until = math.inf
+        elif _is_recycled(report):
+            self._ready_until = now + REPLACEMENT_TIMEOUT_S
+        elif self._ready_until == math.inf:
+            self._ready_until = -math.inf
+
+    def on_exit(self, last: StatusReport) -> None:
+        if not _is_recycled(last):
+            self._ready_until = -math.inf
+
+
+def _is_recycled(report: StatusReport) -> bool:
+    """A child that has run tasks was registered, even if it did not live until its first report."""
+    return report.is_final and report.wants_replacement and bool(report.ended)
+
+
 class WorkerProcess:
     """One child, from spawn to exit."""
 
-    def __init__(self, totals: CombinedTotals) -> None:
+    def __init__(self, totals: CombinedTotals, readiness: Readiness) -> None:
         self.report = StatusReport(
             [0] * len(WorkerCounts._fields), [], {}, wants_replacement=False, is_final=False
         )
         self.is_stopping = False
         self._totals = totals
+        self._readiness = readiness
         self._process: asyncio.subprocess.Process | None = None
         self._writer: asyncio.StreamWriter | None = None
 
@@ -104,6 +138,7 @@ class WorkerProcess:
             reading.cancel()
             self._writer.close()
             self._totals.remove_gauges(self.report)
+            self._readiness.on_exit(self.report)
 
     def stop(self, kill_after_s: float, *, now: bool = False) -> None:
         """Make the child drain, or with `now` requeue its running tasks."""
@@ -130,6 +165,7 @@ class WorkerProcess:
                     self._totals.add(self.report, sign=-1)
                     self.report = StatusReport._make(fields)
                     self._totals.add(self.report)
+                    self._readiness.on_report(self.report, asyncio.get_running_loop().time())
 
 
 class Supervisor:
@@ -140,6 +176,8 @@ class Supervisor:
         self._reloads = reloads
         self._totals = CombinedTotals()
         self._children: set[WorkerProcess] = set()
+        self._readiness = {number + 1: Readiness() for number in range(count_processes(section))}
+        """By process number. A process that has ended for good is removed."""
         self._wakeup = asyncio.Event()
         self._is_stopping = False
         self._exit_code = EXIT_OK
@@ -155,11 +193,11 @@ class Supervisor:
 
             try:
                 collector = WorkerMetrics(self._totals.counts, self._totals)
-                metrics = await collector.serve(section.metrics_host, section.metrics_port)
+                metrics = await collector.serve(section.metrics_host, section.metrics_port, self._is_ready)
             except OSError as error:
                 log.error("cannot_work", f"cannot open the metrics port: {error}")
                 return EXIT_FAILED
-        await asyncio.gather(*(self._keep_running(number + 1) for number in range(count_processes(section))))
+        await asyncio.gather(*map(self._keep_running, self._readiness))
         if metrics is not None:
             metrics.close()
         return self._exit_code
@@ -178,10 +216,14 @@ class Supervisor:
         for child in self._children:
             child.stop(grace_s + EXIT_TIMEOUT_S, now=now)
 
+    def _is_ready(self) -> bool:
+        now, processes = asyncio.get_running_loop().time(), self._readiness.values()
+        return not self._is_stopping and bool(processes) and all(each.is_ready(now) for each in processes)
+
     async def _keep_running(self, number: int) -> None:
-        loop, delay_s = asyncio.get_running_loop(), 0.0
+        loop, delay_s, readiness = asyncio.get_running_loop(), 0.0, self._readiness[number]
         while not self._is_stopping:
-            child, started, wakeup = WorkerProcess(self._totals), loop.time(), self._wakeup
+            child, started, wakeup = WorkerProcess(self._totals, readiness), loop.time(), self._wakeup
             code = await self._run_child(child, number)
             if child.is_stopping:
                 # The signal ends a child directly if it has not installed its handlers yet.
@@ -189,6 +231,7 @@ class Supervisor:
                     self._exit_code = self._exit_code or EXIT_RESTART
             elif code == EXIT_OK and child.report.is_final:
                 if not child.report.wants_replacement:
+                    del self._readiness[number]
                     return  # drained by an operator, or its queues are empty in burst mode
             elif code in STARTUP_FAILURES and self._reloads:
                 log.error("process_died", "the worker failed to start; fix the error and save to try again")
@@ -212,7 +255,7 @@ class Supervisor:
             arguments.append(f"--worker-id={self._section.worker_id}-{number}")
         index = str(number - 1)
         if self._section.processes == 1 and not self._reloads:
-            index = os.environ.get(INDEX_VARIABLE) or index  # whoever starts lone workers may number them
+            index = os.environ.get(INDEX_VARIABLE) or index  # a service manager may number lone workers
         self._children.add(child)
         try:
             return await child.run(arguments, index)
