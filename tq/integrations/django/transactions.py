@@ -11,6 +11,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.transaction import TransactionManagementError
 
 from tq import App
+from tq.app.hints import warn_once
 from tq.app.submitter import Prepared
 from tq.integrations.outbox.namespaces import owner_of
 
@@ -43,12 +44,15 @@ def after_commit(callback: Callable[[], object]) -> None:
     because the row already follows the transaction. Without it, this raises TransactionManagementError.
     """
     connection = connections[database_alias()]
-    if connection.in_atomic_block:
+    advice = f"turn it on and use transaction.atomic(), or add {OUTBOX_APP!r} to INSTALLED_APPS"
+    if connection.in_atomic_block and connection.commit_on_exit:
         connection.on_commit(callback)
     elif connection.connection is None or connection.get_autocommit() or has_outbox():
         callback()
+    elif connection.in_atomic_block:
+        warn_once(f"autocommit is off, so a task is submitted only when it is on after the commit; {advice}")
+        connection.on_commit(callback)
     else:
         raise TransactionManagementError(
-            "a task cannot wait for the commit while autocommit is off; use transaction.atomic(), "
-            f"or add {OUTBOX_APP!r} to INSTALLED_APPS"
+            f"a task cannot wait for the commit while autocommit is off; {advice}"
         )

@@ -1,16 +1,16 @@
 """Moves tasks from an outbox to the broker.
 
-A row is deleted only after the broker has acknowledged its task. A relay that dies in between submits the
-task again under the same id, which the broker ignores. So row locks only save work: correctness does not
-depend on them.
+A relay that dies before it has deleted a row submits the task again under the same id, which the broker
+ignores. The package's docstring has the rules that keep a key's tasks in order.
 """
 
 from __future__ import annotations
 
 import logging
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from itertools import groupby
 from typing import Any, NamedTuple
 
@@ -27,7 +27,8 @@ from tq import (
 )
 from tq.app.hints import warn_once
 from tq.integrations.outbox.namespaces import Selection, describe
-from tq.integrations.outbox.rows import Row, decode
+from tq.integrations.outbox.ordering import NO_KEYS, Entry, Key, Keys, Scan, Status, waiting_rows
+from tq.integrations.outbox.rows import Row, decode, keys_in
 from tq.namespaces import DEFAULT_NAMESPACE
 from tq.parsing import Duration, duration_s
 
@@ -44,6 +45,8 @@ FOREIGN_PAUSE_S = 60.0
 """How long the rows of another namespace are skipped before the relay reports them again."""
 RETRY_FIRST_S, RETRY_MAX_S = 1, 600
 """A rejected row is retried with this exponential backoff: its permission or dependency may appear."""
+HUNG_S = 30.0
+"""A due row that stays for longer than this, which exceeds the timeouts of a submit, counts as stalled."""
 ERROR_CHARS_MAX = 1_000
 INTERVAL_MIN_S, INTERVAL_MAX_S = 0.01, 3600.0
 
@@ -86,22 +89,60 @@ class BaseRelay(ABC):
     A subclass supplies the database access, and gets back the rows that its `_batch` yields.
     """
 
-    def __init__(self, pauses: Pauses, log: logging.Logger) -> None:
+    def __init__(self, pauses: Pauses, log: logging.Logger, scan: Scan) -> None:
         self.submitted = 0
         self._pauses = pauses
         self._log = log
+        self._scan = scan
+        self._namespaces: dict[App, str] = {}
+        self._start_batch()
+
+    def _start_batch(self) -> None:
+        self._is_full = False
+        self._keys: dict[int, Keys] = {}
+        self._waiting: dict[int, Status] = {}
+        self._closed_keys: set[Key] = set()
+        """The keys whose other rows must wait for the next batch."""
+        self._deferred_ids: list[int] = []
+
+    @property
+    def is_contended(self) -> bool:
+        """Whether rows of the last batch were waiting for another relay."""
+        return any(self._waiting.get(row_id) is Status.BUSY for row_id in self._keys)
 
     def run_batch(self) -> bool:
-        """Handle one batch, and return whether any row was due. Raises only database errors."""
-        with self._batch() as rows:
-            groups = [list(group) for _, group in groupby(sorted(rows, key=self._backend), self._backend)]
-            submitted = sum(self._relay(group) for group in groups if self._check_namespace(group[0]))
+        """Handle one batch, and return whether to go on at once. Raises only database errors."""
+        self._start_batch()
+        with ExitStack() as locks, self._batch() as rows:
+            self._keys = {row.id: keys for row in rows if (keys := keys_in(row.spec))}
+            own = [row for group in self._groups(rows) if self._check_namespace(group[0]) for row in group]
+            self._waiting = self._find_waiting([row for row in own if row.id in self._keys], locks)
+            ready = sorted((row for row in own if row.id not in self._waiting), key=lambda row: row.id)
+            submitted = sum(self._relay(group) for group in self._groups(ready))
+            row_ids = [row.id for row in rows]
         self.submitted += submitted  # only now, because a batch that is rolled back is submitted again
-        return bool(rows)
+        return self._scan.advance(row_ids, self._waiting, self._is_full)
 
     @abstractmethod
     def _batch(self) -> AbstractContextManager[Sequence[Row]]:
-        """Lock the oldest rows that are neither postponed nor paused, and commit at the end."""
+        """Lock the oldest due rows after `Scan.after_id`, as `_fit` selects them, and commit at the end.
+
+        A row is due if it is neither postponed nor paused.
+        """
+
+    @abstractmethod
+    def _list(self, last_id: int, task_types: set[str] | None) -> Sequence[Any]:
+        """Return the rows up to this id, without locking them.
+
+        Each has `id`, `task_id`, `size`, `is_due`, and what `_backend` and `_route` read.
+        """
+
+    @abstractmethod
+    def _read_specs(self, row_ids: list[int]) -> Sequence[tuple[int, bytes | memoryview]]: ...
+
+    @abstractmethod
+    def _lock_debounced(self) -> AbstractContextManager[bool]:
+        """Try to keep other relays from the batch's debounced rows, unless row locks do that."""
 
     @abstractmethod
     def _submit(self, rows: list[Any]) -> None:
@@ -125,6 +166,65 @@ class BaseRelay(ABC):
     def _ask_namespace(self, app: App, call_timeout: float) -> str:
         return app.client.namespace(call_timeout=call_timeout)
 
+    def _fit(self, sizes: Sequence[tuple[int, int]], rows_max: int) -> list[int]:
+        """Return the ids of the next batch, given the ids and sizes of up to `rows_max` rows."""
+        row_ids = fitting(sizes)
+        self._is_full = len(sizes) >= rows_max or len(row_ids) < len(sizes)
+        return row_ids
+
+    def _groups(self, rows: Sequence[Row]) -> list[list[Row]]:
+        """Split rows by backend. A key's rows stay in order, as one namespace can have several labels."""
+        if len({self._backend(row) for row in rows if row.id in self._keys}) <= 1:
+            rows = sorted(rows, key=self._backend)
+        return [list(group) for _, group in groupby(rows, self._backend)]
+
+    def _find_waiting(self, rows: list[Row], locks: ExitStack) -> dict[int, Status]:
+        """Return which of these rows with keys, and of the rows before them, cannot be submitted now."""
+        stalled = self._scan.stalled_keys
+        entries = {row.id: Entry(row.id, self._keys[row.id], Status.READY) for row in rows}
+        if open_rows := [row for row in rows if stalled.isdisjoint(self._keys[row.id])]:
+            keys = {key for row in open_rows for key in self._keys[row.id]}
+            is_alone = not any(key.is_debounce for key in keys) or locks.enter_context(self._lock_debounced())
+            task_types = {key.task_type for key in keys}
+            listed = self._list(max(row.id for row in open_rows), None if "" in task_types else task_types)
+            present = {(each.id, each.task_id) for each in listed}
+            for row in open_rows:  # without row locks, another relay may have submitted it since it was read
+                is_shared = not is_alone and any(key.is_debounce for key in self._keys[row.id])
+                if is_shared or (row.id, row.task_id) not in present:
+                    entries[row.id] = entries[row.id]._replace(status=Status.BUSY)
+            others = self._entries_of([each for each in listed if each.id not in entries])
+            entries |= {entry.row_id: entry for entry in others if entry.keys & keys}
+        return waiting_rows(entries.values(), stalled)
+
+    def _entries_of(self, listed: list[Any]) -> list[Entry]:
+        """Describe those rows outside the batch that are for this relay. Each spec is read only once."""
+        is_own = {
+            name: self._serves(row) for name, row in {self._backend(row): row for row in listed}.items()
+        }
+        listed = [row for row in listed if is_own[self._backend(row)]]
+        before, now_s = self._scan.seen, time.monotonic()
+        unread = [(row.id, row.size) for row in listed if (row.id, row.task_id) not in before]
+        keys: dict[int, Keys] = {}
+        while unread:
+            row_ids = fitting(unread[:BATCH_ROWS_MAX])
+            keys |= {row_id: keys_in(spec) for row_id, spec in self._read_specs(row_ids)}
+            del unread[: len(row_ids)]
+        self._scan.seen, entries = {}, []
+        for row in listed:
+            identity = row.id, row.task_id
+            row_keys, since_s = before.get(identity) or (keys.get(row.id, NO_KEYS), now_s)
+            self._scan.seen[identity] = row_keys, since_s
+            is_busy = row.is_due and now_s - since_s < HUNG_S
+            entries.append(Entry(row.id, row_keys, Status.BUSY if is_busy else Status.STALLED))
+        return entries
+
+    def _serves(self, row: Any) -> bool:
+        try:
+            app, label = self._route(row)
+        except BadRequest:
+            return False
+        return app in self._namespaces and Selection.of(app).accepts(label, self._namespaces[app])
+
     def _check_namespace(self, row: Row) -> bool:
         """Return whether the rows of this backend are the relay's own. If not, pause and report them.
 
@@ -141,6 +241,7 @@ class BaseRelay(ABC):
         except TqError as error:
             self._pause(destination, error)
             return False
+        self._namespaces[app] = namespace
         if not selection.accepts(label, namespace):
             self._skip(destination)
             text = "this relay serves the namespace %r and leaves %s %s and the other rows that are for %s"
@@ -158,8 +259,7 @@ class BaseRelay(ABC):
 
         A batch is atomic, so a refused one is halved to find the cause.
         """
-        broker, paused = Destination(self._backend(rows[0])), self._pauses.current()
-        rows = [row for row in rows if paused.isdisjoint((broker, self._queue(row)))]
+        broker, rows = Destination(self._backend(rows[0])), self._unblocked(rows)
         if not rows:
             return 0
         try:
@@ -175,8 +275,27 @@ class BaseRelay(ABC):
             self._pause(broker, error)
         else:
             self._delete(rows)
+            self._closed_keys |= {key for key in self._keys_of(rows) if key.is_debounce}
             return len(rows)
+        self._closed_keys |= self._keys_of(rows)
         return 0
+
+    def _unblocked(self, rows: list[Row]) -> list[Row]:
+        """Leave out the rows that a pause or an earlier submit of this batch holds back."""
+        broker, paused, unblocked = Destination(self._backend(rows[0])), self._pauses.current(), []
+        for row in rows:
+            keys = self._keys.get(row.id, NO_KEYS)
+            if not paused.isdisjoint((broker, self._queue(row))):
+                self._closed_keys |= keys
+            elif keys & self._closed_keys:
+                self._closed_keys |= keys
+                self._deferred_ids.append(row.id)
+            else:
+                unblocked.append(row)
+        return unblocked
+
+    def _keys_of(self, rows: list[Row]) -> set[Key]:
+        return {key for row in rows for key in self._keys.get(row.id, NO_KEYS)}
 
     def _queue(self, row: Row) -> Destination:
         return Destination(self._backend(row), row.queue, row.is_scheduled)
@@ -192,8 +311,9 @@ class BaseRelay(ABC):
     def _reject(self, row: Row, error: TqError) -> None:
         delay_s = min(RETRY_MAX_S, RETRY_FIRST_S << min(row.rejections, RETRY_MAX_S.bit_length()))
         self._postpone(row, error.text[:ERROR_CHARS_MAX], delay_s)
-        text = "%s %s was rejected and stays in the outbox; retrying in %d s: %s"
-        self._log.error(text, row.task_type, row.task_id, delay_s, error.text)
+        text = "%s %s was rejected and stays in the outbox%s; retrying in %d s: %s"
+        followers = ", as do later tasks with its key" if row.id in self._keys else ""
+        self._log.error(text, row.task_type, row.task_id, followers, delay_s, error.text)
 
 
 def fitting(sizes: Sequence[tuple[int, int]]) -> list[int]:

@@ -8,12 +8,15 @@ import msgpack
 
 from tq import BadRequest, Task, ids
 from tq.client.chunking import validation_problem
+from tq.integrations.outbox.ordering import NO_KEYS, Keys, keys_of
 from tq.task import TaskSpec
 
 
 class Row(Protocol):
     """The columns that a relay reads."""
 
+    @property
+    def id(self) -> int: ...
     @property
     def task_id(self) -> object: ...
     @property
@@ -62,7 +65,23 @@ def decode(data: bytes | memoryview) -> TaskSpec:
         raise BadRequest(f"this version of tq cannot decode the row: {error!r:.200}") from error
 
 
+def keys_in(data: bytes | memoryview) -> Keys:
+    """Return the keys of an encoded task. One that cannot be decoded has none."""
+    if _FLOW_FIELD not in bytes(data):
+        return NO_KEYS
+    try:
+        return keys_of(decode(data))
+    except BadRequest:
+        return NO_KEYS
+
+
+def needs_new_id(data: bytes, follows_another: bool) -> bool:
+    """Whether the commit must renumber a row: it has a key, or may depend on another that is renumbered."""
+    return bool(keys_in(data) or (follows_another and decode(data).dependencies))
+
+
 _FIELD_TYPES = get_type_hints(TaskSpec)
+_FLOW_FIELD = b"\xa4flow"
 
 
 def _restore(annotation: Any, value: Any) -> Any:

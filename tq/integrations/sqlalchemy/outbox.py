@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Generator, Iterator
+from collections.abc import Coroutine, Generator, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
+from itertools import count
 from threading import Event
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 from weakref import WeakKeyDictionary, ref
@@ -18,15 +19,18 @@ from tq import App, BadRequest, Handle
 from tq.app.hints import warn_once
 from tq.app.submitter import Prepared, check_calls
 from tq.integrations.outbox.namespaces import label_for, owner_of
+from tq.integrations.outbox.ordering import Scan
 from tq.integrations.outbox.relay import PAUSE_S, Pauses, poll_interval_s
 from tq.integrations.outbox.rows import columns_of
-from tq.integrations.sqlalchemy.relay import CommitRelay, Relay, ask_namespace, log
-from tq.integrations.sqlalchemy.sessions import CommitWatcher, sync_session_of
-from tq.integrations.sqlalchemy.table import adapt_to_driver, define_table
+from tq.integrations.sqlalchemy import storage
+from tq.integrations.sqlalchemy.relay import CommitRelay, Relay, ask_namespace
+from tq.integrations.sqlalchemy.sessions import SessionRows, sync_session_of, watch_sessions
+from tq.integrations.sqlalchemy.storage import log
+from tq.integrations.sqlalchemy.table import define_table
 from tq.parsing import Duration
 
 if TYPE_CHECKING:
-    from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session
+    from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
 
 R = TypeVar("R")
 
@@ -34,6 +38,7 @@ COMMIT_PAUSE_S = 5.0
 """After a commit has failed to submit, the following ones leave their rows to the relay for this long."""
 
 _APP_OF_TABLE: WeakKeyDictionary[Table, ref[App]] = WeakKeyDictionary()
+_send_numbers = count()
 
 
 class AwaitableHandle(Handle[R]):
@@ -72,33 +77,41 @@ class Outbox:
         self._commit_pauses = Pauses(time.monotonic, COMMIT_PAUSE_S)
         self._row_class = type("OutboxTask", (), {})
         registry(metadata=metadata).map_imperatively(self._row_class, self.table)
-        event.listen(self._row_class, "before_insert", adapt_to_driver)
-        event.listen(self._row_class, "before_insert", self._label)
-        event.listen(self._row_class, "after_insert", self._inserted)
+        event.listen(self._row_class, "before_insert", self._prepare)
+        event.listen(self._row_class, "after_insert", self._flushed)
+        watch_sessions()
 
     @overload
-    def send(self, session: Session | scoped_session[Any], call: Prepared[R]) -> Handle[R]: ...
+    def send(self, session: Session | scoped_session[Any] | Connection, call: Prepared[R]) -> Handle[R]: ...
     @overload
     def send(
         self, session: AsyncSession | async_scoped_session[Any], call: Prepared[R]
     ) -> AwaitableHandle[R]: ...
-    def send(self, session: object, call: Prepared[R]) -> Handle[R]:
-        """Add a call built with `.prepare(...)` to the session. Like `session.add`, this does no I/O.
+    @overload
+    def send(self, session: AsyncConnection, call: Prepared[R]) -> Coroutine[Any, Any, Handle[R]]: ...
+    def send(self, session: Any, call: Prepared[R]) -> Handle[R] | Coroutine[Any, Any, Handle[R]]:
+        """Add a call built with `.prepare(...)` to the transaction of a session or a connection.
 
-        The commit submits the task, or leaves it to `relay` if that fails. The handle's task does not exist
-        until then, and never does if its unique key matches another task. Raises BadRequest.
+        With a session this does no I/O, and the commit submits the task, or leaves it to `relay` if that
+        fails. With a connection it inserts a row for `relay`, and an `AsyncConnection` needs `await`.
+        The handle's task does not exist until it is submitted, and never does if its unique key matches
+        another task. Raises BadRequest, also if the transaction can no longer take the task.
         """
         if not isinstance(call, Prepared):
             raise BadRequest(f"outbox.send needs a call such as f.prepare(42), not a {type(call).__name__}")
         check_calls(self._app, [call], "outbox.send")
-        own, columns = sync_session_of(session), columns_of(call.task)
-        if self not in own.info:
-            own.info[self] = CommitWatcher(own, self._submit_committed)
-        row = self._row_class(**columns)
-        row.app = owner_of(call, self._app)
-        own.add(row)
+        row = self._row_class(**columns_of(call.task))
+        row.app, row.encoded, row.send_number = owner_of(call, self._app), row.spec, next(_send_numbers)
         handle_class = AwaitableHandle if hasattr(session, "aclose") else Handle
-        return handle_class(row.app, columns["task_id"], is_raw=call.is_raw, types=call.types)
+        handle: Handle[R] = handle_class(row.app, row.task_id, is_raw=call.is_raw, types=call.types)
+        if isinstance(session, Connection):
+            self._insert(session, row)
+        elif hasattr(session, "sync_connection"):
+            return self._ainsert(session, row, handle)
+        else:
+            own = sync_session_of(session)
+            SessionRows.of(own, self, self._insert, self._submit_committed).add(own, row)
+        return handle
 
     def relay(
         self, engine: Engine, *, burst: bool = False, interval: Duration = "1s", stop: Event | None = None
@@ -136,20 +149,41 @@ class Outbox:
                     await connection.run_sync(run.poll)
         return run.submitted
 
-    def _label(self, mapper: object, connection: Connection, row: Any) -> None:
+    def _prepare(self, mapper: object, connection: Connection, row: Any) -> None:
         row.namespace = label_for(row.app, partial(ask_namespace, row.app, connection))
+        row.spec, row.rest = storage.split(connection, row.encoded)
 
-    def _inserted(self, mapper: object, connection: Connection, row: Any) -> None:
+    def _flushed(self, mapper: object, connection: Connection, row: Any) -> None:
         session = object_session(row)
         assert session is not None, "the row is being flushed"
-        session.info[self].add(connection, row.id)
+        rows = SessionRows.of(session, self, self._insert, self._submit_committed)
+        rows.inserted(connection, row, storage.complete(connection, self.table, row.id, row))
 
-    def _submit_committed(self, used: Connection, row_ids: list[int]) -> None:
+    def _insert(self, connection: Connection, row: Any) -> storage.StoredRow:
+        """Insert a row without a flush."""
+        self._prepare(None, connection, row)
+        values = {name: value for name, value in vars(row).items() if name in self.table.c}
+        return storage.complete(connection, self.table, storage.insert(connection, self.table, values), row)
+
+    async def _ainsert(self, connection: AsyncConnection, row: Any, handle: Handle[R]) -> Handle[R]:
+        await connection.run_sync(self._insert, row)
+        return handle
+
+    def _submit_committed(self, used: Connection, rows: list[storage.StoredRow]) -> None:
         try:
             with used.engine.connect() if used.closed else nullcontext(used) as connection:
-                if schemas := used.get_execution_options().get("schema_translate_map"):
-                    connection.execution_options(schema_translate_map=schemas)
-                CommitRelay(self._app, self.table, connection, self._commit_pauses).run(row_ids)
+                schemas = used.get_execution_options().get("schema_translate_map")
+                for schema in {row.schema for row in rows}:
+                    if schema or schemas:
+                        connection.execution_options(
+                            schema_translate_map={None: schema} if schema else schemas
+                        )
+                    try:
+                        relay = CommitRelay(self._app, self.table, connection, self._commit_pauses, Scan())
+                        relay.run([row.id for row in rows if row.schema == schema])
+                    finally:
+                        if schema:
+                            connection.execution_options(schema_translate_map=schemas)
         except Exception:  # noqa: BLE001  the commit has succeeded, so its caller must not see an error
             log.exception("committed tasks stay in the outbox until outbox.relay(engine) runs")
 
@@ -167,13 +201,20 @@ class _Run:
         self._interval_s = poll_interval_s(interval, "interval")
         # In a burst, pauses never end, so the run does.
         self._pauses = Pauses((lambda: 0.0) if is_burst else time.monotonic)
+        self._scan = Scan()
+        self._has_checked_schemas = False
 
     def poll(self, connection: Connection) -> None:
-        relay = Relay(self._app, self._table, connection, self._pauses)
-        has_rows = relay.run_batch()
+        if not self._has_checked_schemas:
+            storage.report_other_schemas(connection, self._table)
+            self._has_checked_schemas = True
+        relay = Relay(self._app, self._table, connection, self._pauses, self._scan)
+        has_more = relay.run_batch()
         self.submitted += relay.submitted
-        self.wait_s = 0.0 if has_rows else self._interval_s
-        self.is_done = self._is_burst and not has_rows
+        self.is_done = self._is_burst and not has_more and not relay.is_contended
+        self.wait_s = min(self._interval_s, PAUSE_S) if relay.is_contended else self._interval_s
+        if has_more:
+            self.wait_s = 0.0
 
     @contextmanager
     def surviving_errors(self) -> Iterator[None]:

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import Any
 
 from sqlalchemy import (
     BigInteger,
     Boolean,
     Column,
-    Connection,
     DateTime,
     Integer,
     LargeBinary,
@@ -17,7 +15,6 @@ from sqlalchemy import (
     String,
     Table,
     Text,
-    func,
 )
 from sqlalchemy.dialects.mysql import LONGBLOB
 
@@ -58,9 +55,3 @@ def define_table(name: str, metadata: MetaData) -> Table:
         mysql_charset="utf8mb4",
         mariadb_charset="utf8mb4",
     )
-
-
-def adapt_to_driver(mapper: object, connection: Connection, row: Any) -> None:
-    """Prepare a row for its insert. aiomysql 0.3 cannot send bytes with PyMySQL 1.2."""
-    if connection.dialect.driver == "aiomysql":
-        row.spec = func.unhex(row.spec.hex())

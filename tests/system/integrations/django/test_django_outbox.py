@@ -363,3 +363,36 @@ def test_the_relay_reports_a_wrong_tq_app_at_once(store, path):
 def test_an_invalid_interval_is_refused(store, interval):
     with pytest.raises(CommandError, match="--interval"):
         call_command("tq_relay", "--interval", interval)
+
+
+def test_an_execute_wrapper_may_query_at_repeatable_read(store, rows):
+    def query_first(execute, sql, params, many, context):
+        context["cursor"].cursor.execute("SELECT 1")
+        return execute(sql, params, many, context)
+
+    connection = connections["default"]
+    store.read.options(queue="unserved").send_on_commit(1)
+    with connection.cursor() as cursor:
+        cursor.execute("SET default_transaction_isolation = 'repeatable read'")
+    with closing(connection), connection.execute_wrapper(query_first):
+        assert relay_all() == "Tasks submitted: 1"
+
+
+def test_the_relay_reports_an_outbox_in_a_tenants_schema(store, rows, caplog):
+    with connections["default"].cursor() as cursor:
+        cursor.execute("CREATE SCHEMA tenant CREATE TABLE tq_outbox_outboxtask ()")
+        relay_all()
+        cursor.execute("DROP SCHEMA tenant CASCADE")
+
+    assert "in the schema 'tenant'; with a schema per tenant" in caplog.text
+
+
+def test_a_commit_succeeds_if_its_rows_cannot_be_renumbered(store, rows, caplog):
+    def fail_updates(execute, sql, params, many, context):
+        return execute(sql.replace("SET id", "SET missing"), params, many, context)
+
+    with connections["default"].execute_wrapper(fail_updates), transaction.atomic():
+        store.read.options(debounce="1s").send_on_commit(1)
+
+    assert rows().count() == 1
+    assert "keep the order of their sends" in caplog.text

@@ -28,6 +28,10 @@ DRIVERS = {
     "sqlite": ("pysqlite", "aiosqlite"),
 }
 only_sqlite = pytest.mark.parametrize("url", ["sqlite"], indirect=True)
+only_postgresql = pytest.mark.parametrize("url", ["postgresql"], indirect=True)
+only_mariadb = pytest.mark.parametrize("url", ["mysql"], indirect=True)
+with_servers = pytest.mark.parametrize("url", ["postgresql", "mysql"], indirect=True)
+ORDERED = {"concurrency": Concurrency(1, ordered=True)}
 
 KILLED_PRODUCER = """
 import os, signal, sys
@@ -253,7 +257,7 @@ def test_concurrent_relays_share_the_rows_and_block_no_producer(shop, monkeypatc
     assert total == 30 or shop.engine.name == "sqlite", "row locks prevent repeated submits"
 
 
-@pytest.mark.parametrize("url", ["postgresql", "mysql"], indirect=True)
+@with_servers
 def test_an_open_transaction_delays_only_its_own_tasks(shop):
     with Session(shop.engine) as slow:
         shop.send(slow, "slow")
@@ -433,3 +437,146 @@ def test_mistakes_are_named_where_they_are_made(shop, caplog):
     assert Outbox(App(), shop.metadata).table is outbox.table
     assert "two Apps share the outbox table" in caplog.text
     assert Outbox(App(), MetaData(), table_name="other").table.name == "other"
+
+
+@with_servers
+async def test_async_drivers_submit_a_key_in_the_order_of_the_commits(shop, async_engine):
+    async with async_engine.begin() as slow:
+        await shop.send(slow, 2, **ORDERED)
+        async with async_engine.begin() as quick:
+            await shop.send(quick, 1, **ORDERED)
+    async with AsyncSession(async_engine) as session, session.begin():
+        shop.send(session, 3, **ORDERED)
+
+    assert (shop.submitted(), shop.rows()) == ([1, 2, 3], [])
+
+
+@with_servers
+def test_concurrent_commits_follow_the_order_of_a_row_lock(shop):
+    with Session(shop.engine) as session, session.begin():
+        session.add(shop.Order(id=1))
+    order = []
+
+    def commit(value):
+        with Session(shop.engine) as session, session.begin():
+            shop.send(session, value, **ORDERED)
+            session.flush()
+            session.get(shop.Order, 1, with_for_update=True)
+            order.append(value)
+
+    with shop.relaying(), ThreadPoolExecutor(4) as pool:
+        list(pool.map(commit, range(40)))
+        wait_until(lambda: not shop.rows())
+
+    assert shop.submitted() == order
+
+
+@only_mariadb
+def test_a_two_phase_transaction_is_ordered_by_its_prepare_and_then_refuses_tasks(shop):
+    with Session(shop.engine, twophase=True) as session:
+        shop.send(session, 2, **ORDERED)
+        session.flush()
+        with shop.engine.begin() as connection:
+            shop.send(connection, 1, **ORDERED)
+        session.prepare()
+        with pytest.raises(BadRequest, match="prepared or committing; send before"):
+            shop.send(session, 3)
+        session.commit()
+
+    assert shop.submitted() == [1, 2]
+
+
+@with_servers
+def test_an_autocommit_connection_sends_and_stays_as_it_was(shop):
+    with shop.engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+        with Session(connection) as session, session.begin():
+            shop.send(session, 1, **ORDERED)
+        shop.send(connection, 2, **ORDERED)
+
+        assert (shop.submitted(), len(shop.rows())) == ([1], 1)
+
+
+@only_postgresql
+def test_overlapping_serializable_transactions_do_not_fail_each_other(shop):
+    engine = shop.engine.execution_options(isolation_level="SERIALIZABLE")
+    with engine.begin() as first, engine.begin() as second:
+        shop.send(first, 1, **ORDERED)
+        shop.send(second, 2, **ORDERED)
+
+    assert shop.outbox.relay(shop.engine, burst=True) == 2
+
+
+@with_servers
+def test_a_commit_succeeds_if_its_rows_cannot_be_renumbered(shop, caplog):
+    def fail(connection, cursor, statement, parameters, *_):
+        is_renumbering = statement.startswith(("UPDATE tq_outbox", "DELETE FROM tq_outbox"))
+        return ("SELECT missing", ()) if is_renumbering else (statement, parameters)
+
+    with shop.engine.begin() as connection:
+        event.listen(connection, "before_cursor_execute", fail, retval=True)
+        shop.send(connection, 1, **ORDERED)
+
+    assert "keep the order of their sends" in caplog.text
+    assert shop.outbox.relay(shop.engine, burst=True) == 1
+
+
+@with_servers
+@pytest.mark.parametrize("setup", ["SELECT 1", "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"])
+async def test_a_begin_listener_may_query_at_repeatable_read(shop, async_engine, setup):
+    def query(connection):
+        if connection.dialect.name == "postgresql":
+            connection.exec_driver_sql(setup)
+        connection.execute(select(shop.Order))
+
+    engine = shop.engine.execution_options(isolation_level="REPEATABLE READ")
+    async_engine = async_engine.execution_options(isolation_level="REPEATABLE READ")
+    for each in (engine, async_engine.sync_engine):
+        event.listen(each, "begin", query)
+    with Session(engine) as session, session.begin():
+        shop.send(session, 1)
+    shop.leave(2)
+
+    assert await shop.outbox.arelay(async_engine, burst=True) == 1
+    assert shop.submitted() == [1, 2]
+
+
+@only_mariadb
+async def test_a_large_task_is_stored_in_parts_or_refused_with_the_settings_name(shop, async_engine):
+    value = bytes(9 << 20)
+    async with AsyncSession(async_engine) as session, session.begin():
+        shop.send(session, value)
+    assert [each == value for each in shop.submitted()] == [True]
+
+    with shop.engine.connect() as admin:
+        admin.exec_driver_sql("SET GLOBAL max_allowed_packet = 4194304")
+        try:
+            with shop.engine.connect() as small, pytest.raises(BadRequest, match="max_allowed_packet"):
+                small.invalidate()  # only a new connection has the new limit
+                shop.send(small, value)
+        finally:
+            admin.exec_driver_sql("SET GLOBAL max_allowed_packet = DEFAULT")
+
+
+@only_postgresql
+def test_a_schema_per_tenant_is_submitted_by_the_commit_and_reported_by_the_relay(shop, caplog):
+    shared = Outbox(shop.app, MetaData(schema="public"))
+    with shop.engine.begin() as connection:
+        connection.exec_driver_sql("CREATE SCHEMA tenant; SET LOCAL search_path = tenant")
+        shop.outbox.table.create(connection)
+    try:
+        with Session(shop.engine) as session, session.begin():
+            session.connection().exec_driver_sql("SET LOCAL search_path = tenant")
+            shop.send(session, 1, **ORDERED)
+        with shop.engine.begin() as connection:
+            connection.exec_driver_sql("SET LOCAL search_path = tenant")
+            shop.send(connection, 3)
+            shared.send(connection, shop.note.prepare(2))
+
+        shop.outbox.relay(shop.engine, burst=True)
+        assert shop.submitted() == [1, 2]
+        assert "in the schema 'tenant'" in caplog.text and "MetaData(schema='public')" in caplog.text
+        shop.outbox.relay(shop.engine.execution_options(schema_translate_map={None: "tenant"}), burst=True)
+        assert shop.submitted() == [1, 2, 3]
+    finally:
+        with shop.engine.begin() as connection:
+            connection.exec_driver_sql("DROP SCHEMA tenant CASCADE")

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 from django.db import connections, transaction
 
 from tq.integrations.django.outbox import storage
 from tq.integrations.django.transactions import database_alias
+from tq.integrations.outbox.databases import HAS_STATEMENT_LOG, READ_COMMITTED, sqlite_relay_lock
 
 
 @contextmanager
@@ -27,20 +28,23 @@ def batch_transaction() -> Iterator[bool]:
         return
     is_outermost = connection.get_autocommit()
     with transaction.atomic(connection.alias):
-        if is_outermost and _needs_read_committed():
-            with connection.cursor() as cursor:
-                cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        if is_outermost and connection.vendor in ("postgresql", "mysql"):
+            # The driver's own cursor: after a query by an execute wrapper, the level could not be changed.
+            with connection.wrap_database_errors, connection.connection.cursor() as cursor:
+                if connection.vendor == "mysql":
+                    cursor.execute(HAS_STATEMENT_LOG)
+                if connection.vendor != "mysql" or not cursor.fetchone()[0]:
+                    cursor.execute(READ_COMMITTED)
         yield True
 
 
-def _needs_read_committed() -> bool:
-    """Whether the level can be lowered. A statement-based binary log refuses writes at READ COMMITTED."""
+def lock_debounced() -> AbstractContextManager[bool]:
     connection = connections[database_alias()]
-    if connection.vendor != "mysql":
-        return connection.vendor == "postgresql"
+    if connection.vendor != "sqlite":
+        return nullcontext(True)
     with connection.cursor() as cursor:
-        cursor.execute("SELECT @@log_bin AND @@binlog_format = 'STATEMENT'")
-        return not cursor.fetchone()[0]
+        cursor.execute("PRAGMA database_list")
+        return sqlite_relay_lock(cursor.fetchall()[0][2])
 
 
 def delete_rows(row_ids: Sequence[int]) -> None:

@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
+from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
-from django.db.models import Q, QuerySet
+from django.db.models import BooleanField, ExpressionWrapper, Q, QuerySet
 from django.db.models.functions import Length
 from django.utils import timezone
 
 from tq import App, BadRequest
 from tq.integrations.django.outbox import storage
-from tq.integrations.django.outbox.locking import batch_transaction, delete_rows
+from tq.integrations.django.outbox.locking import batch_transaction, delete_rows, lock_debounced
 from tq.integrations.django.outbox.models import OutboxTask
 from tq.integrations.django.project import project_app
+from tq.integrations.outbox.ordering import Scan
 from tq.integrations.outbox.relay import (
     BATCH_BYTES_MAX,
     BATCH_ROWS_MAX,
@@ -29,7 +31,6 @@ from tq.integrations.outbox.relay import (
     SECOND_TIMEOUT_S,
     BaseRelay,
     Pauses,
-    fitting,
     submit_rows,
 )
 
@@ -54,24 +55,44 @@ class Relay(BaseRelay):
     """Submits outbox rows in batches, oldest first. Any number of relays may run."""
 
     def __init__(self, monotonic: Callable[[], float] = time.monotonic) -> None:
-        super().__init__(Pauses(monotonic), log)
+        super().__init__(Pauses(monotonic), log, Scan())
 
     def due_rows(self) -> QuerySet[OutboxTask]:
         """Return the rows that are neither postponed nor paused, including those that another relay holds."""
-        due = storage.rows().filter(Q(retry_at=None) | Q(retry_at__lte=timezone.now())).order_by("id")
+        return storage.rows().filter(self._is_due()).order_by("id")
+
+    def has_rows_to_wait_for(self) -> bool:
+        """After `run_batch` has returned False: whether other relays hold rows, or rows wait for them."""
+        return self.due_rows()[self._scan.stalled_rows :].exists()
+
+    def _is_due(self) -> Q:
+        is_due = Q(retry_at=None) | Q(retry_at__lte=timezone.now())
         for backend, queue, is_scheduled in self._pauses.current():
             limit = Q() if queue is None else Q(queue=queue, is_scheduled=is_scheduled)
-            due = due.exclude(limit, backend=backend)
-        return due
+            is_due &= ~Q(limit, backend=backend)
+        return is_due
 
     @contextmanager
     def _batch(self) -> Iterator[list[OutboxTask]]:
-        due = self.due_rows()
+        due = self.due_rows().filter(id__gt=self._scan.after_id)
         with batch_transaction() as can_lock:
             if can_lock:
                 due = due.select_for_update(skip_locked=True)
-            row_ids = fitting(list(due.values_list("id", Length("spec"))[:BATCH_ROWS_MAX]))
+            row_ids = self._fit(list(due.values_list("id", Length("spec"))[:BATCH_ROWS_MAX]), BATCH_ROWS_MAX)
             yield list(storage.rows().filter(id__in=row_ids).order_by("id"))
+
+    def _list(self, last_id: int, task_types: set[str] | None) -> Sequence[Any]:
+        rows = storage.rows().filter(Q(task_type__in=task_types) if task_types else Q(), id__lte=last_id)
+        described = rows.annotate(
+            size=Length("spec"), is_due=ExpressionWrapper(self._is_due(), BooleanField())
+        )
+        return list(described.values_list("id", "task_id", "backend", "size", "is_due", named=True))
+
+    def _read_specs(self, row_ids: list[int]) -> Sequence[tuple[int, bytes | memoryview]]:
+        return list(storage.rows().filter(id__in=row_ids).values_list("id", "spec"))
+
+    def _lock_debounced(self) -> AbstractContextManager[bool]:
+        return lock_debounced()
 
     def _backend(self, row: OutboxTask) -> str:
         return row.backend

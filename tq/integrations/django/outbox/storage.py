@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import logging
+from contextlib import nullcontext
 from weakref import WeakSet
 
 from django.core.exceptions import ImproperlyConfigured
-from django.db.models import QuerySet
+from django.db import DatabaseError, connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.models import BinaryField, F, Func, QuerySet, Value
 
 from tq import App, Task
 from tq.integrations.django.outbox.models import OutboxTask
 from tq.integrations.django.project import app_path, project_app
 from tq.integrations.django.transactions import database_alias
+from tq.integrations.outbox.databases import IS_NOT_SERIALIZABLE, NOT_RENUMBERED, split_for_mysql
 from tq.integrations.outbox.namespaces import Selection, label_for
-from tq.integrations.outbox.rows import columns_of
+from tq.integrations.outbox.rows import columns_of, needs_new_id
 from tq.integrations.outbox.rows import decode as decode
 from tq.integrations.outbox.rows import encode as encode
 from tq.namespaces import DEFAULT_NAMESPACE
@@ -21,6 +26,8 @@ from tq.parsing import parse_location
 _NAMESPACE_SEPARATOR = "/ns/"
 """The namespace is in the `backend` column, which needs no migration. A relay from 0.2.0 finds no such
 backend, and so keeps a row that it could submit to the wrong namespace."""
+
+log = logging.getLogger("tq.django.relay")
 
 _checked_apps: WeakSet[App] = WeakSet()
 
@@ -41,7 +48,74 @@ def store(app: App, task: Task, backend: str, owner: App | None = None) -> None:
     columns, label = columns_of(task), label_for(owner, owner.client.namespace)
     if label != DEFAULT_NAMESPACE or Selection.of(owner).named:  # otherwise a relay from 0.2.0 may submit it
         backend += _NAMESPACE_SEPARATOR + label
-    rows().create(backend=backend, **columns)
+    connection, row = connections[database_alias()], OutboxTask(backend=backend, **columns)
+    _insert(connection, row)
+    if connection.vendor in ("postgresql", "mysql") and not connection.get_autocommit():
+        commit = vars(connection).get("commit")
+        if needs_new_id(columns["spec"], isinstance(commit, _RenumberingCommit)):
+            (commit if isinstance(commit, _RenumberingCommit) else _RenumberingCommit(connection)).add(row)
+
+
+def _insert(connection: BaseDatabaseWrapper, row: OutboxTask) -> None:
+    def ask(query: str) -> int:
+        with connection.cursor() as cursor:
+            cursor.execute(query)
+            return int(cursor.fetchone()[0])
+
+    spec = bytes(row.spec)
+    row.spec, *rest = split_for_mysql(spec, ask) if connection.vendor == "mysql" else [spec]
+    with transaction.atomic(connection.alias) if rest else nullcontext():
+        row.save(force_insert=True, using=connection.alias)
+        for part in rest:
+            longer = Func(F("spec"), Value(part), function="CONCAT", output_field=BinaryField())
+            rows().filter(id=row.id).update(spec=longer)
+
+
+class _RenumberingCommit:
+    """Replaces a connection's `commit` until its next call, because Django has no hook before a commit.
+
+    It gives rows new ids, so that ids follow the order of commits. Rows that were rolled back are not found.
+    """
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        self._connection = connection
+        self._rows: list[tuple[int, str]] = []
+        self._commit = connection.commit
+        self._replaced = vars(connection).get("commit")
+        vars(connection)["commit"] = self
+
+    def add(self, row: OutboxTask) -> None:
+        self._rows.append((row.id, str(row.task_id)))
+
+    def __call__(self) -> None:
+        connection = self._connection
+        connection.validate_no_atomic_block()
+        if vars(connection).get("commit") is self:
+            del vars(connection)["commit"]
+            if self._replaced:
+                vars(connection)["commit"] = self._replaced
+        added, self._rows = self._rows, []
+        if added and (savepoint := connection.savepoint()):
+            try:
+                for row_id, task_id in added:
+                    self._renumber(row_id, task_id)
+            except DatabaseError as error:
+                connection.savepoint_rollback(savepoint)  # raises if the transaction is lost
+                log.warning(NOT_RENUMBERED, error)
+        self._commit()
+
+    def _renumber(self, row_id: int, task_id: str) -> None:
+        connection = self._connection
+        table = connection.ops.quote_name(OutboxTask._meta.db_table)
+        with connection.cursor() as cursor:
+            if connection.vendor == "postgresql":
+                is_row = f"id = %s AND task_id = %s AND {IS_NOT_SERIALIZABLE}"
+                cursor.execute(f"UPDATE {table} SET id = DEFAULT WHERE {is_row}", [row_id, task_id])
+            # Read first: deleting a missing row would lock a gap, and block other producers.
+            elif row := rows().filter(id=row_id, task_id=task_id).first():
+                cursor.execute(f"DELETE FROM {table} WHERE id = %s", [row_id])
+                row.pk = None
+                _insert(connection, row)
 
 
 def split_backend(backend: str) -> tuple[str, str]:

@@ -18,6 +18,7 @@ from tq.integrations.django.outbox import storage
 from tq.integrations.django.outbox.relay import PAUSE_S, Relay, log
 from tq.integrations.django.project import project_app
 from tq.integrations.django.transactions import database_alias
+from tq.integrations.outbox.databases import SCHEMAS_OF_TABLE
 from tq.integrations.outbox.relay import poll_interval_s
 
 BURST_FAILURES_MAX = 5
@@ -41,6 +42,8 @@ class Command(BaseCommand):
         except BadRequest as error:
             raise CommandError(error.text) from None
         project_app()  # reports a wrong TQ_APP now, not at the first task
+        with suppress(Error):  # the relay reports it
+            _report_other_schemas()
         if options["burst"]:
             relay = Relay(monotonic=lambda: 0.0)  # pauses never end, so the loop does
             _run_until_done(relay, interval_s)
@@ -53,6 +56,22 @@ class Command(BaseCommand):
             raise CommandError(f"tasks still in the outbox: {remaining}")
 
 
+def _report_other_schemas() -> None:
+    connection, table = connections[database_alias()], storage.rows().model._meta.db_table
+    if connection.vendor != "postgresql" or not connection.get_autocommit():
+        return
+    with connection.cursor() as cursor:
+        query = f"{SCHEMAS_OF_TABLE} AND relname = %s AND NOT pg_table_is_visible(pg_class.oid) LIMIT 1"
+        cursor.execute(query, [table])
+        for (schema,) in cursor.fetchall():
+            log.warning(
+                "this relay does not read %s in the schema %r; with a schema per tenant, migrate tq_outbox "
+                "only in a shared schema that is on every search_path, or run a relay for each schema",
+                table,
+                schema,
+            )
+
+
 def _run_until_done(relay: Relay, interval_s: float) -> None:
     """Raises CommandError if the database keeps failing."""
     failures, waited_s = 0, 0.0
@@ -60,7 +79,7 @@ def _run_until_done(relay: Relay, interval_s: float) -> None:
         try:
             if relay.run_batch():
                 waited_s = 0.0
-            elif relay.due_rows().exists():
+            elif relay.has_rows_to_wait_for():
                 Event().wait(min(interval_s, PAUSE_S))  # another relay holds them, which can only be polled
                 waited_s += min(interval_s, PAUSE_S)
             else:
