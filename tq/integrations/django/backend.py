@@ -14,7 +14,7 @@ from tq.app.submitter import Prepared
 from tq.integrations.django import results
 from tq.integrations.django.project import app_for, app_path, project_app
 from tq.integrations.django.results import DjangoTask, TaskResult
-from tq.integrations.django.tasks_api import BaseTaskBackend, result_missing, send_signal
+from tq.integrations.django.tasks_api import BaseTaskBackend, checked_task_class, result_missing, send_signal
 from tq.integrations.django.transactions import after_commit, has_outbox, submit_on_commit
 
 DEFAULT_OPTIONS: dict[str, Any] = {"URL": None, "ON_COMMIT": True, "MAX_RETRIES": 0, "TIMEOUT": "30d"}
@@ -37,6 +37,7 @@ class Backend(BaseTaskBackend):
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         """Does not connect. Raises ImproperlyConfigured for an invalid option."""
         super().__init__(alias, params)
+        self.task_class = checked_task_class(self.task_class)
         self._options = DEFAULT_OPTIONS | self.options
         if problem := _options_problem(self._options):
             raise ImproperlyConfigured(f"TASKS[{alias!r}]['OPTIONS']: {problem}")
@@ -61,19 +62,17 @@ class Backend(BaseTaskBackend):
         self.validate_task(task)
         app = self.app
         result = results.new_result(task, app.new_id(), args, kwargs, timezone.now())
-        run_after = task.run_after
-        if run_after is not None and timezone.is_naive(run_after):
-            run_after = timezone.make_aware(run_after, timezone.get_default_timezone())
+        results.update(result, backend=self.alias)
         submitted = Task(
             task.module_path,
             encrypt(results.encode_call(result), app.encryption, f"{task.module_path}: the call"),
             Priority.NORMAL + int(task.priority),
             task_id=result.id,
             queue=task.queue_name,
-            schedule_at=run_after,
+            schedule_at=task.run_after and results.as_aware(task.run_after),
             timeout=self._options["TIMEOUT"],
             max_retries=self._options["MAX_RETRIES"],
-            metadata=results.metadata_of(self.alias, run_after),
+            metadata=results.metadata_of(result),
         )
         call: Prepared[bytes] = Prepared(submitted, is_raw=True)
         if self._options["ON_COMMIT"]:
@@ -112,7 +111,8 @@ class Backend(BaseTaskBackend):
         task = results.find_task(spec.task_type)
         task = results.as_enqueued(task, spec.queue, spec.priority, spec.metadata, spec.schedule_at_ms)
         args, kwargs = results.decode_call(decrypt(spec.payload, self.app.encryption))
-        return results.new_result(task, task_id, args, kwargs, row.created_at)
+        enqueued_at = results.enqueued_at(spec.metadata, row.created_at)
+        return results.new_result(task, task_id, args, kwargs, enqueued_at)
 
 
 def _is_project_app_encrypted() -> bool:

@@ -6,6 +6,7 @@ import logging
 import os
 import sys
 from collections.abc import Callable
+from functools import partial
 
 from tq import App
 
@@ -54,7 +55,7 @@ def _complete(app: App) -> App:
         from tq.integrations.django.connections import clean_connections
 
         app.sync_middleware.insert(0, clean_connections)
-        return app
+        return _apply_settings(app)
     return _integrate(app)
 
 
@@ -88,4 +89,14 @@ def _integrate(app: App) -> App:
         # Outermost, because the application's middleware may use the database too.
         app.sync_middleware.insert(0, clean_connections)
         app.async_middleware.insert(0, clean_connections_async)
+    return _apply_settings(app)
+
+
+def _apply_settings(app: App) -> App:
+    from django.conf import settings
+
+    from tq.integrations.django.worker_settings import default_concurrency, sqlite_problems
+
+    app.default_concurrency = default_concurrency(getattr(settings, "TQ_CONCURRENCY", None))
+    app.settings_check = partial(sqlite_problems, settings.DATABASES)
     return app

@@ -22,13 +22,16 @@ BACKEND_KEY = "django_backend"
 """The metadata entry that holds the alias in TASKS."""
 RUN_AFTER_KEY = "django_run_after"
 """The metadata entry that holds `run_after` in ISO 8601, since a delivery has no scheduled time."""
+ENQUEUED_AT_KEY = "django_enqueued_at"
+"""The metadata entry that holds the time of the call in ISO 8601. The broker has only that of the submit."""
 CLASS_NOTE = "Exception class: "
 """Starts the note that carries an exception's import path in the stored traceback."""
 
 DjangoTask: TypeAlias = "base.Task[..., Any]"
 TaskResult: TypeAlias = "base.TaskResult[..., Any]"
 
-_CLASS_NOTE_LINE = re.compile(rf"^[ |]*{CLASS_NOTE}([\w.]+)$", re.MULTILINE)
+_CLASS_NOTE_LINE = re.compile(rf"^[ |]*{CLASS_NOTE}([\w.]+)$\n?", re.MULTILINE)
+_TASK_FAILED = "tq.errors.TaskFailed"
 _FAILURES = (Cause.ERROR, Cause.TIMEOUT, Cause.CRASH, Cause.LEASE_LOST, Cause.FATAL)
 _STATUS_OF_STATE = {
     State.IN_PROGRESS: "RUNNING",
@@ -70,14 +73,23 @@ def find_task(path: str) -> DjangoTask:
     return found
 
 
-def metadata_of(alias: str, run_after: datetime | None) -> dict[str, str]:
-    """`run_after` must be aware."""
-    return {BACKEND_KEY: alias} | ({RUN_AFTER_KEY: run_after.isoformat()} if run_after else {})
+def metadata_of(result: TaskResult) -> dict[str, str]:
+    times = {RUN_AFTER_KEY: result.task.run_after, ENQUEUED_AT_KEY: result.enqueued_at}
+    entries = {key: as_aware(time).isoformat() for key, time in times.items() if time is not None}
+    return {BACKEND_KEY: result.backend} | entries
 
 
-def _run_after_of(metadata: dict[str, str]) -> datetime | None:
+def as_aware(time: datetime) -> datetime:
+    return timezone.make_aware(time, timezone.get_default_timezone()) if timezone.is_naive(time) else time
+
+
+def enqueued_at(metadata: dict[str, str], created_at: datetime | None) -> datetime | None:
+    return _time_in(metadata, ENQUEUED_AT_KEY) or created_at
+
+
+def _time_in(metadata: dict[str, str], key: str) -> datetime | None:
     with suppress(KeyError, ValueError, OverflowError):  # any sender can set the entry
-        return _like_now(datetime.fromisoformat(metadata[RUN_AFTER_KEY]).astimezone(UTC))
+        return _like_now(datetime.fromisoformat(metadata[key]).astimezone(UTC))
     return None
 
 
@@ -90,7 +102,7 @@ def as_enqueued(
         return task.using(
             priority=django_priority,
             queue_name=queue,
-            run_after=_run_after_of(metadata) or to_datetime(run_after_ms),
+            run_after=_time_in(metadata, RUN_AFTER_KEY) or to_datetime(run_after_ms),
             backend=metadata.get(BACKEND_KEY),
         )
     except (ImproperlyConfigured, *loaded("exceptions", "TaskException")):
@@ -123,23 +135,29 @@ def update(result: TaskResult, **fields: object) -> None:
         object.__setattr__(result, name, value)
 
 
+def mark_started(result: TaskResult, first: datetime | None, last: datetime | None) -> None:
+    """Set the times of the attempts. The sender's clock may be ahead of the one that timed them."""
+    earliest = min(filter(None, (result.enqueued_at, first)), default=None)
+    update(result, enqueued_at=earliest, started_at=first, last_attempted_at=last)
+
+
 def result_of(info: TaskInfo, encryption: Encryption | None = None) -> TaskResult:
     """Convert a task that was read with its payload. Raises BadRequest unless it is a Django task."""
     view, attempts = info.view, info.attempts
     args, kwargs = decode_call(decrypt(info.payload or b"", encryption))
-    task = as_enqueued(
-        find_task(info.task_type), info.queue, info.priority, info.metadata, view.schedule_at_ms
-    )
-    result = new_result(task, info.task_id, args, kwargs, to_datetime(view.created_ms))
+    # A retry moves the scheduled time. A sender that records the time of the call also records `run_after`.
+    scheduled_ms = 0 if attempts and ENQUEUED_AT_KEY in info.metadata else view.schedule_at_ms
+    task = as_enqueued(find_task(info.task_type), info.queue, info.priority, info.metadata, scheduled_ms)
+    called_at = enqueued_at(info.metadata, to_datetime(view.created_ms))
+    result = new_result(task, info.task_id, args, kwargs, called_at)
+    if attempts:
+        mark_started(result, to_datetime(attempts[0].started_ms), to_datetime(attempts[-1].started_ms))
     errors = [_error_of(attempt) for attempt in attempts if attempt.ended_ms and attempt.cause in _FAILURES]
     if info.state in (State.CANCELLED, State.EXPIRED) or (info.state == State.DEAD_LETTER and not errors):
-        text = f"{info.status}: {info.state_reason}"
-        errors.append(base.TaskError(exception_class_path="tq.errors.TaskFailed", traceback=text))
+        errors.append(_as_if_raised(_TASK_FAILED, f"{info.status}: {info.state_reason}"))
     update(
         result,
         status=base.TaskResultStatus(_STATUS_OF_STATE.get(info.state, "READY")),
-        started_at=to_datetime(attempts[0].started_ms) if attempts else None,
-        last_attempted_at=to_datetime(attempts[-1].started_ms) if attempts else None,
         finished_at=to_datetime(view.ended_ms) if info.has_ended else None,
         errors=errors,
         worker_ids=[attempt.worker_id for attempt in attempts],
@@ -168,9 +186,24 @@ def _like_now(aware: datetime) -> datetime:
 
 
 def _error_of(attempt: Attempt) -> base.TaskError:
-    noted = _CLASS_NOTE_LINE.findall(attempt.error)
     if attempt.cause == Cause.TIMEOUT:
-        path = "builtins.TimeoutError"
-    else:
-        path = noted[-1] if noted else "tq.errors.TaskFailed"
-    return base.TaskError(exception_class_path=path, traceback=attempt.error)
+        return _as_if_raised("builtins.TimeoutError", attempt.error)
+    if not (noted := _CLASS_NOTE_LINE.findall(attempt.error)):
+        return _as_if_raised(_TASK_FAILED, attempt.error)
+    text = _without_headline(_CLASS_NOTE_LINE.sub("", f"{attempt.error}\n"))
+    return base.TaskError(exception_class_path=noted[-1], traceback=text)
+
+
+def _without_headline(error: str) -> str:
+    """tq repeats the exception before its traceback. The message may have blank lines of its own."""
+    start = 0
+    while (end := error.find("\n\n", start)) >= 0 and error[:end] in error[end:]:
+        start = end + 2
+    return error[start:]
+
+
+def _as_if_raised(path: str, error: str) -> base.TaskError:
+    """Describe a failure that was no exception in the task. Like any traceback, it ends with the error."""
+    headline, _, details = error.partition("\n")
+    text = f"{details.strip()}\n{path.removeprefix('builtins.')}: {headline}\n"
+    return base.TaskError(exception_class_path=path, traceback=text.lstrip())

@@ -14,6 +14,7 @@ from django.utils import timezone
 
 from tq import BadRequest, Fatal, Snooze, TqError, current
 from tq.app.context import TaskContext
+from tq.app.control import mark_final
 from tq.app.outcomes import is_snooze
 from tq.integrations.django import results
 from tq.integrations.django.backend import Backend
@@ -33,7 +34,8 @@ def run_task(payload: bytes) -> bytes:
     except BadRequest as error:
         raise Fatal(f"this worker has no handler for {context.task_type!r}, and {error.text}") from error
     task = results.as_enqueued(task, context.queue, context.delivery.priority, context.metadata)
-    result = results.new_result(task, context.task_id, args, kwargs, results.to_datetime(context.created_ms))
+    enqueued_at = results.enqueued_at(context.metadata, results.to_datetime(context.created_ms))
+    result = results.new_result(task, context.task_id, args, kwargs, enqueued_at)
     _mark_running(result, context)
     sender = type(task.get_backend())
     send_signal("task_started", sender, result)
@@ -75,8 +77,8 @@ def _call(result: TaskResult) -> bytes:
         value = normalize_json(value)
         encoded = json.dumps(value, separators=(",", ":")).encode()
     except (TypeError, ValueError, RecursionError) as error:
-        # Fatal, because a retry would repeat work that has been done.
-        raise Fatal(f"{task.module_path} returned a value that is not JSON: {error}") from error
+        mark_final(error)  # a retry would repeat work that has been done
+        raise
     results.update(result, _return_value=value)
     return encoded
 
@@ -90,11 +92,10 @@ def _mark_running(result: TaskResult, context: TaskContext) -> None:
             info = backend.app.client.get_task(result.id, with_payload=True, call_timeout=HISTORY_TIMEOUT_S)
             stored = results.result_of(info, backend.app.encryption)
             started_at, errors, workers = stored.started_at or now, stored.errors, stored.worker_ids
+    results.mark_started(result, started_at, now)
     results.update(
         result,
         status=base.TaskResultStatus.RUNNING,
-        started_at=started_at,
-        last_attempted_at=now,
         errors=errors,
         # Django counts the attempts by this list.
         worker_ids=[""] * (context.attempt - len(workers)) + workers,

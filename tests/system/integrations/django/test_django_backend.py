@@ -14,7 +14,7 @@ from django_tasks import task_backends
 from django_tasks.exceptions import TaskResultDoesNotExist
 from django_tasks.signals import task_enqueued
 
-from tq import App, BadRequest, Fatal, TaskFailed, TaskNotFound
+from tq import App, BadRequest, TaskFailed, TaskNotFound
 
 pytestmark = pytest.mark.usefixtures("worker", "without_outbox")
 
@@ -142,8 +142,8 @@ def test_a_timeout_is_a_failure(store, finish):
 def test_a_task_is_not_repeated_because_its_result_is_not_json(store, finish):
     result = finish(store.return_a_set.using(backend="retried").enqueue())
 
-    assert [each.exception_class for each in result.errors] == [Fatal]
-    assert "not JSON" in result.errors[0].traceback
+    assert [each.exception_class for each in result.errors] == [TypeError]
+    assert result.errors[0].traceback.endswith("\nTypeError: Unsupported type: <class 'set'>\n")
 
 
 @pytest.mark.parametrize(

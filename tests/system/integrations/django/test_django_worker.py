@@ -1,15 +1,19 @@
 """Set-up, discovery and database connections in a worker."""
 
 import json
+import sys
 import textwrap
 import uuid
 
+import psutil
 import pytest
 
 from lab.ports import ReservedPort
 from lab.processes import program
 from tests.support.waiting import wait_until
 from tests.system.integrations.django.conftest import PROJECT
+from tests.system.worker.test_init_process import AS_SUBREAPER
+from tests.system.worker.test_supervisor import readiness
 from tq import Client
 from tq.messages import ListTasks
 
@@ -34,6 +38,16 @@ def other_connections():
 
 def test_the_tasks_module_of_every_installed_app_is_served(store, worker):
     assert store.app.handle(store.app.client.submit_task("billing.invoice")).result(90) == "invoiced"
+
+
+def test_a_worker_that_inherits_orphans_runs_under_an_init_process_and_becomes_ready(servers, store):
+    manage = (sys.executable, str(PROJECT / "manage.py"), "tq_worker", "--queues", "first-process")
+    flags = ("--worker-id", "first-process", "--metrics-host", "127.0.0.1", "--metrics-port", "0")
+    with servers.start(sys.executable, "-c", AS_SUBREAPER, *manage, *flags) as main:
+        wait_until(lambda: readiness(main) == "ready", what=main.log_tail, every=0.1)
+        (registered,) = (each for each in servers.client.workers() if each.worker_id == "first-process")
+        assert psutil.Process(registered.pid).ppid() == main.pid
+        assert main.stop() == 0
 
 
 def test_arguments_are_listed_by_parameter_name(servers, store, worker):

@@ -12,7 +12,7 @@ from typing import Any
 from django.core.management.base import BaseCommand
 
 from tq.integrations.django.project import SHARED_APP_PATH, app_path, local_broker_address
-from tq.worker.main import main
+from tq.worker.main import main, should_start_init
 
 
 class Command(BaseCommand):
@@ -40,6 +40,8 @@ class Command(BaseCommand):
             os.environ.setdefault("TQ_BROKER_ADDR", address)  # the broker starts before any App is loaded
         # Child processes do not start through manage.py, which put the project on the path.
         os.environ["PYTHONPATH"] = os.pathsep.join(_project_paths())
+        if should_start_init():
+            args = ("--init", *args)
         if exit_code := main(args):
             sys.exit(exit_code)
 

@@ -93,8 +93,19 @@ def echo(*args, **kwargs):
 
 @task
 def fail(kind):
-    error = {"plain": KeyError("sku"), "group": ExceptionGroup("two", [OSError(), KeyError()])}
-    raise error.get(kind, ValueError("x" * 50_000))
+    error = {
+        "plain": KeyError("sku"),
+        "exit": SystemExit("closing"),
+        "nested": ValueError(ValueError("inner")),
+        "paragraphs": ValueError("first\n\nsecond"),
+        "group": ExceptionGroup("two", [OSError(), KeyError()]),
+        "long": ValueError("x" * 50_000),
+    }.get(kind, OSError("disk"))
+    if kind == "noted":
+        error.add_note("while saving")
+    if kind == "chained":
+        raise error from KeyError("never raised")
+    raise error
 
 
 @task
@@ -119,6 +130,11 @@ def wait_for_cancel(context):
 @task
 def return_a_set():
     return {1}
+
+
+@task
+def return_binary():
+    return b"\xff"
 
 
 @task
