@@ -120,13 +120,15 @@ class Assembly:
             returned=sessions.returned,
         )
 
-    async def open(self) -> None:
+    async def open(self, stop_requested: asyncio.Event) -> None:
         """Start the executors. Raises if a startup hook fails."""
         for problem in await self_check():
             log.warning("asyncio_unsupported", f"on Python {platform.python_version()}, {problem}")
         if isinstance(self._app, FrameworkApp):
             self._app.attach(
-                FrameworkView(self.identity.queues, self._loop, self.consumer, self.process_pool)
+                FrameworkView(
+                    self.identity.queues, self._loop, self.consumer, self.process_pool, stop_requested
+                )
             )
         for executor in self._executors.values():
             await executor.open()

@@ -17,6 +17,7 @@ from tq.messages import Delivery
 from tq.parameters import Parameters
 from tq.worker.attempt import AttemptResult, truncate_error
 from tq.worker.deferred import DeferredResult
+from tq.worker.redirection import redirect_output
 
 __all__ = [
     "AttemptResult",
@@ -31,6 +32,7 @@ __all__ = [
     "WorkerLink",
     "WorkerPlan",
     "parameters_of",
+    "redirect_output",
     "truncate_error",
 ]
 
@@ -100,6 +102,11 @@ class RunningWorker(WorkerLink, Protocol):
     @property
     def child_pids(self) -> Sequence[int]:
         """The child processes that take tasks."""
+        ...
+
+    @property
+    def is_stopping_now(self) -> bool:
+        """Whether it was told to stop without waiting for its tasks, as by a second signal."""
         ...
 
     def tasks(self) -> Sequence[HeldTask]:

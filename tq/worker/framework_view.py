@@ -25,6 +25,7 @@ class FrameworkView:
     _loop: asyncio.AbstractEventLoop
     _consumer: Consumer
     _pool: ProcessExecutor | None
+    _stop_requested: asyncio.Event
 
     @property
     def prefetch_limit(self) -> int:
@@ -33,6 +34,10 @@ class FrameworkView:
     @property
     def child_pids(self) -> Sequence[int]:
         return [child.pid for child in self._pool.ready_children()] if self._pool else []
+
+    @property
+    def is_stopping_now(self) -> bool:
+        return self._stop_requested.is_set()
 
     def tasks(self) -> Sequence[HeldTask]:
         return [HeldTask(run.delivery, _pid_of(run)) for run in self._consumer.attempts()]

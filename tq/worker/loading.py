@@ -8,12 +8,14 @@ from collections.abc import Callable
 from functools import partial
 from importlib.metadata import entry_points
 from pathlib import Path
+from typing import Any
 
 from tq.app.app import App
 from tq.app.task_function import TaskFunction
 from tq.errors import BadRequest
 
 DEFAULT_ATTRIBUTE = "app"
+PROXIES_MAX = 10
 LOADERS_GROUP = "tq.worker.loaders"
 """Entry points that wrap the import, to set up a framework or to turn its object into an App.
 
@@ -24,7 +26,7 @@ if the application uses it.
 
 
 def load_app(path: str) -> App:
-    """Import MODULE and return APP (default `app`), which is an App or a function that returns one.
+    """Import MODULE and return APP (default `app`), which is an App, a proxy or a function that returns one.
 
     MODULE may be a file such as `shop/jobs.py`, and `jobs.app` is read as `jobs:app` unless it is a module.
     Raises BadRequest for an invalid path. Exceptions from importing the module propagate with their
@@ -64,9 +66,19 @@ def _import_target(path: str) -> object:
             hint = f"; did you mean {module_name}:{apps[0]}?" if apps else ""
             raise BadRequest(f"{path!r}: {module_name} has no {attribute!r}{hint}")
         found = getattr(found, attribute)
+    found = _behind_proxies(found)
     if callable(found) and not isinstance(found, App | TaskFunction):
-        found = found()
+        found = _behind_proxies(found())
     return found
+
+
+def _behind_proxies(found: Any) -> object:
+    """Resolve Celery's and Werkzeug's proxies. They look callable, and may differ from thread to thread."""
+    for _ in range(PROXIES_MAX):
+        if not hasattr(type(found), "_get_current_object"):
+            return found
+        found = found._get_current_object()
+    raise BadRequest(f"the application is behind {PROXIES_MAX} or more proxies; name the object itself")
 
 
 def _module_of_file(file: Path) -> str:

@@ -11,7 +11,7 @@ from typing import Any, TextIO
 
 from tq.app.context import CURRENT, TaskContext
 from tq.telemetry import logs
-from tq.worker.diagnostics.task_logs import finish_logs, keep_text, record_unfinished
+from tq.worker.diagnostics.task_logs import COPIED_TO, finish_logs, keep_text, record_unfinished
 
 PARTIAL_LINES_MAX = 10_000
 """Attempts with an unfinished line. Beyond this, output is logged without waiting for the newline."""
@@ -54,6 +54,15 @@ def end_task_output(context: TaskContext) -> None:
     context.has_ended = True
 
 
+def is_printed_by_application(logger: logging.Logger | None, level: int) -> bool:
+    """Whether the logger's records of this level reach a console handler."""
+    while logger is not None:
+        if any(_is_console(each) and level >= each.level for each in logger.handlers):
+            return True
+        logger = logger.parent if logger.propagate else None
+    return False
+
+
 def _log_partial_line(context: TaskContext) -> None:
     """Log whatever the attempt printed without a final newline."""
     if text := _partial_lines.pop(context, ""):
@@ -64,12 +73,9 @@ class _ApplicationHandler(logs.StandardLogHandler):
     """Adds `extra` and the running task to each record, unless the application already prints it."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        logger: logging.Logger | None = logging.getLogger(record.name)
-        while logger is not None:
-            if any(_is_console(each) and record.levelno >= each.level for each in logger.handlers):
-                return
-            logger = logger.parent if logger.propagate else None
-        super().emit(record)
+        is_copy = record.name == COPIED_TO.get()
+        if not is_copy and not is_printed_by_application(logging.getLogger(record.name), record.levelno):
+            super().emit(record)
 
     def fields(self, record: logging.LogRecord) -> dict[str, object]:
         extra = {

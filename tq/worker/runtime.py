@@ -136,7 +136,7 @@ class Worker:
                 log.warning(
                     "metrics_port_in_use", f"a start needs port {self._options.metrics_port}, which is in use"
                 )
-            await self._parts.open()
+            await self._parts.open(self._stop_requested)
             addresses = [await each.check() for each in self._sessions.connections]
             return str(addresses[0])
         finally:
@@ -150,6 +150,11 @@ class Worker:
         """Drain without the grace period: stop running tasks and requeue them."""
         self._drain_requested.set()
         self._stop_requested.set()
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the worker is registered with a broker and is not draining."""
+        return self._sessions.is_registered and not self._drain_requested.is_set()
 
     @property
     def is_recycling(self) -> bool:
@@ -174,7 +179,7 @@ class Worker:
     async def _work(self) -> None:
         """Start the executors and stay connected until cancelled. Raises hook and registration errors."""
         await self._open_metrics()
-        await self._parts.open()
+        await self._parts.open(self._stop_requested)
         async with asyncio.TaskGroup() as group:
             if (startup := self._options.startup) is not None:
                 identities, on_takeover = self._sessions.identities, self._sessions.check_sessions
@@ -331,7 +336,8 @@ class Worker:
         from tq.worker.metrics import WorkerMetrics
 
         metrics = WorkerMetrics(lambda: self.counts, self.totals)
-        self._metrics = await metrics.serve(self._options.metrics_host, self._options.metrics_port)
+        host, port = self._options.metrics_host, self._options.metrics_port
+        self._metrics = await metrics.serve(host, port, lambda: self.is_ready)
 
     async def _close(self) -> None:
         if self._metrics is not None:

@@ -11,18 +11,20 @@ import os
 import random
 import socket
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
-from typing import Protocol
+from typing import Any, Protocol
 
 from tq import ids
 from tq.app.connection import ConnectionSettings
 from tq.clock import SystemClock
+from tq.errors import BrokerUnavailable, TqError
 from tq.limits import CAPACITY_MAX, HEARTBEAT_MS_ADVISED
 from tq.messages import Abort, Delivery, Drain, Reply
 from tq.version import VERSION
 from tq.worker.attempt import DONE, AttemptResult
 from tq.worker.cli.settings import connect_options
+from tq.worker.link.claims import ClaimSender
 from tq.worker.link.connection import WorkerIdentity
 from tq.worker.link.result_sender import LeaseKey, Requester
 from tq.worker.link.session_prefetch import SessionPrefetch
@@ -86,6 +88,8 @@ class Session:
         context = SessionContext(connect_options(dialing), self._loop, SystemClock(), random.Random(), self)
         self._session = WorkerSession(identity, context, self)
         self._prefetch: SessionPrefetch | None = None
+        self._claims: ClaimSender | None = None
+        self._calls: set[asyncio.Task[object]] = set()
         self._outbox: deque[tuple[LeaseKey, AttemptResult]] = deque()
         self._is_lingering = False
         self._running: asyncio.Task[None] | None = None
@@ -133,6 +137,18 @@ class Session:
             self._is_lingering = True
             self._call(self._loop.call_later, LINGER_SECONDS, self._end_linger)
 
+    def claim(self, on_done: Callable[[Delivery | TqError | None], object], timeout_s: float) -> None:
+        """Lease one task now, in a session whose capacity stays 0. It needs the permission `read_tasks` too.
+
+        on_done: gets the task, None if the broker leased none, or an error, on the session's thread. The
+        listener gets no deliveries.
+        """
+        self._call(self._start_call, lambda: self._claim_sender().claim(timeout_s), on_done)
+
+    def flush(self, on_done: Callable[[TqError | None], object], timeout_s: float) -> None:
+        """Call `on_done` on the session's thread: with None once all settles are durable, or an error."""
+        self._call(self._start_call, lambda: self._wait_for_settles(timeout_s), on_done)
+
     def stop(self) -> None:
         """Send the remaining settles, then requeue what is still held."""
         self._call(self._closing.set)
@@ -140,6 +156,9 @@ class Session:
     # LeaseHolder and SessionEvents
 
     def on_deliver(self, deliveries: Sequence[Delivery]) -> None:
+        if self._claims is not None:
+            self._claims.on_deliver(deliveries)
+            return
         for delivery in deliveries:
             if self._prefetch is not None:
                 self._prefetch.add(delivery)
@@ -200,16 +219,50 @@ class Session:
 
     async def _serve(self) -> None:
         await self._closing.wait()
+        while self._calls:
+            for call in self._calls:
+                call.cancel()
+            await asyncio.wait(self._calls)
         if self._running is None:
             return
-        self._flush()
-        if self._session.results.count:
-            self._settled.clear()
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._settled.wait(), FLUSH_SECONDS)
+        with suppress(BrokerUnavailable):
+            await self._wait_for_settles(FLUSH_SECONDS)
         await self._session.connection.deregister()
         self._running.cancel()
         await asyncio.wait([self._running])
+
+    def _start_call(
+        self, start: Callable[[], Coroutine[Any, Any, object]], on_done: Callable[[object], object]
+    ) -> None:
+        stopped = BrokerUnavailable("the session has stopped")
+
+        def report(call: asyncio.Task[object]) -> None:
+            self._calls.discard(call)
+            on_done(stopped if call.cancelled() else call.exception() or call.result())
+
+        if self._closing.is_set():
+            on_done(stopped)
+        else:
+            self._calls.add(call := self._loop.create_task(start()))
+            call.add_done_callback(report)
+
+    def _claim_sender(self) -> ClaimSender:
+        if self._claims is None:
+            self._claims = ClaimSender(self._session, self._until_settled)
+            self._session.add_sender(self._claims)
+        return self._claims
+
+    async def _wait_for_settles(self, timeout_s: float) -> None:
+        self._flush()
+        try:
+            await asyncio.wait_for(self._until_settled(), timeout_s)
+        except TimeoutError:
+            raise BrokerUnavailable(f"the broker did not answer within {timeout_s:g} s") from None
+
+    async def _until_settled(self) -> None:
+        if self._session.results.count:
+            self._settled.clear()
+            await self._settled.wait()
 
     def _configure(self, queues: tuple[str, ...], capacity: int, prefetch: int | None) -> None:
         if prefetch is not None and self._prefetch is None:

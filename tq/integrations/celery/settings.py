@@ -8,13 +8,8 @@ from typing import Any
 from celery.exceptions import ImproperlyConfigured
 
 from tq.integrations.celery.add_ons import warn_about_add_ons
+from tq.integrations.celery.setting_table import Treatment, is_set, notes_of
 
-IGNORED_SETTINGS = {
-    "broker_vhost": "to select a namespace, put its name in the path of broker_url",
-    "worker_disable_prefetch": "set worker_prefetch_multiplier = 1 and task_acks_late instead",
-    "worker_eta_task_limit": "the broker holds tasks until their ETA",
-    "worker_cancel_long_running_tasks_on_connection_loss": "leases survive a reconnect",
-}
 PREFIX_OPTIONS = ("global_keyprefix", "queue_name_prefix")
 """Transport options that keep applications apart on other brokers. `separation` checks them."""
 PRIORITY_ARGUMENTS = frozenset({"x-max-priority", "x-queue-type"})
@@ -28,8 +23,8 @@ def check_settings(app: Any) -> None:
     if str(app.backend_cls or conf.result_backend).startswith("rpc"):
         raise ImproperlyConfigured("result_backend 'rpc://' is not supported; use the tq:// URL instead")
     warn_about_add_ons(app)
-    for name, remedy in IGNORED_SETTINGS.items():
-        if conf.get(name) not in (None, False, "", "/"):
+    for name, remedy in notes_of(Treatment.TRANSPORT_WARNING).items():
+        if is_set(conf, name) and name != "broker_transport_options":  # its warning names the options
             log.warning("tq ignores %s: %s", name, remedy)
     if conf.task_protocol == 1:
         log.warning("task_protocol = 1 hides names, ids and ETAs from the tq broker; use protocol 2")

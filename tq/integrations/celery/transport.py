@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import cached_property
 from itertools import count
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
 from celery import signals
@@ -13,11 +13,15 @@ from kombu.transport import base
 from tq import BadRequest, BrokerUnavailable, OutcomeUnknown, QueueFull, RateLimited, __version__
 from tq.integrations.celery.channels import stock_worker
 from tq.integrations.celery.channels.channel import Channel
+from tq.integrations.celery.channels.declarations import Declarations
 from tq.integrations.celery.channels.exchanges import Binding, Exchanges
 from tq.integrations.celery.channels.inbox import Inbox
 from tq.integrations.celery.channels.priorities import PriorityOrders
 from tq.integrations.celery.endpoint import endpoint_of, split_key, with_key
 from tq.integrations.celery.separation import SharedQueueCheck
+
+if TYPE_CHECKING:
+    from tq.integrations.celery.channels.poller import QueuePoller
 
 # Celery resolves its transport before it sends `worker_init`, but may create no instance until later.
 signals.worker_init.connect(stock_worker.on_worker_init)
@@ -49,10 +53,12 @@ class Transport(base.Transport):  # type: ignore[misc]
         client.hostname, key = split_key(url)
         client.password = unquote(key) or client.password
         self.exchanges = Exchanges(self.endpoint.client)
+        self.declarations = Declarations(self.endpoint.client, self.exchanges)
         self.exchange_types: dict[str, str] = {}
         self.bindings: set[Binding] = set()
         self.priorities = PriorityOrders(self.endpoint.client, self.endpoint.priority_order)
         self.shared_queues = SharedQueueCheck(client, self.endpoint.client)
+        self.pollers: dict[str, QueuePoller] = {}
         self.channels: set[Channel] = set()
         self._channel_ids = count(1)
         self._hub: Any = None

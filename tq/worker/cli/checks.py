@@ -94,6 +94,11 @@ def warn_about_mixed_clusters(connect: ConnectOptions) -> None:
         log.warning("mixed_clusters", warning)
 
 
+def warn_about_settings(app: App, tasks_at_once_max: int) -> None:
+    for problem in app.settings_check(tasks_at_once_max) if app.settings_check else ():
+        log.warning("suspect_setting", problem)
+
+
 def warn_about_mistakes(app: App, queues: Sequence[str]) -> None:
     declared = {each.options.queue for each in app.definitions}
     for queue in queues:

@@ -49,6 +49,7 @@ def serve(
     check: bool,
     dev: bool,
     is_address_repeated: bool = False,
+    has_given_slots: bool = True,
 ) -> int:
     """Return the exit code. `link` leads to the supervisor and `init_link` to the init process, if any."""
     os.environ[INDEX_VARIABLE] = os.environ.get(INDEX_VARIABLE) or "0"
@@ -56,6 +57,10 @@ def serve(
     try:
         options = worker_options(config.worker, startup)
         with startup.loading_app() as app:
+            if app.default_concurrency is not None and not has_given_slots:
+                # As a cap too, so that the worker does not advise more slots than the project allows.
+                slots = min(app.default_concurrency, options.max_concurrency or app.default_concurrency)
+                options = replace(options, concurrency=slots, max_concurrency=slots)
             if isinstance(app, FrameworkApp):
                 options = configure_framework(app, options, startup.log_level)
     except TqError as error:
@@ -68,6 +73,7 @@ def serve(
         log.critical("cannot_start", f"tq-worker needs real threads; do not call {patch} in it")
         return EXIT_CHECK_FAILED if check else EXIT_FAILED
     checks.warn_about_mistakes(app, config.worker.queues)
+    checks.warn_about_settings(app, options.slots_max * options.processes)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     try:
         if link is not None:

@@ -98,7 +98,7 @@ class _Reader:
         self._context, self._source, self._target, self._keep = context, f"subprocess {name}", target, keep
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
         self._wakers: list[int] = []
-        """The descriptor that wakes the thread. Whoever pops it closes it."""
+        """The descriptor that wakes the thread. The code that pops it closes it."""
         self._is_finished = threading.Event()
 
     def start(self) -> int:

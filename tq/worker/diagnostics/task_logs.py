@@ -38,6 +38,8 @@ _UP_AND_DOWN = "\x1b[A\n"
 """How a nested progress bar returns to its line."""
 _IS_KEPT = ContextVar("tq_output_is_kept", default=False)
 """Whether what is written now is kept already, as a log record or by an outer stream."""
+COPIED_TO = ContextVar("tq_output_copied_to", default="")
+"""The name of the logger that is now being given a copy of text which is already printed and kept."""
 
 
 class _Capture:
@@ -68,7 +70,8 @@ def capture_task_logs(registry: Registry | None = None, recorder: CrashRecorder 
             call_handlers(self, record)
         finally:
             _IS_KEPT.reset(token)
-        keep_line(record.levelname, record.name, _message_of(record), record.exc_info)
+        if record.name != COPIED_TO.get():
+            keep_line(record.levelname, record.name, _message_of(record), record.exc_info)
 
     logging.Logger.callHandlers = call_handlers_and_keep  # type: ignore[method-assign]
     TaskLogger.observer = keep_line

@@ -19,7 +19,8 @@ import threading
 
 from celery import Celery, chord
 
-from tests.support.waiting import DEADLINE_S
+DEADLINE_S = 120
+"""This program runs outside the repository, so it cannot import the tests' deadline."""
 
 app = Celery("green", broker=os.environ["BROKER_URL"], backend=os.environ["BROKER_URL"])
 arrived = set()

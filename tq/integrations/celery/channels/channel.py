@@ -6,16 +6,17 @@ import uuid
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from amqp.exceptions import NotFound, RecoverableConnectionError
 from amqp.protocol import queue_declare_ok_t
 from kombu.transport import base
 
-from tq import BadRequest, PermissionDenied, Unsupported, ids
+from tq import PermissionDenied, Unsupported, ids
 from tq.integrations.celery.channels import stock_worker
 from tq.integrations.celery.channels.exchanges import Binding, is_mailbox
 from tq.integrations.celery.channels.subscriptions import TopicQueue
 from tq.integrations.celery.leases.message import Message
 from tq.integrations.celery.messages.envelope import Envelope
-from tq.integrations.celery.messages.lookup import consumer_counts
+from tq.integrations.celery.messages.lookup import consumer_counts, ready_count
 from tq.integrations.celery.messages.revocations import free_places, record_command
 from tq.integrations.celery.messages.submission import submit
 
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
     from tq.integrations.celery.leases.lease import Lease
     from tq.integrations.celery.transport import Transport
 
+POLLERS_MAX = 16
+"""Each has a socket. Beyond this many in a kombu connection, those that hold no message are closed."""
 _NONCE = "tq_nonce"
 """Kept in the caller's properties, which kombu passes again when it retries a publish."""
 
@@ -38,6 +41,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         self._client = transport.endpoint.client
         self._prefetch_count = 0
         self._consumer: QueueConsumer | None = None
+        self._pollers = transport.pollers
         self._topic_queues: dict[str, TopicQueue] = {}
         self._temporary_queues: set[str] = set()
         self._queue_of_tag: dict[str, str] = {}
@@ -56,6 +60,11 @@ class Channel(base.StdChannel):  # type: ignore[misc]
             self._topic_queues.popitem()[1].close()
         if self._consumer is not None:
             self._consumer.close()
+        for queue, poller in list(self._pollers.items()):
+            if poller.channels == {self}:
+                self._pollers.pop(queue).close()
+            elif self in poller.channels:
+                poller.leave(self)
 
     # Exchanges and queues
 
@@ -75,17 +84,22 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         is_temporary = options.get("auto_delete") or options.get("exclusive")
         if is_temporary and not passive:
             self._temporary_queues.add(queue)
+        elif not (passive or is_mailbox(queue)):  # a mailbox's queues are named like its exchange
+            self._transport.declarations.declare(queue)
         self._transport.priorities.declare(
             queue, options.get("arguments") or {}, is_stored=not (passive or is_temporary)
         )
         if options.get("nowait"):
             return queue_declare_ok_t(queue, None, None)
         try:
-            return queue_declare_ok_t(queue, self._size(queue), self._consumer_count(queue))
+            counts = self._size(queue), self._consumer_count(queue)
         except PermissionDenied:
             if passive:
                 raise
             return queue_declare_ok_t(queue, None, None)  # a key that only sends can still declare
+        if passive and not any(counts) and not self._exists(queue):
+            raise NotFound(f"NOT_FOUND - no queue {queue!r}", (50, 10), "Queue.declare", 404)
+        return queue_declare_ok_t(queue, *counts)
 
     def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
         exchange_type = self._transport.exchange_types.get(exchange, "direct")
@@ -107,6 +121,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
     def queue_purge(self, queue: str, **_: Any) -> int:
         if queue in self._topic_queues:
             return self._topic_queues[queue].purge()
+        self._wait_for_requeues(queue)
         return sum(self._client.purge(status, queue=queue) for status in ("scheduled", "pending"))
 
     def queue_delete(self, queue: str, if_empty: bool = False, **_: Any) -> None:
@@ -119,6 +134,8 @@ class Channel(base.StdChannel):  # type: ignore[misc]
                 self._transport.bindings.discard(binding)
             self._transport.priorities.delete(queue)
             self.queue_purge(queue)
+            self._temporary_queues.discard(queue)
+            self._transport.declarations.delete(queue)
 
     def after_reply_message_received(self, queue: str) -> None:
         self._temporary_queues.discard(queue)
@@ -199,12 +216,25 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         elif queue and self._consumer is not None:
             self._consumer.cancel(queue)
 
-    def basic_get(self, queue: str, **_: Any) -> None:
-        raise Unsupported("tq does not support basic_get; consume the queue instead")
+    def basic_get(self, queue: str = "", no_ack: bool = False, **_: Any) -> Message | None:
+        if self.closed:  # nothing would ever requeue its message
+            raise RecoverableConnectionError("the channel is closed")
+        if queue in self._topic_queues:
+            envelope = self._topic_queues[queue].get()
+            return None if envelope is None else Message(envelope, self)
+        if queue in self._pollers and not self._pollers[queue].is_usable:
+            self._pollers.pop(queue).close()
+        if queue not in self._pollers:
+            if not ready_count(self._client, queue):
+                return None
+            self._open_poller(queue)
+        return self._pollers[queue].get(self, no_ack=bool(no_ack))
 
     def basic_ack(self, delivery_tag: Lease | None, multiple: bool = False) -> None:
-        if multiple and delivery_tag is not None and self._consumer is not None:
-            self._consumer.acknowledge_up_to(delivery_tag)
+        if multiple and delivery_tag is not None:
+            leases = self._unacknowledged()
+            for lease in leases[: leases.index(delivery_tag) + 1] if delivery_tag in leases else ():
+                lease.acknowledge()
         elif delivery_tag is not None:
             delivery_tag.acknowledge()
 
@@ -213,16 +243,39 @@ class Channel(base.StdChannel):  # type: ignore[misc]
             delivery_tag.reject(requeue=requeue)
 
     def basic_recover(self, requeue: bool = False) -> None:
-        if self._consumer is not None:
-            self._consumer.requeue_unacknowledged()
+        for lease in self._unacknowledged():
+            lease.reject(requeue=True)
+
+    def _unacknowledged(self) -> list[Lease]:
+        """In the order of delivery."""
+        leases = [] if self._consumer is None else list(self._consumer.leases.values())
+        leases += [lease for each in list(self._pollers.values()) for lease in each.leases_of(self)]
+        return sorted((each for each in leases if each.acknowledgement is None), key=lambda each: each.number)
+
+    def _open_poller(self, queue: str) -> None:
+        from tq.integrations.celery.channels.poller import QueuePoller  # deferred, like QueueConsumer
+
+        for name, poller in list(self._pollers.items()):
+            if len(self._pollers) >= POLLERS_MAX and poller.is_idle:
+                self._pollers.pop(name).close()
+        if queue not in self._temporary_queues:
+            self._transport.shared_queues.warn(queue)
+        self._pollers[queue] = QueuePoller(self._transport.endpoint, queue)
+
+    def _wait_for_requeues(self, queue: str) -> None:
+        if queue in self._pollers:
+            self._pollers[queue].wait_for_requeues()
+
+    def _exists(self, queue: str) -> bool:
+        channels = list(self._transport.channels)
+        is_own = any(queue in each._temporary_queues or queue in each._topic_queues for each in channels)
+        return is_own or self._transport.declarations.exists(queue)
 
     def _size(self, queue: str) -> int:
         if queue in self._topic_queues:
             return len(self._topic_queues[queue])
-        try:
-            return self._client.list_tasks(status="pending", queue=queue, limit=1).total
-        except BadRequest:  # no task can be in a queue with this name
-            return 0
+        self._wait_for_requeues(queue)
+        return ready_count(self._client, queue)
 
     def _consumer_count(self, queue: str) -> int:
         if queue in self._topic_queues:

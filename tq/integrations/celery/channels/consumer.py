@@ -56,7 +56,8 @@ class QueueConsumer:
         self._inbox = inbox
         self._prefetch_count = prefetch_count
         self._handlers: dict[str, Handler] = {}
-        self._leases: dict[LeaseKey, Lease] = {}
+        self.leases: dict[LeaseKey, Lease] = {}
+        self._in_inbox: dict[LeaseKey, Delivery] = {}
         self._started_early: set[LeaseKey] = set()
         self._started_early_max = 0
         self._handed_out: set[LeaseKey] = set()
@@ -77,6 +78,9 @@ class QueueConsumer:
     def cancel(self, queue: str) -> None:
         self._handlers.pop(queue, None)
         self.configure()
+        for key, delivery in self._in_inbox.copy().items():  # the caller may never drain events again
+            if delivery.queue == queue:
+                self._requeue_from_inbox(key)
 
     def set_prefetch(self, count: int) -> None:
         if count != self._prefetch_count:
@@ -93,18 +97,6 @@ class QueueConsumer:
             capacity = min((pool_size or 1) + self._handed_out_max, held)
             self._session.configure(tuple(sorted(handlers)), capacity, prefetch=held - capacity)
 
-    def acknowledge_up_to(self, last: Lease) -> None:
-        """Acknowledge `last` and the unacknowledged messages that were delivered before it."""
-        leases = list(self._leases.values())
-        for lease in leases[: leases.index(last) + 1] if last in leases else ():
-            if lease.acknowledgement is None:
-                lease.acknowledge()
-
-    def requeue_unacknowledged(self) -> None:
-        for lease in list(self._leases.values()):
-            if lease.acknowledgement is None:
-                lease.reject(requeue=True)
-
     def close(self) -> None:
         self._is_closed = True
         if self._recording is not None:
@@ -115,7 +107,7 @@ class QueueConsumer:
     # Called by leases, on any thread
 
     def on_early_start(self, lease: Lease) -> None:
-        if lease.key not in self._leases:  # it was acknowledged before it started
+        if lease.key not in self.leases:  # it was acknowledged before it started
             return
         self._start_records.on_start(lease.delivery)
         self._started_early.add(lease.key)
@@ -124,7 +116,7 @@ class QueueConsumer:
             self.configure()
 
     def settle(self, lease: Lease, outcome: Outcome, delay_ms: int = -1) -> None:
-        if self._leases.pop(lease.key, None) is None:
+        if self.leases.pop(lease.key, None) is None:
             return
         self._handed_out.discard(lease.key)
         backlog = len(state.reserved_requests) - len(state.active_requests)
@@ -136,7 +128,12 @@ class QueueConsumer:
     # SessionListener
 
     def on_delivery(self, delivery: Delivery) -> None:
-        self._inbox.post(partial(self._deliver, delivery))
+        key = delivery.task_id, delivery.token
+        self._in_inbox[key] = delivery
+        if delivery.queue in self._handlers:
+            self._inbox.post(partial(self._deliver, key))
+        else:
+            self._requeue_from_inbox(key)
 
     def on_cancelled(self, key: LeaseKey) -> None:
         self._inbox.post(partial(self._cancel, key))
@@ -155,12 +152,16 @@ class QueueConsumer:
 
     # Internals
 
-    def _deliver(self, delivery: Delivery) -> None:
-        if self._is_closed:
+    def _requeue_from_inbox(self, key: LeaseKey) -> None:
+        if self._in_inbox.pop(key, None) is not None:
+            self._session.settle(key, *REQUEUED)
+
+    def _deliver(self, key: LeaseKey) -> None:
+        if (delivery := self._in_inbox.pop(key, None)) is None or self._is_closed:
             return
-        lease = Lease(self, delivery, partial(self._session.mark_started, (delivery.task_id, delivery.token)))
+        lease = Lease(self, delivery, partial(self._session.mark_started, key))
         lease.will_report = False  # until Celery hands the request to its pool, which a Strategy need not do
-        self._leases[lease.key] = lease
+        self.leases[lease.key] = lease
         handler = self._handlers.get(delivery.queue)
         if handler is None:
             self.settle(lease, REQUEUED)
@@ -211,7 +212,7 @@ class QueueConsumer:
             DELIVERING.reset(token)
             lease.is_delivering = False
             lease.settle_if_due()
-            if not handler.pool_size and lease.key in self._leases:
+            if not handler.pool_size and lease.key in self.leases:
                 self._free_slot(lease)
 
     def _free_slot(self, lease: Lease) -> None:
@@ -222,12 +223,12 @@ class QueueConsumer:
             self.configure()
 
     def _cancel(self, key: LeaseKey) -> None:
-        if (lease := self._leases.get(key)) is not None and lease.request is not None:
+        if (lease := self.leases.get(key)) is not None and lease.request is not None:
             lease.is_cancelled = True
             stock_worker.terminate(lease.request)
 
     def _forget(self, key: LeaseKey) -> None:
         """A running task continues, as in Celery after a lost connection. A waiting one is dropped."""
-        if (lease := self._leases.get(key)) is not None:
+        if (lease := self.leases.get(key)) is not None:
             log.warning("the lease of task %s was lost; another worker may run it", ids.to_text(key[0]))
             lease.is_stale = True

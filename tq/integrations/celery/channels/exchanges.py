@@ -64,6 +64,12 @@ class Exchanges:
         self._client.kv.delete(_key(exchange), call_timeout=CALL_SECONDS)
         self._cached.pop(exchange, None)
 
+    def has_binding(self, queue: str) -> bool:
+        """Whether any exchange routes to the queue. It reads every binding."""
+        keys = [each.key for each in self._client.kv.keys(_key(""), call_timeout=CALL_SECONDS)]
+        items = self._client.kv.items(keys, call_timeout=CALL_SECONDS)
+        return any(json.loads(item.field)[1] == queue for item in items)
+
     def route(self, envelope: Envelope) -> list[str]:
         """Publish to any connected subscribers, and return the matching durable queues."""
         exchange, routing_key = envelope.exchange, envelope.routing_key

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import logging
+import uuid
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from kombu.exceptions import DecodeError
 
 from tq import Client
-from tq.integrations.celery.channels.exchanges import Binding, topic_of
+from tq.integrations.celery.channels.exchanges import CALL_SECONDS, Binding, topic_of
 from tq.integrations.celery.channels.inbox import Inbox
 from tq.integrations.celery.messages.envelope import Envelope, decode
 from tq.messages import TopicMessage
@@ -26,7 +28,10 @@ class TopicQueue:
 
     def __init__(self, name: str, client: Client, inbox: Inbox) -> None:
         self._name = name
+        self._client = client
         self._inbox = inbox
+        self._marker_topic = f"celery:marker:{uuid.uuid4()}"
+        self._markers: Inbox | None = None
         self._bindings: frozenset[Binding] = frozenset()
         self._buffer: deque[Envelope] = deque(maxlen=BUFFERED_MAX)
         self._callback: Callable[[Envelope], object] | None = None
@@ -56,6 +61,11 @@ class TopicQueue:
             for _ in range(len(self._buffer)):
                 self._inbox.post(self._deliver)
 
+    def get(self) -> Envelope | None:
+        if not self._buffer:
+            self._catch_up()
+        return self._buffer.popleft() if self._buffer else None
+
     def purge(self) -> int:
         count = len(self._buffer)
         self._buffer.clear()
@@ -65,7 +75,20 @@ class TopicQueue:
         self._callback = None
         self._subscription.close()
 
+    def _catch_up(self) -> None:
+        """Wait for the messages that are on their way, by sending a marker after them."""
+        if self._markers is None:
+            self._subscription.add(self._marker_topic)
+            self._markers = Inbox()
+        self._markers.run_ready()  # of a wait that was interrupted
+        if self._client.topics.publish(self._marker_topic, b"", call_timeout=CALL_SECONDS):
+            with suppress(TimeoutError):  # a reconnect loses the marker, like any message
+                self._markers.run_one(CALL_SECONDS)
+
     def _on_message(self, message: TopicMessage) -> None:
+        if self._markers is not None and message.topic == self._marker_topic:
+            self._markers.post(lambda: None)
+            return
         try:
             envelope = decode(message.payload)
         except DecodeError as error:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import count
 from typing import Any, Protocol
 
 from tq.integrations.celery.leases.outcomes import ACKNOWLEDGED, REJECTED, REQUEUED, Outcome
 from tq.messages import Delivery
+
+_numbers = count()
 
 
 class LeaseOwner(Protocol):
@@ -28,6 +31,8 @@ class Lease:
     ) -> None:
         self.delivery = delivery
         self.key = (delivery.task_id, delivery.token)
+        self.number = next(_numbers)
+        """Increases in the order of delivery."""
         self.celery_id = ""
         self.request: Any = None
         """The Celery request, until it has ended."""

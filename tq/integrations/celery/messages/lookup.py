@@ -1,4 +1,4 @@
-"""Finds the tq task of a Celery id, and the workers of a queue."""
+"""Finds the tq task of a Celery id, and the messages and workers of a queue."""
 
 from __future__ import annotations
 
@@ -6,8 +6,11 @@ import time
 from collections import Counter, OrderedDict
 from contextlib import suppress
 from hashlib import sha256
+from typing import cast
 
 from tq import BadRequest, Client, QueueFull, TaskInfo, TaskNotFound
+from tq.messages import LINEARIZABLE, ListTasks, TaskPage
+from tq.task import PENDING
 
 LATEST_SECONDS = 86_400
 """How long after its ETA a task with a new id is found. Celery's default lifetime of a result."""
@@ -31,6 +34,15 @@ def find_task(client: Client, celery_id: str, timeout_s: float) -> TaskInfo | No
         return task
     latest = client.kv.get(f"celery:latest:{digest(celery_id)}", call_timeout=timeout_s)
     return _get_task(client, latest.decode(), timeout_s) if latest else task
+
+
+def ready_count(client: Client, queue: str) -> int:
+    """Count the messages that are due and not yet delivered."""
+    request = ListTasks(PENDING, queue=queue, limit=1, consistency=LINEARIZABLE, with_result=False)
+    try:
+        return cast(TaskPage, client.call(request)).total if queue else 0
+    except BadRequest:  # no task can be in a queue with this name
+        return 0
 
 
 def consumer_counts(client: Client) -> Counter[str]:

@@ -20,11 +20,12 @@ from tq.integrations.celery.endpoint import endpoint_of, is_tq_url
 from tq.integrations.celery.results.recorder import EndingRecorder
 from tq.integrations.celery.separation import SharedQueueCheck
 from tq.integrations.celery.settings import check_settings
-from tq.integrations.celery.tq_worker.bootsteps import run_bootsteps
+from tq.integrations.celery.tq_worker.bootsteps import Bootsteps
 from tq.integrations.celery.tq_worker.events import EventPublisher
 from tq.integrations.celery.tq_worker.held_requests import HeldRequests
 from tq.integrations.celery.tq_worker.log_signals import (
     celery_logs_successes,
+    prepare_redirection,
     set_up_logging,
     worker_log_handler,
 )
@@ -118,12 +119,14 @@ class CeleryApp(FrameworkApp):
         node.event_dispatcher.sink = publisher.add
         control = RemoteControl(node, self._shared, HeldRequests(node, self._shared, self._runner))
         publisher.start()
+        self.on_startup(self._steps.start)
         self.on_startup(control.start)
         recorder = EndingRecorder(node.app, lambda: self._queues)
         self.on_startup(recorder.start_thread)
         self.on_shutdown(recorder.stop_thread)
         for hook in (self._shut_down, self._runner.close, publisher.stop, control.stop):  # last one first
             self.on_shutdown(hook)
+        self.on_shutdown(lambda: self._steps.stop(is_cold=worker.is_stopping_now))
 
     def attach_child(self, link: WorkerLink) -> None:
         self._shared.link = link
@@ -165,10 +168,12 @@ class CeleryApp(FrameworkApp):
             node.event_dispatcher.groups.add("task")
         select_queues(app, flags, node.hostname)
         signals.worker_init.send(sender=node)
-        set_up_logging(app)
+        is_logging_custom = set_up_logging(app)
         trace.setup_worker_optimizations(app, node.hostname)
-        self._steps = run_bootsteps(node, options)
+        self._steps = Bootsteps(node, options)
         signals.celeryd_after_setup.send(sender=node.hostname, instance=node, conf=app.conf)
+        if app.conf.worker_redirect_stdouts and not is_logging_custom:
+            self.on_startup(prepare_redirection(app))
         for task in list(app.tasks.values()):
             build_tracer(node, task)
         if flags.is_child:

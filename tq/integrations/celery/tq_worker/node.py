@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from celery.worker import state
+from kombu.asynchronous.timer import Timer
 from kombu.serialization import prepare_accept_content
 
 from tq.integrations.celery.tq_worker.events import Events
@@ -44,6 +45,8 @@ class Node:
         self.controller = self.consumer = self
         self.event_dispatcher = Events(self.hostname, has_task_events=app.conf.worker_send_task_events)
         self.steps: list[Any] = []
+        self.timer = Timer()
+        """`Bootsteps` runs it in the main process. In a child it stands still, as in the prefork pool."""
         self.pool = _Pool(app, flags.concurrency)
         self._started_s = time.monotonic()
 

@@ -11,15 +11,10 @@ from celery.exceptions import ImproperlyConfigured
 from celery.utils.nodenames import worker_direct
 from kombu.common import Broadcast
 
+from tq.integrations.celery.setting_table import Treatment, is_set, notes_of, row_of
+from tq.integrations.celery.tq_worker.log_signals import redirection_level
 from tq.worker.framework import WorkerFlags, WorkerPlan
 
-IGNORED_SETTINGS = {
-    "worker_concurrency": "pass --concurrency",
-    "worker_state_db": "the broker stores revocations",
-    "worker_consumer": "a consumer class needs `celery worker`",
-    "worker_timer": "a timer class needs `celery worker`",
-    "worker_autoscaler": "an autoscaler needs `celery worker`",
-}
 _POOL_REMEDIES = {
     "prefork": "leave out --kind",
     "processes": "leave out --kind",
@@ -56,7 +51,8 @@ def plan_worker(app: Any, flags: WorkerFlags) -> WorkerPlan:
 
 
 def warn_about_ignored(app: Any, flags: WorkerFlags) -> None:
-    conf, ignored = app.conf, dict(IGNORED_SETTINGS)
+    conf, ignored = app.conf, notes_of(Treatment.WARNING)
+    del ignored["worker_pool"]  # its remedy depends on the pool and the flags
     for name, flag, is_given in (
         ("worker_max_tasks_per_child", "--max-tasks", flags.max_tasks),
         ("worker_max_memory_per_child", "--max-memory", flags.max_memory),
@@ -65,12 +61,19 @@ def warn_about_ignored(app: Any, flags: WorkerFlags) -> None:
             ignored[name] = f"{flag} applies instead"
         elif flags.kind == "thread":
             ignored[name] = f"--kind thread has no child processes; pass {flag}"
+    if flags.kind == "thread":
+        ignored["task_soft_time_limit"] = "a soft limit needs a child process; leave out --kind"
+    if redirection_level(conf) is None:
+        ignored["worker_redirect_stdouts_level"] = "it is not a level of `logging`, so WARNING applies"
     pool = conf.worker_pool
     if not ((pool == "threads" and flags.kind == "thread") or (pool == "solo" and flags.concurrency == 1)):
         ignored["worker_pool"] = _POOL_REMEDIES.get(pool, "a pool class needs `celery worker`")
     for name, remedy in ignored.items():
-        if conf.get(name) and conf.get(name) != DEFAULTS.get(name):
+        if is_set(conf, name):
             log.warning("tq-worker ignores %s = %r: %s", name, conf.get(name), remedy)
+    for name in DEFAULTS:
+        if row_of(name) is None and is_set(conf, name):  # its value could be a secret
+            log.warning("tq-worker may ignore %s: the setting is newer than this release of tq", name)
     if signals.user_preload_options.receivers:
         log.warning(
             "tq-worker does not send user_preload_options: it has none of the `celery` command's options"

@@ -5,10 +5,12 @@ from textwrap import dedent
 
 import pytest
 from billiard.exceptions import TimeLimitExceeded
+from celery import Celery
 from celery.exceptions import TaskRevokedError
 
 from tests.support.waiting import DEADLINE_S, wait_until
 from tests.system.integrations.celery.tq_worker.conftest import PROBE, probe_environment
+from tests.system.worker.test_supervisor import readiness
 from tq.messages import ListTasks
 
 BATCHES = """
@@ -125,21 +127,130 @@ def test_a_start_up_receiver_can_configure_logging_and_replace_the_default_strat
     assert log.count("through the replacement") == (tmp_path / "app.log").read_text().count("through") == 1
 
 
-@pytest.mark.parametrize(
-    ("source", "reason"),
-    [
-        ("class Probe(bootsteps.StartStopStep):\n    def start(self, worker): ...", "it defines start()"),
-        ("class Probe(bootsteps.Step):\n    def create(self, worker): worker.timer", "no attribute 'timer'"),
-    ],
-    ids=["start", "timer"],
-)
-def test_a_bootstep_that_needs_celerys_worker_is_refused_by_name(run_burst, source, reason):
+@pytest.mark.parametrize(("method", "exit_code"), [("create", 2), ("start", 70)])
+def test_a_bootstep_that_needs_celerys_worker_is_refused_by_name(run_burst, method, exit_code):
+    source = f"class Probe(bootsteps.StartStopStep):\n    def {method}(self, worker): worker.hub"
     required = "class Outer(bootsteps.Step):\n    requires = [Probe]\napp.steps['consumer'].add(Outer)"
 
     code, log = run_burst("steps", f"{source}\n{required}")
 
-    assert code == 2
-    assert "cannot run the bootstep extended.Probe" in log and reason in log and "use `celery worker`" in log
+    assert code == exit_code
+    assert "cannot run the bootstep extended.Probe" in log and "'hub'" in log and "use `celery worker`" in log
+
+
+def test_a_bootstep_starts_in_the_main_process_and_a_second_signal_terminates_it(start_probe, tmp_path):
+    source = """
+    class Ticking(bootsteps.StartStopStep):
+        def start(self, worker):
+            worker.timer.call_after(0.01, record, ("ticking", "timer", os.getpid()))
+
+        def terminate(self, worker):
+            record("ticking", "terminate", os.getpid())
+
+    app.steps["worker"].add(Ticking)
+    """
+    (tmp_path / "ticking.py").write_text(f"from {PROBE} import *\n{dedent(source)}")
+    with start_probe("ticking", module=tmp_path / "ticking.py") as probe:
+        probe.send("block", str(tmp_path / "flag"))
+        wait_until(lambda: (tmp_path / "flag").exists() and '"timer"' in probe.log_path.read_text())
+        probe.worker.terminate()
+        probe.worker.wait_for_event("draining")
+        probe.worker.terminate()
+        assert probe.worker.wait(DEADLINE_S) == 0
+
+    seen = [details for kind, *details in probe.records() if kind == "ticking"]
+    assert seen == [["timer", probe.worker.pid], ["terminate", probe.worker.pid]]
+
+
+PRINTING = """
+import sys
+from celery import current_app
+
+class Redirected(logging.Handler):
+    def emit(self, entry):
+        record("redirected", entry.name, entry.levelname, entry.getMessage())
+
+logging.getLogger("celery.redirected").addHandler(Redirected())
+
+@app.task(name="prints")
+def prints():
+    print("to-stdout")
+    print("to-stderr", file=sys.stderr)
+    get_task_logger("prints").info("to-logger")
+    raise KeyError
+
+app = current_app
+"""
+CONSOLE = "logging.getLogger('celery').addHandler(logging.StreamHandler())"
+CUSTOM = "signals.setup_logging.connect(lambda **_: None, weak=False)"
+
+
+@pytest.mark.parametrize(
+    ("queue", "kind", "source", "settings", "level"),
+    [
+        ("prints-child", "process", "", {}, "WARNING"),
+        ("prints-thread", "thread", "", {"worker_redirect_stdouts_level": "error"}, "ERROR"),
+        ("prints-console", "thread", CONSOLE, {}, "WARNING"),
+        ("prints-off", "thread", "", {"worker_redirect_stdouts": False}, None),
+        ("prints-custom", "thread", CUSTOM, {}, None),
+    ],
+    ids=["child", "thread", "console", "off", "setup_logging"],
+)
+def test_a_proxied_application_has_its_output_redirected_without_duplicates(
+    site, run_burst, queue, kind, source, settings, level
+):
+    task_id, texts = submit(site, "prints", [], queue), ("to-stdout", "to-stderr")
+
+    code, log = run_burst(queue, PRINTING + source, "--kind", kind, "--concurrency", "1", **settings)
+
+    records = map(json.loads, (site.directory / f"{queue}.jsonl").read_text().splitlines())
+    redirected = [details for kind, *details in records if kind == "redirected"]
+    assert (code, redirected) == (0, [["celery.redirected", level, text] for text in texts if level])
+    output, kept = (
+        (site.directory / f"{queue}.log").read_text(),
+        site.admin.get_task(task_id).attempts[0].logs,
+    )
+    assert [(output.count(text), kept.count(text)) for text in (*texts, "to-logger")] == [(1, 1)] * 3
+    assert ("to-stdout" in log) == (source != CONSOLE)
+
+
+def test_settings_that_celerys_own_code_applies_are_honoured(site, run_burst, tmp_path):
+    (tmp_path / "included.py").write_text(
+        "import celery\n@celery.shared_task(name='included')\ndef seven(): return 7"
+    )
+    source = """
+    @app.task(name="state", bind=True)
+    def own_state(self):
+        return [self.AsyncResult(self.request.id).state, self.max_retries]
+
+    @app.task(name="dies_once", bind=True, default_retry_delay=0)
+    def dies_once(self):
+        return record("retries", self.request.retries) if self.request.retries else os._exit(1)
+
+    @app.task(name="repeated", bind=True, acks_late=True)
+    def repeated(self):
+        self.backend.mark_as_done(self.request.id, 7)
+        record("repeated")
+        os._exit(1)
+    """
+    settings = {
+        "include": ["included"],
+        "task_track_started": True,
+        "task_annotations": {"state": {"max_retries": 9}},
+        "task_retry_on_worker_lost": True,
+        "task_default_rate_limit": "1/h",
+        "worker_disable_rate_limits": True,
+        "worker_deduplicate_successful_tasks": True,
+    }
+    names = ("included", "included", "state", "dies_once", "repeated")
+    with Celery(broker=site.url, set_as_current=False) as app:
+        task_ids = [app.send_task(name, queue="honoured").id for name in names]
+
+    run_burst("honoured", source, "--kind", "process", "--concurrency", "1", **settings)
+
+    assert [site.admin.get_task(each).result for each in task_ids[:3]] == [b"7", b"7", b"['STARTED', 9]"]
+    records = (site.directory / "honoured.jsonl").read_text()
+    assert (records.count('["retries", 1]'), records.count('["repeated"]')) == (1, 1)
 
 
 def test_a_strategy_that_runs_requests_itself_is_refused_on_a_served_queue(run_burst):
@@ -274,9 +385,11 @@ def test_a_success_is_logged_once_by_tq_or_by_celery(start_probe, level, logged)
     assert [text for text in ("Task completed", "succeeded in") if text in log] == [logged]
 
 
-def test_a_worker_reports_its_release(site, start_probe):
-    with start_probe("released", "--release", "v41", "--kind", "thread") as probe:
+def test_a_worker_reports_its_release_and_readiness(site, start_probe):
+    metrics = ("--metrics-host", "127.0.0.1", "--metrics-port", "0")
+    with start_probe("released", "--release", "v41", "--kind", "thread", *metrics) as probe:
         assert site.worker_of(probe.worker).release == "v41"
+        wait_until(lambda: readiness(probe.worker) == "ready", every=0.05)
 
 
 def test_a_child_warns_of_a_wait_that_the_prefork_pool_would_refuse(start_probe):

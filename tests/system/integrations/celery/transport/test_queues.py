@@ -1,10 +1,12 @@
-"""What belongs to a queue, whichever process asks: its priority order and its counts."""
+"""What belongs to a queue, whichever process asks: its priority order, its counts and whether it exists."""
 
 import pytest
+from amqp.exceptions import NotFound
 from kombu import Connection, Consumer, Exchange, Queue
 
 from tests.support.waiting import wait_until
-from tests.system.integrations.celery.conftest import ADMIN_KEY, KEY
+from tests.system.integrations.celery.conftest import ADMIN_KEY, KEY, READER_KEY
+from tq.integrations.celery.channels import declarations
 from tq.integrations.celery.endpoint import endpoint_of
 
 
@@ -47,3 +49,58 @@ def test_a_declaration_counts_waiting_messages_and_consumers(site, app, passive)
         with Consumer(connection, [Queue(name)], prefetch_count=2):
             wait_until(lambda: counts() == (3, 1))
         wait_until(lambda: counts()[1] == 0)
+
+
+def exists(site, name):
+    with Connection(site.url) as connection:
+        try:
+            connection.default_channel.queue_declare(name, passive=True)
+        except connection.channel_errors as error:
+            assert isinstance(error, NotFound) and error.reply_code == 404
+            return False
+        return True
+
+
+def test_a_queue_exists_from_its_declaration_to_its_deletion(site, app, admin_url):
+    name = app.conf.task_default_queue
+    assert [exists(site, each) for each in (name, name, "x" * 300)] == [False] * 3
+
+    with Connection(site.url) as connection:
+        Queue(name)(connection).declare()
+    assert exists(site, name)
+
+    site.admin.cancel_task(app.send_task("add").id)  # a finished task and a binding outlive the queue
+    with Connection(admin_url) as connection:
+        Queue(name)(connection).delete()
+        assert not exists(site, name)
+        Queue(name)(connection).declare(nowait=True)
+    assert exists(site, name)
+
+
+@pytest.mark.parametrize("use", ["binding", "task", "consumer"])
+def test_a_queue_that_an_earlier_release_declared_exists_if_it_shows_any_use(site, app, use):
+    name = app.conf.task_default_queue
+    with Connection(site.url) as connection:
+        queue = Queue(name, Exchange(f"{name}.exchange") if use == "binding" else None)(connection)
+        queue.declare()
+        if use == "task":
+            site.admin.cancel_task(site.admin.submit_task("native", b"", queue=name))
+        elif use == "consumer":
+            Consumer(connection, [queue]).consume()
+        site.admin.kv.delete(declarations.KEY, field=name)
+
+        wait_until(lambda: exists(site, name))
+
+
+def test_a_temporary_queue_exists_for_its_connection_and_leaves_no_record(site):
+    with Connection(site.url) as connection:
+        name = connection.channel().queue_declare(exclusive=True).queue
+        assert connection.channel().queue_declare(name, passive=True) == (name, 0, 0)
+
+    assert not exists(site, name)
+
+
+def test_a_key_that_cannot_write_the_record_still_declares(site, app):
+    name = app.conf.task_default_queue
+    with Connection(site.url.replace(KEY, READER_KEY)) as connection:
+        assert connection.default_channel.queue_declare(name) == (name, None, None)
