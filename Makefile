@@ -144,7 +144,7 @@ test-celery: setup servers  ## run Celery's own integration suite on tq, with th
 	@$(PIP_INSTALL) uv </dev/null
 	@$(BIN)/python -m tests.system.integrations.celery.upstream
 
-interop: setup servers protoc  ## test against StackDuck, Go, Rust, generated clients, real applications and other versions
+interop: setup servers protoc  ## test against StackDuck, Go, Rust, Kubernetes, systemd, generated clients, real applications and other versions
 	@$(PIP_INSTALL) --editable '.[dev,interop]' </dev/null
 	@$(PYTEST_SERIAL) --timeout 3600 tests/interop </dev/null
 

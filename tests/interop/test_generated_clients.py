@@ -11,6 +11,7 @@ import pytest
 from lab.builds import cache_directory, run
 from lab.processes import program
 from tests.support.waiting import DEADLINE_S
+from tq.broker.api.rest.models.parameters import WAIT_S_MAX
 
 PYTHON_GENERATOR = "openapi-python-client==0.29.1"
 
@@ -54,7 +55,7 @@ def test_python_client_submits_a_task_and_reads_its_result(generated, client):
     submitted = api.submit_task.sync(
         client=client, body=models.NewTask("add", payload_json={"a": 2, "b": 3}, retry=retry)
     )
-    task = api.get_task.sync(submitted.task_id, client=client, wait=DEADLINE_S)
+    task = api.get_task.sync(submitted.task_id, client=client, wait=WAIT_S_MAX)
 
     assert (task.status, task.result_decoded.value, task.retry.base_seconds) == ("completed", 5, 2)
 

@@ -21,7 +21,7 @@ from tests.support.waiting import DEADLINE_S
 NEWEST = ("3.11", "3.12", "3.13", "3.14")
 TEST_TOOLS = (
     *("pytest>=9.2", "pytest-timeout", "pytest-xdist", "hypothesis", "coverage", "httpx", "trustme", "attrs"),
-    *("numpy", "gevent", "django-tasks", "psycopg[binary,pool]", "opentelemetry-sdk"),
+    *("numpy", "gevent", "django-tasks", "psycopg[binary,pool]", "opentelemetry-sdk", "aiosqlite"),
 )
 CELERY = "tests/system/integrations/celery/test_celery_workers.py"
 APPLICATION_TESTS = (
@@ -40,6 +40,7 @@ LIBRARY_TESTS = (
     *(f"tests/system/integrations/rustq/test_{name}.py" for name in ("confirms", "cut_links")),
     *(f"tests/system/broker/stackduck/test_{name}.py" for name in ("calls", "closed_redis_connection")),
     "tests/system/integrations/django/test_django_backend.py",
+    "tests/integration/outboxes/test_session_states.py",
 )
 """These cover the code that depends most on a library's version, and little on Python's."""
 DEFERRED_ANNOTATIONS = """

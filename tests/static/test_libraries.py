@@ -37,6 +37,8 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
     "msgpack": (
         "tq/protocol/",
         "tq/payloads.py",
+        "tq/admin/offline.py",
+        "tq/broker/offline/__main__.py",
         "tq/workflow_values.py",
         "tq/broker/machine/workflows/rows.py",
         "tq/broker/api/workflows.py",
@@ -72,8 +74,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
     "rocksdict": (
         "tq/broker/rocksdb/",
         "tq/broker/replication/journal/rocks.py",
-        "tq/broker/offline/verify.py",
-        "tq/broker/offline/digests.py",
+        "tq/broker/offline/",
     ),
     "sqlalchemy": ("tq/integrations/sqlalchemy/",),
     "starlette": ("tq/broker/api/rest/",),

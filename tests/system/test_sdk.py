@@ -92,6 +92,7 @@ OFFLINE = [
     "init cluster --nodes a,b,c",
     "verify .",
     "restore . --data-dir restored",
+    "recover . default --dry-run",
 ]
 RUN_COMMANDS = """
 import contextlib, io, json, sys

@@ -37,7 +37,7 @@ fn run(delivery: Delivery) -> Settlement {
         Err(error) => (Cause::Error, Vec::new(), error.to_string()),
     };
     let Delivery { task_id, token, .. } = delivery;
-    Settlement { task_id, token, cause: cause.into(), result, error, delay_seconds: None }
+    Settlement { task_id, token, cause: cause.into(), result, error, ..Default::default() }
 }
 
 fn settle(request_id: u64, settlement: &Settlement) -> WorkRequest {
