@@ -94,6 +94,7 @@ class Session:
         self._is_lingering = False
         self._running: asyncio.Task[None] | None = None
         self._change: asyncio.TimerHandle | None = None
+        self._has_left_queues = False
         self._closing = asyncio.Event()
 
     def run(self) -> None:
@@ -146,7 +147,10 @@ class Session:
         self._call(self._start_call, lambda: self._claim_sender().claim(timeout_s), on_done)
 
     def flush(self, on_done: Callable[[TqError | None], object], timeout_s: float) -> None:
-        """Call `on_done` on the session's thread: with None once all settles are durable, or an error."""
+        """Call `on_done` on the session's thread: with None once all settles are durable, or an error.
+
+        After a change of queues, it first waits for the deliveries that were on their way.
+        """
         self._call(self._start_call, lambda: self._wait_for_settles(timeout_s), on_done)
 
     def stop(self) -> None:
@@ -253,9 +257,13 @@ class Session:
         return self._claims
 
     async def _wait_for_settles(self, timeout_s: float) -> None:
-        self._flush()
         try:
-            await asyncio.wait_for(self._until_settled(), timeout_s)
+            async with asyncio.timeout(timeout_s):
+                if self._has_left_queues and not self._closing.is_set():
+                    self._has_left_queues = False
+                    await self._session.connection.caught_up()
+                self._flush()
+                await self._until_settled()
         except TimeoutError:
             raise BrokerUnavailable(f"the broker did not answer within {timeout_s:g} s") from None
 
@@ -277,6 +285,7 @@ class Session:
             self._resize(capacity, prefetch)
         else:
             self._resize(0, 0)
+            self._has_left_queues = True
             if queues:
                 self._change = self._loop.call_later(
                     CHANGE_DELAY_SECONDS, self._register, queues, capacity, prefetch

@@ -224,6 +224,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
             return None if envelope is None else Message(envelope, self)
         if queue in self._pollers and not self._pollers[queue].is_usable:
             self._pollers.pop(queue).close()
+        self._wait_for_requeues(queue)
         if queue not in self._pollers:
             if not ready_count(self._client, queue):
                 return None
@@ -263,6 +264,8 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         self._pollers[queue] = QueuePoller(self._transport.endpoint, queue)
 
     def _wait_for_requeues(self, queue: str) -> None:
+        if self._consumer is not None:
+            self._consumer.wait_for_requeues()
         if queue in self._pollers:
             self._pollers[queue].wait_for_requeues()
 

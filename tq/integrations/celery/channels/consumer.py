@@ -6,6 +6,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -28,7 +29,7 @@ from tq.integrations.celery.messages.revocations import Revocations
 from tq.integrations.celery.messages.submission import eta_ms
 from tq.limits import CAPACITY_MAX
 from tq.messages import Delivery
-from tq.worker.session import LeaseKey, Session
+from tq.worker.session import FLUSH_SECONDS, LeaseKey, Session
 
 UNLIMITED_PREFETCH = 1_000
 """The messages held for a prefetch count of 0."""
@@ -56,6 +57,7 @@ class QueueConsumer:
         self._inbox = inbox
         self._prefetch_count = prefetch_count
         self._handlers: dict[str, Handler] = {}
+        self._has_cancelled = False
         self.leases: dict[LeaseKey, Lease] = {}
         self._in_inbox: dict[LeaseKey, Delivery] = {}
         self._started_early: set[LeaseKey] = set()
@@ -77,10 +79,20 @@ class QueueConsumer:
 
     def cancel(self, queue: str) -> None:
         self._handlers.pop(queue, None)
+        self._has_cancelled = True
         self.configure()
         for key, delivery in self._in_inbox.copy().items():  # the caller may never drain events again
             if delivery.queue == queue:
                 self._requeue_from_inbox(key)
+
+    def wait_for_requeues(self) -> None:
+        """Return once the messages that were held in advance for a cancelled queue are back in it."""
+        if self._has_cancelled and not self._is_closed:
+            self._has_cancelled = False
+            flushed = Inbox()
+            self._session.flush(lambda _: flushed.post(lambda: None), FLUSH_SECONDS)
+            with suppress(TimeoutError):  # a forked child has no session
+                flushed.run_one(FLUSH_SECONDS)
 
     def set_prefetch(self, count: int) -> None:
         if count != self._prefetch_count:

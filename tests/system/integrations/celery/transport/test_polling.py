@@ -263,10 +263,13 @@ def test_the_messages_of_a_process_that_ends_or_is_killed_are_delivered_again(si
     assert payloads(drain(queue.channel, name)) == [1, 2]
 
 
-def test_closing_a_queue_requeues_what_a_blocking_get_held_in_advance(site, connection, queue, name):
-    queue.get(timeout=DEADLINE_S).ack()
+def test_closing_a_queue_requeues_what_a_blocking_get_held_in_advance(connection, name):
+    for number in range(10):  # the consumer may be closed before, while or after it gets the others
+        queue = connection.SimpleQueue(f"{name}.{number}")
+        for body in range(3):
+            queue.put(body)
+        queue.get(timeout=DEADLINE_S).ack()
 
-    queue.close()
+        queue.close()
 
-    wait_until(lambda: count(site, name, "pending") == 2)
-    assert payloads(drain(connection.default_channel, name)) == [1, 2]
+        assert sorted(payloads(drain(connection.default_channel, f"{name}.{number}"))) == [1, 2]
