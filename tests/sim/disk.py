@@ -84,6 +84,17 @@ class SimDiskThread:
         self._under_way: Any = None
         disk.hurry = self._hurry
 
+    @property
+    def is_idle(self) -> bool:
+        """Only for every other sync of a fast disk.
+
+        A job on the loop takes no virtual time, so no fault could fall inside it.
+        """
+        return not self._jobs and self._world.now >= self._disk.slow_until and self._disk.syncs % 2 == 0
+
+    def run_on_loop(self, job: Callable[[], object]) -> None:
+        job()
+
     def start(self) -> None:
         """Nothing to start: jobs run when the world comes to them."""
 

@@ -21,6 +21,7 @@ from tq.broker.replication.raft.messages import (
     SnapshotChunk,
     Vote,
 )
+from tq.broker.replication.raft.replicator import SPARE_SECONDS
 from tq.errors import TqError
 
 TIMES = RaftTimeouts()
@@ -178,6 +179,7 @@ class ManualCore:
         """Win an election, and commit the entry every term begins with."""
         self.campaign(voters)
         self.acknowledge(voters)
+        self.now += SPARE_SECONDS
         assert self.core.is_leader
 
     def acknowledge(self, peers: str) -> None:

@@ -1,8 +1,5 @@
 """The log of a single broker: an entry is committed once it is synced.
 
-Syncs run on the disk thread, except those of small entries on a fast disk: there the two thread switches
-would cost about as much as the sync. `SyncBudget` moves them back to the thread when the disk slows down.
-
 With the opt-in `relaxed_ms`, an entry is committed once written and is synced at most that much later. A
 process crash then loses nothing, but a power loss can lose that interval of acknowledged entries.
 """
@@ -17,7 +14,7 @@ from tq.broker.replication.disk import Disk, run_on_disk
 from tq.broker.replication.journal.records import Entry, EntryId
 from tq.broker.replication.journal.rocks import Journal
 from tq.broker.replication.log import OnCommit, OnFatal
-from tq.broker.replication.sync_budget import SyncBudget
+from tq.broker.replication.syncer import JournalSyncer
 from tq.errors import BrokerUnavailable, OutcomeUnknown, StoreDamaged, Unsupported
 
 TERM = 1
@@ -26,8 +23,6 @@ MARKER_SYNC_SECONDS = 1.0
 REPLAY_ENTRIES_MAX = 256
 REPLAY_BYTES_MAX = 4 * 1024**2
 """The batch size for replay."""
-SMALL_ENTRY_BYTES_MAX = 16 * 1024
-"""A larger entry means load, and the loop has the next requests to decode while it syncs."""
 
 
 class LocalLog:
@@ -44,9 +39,7 @@ class LocalLog:
         self._loop: AbstractEventLoop | None = None
         self._on_commit: OnCommit | None = None
         self._in_flight: tuple[int, bytes, Future[int]] | None = None
-        self._budget = SyncBudget()
-        self._sync_total_ns = 0
-        """The journal's total sync time when the last entry was proposed."""
+        self._syncer = JournalSyncer(journal, disk)
         self._timers: dict[Callable[[], None], TimerHandle] = {}
         self._refusal: str = "the log is not started"
 
@@ -89,16 +82,12 @@ class LocalLog:
             return future
         index = self._journal.append(TERM, data)
         self._in_flight = (index, data, future)
-        self._sync_total_ns = self._journal.syncs.total
         if self._relaxed_ms is not None:
             self._disk.call(self._journal.write, self._written)
-        elif len(data) > SMALL_ENTRY_BYTES_MAX:
-            self._disk.call(self._journal.sync, self._written)
-        elif self._budget.is_disk_fast and self._disk.is_idle:
-            # Only one thread may write the journal at a time, hence the idle disk thread.
-            self._small_synced(self._sync_on_loop())
+        elif self._syncer.suits_loop(len(data)):
+            self._written(self._sync_on_loop())
         else:
-            self._disk.call(self._journal.sync, self._small_synced)
+            self._syncer.sync_on_thread(len(data), self._written)
         return future
 
     def release(self, upto: int) -> None:
@@ -149,14 +138,10 @@ class LocalLog:
 
     def _sync_on_loop(self) -> Exception | None:
         try:
-            self._journal.sync()
+            self._syncer.sync_on_loop()
         except Exception as error:  # noqa: BLE001 - `_written` reports it, as it does for the disk thread
             return error
         return None
-
-    def _small_synced(self, result: object) -> None:
-        self._budget.record(self._journal.syncs.total - self._sync_total_ns)
-        self._written(result)
 
     def _written(self, result: object) -> None:
         """Continue on the loop after the write has succeeded or failed."""

@@ -10,9 +10,11 @@ from __future__ import annotations
 from asyncio import AbstractEventLoop, Future
 from collections import deque
 from collections.abc import Callable
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from threading import Thread
 from typing import Any, TypeVar
+
+from tq.telemetry.logs import get_logger
 
 Result = TypeVar("Result")
 Done = Callable[[Any], None]
@@ -20,6 +22,10 @@ Done = Callable[[Any], None]
 
 JOBS_MAX = 10_000
 """Callers keep one entry and a few syncs in flight, so reaching this limit is a bug."""
+LATE_SECONDS = 1.5
+"""A job that blocks the loop is reported after one to two of these intervals."""
+
+_log = get_logger("broker")
 
 
 class DiskThread:
@@ -34,6 +40,8 @@ class DiskThread:
         self._jobs_queued = 0  # written only by the loop
         self._jobs_run = 0  # written only by the disk thread
         self._wake_up_is_due = False
+        self._blocking: object | None = None
+        """Identifies the call of `run_on_loop` that is in progress."""
         self._stopped: Future[None] | None = None
         self._thread = Thread(target=self._work, name="tq-disk")
 
@@ -52,6 +60,15 @@ class DiskThread:
     def call(self, job: Callable[[], Result], done: Callable[[Result | Exception], None]) -> None:
         """Queue a job; `done` is called on the loop with its result or exception."""
         self._put(job, done)
+
+    def run_on_loop(self, job: Callable[[], object]) -> None:
+        """Run a job now, which saves two thread switches. The thread must be idle, and reports a stall."""
+        assert self.is_idle, "jobs must not overlap"
+        self._blocking = object()
+        try:
+            job()
+        finally:
+            self._blocking = None
 
     async def stop(self) -> None:
         """Wait for all queued jobs and their callbacks, then stop. Idempotent."""
@@ -72,8 +89,7 @@ class DiskThread:
         self._jobs.put((job, done))
 
     def _work(self) -> None:
-        take = self._jobs.get
-        while (item := take()) is not None:
+        while (item := self._take()) is not None:
             job, done = item
             try:
                 result = job()
@@ -85,6 +101,20 @@ class DiskThread:
             if done is not None:
                 self._finish(done, result)
         self._finish(self._announce_stop, None)
+
+    def _take(self) -> tuple[Callable[[], Any], Done | None] | None:
+        """Wait for the next job. Meanwhile, report a stall of the loop, which cannot log it."""
+        reported = None
+        while True:
+            blocking = self._blocking
+            try:
+                return self._jobs.get(timeout=LATE_SECONDS)
+            except Empty:
+                if blocking is not None and blocking is self._blocking and blocking is not reported:
+                    reported = blocking
+                    _log.error(
+                        "disk_late", "this node is waiting for a sync and serves nothing; check the disk"
+                    )
 
     def _finish(self, done: Done, result: object) -> None:
         # Append before checking the flag. _deliver clears the flag before draining, so no result is missed.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from threading import Event
+from threading import Event, current_thread, main_thread
 from typing import Any
 
 import pytest
@@ -12,6 +12,7 @@ import pytest
 from tests.integration.broker.replication.live import LiveCluster, single_node_raft, until
 from tq.broker.replication.journal.rocks import Journal
 from tq.broker.replication.raft.membership import Configuration, MemberSpec
+from tq.broker.replication.syncer import SMALL_ENTRY_BYTES_MAX
 from tq.broker.storage.disk import DiskThread
 from tq.errors import BrokerUnavailable, NotLeader, OutcomeUnknown, TqError
 
@@ -131,6 +132,28 @@ async def test_leader_with_a_stalled_disk_steps_down_and_later_follows(tmp_path:
             answers.set()
         await cluster.agree()
         assert old.committed[-1][1] == b"there"
+
+
+async def test_followers_sync_small_entries_on_the_loop_and_the_leader_never_does(tmp_path: Path) -> None:
+    async with LiveCluster.running(tmp_path) as cluster:
+        on_loop: list[tuple[str, int]] = []
+        for node in cluster.nodes.values():
+
+            def write(batch, note, node=node, original=node.journal._database.write_synced):
+                if current_thread() is main_thread():
+                    on_loop.append((node.log.status.role, batch.size_in_bytes()))
+                original(batch, note)
+
+            node.journal._database.write_synced = write
+
+        for _ in range(100):  # these journals have no clock, so every sync counts as fast
+            await cluster.commit(b"small")
+        await cluster.commit(b"x" * (SMALL_ENTRY_BYTES_MAX + 1))
+        await cluster.agree()
+
+        assert "follower" in dict(on_loop)
+        assert "leader" not in dict(on_loop)
+        assert max(size for _, size in on_loop) <= SMALL_ENTRY_BYTES_MAX
 
 
 async def test_failed_sync_stops_the_node_and_the_entry_in_flight_ends_unknown(tmp_path: Path) -> None:

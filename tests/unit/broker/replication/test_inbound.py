@@ -226,9 +226,10 @@ def test_voter_without_a_leader_vouches_for_all_nodes_to_one_that_lacks_what_is_
     again = Configuration.from_specs(THREE.specs() | {"b": MemberSpec("", votes, disk="b's second/1")})
     node.append(5, [(2, pack_configuration(again))], term=2, commit=6)
     node.now += 10 * TIMES.election_max
-    assert node.hear("c", PreVoteRequest(2, 5, 5, 1))[:2] == [
-        ("c", PreVote(2, 5, False)),
-        ("c", Voucher(2, "b", "b's second/1")),
+    sent = node.hear("c", PreVoteRequest(2, 5, 5, 1))
+    assert [message for peer, message in sent if peer == "c"][:2] == [
+        PreVote(2, 5, False),
+        Voucher(2, "b", "b's second/1"),
     ]
     assert node.hear("c", PreVoteRequest(2, 6, 6, 2)) == [("c", PreVote(2, 6, True))]
 

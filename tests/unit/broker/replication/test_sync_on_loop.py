@@ -16,8 +16,9 @@ from tq.broker.engine.commit.proposer import Proposer
 from tq.broker.machine.commands import SubmitTasks
 from tq.broker.machine.versions import BASE_VERSION
 from tq.broker.replication.journal.rocks import Journal
-from tq.broker.replication.local import SMALL_ENTRY_BYTES_MAX, LocalLog
+from tq.broker.replication.local import LocalLog
 from tq.broker.replication.sync_budget import SYNC_NS_MAX, TOLERANCE_NS, SyncBudget
+from tq.broker.replication.syncer import SMALL_ENTRY_BYTES_MAX
 from tq.broker.storage.disk import DiskThread
 from tq.errors import OutcomeUnknown
 

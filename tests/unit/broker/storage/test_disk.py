@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from types import SimpleNamespace
 
 import pytest
 
+from tests.support.waiting import wait_until
+from tq.broker.replication.disk import run_on_disk
 from tq.broker.storage.disk import DiskThread
 
 
@@ -125,3 +128,16 @@ async def test_the_job_queue_is_bounded(
 
 async def test_stopping_a_thread_that_never_started_returns() -> None:
     await DiskThread(asyncio.get_running_loop(), lambda error: None).stop()
+
+
+async def test_a_job_that_blocks_the_loop_is_reported_while_it_blocks(disk, monkeypatch):
+    monkeypatch.setattr("tq.broker.storage.disk.LATE_SECONDS", 0.01)
+    await run_on_disk(disk, lambda: None)
+    errors = []
+    monkeypatch.setattr(
+        "tq.broker.storage.disk._log", SimpleNamespace(error=lambda *line: errors.append(line))
+    )
+
+    disk.run_on_loop(lambda: wait_until(lambda: errors))
+
+    assert [event for event, _ in errors] == ["disk_late"]

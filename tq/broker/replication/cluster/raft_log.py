@@ -1,11 +1,12 @@
-"""The replicated log of a cluster node: drives `RaftCore` on the event loop and syncs on the disk thread.
+"""The replicated log of a cluster node: drives `RaftCore` on the event loop and syncs the journal.
 
 The core steps when input arrives, a sync returns or a timer is due, but never during a sync. `propose` steps
 at once, so the entry is on its way to the peers and the disk when it returns. Any internal error stops the
 log and goes to `on_fatal`.
 
-During a sync the leader sends only heartbeats, so a briefly slow disk causes no election. After the maximum
-election timeout it stops sending them and dismisses its clients, since the disk may never return.
+The leader always syncs on the disk thread, and meanwhile sends only heartbeats, so a briefly slow disk causes
+no election. After the maximum election timeout it stops sending them and dismisses its clients, since the
+disk may never return. A follower has nothing to send during a sync, so it may sync on the loop.
 """
 
 from __future__ import annotations
@@ -31,8 +32,9 @@ from tq.broker.replication.raft.interfaces import (
     Snapshots,
 )
 from tq.broker.replication.raft.membership import Configuration
-from tq.broker.replication.raft.messages import APPEND_BYTES_MAX, Message
+from tq.broker.replication.raft.messages import APPEND_BYTES_MAX, Append, Message
 from tq.broker.replication.raft.voter_identity import KNOWN_PEER, PeerIdentity
+from tq.broker.replication.syncer import JournalSyncer
 from tq.errors import BrokerUnavailable, NotLeader, OutcomeUnknown, TqError
 from tq.telemetry.logs import get_logger
 
@@ -224,6 +226,9 @@ class RaftLog:
         self._is_step_deferred = False
         """Whether a step was asked for during the sync in progress."""
         self._watch = SyncWatchdog(clock, times)
+        self._syncer = JournalSyncer(journal, disk)
+        self._unsynced_bytes = 0
+        """The size of the entries that were proposed or received since the last sync began."""
         self._refusal = "the log is not started"
 
     # ------------------------------------------------------------ ReplicatedLog
@@ -292,6 +297,7 @@ class RaftLog:
             future.set_exception(BrokerUnavailable(self._refusal or DISK_STALLED))
             return future
         self._in_flight, self._in_flight_data = future, data
+        self._unsynced_bytes += len(data)
         self._core.propose(data, lambda outcome: self._ended(future, outcome))
         self._drive()
         return future
@@ -367,6 +373,8 @@ class RaftLog:
         """Queue a message. Those that arrive in one loop iteration are handled in one step."""
         if self._core is not None:
             self._core.receive(peer, epoch, message)
+            if type(message) is Append:
+                self._unsynced_bytes += message.data_bytes
             if not self._core.can_wait(peer, message):
                 self.wake_up()
 
@@ -404,7 +412,7 @@ class RaftLog:
         self._drive()
 
     def _drive(self) -> None:
-        """Step until a sync is needed or nothing is due."""
+        """Step until a sync is on the disk thread or nothing is due."""
         core = self._core
         if core is None or self._is_driving:
             return
@@ -414,17 +422,25 @@ class RaftLog:
             return
         self._is_driving = True
         try:
-            while not core.step():
-                if self._sleep_until_due(core):
+            while True:
+                if core.step():
+                    self._sync(core)
+                if self._watch.is_syncing or self._sleep_until_due(core):
                     break
-            else:
-                self._step_timer.set(self._watch.begin())
-                self._disk.call(self._journal.sync, self._synced)
         except Exception as error:  # noqa: BLE001  the node must stop if its state is uncertain
             self._fail(error)
         finally:
             self._is_driving = False
         self._report()
+
+    def _sync(self, core: RaftCore) -> None:
+        entry_bytes, self._unsynced_bytes = self._unsynced_bytes, 0
+        if not core.is_elected and self._syncer.suits_loop(entry_bytes):
+            self._syncer.sync_on_loop()
+            core.synced()
+        else:
+            self._step_timer.set(self._watch.begin())
+            self._syncer.sync_on_thread(entry_bytes, self._synced)
 
     def _sleep_until_due(self, core: RaftCore) -> bool:
         """Set the timer for the next step, or return False if it is due already."""

@@ -180,6 +180,7 @@ class RaftCore:
             truncate_from=self._replica.truncate_from,
             configuration=lambda: self._membership.current,
             trust=self.trust,
+            clock=clock,
         )
         self._requests = LeaderRequests(
             node_id,
@@ -201,6 +202,11 @@ class RaftCore:
     def is_leader(self) -> bool:
         """Whether it accepts proposals: it leads and has applied all entries of earlier terms."""
         return self._requests.is_ready
+
+    @property
+    def is_elected(self) -> bool:
+        """Whether it leads, even if it does not accept proposals yet."""
+        return self._raft.is_leader
 
     @property
     def leader(self) -> str:

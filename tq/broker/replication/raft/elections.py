@@ -16,7 +16,7 @@ from typing import Any
 from tq.broker.replication.raft.interfaces import Monotonic, RaftJournal, RaftTimeouts, Rng
 from tq.broker.replication.raft.messages import PreVote, PreVoteRequest, TermNotice, Vote, VoteRequest
 from tq.broker.replication.raft.outbox import Outbox
-from tq.broker.replication.raft.pysyncobj_adapter import SyncObjAdapter
+from tq.broker.replication.raft.pysyncobj_adapter import FOLLOWER, SyncObjAdapter
 
 NEVER_HEARD = -1e18
 DEADLINE_SLACK = 0.001
@@ -57,7 +57,7 @@ class Elections:
         self._round = self._round_term = self._asked = 0
         self._asks_at = 0.0
         self._granted: set[str] = set()
-        self._yielded_in_term = -1
+        self._yielded_in_term = self._stood_in_term = -1
         self._voted: tuple[int, set[str]] = (0, set())
         self._campaigns_now = False
         self.is_transfer = False
@@ -162,15 +162,23 @@ class Elections:
     def on_pre_vote_request(self, peer: str, request: PreVoteRequest) -> None:
         """Answer whether this node would vote for the peer."""
         last = self._journal.last
-        is_granted = (
-            request.term >= self._raft.term
-            and (request.last_term, request.last_index) >= (last.term, last.index)
-            and not self.hears_leader
-            and not self.abstains
-        )
+        is_open = request.term >= self._raft.term and not self.hears_leader and not self.abstains
+        is_granted = is_open and (request.last_term, request.last_index) >= (last.term, last.index)
         self._outbox.hold(peer, PreVote(self._raft.term, request.round, is_granted))
         if is_granted:
             self._yield_to(peer, (request.last_term, request.last_index))
+        elif is_open:
+            self._stand_instead()
+
+    def _stand_instead(self) -> None:
+        """Ask for pre-votes now, because the node that timed out first has a shorter log and cannot win.
+
+        A spare follower's log is usually shorter. A node does this once per term, and not after yielding.
+        """
+        is_first = self._raft.term not in (self._stood_in_term, self._yielded_in_term)
+        if is_first and self._raft.role == FOLLOWER:
+            self._stood_in_term = self._raft.term
+            self._raft.deadline = min(self._raft.deadline, self._clock() - DEADLINE_SLACK)
 
     def _yield_to(self, peer: str, its_last: tuple[int, int]) -> None:
         """Postpone our own campaign after granting a pre-vote, to avoid a split vote.

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tq.broker.replication.raft.elections import Elections
-from tq.broker.replication.raft.interfaces import RaftJournal
+from tq.broker.replication.raft.interfaces import Monotonic, RaftJournal
 from tq.broker.replication.raft.membership import Configuration
 from tq.broker.replication.raft.messages import (
     Ack,
@@ -34,6 +34,10 @@ from tq.broker.replication.raft.pysyncobj_adapter import SyncObjAdapter
 from tq.broker.replication.raft.replicator import Replicator
 from tq.broker.replication.raft.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from tq.broker.replication.raft.voter_identity import VoterIdentities
+
+APPLY_SECONDS = 0.02
+"""While small appends follow each other, a follower applies their entries together at this interval."""
+SMALL_APPEND_BYTES_MAX = 4096
 
 
 class BrokenCluster(Exception):
@@ -60,6 +64,7 @@ class MessageHandler:
         truncate_from: Callable[[int], None],
         configuration: Callable[[], Configuration],
         trust: VoterIdentities,
+        clock: Monotonic,
     ) -> None:
         """append, truncate_from: change the log, and the configuration with it."""
         self._raft = raft
@@ -73,7 +78,9 @@ class MessageHandler:
         self._truncate_from = truncate_from
         self._configuration = configuration
         self._trust = trust
+        self._clock = clock
         self._proven = (0, 0)
+        self._applies_at = 0.0
         self._handlers: dict[type[Message], Callable[[str, Any], None]] = {
             Append: self._on_append,
             LeaderHeartbeat: self._on_heartbeat,
@@ -112,8 +119,20 @@ class MessageHandler:
             return
         proven = max(self._keep(append), self._journal.base.index)
         self._proven = (append.term, proven)
-        self._follow(peer, append.term, min(append.commit, proven))
+        self._follow(peer, append.term, 0 if self._defers_commit(append) else min(append.commit, proven))
         self._acknowledge(peer, append.seq, proven + 1, is_match=True)
+
+    def _defers_commit(self, append: Append) -> bool:
+        """Whether to leave the commit index to a later append, or at the latest to the next heartbeat.
+
+        Applying entries together costs far less CPU than applying each after a sleep.
+        """
+        now = self._clock()
+        if now < self._applies_at and 0 < append.data_bytes <= SMALL_APPEND_BYTES_MAX:
+            return True
+        if append.commit > self._raft.commit_index:
+            self._applies_at = now + APPLY_SECONDS
+        return False
 
     def _mismatch(self, append: Append) -> int:
         """Return 0 if the previous entry matches, otherwise the index that the leader should retry from."""
@@ -238,6 +257,8 @@ class MessageHandler:
         if not self._is_current_reply(peer, ack.term):
             return
         grew = self._sender.on_ack(peer, ack)
+        if grew:
+            self._sender.pause_if_spare(peer, self._configuration().voters)
         if self._is_voter(peer):
             self._raft.deliver(
                 peer,

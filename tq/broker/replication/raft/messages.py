@@ -43,6 +43,10 @@ class Append(NamedTuple):
     commit: int
     entries: tuple[tuple[int, bytes], ...]
 
+    @property
+    def data_bytes(self) -> int:
+        return sum(len(data) for _, data in self.entries)
+
 
 class LeaderHeartbeat(NamedTuple):
     """commit: capped at the follower's match index."""

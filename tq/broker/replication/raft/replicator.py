@@ -7,11 +7,14 @@ Catch-up at full speed takes CPU, disk and network from clients (see `DESIGN.md`
 append behind therefore gets small batches, each followed by a pause as long as it took. This applies only
 while the others have committed within the last heartbeat; otherwise the cluster is idle or needs this
 follower.
+
+A follower whose ack the quorum did not need is *spare*: its next entries gather for SPARE_SECONDS, so that it
+syncs once for all of them. If another follower stalls, a commit waits at most that long for the spare one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from tq.broker.replication.journal.records import LogSlice
 from tq.broker.replication.raft.interfaces import Fetch, Monotonic, RaftJournal, RaftTimeouts
@@ -30,6 +33,7 @@ THROTTLED_ENTRIES_MIN = 16
 ENTRIES_PER_SECOND = 1_000
 """The target catch-up rate: 20 s for the 20,000 retained entries, or 40 s at 500 new entries a second."""
 PAUSE_SECONDS_MAX = 0.02
+SPARE_SECONDS = 0.02
 
 
 class CatchUpThrottle:
@@ -81,12 +85,14 @@ class PeerProgress:
         "heard_at",
         "is_connected",
         "is_fetching",
+        "is_sent_all",
         "has_lost_entries",
         "match",
         "next_index",
         "pace",
         "pending",
         "sent_at",
+        "spare_until",
     )
 
     def __init__(self, next_index: int, disk: str, *, is_connected: bool) -> None:
@@ -109,6 +115,10 @@ class PeerProgress:
         self.is_fetching = False
         self.has_lost_entries = False
         """It lost entries that it acknowledged in this term, so it is sent no more (ID3)."""
+        self.is_sent_all = False
+        """Whether its last append reached the end of the log, so that it is not catching up."""
+        self.spare_until = NEVER
+        """It is sent no entries before this time."""
 
 
 class Replicator:
@@ -174,6 +184,8 @@ class Replicator:
         self._connected.discard(peer)
         # Stop throttling until the next commit, since a lagging follower may now be needed for the quorum.
         self._committed_at = NEVER
+        for each in self.peers.values():
+            each.spare_until = NEVER
         progress = self.peers.get(peer)
         if progress is not None:
             progress.is_connected = False
@@ -193,6 +205,8 @@ class Replicator:
                 dues.append(progress.sent_at + self._times.heartbeat)
                 if progress.pace.paused_until != NEVER:
                     dues.append(progress.pace.paused_until)
+                if progress.spare_until != NEVER and progress.match < self._journal.last.index:
+                    dues.append(progress.spare_until)
         return min(dues)
 
     def send_all(self, term: int, commit: int, *, at_once: bool = False) -> None:
@@ -204,8 +218,11 @@ class Replicator:
             if not progress.is_connected:
                 continue
             is_due = at_once or now >= progress.sent_at + self._times.heartbeat
+            if now >= progress.spare_until:
+                progress.spare_until = NEVER
             if (
                 not progress.pending
+                and progress.spare_until == NEVER
                 and not progress.has_lost_entries
                 and not progress.pace.is_paused(now)
                 and (is_due or progress.next_index <= self._journal.last.index)
@@ -252,6 +269,7 @@ class Replicator:
         self.seq += 1
         progress.pending = self.seq
         progress.next_index += len(entries)
+        progress.is_sent_all = progress.next_index > journal.last.index
         progress.pace.sent(len(entries))
         self._send(peer, Append(term, self.seq, previous.index, previous.term, previous.crc, commit, entries))
         return True
@@ -330,6 +348,17 @@ class Replicator:
                 progress.next_index = max(1, min(ack.next_index, self._journal.last.index + 1))
             progress.fence = self.seq + 1
         return False
+
+    def pause_if_spare(self, peer: str, voters: Sequence[str]) -> None:
+        """After the peer's match index has advanced, pause it if a quorum had those entries without it."""
+        progress = self.peers[peer]
+        holders = 1  # this node
+        for voter in voters:
+            other = self.peers.get(voter)
+            if other is not None and other is not progress and other.is_connected:
+                holders += other.match >= progress.match
+        if progress.is_sent_all and 2 * holders > len(voters):
+            progress.spare_until = self._clock() + SPARE_SECONDS
 
     def lagging_peers(self) -> set[str]:
         """Peers that lack entries which are not in memory any more."""

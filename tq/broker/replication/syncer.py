@@ -1,0 +1,45 @@
+"""Syncs the journal on the disk thread, or on the event loop where that is faster.
+
+For a small entry on a fast disk, the two thread switches cost about as much as the sync. `SyncBudget` moves
+syncs back to the thread when the disk slows down.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from tq.broker.replication.disk import Disk
+from tq.broker.replication.journal.rocks import Journal
+from tq.broker.replication.sync_budget import SyncBudget
+
+SMALL_ENTRY_BYTES_MAX = 16 * 1024
+"""A larger entry means load, and the loop has the next requests to decode while it syncs."""
+
+
+class JournalSyncer:
+    """`entry_bytes` is the size of the entries that a sync writes."""
+
+    def __init__(self, journal: Journal, disk: Disk) -> None:
+        self._journal = journal
+        self._disk = disk
+        self._budget = SyncBudget()
+
+    def suits_loop(self, entry_bytes: int) -> bool:
+        # Only one thread may write the journal at a time, hence the idle disk thread.
+        return entry_bytes <= SMALL_ENTRY_BYTES_MAX and self._budget.is_disk_fast and self._disk.is_idle
+
+    def sync_on_loop(self) -> None:
+        """Call only if `suits_loop`. Raises what the journal raised."""
+        before_ns = self._journal.syncs.total
+        self._disk.run_on_loop(self._journal.sync)
+        self._budget.record(self._journal.syncs.total - before_ns)
+
+    def sync_on_thread(self, entry_bytes: int, done: Callable[[Exception | None], None]) -> None:
+        before_ns = self._journal.syncs.total
+
+        def synced(error: Exception | None) -> None:
+            if entry_bytes <= SMALL_ENTRY_BYTES_MAX:
+                self._budget.record(self._journal.syncs.total - before_ns)
+            done(error)
+
+        self._disk.call(self._journal.sync, synced)
