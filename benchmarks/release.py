@@ -21,6 +21,12 @@ from benchmarks.harness import ROOT, SCRATCH
 from benchmarks.pages import rounded
 
 LAST_RELEASE = "13bb5fc"
+COSTS = (
+    "CPU of all three brokers per task, µs",
+    "commits per task",
+    "the leader's wake-ups per task",
+    "both followers' wake-ups per task",
+)
 MEASURES = {
     "single": (("submit one at a time, per second",), "rates_of(submit_single.measure(quick=True))"),
     "many": (
@@ -31,6 +37,11 @@ MEASURES = {
     "steps": (("steps of 100 concurrent tasks, per second",), "[step_rate()]"),
     "result": (("send to result, p50 in ms", "the same, p99"), "result_latency(1)"),
     "cluster": (("send to result on three nodes, p50 in ms", "the same, p99"), "result_latency(3)"),
+    "cluster-send": (("send one at a time on three nodes, per second", *COSTS), "cluster_sends()"),
+    "cluster-start": (
+        ("send to start on three nodes at 100 a second, p50 in ms", *COSTS),
+        "cluster_starts()",
+    ),
     "start": (("send to start at 200 a second, p50 in ms", "the same, p99"), "start_latency()"),
     "cpu-100": (("broker CPU per task at 100 separate tasks a second, µs",), "load(100)"),
     "cpu-5000": (
@@ -66,6 +77,17 @@ def result_latency(nodes):
 def start_latency():
     with unbatched.serving(1):
         return unbatched.p50_and_p99(unbatched.start_latencies_ms(800, 200))
+
+def cluster_sends():
+    with unbatched.serving(3) as deployment:
+        return unbatched.with_cost(deployment, 1_500, unbatched.send_rate)
+
+def cluster_starts():
+    def p50_ms(total):
+        return unbatched.p50_and_p99(unbatched.start_latencies_ms(total, 100))[0]
+
+    with unbatched.serving(3) as deployment:
+        return unbatched.with_cost(deployment, 300, p50_ms)
 
 def load(rate_per_s, *worker_options):
     with unbatched.serving(1, *worker_options) as deployment:

@@ -10,14 +10,15 @@ import asyncio
 import os
 import random
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, contextmanager
+from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.cluster_lab import cluster_lab
 from benchmarks.harness import ROOT, lab, percentile, until
 from lab.processes import start_worker
-from tq import App, AsyncClient
+from tq import App, AsyncClient, Client
 
 PAYLOAD = "x" * 200
 WARM_UP = 300
@@ -29,6 +30,11 @@ app = App()
 
 @app.task(name="noop")
 def noop(payload: str) -> None:
+    pass
+
+
+@app.task(name="unserved", queue="idle")
+def unserved(payload: str) -> None:
     pass
 
 
@@ -45,6 +51,16 @@ def started(payload: str) -> int:
 class Deployment(NamedTuple):
     addresses: str
     leader_pid: int
+    follower_pids: tuple[int, ...] = ()
+
+
+class Cost(NamedTuple):
+    """Per task. A wake-up is counted whenever one of a broker's threads goes to sleep."""
+
+    cpu_us: float
+    commits: float
+    leader_wake_ups: float
+    follower_wake_ups: float
 
 
 class Load(NamedTuple):
@@ -56,22 +72,52 @@ class Load(NamedTuple):
 
 @contextmanager
 def serving(nodes: int, *worker_options: str) -> Iterator[Deployment]:
-    """Run one broker or three, and a worker that has finished a task."""
+    """Run one broker or three, and a worker that has finished a task. It does not serve the queue `idle`."""
     with ExitStack() as stack:
         if nodes == 1:
             alone = stack.enter_context(lab())
             directory, deployment = alone.directory, Deployment(alone.address, alone.broker.pid)
         else:
             cluster = stack.enter_context(cluster_lab())
-            leader = cluster.brokers.processes[cluster.brokers.wait_for_leader()]
-            directory, deployment = cluster.directory, Deployment(cluster.addresses, leader.pid)
-        arguments = ("benchmarks.unbatched:app", *worker_options)
+            brokers = cluster.brokers
+            process_of = getattr(brokers, "process", None) or brokers.processes.__getitem__  # as in 0.3.0
+            leader = brokers.wait_for_leader()
+            followers = tuple(process_of(name).pid for name in brokers.names if name != leader)
+            directory = cluster.directory
+            deployment = Deployment(cluster.addresses, process_of(leader).pid, followers)
+        arguments = ("benchmarks.unbatched:app", "--queues", "default", *worker_options)
         stack.enter_context(start_worker(directory, deployment.addresses, *arguments, python_path=ROOT))
         os.environ["TQ_BROKER_ADDR"] = deployment.addresses
         stack.callback(os.environ.pop, "TQ_BROKER_ADDR")
         stack.callback(app.close)
         noop.send(PAYLOAD).result(WAIT_S)
         yield deployment
+
+
+def send_rate(total: int) -> float:
+    """Sends a second, each after the previous acknowledgement. No worker takes the tasks."""
+    began = time.perf_counter()
+    for _ in range(total):
+        unserved.send(PAYLOAD)
+    return total / (time.perf_counter() - began)
+
+
+def with_cost(deployment: Deployment, total: int, measure: Callable[[int], float]) -> list[float]:
+    """Return the figure of `total` tasks on three nodes, followed by their `Cost` to all brokers."""
+
+    def totals() -> Cost:
+        leader, followers = deployment.leader_pid, deployment.follower_pids
+        return Cost(
+            sum(map(cpu_ns_of, (leader, *followers))) / 1000,
+            max(node.commit_index for node in client.cluster().members),
+            sleeps_of(leader),
+            sum(map(sleeps_of, followers)),
+        )
+
+    with Client(deployment.addresses) as client:
+        measure(WARM_UP)
+        before, figure, after = totals(), measure(total), totals()
+    return [figure, *((end - start) / total for start, end in zip(before, after, strict=True))]
 
 
 def result_latencies_ms(total: int) -> list[float]:
@@ -123,6 +169,14 @@ async def steady_load(deployment: Deployment, rate_per_s: float, seconds: float)
         cpu_ns, took_s = cpu_ns_of(deployment.leader_pid) - cpu_ns, time.perf_counter() - began
         completed = (await clients[0].stats()).completed_count - completed
     return Load(cpu_ns / 1000 / completed, completed / took_s)
+
+
+def sleeps_of(pid: int) -> int:
+    """The voluntary context switches of a process's threads."""
+    lines = (
+        line for path in Path(f"/proc/{pid}/task").glob("*/status") for line in path.read_text().split("\n")
+    )
+    return sum(int(line.split()[1]) for line in lines if line.startswith("voluntary_ctxt_switches"))
 
 
 def cpu_ns_of(pid: int) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 
-ROUNDS = 3
+ROUNDS = 5
 
 
 def parse_arguments(parser: argparse.ArgumentParser, names: list[str]) -> argparse.Namespace:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from benchmarks.harness import median
 from benchmarks.pages import rounded, table
 from benchmarks.peers import chart
-from benchmarks.peers.systems import AUTO, TQ, System
+from benchmarks.peers.systems import AUTO, RABBITMQ, SYSTEMS, TQ, System
 from benchmarks.peers.trial import Trial
 from benchmarks.peers.workloads import WORKLOADS
 
@@ -20,6 +20,8 @@ LATENCY_NOTE = (
 CHART_SERIES = ("default", "auto", "tuned")
 SINGLE_TASKS = {"send": "sent one at a time", "latency": "send to start, ms"}
 """Measures that are taken only with default settings, and their titles."""
+CLUSTERED = (TQ, RABBITMQ)
+"""The systems whose single tasks are also measured on three nodes."""
 
 
 def plan(systems: Sequence[System], workloads: Iterable[str]) -> list[Trial]:
@@ -30,7 +32,11 @@ def plan(systems: Sequence[System], workloads: Iterable[str]) -> list[Trial]:
         for system in systems
         for settings in system.settings
     ]
-    return [*drains, *(Trial(system.name, measure) for measure in SINGLE_TASKS for system in systems)]
+    singles = [Trial(system.name, measure) for measure in SINGLE_TASKS for system in systems]
+    clustered = [
+        Trial(system.name, measure, nodes=3) for measure in SINGLE_TASKS for system in _clustered(systems)
+    ]
+    return [*drains, *singles, *clustered]
 
 
 def results_table(systems: Sequence[System], workloads: Sequence[str], results: Results) -> str:
@@ -46,6 +52,15 @@ def results_table(systems: Sequence[System], workloads: Sequence[str], results: 
         )
         for system in systems
         for settings in system.settings
+    ]
+    rows += [
+        (
+            system.title,
+            "default, three nodes",
+            *[""] * len(workloads),
+            *(_figure(results[Trial(system.name, measure, nodes=3)]) for measure in SINGLE_TASKS),
+        )
+        for system in _clustered(systems)
     ]
     return table(
         ("system", "settings", *(WORKLOADS[name] for name in workloads), *SINGLE_TASKS.values()), rows
@@ -68,12 +83,14 @@ def losses(systems: Sequence[System], workloads: Sequence[str], results: Results
     }
     for measure, title in SINGLE_TASKS.items():
         contests[title] = (Trial(TQ.name, measure), [Trial(system.name, measure) for system in others])
+        clustered = [Trial(system.name, measure, nodes=3) for system in _clustered(others)]
+        contests[f"{title}, three nodes"] = (Trial(TQ.name, measure, nodes=3), clustered)
     rows = []
     for contest, (ours, theirs) in contests.items():
         our_speeds = _speeds(ours, results)
         faster = [
-            f"{system.title} ({_ratio(trial, ours, results):.2f} times)"
-            for system, trial in zip(others, theirs, strict=True)
+            f"{SYSTEMS[trial.system].title} ({_ratio(trial, ours, results):.2f} times)"
+            for trial in theirs
             if min(_speeds(trial, results)) > max(our_speeds)
         ]
         if faster:
@@ -104,6 +121,10 @@ def draw_chart(systems: Sequence[System], results: Results) -> str:
         for name, title in WORKLOADS.items()
     }
     return chart.draw("Tasks finished per second; each panel has its own scale", CHART_SERIES, panels)
+
+
+def _clustered(systems: Sequence[System]) -> list[System]:
+    return [system for system in systems if system in CLUSTERED]
 
 
 def _drain(system: System, settings: str, workload: str) -> Trial:

@@ -15,6 +15,7 @@ from benchmarks.peers.systems import (
     CORES,
     DRAMATIQ_PREFETCH,
     RABBITMQ,
+    REPID,
     TQ,
     Workers,
 )
@@ -22,7 +23,7 @@ from benchmarks.peers.trial import Trial, run_rounds
 from benchmarks.peers.workloads import IO_S
 from tq.config.models import WorkerSection
 
-LESS_IS_BETTER = {"memory": " MB", "burst": " s"}
+LESS_IS_BETTER = {"memory": " MB", "burst": " s", "latency": " ms"}
 """These measures, and their units."""
 
 
@@ -68,6 +69,13 @@ RATIOS = {
         Trial("dramatiq", "drain", "cpu"),
         1,
     ),
+    "cpu-repid": Ratio(
+        "2 ms of CPU, auto",
+        Trial("tq", "drain", "cpu", AUTO),
+        "Repid, tuned",
+        Trial("repid", "drain", "cpu", REPID.tuned["cpu"]),
+        1,
+    ),
     "burst": Ratio(
         "200 `async def` tasks that wait 2 s, auto",
         Trial("tq", "burst", "wait", ASYNC_AUTO),
@@ -92,6 +100,23 @@ RATIOS = {
     ),
     "send": Ratio(
         "`f.send()` one at a time", Trial("tq", "send"), "Dramatiq", Trial("dramatiq", "send"), 0.9
+    ),
+    "send-repid": Ratio(
+        "`f.send()` one at a time", Trial("tq", "send"), "Repid", Trial("repid", "send"), 0.8
+    ),
+    "cluster-send": Ratio(
+        "the same on three nodes",
+        Trial("tq", "send", nodes=3),
+        "three-node quorum queue",
+        Trial("rabbitmq", "send", nodes=3),
+        0.8,
+    ),
+    "cluster-start": Ratio(
+        "send to start on three nodes, median",
+        Trial("tq", "latency", nodes=3),
+        "three-node quorum queue",
+        Trial("rabbitmq", "latency", nodes=3),
+        1.1,
     ),
     "send-many": Ratio(
         "`send_many`, 1,000 at a time",
