@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from tq.app.app import App
-    from tq.app.context import current
-    from tq.app.control import Fatal, RetryLater, Snooze
+    from tq.app.context import current, in_task
+    from tq.app.control import Fatal, RetryLater, Snooze, Suspended, if_uncaught
     from tq.app.encryption import DecryptionFailed, Encryption
     from tq.app.handle import Handle
     from tq.app.options import Retry
@@ -57,6 +57,9 @@ _EXPORTS = {
     "Snooze": "tq.app.control:Snooze",
     "RetryLater": "tq.app.control:RetryLater",
     "Fatal": "tq.app.control:Fatal",
+    "Suspended": "tq.app.control:Suspended",
+    "if_uncaught": "tq.app.control:if_uncaught",
+    "in_task": "tq.app.context:in_task",
     "Encryption": "tq.app.encryption:Encryption",
     "DecryptionFailed": "tq.app.encryption:DecryptionFailed",
     "current": "tq.app.context:current",
@@ -136,6 +139,7 @@ __all__ = [
     "Signature",
     "Snooze",
     "State",
+    "Suspended",
     "Task",
     "TaskFailed",
     "TaskInfo",
@@ -150,6 +154,8 @@ __all__ = [
     "chain",
     "current",
     "group",
+    "if_uncaught",
+    "in_task",
 ]
 
 

@@ -11,7 +11,7 @@ import math
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Never, ParamSpec, Protocol, TypeVar, cast, overload
@@ -71,6 +71,7 @@ class TaskContext:
     """A handler's view of the current attempt."""
 
     __slots__ = (
+        "__weakref__",
         "_clock",
         "_deadline_ms",
         "_delivery",
@@ -427,6 +428,19 @@ class TaskContext:
             self._durable().replay.rename(old, to)
 
     @property
+    def step_prefix(self) -> str:
+        """What tq puts before the name of a step that begins here. It is empty outside steps."""
+        return "" if self.steps is None else self.steps.prefix
+
+    def keep_running(self) -> AbstractContextManager[None]:
+        """In async code, keep the waits of other branches from ending the run during a `with` block.
+
+        It is for code that awaits other things between its steps. It lapses while a wait inside the block is
+        open, and after 10 seconds in which no step ran.
+        """
+        return nullcontext() if self._origin is None else self._durable().keep_running()
+
+    @property
     def suspension(self) -> Suspended | None:
         """The exception with which a wait has ended this run, if any. Lets `finally` blocks tell."""
         return None if self.steps is None else self.steps.suspension
@@ -521,6 +535,11 @@ CURRENT = cast("ContextVar[TaskContext]", RUNNING)
 """The running task with its full type: the executors always set a TaskContext."""
 DIRECT_CALL: ContextVar[tuple[str, str]] = ContextVar("tq_direct_call")
 """The type and queue of a task function that is being called directly."""
+
+
+def in_task() -> bool:
+    """Whether a worker or `tq_app` is running a task here. A direct call of a task function is not one."""
+    return CURRENT.get(None) is not None
 
 
 def current() -> TaskContext:

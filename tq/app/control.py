@@ -18,6 +18,7 @@ E = TypeVar("E", bound=BaseException)
 _DURATION = re.compile(r"([\d.]+ ?(ms|s|m|h|d|(sec|second|min|minute|hour|day)s?)? ?){1,4}")
 _DURATION_CHARS_MAX = 20
 HANDLED_ATTRIBUTE = "_tq_handled"
+_OUTCOME_ATTRIBUTE = "_tq_outcome"
 
 
 class Snooze(Exception):
@@ -108,6 +109,23 @@ def handled_by(error: BaseException) -> BaseException | None:
         if isinstance(error, Snooze | RetryLater)
         else None
     )
+
+
+def if_uncaught(error: E, outcome: Fatal | RetryLater) -> E:
+    """Return `error`, marked so that it acts as `outcome` if it leaves the task.
+
+    A library uses this to classify its errors, and its callers can still catch them by their own classes.
+    A `RetryLater` has no effect on an error that the task's `retry_on` or `no_retry_on` excludes.
+    """
+    if not isinstance(outcome, Fatal | RetryLater):
+        raise BadRequest(f"the outcome must be a Fatal or a RetryLater, not {outcome!r:.80}")
+    vars(error)[_OUTCOME_ATTRIBUTE] = outcome
+    return error
+
+
+def marked_outcome(error: BaseException) -> Fatal | RetryLater | None:
+    """Return what `if_uncaught` was given for this error."""
+    return vars(error).get(_OUTCOME_ATTRIBUTE)
 
 
 def mark_final(error: E) -> E:

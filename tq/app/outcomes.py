@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from enum import IntEnum
 from typing import TYPE_CHECKING, NamedTuple
 
-from tq.app.control import Fatal, RetryLater, Snooze, Stopped, is_final
+from tq.app.control import Fatal, RetryLater, Snooze, Stopped, is_final, marked_outcome
 from tq.task import PAUSE_ALL
 
 if TYPE_CHECKING:
@@ -71,6 +71,9 @@ def _members(error: BaseException, definition: Definition | None) -> Iterator[tu
             is_named = isinstance(each, definition.no_retry_on) or type(each) in definition.retry_on
             if is_named or not isinstance(each, BaseExceptionGroup):
                 is_retryable = definition.is_retryable(each)
+        outcome = marked_outcome(each)
+        if outcome is not None and (isinstance(outcome, Fatal) or is_retryable is not False):
+            each = outcome
         if isinstance(each, BaseExceptionGroup):
             pending += [(member, is_retryable) for member in reversed(each.exceptions)]
         else:

@@ -260,8 +260,7 @@ class AsyncOperation(Operation):
             return await value if inspect.isawaitable(value) else value
         finally:
             self._sequencer.working.discard(self.key)
-            if self._sequencer.turns:
-                self._sequencer.postpone()
+            self._sequencer.note_work()
 
     async def pause(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
@@ -68,6 +68,14 @@ class Steps:
 
     def aperform(self, kind: int, name: str, body: Body[T], *args: object) -> Awaitable[T]:
         return self._perform(AsyncOperation, kind, name, body, args)
+
+    @property
+    def prefix(self) -> str:
+        enclosing = _ENCLOSING.get()
+        return enclosing[-1].scope if enclosing else ""
+
+    def keep_running(self) -> AbstractContextManager[None]:
+        return self._shared.sequencer().keep_running()
 
     def emit(self, value: object) -> None:
         emitted = self._emitted(value)

@@ -7,7 +7,9 @@ race. Then the waiting turn with the lowest rank is next.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import count
@@ -26,6 +28,11 @@ REACTION_ITERATIONS = 10
 """Enough for an outcome to pass through three levels of `gather`, `wait` or TaskGroup."""
 QUIET_ITERATIONS = 20
 """The same before a run ends, which cuts off whatever has not begun."""
+BUSY_SECONDS_MAX = 10.0
+"""How long a `keep_running` block delays the end of a run without a step. It may be waiting for that wait."""
+
+_BUSY_BLOCKS: ContextVar[tuple[object, ...]] = ContextVar("tq_busy_blocks", default=())
+"""The `keep_running` blocks that the code is in."""
 
 
 @dataclass(order=True, slots=True)
@@ -38,6 +45,7 @@ class Turn:
     has_come: bool = field(default=False, compare=False)
     is_held: bool = field(default=False, compare=False)
     waiter: asyncio.Future[None] | None = field(default=None, compare=False)
+    busy_blocks: tuple[object, ...] = field(default_factory=_BUSY_BLOCKS.get, compare=False)
 
 
 class Sequencer:
@@ -67,6 +75,8 @@ class Sequencer:
         self._current: Turn | None = None
         self.requests = self._iterations = 0
         self._is_ticking = False
+        self._busy_blocks: set[object] = set()
+        self._lapse: asyncio.TimerHandle | None = None
 
     # Branches
 
@@ -91,6 +101,35 @@ class Sequencer:
         if self.take_owed_cancel(task) and not task.done():
             task.uncancel()
             task.cancel()
+
+    @contextmanager
+    def keep_running(self) -> Iterator[None]:
+        """Count the block like a step's function: the run ends only once it has ended or waits."""
+        block = object()
+        outer = _BUSY_BLOCKS.set((*_BUSY_BLOCKS.get(), block))
+        self._busy_blocks.add(block)
+        self.note_work()
+        try:
+            yield
+        finally:
+            with suppress(ValueError):  # closed by the garbage collector, in another context
+                _BUSY_BLOCKS.reset(outer)
+            self._busy_blocks.discard(block)
+            self.note_work()
+
+    def note_work(self) -> None:
+        """Call when a step's function or a `keep_running` block ends, or such a block begins."""
+        if self._lapse is not None:
+            self._lapse.cancel()
+            self._lapse = None
+        if self._busy_blocks and not self._loop.is_closed():
+            self._lapse = self._loop.call_later(BUSY_SECONDS_MAX, self._on_lapse)
+        if self.turns:
+            self.postpone()
+
+    def _on_lapse(self) -> None:
+        self._lapse = None
+        self.postpone()
 
     # Turns
 
@@ -151,7 +190,10 @@ class Sequencer:
                 _give(heappop(turns))
 
     def is_every_step_blocked(self) -> bool:
-        return self.working <= {key for turn in self.turns if not turn.has_come for key in turn.enclosing}
+        waiting = [turn for turn in self.turns if not turn.has_come]
+        if self._lapse is not None and self._busy_blocks.difference(*(turn.busy_blocks for turn in waiting)):
+            return False
+        return self.working <= {key for turn in waiting for key in turn.enclosing}
 
 
 def _give(turn: Turn) -> Turn:
