@@ -36,7 +36,8 @@ LINE_COLUMNS_MAX = 100
 SECTIONS = {
     "Defining and sending tasks": """tq.App TaskFunction BatchFunction tq.Handle SubmitOptions TaskOptions
         OptionChanges tq.Retry""",
-    "Inside a task": "tq.current TaskContext Resource tq.Snooze tq.RetryLater tq.Fatal",
+    "Inside a task": """tq.current tq.in_task TaskContext Resource tq.Snooze tq.RetryLater tq.Fatal
+        tq.if_uncaught tq.Suspended""",
     "Streams": "tq.Restarted Streams",
     "Workflows": "tq.chain tq.group tq.Workflow tq.Signature Composition Progress",
     "Flow control": "tq.Concurrency tq.Rate tq.Breaker tq.Debounce",
@@ -50,6 +51,8 @@ SECTIONS = {
         tq.TooManyConnections tq.QueueFull tq.RateLimited tq.BadRequest tq.PayloadTooLarge tq.TaskNotFound
         tq.NamespaceNotFound tq.ScheduleNotFound tq.InvalidStatus tq.LeaseLost tq.Unsupported
         tq.AuthenticationFailed tq.PermissionDenied tq.ProtocolError""",
+    "Durable agents": """tq.integrations.pydantic_ai.TqDurability tq.integrations.pydantic_ai.resolve
+        tq.integrations.pydantic_ai.aresolve""",
     "Testing": "AppUnderTest Sent tq.testing.memory_broker.MemoryBroker",
     "Writing your own worker": """tq.worker.session.Session tq.worker.session.SessionListener
         tq.client.role.declare_worker_process""",
@@ -80,6 +83,9 @@ INTERNAL = {
     "Signature": "__init__ expires has_raw_result result_types to_template",
     "Composition": "has_raw_result result_types to_template",
     "TaskFunction": "definition",
+    "TqDurability": """durable_sleep engine_spec external_event_waiter for_agent get_default_conversation_id
+        get_default_run_id get_durable_operation_backend get_run_start_time has_wrap_run_event_stream
+        in_durable_context wrap_run wrap_tool_execute wrap_tool_validate""",
     "Handle": "__init__",
     "Streams": "__init__ try_emit",
     "SubmitOptions": "at merged task",

@@ -64,7 +64,9 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
     "pydantic": (
         "tq/app/json_arguments.py",
         "tq/broker/api/rest/",
+        "tq/integrations/pydantic_ai/",
     ),
+    "pydantic_ai": ("tq/integrations/pydantic_ai/",),
     "pydantic_core": ("tq/broker/api/rest/",),
     "pytest": ("tq/testing/__init__.py", "tq/testing/namespaces.py"),
     "prometheus_client": ("tq/telemetry/metrics_server.py", "tq/broker/metrics/", "tq/worker/metrics.py"),
@@ -105,6 +107,7 @@ DISTRIBUTIONS = {
     "opentelemetry": "opentelemetry-api",
     "pamqp": "aio-pika",
     "prometheus_client": "prometheus-client",
+    "pydantic_ai": "pydantic-ai-slim",
     "pydantic_core": "pydantic",
     "starlette": "fastapi",
     "yaml": "pyyaml",
@@ -116,7 +119,10 @@ LOADED = {
     "pysyncobj": "tq/broker/replication/raft/pysyncobj_adapter.py",
 }
 """library -> where its files are loaded, without an import statement"""
-EXTRAS = ("celery", "django", "encryption", "otel", "rustq", "sqlalchemy", "stackduck", "testing")
+EXTRAS = (
+    *("celery", "django", "encryption", "otel", "rustq", "sqlalchemy", "stackduck", "testing"),
+    "pydantic-ai",
+)
 """Optional dependencies that tq itself imports, when they are there."""
 
 

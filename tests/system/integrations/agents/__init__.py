@@ -1,0 +1,1 @@
+"""Durable agents with pydantic-ai. No test calls a model provider."""

@@ -1,0 +1,55 @@
+"""A model that follows a script, and the steps that a task has saved."""
+
+import json
+
+from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
+from pydantic_ai.models.function import DeltaToolCall, FunctionModel
+
+from tq import ids
+from tq.messages.workflows import DONE, STEP, ListSteps
+
+
+def call(tool, call_id=None, **arguments):
+    return ToolCallPart(tool, arguments, tool_call_id=call_id or f"{tool}-id")
+
+
+def scripted(*turns, requests=None):
+    """Each turn is a list of calls. Then it answers with the tools' results, or else with the prompt.
+
+    requests: gets the number of each turn that is requested.
+    """
+
+    async def respond(messages, info):
+        turn = sum(isinstance(each, ModelResponse) for each in messages)
+        if requests is not None:
+            requests.append(turn)
+        if turn < len(turns):
+            return ModelResponse(parts=turns[turn])
+        return ModelResponse(parts=[TextPart(" ".join(str(part.content) for part in messages[-1].parts))])
+
+    async def stream(messages, info):
+        for index, part in enumerate((await respond(messages, info)).parts):
+            if isinstance(part, TextPart):
+                for letter in part.content:
+                    yield letter
+            else:
+                yield {
+                    index: DeltaToolCall(
+                        part.tool_name, json.dumps(part.args), tool_call_id=part.tool_call_id
+                    )
+                }
+
+    return FunctionModel(respond, stream_function=stream)
+
+
+def list_steps(client, task_id):
+    steps = []
+    while True:
+        page = client.call(ListSteps(ids.from_text(task_id), len(steps), value_bytes_max=1024**2))
+        steps += page.steps
+        if len(steps) >= page.total:
+            return steps
+
+
+def saved_names(client, task_id):
+    return [step.name for step in list_steps(client, task_id) if (step.kind, step.state) == (STEP, DONE)]

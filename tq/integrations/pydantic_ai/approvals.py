@@ -1,0 +1,129 @@
+"""An agent's waits for a person, as signals.
+
+A token is `<task id>/<signal>`. If the wait is for tool calls, the signal's name ends with a digest of their
+ids, so the sender and the worker can both check an answer before pydantic-ai fails the run over it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+from pydantic import JsonValue, TypeAdapter
+from pydantic_ai import DeferredToolRequests, DeferredToolResults, RunContext
+from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering, HandleDeferredToolCalls
+from pydantic_ai.durable_exec import ExternalEventError, ExternalEventWaiter
+
+import tq
+from tq.integrations.pydantic_ai.runs import digest, next_id, step_name
+
+_TOKEN = re.compile(r"([0-9a-f-]{36})/(answer\.[0-9a-f]{16}(?:\.[0-9a-f]{16})?)")
+_PENDING: ContextVar[tuple[str, DeferredToolRequests] | None] = ContextVar("tq_pending_calls", default=None)
+"""The name of the wait that is about to begin, and its calls."""
+_RESULTS = TypeAdapter(DeferredToolResults)
+_ANY: TypeAdapter[Any] = TypeAdapter(Any)
+
+
+def resolve(app: tq.App, token: str, answer: object) -> None:
+    """Answer the wait that handed out `token`. The answer may be as large as a signal.
+
+    For tool calls it is a `DeferredToolResults` or its JSON form, and decides every call that the handler
+    received. Otherwise this raises BadRequest, and the agent keeps waiting. Raises InvalidStatus if the task
+    has finished.
+    """
+    task_id, signal, value = _signal(token, answer)
+    app.handle(task_id).signal(signal, value)
+
+
+async def aresolve(app: tq.App, token: str, answer: object) -> None:
+    """`resolve` for async code."""
+    task_id, signal, value = _signal(token, answer)
+    await app.handle(task_id).asignal(signal, value)
+
+
+@dataclass
+class PendingCalls(AbstractCapability[Any]):
+    """Comes just before the handlers that take a token, and tells the waiter which calls are open."""
+
+    handlers: Sequence[HandleDeferredToolCalls[Any]]
+
+    def get_ordering(self) -> CapabilityOrdering:
+        return CapabilityOrdering(position="innermost", wraps=self.handlers)
+
+    async def handle_deferred_tool_calls(
+        self, ctx: RunContext[Any], *, requests: DeferredToolRequests
+    ) -> None:
+        _PENDING.set((self.handlers[0].name, requests))
+
+
+class SignalWaiter(ExternalEventWaiter):
+    def __init__(self, agent: str) -> None:
+        self._agent = agent
+
+    async def wait(
+        self, name: str, *, ask: Callable[[str], Awaitable[JsonValue]], timeout: timedelta | None
+    ) -> JsonValue:
+        ctx, step = tq.current(), step_name(f"{self._agent}__ask.{name}")
+        signal = f"answer.{digest(next_id(step)[0])}"
+        if (pending := _PENDING.get()) is not None and pending[0] == name:
+            _PENDING.set(None)
+            kinds = pending[1].approvals, pending[1].calls
+            signal += "." + _digest_calls(*([call.tool_call_id for call in calls] for calls in kinds))
+        answer: JsonValue = await ctx.astep(step, _ask, ask, f"{ctx.task_id}/{signal}")
+        if answer is not None:
+            return answer
+        while True:
+            try:
+                answer = await ctx.await_signal(signal, timeout)
+            except TimeoutError:
+                problem = f"no answer to {name!r} arrived within {timeout}"
+                raise tq.if_uncaught(ExternalEventError(problem), tq.Fatal(problem)) from None
+            try:
+                _check(signal, answer)
+            except tq.BadRequest:  # it was not sent with `resolve`; the error would show its contents
+                text = (
+                    f"the signal {signal} does not decide exactly the open calls, so the agent keeps waiting"
+                )
+                ctx.logger.warning("answer_rejected", text)
+            else:
+                return answer
+
+
+async def _ask(ask: Callable[[str], Awaitable[JsonValue]], token: str) -> Any:
+    return await ask(token)
+
+
+def _signal(token: str, answer: object) -> tuple[str, str, JsonValue]:
+    if not isinstance(token, str) or (parts := _TOKEN.fullmatch(token)) is None:
+        raise tq.BadRequest(f"{token!r:.100} is not a token that an agent handed out in a task")
+    try:
+        value = _ANY.dump_python(answer, mode="json", by_alias=True)
+    except ValueError as error:
+        raise tq.BadRequest(f"the answer cannot be converted to JSON: {error!s:.300}") from error
+    _check(parts[2], value)
+    return parts[1], parts[2], value
+
+
+def _check(signal: str, answer: JsonValue) -> None:
+    if len(parts := signal.split(".")) < 3:  # any answer will do
+        return
+    form = '{"approvals": {call_id: True or False}, "calls": {call_id: result}}'
+    try:
+        results = _RESULTS.validate_python(answer)
+    except ValueError as error:
+        raise tq.BadRequest(f"the answer must have the form {form}: {error!s:.500}") from error
+    if _digest_calls(results.approvals, results.calls) != parts[2]:
+        raise tq.BadRequest(
+            f"the answer must decide exactly the calls that came with this token, as {form}; it has the"
+            f" approvals {list(results.approvals)!r:.200} and the calls {list(results.calls)!r:.200}"
+        )
+    if unknown := {*results.metadata, *results.answered_by} - {*results.approvals, *results.calls}:
+        raise tq.BadRequest(f"the answer's metadata or answered_by has unknown calls: {unknown!r:.200}")
+
+
+def _digest_calls(approvals: Iterable[str], calls: Iterable[str]) -> str:
+    return digest(ascii((sorted(set(approvals)), sorted(set(calls)))))

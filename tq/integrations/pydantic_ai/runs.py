@@ -1,0 +1,104 @@
+"""Identifies the agent runs of a task, and names their steps. Saved steps depend on these names."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from uuid import UUID, uuid5
+from weakref import WeakKeyDictionary
+
+import tq
+from tq.task import NAME_CHARS_MAX
+
+DIGEST_CHARS = 16
+
+_SUFFIX: ContextVar[str] = ContextVar("tq_agent_step_suffix", default="")
+"""Names the agent runs and tool calls that the code is in."""
+
+
+@dataclass
+class _Attempt:
+    """numbers: of the runs that have no `run_id` from the caller. running: the names that are in use."""
+
+    uses: Counter[str] = field(default_factory=Counter)
+    numbers: dict[str, int] = field(default_factory=dict)
+    running: set[tuple[str, str | None]] = field(default_factory=set)
+
+
+_ATTEMPTS: WeakKeyDictionary[object, _Attempt] = WeakKeyDictionary()
+
+
+def digest(text: str) -> str:
+    return blake2b(text.encode(errors="backslashreplace"), digest_size=DIGEST_CHARS // 2).hexdigest()
+
+
+def next_id(name: str) -> tuple[str, int]:
+    """Count a use of a name. Return an id that a replay gets again, and the count."""
+    ctx, uses = tq.current(), _attempt().uses
+    name = _scoped(name)  # a replay skips the uses inside a saved step
+    uses[name] += 1
+    return str(uuid5(UUID(ctx.task_id), ascii((ctx.restarts, name, uses[name])))), uses[name]
+
+
+def new_run_id(agent: str) -> str:
+    run_id, number = next_id(f"run {agent}")
+    _attempt().numbers[run_id] = number
+    return run_id
+
+
+@contextmanager
+def agent_run(agent: str, run_id: str) -> Iterator[None]:
+    """Raises BadRequest if a run that a replay could take for this one is in progress.
+
+    tq's own check for shared names would miss it, since pydantic-ai begins steps in new asyncio tasks.
+    """
+    attempt = _attempt()
+    number = attempt.numbers.get(run_id)
+    identity = _scoped(agent), run_id if number is None else None
+    if identity in attempt.running:
+        problem = (
+            f"agent {agent!r:.80}: concurrent branches share this name, so a later run could swap their"
+            " results; give each its own run_id, which must be the same in every attempt"
+        )
+        raise tq.if_uncaught(tq.BadRequest(problem), tq.Fatal(problem))
+    attempt.running.add(identity)
+    try:
+        with _naming(f" run {run_id}" if number is None else f" run #{number}" * (number > 1)):
+            yield
+    finally:
+        attempt.running.discard(identity)
+
+
+def tool_call(turn: int, call_id: str) -> AbstractContextManager[None]:
+    return _naming(f" turn {turn} {call_id}")
+
+
+def step_name(operation: str) -> str:
+    """A third of the room is left for the steps inside this one, such as those of a tool."""
+    name = operation + _SUFFIX.get()
+    chars_max = (NAME_CHARS_MAX - len(tq.current().step_prefix)) * 2 // 3
+    if len(name) <= chars_max and name.isprintable():
+        return name
+    return "".join(filter(str.isprintable, name[: max(0, chars_max - DIGEST_CHARS)])) + digest(name)
+
+
+def _scoped(name: str) -> str:
+    return tq.current().step_prefix + name + _SUFFIX.get()
+
+
+def _attempt() -> _Attempt:
+    return _ATTEMPTS.setdefault(tq.current(), _Attempt())
+
+
+@contextmanager
+def _naming(suffix: str) -> Iterator[None]:
+    outer = _SUFFIX.get()
+    _SUFFIX.set(outer + suffix)
+    try:
+        yield
+    finally:
+        _SUFFIX.set(outer)  # `reset` fails if the garbage collector closes the coroutine
