@@ -29,6 +29,7 @@ nav:
       - Debugging a task: debugging.md
       - Calling a rate-limited API: rate-limited-api.md
       - Serving a machine-learning model: machine-learning.md
+      - A durable agent: agents.md
       - Schedules: schedules.md
       - Python clients: client.md
       - Key-value store and topics: kv.md

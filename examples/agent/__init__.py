@@ -1,0 +1,1 @@
+"""A support agent that survives the kill of its worker: `python -m examples.agent`."""
