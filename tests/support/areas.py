@@ -52,7 +52,7 @@ AREAS = (
         ),
         sources=(
             *("tq/broker", "tq/protocol", "tq/messages", "tq/client", "tq/admin/roles.py"),
-            *("tq/app/steps", "tq/app/streams"),
+            *("tq/app/steps", "tq/app/streams", "tq/integrations/pydantic_ai"),
             *("tests/sim", "examples/document_pipeline", "benchmarks/workflows"),
         ),
     ),

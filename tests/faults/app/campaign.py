@@ -20,6 +20,7 @@ from examples.document_pipeline.database import Analysis, Digest, Document
 from examples.document_pipeline.tasks import digest
 from lab.processes import ProcessFailed, wait_until
 from lab.servers import PostgresServer
+from tests.faults.app.agent import RESUMED, AgentUsers
 from tests.faults.app.cluster import Access, Cluster
 from tests.faults.app.customers import WORD_CHARS, Customers
 from tests.faults.app.deployment import WORKERS, Deployment
@@ -47,6 +48,7 @@ CAUSES = {
     "drafts that a newer release resumed": "release deployed",
     "pages repeated after a 429": "vendor overloaded",
     "analyses in staging while production was paused": "vendor overloaded",
+    RESUMED: "all workers killed during a charge",
     "calls during an outage": "vendor down",
     **{name: name for name in FAULTS},
 }
@@ -101,7 +103,8 @@ def run(
         )
         production = _Environment(live, customers, DIGEST_INTERVAL)
         staging = _Environment(copy, testers, STAGING_DIGEST_INTERVAL)
-        campaign = _Campaign(production, staging, rng, report)
+        agents = stack.enter_context(closing(AgentUsers(live, cluster.production, rng)))
+        campaign = _Campaign(production, staging, agents, rng, report)
         violations = []
         try:
             campaign.inject_faults(seconds)
@@ -109,6 +112,7 @@ def run(
         except ProcessFailed as error:
             violations.append(str(error))
         violations += [*production.judge(), *(f"in staging, {each}" for each in staging.judge())]
+        violations += agents.judge()
         words = {word for order in (*customers.orders, *testers.orders) for word in order.index}
         if readable := words & cluster.find_words(WORD_CHARS):
             violations.append(
@@ -177,10 +181,11 @@ class _Campaign:
         self,
         production: _Environment,
         staging: _Environment,
+        agents: AgentUsers,
         rng: random.Random,
         report: Callable[[str], None],
     ) -> None:
-        self._environments = production, staging
+        self._environments, self._agents = (production, staging), agents
         self._deployment, self._rng, self._report = production.deployment, rng, report
         self._faults = Counter(dict.fromkeys(FAULTS, 0))
 
@@ -205,6 +210,7 @@ class _Campaign:
         self._report("no more faults; waiting for the last documents")
         for environment in self._environments:
             environment.stop_new_work()
+        self._agents.finish(FINISH_SECONDS_MAX)
         for environment in self._environments:
             environment.wait_until_idle()
         self._check_programs()
@@ -214,7 +220,8 @@ class _Campaign:
 
     def evidence(self) -> dict[str, int]:
         production, staging = (each.read_history() for each in self._environments)
-        return {**self._faults, **count_evidence(production), **count_staging_evidence(production, staging)}
+        found = {**self._faults, **count_evidence(production), **count_staging_evidence(production, staging)}
+        return found | self._agents.count_evidence()
 
     def _wait_for_progress(self) -> None:
         """This also keeps one task from meeting three crashes in a row, which would dead-letter it."""

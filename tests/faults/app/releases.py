@@ -20,7 +20,7 @@ def write_release(directory: Path, number: int, *, replays_failures: bool) -> st
     Each later one inserts its own step before the saved ones, drops that of its predecessor, and has a field
     more in the result of a child.
     """
-    source = _SOURCE.read_text()
+    source = _SOURCE.read_text() + "\nfrom tests.faults.app.agent_task import register\n\nregister(app)\n"
     if number > 1:
         step = f'    ctx.step("audit {number}", audit, document_id)\n'
         source = _insert_before(source, "    sizes = ctx.step(", step)
