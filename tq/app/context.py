@@ -436,7 +436,7 @@ class TaskContext:
         """In async code, keep the waits of other branches from ending the run during a `with` block.
 
         It is for code that awaits other things between its steps. It lapses while a wait inside the block is
-        open, and after 10 seconds in which no step ran.
+        open, and after 10 seconds in which no step or wait ended.
         """
         return nullcontext() if self._origin is None else self._durable().keep_running()
 

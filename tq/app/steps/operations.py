@@ -220,6 +220,8 @@ class AsyncOperation(Operation):
             self._end_turn()
         if self._sequencer.has_had_branches:
             self._sequencer.order.leave(self._claimed)
+        if self._sequencer.busy_blocks:  # a long replay calls no function
+            self._sequencer.note_work()
         if self._cancels:
             self._sequencer.owe_cancel(self.runner)
 

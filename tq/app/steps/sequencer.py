@@ -75,7 +75,7 @@ class Sequencer:
         self._current: Turn | None = None
         self.requests = self._iterations = 0
         self._is_ticking = False
-        self._busy_blocks: set[object] = set()
+        self.busy_blocks: set[object] = set()
         self._lapse: asyncio.TimerHandle | None = None
 
     # Branches
@@ -107,22 +107,22 @@ class Sequencer:
         """Count the block like a step's function: the run ends only once it has ended or waits."""
         block = object()
         outer = _BUSY_BLOCKS.set((*_BUSY_BLOCKS.get(), block))
-        self._busy_blocks.add(block)
+        self.busy_blocks.add(block)
         self.note_work()
         try:
             yield
         finally:
             with suppress(ValueError):  # closed by the garbage collector, in another context
                 _BUSY_BLOCKS.reset(outer)
-            self._busy_blocks.discard(block)
+            self.busy_blocks.discard(block)
             self.note_work()
 
     def note_work(self) -> None:
-        """Call when a step's function or a `keep_running` block ends, or such a block begins."""
+        """Call when an operation or its function ends, and around a `keep_running` block."""
         if self._lapse is not None:
             self._lapse.cancel()
             self._lapse = None
-        if self._busy_blocks and not self._loop.is_closed():
+        if self.busy_blocks and not self._loop.is_closed():
             self._lapse = self._loop.call_later(BUSY_SECONDS_MAX, self._on_lapse)
         if self.turns:
             self.postpone()
@@ -191,7 +191,7 @@ class Sequencer:
 
     def is_every_step_blocked(self) -> bool:
         waiting = [turn for turn in self.turns if not turn.has_come]
-        if self._lapse is not None and self._busy_blocks.difference(*(turn.busy_blocks for turn in waiting)):
+        if self._lapse is not None and self.busy_blocks.difference(*(turn.busy_blocks for turn in waiting)):
             return False
         return self.working <= {key for turn in waiting for key in turn.enclosing}
 
