@@ -6,7 +6,7 @@ from typing import Any
 from agents import Agent, FunctionTool, Model, ModelResponse
 from pydantic import TypeAdapter
 
-from tq import current
+from tq import Fatal, current
 
 RESPONSE = TypeAdapter(ModelResponse)
 
@@ -22,7 +22,7 @@ class DurableModel(Model):  # type: ignore[misc]
         return RESPONSE.validate_json(await current().astep(f"{self.name} model", request))
 
     def stream_response(self, *args: Any, **kwargs: Any) -> Any:
-        raise NotImplementedError("a streamed response is not saved; use Runner.run")
+        raise Fatal("a streamed response is not saved; use Runner.run")
 
 
 def durable_tool(tool: FunctionTool) -> FunctionTool:

@@ -46,7 +46,7 @@ class Scripted(Model):
         return ModelResponse(output=output, usage=Usage(requests=1, total_tokens=5), response_id=None)
 
     def stream_response(self, *args, **kwargs):
-        raise NotImplementedError
+        raise AssertionError("Runner.run does not stream")
 
 
 @function_tool
