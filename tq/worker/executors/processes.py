@@ -36,7 +36,7 @@ PIPELINE_TASKS_MAX = TICKETS_MAX
 PIPELINE_PAYLOAD_BYTES_MAX = 16 * 1024
 """A larger task is sent only when its turn comes, since a recall would waste the copy."""
 STALL_S = 0.005
-"""A task that has been queued in a child for one to two times this long is recalled."""
+"""The queue of a child that has finished no task for one to two times this long is recalled."""
 START_FAILURES_MAX = 3
 """After this many consecutive startup failures, waiting tasks are requeued without using a retry."""
 START_PAUSE_S = 0.5
@@ -238,13 +238,13 @@ class ProcessExecutor:
         for child in self._children:
             self._recall(child)
 
-    def _check_stalls(self, newest: dict[ChildProcess, RunningAttempt]) -> None:
-        """Recall the queue of each child that has not reached its newest task of the previous check."""
-        for child, run in newest.items():
-            if run.is_waiting and run in child.runs:
+    def _check_stalls(self, before: dict[ChildProcess, int]) -> None:
+        """Recall the queue of each child that has finished no task since the previous check."""
+        for child, tasks_run in before.items():
+            if child.tasks_run == tasks_run:
                 self._recall(child)
-        newest = {child: child.runs[-1] for child in self._children if len(child.runs) > 1}
-        self._stall_timer = self._loop.call_later(STALL_S, self._check_stalls, newest) if newest else None
+        counts = {child: child.tasks_run for child in self._children if len(child.runs) > 1}
+        self._stall_timer = self._loop.call_later(STALL_S, self._check_stalls, counts) if counts else None
 
     def _take_back_unstarted(self, child: ChildProcess) -> list[RunningAttempt]:
         """Move a dead child's unstarted tasks elsewhere. Returns the one that must end with it, if any.
