@@ -60,7 +60,7 @@ class LeaseHolder:
     def on_disconnected(self) -> None:
         pass
 
-    def on_deliver(self, deliveries: tuple[Delivery, ...]) -> None:
+    def on_deliver(self, deliveries: tuple[Delivery, ...], may_gather: bool) -> None:
         self.leases = list({*self.leases, *((each.task_id, each.token) for each in deliveries)})
 
     def on_abort(self, push: Abort) -> None:

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple
 
-from tq.bounds import Columns, LongText, Uuid
+from tq.bounds import Columns, LongText, Since, Uuid
 from tq.messages.replies import Delivery
 from tq.task import TaskView
 
 
 class Deliver(NamedTuple):
-    """Tasks leased to this worker. Each takes one slot."""
+    """Tasks leased to this worker. Each takes one slot.
+
+    may_gather: nothing waits for any of them, so their successes may be held back briefly to share a Settle.
+    """
 
     tasks: tuple[Delivery, ...]
+    may_gather: Annotated[bool, Since(4)] = False
 
 
 class Abort(NamedTuple):

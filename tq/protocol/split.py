@@ -32,7 +32,7 @@ def split_push(push: Push) -> tuple[Push, Push] | None:
     """Split a push in half, or return None if it cannot be split."""
     if isinstance(push, Deliver) and len(push.tasks) > 1:
         middle = len(push.tasks) // 2
-        return Deliver(push.tasks[:middle]), Deliver(push.tasks[middle:])
+        return push._replace(tasks=push.tasks[:middle]), push._replace(tasks=push.tasks[middle:])
     if isinstance(push, TaskEnded) and len(push.tasks) > 1:
         middle = len(push.tasks) // 2
         return TaskEnded(push.tasks[:middle]), TaskEnded(push.tasks[middle:])

@@ -244,7 +244,8 @@ class RunningAttempt:
             result = result._replace(logs=logs)
         reporter.report_task(self, result, took_ms)
         self.session.prefetch.record_task(took_ms)
-        self.session.settle(self.key, as_stored(result, self.definition) if result.error else result)
+        stored = as_stored(result, self.definition) if result.error else result
+        self.session.settle(self.key, stored, self.is_confirmed)
 
     def mark_stopped(self, cause: int, reason: str, now_ms: int) -> None:
         """Record a stop request. The first cause wins, except that a lost lease overrides any other."""

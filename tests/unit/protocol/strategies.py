@@ -243,7 +243,7 @@ deliveries = st.builds(
     numbers,
 )
 pushes = st.one_of(
-    st.builds(Deliver, batches(deliveries)),
+    st.builds(Deliver, batches(deliveries), st.booleans()),
     st.builds(StackWanted, ids, tokens),
     st.builds(Recall, listed(st.tuples(ids, tokens))),
     st.builds(Abort, listed(st.tuples(ids, tokens, texts))),

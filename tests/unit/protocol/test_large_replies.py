@@ -46,7 +46,7 @@ def rows_of(pushes: list[Event]) -> list[tuple[object, ...]]:
 @pytest.mark.parametrize(
     "push",
     [
-        Deliver(tuple(DELIVERY._replace(token=n, payload=PAYLOAD) for n in range(5))),
+        Deliver(tuple(DELIVERY._replace(token=n, payload=PAYLOAD) for n in range(5)), may_gather=True),
         TaskEnded(tuple(SHORT_VIEW._replace(token=n, result=PAYLOAD) for n in range(5))),
         Abort(tuple((b"i" * 16, n, "r" * 900_000) for n in range(50))),
     ],
@@ -61,6 +61,7 @@ def test_push_too_large_for_a_frame_goes_out_as_several_in_order(push: Push) -> 
     assert len(events) > 1
     assert not isinstance(push, Draining)
     assert rows_of(events) == list(push[0])
+    assert all(event.push[1:] == push[1:] for event in events)
 
 
 def test_claimed_too_large_for_a_frame_is_continued_by_deliver() -> None:

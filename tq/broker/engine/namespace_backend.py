@@ -16,6 +16,7 @@ from tq.broker.engine.commit.group_commit import GroupCommit
 from tq.broker.engine.commit.proposer import Proposer, ignore_reply
 from tq.broker.engine.component import Components
 from tq.broker.engine.dispatcher import TaskDispatcher
+from tq.broker.engine.gathering import may_gather
 from tq.broker.engine.handlers.flow import FlowHandlers, measure_flow
 from tq.broker.engine.handlers.parameters import ParameterDeclarations
 from tq.broker.engine.handlers.stacks import StackHandlers
@@ -144,14 +145,19 @@ class NamespaceBackend:
         loop, clock, settings = self._loop, self._clock, self._settings
         self._registry = WorkerRegistry(clock, grace_ms=settings.grace_ms)
         propose = partial(self._proposer.add, on_reply=ignore_reply)
+        self._waiters = Waiters(on_wait=self._proposer.end_lingering)
         self._dispatcher = TaskDispatcher(
-            loop, self._partition.buffer, self._registry, clock, propose=propose
+            loop,
+            self._partition.buffer,
+            self._registry,
+            clock,
+            propose=propose,
+            may_gather=partial(may_gather, self._state, self._waiters, clock),
         )
         self._task_log = TaskLogger(clock, self._logger)
         self._publisher = EventPublisher(
             self.event_bus, self._state, self._registry, log_worker=self._task_log.log_worker
         )
-        self._waiters = Waiters(on_wait=self._proposer.end_lingering)
         self._workers = WorkerHandlers(
             loop,
             self._proposer,

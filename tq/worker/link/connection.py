@@ -103,7 +103,7 @@ class ConnectionListener(Protocol):
 
     def on_disconnected(self) -> None: ...
 
-    def on_deliver(self, deliveries: tuple[Delivery, ...]) -> None: ...
+    def on_deliver(self, deliveries: tuple[Delivery, ...], may_gather: bool) -> None: ...
 
     def on_abort(self, push: Abort) -> None: ...
 
@@ -388,7 +388,7 @@ class BrokerConnection:
     def _on_push(self, push: Push) -> None:
         if isinstance(push, Deliver):
             if not self._is_leaving:  # deregistering requeues them, so they must not start
-                self._listener.on_deliver(push.tasks)
+                self._listener.on_deliver(push.tasks, push.may_gather)
         elif isinstance(push, Abort):
             self._listener.on_abort(push)
         elif isinstance(push, Recall):

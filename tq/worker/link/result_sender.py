@@ -1,5 +1,7 @@
 """Sends results to the broker, with one Settle in flight. Results that arrive meanwhile form the next batch.
 
+Results that nothing waits for may also gather while no Settle is in flight, so that they share a commit.
+
 A result is kept until the broker acknowledges it, and resent after a lost connection or an unknown outcome.
 The fencing token makes settling idempotent.
 """
@@ -29,6 +31,8 @@ SETTLE_WAIT_S = 30.0
 """A batch that gets no reply within this time is resent."""
 BYTES_PER_S_MIN = 4 * 1024
 """The slowest upload that a broker accepts. The timeout grows by the batch's transfer time at this rate."""
+GATHER_S_MAX = 0.025
+"""The longest time that a result is held back for others to join it."""
 
 LeaseKey = tuple[bytes, int]
 """(task_id, token)"""
@@ -65,6 +69,9 @@ class ResultSender:
         self._waiting: deque[SettleItem] = deque()
         self._in_flight: list[SettleItem] = []
         self._flush_due = False
+        self._gathered = 0
+        """How many of the waiting results are held back. A Settle is due once there are others."""
+        self._gather_timer: asyncio.TimerHandle | None = None
         self._failures = 0
         self._send_singly = 0
         self._unconfirmed: set[LeaseKey] = set()
@@ -93,6 +100,22 @@ class ResultSender:
         if not (self._flush_due or self._in_flight):  # saves a call for most results
             self._flush_soon()
 
+    def gather(self, item: SettleItem, count_max: int) -> None:
+        """Queue a result that may wait for GATHER_S_MAX, until `count_max` are queued, or for any other."""
+        if len(self._waiting) > self._gathered or self._gathered + 1 >= count_max:
+            self.add(item)
+            return
+        self._waiting.append(item)
+        self._gathered += 1
+        if self._gather_timer is None:
+            self._gather_timer = self._loop.call_later(GATHER_S_MAX, self.send_gathered)
+
+    def send_gathered(self) -> None:
+        """Stop holding back the results that have gathered so far."""
+        if self._gathered:
+            self._end_gathering()
+            self._flush_soon()
+
     def requeue(self, keys: Iterable[LeaseKey]) -> None:
         """Release tasks that did not start. It uses none of their retries."""
         for key in keys:
@@ -107,14 +130,22 @@ class ResultSender:
     def disconnect(self) -> None:
         """Pause sending. The batch in flight is queued again when its future fails."""
         self._connection = None
+        self._end_gathering()
 
     def discard(self, lost: set[LeaseKey]) -> None:
         """Drop the results of lost leases, except those that say where a stopped attempt was."""
+        self.send_gathered()
         for item in self._waiting.copy():
             if (item.task_id, item.token) in lost and item.cause not in (TIMEOUT, CANCELLED):
                 self._waiting.remove(item)
                 self._log_lost(item)
         self._notify_if_empty()
+
+    def _end_gathering(self) -> None:
+        self._gathered = 0
+        if self._gather_timer is not None:
+            self._gather_timer.cancel()
+            self._gather_timer = None
 
     def _flush_soon(self) -> None:
         if not self._flush_due and self._connection is not None and not self._in_flight:
@@ -123,8 +154,9 @@ class ResultSender:
 
     def _flush(self) -> None:
         self._flush_due = False
-        if self._connection is None or self._in_flight or not self._waiting:
+        if self._connection is None or self._in_flight or len(self._waiting) == self._gathered:
             return
+        self._end_gathering()
         self._in_flight, batch_bytes = self._take_batch()
         wait_s = SETTLE_WAIT_S + batch_bytes / BYTES_PER_S_MIN
         self._sent_s = time.perf_counter()  # uvloop's clock has only milliseconds

@@ -94,7 +94,10 @@ class WorkerSession:
         capacity: int = 0,
         prefetch_max: int = 0,
         read_stack: Callable[[LeaseKey, Callable[[str], None]], None] | None = None,
+        are_short: Callable[[Sequence[Delivery]], bool] = lambda deliveries: False,
     ) -> None:
+        """are_short: whether these tasks are known to end soon. Results gather only among such tasks."""
+        self._are_short = are_short
         self._context = context
         self._holder = holder
         self._read_stack = read_stack
@@ -130,14 +133,20 @@ class WorkerSession:
             requester.close()
         self.identity, self.connection = identity, self._new_connection(identity, capacity)
 
-    def settle(self, key: LeaseKey, result: AttemptResult) -> None:
+    def settle(self, key: LeaseKey, result: AttemptResult, is_confirmed: bool = True) -> None:
+        """is_confirmed: the broker counts the task as started, so losing its result would use an attempt."""
         progress = None if result.cause == DONE else self.heartbeats.last_progress(key[0])
-        self.results.add(tuple.__new__(SettleItem, (*key, *result, progress)))  # skips a Python call
+        item = tuple.__new__(SettleItem, (*key, *result, progress))  # skips a Python call
+        if self.prefetch.gather_count and result.cause == DONE and not is_confirmed:
+            self.results.gather(item, self.prefetch.gather_count)
+        else:
+            self.results.add(item)
         self._held.discard(key)
         self.heartbeats.discard(key)
 
     def give_back(self, keys: Sequence[LeaseKey]) -> None:
         """Return tasks that have not started. It uses none of their attempts."""
+        self.results.send_gathered()
         if keys:
             self.prefetch.give_back(keys)
             self.forget(keys)
@@ -160,6 +169,7 @@ class WorkerSession:
 
     def close(self) -> None:
         self.prefetch.disconnect()
+        self.results.send_gathered()
         if self._resuming is not None:
             self._resuming.cancel()
 
@@ -183,7 +193,10 @@ class WorkerSession:
         for sender in self._senders:
             sender.disconnect()
 
-    def on_deliver(self, deliveries: tuple[Delivery, ...]) -> None:
+    def on_deliver(self, deliveries: tuple[Delivery, ...], may_gather: bool = False) -> None:
+        self.prefetch.record_delivery(may_gather and self._are_short(deliveries))
+        if not self.prefetch.gather_count:
+            self.results.send_gathered()
         held, unsettled = self._held, set(self.results.keys()) if self.results.count else ()
         new = []
         for delivery in deliveries:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from math import inf
 from typing import Protocol
 
 from tq.app.context import TaskContext
@@ -20,6 +21,7 @@ from tq.worker.attempt import CANCELLED, LEASE_LOST, RELEASED, TIMEOUT, AttemptR
 from tq.worker.concurrency.forgiveness import forgive
 from tq.worker.executors.base import ABANDON_AFTER_MS, Executor
 from tq.worker.link.connection import WorkerIdentity
+from tq.worker.link.prefetch import RUN_MS_MAX
 from tq.worker.link.result_sender import LeaseKey
 from tq.worker.link.worker_session import Load, SessionContext, WorkerSession
 from tq.worker.slots.reporter import FAILURE_VERBS, AttemptReporter
@@ -28,6 +30,8 @@ from tq.worker.worker_options import WorkerOptions
 
 SWEEP_S = 0.1
 """Interval between timeout checks. One pass over all attempts is cheaper than a timer for each."""
+CONFIRM_AFTER_MS = 25
+"""While results gather, a task that has run for less is not reported as started. That would cost a commit."""
 LATE_MS = 200
 """A sweep this late means that the process was stalled, so stopping handlers get that time back."""
 ABANDONED_MAX = 100
@@ -88,7 +92,12 @@ class Consumer:
         self.reporter = AttemptReporter(registry, options, identity.worker_id, self._clock.monotonic_ms())
         prefetch_max = min(options.prefetch, CAPACITY_MAX - options.slots_max)
         self.session = WorkerSession(
-            identity, context, self, prefetch_max=prefetch_max, read_stack=self.read_stack
+            identity,
+            context,
+            self,
+            prefetch_max=prefetch_max,
+            read_stack=self.read_stack,
+            are_short=self._are_short,
         )
         self._executors: Mapping[str, Executor] = {}
         self._runs: dict[LeaseKey, RunningAttempt] = {}
@@ -245,6 +254,14 @@ class Consumer:
             self._mark_draining(run)
         self._executors[run.definition.lane].start(run)
 
+    def _are_short(self, deliveries: Sequence[Delivery]) -> bool:
+        """A new or slow type of task may hold the GIL, and gathered results could not be sent meanwhile."""
+        for task_type in {delivery.task_type for delivery in deliveries}:
+            definition = self._registry.find(task_type)
+            if definition is None or self.reporter.last_run_ms.get(definition.name, inf) > RUN_MS_MAX:
+                return False
+        return True
+
     def _mark_draining(self, run: RunningAttempt) -> None:
         run.context.is_draining = True
         self._executors[run.definition.lane].notify(run)
@@ -265,6 +282,8 @@ class Consumer:
             self.scheduler.refill(run.definition.lane)
         else:
             run.successor = None  # or an attempt that is still referenced would keep all later ones alive
+        if not self.scheduler.buffer:
+            self.session.results.send_gathered()  # the slots are about to need the leases that they keep
         if not self._runs:
             self._listener.on_idle()
 
@@ -338,7 +357,8 @@ class Consumer:
             slots = self.scheduler.pools[executor := run.definition.lane].limit
             self._end_unstarted(run, RELEASED, f"all {slots} of the worker's {executor} slots were in use")
         runs = [run for run in self._runs.values() if not run.is_waiting]
-        self._confirm([run for run in runs if not run.is_confirmed])
+        started_ms_max = now_ms - CONFIRM_AFTER_MS if self.session.prefetch.gather_count else inf
+        self._confirm([run for run in runs if not run.is_confirmed and run.started_ms <= started_ms_max])
         for run in runs:
             if run.is_stop_deferred:
                 ends_ms = min(run.stop_ms + STEP_GRACE_MS, run.context.deadline_ms)

@@ -1,0 +1,174 @@
+"""Results that nothing waits for share a Settle, and everything else sends them at once."""
+
+import asyncio
+import os
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from lab.processes import wait_until
+from tests.integration.worker.harness import running_worker, until
+from tests.support.waiting import DEADLINE_S
+from tq import App, ids
+from tq.app.serialization import pack_arguments
+from tq.clock import ManualClock
+from tq.limits import PREFETCH_WAIT_MS_MAX
+from tq.messages import Deliver, Delivery, Prefetch
+from tq.task import Cause
+from tq.worker.link import result_sender
+from tq.worker.runtime import WorkerOptions
+from tq.worker.slots.consumer import CONFIRM_AFTER_MS
+
+COUNT = 5
+
+
+def step(gate, fails):
+    if gate:
+        wait_until(Path(gate, "end").exists, DEADLINE_S, what=lambda: "the gate stayed closed")
+    if fails == "crash":
+        os._exit(3)
+    if fails:
+        raise ValueError("as asked")
+
+
+async def async_step(gate, fails):
+    await asyncio.to_thread(step, gate, fails)
+
+
+app, process_app = App(), App()
+app.task(name="thread")(step)
+app.task(name="async")(async_step)
+app.task(name="new")(step)
+process_app.task(name="process", kind="process")(step)
+
+
+class Scene:
+    """A worker with one slot, and two gates at which its tasks can wait."""
+
+    def __init__(self, it, clock, kind, directory):
+        self.it, self.clock, self.kind = it, clock, kind
+        self.gates = [directory / "first", directory / "second"]
+        for gate in self.gates:
+            gate.mkdir()
+
+    def deliver(self, *calls, may_gather=True, task_type=None, **fields):
+        """Push a task for each (gate, fails), and return their leases."""
+        name, leases = task_type or self.kind, {}
+        for gate, fails in calls:
+            payload = pack_arguments((str(gate), fails), {}, of=name)
+            task = Delivery(ids.new_id(), 1, name, payload, 1, 60_000, "default", 150, 1, 3)
+            leases[task.task_id, 1] = task._replace(**{"is_prefetched": True} | fields)
+        self.it.broker.leased.update(leases)
+        self.it.broker.peers[0].push(Deliver(tuple(leases.values()), may_gather))
+        return list(leases)
+
+    def open(self, gate):
+        (self.gates[gate] / "end").touch()
+
+    async def is_held(self, count):
+        """Wait until this many results are unacknowledged, and return whether a round trip leaves them so."""
+        await until(lambda: self.it.session.results.count == count)
+        await self.it.session.connection.caught_up()
+        return len(self.it.broker.settle_frames) == 1
+
+    async def causes(self, keys):
+        return [(await self.it.broker.settlement(key)).cause for key in keys]
+
+
+QUICK = ("", False)
+
+
+@asynccontextmanager
+async def gathering(kind, directory, monkeypatch, gather_s=3600):
+    """With no prefetch of its own the worker takes no samples, so the count stays as it is set here."""
+    monkeypatch.setattr(result_sender, "GATHER_S_MAX", gather_s)
+    options = WorkerOptions(concurrency=1, prefetch=0, app_path=f"{__name__}:process_app")
+    clock = ManualClock()
+    async with running_worker(process_app if kind == "process" else app, options, clock=clock) as it:
+        scene = Scene(it, clock, kind, directory)
+        await scene.causes(scene.deliver(QUICK))  # now the type is known to be short
+        await until(lambda: not it.session.results.count)
+        it.session.prefetch.gather_count = COUNT
+        try:
+            yield scene
+        finally:
+            scene.open(0)
+            scene.open(1)
+
+
+@pytest.fixture(params=["thread", "async"])
+def kind(request):
+    return request.param
+
+
+@pytest.fixture
+async def scene(kind, tmp_path, monkeypatch):
+    async with gathering(kind, tmp_path, monkeypatch) as scene:
+        yield scene
+
+
+async def gather_two(scene, *later):
+    keys = scene.deliver(QUICK, QUICK, (scene.gates[0], False), *later)
+    assert await scene.is_held(2)
+    return keys
+
+
+async def test_results_share_a_settle_once_enough_have_gathered(scene):
+    keys = await gather_two(scene, QUICK, QUICK, (scene.gates[1], False), QUICK)
+    scene.open(0)
+    assert await scene.causes(keys[:COUNT]) == [Cause.DONE] * COUNT
+    assert [len(frame.items) for frame in scene.it.broker.settle_frames] == [1, COUNT]
+
+
+async def test_results_are_sent_in_time_while_the_next_task_runs(kind, tmp_path, monkeypatch):
+    async with gathering(kind, tmp_path, monkeypatch, result_sender.GATHER_S_MAX) as scene:
+        keys = scene.deliver(QUICK, (scene.gates[0], False), QUICK)
+        assert await scene.causes(keys[:1]) == [Cause.DONE]
+
+
+async def test_a_failure_is_sent_at_once(scene):
+    keys = scene.deliver(QUICK, QUICK, (scene.gates[0], True), (scene.gates[1], False), QUICK)
+    assert await scene.is_held(2)
+    scene.open(0)
+    assert await scene.causes(keys[:3]) == [Cause.DONE, Cause.DONE, Cause.ERROR]
+
+
+async def test_results_are_sent_when_the_buffer_is_empty(scene):
+    keys = await gather_two(scene, (scene.gates[1], False))
+    scene.open(0)
+    assert await scene.causes(keys[:3]) == [Cause.DONE] * 3
+
+
+async def test_a_task_that_counts_as_started_is_settled_at_once(scene):
+    keys = await gather_two(scene, (scene.gates[1], False), QUICK)
+    broker = scene.it.broker
+    assert not broker.of_type(Prefetch)
+    scene.clock.advance(CONFIRM_AFTER_MS)
+    await broker.until(lambda: any(keys[2] in each.started for each in broker.of_type(Prefetch)))
+    scene.open(0)
+    assert await scene.causes(keys[:3]) == [Cause.DONE] * 3
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        pytest.param(lambda scene: scene.deliver(QUICK, may_gather=False), id="an urgent task"),
+        pytest.param(lambda scene: scene.deliver(QUICK, task_type="new"), id="a task of unknown length"),
+        pytest.param(lambda scene: scene.clock.advance(PREFETCH_WAIT_MS_MAX + 1), id="an overdue buffer"),
+        pytest.param(lambda scene: scene.it.worker.drain(), id="a drain"),
+        pytest.param(lambda scene: scene.it.worker.stop_now(), id="a shutdown"),
+        pytest.param(lambda scene: scene.it.broker.drop_connections(), id="a reconnection"),
+    ],
+)
+async def test_gathered_results_are_sent_after(scene, event):
+    keys = await gather_two(scene, QUICK)
+    event(scene)
+    assert await scene.causes(keys[:2]) == [Cause.DONE] * 2
+
+
+async def test_a_gathered_task_does_not_time_out(scene):
+    keys = scene.deliver(QUICK, QUICK, (scene.gates[0], False), QUICK, timeout_ms=10)
+    assert await scene.is_held(2)
+    await until(lambda: scene.clock.advance(10) or keys[2] in scene.it.broker.settled)
+    assert await scene.causes(keys[:2]) == [Cause.DONE] * 2

@@ -1,0 +1,33 @@
+"""Decides whether a worker may hold back the results of a delivery, so that they share a commit."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from tq.broker.machine.records import LiveTask
+from tq.broker.machine.state import MachineState
+from tq.broker.sessions.waiters import Waiters
+from tq.clock import Clock
+
+AGE_MS_MIN = 500
+"""The sender of a younger task may be about to wait for it. To an older one, gathering adds at most 5 %."""
+
+
+def may_gather(state: MachineState, waiters: Waiters, clock: Clock, tasks: Sequence[LiveTask]) -> bool:
+    """Whether these tasks come from a backlog, and nothing is known to wait for the end of any of them."""
+    created_ms_max = clock.now_ms() - AGE_MS_MIN
+    flow, dependents, has_waiters = state.flow, state.dependents, waiters.any()
+    for task in tasks:
+        if task.created_ms > created_ms_max or task.task_id in dependents:
+            return False
+        if (has_waiters and waiters.is_awaited(task.task_id)) or (flow.caps and flow.keys_of(task)):
+            return False
+        if (extras := task.extras) is not None and (
+            extras.flow is not None
+            or extras.unique_key
+            or extras.member is not None
+            or extras.is_owner
+            or extras.is_suspect  # it may kill the worker, and with it the gathered results
+        ):
+            return False
+    return True
