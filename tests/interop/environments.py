@@ -11,7 +11,7 @@ from lab.processes import ProcessFailed, program
 from tests.support.paths import ROOT
 
 SDK = ROOT / "packaging" / "sdk"
-EXTRAS = ("celery", "django", "otel", "rustq", "sqlalchemy", "stackduck", "testing")
+EXTRAS = ("celery", "django", "offload", "otel", "rustq", "sqlalchemy", "stackduck", "testing")
 THIS_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
