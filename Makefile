@@ -48,7 +48,7 @@ MEASURED := $(if $(COVERAGE),$(COVERAGE_DATA) COVERAGE_PROCESS_START=$(CURDIR)/p
 EXHAUSTIVE := tq/broker/machine/*,tq/protocol/*,tq/retry.py
 
 .DEFAULT_GOAL := help
-.PHONY: help setup node tools tracers h2load chromium servers demo $(AREAS) test-all test-changed coverage test-ranges test-celery interop bench-stackduck protoc bytecode collect check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim model chaos chaos-app soak fuzz clean
+.PHONY: help setup node tools tracers h2load chromium servers seaweedfs demo $(AREAS) test-all test-changed coverage test-ranges test-celery interop bench-stackduck protoc bytecode collect check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim model chaos chaos-app soak fuzz clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -99,6 +99,15 @@ chromium:  ## install headless Chromium, for the dashboard tests
 servers:  ## install Redis, RabbitMQ, PostgreSQL, MariaDB and the proxies; tests start private instances
 	@sh scripts/servers.sh
 
+seaweedfs: build/seaweedfs/.installed  ## install SeaweedFS from conda-forge, for the tests of large values
+
+build/seaweedfs/.installed:
+	@command -v micromamba >/dev/null \
+	  || { echo "micromamba is required, to install SeaweedFS from conda-forge; put it on PATH" >&2; exit 1; }
+	@rm -rf $(@D)
+	@micromamba create --yes --quiet --prefix $(CURDIR)/$(@D) --override-channels --channel conda-forge seaweedfs=4.18 </dev/null
+	@touch $@
+
 # Demo, tests and checks
 
 demo: $(VENV)/.runtime  ## run a real job on two workers, kill one, and verify every result
@@ -113,7 +122,7 @@ test: setup  ## checks, unit and integration tests, and real brokers and workers
 test-cluster: bytecode tracers servers  ## replication, upgrades, namespaces, full disks, the simulator and fault campaigns
 	@$(PYTEST_AREA)
 
-test-integrations: bytecode servers  ## Celery, Django, SQLAlchemy, StackDuck, rustq, proxies and the releases' own tests
+test-integrations: bytecode servers seaweedfs  ## Celery, Django, SQLAlchemy, S3, StackDuck, rustq, proxies and the releases' own tests
 	@$(MEASURED) $(PYTEST_AREA)
 
 test-web: bytecode dashboard node chromium servers  ## the dashboard in Chromium, the REST fuzzer and the gRPC example workers
