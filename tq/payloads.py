@@ -32,8 +32,10 @@ FAILURE_CLASS = b"tq.errors:TaskFailed"
 """Names the record that stands for a failed member in a group's result."""
 ENCRYPTED_CLASS = b"tq:Encrypted"
 """Names an encrypted value, whose contents are its key's id and bytes. See `tq.app.encryption`."""
+OFFLOADED_CLASS = b"tq:Offloaded"
+"""Names a reference to a value in an object store: its SHA-256, its size and whether it is a call."""
 CALL_WITHOUT_INPUT = b"\x92\x90"
-"""Begins an encrypted call that has received no previous result."""
+"""Begins an encrypted or offloaded call that has received no previous result."""
 _MICROSECOND = timedelta(microseconds=1)
 
 
@@ -100,16 +102,26 @@ SCALARS: dict[type, Scalar] = {
 SCALAR_OF_CODE = {scalar.code: scalar for scalar in SCALARS.values()}
 TAGS = frozenset(map(int, Tag))
 ENCRYPTED_PREFIX: bytes = b"\x92" + msgpack.packb(msgpack.ExtType(Tag.OBJECT, ENCRYPTED_CLASS))
+OFFLOADED_PREFIX: bytes = b"\x92" + msgpack.packb(msgpack.ExtType(Tag.OBJECT, OFFLOADED_CLASS))
 FAILURE_PREFIX: bytes = b"\x92" + msgpack.packb(msgpack.ExtType(Tag.OBJECT, FAILURE_CLASS))
 _ENCRYPTED_TEXT = re.compile(r"(?:\[encrypted:[\w-]{32,}\]\n\n)?\[encrypted:[\w-]{32,}[]…]?")
 _KEY_ID_BYTES_MAX = 128
+_REFERENCE_BYTES_MAX = 64
 
 
 class Readable(NamedTuple):
-    """`value` holds only JSON types. `format` is `call`, `msgpack`, `json`, `text` or `encrypted`."""
+    """`value` holds only JSON types.
+
+    `format` is `call`, `msgpack`, `json`, `text`, `encrypted` or `offloaded`.
+    """
 
     format: str
     value: Any
+
+    @property
+    def is_call(self) -> bool:
+        """Whether this payload holds a function's arguments, so that its task's result is msgpack."""
+        return self.value.is_call if self.format == "offloaded" else self.format in ("call", "json")
 
 
 class _Encrypted(dict[str, object]):
@@ -117,6 +129,14 @@ class _Encrypted(dict[str, object]):
 
     def __init__(self, key_id: str) -> None:
         super().__init__(encrypted=True, key_id=key_id)
+
+
+class _Offloaded(dict[str, object]):
+    """How a reference to a value in an object store is shown."""
+
+    def __init__(self, size: int, is_call: bool) -> None:
+        super().__init__(offloaded=True, bytes=size)
+        self.is_call = is_call
 
 
 def without_ciphertext(error: str) -> str:
@@ -140,6 +160,23 @@ def encryption_key_id(data: bytes) -> str | None:
     return key_id if type(key_id) is str else None
 
 
+def _read_reference(data: bytes) -> _Offloaded | None:
+    """Return None unless `data` is exactly one reference."""
+    if len(data) > _REFERENCE_BYTES_MAX or not data.startswith(OFFLOADED_PREFIX):
+        return None
+    try:
+        return _display_reference(msgpack.unpackb(data[len(OFFLOADED_PREFIX) :]))
+    except (ValueError, msgpack.UnpackException):
+        return None
+
+
+def _display_reference(contents: Any) -> _Offloaded | None:
+    match contents:
+        case [_, int(size), bool(is_call)]:
+            return _Offloaded(size, is_call)
+    return None
+
+
 def readable_payload(data: bytes, bytes_max: int = DISPLAY_BYTES_MAX) -> Readable | None:
     """Decode a payload for display, or return None if it is empty, binary or too large. Never raises.
 
@@ -149,6 +186,8 @@ def readable_payload(data: bytes, bytes_max: int = DISPLAY_BYTES_MAX) -> Readabl
     match found:
         case ("msgpack", [list(), _Encrypted() as call]):
             return Readable("encrypted", call)
+        case ("msgpack", [list(), _Offloaded() as call]):
+            return Readable("offloaded", call)
         case ("msgpack", [list(args), dict(kwargs)]):
             return Readable("call", {"args": args, "kwargs": kwargs})
     return found
@@ -163,6 +202,8 @@ def readable_result(
     """
     if (key_id := encryption_key_id(data)) is not None:
         return Readable("encrypted", _Encrypted(key_id))
+    if reference := _read_reference(data):
+        return Readable("offloaded", reference)
     if not 0 < len(data) <= bytes_max:
         return None
     for read in (
@@ -212,7 +253,7 @@ def _display(value: Any, depth: int) -> Any:
     if cls is bytes:
         if (key_id := encryption_key_id(value)) is not None:  # a raw handler's result in a workflow
             return _Encrypted(key_id)
-        return {"base64": b64encode(value).decode()}
+        return _read_reference(value) or {"base64": b64encode(value).decode()}
     if cls is msgpack.ExtType:
         return _display_scalar(value.code, value.data)
     if cls is msgpack.Timestamp:
@@ -235,6 +276,8 @@ def _display_tagged(name: bytes, contents: Any) -> Any:
         return "**********"
     if name == ENCRYPTED_CLASS and type(contents) is list and contents and type(contents[0]) is str:
         return _Encrypted(contents[0])
+    if name == OFFLOADED_CLASS and (reference := _display_reference(contents)):
+        return reference
     if name == FAILURE_CLASS and type(contents) is dict:
         return {"task_failed": True, **contents}
     if type(contents) is dict:

@@ -41,8 +41,8 @@ def value_item(number: int, value: bytes) -> StreamItem:
     readable = readable_result(value, is_call=True, bytes_max=bytes_max)
     if readable is not None and readable.format == "msgpack":
         return StreamItem(number, VALUE, readable.value)
-    encryption = readable.value if readable is not None and readable.format == "encrypted" else {}
-    return StreamItem(number, BINARY, {**encryption, "base64": b64encode(value).decode()})
+    reason = readable.value if readable is not None and readable.format in ("encrypted", "offloaded") else {}
+    return StreamItem(number, BINARY, {**reason, "base64": b64encode(value).decode()})
 
 
 def restart_item(number: int, attempt: int) -> StreamItem:
@@ -73,9 +73,9 @@ STREAM_ITEM = View[StreamItem](
     Field("id", INTEGER, "number"),
     Field("type", one_of((VALUE, BINARY, RESTARTED))),
     Field("data", ANY),
-    description="The `data` of a `value` is the value. A value that is encrypted or too large to decode is"
-    " `binary`, with its msgpack in `data.base64`. After `restarted`, the attempt `data.attempt` emits its"
-    " values from the beginning.",
+    description="The `data` of a `value` is the value. A value that is encrypted, offloaded or too large"
+    " to decode is `binary`, with its msgpack in `data.base64`. After `restarted`, the attempt `data.attempt`"
+    " emits its values from the beginning.",
 )
 STREAM_ITEMS = View[StreamItems](
     "StreamItems",

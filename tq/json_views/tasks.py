@@ -70,11 +70,12 @@ COUNTERS = View[Counters](
 )
 DECODED_VALUE = View[Readable](
     "DecodedValue",
-    Field("format", one_of(("call", "msgpack", "json", "text", "encrypted"))),
+    Field("format", one_of(("call", "msgpack", "json", "text", "encrypted", "offloaded"))),
     Field("value", ANY),
     description="A best-effort reading of a payload or result. "
     'A `call` is `{"args": [...], "kwargs": {...}}`. '
-    'An encrypted value is `{"encrypted": true, "key_id": "..."}`.',
+    'An encrypted value is `{"encrypted": true, "key_id": "..."}`, '
+    'and an offloaded one `{"offloaded": true, "bytes": n}`.',
 )
 NAMED_ARGUMENT = View[tuple[str, object]](
     "NamedArgument",

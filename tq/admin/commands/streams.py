@@ -39,6 +39,8 @@ def stream(
 
 
 def _text(item: StreamItem) -> str:
+    if item.type == BINARY and item.data.get("offloaded"):
+        return json.dumps({name: item.data[name] for name in ("offloaded", "bytes")})
     if item.type == BINARY:
         return "(encrypted)" if item.data.get("encrypted") else "(too large to decode; use --format json)"
     text = item.data if isinstance(item.data, str) else json.dumps(item.data, ensure_ascii=False)

@@ -79,6 +79,8 @@ def decoded(content: bytes, readable: Readable | None) -> str:
     """Like `data`, but shows serialized arguments and return values as JSON."""
     if readable is not None and readable.format == "encrypted":
         return f"encrypted with the key {readable.value['key_id']!r}"
+    if readable is not None and readable.format == "offloaded":
+        return json.dumps(readable.value)
     if readable is not None and readable.format in ("call", "msgpack"):
         text = escape_lines(json.dumps(readable.value, indent=2, ensure_ascii=False))
         return text if len(text) <= BYTES_SHOWN_MAX else f"{text[:BYTES_SHOWN_MAX]}\n... truncated"

@@ -78,9 +78,7 @@ def of_task(task: TaskView, now_ms: int) -> View:
     if logged := [attempt for attempt in task.attempts if attempt.logs]:
         parts.append(TextBlock(logged[-1].logs, f"logs of attempt {logged[-1].number}"))
     arguments = readable_payload(task.payload or b"")
-    value = readable_result(
-        task.result or b"", is_call=arguments is not None and arguments.format in ("call", "json")
-    )
+    value = readable_result(task.result or b"", is_call=arguments is not None and arguments.is_call)
     for name, content, readable in (("payload", task.payload, arguments), ("result", task.result, value)):
         if content is None:
             continue

@@ -69,7 +69,7 @@ def _add_json(message: pb.Task, payload: bytes, result: bytes) -> None:
     arguments = readable_payload(payload)
     if arguments is not None:
         message.payload_json = json.dumps(arguments.value)
-    value = readable_result(result, is_call=arguments is not None and arguments.format in ("call", "json"))
+    value = readable_result(result, is_call=arguments is not None and arguments.is_call)
     if value is not None:
         message.result_json = json.dumps(value.value)
 

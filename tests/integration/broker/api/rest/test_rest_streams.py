@@ -3,12 +3,14 @@
 import asyncio
 import json
 import re
+from base64 import b64decode
 from contextlib import asynccontextmanager
 
 import msgpack
 import pytest
 
 from tests.integration.broker.api.rest.serving import TASKS, request_bytes, running
+from tests.support.references import reference
 from tests.support.waiting import async_wait_until
 from tq import Cause, Encryption
 from tq import messages as m
@@ -122,6 +124,14 @@ async def test_values_that_are_not_decoded_arrive_as_msgpack(task):
     encrypted, text, large, _ = await task.all_events()
     assert (encrypted[1], encrypted[2]["key_id"], large[1]) == ("binary", "k1", "binary")
     assert text == ("2", "message", "x" * 500_000)
+
+
+async def test_an_offloaded_value_arrives_as_its_size_and_its_reference(task):
+    await task.emit(2_000_000, pack=reference)
+    await task.settle()
+    (_, kind, data), _ = await task.all_events()
+    assert b64decode(data.pop("base64")) == reference(2_000_000)
+    assert (kind, data) == ("binary", {"offloaded": True, "bytes": 2_000_000})
 
 
 async def test_one_request_has_a_size_limit(task):

@@ -14,6 +14,7 @@ import pytest
 from playwright.sync_api import Browser
 
 import tq.broker.api
+from tests.support.references import reference
 from tests.system.broker.api.dashboard.site import Site, Tab
 
 FILE_LINES_MAX = 800
@@ -104,6 +105,15 @@ def test_large_integers_bytes_and_extensions_are_shown_as_what_they_are(open_tab
     text = run(open_tab, "app/msgpack.js", "return m.msgpackText(Uint8Array.from(it));", list(packed))
 
     assert text == f'[{2**64 - 1},{-(2**63)},"<2 bytes: 00ff>","<extension -1, 8 bytes>"]'
+
+
+def test_references_inside_a_value_are_shown_by_their_sizes(open_tab: Tab) -> None:
+    sizes = (100, 2_000, 2**28)
+    packed = b"\x94" + b"".join(map(reference, sizes)) + msgpack.packb(reference(5_000))
+
+    text = run(open_tab, "app/msgpack.js", "return m.msgpackText(Uint8Array.from(it));", list(packed))
+
+    assert json.loads(text) == [{"offloaded": True, "bytes": size} for size in (*sizes, 5_000)]
 
 
 def test_json_is_laid_out_without_a_digit_or_a_key_lost(open_tab: Tab) -> None:

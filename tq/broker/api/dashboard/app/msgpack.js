@@ -4,17 +4,16 @@
  */
 
 const DEPTH_MAX = 64;
+const SHA256_BYTES = 32;
 /** Extension codes, as in `tq/payloads.py`. A compound value is `[tag, contents]`; a scalar holds its text. */
 const [TAG_MIN, TAG_MAX, SCALAR_MAX, TIMEDELTA] = [96, 99, 116, 103];
-const ENCRYPTED_CLASS = 'tq:Encrypted';
-/** How an encrypted value begins: a pair whose first item is the extension that names its class. */
-const ENCRYPTED_PREFIX = [
-  0x92,
-  0xc7,
-  ENCRYPTED_CLASS.length,
-  TAG_MIN,
-  ...new TextEncoder().encode(ENCRYPTED_CLASS),
-];
+const ENCRYPTED_PREFIX = prefixOf('tq:Encrypted');
+const OFFLOADED_PREFIX = prefixOf('tq:Offloaded');
+
+/** How a value begins: a pair whose first item is the extension that names its class. @param {string} name */
+function prefixOf(name) {
+  return [0x92, 0xc7, name.length, TAG_MIN, ...new TextEncoder().encode(name)];
+}
 
 /** The data is invalid, truncated or nested too deeply. */
 class NotMsgpack extends Error {}
@@ -42,13 +41,34 @@ export function msgpackText(data) {
  * @returns {string|null}
  */
 export function encryptionKeyId(data, isPayload) {
+  return readWhole(data, isPayload, (reader) => reader.keyId());
+}
+
+/**
+ * Like `encryptionKeyId`, for the size of a value or call that is in an object store.
+ * @param {Uint8Array} data
+ * @param {boolean} isPayload
+ * @returns {number|null}
+ */
+export function offloadedBytes(data, isPayload) {
+  return readWhole(data, isPayload, (reader) => reader.objectBytes());
+}
+
+/**
+ * @template T
+ * @param {Uint8Array} data
+ * @param {boolean} isPayload
+ * @param {(reader: Reader) => T|null} read
+ * @returns {T|null}
+ */
+function readWhole(data, isPayload, read) {
   const reader = new Reader(data);
   try {
     if (isPayload && data[0] === 0x92 && (data[1] === 0x90 || data[1] === 0x91)) {
       reader.skip(1);
       reader.value(0);
     }
-    return reader.keyId();
+    return read(reader);
   } catch (error) {
     if (error instanceof NotMsgpack || error instanceof RangeError || error instanceof TypeError) return null;
     throw error;
@@ -58,6 +78,11 @@ export function encryptionKeyId(data, isPayload) {
 /** @param {string} keyId */
 function encryptedText(keyId) {
   return JSON.stringify({ encrypted: true, key_id: keyId });
+}
+
+/** @param {number} bytes */
+export function offloadedText(bytes) {
+  return `{"offloaded": true, "bytes": ${bytes}}`;
 }
 
 class Reader {
@@ -75,6 +100,8 @@ class Reader {
     if (depth > DEPTH_MAX) throw new NotMsgpack();
     const keyId = this.keyId();
     if (keyId !== null) return encryptedText(keyId);
+    const objectBytes = this.objectBytes();
+    if (objectBytes !== null) return offloadedText(objectBytes);
     const tag = this.number(1);
     if (tag < 0x80) return String(tag);
     if (tag < 0x90) return this.map(tag & 0x0f, depth);
@@ -86,8 +113,7 @@ class Reader {
 
   /** Read an encrypted value, if one comes next, and return its key's id. @returns {string|null} */
   keyId() {
-    if (!ENCRYPTED_PREFIX.every((byte, offset) => this.data[this.at + offset] === byte)) return null;
-    this.skip(ENCRYPTED_PREFIX.length);
+    if (!this.accept(ENCRYPTED_PREFIX)) return null;
     const [pair, text] = [this.number(1), this.number(1)];
     if (pair !== 0x92 || (text !== 0xd9 && text >> 5 !== 5)) throw new NotMsgpack();
     const keyId = JSON.parse(this.text(text === 0xd9 ? this.number(1) : text & 0x1f));
@@ -95,6 +121,26 @@ class Reader {
     if (bin < 0xc4 || bin > 0xc6) throw new NotMsgpack();
     this.skip(this.number(1 << (bin - 0xc4)));
     return keyId;
+  }
+
+  /** Read a reference, if one comes next, and return its object's size. @returns {number|null} */
+  objectBytes() {
+    if (!this.accept(OFFLOADED_PREFIX)) return null;
+    // An array of three: a SHA-256, an unsigned integer and a boolean.
+    if (!this.accept([0x93, 0xc4, SHA256_BYTES])) throw new NotMsgpack();
+    this.skip(SHA256_BYTES);
+    const tag = this.number(1);
+    if (tag >= 0x80 && (tag < 0xcc || tag > 0xce)) throw new NotMsgpack();
+    const bytes = tag < 0x80 ? tag : this.number(1 << (tag - 0xcc));
+    this.skip(1);
+    return bytes;
+  }
+
+  /** Advance past these bytes, if they come next. @param {number[]} bytes */
+  accept(bytes) {
+    const isNext = bytes.every((byte, offset) => this.data[this.at + offset] === byte);
+    if (isNext) this.skip(bytes.length);
+    return isNext;
   }
 
   /** @param {number} tag @param {number} depth */
@@ -152,8 +198,10 @@ class Reader {
   /** @param {number} size */
   binary(size) {
     const at = this.skip(size);
-    const keyId = encryptionKeyId(this.data.subarray(at, at + size), false); // a raw handler's result
+    const data = this.data.subarray(at, at + size); // it may be a raw handler's result
+    const [keyId, objectBytes] = [encryptionKeyId(data, false), offloadedBytes(data, false)];
     if (keyId !== null) return encryptedText(keyId);
+    if (objectBytes !== null) return offloadedText(objectBytes);
     return JSON.stringify(
       `<${size} bytes: ${hexOf(this.data.subarray(at, at + Math.min(size, 32)))}${size > 32 ? '…' : ''}>`,
     );

@@ -100,9 +100,9 @@
 
 /**
  * A best-effort reading of a payload or result. A `call` is `{"args": [...], "kwargs": {...}}`. An encrypted
- * value is `{"encrypted": true, "key_id": "..."}`.
+ * value is `{"encrypted": true, "key_id": "..."}`, and an offloaded one `{"offloaded": true, "bytes": n}`.
  * @typedef {object} DecodedValue
- * @property {'call'|'msgpack'|'json'|'text'|'encrypted'} format
+ * @property {'call'|'msgpack'|'json'|'text'|'encrypted'|'offloaded'} format
  * @property {unknown} value
  */
 
@@ -555,9 +555,9 @@
  */
 
 /**
- * The `data` of a `value` is the value. A value that is encrypted or too large to decode is `binary`, with
- * its msgpack in `data.base64`. After `restarted`, the attempt `data.attempt` emits its values from the
- * beginning.
+ * The `data` of a `value` is the value. A value that is encrypted, offloaded or too large to decode is
+ * `binary`, with its msgpack in `data.base64`. After `restarted`, the attempt `data.attempt` emits its values
+ * from the beginning.
  * @typedef {object} StreamItem
  * @property {number} id
  * @property {'value'|'binary'|'restarted'} type

@@ -5,7 +5,7 @@
 
 import { h, memoized } from '../app/dom.js';
 import { bytes as size, count, escapeName } from '../app/format.js';
-import { encryptionKeyId, msgpackText } from '../app/msgpack.js';
+import { encryptionKeyId, msgpackText, offloadedBytes, offloadedText } from '../app/msgpack.js';
 import { jsonNodes } from './json.js';
 
 /** Values up to this size load automatically. */
@@ -61,6 +61,15 @@ export function payloadView(payload) {
       { class: 'payload', 'data-test': name, 'data-form': 'encrypted' },
       h('header', null, h('span', { class: 'faint' }, size(payload.length)), save(name, data)),
       h('p', null, 'Encrypted with the key ', h('code', null, escapeName(keyId))),
+    );
+  }
+  const objectBytes = offloadedBytes(data, name === 'payload');
+  if (objectBytes !== null) {
+    return h(
+      'div',
+      { class: 'payload', 'data-test': name, 'data-form': 'offloaded' },
+      h('header', null, h('span', { class: 'faint' }, `${size(objectBytes)} in the App's object store`)),
+      h('p', null, h('code', null, offloadedText(objectBytes))),
     );
   }
   const texts = formsOf(data, payload.prefersMsgpack);

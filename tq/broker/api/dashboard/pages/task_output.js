@@ -4,6 +4,7 @@ import { ApiError } from '../app/api.js';
 import * as calls from '../app/calls.js';
 import { h } from '../app/dom.js';
 import { count, truncate } from '../app/format.js';
+import { offloadedText } from '../app/msgpack.js';
 
 /** @typedef {import('../app/schemas.js').StreamItem} Item */
 /** @typedef {import('../app/schemas.js').TaskShown} Task */
@@ -68,6 +69,7 @@ function add(output, items) {
 /** @param {Item & {data: any}} item @returns {Output['shown'][number]} */
 function describe({ id, type, data }) {
   if (type === 'restarted') return { id, kind: 'marker', text: `Attempt ${data.attempt} starts again` };
+  if (type === 'binary' && data.offloaded) return { id, kind: 'data', text: offloadedText(data.bytes) };
   if (type === 'binary') {
     const text = data.encrypted ? `Encrypted with the key ${data.key_id}` : 'Too large to show';
     return { id, kind: 'marker', text };

@@ -199,7 +199,7 @@ def _is_result_ambiguous(task: TaskView) -> bool:
 
 def _decoded_fields(task: TaskView, raw_payload: bytes | None) -> dict[str, object]:
     payload = readable_payload(raw_payload or b"")
-    is_call = payload is not None and payload.format in ("call", "json")
+    is_call = payload is not None and payload.is_call
     result = readable_result(task.result or b"", is_call=is_call)
     named = name_arguments(*payload, task.parameters) if payload else None
     return {
