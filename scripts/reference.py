@@ -42,6 +42,7 @@ SECTIONS = {
     "Workflows": "tq.chain tq.group tq.Workflow tq.Signature Composition Progress",
     "Flow control": "tq.Concurrency tq.Rate tq.Breaker tq.Debounce",
     "Encryption": "tq.Encryption tq.DecryptionFailed",
+    "Large values": "tq.Offload tq.OffloadFailed",
     "Periodic tasks": "AppSchedules Schedules ScheduleOptions ScheduleInfo RunInfo",
     "Clients": """tq.Client tq.AsyncClient tq.TaskQueueClient tq.TaskQueueAsyncClient tq.Task tq.TaskInfo
         TaskList SearchResult tq.client.tls.client_context tq.client.tls.context_of_environment""",

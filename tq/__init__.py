@@ -11,6 +11,8 @@ if TYPE_CHECKING:
     from tq.app.control import Fatal, RetryLater, Snooze, Suspended, if_uncaught
     from tq.app.encryption import DecryptionFailed, Encryption
     from tq.app.handle import Handle
+    from tq.app.object_store import OffloadFailed
+    from tq.app.offload import Offload
     from tq.app.options import Retry
     from tq.app.workflows import Signature, Workflow, chain, group
     from tq.client.aio import AsyncClient
@@ -62,6 +64,8 @@ _EXPORTS = {
     "in_task": "tq.app.context:in_task",
     "Encryption": "tq.app.encryption:Encryption",
     "DecryptionFailed": "tq.app.encryption:DecryptionFailed",
+    "Offload": "tq.app.offload:Offload",
+    "OffloadFailed": "tq.app.object_store:OffloadFailed",
     "current": "tq.app.context:current",
     "Handle": "tq.app.handle:Handle",
     "Restarted": "tq.client.info:Restarted",
@@ -121,6 +125,8 @@ __all__ = [
     "InvalidStatus",
     "LeaseLost",
     "NotLeader",
+    "Offload",
+    "OffloadFailed",
     "Outcome",
     "OutcomeUnknown",
     "PayloadTooLarge",

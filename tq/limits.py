@@ -110,6 +110,13 @@ STEPS_BYTES_MAX = 64 * 1024 * 1024
 PAGE_NODES_MAX = 500
 PAGE_STEPS_MAX = 500
 
+OFFLOADED_BYTES_MAX = 256 * 1024 * 1024
+"""Size of a value that an App keeps in an object store."""
+OFFLOADED_TOTAL_BYTES_MAX = 8 * OFFLOADED_BYTES_MAX
+"""Total size of those in one payload or result, such as a group's, which its reader holds in memory."""
+OFFLOAD_ABOVE_BYTES_MIN, OFFLOAD_ABOVE_BYTES_MAX = 1024, 1000 * 1024
+"""The threshold for offloading. A value at the highest fits STEP_BYTES_MAX even when it is encrypted."""
+
 STREAM_VALUES_MAX = 1_000_000
 """Values that a task emits, in all its attempts. Each has at most STEP_BYTES_MAX."""
 STREAM_BYTES_MAX = 256 * 1024 * 1024

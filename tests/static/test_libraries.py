@@ -44,6 +44,8 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
         "tq/broker/api/workflows.py",
         "tq/broker/admission/disk_reserve.py",
         "tq/app/encryption.py",
+        "tq/app/offload.py",
+        "tq/app/spliced.py",
         "tq/app/value_types.py",
         "tq/app/steps/exceptions.py",
         "tq/app/streams/notes.py",
@@ -59,6 +61,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
         "tq/integrations/outbox/rows.py",
         "tq/worker/executors/pipe.py",
     ),
+    "obstore": ("tq/app/object_store.py",),
     "opentelemetry": ("tq/telemetry/tracing.py",),
     "pamqp": ("tq/integrations/rustq/",),
     "pydantic": (
@@ -121,7 +124,7 @@ LOADED = {
 """library -> where its files are loaded, without an import statement"""
 EXTRAS = (
     *("celery", "django", "encryption", "otel", "rustq", "sqlalchemy", "stackduck", "testing"),
-    "pydantic-ai",
+    *("offload", "pydantic-ai"),
 )
 """Optional dependencies that tq itself imports, when they are there."""
 

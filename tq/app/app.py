@@ -52,6 +52,8 @@ from tq.app.handle import Handle
 from tq.app.hints import warn_once
 from tq.app.limit_checks import LimitChecks
 from tq.app.middleware import AsyncMiddleware, SyncMiddleware
+from tq.app.object_store import in_thread
+from tq.app.offload import Offload
 from tq.app.options import SubmitOptions, TaskOptions, check_options
 from tq.app.submitter import Prepared, check_calls
 from tq.app.task_function import TaskFunction
@@ -102,6 +104,7 @@ class App(AppConnection):
         tls: ssl.SSLContext | bool | None = None,
         send_timeout: Duration | None = None,
         encryption: Encryption | None = None,
+        offload: Offload | None = None,
         clock: Clock | None = None,
         new_id: Callable[[], bytes] = ids.new_id,
     ) -> None:
@@ -113,6 +116,7 @@ class App(AppConnection):
         tls: True trusts the system CAs. Defaults to the TQ_TLS* environment variables.
         send_timeout: deadline of a send, including retries. Defaults to 30 s.
         encryption: the keys that hide arguments, results, steps and signals from the broker.
+        offload: the object store for large values, which then do not pass through the broker.
         clock, new_id: for tests.
         """
         super().__init__(broker_addr, api_key=api_key, tls=tls, send_timeout=send_timeout)
@@ -120,7 +124,10 @@ class App(AppConnection):
             raise BadRequest(
                 f"encryption is a {type(encryption).__name__}; pass tq.Encryption(keys={{'k1': key}})"
             )
+        if not isinstance(offload, Offload | None):
+            raise BadRequest(f"offload is a {type(offload).__name__}; pass tq.Offload('s3://bucket/prefix')")
         self._encryption = encryption
+        self._offload = offload
         self.clock: Clock = clock or SystemClock()
         self.async_middleware: list[AsyncMiddleware] = []
         self.sync_middleware: list[SyncMiddleware] = []
@@ -304,7 +311,9 @@ class App(AppConnection):
                 retry_on=retry_on,
                 no_retry_on=no_retry_on,
             )
-            definition = replace(definition, overlap=policies[0], missed=policies[1], batch=batch)
+            definition = replace(
+                definition, overlap=policies[0], missed=policies[1], batch=batch, offload=self._offload
+            )
             if batch is not None:
                 check_handler(definition.name, function)
             self._add(definition)
@@ -346,7 +355,13 @@ class App(AppConnection):
             definition = define(function, name=FALLBACK_NAME, kind=kind, is_raw=True, options=SubmitOptions())
             names = (queues,) if isinstance(queues, str) else tuple(queues)
             self._add(
-                replace(definition, is_fallback=True, fallback_queues=names, encryption=self._encryption)
+                replace(
+                    definition,
+                    is_fallback=True,
+                    fallback_queues=names,
+                    encryption=self._encryption,
+                    offload=self._offload,
+                )
             )
             return function
 
@@ -488,6 +503,8 @@ class App(AppConnection):
     async def asubmit_many(self, calls: Iterable[Prepared[R]]) -> list[Handle[R]]:
         """`submit_many` for async code."""
         prepared = list(calls)
+        if large := [each for each in prepared if each.upload is not None]:
+            await in_thread(lambda: [each.task for each in large])
         return self._handles(prepared, await self.asubmit_specs(self._specs(prepared)))
 
     def submit_specs(self, specs: list[TaskSpec]) -> list[str]:
@@ -528,8 +545,9 @@ class App(AppConnection):
                 "'tq.integrations.django' to INSTALLED_APPS, and elsewhere call send after the commit"
             )
         check_calls(self, [call], "submit_on_commit")
+        task = call.task  # an upload must fail now, and not after the commit
         App.commit_hook(self, call)
-        return self._handles([call], [cast("str", call.task.task_id)])[0]
+        return self._handles([call], [cast("str", task.task_id)])[0]
 
     @overload
     def handle(self, task_id: str | UUID, *, type: type[R]) -> Handle[R]: ...
@@ -544,6 +562,11 @@ class App(AppConnection):
         if is_raw and type not in (Any, bytes):
             raise BadRequest("a raw result is bytes; pass either is_raw or type")
         return Handle(self, str(task_id), is_raw=is_raw, types=self._types, unpack=unpacker_for(type))
+
+    @property
+    def send_timeout_s(self) -> float | None:
+        """The `send_timeout` that the App was created with."""
+        return self._send_timeout_s
 
     def new_id(self) -> str:
         """Return a new task id as a UUID string."""

@@ -20,6 +20,7 @@ from tq.parsing import Duration, Location, duration_s, parse_location
 
 if TYPE_CHECKING:
     from tq.app.encryption import Encryption
+    from tq.app.offload import Offload
     from tq.client.aio import AsyncClient
     from tq.client.sync import Client
     from tq.workflow import Node
@@ -65,6 +66,7 @@ class AppConnection:
     """The connection of the worker that runs in this process, if any."""
     _replaced: ClassVar[_Replaced | None] = None
     _encryption: Encryption | None = None
+    _offload: Offload | None = None
     _is_served = False
 
     def __init__(
@@ -87,6 +89,11 @@ class AppConnection:
     def encryption(self) -> Encryption | None:
         """The keys that the App was created with."""
         return self._encryption
+
+    @property
+    def offload(self) -> Offload | None:
+        """The object store that the App was created with."""
+        return self._offload
 
     @property
     def client(self) -> Client:

@@ -217,7 +217,7 @@ class TaskContext:
                 self._reporter.report_progress(self._delivery, self._permille, sendable)
 
     def emit(self, value: object) -> None:
-        """Append a value of at most 1 MiB to the task's stream; see `Handle.stream`.
+        """Append a value to the task's stream; see `Handle.stream`. Without `offload` the limit is 1 MiB.
 
         It waits only if the broker has fallen behind. All values are stored before the task completes.
         In a direct call outside a worker, this does nothing.
@@ -251,8 +251,9 @@ class TaskContext:
     def step(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a function and save its result, or return the result that an earlier run saved.
 
-        The result must be serializable and at most 1 MiB. An exception is saved once the task has caught it
-        and begun another step or wait. In a direct call outside a worker, the function is only called.
+        The result must be serializable and at most 1 MiB, unless the App offloads. An exception is saved once
+        the task has caught it and begun another step or wait. In a direct call outside a worker, the function
+        is only called.
         """
         if self._origin is None:
             return function(*args, **kwargs)

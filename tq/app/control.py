@@ -96,6 +96,14 @@ class ReplayFailed(Suspended):
     """
 
 
+class EndedByTransfer(ReplayFailed):
+    """Fails the attempt, because an offloaded value could not be written or read in time."""
+
+
+class EndedByLostObject(EndedByTransfer):
+    """Dead-letters the task, because an offloaded value is missing or has been changed."""
+
+
 def _note_handled(outcome: Snooze | RetryLater) -> None:
     """Python replaces `__context__` when the exception passes from one asyncio task to another."""
     if (handled := sys.exception()) is not None:

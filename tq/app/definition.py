@@ -11,15 +11,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal, get_args
 
 from tq.app.batch_policy import BatchPolicy, item_function
-from tq.app.encryption import Encryption, decrypt, encrypt
+from tq.app.encryption import Encryption, encrypt
 from tq.app.hints import warn_once
 from tq.app.key_templates import key_templates
+from tq.app.object_store import Deadline
+from tq.app.offload import Offload
 from tq.app.options import ExceptionTypes, SubmitOptions
 from tq.app.parameters import item_parameters, parameters_of
 from tq.app.serialization import STANDARD_TYPES, unpack_arguments
+from tq.app.stored_values import from_stored, size_limit, to_stored
 from tq.app.value_types import ValueTypes, signature_of, underlying
 from tq.clock import SystemClock
 from tq.errors import BadRequest
+from tq.limits import PAYLOAD_BYTES_MAX
 from tq.parameters import UNKNOWN, Parameters
 from tq.task import DEFAULT_QUEUE, NAME_CHARS_MAX, Limit
 from tq.task_metadata import JSON_ARGUMENTS
@@ -50,7 +54,7 @@ class Definition:
     aliases: earlier names, which workers also serve.
     cron, overlap, missed: the due times and policies of a periodic task.
     types: the application classes that its arguments and result may contain.
-    encryption: the keys of its App.
+    encryption, offload: the keys and the object store of its App.
     batch: set if the function takes a list, with one item from each task.
     is_fallback: it receives the task types that have no definition, from `fallback_queues` by default.
     """
@@ -73,6 +77,7 @@ class Definition:
     missed: Missed = "once"
     encryption: Encryption | None = None
     batch: BatchPolicy | None = None
+    offload: Offload | None = None
 
     @cached_property
     def signature(self) -> inspect.Signature:
@@ -90,6 +95,11 @@ class Definition:
     def limits(self) -> Limit:
         """The limits that the task declares."""
         return self.options.limits
+
+    @cached_property
+    def bytes_max(self) -> int:
+        """The limit of a serialized call or result."""
+        return size_limit(self, PAYLOAD_BYTES_MAX)
 
     def check_call(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
         """Raise BadRequest unless the arguments match the signature."""
@@ -116,18 +126,21 @@ class Definition:
                 self._call_problems[shape] = problem
         return problem
 
-    def encrypt_payload(self, payload: bytes, *, is_deterministic: bool = False) -> bytes:
-        """Return a serialized call as it is sent. Raises PayloadTooLarge."""
-        if self.encryption is None:
-            return payload
+    def store_call(self, payload: bytes, deadline: Deadline = None, *, is_template: bool = False) -> bytes:
+        """Return a serialized call as it is sent. Raises PayloadTooLarge or OffloadFailed.
+
+        is_template: it is for a schedule, which outlives any object and must not look changed each time.
+        """
         what, is_call = f"{self.name}: the call", not self.is_raw
-        return encrypt(payload, self.encryption, what, is_call=is_call, is_deterministic=is_deterministic)
+        if is_template:
+            return encrypt(payload, self.encryption, what, is_call=is_call, is_deterministic=True)
+        return to_stored(payload, self, what, deadline, is_call=is_call)
 
     def decode_arguments(
-        self, payload: bytes, metadata: Mapping[str, str] | None = None
+        self, payload: bytes, metadata: Mapping[str, str] | None = None, deadline: Deadline = None
     ) -> tuple[list[object], dict[str, object]]:
-        """Decode a msgpack or JSON call, given its task's metadata. Raises BadRequest."""
-        payload = decrypt(payload, self.encryption)
+        """Decode a msgpack or JSON call, given its task's metadata. Raises BadRequest or OffloadFailed."""
+        payload = from_stored(payload, self, deadline)
         if metadata and JSON_ARGUMENTS in metadata and payload[:1] in _MSGPACK_PREFIXES:
             return self._decode_member(payload, metadata[JSON_ARGUMENTS])
         if payload[:1] in _MSGPACK_PREFIXES:

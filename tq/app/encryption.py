@@ -22,12 +22,12 @@ from typing import TYPE_CHECKING
 
 import msgpack
 
+from tq.app.spliced import joined_call, raw_result, split_items
 from tq.errors import BadRequest, PayloadTooLarge
 from tq.installation import install_extra
 from tq.limits import PAYLOAD_BYTES_MAX
-from tq.messages.workflows import AS_ARGUMENT
 from tq.payloads import CALL_WITHOUT_INPUT, ENCRYPTED_PREFIX, FAILURE_PREFIX
-from tq.workflow_values import failure_value, with_input
+from tq.workflow_values import failure_value
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESSIV
@@ -45,9 +45,6 @@ _TEXT = re.compile(r"(?:\[encrypted:[\w-]+\]\n\n)?\[encrypted:([\w-]+)\]|encrypt
 """Of two in a row, the second includes the first. See `tq.app.encrypted_text`."""
 _VALUE, _CALL = b"v", b"c"
 """The first byte of a plaintext."""
-_CALL_WITH_INPUT = b"\x92\x91"
-_ARRAY_MARKERS = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
-_BIN_HEADER_BYTES = {0xC4: 2, 0xC5: 3, 0xC6: 5}
 
 
 class DecryptionFailed(BadRequest):
@@ -118,8 +115,8 @@ def decrypt(data: bytes, encryption: Encryption | None) -> bytes:
     """
     if ENCRYPTED_PREFIX not in data and (encryption is None or FAILURE_PREFIX not in data):
         return data
-    if _is_one_value(data):
-        return _decrypt_items(data, encryption)
+    if items := split_items(data):
+        return _decrypt_items(items, encryption)
     if data.startswith((ENCRYPTED_PREFIX, CALL_WITHOUT_INPUT + ENCRYPTED_PREFIX)):
         raise _malformed()
     return data  # a raw payload, such as an archive, that merely contains encrypted values
@@ -232,44 +229,21 @@ def _check_keys(keys: object) -> None:
             )
 
 
-def _unpacker(data: bytes) -> msgpack.Unpacker:
-    unpacker = msgpack.Unpacker(max_buffer_size=len(data))
-    unpacker.feed(data)
-    return unpacker
-
-
-def _is_one_value(data: bytes) -> bool:
-    unpacker = _unpacker(data)
-    try:
-        unpacker.skip()
-    except (ValueError, msgpack.UnpackException):
-        return False
-    return bool(unpacker.tell() == len(data))
-
-
-def _decrypt_items(data: bytes, encryption: Encryption | None) -> bytes:
-    """Search the arrays that the broker builds: argument lists, and the results of nested groups."""
-    unpacker, keys = _unpacker(data), {} if encryption is None else encryption._keys
-    parts: list[bytes] = []
-    while (start := unpacker.tell()) < len(data):
-        is_encrypted = data.startswith(ENCRYPTED_PREFIX, start)
-        is_failure = data.startswith(FAILURE_PREFIX, start)
-        if data[start] in _ARRAY_MARKERS and not (is_encrypted or is_failure):
-            unpacker.read_array_header()
-        else:
-            unpacker.skip()
-        item = data[start : unpacker.tell()]
-        if is_encrypted:
-            kind, item = _decrypt_value(item, keys)
+def _decrypt_items(items: list[bytes], encryption: Encryption | None) -> bytes:
+    keys = {} if encryption is None else encryption._keys
+    for position, item in enumerate(items):
+        if item.startswith(ENCRYPTED_PREFIX):
+            kind, items[position] = _decrypt_value(item, keys)
             if kind == _CALL:
-                return _joined_call(b"".join(parts), item, is_last=unpacker.tell() == len(data))
-        elif is_failure:
-            item = _decrypt_failure(item, encryption)
-        elif (header := _BIN_HEADER_BYTES.get(item[0])) and item.startswith(ENCRYPTED_PREFIX, header):
-            # The broker passes a raw handler's result on as bytes.
-            item = msgpack.packb(_decrypt_value(item[header:], keys)[1])
-        parts.append(item)
-    return b"".join(parts)
+                call = joined_call(b"".join(items[:-1]), items[-1]) if position == len(items) - 1 else None
+                if call is None:
+                    raise _malformed()
+                return call
+        elif item.startswith(FAILURE_PREFIX):
+            items[position] = _decrypt_failure(item, encryption)
+        elif stored := raw_result(item, ENCRYPTED_PREFIX):
+            items[position] = msgpack.packb(_decrypt_value(stored, keys)[1])
+    return b"".join(items)
 
 
 def _decrypt_value(stored: bytes, keys: Mapping[str, _Key]) -> tuple[bytes, bytes]:
@@ -296,15 +270,6 @@ def _decrypt_failure(stored: bytes, encryption: Encryption | None) -> bytes:
         fields = msgpack.unpackb(stored[len(FAILURE_PREFIX) :])
         return failure_value(**{**fields, "error": decrypt_text(fields.get("error", ""), encryption)})
     return stored
-
-
-def _joined_call(before: bytes, call: bytes, *, is_last: bool) -> bytes:
-    """Move the previous result, if the broker inserted one, into the decrypted call."""
-    if is_last and before == CALL_WITHOUT_INPUT:
-        return call
-    if is_last and before.startswith(_CALL_WITH_INPUT):
-        return with_input(call, AS_ARGUMENT, before[len(_CALL_WITH_INPUT) :], is_raw=False)
-    raise _malformed()
 
 
 def _malformed() -> DecryptionFailed:

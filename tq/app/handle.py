@@ -5,12 +5,16 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar, cast
 
-from tq.app.encryption import decrypt
 from tq.app.hints import missing_attribute, warn_once
 from tq.app.namespace_checks import Origin, check_reference
+from tq.app.object_store import in_thread
+from tq.app.offload import explain_failure
 from tq.app.running import RUNNING
 from tq.app.serialization import STANDARD_TYPES, pack_step_value, unpack_result
+from tq.app.stored_values import from_stored, is_large, needs_download, size_limit, to_stored
 from tq.app.value_types import ValueTypes
+from tq.errors import TaskFailed
+from tq.limits import STEP_BYTES_MAX
 from tq.messages.workflows import TASK
 from tq.parsing import Duration
 from tq.task import COMPLETED
@@ -23,6 +27,8 @@ if TYPE_CHECKING:
     from tq.messages import WorkflowTree
 
 R = TypeVar("R")
+
+_SIGNAL = "the signal's value"
 
 
 class ClientProvider(Origin, Protocol):
@@ -95,15 +101,27 @@ class Handle(Generic[R]):
         """Wait for the task and return its result. Tuples are returned as lists.
 
         Raises TaskFailed if the task ended without a result, or TimeoutError. By default there is no timeout.
-        Raises DecryptionFailed if the result is encrypted and the App lacks its key.
+        Raises DecryptionFailed if the result is encrypted and the App lacks its key, and OffloadFailed if
+        an offloaded value cannot be read.
         """
         _warn_if_in_task()
-        return self._value(self._app.client.wait_for_result(self._id, timeout))
+        try:
+            return self._value(self._app.client.wait_for_result(self._id, timeout))
+        except TaskFailed as failure:
+            explain_failure(failure)
+            raise
 
     async def aresult(self, timeout: Duration | None = None) -> R:
         """`result` for async code."""
         _warn_if_in_task()
-        return self._value(await self._app.async_client.wait_for_result(self._id, timeout))
+        try:
+            result = await self._app.async_client.wait_for_result(self._id, timeout)
+        except TaskFailed as failure:
+            explain_failure(failure)
+            raise
+        if needs_download(result, self._app):
+            return await in_thread(self._value, result)
+        return self._value(result)
 
     def info(self) -> TaskInfo:
         """Return the task's details. Raises TaskNotFound if it has been deleted."""
@@ -170,29 +188,36 @@ class Handle(Generic[R]):
         """`stream` for async code."""
         _warn_if_in_task()
         async for item in self._app.async_client.streams.read(self._id, after=after, timeout=timeout):
-            yield self._emitted(item)
+            is_remote = isinstance(item, bytes) and needs_download(item, self._app)
+            yield await in_thread(self._emitted, item) if is_remote else self._emitted(item)
 
     def signal(self, name: str, value: object = None) -> None:
         """Send a value to the task's `ctx.wait_for_signal(name)`. It is kept until the task asks for it.
 
-        Raises InvalidStatus if the task has finished, BadRequest, or PayloadTooLarge above 1 MiB.
+        Raises InvalidStatus if the task has finished, BadRequest, OffloadFailed, or PayloadTooLarge above
+        1 MiB unless the App offloads.
         """
-        self._app.client.signal(self._id, name, self._signal_value(value))
+        self._app.client.signal(self._id, name, self._stored_signal(self._packed_signal(value)))
 
     async def asignal(self, name: str, value: object = None) -> None:
         """`signal` for async code."""
-        await self._app.async_client.signal(self._id, name, self._signal_value(value))
+        packed, store = self._packed_signal(value), self._stored_signal
+        stored = await in_thread(store, packed) if is_large(packed, self._app) else store(packed)
+        await self._app.async_client.signal(self._id, name, stored)
 
-    def _signal_value(self, value: object) -> bytes:
-        return pack_step_value(value, self._types, "the signal's value", self._app.encryption)
+    def _packed_signal(self, value: object) -> bytes:
+        return pack_step_value(value, self._types, _SIGNAL, size_limit(self._app, STEP_BYTES_MAX))
+
+    def _stored_signal(self, packed: bytes) -> bytes:
+        return to_stored(packed, self._app, _SIGNAL, bytes_max=STEP_BYTES_MAX)
 
     def _emitted(self, item: bytes | Restarted) -> object:
         if not isinstance(item, bytes):
             return item
-        return unpack_result(decrypt(item, self._app.encryption), self._types)
+        return unpack_result(from_stored(item, self._app), self._types)
 
     def _value(self, result: bytes) -> R:
-        result = decrypt(result, self._app.encryption)
+        result = from_stored(result, self._app)
         # R comes from the function's annotation and is not checked at run time.
         return cast("R", result if self._is_raw else self._unpack(result, self._types))
 

@@ -6,6 +6,8 @@ from typing import NamedTuple, Protocol
 
 from tq.app.encryption import Encryption, can_decrypt
 from tq.app.hints import warn_once
+from tq.app.offload import Offload, is_same_store
+from tq.app.stored_values import ValueOwner
 from tq.errors import BadRequest
 
 
@@ -27,14 +29,11 @@ class Destination(NamedTuple):
         return self.is_named and self.is_own
 
 
-class Origin(Protocol):
+class Origin(ValueOwner, Protocol):
     """The part of an App that decides where its tasks go, and who can read them."""
 
     @property
     def destination(self) -> Destination: ...
-
-    @property
-    def encryption(self) -> Encryption | None: ...
 
 
 def check_task(sender: Origin, owner: Origin, task_type: str, sent_with: str) -> None:
@@ -46,6 +45,7 @@ def check_task(sender: Origin, owner: Origin, task_type: str, sent_with: str) ->
     if owner is not sender:
         _check_namespace(sender.destination, owner.destination, task_type, sent_with)
         _warn_about_keys(sender.encryption, owner.encryption, task_type, sent_with)
+        _warn_about_stores(sender.offload, owner.offload, task_type, sent_with)
 
 
 def check_reference(sender: Origin, owner: Origin, what: str) -> None:
@@ -91,3 +91,12 @@ def _warn_about_keys(sent: Encryption | None, own: Encryption | None, task_type:
     else:
         problem = "their Apps have different encryption keys, so one cannot read the other's results"
     warn_once(f"{task_type} is sent with {sent_with}, but {problem}; give both Apps the same keys")
+
+
+def _warn_about_stores(sent: Offload | None, own: Offload | None, task_type: str, sent_with: str) -> None:
+    if sent is own or (sent is not None and own is not None and is_same_store(sent, own)):
+        return
+    warn_once(
+        f"{task_type} is sent with {sent_with}, but their Apps do not offload to the same store, so one"
+        " cannot read the other's large results; give both Apps the same tq.Offload"
+    )

@@ -14,7 +14,6 @@ from typing import Any
 import msgpack
 from msgpack import ExtType
 
-from tq.app.encryption import Encryption, encrypt
 from tq.app.hints import warn_once
 from tq.app.value_types import UnknownClass, ValueTypes, builtin_converter
 from tq.errors import BadRequest, PayloadTooLarge
@@ -47,11 +46,16 @@ _TUPLE, _SET, _FROZENSET = (ExtType(tag, b"") for tag in (Tag.TUPLE, Tag.SET, Ta
 
 
 def pack_arguments(
-    args: Iterable[object], kwargs: dict[str, object], *, of: str, types: ValueTypes = STANDARD_TYPES
+    args: Iterable[object],
+    kwargs: dict[str, object],
+    *,
+    of: str,
+    types: ValueTypes = STANDARD_TYPES,
+    bytes_max: int = PAYLOAD_BYTES_MAX,
 ) -> bytes:
     """Encode a call to the task named `of` as msgpack `[args, kwargs]`.
 
-    Raises BadRequest naming an unserializable argument, or PayloadTooLarge above 10 MiB.
+    Raises BadRequest naming an unserializable argument, or PayloadTooLarge.
     """
     try:
         packed: bytes = msgpack.Packer(default=partial(_encode, types), strict_types=True).pack(
@@ -60,9 +64,9 @@ def pack_arguments(
     except Exception as error:  # noqa: BLE001  a registered encoder may raise anything
         named = [*((f"argument {n}", value) for n, value in enumerate(args, 1)), *kwargs.items()]
         raise BadRequest(f"{of}: {_explain(error, named, types)}") from _cause(error, types)
-    if len(packed) > PAYLOAD_BYTES_MAX:
+    if len(packed) > bytes_max:
         raise PayloadTooLarge(
-            f"{of}: the arguments take {len(packed)} bytes, more than {PAYLOAD_BYTES_MAX}; "
+            f"{of}: the arguments take {len(packed)} bytes, more than {bytes_max}; "
             "store the data elsewhere and send a reference"
         )
     return packed
@@ -87,42 +91,42 @@ def unpack_arguments(
     )
 
 
-def pack_result(value: object, types: ValueTypes = STANDARD_TYPES) -> bytes:
-    """Encode a return value. Raises BadRequest if it is unserializable, or PayloadTooLarge above 10 MiB."""
+def pack_result(
+    value: object, types: ValueTypes = STANDARD_TYPES, bytes_max: int = PAYLOAD_BYTES_MAX
+) -> bytes:
+    """Encode a return value. Raises BadRequest if it is unserializable, or PayloadTooLarge."""
     try:
         packed: bytes = msgpack.Packer(default=partial(_encode, types), strict_types=True).pack(value)
     except Exception as error:  # noqa: BLE001  a registered encoder may raise anything
         raise BadRequest(_explain(error, [("the result", value)], types)) from _cause(error, types)
-    return packed if len(packed) <= PAYLOAD_BYTES_MAX else checked_result(packed)
+    return packed if len(packed) <= bytes_max else checked_result(packed, bytes_max)
 
 
-def pack_step_value(
-    value: object, types: ValueTypes, what: str, encryption: Encryption | None = None
-) -> bytes:
+def pack_step_value(value: object, types: ValueTypes, what: str, bytes_max: int = STEP_BYTES_MAX) -> bytes:
     """Encode a step's result or a signal's value. Tuples stay tuples, as they would without the step.
 
-    Raises BadRequest if it is unserializable, or PayloadTooLarge above 1 MiB.
+    Raises BadRequest if it is unserializable, or PayloadTooLarge.
     """
     try:
         packer = msgpack.Packer(default=partial(_encode, types), strict_types=True, **_SMALL_BUFFER)
         packed: bytes = packer.pack(_keep_tuples(value))
     except Exception as error:  # noqa: BLE001  a registered encoder may raise anything
         raise BadRequest(_explain(error, [(what, value)], types)) from _cause(error, types)
-    if len(packed) > STEP_BYTES_MAX:
+    if len(packed) > bytes_max:
         raise PayloadTooLarge(
-            f"{what} takes {len(packed):,} bytes, and the limit is {STEP_BYTES_MAX:,}; "
+            f"{what} takes {len(packed):,} bytes, and the limit is {bytes_max:,}; "
             "store the data elsewhere and pass a reference"
         )
-    return encrypt(packed, encryption, what, bytes_max=STEP_BYTES_MAX)
+    return packed
 
 
-def checked_result(result: object) -> bytes:
-    """Validate a raw result. Raises BadRequest unless it is bytes, or PayloadTooLarge above 10 MiB."""
+def checked_result(result: object, bytes_max: int = PAYLOAD_BYTES_MAX) -> bytes:
+    """Validate a raw result. Raises BadRequest unless it is bytes, or PayloadTooLarge."""
     if not isinstance(result, bytes | bytearray | memoryview):
         raise BadRequest(f"the result is {type(result).__name__}; a raw handler returns bytes")
-    if len(result) > PAYLOAD_BYTES_MAX:
+    if len(result) > bytes_max:
         raise PayloadTooLarge(
-            f"the result takes {len(result)} bytes, more than {PAYLOAD_BYTES_MAX}; "
+            f"the result takes {len(result)} bytes, more than {bytes_max}; "
             "store it elsewhere and return a reference"
         )
     return bytes(result)

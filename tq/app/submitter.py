@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Generic, Protocol, TypeVar
 
 from tq.app.handle import ClientProvider, Handle
@@ -18,22 +18,40 @@ R = TypeVar("R")
 
 
 class Prepared(Generic[R]):
-    """A validated, serialized call with its task id, ready for `App.submit_many`."""
+    """A validated, serialized call with its task id, ready for `App.submit_many`.
 
-    __slots__ = ("app", "is_raw", "task", "types")
+    upload: offloads a large call and returns its payload. Until then, `draft` is the task without one.
+    """
+
+    __slots__ = ("app", "draft", "is_raw", "types", "upload")
 
     def __init__(
-        self, task: Task, *, is_raw: bool, types: ValueTypes = STANDARD_TYPES, app: Origin | None = None
+        self,
+        task: Task,
+        *,
+        is_raw: bool,
+        types: ValueTypes = STANDARD_TYPES,
+        app: Origin | None = None,
+        upload: Callable[[], bytes] | None = None,
     ) -> None:
         self.app = app
-        self.task = task
+        self.draft = task
         self.is_raw = is_raw
         self.types = types
+        self.upload = upload
+
+    @property
+    def task(self) -> Task:
+        """The task to submit. For a large call, the first use blocks and may raise OffloadFailed."""
+        if (upload := self.upload) is not None:
+            self.draft = Task.from_spec(self.draft.spec_with(b"")._replace(payload=upload()))
+            self.upload = None
+        return self.draft
 
 
 def check_calls(sender: Origin, calls: Iterable[Prepared[R]], sent_with: str) -> None:
     """Apply `check_task` to the calls that other Apps have prepared."""
-    others = {(call.app, call.task.task_type): None for call in calls if call.app is not sender}
+    others = {(call.app, call.draft.task_type): None for call in calls if call.app is not sender}
     for owner, task_type in others:
         if owner is not None:
             check_task(sender, owner, task_type, sent_with)
@@ -46,6 +64,9 @@ class Submitter(ClientProvider, Protocol):
 
     @property
     def has_address(self) -> bool: ...
+
+    @property
+    def send_timeout_s(self) -> float | None: ...
 
     def new_id(self) -> str: ...
 

@@ -27,8 +27,10 @@ from tq.app.definition import TRIAL_ID, Definition
 from tq.app.handle import Handle, check_handle
 from tq.app.hints import missing_attribute, warn_once
 from tq.app.key_templates import key_templates
+from tq.app.object_store import in_thread
 from tq.app.options import OptionChanges, SubmitOptions
 from tq.app.serialization import pack_arguments
+from tq.app.stored_values import is_large
 from tq.app.submitter import Prepared as Prepared
 from tq.app.submitter import Submitter
 from tq.app.workflows import Signature, Target
@@ -91,6 +93,7 @@ class Sender(Generic[P, R]):
         self._constant_fields: tuple[Any, ...] | None = None
         self._keys = key_templates(definition.name, definition.function, options, definition.encryption)
         self._target: Target | None = None
+        self._is_plain = definition.encryption is None and definition.offload is None
 
     def options(self, **changes: Unpack[OptionChanges]) -> Sender[P, R]:
         """Return a sender with these options overridden. See `SubmitOptions`."""
@@ -100,10 +103,11 @@ class Sender(Generic[P, R]):
         """Submit the call and return once the broker has stored it.
 
         Raises BadRequest if the arguments do not match the signature or cannot be serialized,
-        PayloadTooLarge, QueueFull, BrokerUnavailable (not submitted) or OutcomeUnknown (possibly submitted;
-        resend with the same `task_id`).
+        PayloadTooLarge, QueueFull, OffloadFailed or BrokerUnavailable (not submitted), or OutcomeUnknown
+        (possibly submitted; resend with the same `task_id`).
         """
-        (task_id,) = self._app.submit_specs(self._one(args, kwargs))
+        specs = self._one(args, kwargs)
+        (task_id,) = self._app.submit_specs(specs if self._is_plain else self._stored(specs))
         return self._handle(task_id)
 
     delay = send
@@ -111,7 +115,8 @@ class Sender(Generic[P, R]):
 
     async def asend(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """`send` for async code."""
-        (task_id,) = await self._app.asubmit_specs(self._one(args, kwargs))
+        specs = self._one(args, kwargs)
+        (task_id,) = await self._app.asubmit_specs(specs if self._is_plain else await self._astored(specs))
         return self._handle(task_id)
 
     def send_on_commit(self, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
@@ -123,10 +128,15 @@ class Sender(Generic[P, R]):
 
     def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Prepared[R]:
         """Validate and serialize a call for `App.submit_many`. Raises BadRequest or PayloadTooLarge."""
-        task = self._task(self._payload(args, kwargs), self._app.new_id())
+        definition, payload, upload = self._definition, self._serialize(args, kwargs), None
+        if not self._is_plain:
+            store = functools.partial(definition.store_call, payload, self._app.send_timeout_s)
+            # The caller may be on an event loop, so the upload is left to whatever submits the call.
+            payload, upload = (b"", store) if is_large(payload, definition) else (store(), None)
+        task = self._task(payload, self._app.new_id())
         if self._keys is not None:
             task = Task.from_spec(self._keys.apply(task.spec_with(b""), args, kwargs))
-        return Prepared(task, is_raw=self._definition.is_raw, types=self._definition.types, app=self._app)
+        return Prepared(task, is_raw=definition.is_raw, types=definition.types, app=self._app, upload=upload)
 
     @overload
     def s(self, /, *args: P.args, **kwargs: P.kwargs) -> Signature[R]: ...
@@ -162,7 +172,7 @@ class Sender(Generic[P, R]):
 
         For keyword arguments or several functions, use `app.submit_many([f.prepare(...), ...])`.
         """
-        return list(map(self._handle, self._app.submit_specs(self._batch(calls))))
+        return list(map(self._handle, self._app.submit_specs(self._stored(self._batch(calls)))))
 
     @overload
     async def asend_many(self: _TakesNone[R], calls: Iterable[tuple[()]]) -> list[Handle[R]]: ...
@@ -178,7 +188,8 @@ class Sender(Generic[P, R]):
     async def asend_many(self: _TakesAll[R, *Ts], calls: Iterable[tuple[*Ts]]) -> list[Handle[R]]: ...
     async def asend_many(self, calls: Iterable[tuple[Any, ...]]) -> list[Handle[R]]:
         """`send_many` for async code."""
-        return list(map(self._handle, await self._app.asubmit_specs(self._batch(calls))))
+        specs = await self._astored(self._batch(calls))
+        return list(map(self._handle, await self._app.asubmit_specs(specs)))
 
     def _signature(
         self, args: Sequence[object], kwargs: dict[str, object], *, takes_input: bool
@@ -190,7 +201,7 @@ class Sender(Generic[P, R]):
         return Signature(self._target, args, kwargs, payload, takes_input=takes_input)
 
     def _one(self, args: Sequence[object], kwargs: dict[str, object]) -> list[TaskSpec]:
-        payload = self._payload(args, kwargs)
+        payload = self._serialize(args, kwargs)
         given_id, fields = self._options.task_id, self._constant_fields or self._fields()
         task_id = ids.from_text(given_id) if given_id else self._app.new_ids(1)[0]
         spec = tuple.__new__(TaskSpec, (task_id, self._definition.name, payload, *fields))
@@ -198,7 +209,7 @@ class Sender(Generic[P, R]):
 
     def _batch(self, calls: Iterable[tuple[object, ...]]) -> list[TaskSpec]:
         calls = [args if type(args) is tuple else _positional(args) for args in calls]
-        payloads = [self._payload(args, {}) for args in calls]
+        payloads = [self._serialize(args, {}) for args in calls]
         if self._options.unique_key and len(payloads) > 1:
             warn_once(
                 f"{self._definition.name}: the calls of send_many share one unique_key, so only the first is "
@@ -209,9 +220,17 @@ class Sender(Generic[P, R]):
             return specs
         return [self._keys.apply(spec, args, {}) for spec, args in zip(specs, calls, strict=True)]
 
-    def _payload(self, args: Sequence[object], kwargs: dict[str, object]) -> bytes:
-        payload, definition = self._serialize(args, kwargs), self._definition
-        return payload if definition.encryption is None else definition.encrypt_payload(payload)
+    def _stored(self, specs: list[TaskSpec]) -> list[TaskSpec]:
+        if self._is_plain:
+            return specs
+        store, seconds = self._definition.store_call, self._app.send_timeout_s
+        return [spec._replace(payload=store(spec.payload, seconds)) for spec in specs]
+
+    async def _astored(self, specs: list[TaskSpec]) -> list[TaskSpec]:
+        definition = self._definition
+        if definition.offload is not None and any(is_large(spec.payload, definition) for spec in specs):
+            return await in_thread(self._stored, specs)
+        return self._stored(specs)
 
     def _serialize(
         self, args: Sequence[object], kwargs: dict[str, object], *, is_complete: bool = True
@@ -221,8 +240,12 @@ class Sender(Generic[P, R]):
             definition.check_call(args, kwargs)
         if definition.is_raw:
             payload = next(iter(args or kwargs.values()), b"")
+            if definition.offload is not None and isinstance(payload, bytes | bytearray | memoryview):
+                return bytes(payload)  # its size is checked when it is stored
             return Task(definition.name, cast("bytes", payload)).payload
-        return pack_arguments(args, kwargs, of=definition.name, types=definition.types)
+        return pack_arguments(
+            args, kwargs, of=definition.name, types=definition.types, bytes_max=definition.bytes_max
+        )
 
     def _task(self, payload: bytes, new_id: str) -> Task:
         name, queue = self._definition.name, self._options.queue

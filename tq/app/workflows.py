@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from typing import (
     TYPE_CHECKING,
@@ -27,6 +28,9 @@ from tq import ids, limits
 from tq.app.connection import AppConnection, newest_with_tasks
 from tq.app.handle import ClientProvider, Handle
 from tq.app.namespace_checks import Origin, check_task
+from tq.app.object_store import in_thread
+from tq.app.running import RunningTask
+from tq.app.stored_values import is_large
 from tq.app.submitter import Prepared, Submitter
 from tq.app.value_types import ValueTypes
 from tq.client.task import Task
@@ -110,6 +114,10 @@ _NO_KEYS = _Keys()
 _BLANK = TaskSpec(b"", "")
 
 
+class NeedsUpload(Exception):
+    """A conversion that may not block has come to a large call, and must be repeated in a thread."""
+
+
 class _Build:
     """The state of one conversion to a tree.
 
@@ -117,11 +125,15 @@ class _Build:
     is_template: it is for a schedule, which must not look changed each time that it is declared.
     """
 
-    __slots__ = ("fields", "is_template")
+    __slots__ = ("attempt", "fields", "is_template", "may_block")
 
-    def __init__(self, *, is_template: bool = False) -> None:
+    def __init__(
+        self, *, is_template: bool = False, may_block: bool = True, attempt: RunningTask | None = None
+    ) -> None:
         self.fields: dict[Target, tuple[Any, ...]] = {}
         self.is_template = is_template
+        self.may_block = may_block
+        self.attempt = attempt
 
 
 class Workflow(ABC, Generic[R_co]):
@@ -167,7 +179,11 @@ class Workflow(ABC, Generic[R_co]):
     async def asend(self) -> Handle[R_co]:
         """`send` for async code."""
         app = self._app()
-        return self._handle(app, await app.asubmit_workflow(self.to_node(sender=app)))
+        try:
+            root = self.to_node(sender=app, may_block=False)
+        except NeedsUpload:
+            root = await in_thread(partial(self.to_node, sender=app))
+        return self._handle(app, await app.asubmit_workflow(root))
 
     def to_node(
         self,
@@ -176,6 +192,8 @@ class Workflow(ABC, Generic[R_co]):
         sender: Origin | None = None,
         sent_with: str = "",
         has_input: bool = False,
+        may_block: bool = True,
+        attempt: RunningTask | None = None,
     ) -> Node:
         """Return the tree for `Client.submit_workflow`. Raises BadRequest if a signature does not fit.
 
@@ -183,8 +201,9 @@ class Workflow(ABC, Generic[R_co]):
         sender: the App that will submit the tree. A task from another namespace raises BadRequest.
         sent_with: the task or schedule that sends it, for messages. Defaults to the sender's first task.
         has_input: it receives a result, as the compensation of a call does.
+        may_block, attempt: for tq's own use. They say whether, and until when, it may offload large calls.
         """
-        build = _Build(is_template=is_template)
+        build = _Build(is_template=is_template, may_block=may_block, attempt=attempt)
         node = self._guarded_node(build, has_input=has_input)
         if sender is not None and (others := [each for each in build.fields if each.app is not sender]):
             own_names = (each.definition.name for each in build.fields if each.app is sender)
@@ -300,7 +319,9 @@ class Signature(Workflow[R_co], Generic[R_co, Input]):
         """`send` for async code."""
         if self._handlers:
             return await super().asend()
-        (task_id,) = await self._target.app.asubmit_specs([self._new_spec()])
+        must_upload = is_large(self._payload, self._target.definition)
+        spec = await in_thread(self._new_spec) if must_upload else self._new_spec()
+        (task_id,) = await self._target.app.asubmit_specs([spec])
         return self._handle(self._target.app, task_id)
 
     def send_on_commit(self) -> Handle[R_co]:
@@ -349,8 +370,11 @@ class Signature(Workflow[R_co], Generic[R_co, Input]):
         task_id = ids.from_text(target.options.task_id) if target.options.task_id else b""
         payload = self._payload
         # An empty payload has nothing to hide, and must stay empty for a previous result to replace it.
-        if definition.encryption is not None and payload:
-            payload = definition.encrypt_payload(payload, is_deterministic=build.is_template)
+        if (definition.encryption or definition.offload) and payload:
+            if not build.may_block and is_large(payload, definition):
+                raise NeedsUpload
+            deadline = build.attempt or target.app.send_timeout_s
+            payload = definition.store_call(payload, deadline, is_template=build.is_template)
         spec = TaskSpec._make((task_id, definition.name, payload, *rest))
         if keys is not _NO_KEYS:
             spec = spec._replace(flow=keys.flow, unique_key=keys.unique_key or spec.unique_key)

@@ -9,8 +9,10 @@ from typing import NamedTuple
 
 from tq.app.definition import Definition
 from tq.app.encrypted_text import decrypt_reply
-from tq.app.encryption import DecryptionFailed, decrypt
+from tq.app.encryption import DecryptionFailed
+from tq.app.object_store import OffloadFailed
 from tq.app.serialization import STANDARD_TYPES, unpack_arguments, unpack_result
+from tq.app.stored_values import from_stored
 from tq.client.info import TaskInfo
 from tq.client.sync import Client
 from tq.errors import BadRequest, TaskNotFound
@@ -95,19 +97,19 @@ class FinishedTasks:
         payload, result = info.payload or b"", info.result
         if definition is not None:
             info = decrypt_reply(info, definition.encryption)
-            with suppress(DecryptionFailed):  # the task's error gives the reason
-                payload = decrypt(payload, definition.encryption)
-            with suppress(DecryptionFailed):
-                result = result and decrypt(result, definition.encryption)
+            with suppress(DecryptionFailed, OffloadFailed):  # the task's error gives the reason
+                payload = from_stored(payload, definition)
+            with suppress(DecryptionFailed, OffloadFailed):
+                result = result and from_stored(result, definition)
         args: Sequence[object] = (payload,)
         kwargs: dict[str, object] = {}
         value: object = result
         if definition is None or not definition.is_raw:
-            with suppress(BadRequest):  # the task's error gives the reason
+            with suppress(BadRequest, OffloadFailed):  # the task's error gives the reason
                 if definition is None:
                     args, kwargs = unpack_arguments(payload)
                 else:
-                    args, kwargs = definition.decode_arguments(info.payload or b"", info.metadata)
+                    args, kwargs = definition.decode_arguments(payload, info.metadata)
             if result is not None:
                 with suppress(BadRequest):
                     value = unpack_result(result, STANDARD_TYPES if definition is None else definition.types)

@@ -13,9 +13,11 @@ from tq.app.context import TaskContext
 from tq.app.control import Snooze
 from tq.app.definition import Definition
 from tq.app.encrypted_text import encrypt_error
-from tq.app.encryption import encrypt
+from tq.app.object_store import ObjectLost, OffloadFailed
+from tq.app.offload import ERROR_PREFIX
 from tq.app.outcomes import Meaning, decide
 from tq.app.serialization import checked_result, pack_result
+from tq.app.stored_values import is_large, to_stored
 from tq.errors import TaskFailed, TqError
 from tq.messages import Delivery
 from tq.task import ERROR_CHARS_MAX, Cause
@@ -51,6 +53,14 @@ class AttemptResult(NamedTuple):
     logs: str = ""
 
 
+class LargeResult(AttemptResult):
+    """A serialized result that must pass through `upload_result`, off the event loop."""
+
+
+class OffloadError(Exception):
+    """Carries an OffloadFailed about the task's own arguments or result. `retry_on` does not apply."""
+
+
 def as_stored(result: AttemptResult, definition: Definition) -> AttemptResult:
     """Encrypt the error, once the worker has no more use for it."""
     if definition.encryption is None:
@@ -66,10 +76,16 @@ def result_from_value(definition: Definition, value: object) -> AttemptResult:
     if isinstance(value, Snooze):
         return AttemptResult(SNOOZED, delay_ms=value.delay_ms, pause=value.pause)
     try:
-        result = checked_result(value) if definition.is_raw else pack_result(value, definition.types)
-        if definition.encryption is not None:
-            result = encrypt(result, definition.encryption, "the result")
-        return AttemptResult(DONE, result)
+        bytes_max = definition.bytes_max
+        if definition.is_raw:
+            result = checked_result(value, bytes_max)
+        else:
+            result = pack_result(value, definition.types, bytes_max)
+        if definition.encryption is None and definition.offload is None:
+            return AttemptResult(DONE, result)
+        if is_large(result, definition):
+            return LargeResult(DONE, result)
+        return AttemptResult(DONE, to_stored(result, definition, "the result"))
     except TqError as error:
         sentry.report_exception(error)
         return AttemptResult(
@@ -77,8 +93,21 @@ def result_from_value(definition: Definition, value: object) -> AttemptResult:
         )
 
 
+def upload_result(definition: Definition, result: AttemptResult, context: TaskContext) -> AttemptResult:
+    """Offload a LargeResult. It keeps trying until the attempt's deadline, since the work is done."""
+    try:
+        return AttemptResult(DONE, to_stored(result.result, definition, "the result", context))
+    except OffloadFailed as error:
+        return result_from_exception(OffloadError(error))
+
+
 def result_from_exception(error: BaseException, definition: Definition | None = None) -> AttemptResult:
     """Convert a handler's exception. Even SystemExit and KeyboardInterrupt fail only the attempt."""
+    if isinstance(error, OffloadError):
+        sentry.report_exception(failure := error.args[0])
+        return AttemptResult(
+            FATAL if isinstance(failure, ObjectLost) else ERROR, error=ERROR_PREFIX + failure.text
+        )
     meaning, member, delay_ms, pause, is_unexpected = decide(error, definition)
     if meaning is Meaning.SNOOZE:
         return AttemptResult(SNOOZED, delay_ms=delay_ms, pause=pause)

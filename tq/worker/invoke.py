@@ -11,11 +11,22 @@ from types import CoroutineType
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from tq.app.context import CURRENT, TaskContext
-from tq.app.control import Drained, Fatal, ReplayFailed, RetryLater, Snooze
-from tq.app.encryption import MissingKey, decrypt
+from tq.app.control import (
+    Drained,
+    EndedByLostObject,
+    EndedByTransfer,
+    Fatal,
+    ReplayFailed,
+    RetryLater,
+    Snooze,
+)
+from tq.app.encryption import MissingKey
 from tq.app.middleware import AsyncCall, SyncCall, wrap_async, wrap_sync
+from tq.app.object_store import OffloadFailed, in_thread
+from tq.app.offload import ERROR_PREFIX
 from tq.app.resources.users import begin_use
 from tq.app.serialization import is_unknown_class
+from tq.app.stored_values import from_stored, needs_download
 from tq.errors import BadRequest
 from tq.messages import Delivery
 from tq.telemetry.tracing import run_span
@@ -25,9 +36,12 @@ from tq.worker.attempt import (
     RELEASED,
     SNOOZED,
     AttemptResult,
+    LargeResult,
+    OffloadError,
     result_from_exception,
     result_from_value,
     truncate_error,
+    upload_result,
 )
 from tq.worker.batches.call import BatchCall
 from tq.worker.batches.envelope import unpack_batch
@@ -75,13 +89,18 @@ async def invoke_async(
 
 async def _run_async(app: App, definition: Definition, context: TaskContext, payload: bytes) -> AttemptResult:
     try:
-        call = cast("AsyncCall", _bound(definition, context, payload))
+        if definition.offload is not None and needs_download(payload, definition):
+            call = cast("AsyncCall", await in_thread(_bound, definition, context, payload))
+        else:
+            call = cast("AsyncCall", _bound(definition, context, payload))
         if app.async_middleware:
             call = wrap_async(app.async_middleware, partial(_asnooze_if_suspended, call, context), context)
         value = await call()
         result = _suspended(context) or result_from_value(definition, value)
         if context.steps is not None:
             await context.steps.afinish(value if isinstance(value, Snooze) else None)
+        if type(result) is LargeResult:
+            return await in_thread(upload_result, definition, result, context)
         if isinstance(result, DeferredResult):
             return await asyncio.shield(asyncio.wrap_future(result.final))
         return result
@@ -139,6 +158,8 @@ def _run_sync(
         result = _suspended(context) or result_from_value(definition, value)
         if context.steps is not None:
             context.steps.finish(value if isinstance(value, Snooze) else None)
+        if type(result) is LargeResult:
+            return upload_result(definition, result, context)
         return result.final.result() if isinstance(result, DeferredResult) and not may_defer else result
     except BaseException as error:  # noqa: BLE001  as above
         keep_command_errors(error)
@@ -150,11 +171,16 @@ def _run_sync(
 
 async def _run_batch_async(app: App, definition: Definition, context: TaskContext) -> AttemptResult:
     context.is_batch = True
-    batch = BatchCall(definition, context.delivery, _decode_item)
+    if needs_download(context.delivery.payload, definition):
+        batch = await in_thread(BatchCall, definition, context, _decode_item)
+    else:
+        batch = BatchCall(definition, context, _decode_item)
     try:
         call = cast("AsyncCall", partial(definition.function, batch.values))
         value = await wrap_async(app.async_middleware, call, context)() if batch.values else None
-        return batch.returned(value)
+        if definition.offload is None or value is None:
+            return batch.returned(value)
+        return await in_thread(batch.returned, value)
     except BaseException as error:  # noqa: BLE001  any exception fails only the items
         keep_command_errors(error)
         return batch.raised(error)
@@ -162,7 +188,7 @@ async def _run_batch_async(app: App, definition: Definition, context: TaskContex
 
 def _run_batch_sync(app: App, definition: Definition, context: TaskContext) -> AttemptResult:
     context.is_batch = True
-    batch = BatchCall(definition, context.delivery, _decode_item)
+    batch = BatchCall(definition, context, _decode_item)
     try:
         call = partial(_call_to_completion, partial(definition.function, batch.values))
         return batch.returned(wrap_sync(app.sync_middleware, call, context)() if batch.values else None)
@@ -175,6 +201,9 @@ def _suspended(context: TaskContext) -> AttemptResult | None:
     """A suspension decides the result, whatever wrapped or swallowed its exception."""
     if context.steps is None or (suspension := context.steps.suspension) is None:
         return None
+    if isinstance(suspension, EndedByTransfer):
+        cause = FATAL if isinstance(suspension, EndedByLostObject) else ERROR
+        return AttemptResult(cause, error=truncate_error(f"{ERROR_PREFIX}{suspension}"))
     if isinstance(suspension, ReplayFailed):  # retried whatever `retry_on` says
         return AttemptResult(ERROR, error=truncate_error(f"ReplayFailed: {suspension}"))
     if isinstance(suspension, Drained):
@@ -217,21 +246,27 @@ def _call_to_completion(call: Callable[[], object]) -> object:
 def _bound(definition: Definition, context: TaskContext, payload: bytes) -> Callable[[], object]:
     try:
         if definition.is_raw:
-            return partial(definition.function, decrypt(payload, definition.encryption))
-        args, kwargs = definition.decode_arguments(payload, context.delivery.metadata)
-    except BadRequest as error:
+            return partial(definition.function, from_stored(payload, definition, context))
+        args, kwargs = definition.decode_arguments(payload, context.delivery.metadata, context)
+    except (BadRequest, OffloadFailed) as error:
         raise _undecodable(definition, error) from None
     return partial(definition.function, *args, **kwargs)
 
 
-def _decode_item(definition: Definition, item: Delivery) -> tuple[list[object], dict[str, object]]:
+def _decode_item(
+    definition: Definition, context: TaskContext, item: Delivery
+) -> tuple[list[object], dict[str, object]]:
+    if definition.offload is not None:
+        context.check_cancelled()  # the remaining items would each wait for the store
     try:
-        return definition.decode_arguments(item.payload, item.metadata)
-    except BadRequest as error:
+        return definition.decode_arguments(item.payload, item.metadata, context)
+    except (BadRequest, OffloadFailed) as error:
         raise _undecodable(definition, error) from None
 
 
-def _undecodable(definition: Definition, error: BadRequest) -> Exception:
+def _undecodable(definition: Definition, error: BadRequest | OffloadFailed) -> Exception:
+    if isinstance(error, OffloadFailed):
+        return OffloadError(error)
     is_temporary = isinstance(error, MissingKey) or is_unknown_class(error)  # another worker may have it
     return (RetryLater if is_temporary else Fatal)(f"{definition.name}: {error.text}")
 

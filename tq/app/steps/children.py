@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from operator import methodcaller
 from typing import Any
 
@@ -19,12 +20,14 @@ from tq.app.steps.in_progress import UNWIND_SECONDS, StepsInProgress
 from tq.app.steps.keys import Key, refusal
 from tq.app.steps.operations import Operation
 from tq.app.steps.replay import Replay
+from tq.app.steps.transfers import transfer
 from tq.app.steps.waits import Waits
 from tq.app.streams.emitter import Emitter
-from tq.app.workflows import Composition, Workflow, check_workflow
+from tq.app.workflows import Composition, NeedsUpload, Workflow, check_workflow
 from tq.errors import BadRequest, TaskFailed, TqError, Unsupported
 from tq.limits import STEP_BYTES_MAX
 from tq.messages.workflows import CALL, DONE, FAILED, TIMED_OUT, WAITING, AwaitStep, Step, StepRef
+from tq.payloads import OFFLOADED_PREFIX
 from tq.task import IN_PROGRESS, FlowSpec
 from tq.task_metadata import application_entries, with_entries
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
@@ -102,6 +105,8 @@ class Children:
             raise self._failing(key, TimeoutError(f"the {key} did not end {deadlines.describe(timeout)}"))
         if step.state == FAILED:
             raise self._failing(key, await op.run(_failure(step), must_finish=True))
+        if step.value and OFFLOADED_PREFIX in step.value:
+            step = await op.download(step)
         if workflow.has_raw_result:
             return self._replay.saved_value(key, step, workflow.result_types(), lambda data, _: data) or b""
         return self._replay.saved_value(key, step, workflow.result_types())
@@ -117,13 +122,13 @@ class Children:
         """Submit the child, which also opens the wait for it."""
         key = op.key
         options: dict[str, object] = {"timeout_ms": deadlines.timeout_ms(key, timeout, self._context.clock)}
-        root = self._node(key, workflow, INHERITED_BYTES_MAX)
+        root = await self._node(op, workflow, INHERITED_BYTES_MAX)
         if is_streamed and not isinstance(root, Call):
             problem = "stream=True needs one task, without an error handler; a chain or group has no stream"
             raise refusal(key, BadRequest(problem))
         if undo is not None:
             _check(key, undo, "compensate")
-            options["compensation"] = self._compensation(key, undo, has_input=True)
+            options["compensation"] = await self._compensation(op, undo, has_input=True)
         child_id = await op.run(
             self._submit(await self._waits.new_ref(op), root, **options), must_finish=True
         )
@@ -166,7 +171,7 @@ class Children:
     async def compensate(self, op: Operation, workflow: Workflow[Any]) -> None:
         _check(op.key, workflow, "the second argument")
         if self._replay.reach(op.key) is None:
-            root, ref = self._compensation(op.key, workflow), self._replay.new_ref(op.key)
+            root, ref = await self._compensation(op, workflow), self._replay.new_ref(op.key)
             await op.run(self._submit(ref, root, is_compensation=True), is_save=True)
 
     def report_uncaught(self, error: BaseException, handler: BranchRunner) -> Exchange[None]:
@@ -187,7 +192,7 @@ class Children:
         self._replay.on_saved(caller)
         return child_id
 
-    def _compensation(self, key: Key, workflow: Workflow[Any], *, has_input: bool = False) -> Node:
+    async def _compensation(self, op: Operation, workflow: Workflow[Any], *, has_input: bool = False) -> Node:
         """The work may be done by now, so an option that a workflow cannot have is no reason to refuse it."""
 
         def without_merging(call: Call) -> Call:
@@ -196,23 +201,27 @@ class Children:
                 return call
             self._replay.warn(
                 "compensation_option_ignored",
-                f"{key}: {task.task_type} is unique or debounced, which a compensation cannot be; it is sent"
-                " once without that option",
+                f"{op.key}: {task.task_type} is unique or debounced, which a compensation cannot be; it is"
+                " sent once without that option",
             )
             flow = flow and flow._replace(debounce_ms=0, debounce_key="", debounce_max_wait_ms=0)
             plain = task._replace(unique_key="", unique_ttl_ms=0, flow=None if flow == FlowSpec() else flow)
             return call._replace(task=plain)
 
         return _map_calls(
-            self._node(key, workflow, STEP_BYTES_MAX // 4, has_input=has_input), without_merging
+            await self._node(op, workflow, STEP_BYTES_MAX // 4, has_input=has_input), without_merging
         )
 
-    def _node(self, key: Key, workflow: Workflow[Any], bytes_max: int, *, has_input: bool = False) -> Node:
+    async def _node(
+        self, op: Operation, workflow: Workflow[Any], bytes_max: int, *, has_input: bool = False
+    ) -> Node:
         """bytes_max: the metadata that its tasks may inherit."""
+        key, task_type = op.key, self._context.delivery.task_type
+        build = partial(workflow.to_node, sender=self._app, sent_with=task_type, has_input=has_input)
         try:
-            root = workflow.to_node(
-                sender=self._app, sent_with=self._context.delivery.task_type, has_input=has_input
-            )
+            root = build(may_block=False)
+        except NeedsUpload:
+            root = await op.run(transfer(key, partial(build, attempt=self._context)), is_save=True)
         except TqError as error:
             raise refusal(key, error) from None
         entries = application_entries(self._context.delivery.metadata)

@@ -90,6 +90,11 @@ class Operation:
         """With either flag, a cancellation is deferred. See `Exchanges` for `is_save`."""
         return self._shared.exchanges.run(self.key, exchange, is_save=is_save)
 
+    async def download(self, step: Step) -> Step:
+        """Return a step with its offloaded values. Call during its turn, so outcomes keep their order."""
+        reading = self._shared.replay.download(self.key, step.value or b"")
+        return step._replace(value=await self.run(reading, must_finish=True))
+
     async def catch_up(self, exchange: Callable[[], Exchange[None]], key: Key = SAVED_STEPS) -> None:
         """Run an exchange that may be repeated, while no other branch runs one."""
         with self._shared.catching_up:

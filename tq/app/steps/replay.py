@@ -5,19 +5,22 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import count, islice
 from typing import Any
 
 from tq.app.control import ReplayFailed, mark_final
-from tq.app.encryption import Encryption, decrypt
+from tq.app.encryption import decrypt
 from tq.app.running import RunningTask
-from tq.app.serialization import unpack_result
+from tq.app.serialization import pack_step_value, unpack_result
 from tq.app.steps.exchanges import BestEffort, EndRun, Exchange, request
 from tq.app.steps.keys import Key, refusal
+from tq.app.steps.transfers import transfer
+from tq.app.stored_values import ValueOwner, from_stored, is_large, size_limit, to_stored
 from tq.app.streams.notes import count_note
 from tq.app.value_types import UNKNOWN_FIELDS, ValueTypes
 from tq.errors import BadRequest
-from tq.limits import STEPS_MAX
+from tq.limits import STEP_BYTES_MAX, STEPS_MAX
 from tq.messages.workflows import CALL, SIGNAL, STEP, TIMED_OUT, WAITING, LoadSteps, SaveStep, Step, StepRef
 from tq.protocol.validate import check_request
 from tq.task import NAME_CHARS_MAX
@@ -31,7 +34,7 @@ LISTED_MAX = 5
 class Replay:
     """The steps of one run. Its threads and asyncio tasks may share it.
 
-    encryption: the keys of the saved values.
+    encryption, offload: the keys and the object store of the saved values. bytes_max: the limit of one.
     saved: the steps of earlier runs, oldest first, once `is_loaded`. Unread signals are not among them.
     reached: the steps that this run has come to, in order and under their saved names.
     unread_signals: how many signals the task has not asked for, as of the broker's last reply.
@@ -40,8 +43,9 @@ class Replay:
     noted_values: how many values from outside steps the saved steps refer to.
     """
 
-    def __init__(self, context: RunningTask, encryption: Encryption | None) -> None:
-        self.encryption = encryption
+    def __init__(self, context: RunningTask, app: ValueOwner) -> None:
+        self.encryption, self.offload = app.encryption, app.offload
+        self.bytes_max = size_limit(app, STEP_BYTES_MAX)
         self.saved: dict[Key, Step] = {}
         self.is_loaded = not context.delivery.saved_steps
         self.reached: dict[Key, None] = {}
@@ -201,6 +205,28 @@ class Replay:
         ]
         scopes = self._skipped_scopes() if left else set()
         return [key for key in left if scopes.isdisjoint(_scopes_of(key.name))]
+
+    def pack(self, value: object, types: ValueTypes, what: str) -> tuple[bytes, bytes]:
+        """Return a value as serialized and as stored. The second is empty if it needs `upload`."""
+        plain = pack_step_value(value, types, what, self.bytes_max)
+        if self.offload is None and self.encryption is None:
+            return plain, plain
+        return plain, b"" if is_large(plain, self) else to_stored(plain, self, what, bytes_max=STEP_BYTES_MAX)
+
+    def upload(self, key: Key, value: bytes) -> Exchange[bytes]:
+        """Offload a large value, and return its reference."""
+        return transfer(key, partial(to_stored, value, self, "the value", self._context))
+
+    def download(self, key: Key, value: bytes) -> Exchange[bytes]:
+        """Return a value that has references as it was serialized."""
+
+        def restore() -> bytes:
+            try:
+                return from_stored(value, self, self._context)
+            except BadRequest as error:
+                raise unreadable(key, error) from None
+
+        return transfer(key, restore)
 
     def decode(
         self, key: Key, value: bytes, types: ValueTypes, unpack: Callable[[bytes, ValueTypes], Any]

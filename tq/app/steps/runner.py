@@ -10,10 +10,17 @@ from contextvars import ContextVar
 from typing import Any, TypeVar
 
 from tq.app.asyncio_internals import has_expired
-from tq.app.control import Drained, ReplayFailed, Stopped, Suspended, mark_final
+from tq.app.control import (
+    Drained,
+    EndedByLostObject,
+    EndedByTransfer,
+    ReplayFailed,
+    Stopped,
+    Suspended,
+    mark_final,
+)
 from tq.app.outcomes import is_snooze
 from tq.app.running import RUNNING, RunningTask
-from tq.app.serialization import pack_step_value
 from tq.app.steps.cancellations import Cancellations
 from tq.app.steps.children import Children
 from tq.app.steps.deadlines import elapsed_ms
@@ -29,6 +36,7 @@ from tq.app.streams.emitter import Emitter
 from tq.app.value_types import ValueTypes
 from tq.errors import BadRequest, TqError
 from tq.messages.workflows import CALL, COMPENSATION, FAILED, SIGNAL, STEP, WAITING, SaveStep, Step
+from tq.payloads import OFFLOADED_PREFIX
 
 T = TypeVar("T")
 Body = Callable[..., Awaitable[T]]
@@ -46,7 +54,7 @@ class Steps:
 
     def __init__(self, context: RunningTask, app: StepApp, types: ValueTypes) -> None:
         self.suspension: Suspended | None = None
-        self.replay = replay = Replay(context, app.encryption)
+        self.replay = replay = Replay(context, app)
         self._context = context
         self._types = types
         self._shared = Shared(context, replay, Exchanges(context, app))
@@ -267,6 +275,8 @@ class Steps:
         await self._emitter.on_replayed(op, saved)
         if saved.state == FAILED:
             raise carried(self._failures.replay(key, saved, types))
+        if saved.value and OFFLOADED_PREFIX in saved.value:
+            saved = await op.download(saved)
         return replay.saved_value(key, saved, types)
 
     async def _start(self, op: Operation) -> None:
@@ -305,7 +315,7 @@ class Steps:
     ) -> Any:
         key, op.is_settled = op.key, True
         try:
-            packed, duration_ms = self._packed(key, value, types), elapsed_ms(began_s)
+            (plain, stored), duration_ms = self._packed(key, value, types), elapsed_ms(began_s)
             if not op.is_alone:
                 await op.await_watchers()
             position = op.place()
@@ -317,18 +327,21 @@ class Steps:
                 self._failures.forget_inside(key)
                 if self._emitter.count and not op.enclosing:  # the step will refer to those values
                     await op.catch_up(lambda: self._failures.save_before_values(self._emitter.count))
-            step = await op.run(self._saving(op, packed, function, duration_ms, position), is_save=True)
+            stored = stored or await op.run(self.replay.upload(key, plain), is_save=True)
+            step = await op.run(self._saving(op, stored, function, duration_ms, position), is_save=True)
         except TqError as error:
             self._failures.mark_unsaved_result(key, error)
             await self._fail(op, error, function, types, began_s)
             raise
         if position:
             await op.await_place()
+        if step.value and OFFLOADED_PREFIX in step.value:
+            step = step._replace(value=plain) if step.value == stored else await op.download(step)
         return self.replay.saved_value(key, step, types)  # the first run sees what a replay will
 
-    def _packed(self, key: Key, value: object, types: ValueTypes) -> bytes:
+    def _packed(self, key: Key, value: object, types: ValueTypes) -> tuple[bytes, bytes]:
         try:
-            return pack_step_value(value, types, "the result", self.replay.encryption)
+            return self.replay.pack(value, types, "the result")
         except TqError as error:
             raise refusal(key, error) from error
 
@@ -459,4 +472,5 @@ def _nothing() -> Exchange[None]:
 
 def _urgency(suspension: Suspended) -> int:
     """Rank the reasons for which concurrent branches end a run. A plain wait is 0."""
-    return {ReplayFailed: 3, Drained: 2}.get(type(suspension), int(suspension.delay_ms > 0))
+    ranks = {EndedByLostObject: 4, EndedByTransfer: 3, ReplayFailed: 3, Drained: 2}
+    return ranks.get(type(suspension), int(suspension.delay_ms > 0))

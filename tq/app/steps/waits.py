@@ -38,6 +38,7 @@ from tq.messages.workflows import (
     Step,
     StepRef,
 )
+from tq.payloads import OFFLOADED_PREFIX
 from tq.task import NAME_CHARS_MAX
 
 DECODE_DELAYS_MS = (1_000, 2_000, 4_000, 8_000, *(15_000,) * 19)
@@ -124,6 +125,8 @@ class Waits:
             if step.state == TIMED_OUT and not step.is_cancelled:
                 return None
             if step.state == DONE:
+                if step.value and OFFLOADED_PREFIX in step.value:
+                    step = await op.download(step)
                 try:
                     value = self._replay.decode(key, step.value or b"", self._app.value_types, unpack)
                     return step.signal or names[0], value

@@ -17,9 +17,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from zlib import crc32
 
-from tq.app.encryption import decrypt, encrypt
+from tq.app.encryption import decrypt
 from tq.app.running import RunningTask
-from tq.app.serialization import pack_step_value
 from tq.app.steps.exchanges import BestEffort, Exchange, StepApp, request
 from tq.app.steps.failure_tracker import current_runner
 from tq.app.steps.keys import STREAM, Key, refusal
@@ -38,9 +37,10 @@ from tq.app.streams.notes import (
 )
 from tq.app.value_types import ValueTypes
 from tq.errors import BadRequest, TqError, Unsupported
-from tq.limits import STEP_BYTES_MAX, STREAM_VALUES_MAX, WAITS_MAX
+from tq.limits import STREAM_VALUES_MAX, WAITS_MAX
 from tq.messages import Emit, ReadStream
 from tq.messages.workflows import CALL, STEP, Step
+from tq.payloads import OFFLOADED_PREFIX
 
 
 @dataclass(eq=False, slots=True)
@@ -121,17 +121,18 @@ class Emitter:
     # Emitting
 
     def pack(self, value: object) -> tuple[bytes, bytes]:
-        """Return the value before and after encryption."""
+        """See `Replay.pack`."""
         if self._is_closed:
             raise RuntimeError("ctx.emit: the task has ended; wait for the code that emits before returning")
         try:
-            plain = pack_step_value(value, self._types, "the value")
-            return plain, encrypt(plain, self._replay.encryption, "the value", bytes_max=STEP_BYTES_MAX)
+            return self._replay.pack(value, self._types, "the value")
         except TqError as error:
             raise refusal(STREAM, error) from error
 
     def try_add(self, plain: bytes, stored: bytes, enclosing: Sequence[Key]) -> bool:
-        """Emit a value from inside these steps, unless that needs the broker."""
+        """Emit a value from inside these steps, unless that needs the broker or the object store."""
+        if not stored:
+            return False
         with self._lock:
             self.is_used = True
             self._has_caught_up |= bool(enclosing)
@@ -162,6 +163,7 @@ class Emitter:
 
     def add(self, plain: bytes, stored: bytes, enclosing: Sequence[Key]) -> Exchange[None]:
         """Like `try_add`, but always succeeds."""
+        stored = stored or (yield from self._replay.upload(STREAM, plain))
         while not self.try_add(plain, stored, enclosing):
             yield from self.write()
             yield from self._read_noted()
@@ -381,11 +383,16 @@ class Emitter:
                 self._is_loaded = True
 
     def _read_plain(self, numbers: Sequence[int]) -> Exchange[list[bytes]]:
-        values = yield from self._reader.read(numbers)
-        try:
-            return [decrypt(each, self._replay.encryption) for each in values]
-        except BadRequest as error:
-            raise unreadable(STREAM, error) from None
+        values = []
+        for stored in (yield from self._reader.read(numbers)):
+            if OFFLOADED_PREFIX in stored:
+                values.append((yield from self._replay.download(STREAM, stored)))
+                continue
+            try:
+                values.append(decrypt(stored, self._replay.encryption))
+            except BadRequest as error:
+                raise unreadable(STREAM, error) from None
+        return values
 
     def _checksum(self, key: Key) -> int:
         return crc32(repr(tuple(self._replay.stored(key))).encode())

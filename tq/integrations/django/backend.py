@@ -9,7 +9,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 
 from tq import App, BadRequest, DecryptionFailed, Priority, Task, TaskNotFound, ids
-from tq.app.encryption import decrypt, encrypt
+from tq.app.stored_values import from_stored, to_stored
 from tq.app.submitter import Prepared
 from tq.integrations.django import results
 from tq.integrations.django.project import app_for, app_path, project_app
@@ -65,7 +65,7 @@ class Backend(BaseTaskBackend):
         results.update(result, backend=self.alias)
         submitted = Task(
             task.module_path,
-            encrypt(results.encode_call(result), app.encryption, f"{task.module_path}: the call"),
+            to_stored(results.encode_call(result), app, f"{task.module_path}: the call"),
             Priority.NORMAL + int(task.priority),
             task_id=result.id,
             queue=task.queue_name,
@@ -86,16 +86,15 @@ class Backend(BaseTaskBackend):
     def get_result(self, result_id: str) -> TaskResult:
         """Raises TaskResultDoesNotExist, also for a task whose transaction has not committed.
 
-        Raises DecryptionFailed if the task is encrypted with a key that TQ_ENCRYPTION lacks.
+        Raises DecryptionFailed if the task is encrypted with a key that TQ_ENCRYPTION lacks, and
+        OffloadFailed if an offloaded value cannot be read.
         """
         try:
             task_id = ids.to_text(ids.from_text(result_id))
             # The outbox comes first: the relay deletes a row only after the broker has the task.
             waiting = self._read_outbox(task_id) if has_outbox() else None
             app = self.app
-            return waiting or results.result_of(
-                app.client.get_task(task_id, with_payload=True), app.encryption
-            )
+            return waiting or results.result_of(app.client.get_task(task_id, with_payload=True), app)
         except DecryptionFailed:
             raise
         except (BadRequest, TaskNotFound) as error:
@@ -110,7 +109,7 @@ class Backend(BaseTaskBackend):
         spec = storage.decode(row.spec)
         task = results.find_task(spec.task_type)
         task = results.as_enqueued(task, spec.queue, spec.priority, spec.metadata, spec.schedule_at_ms)
-        args, kwargs = results.decode_call(decrypt(spec.payload, self.app.encryption))
+        args, kwargs = results.decode_call(from_stored(spec.payload, self.app))
         enqueued_at = results.enqueued_at(spec.metadata, row.created_at)
         return results.new_result(task, task_id, args, kwargs, enqueued_at)
 

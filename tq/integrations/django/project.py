@@ -10,7 +10,7 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
-from tq import App, BadRequest, Encryption
+from tq import App, BadRequest, Encryption, Offload
 from tq.integrations.broker_url import parse_broker_url
 from tq.parameters import Parameters
 
@@ -58,7 +58,7 @@ def shared_app() -> App:
     # Imports stay outside the lock: a thread that holds a module's import lock may be waiting for it.
     backends = _tq_backends()
     urls = [params.get("OPTIONS", {}).get("URL") for params in backends]
-    app = SharedApp(**_connection(urls[0] if urls else None), encryption=_encryption())
+    app = SharedApp(**_connection(urls[0] if urls else None), **_value_settings())
     if backends:
         from tq.integrations.django.runner import run_task
 
@@ -86,7 +86,7 @@ def app_for(url: str | None) -> App:
     shared_app()
     with _lock:
         if url not in _apps_by_url:
-            _apps_by_url[url] = App(**_connection(url), encryption=_encryption())
+            _apps_by_url[url] = App(**_connection(url), **_value_settings())
         return _apps_by_url[url]
 
 
@@ -100,10 +100,12 @@ def _tq_backends() -> list[dict[str, Any]]:
     return [params for _, params in entries if issubclass(import_string(params["BACKEND"]), Backend)]
 
 
-def _encryption() -> Encryption | None:
-    found = getattr(settings, "TQ_ENCRYPTION", None)
-    if not isinstance(found, Encryption | None):
-        raise ImproperlyConfigured(f"TQ_ENCRYPTION is a {type(found).__name__}, not a tq.Encryption")
+def _value_settings() -> dict[str, Any]:
+    found = {}
+    for name, cls in (("TQ_ENCRYPTION", Encryption), ("TQ_OFFLOAD", Offload)):
+        value = found[cls.__name__.lower()] = getattr(settings, name, None)
+        if value is not None and not isinstance(value, cls):
+            raise ImproperlyConfigured(f"{name} is a {type(value).__name__}, not a tq.{cls.__name__}")
     return found
 
 

@@ -13,8 +13,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from tq import BadRequest, Cause, Encryption, Priority, State, TaskInfo
-from tq.app.encryption import decrypt
+from tq import BadRequest, Cause, Priority, State, TaskInfo
+from tq.app.stored_values import ValueOwner, from_stored
 from tq.integrations.django.tasks_api import base, is_task, loaded
 from tq.task import Attempt
 
@@ -141,10 +141,10 @@ def mark_started(result: TaskResult, first: datetime | None, last: datetime | No
     update(result, enqueued_at=earliest, started_at=first, last_attempted_at=last)
 
 
-def result_of(info: TaskInfo, encryption: Encryption | None = None) -> TaskResult:
+def result_of(info: TaskInfo, app: ValueOwner) -> TaskResult:
     """Convert a task that was read with its payload. Raises BadRequest unless it is a Django task."""
     view, attempts = info.view, info.attempts
-    args, kwargs = decode_call(decrypt(info.payload or b"", encryption))
+    args, kwargs = decode_call(from_stored(info.payload or b"", app))
     # A retry moves the scheduled time. A sender that records the time of the call also records `run_after`.
     scheduled_ms = 0 if attempts and ENQUEUED_AT_KEY in info.metadata else view.schedule_at_ms
     task = as_enqueued(find_task(info.task_type), info.queue, info.priority, info.metadata, scheduled_ms)
@@ -161,7 +161,7 @@ def result_of(info: TaskInfo, encryption: Encryption | None = None) -> TaskResul
         finished_at=to_datetime(view.ended_ms) if info.has_ended else None,
         errors=errors,
         worker_ids=[attempt.worker_id for attempt in attempts],
-        _return_value=json.loads(decrypt(info.result or b"null", encryption)),
+        _return_value=json.loads(from_stored(info.result or b"null", app)),
     )
     return result
 

@@ -14,9 +14,11 @@ from weakref import WeakKeyDictionary, ref
 
 from sqlalchemy import Connection, Engine, MetaData, Table, event
 from sqlalchemy.orm import Session, object_session, registry, scoped_session
+from sqlalchemy.util import await_only
 
 from tq import App, BadRequest, Handle
 from tq.app.hints import warn_once
+from tq.app.object_store import in_thread
 from tq.app.submitter import Prepared, check_calls
 from tq.integrations.outbox.namespaces import label_for, owner_of
 from tq.integrations.outbox.ordering import Scan
@@ -96,11 +98,13 @@ class Outbox:
         fails. With a connection it inserts a row for `relay`, and an `AsyncConnection` needs `await`.
         The handle's task does not exist until it is submitted, and never does if its unique key matches
         another task. Raises BadRequest, also if the transaction can no longer take the task.
+        A large call is offloaded when its row is inserted, so the flush or commit may raise OffloadFailed.
         """
         if not isinstance(call, Prepared):
             raise BadRequest(f"outbox.send needs a call such as f.prepare(42), not a {type(call).__name__}")
         check_calls(self._app, [call], "outbox.send")
-        row = self._row_class(**columns_of(call.task))
+        row = self._row_class(**columns_of(call.draft))
+        row.large_call = None if call.upload is None else call
         row.app, row.encoded, row.send_number = owner_of(call, self._app), row.spec, next(_send_numbers)
         handle_class = AwaitableHandle if hasattr(session, "aclose") else Handle
         handle: Handle[R] = handle_class(row.app, row.task_id, is_raw=call.is_raw, types=call.types)
@@ -150,6 +154,10 @@ class Outbox:
         return run.submitted
 
     def _prepare(self, mapper: object, connection: Connection, row: Any) -> None:
+        if (call := row.large_call) is not None:
+            is_on_loop = connection.dialect.is_async
+            task = await_only(in_thread(lambda: call.task)) if is_on_loop else call.task
+            row.encoded, row.large_call = columns_of(task)["spec"], None
         row.namespace = label_for(row.app, partial(ask_namespace, row.app, connection))
         row.spec, row.rest = storage.split(connection, row.encoded)
 

@@ -7,8 +7,10 @@ from collections.abc import Container, Iterable
 from math import inf
 
 from tq.app.batch_policy import BatchPolicy
+from tq.app.offload import offloaded_bytes
 from tq.limits import BATCH_PAYLOAD_BYTES_MAX
 from tq.messages import Delivery
+from tq.payloads import OFFLOADED_PREFIX
 from tq.worker.link.result_sender import LeaseKey
 
 ITEM_OVERHEAD_BYTES = 64
@@ -33,6 +35,8 @@ class Backlog:
     def add(self, items: Iterable[Delivery], now_ms: int) -> None:
         for item in items:
             size = len(item.payload) + len(item.task_type) + len(item.queue) + ITEM_OVERHEAD_BYTES
+            if OFFLOADED_PREFIX in item.payload:
+                size += offloaded_bytes(item.payload)
             if item.metadata:
                 size += sum([len(name.encode()) + len(text.encode()) for name, text in item.metadata.items()])
             self._entries.append((now_ms, size, item))

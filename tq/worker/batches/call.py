@@ -5,35 +5,48 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from tq.app.context import TaskContext
 from tq.app.control import Fatal
 from tq.app.definition import Definition
 from tq.app.hints import warn_once
 from tq.app.outcomes import decide
 from tq.messages import Delivery
-from tq.worker.attempt import DONE, AttemptResult, result_from_exception, result_from_value
+from tq.worker.attempt import (
+    DONE,
+    AttemptResult,
+    LargeResult,
+    result_from_exception,
+    result_from_value,
+    upload_result,
+)
 from tq.worker.batches.envelope import pack_results, unpack_batch
 
 _DONE = AttemptResult(DONE)
 
 
 class BatchCall:
-    """values: the handler's argument. An item that cannot be decoded fails alone, and is left out."""
+    """values: the handler's argument. An item that cannot be decoded fails alone, and is left out.
+
+    The constructor and `returned` block while they transfer offloaded values.
+    """
 
     def __init__(
         self,
         definition: Definition,
-        delivery: Delivery,
-        decode: Callable[[Definition, Delivery], tuple[list[object], dict[str, object]]],
+        context: TaskContext,
+        decode: Callable[[Definition, TaskContext, Delivery], tuple[list[object], dict[str, object]]],
     ) -> None:
-        """`delivery` is a packed batch, or one item that reached the session of an App's fallback handler."""
+        """Its delivery is a packed batch, or one item that reached the session of a fallback handler."""
         self._definition = definition
+        self._context = context
+        delivery = context.delivery
         items = unpack_batch(delivery.payload)
         self._is_packed = items is not None
         self._undecoded: dict[int, AttemptResult] = {}
         self.values: list[object] = []
         for position, item in enumerate(items or [delivery]):
             try:
-                self.values.append(self._sole_argument(*decode(definition, item)))
+                self.values.append(self._sole_argument(*decode(definition, context, item)))
             except Exception as error:  # noqa: BLE001  an application's decoder may raise anything
                 self._undecoded[position] = result_from_exception(error, definition)
         self._given = tuple(self.values)  # the handler may change its list
@@ -65,6 +78,11 @@ class BatchCall:
                 " items in the order in which they arrived; work on a copy, such as sorted(items), and return"
                 " the results in the original order"
             )
+        if self._definition.offload is not None:
+            results = [
+                upload_result(self._definition, each, self._context) if type(each) is LargeResult else each
+                for each in results
+            ]
         return self._combine(_DONE, results)
 
     def raised(self, error: BaseException) -> AttemptResult:

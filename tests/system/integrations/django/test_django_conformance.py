@@ -11,7 +11,7 @@ from django.test import override_settings
 from django_tasks import task_backends
 from django_tasks.exceptions import TaskResultDoesNotExist, TaskResultMismatch
 
-from tq import Cause, Fatal, TaskFailed
+from tq import App, Cause, Fatal, TaskFailed
 
 pytestmark = pytest.mark.usefixtures("without_outbox")
 
@@ -130,7 +130,7 @@ def test_what_a_release_stored_is_still_read(store, tq_app, cause, stored, raise
     attempt = info.attempts[0]._replace(cause=cause, error=stored)
     view = info.view._replace(attempts=(attempt,), metadata={"django_backend": "default"})
 
-    result = result_of(info._replace(view=view))
+    result = result_of(info._replace(view=view), App())
 
     assert [(each.exception_class, each.traceback) for each in result.errors] == [(raised, traceback)]
     assert result.enqueued_at == info.created_at

@@ -18,7 +18,18 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scop
 from lab.ports import ReservedPort
 from lab.servers import MariaDbServer, PostgresServer
 from tests.support.waiting import DEADLINE_S, async_wait_until, wait_until
-from tq import App, AsyncClient, BadRequest, Breaker, Client, Concurrency, Encryption, Rate
+from tq import (
+    App,
+    AsyncClient,
+    BadRequest,
+    Breaker,
+    Client,
+    Concurrency,
+    Encryption,
+    Offload,
+    OffloadFailed,
+    Rate,
+)
 from tq.integrations.outbox import relay as shared_relay
 from tq.integrations.sqlalchemy import Outbox, relay
 
@@ -197,6 +208,26 @@ async def test_an_async_session_works_with_and_without_await(shop, async_engine)
 
     assert await handle.astatus() == "pending"
     assert (shop.submitted(), shop.rows()) == ([1, 2], [])
+
+
+@only_sqlite
+async def test_a_row_holds_a_reference_to_a_large_call(shop, async_engine, tmp_path):
+    value, objects = "large " * 400, tmp_path / "objects"
+    app = App(shop.address, offload=Offload(objects.as_uri(), above="1KiB"))
+    shop.note = app.task(name="note")(lambda value: value)
+
+    objects.touch()  # it cannot become a directory
+    with pytest.raises(OffloadFailed):
+        shop.commit(value)
+    objects.unlink()
+    shop.leave(value)
+    async with AsyncSession(async_engine) as session, session.begin():
+        shop.send(session, value * 2)
+        assert len(list(objects.iterdir())) == 1
+
+    assert [len(row.spec) < 200 for row in shop.rows()] == [True]
+    shop.outbox.relay(shop.engine, burst=True)
+    assert sorted(shop.submitted()) == [value, value * 2]
 
 
 async def test_an_async_relay_runs_as_a_burst_or_until_it_is_cancelled(shop, async_engine):

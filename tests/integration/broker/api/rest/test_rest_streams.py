@@ -14,6 +14,7 @@ from tests.support.references import reference
 from tests.support.waiting import async_wait_until
 from tq import Cause, Encryption
 from tq import messages as m
+from tq.app.encryption import encrypt
 from tq.app.serialization import STANDARD_TYPES, pack_step_value
 from tq.errors import PayloadTooLarge
 from tq.ids import new_id, to_text
@@ -118,7 +119,9 @@ async def test_a_bad_request_gets_an_error_instead_of_a_stream(task):
 
 async def test_values_that_are_not_decoded_arrive_as_msgpack(task):
     encryption = Encryption({"k1": bytes(32)})
-    await task.emit("secret", pack=lambda value: pack_step_value(value, STANDARD_TYPES, "it", encryption))
+    await task.emit(
+        "secret", pack=lambda value: encrypt(pack_step_value(value, STANDARD_TYPES, "it"), encryption, "it")
+    )
     await task.emit("x" * 500_000, ["x" * 500_000])
     await task.settle()
     encrypted, text, large, _ = await task.all_events()

@@ -3,7 +3,7 @@
 import json
 import os
 
-from tq import Encryption
+from tq import Encryption, Offload
 
 SECRET_KEY = "not a secret"
 USE_TZ = True
@@ -12,6 +12,8 @@ DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 INSTALLED_APPS = ["tq.integrations.django", "tq.integrations.django.outbox", "store", "billing"]
 if "STORE_KEY" in os.environ:
     TQ_ENCRYPTION = Encryption({"k1": bytes.fromhex(os.environ["STORE_KEY"])})
+if "STORE_OBJECTS" in os.environ:
+    TQ_OFFLOAD = Offload(os.environ["STORE_OBJECTS"], above="1KiB")
 DATABASES = {
     "default": {
         "ENGINE": "django.db.backends.postgresql",

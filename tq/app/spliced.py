@@ -1,0 +1,54 @@
+"""Finds encrypted and offloaded values in the arrays that the broker builds from results."""
+
+from __future__ import annotations
+
+import msgpack
+
+from tq.messages.workflows import AS_ARGUMENT
+from tq.payloads import CALL_WITHOUT_INPUT, ENCRYPTED_PREFIX, FAILURE_PREFIX, OFFLOADED_PREFIX
+from tq.workflow_values import is_call_payload, with_input
+
+_RECORDS = (ENCRYPTED_PREFIX, OFFLOADED_PREFIX, FAILURE_PREFIX)
+_CALL_WITH_INPUT = b"\x92\x91"
+_ARRAY_MARKERS = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
+_BIN_HEADER_BYTES = {0xC4: 2, 0xC5: 3, 0xC6: 5}
+
+
+def split_items(data: bytes) -> list[bytes]:
+    """Split one msgpack value into array headers and other items. Any other data has no items."""
+    unpacker = _unpacker(data)
+    try:
+        unpacker.skip()
+    except (ValueError, msgpack.UnpackException):
+        return []
+    if unpacker.tell() != len(data):
+        return []
+    unpacker, items = _unpacker(data), []
+    while (start := unpacker.tell()) < len(data):
+        if data[start] in _ARRAY_MARKERS and not data.startswith(_RECORDS, start):
+            unpacker.read_array_header()
+        else:
+            unpacker.skip()
+        items.append(data[start : unpacker.tell()])
+    return items
+
+
+def raw_result(item: bytes, prefix: bytes) -> bytes:
+    """Return an item's contents if it is bytes with this prefix, as the broker passes on a raw result."""
+    header = _BIN_HEADER_BYTES.get(item[0])
+    return item[header:] if header and item.startswith(prefix, header) else b""
+
+
+def joined_call(before: bytes, call: bytes) -> bytes | None:
+    """Move the previous result, if the broker inserted one, into a restored call. None if it is malformed."""
+    if before == CALL_WITHOUT_INPUT:
+        return call
+    if before.startswith(_CALL_WITH_INPUT) and is_call_payload(call):
+        return with_input(call, AS_ARGUMENT, before[len(_CALL_WITH_INPUT) :], is_raw=False)
+    return None
+
+
+def _unpacker(data: bytes) -> msgpack.Unpacker:
+    unpacker = msgpack.Unpacker(max_buffer_size=len(data))
+    unpacker.feed(data)
+    return unpacker

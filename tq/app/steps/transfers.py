@@ -1,0 +1,43 @@
+"""Writes and reads the offloaded values of a run, as part of an exchange."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Callable
+from typing import Any, Generic, TypeVar
+
+from tq.app.control import EndedByLostObject, EndedByTransfer
+from tq.app.object_store import ObjectLost, OffloadFailed, start_thread
+from tq.app.steps.exchanges import EndRun, Exchange
+from tq.app.steps.keys import Key
+
+T = TypeVar("T")
+
+
+def transfer(key: Key, work: Callable[[], T]) -> Exchange[T]:
+    """Do work that blocks on the store. If the store fails it, the run ends: that is not a step's failure."""
+    value: T = yield _Transfer(key, work)
+    return value
+
+
+class _Transfer(Generic[T]):
+    """Takes the place of a call on a client. If it is repeated after a cancellation, it goes on waiting."""
+
+    def __init__(self, key: Key, work: Callable[[], T]) -> None:
+        self._key = key
+        self._work = work
+        self._started: asyncio.Future[T] | None = None
+
+    def __call__(self, client: Any) -> Any:
+        if not inspect.iscoroutinefunction(client.call):
+            return self._run()
+        self._started = self._started or asyncio.wrap_future(start_thread(self._run))
+        return asyncio.shield(self._started)
+
+    def _run(self) -> T:
+        try:
+            return self._work()
+        except OffloadFailed as error:
+            ending = EndedByLostObject if isinstance(error, ObjectLost) else EndedByTransfer
+            raise EndRun(ending(f"{self._key}: {error.text}")) from None

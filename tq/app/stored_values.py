@@ -1,0 +1,76 @@
+"""Converts between a serialized value and what the broker stores: first encryption, then offloading.
+
+Both directions block if the value is in the object store. On an event loop, ask `is_large` or
+`needs_download` first, and then use a thread.
+"""
+
+from __future__ import annotations
+
+from os.path import commonprefix
+from typing import Protocol
+
+from tq.app.encryption import Encryption, decrypt, encrypt
+from tq.app.object_store import Deadline
+from tq.app.offload import Offload, download, upload
+from tq.errors import PayloadTooLarge
+from tq.limits import OFFLOADED_BYTES_MAX, PAYLOAD_BYTES_MAX
+from tq.payloads import ENCRYPTED_PREFIX, OFFLOADED_PREFIX
+
+_EITHER_PREFIX = commonprefix([ENCRYPTED_PREFIX, OFFLOADED_PREFIX])
+"""Lets one search rule out both."""
+
+
+class ValueOwner(Protocol):
+    """An App, or something that has its settings."""
+
+    @property
+    def encryption(self) -> Encryption | None: ...
+
+    @property
+    def offload(self) -> Offload | None: ...
+
+
+def to_stored(
+    data: bytes,
+    owner: ValueOwner,
+    what: str,
+    deadline: Deadline = None,
+    *,
+    bytes_max: int = PAYLOAD_BYTES_MAX,
+    is_call: bool = False,
+) -> bytes:
+    """Return what to send to the broker. Raises OffloadFailed, or PayloadTooLarge naming `what`.
+
+    bytes_max: the limit if it is not offloaded.
+    is_call: the data is `[args, kwargs]`.
+    """
+    if (offload := owner.offload) is None or len(data) <= offload.above:
+        return encrypt(data, owner.encryption, what, bytes_max=bytes_max, is_call=is_call)
+    if len(data) > OFFLOADED_BYTES_MAX:
+        raise PayloadTooLarge(f"{what} takes {len(data):,} bytes, and the limit is {OFFLOADED_BYTES_MAX:,}")
+    data = encrypt(data, owner.encryption, what, bytes_max=2 * OFFLOADED_BYTES_MAX, is_call=is_call)
+    return upload(data, offload, deadline, is_call=is_call)
+
+
+def from_stored(data: bytes, owner: ValueOwner, deadline: Deadline = None) -> bytes:
+    """Return what the broker would deliver without either. Raises OffloadFailed or DecryptionFailed."""
+    if _EITHER_PREFIX not in data and owner.encryption is None:
+        return data
+    if OFFLOADED_PREFIX in data:
+        data = download(data, owner.offload, deadline)
+    return decrypt(data, owner.encryption)
+
+
+def is_large(data: bytes, owner: ValueOwner) -> bool:
+    """Whether `to_stored` blocks."""
+    return owner.offload is not None and len(data) > owner.offload.above
+
+
+def needs_download(data: bytes, owner: ValueOwner) -> bool:
+    """Whether `from_stored` may block."""
+    return owner.offload is not None and OFFLOADED_PREFIX in data
+
+
+def size_limit(owner: ValueOwner, bytes_max: int) -> int:
+    """Return the largest serialized value, given the broker's limit."""
+    return bytes_max if owner.offload is None else OFFLOADED_BYTES_MAX
