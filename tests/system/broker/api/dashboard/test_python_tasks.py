@@ -9,7 +9,7 @@ from pydantic import SecretStr
 
 from lab.processes import start_worker
 from tests.system.broker.api.dashboard.site import eventually
-from tq import App, Client, Encryption, ids
+from tq import App, Client, Encryption, Offload, ids
 from tq.app.encrypted_text import encrypt_error
 from tq.messages import Claim, Deregister, Register, Settle, SettleItem
 from tq.task import Cause
@@ -74,6 +74,25 @@ def test_an_encrypted_payload_is_shown_as_such_and_cloned_unchanged(tab, site):
 
     eventually(lambda: site.client.list_tasks(queue="encrypted").total == 2, "there is no clone")
     clone_id = site.client.list_tasks(queue="encrypted").tasks[0].task_id
+    assert site.client.get_task(clone_id, with_payload=True).payload == call.task.payload
+
+
+def test_an_offloaded_payload_is_shown_by_its_size_and_cloned_unchanged(tab, site, tmp_path):
+    @App(site.address, offload=Offload(tmp_path.as_uri(), above="1KiB")).task(queue="offloaded")
+    def resize(image): ...
+
+    call = resize.prepare(bytes(100_000))
+    (task_id,) = site.client.submit_tasks([call.task])
+    (stored,) = tmp_path.glob("?" * 64)
+    tab.open(f"/tasks/{task_id}", "task")
+    shown = json.loads(tab.find("payload").locator("code").inner_text())
+    assert shown == {"offloaded": True, "bytes": stored.stat().st_size}
+
+    tab.find("clone").click()
+    tab.confirm()
+
+    eventually(lambda: site.client.list_tasks(queue="offloaded").total == 2, "there is no clone")
+    clone_id = site.client.list_tasks(queue="offloaded").tasks[0].task_id
     assert site.client.get_task(clone_id, with_payload=True).payload == call.task.payload
 
 
