@@ -23,6 +23,7 @@ BANNED: dict[str, tuple[tuple[str, ...], str]] = {
             "benchmarks/peers/probe.py",  # these sleep for a measured time
             "benchmarks/peers/trial.py",
             "benchmarks/peers/workloads.py",
+            "benchmarks/offload.py",
             "benchmarks/unbatched.py",
             "benchmarks/streams/__main__.py",
             "tests/system/worker/test_auto_concurrency.py",  # in these, sleeping is the task under test
@@ -33,6 +34,7 @@ BANNED: dict[str, tuple[tuple[str, ...], str]] = {
             "tests/system/broker/replication/test_stream_failover.py",
             "tests/integration/worker/victim.py",
             "tests/model/real.py",  # its faults have a schedule
+            "tq/app/object_store.py",  # the pause before the next try
             "tq/app/steps/operations.py",
             "tq/app/streams/buffer.py",
             "tq/broker/engine/commit/applier.py",

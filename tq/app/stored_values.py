@@ -16,7 +16,7 @@ from tq.errors import PayloadTooLarge
 from tq.limits import OFFLOADED_BYTES_MAX, PAYLOAD_BYTES_MAX
 from tq.payloads import ENCRYPTED_PREFIX, OFFLOADED_PREFIX
 
-_EITHER_PREFIX = commonprefix([ENCRYPTED_PREFIX, OFFLOADED_PREFIX])
+_EITHER_PREFIX = commonprefix([ENCRYPTED_PREFIX, OFFLOADED_PREFIX]) or b""
 """Lets one search rule out both."""
 
 
