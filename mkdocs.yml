@@ -26,6 +26,7 @@ nav:
       - Write durable tasks: durable-tasks.md
       - Flow control: flow-control.md
       - Streaming output and progress: streams.md
+      - Large values: large-values.md
       - Debugging a task: debugging.md
       - Calling a rate-limited API: rate-limited-api.md
       - Serving a machine-learning model: machine-learning.md
