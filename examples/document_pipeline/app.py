@@ -1,9 +1,17 @@
-"""The App. With TASK_KEY, 64 hexadecimal digits, the broker sees no argument or result in plain text."""
+"""The App. With TASK_KEY, 64 hexadecimal digits, the broker sees no argument or result in plain text.
+
+With OFFLOAD_URL, large values go to that object store.
+"""
 
 import os
 
 import tq
 
-_KEY = os.environ.get("TASK_KEY")
+OFFLOAD_ABOVE_BYTES = 64 * 1024
+_KEY, _STORE = os.environ.get("TASK_KEY"), os.environ.get("OFFLOAD_URL")
 
-app = tq.App(send_timeout="5s", encryption=tq.Encryption(keys={"k1": bytes.fromhex(_KEY)}) if _KEY else None)
+app = tq.App(
+    send_timeout="5s",
+    encryption=tq.Encryption(keys={"k1": bytes.fromhex(_KEY)}) if _KEY else None,
+    offload=tq.Offload(_STORE, above=OFFLOAD_ABOVE_BYTES) if _STORE else None,
+)

@@ -32,6 +32,7 @@ from tests.faults.app.judge import (
     count_staging_evidence,
     find_violations,
 )
+from tests.faults.app.large_values import LargeValues
 from tests.faults.app.releases import AUDITS
 
 OVERTIME_SECONDS_MAX = 300
@@ -101,6 +102,8 @@ def run(
         testers = stack.enter_context(
             closing(Customers(copy.url, copy.operator, rng, TESTERS, customers.orders))
         )
+        sender = stack.enter_context(closing(live.make_app()))
+        large_values = stack.enter_context(closing(LargeValues(sender, live.objects, random.Random(seed))))
         production = _Environment(live, customers, DIGEST_INTERVAL)
         staging = _Environment(copy, testers, STAGING_DIGEST_INTERVAL)
         agents = stack.enter_context(closing(AgentUsers(live, cluster.production, rng)))
@@ -108,6 +111,7 @@ def run(
         violations = []
         try:
             campaign.inject_faults(seconds)
+            large_values.finish()
             campaign.finish()
         except ProcessFailed as error:
             violations.append(str(error))
@@ -118,7 +122,7 @@ def run(
             violations.append(
                 f"a node stores {len(readable)} keywords in plain text, such as {min(readable)}"
             )
-        return Verdict(violations, campaign.evidence())
+        return Verdict(violations + large_values.judge(), campaign.evidence() | large_values.evidence())
 
 
 def _create_database(postgres: PostgresServer, name: str) -> str:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from sqlalchemy import create_engine, func, select
 
+from examples.document_pipeline.app import OFFLOAD_ABOVE_BYTES
 from examples.document_pipeline.database import Base, outbox
 from examples.document_pipeline.fake_vendor import FakeVendor
 from lab.ports import ReservedPort
@@ -17,6 +18,8 @@ from lab.processes import Process, program, start_worker
 from tests.faults.app.cluster import Access, Cluster
 from tests.faults.app.releases import AUDITS, write_release
 from tests.support.paths import ROOT
+from tq import App, Encryption, Offload
+from tq.client.tls import client_context
 
 WORKERS = 2
 REVIEW_SECONDS = 8
@@ -50,9 +53,11 @@ class Deployment:
         AUDITS.create(self.engine)
 
         self.vendor = FakeVendor(random.Random(rng.random()))
+        self.objects = directory / "objects"
         self._env = {
             "DATABASE_URL": database_url,
             "VENDOR_URL": stack.enter_context(self.vendor.serve()),
+            "OFFLOAD_URL": self.objects.as_uri(),
             "REVIEW_SECONDS": str(REVIEW_SECONDS),
             "TASK_KEY": TASK_KEY,
             "TQ_BROKER_ADDR": access.address,
@@ -92,6 +97,17 @@ class Deployment:
         command = [program("uvicorn"), "examples.document_pipeline.web:api", f"--port={self._port}"]
         env = {**self._env, "TQ_API_KEY": self._access.web_key}
         self.web = Process([*command, "--no-access-log"], log_path=self.directory / "web.log", env=env)
+
+    def make_app(self) -> App:
+        """Return an App that has the web service's settings and no tasks."""
+        return App(
+            self._access.address,
+            api_key=self._access.web_key,
+            tls=client_context(self.cluster.ca_path),
+            send_timeout="5s",
+            encryption=Encryption({"k1": bytes.fromhex(TASK_KEY)}),
+            offload=Offload(self.objects.as_uri(), above=OFFLOAD_ABOVE_BYTES),
+        )
 
     def count_outbox_rows(self) -> int:
         with self.engine.connect() as connection:

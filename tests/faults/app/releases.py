@@ -15,12 +15,15 @@ _SOURCE = ROOT / "examples" / "document_pipeline" / "tasks.py"
 
 
 def write_release(directory: Path, number: int, *, replays_failures: bool) -> str:
-    """Write the release's module and return its App's name. Release 1 is the example as it is.
+    """Write the release's module and return its App's name. Release 1 is the example and the tests' tasks.
 
     Each later one inserts its own step before the saved ones, drops that of its predecessor, and has a field
     more in the result of a child.
     """
-    source = _SOURCE.read_text() + "\nfrom tests.faults.app.agent_task import register\n\nregister(app)\n"
+    source = _SOURCE.read_text() + (
+        "\nfrom tests.faults.app import agent_task, large_values\n"
+        "\nagent_task.register(app)\nlarge_values.declare(app)\n"
+    )
     if number > 1:
         step = f'    ctx.step("audit {number}", audit, document_id)\n'
         source = _insert_before(source, "    sizes = ctx.step(", step)
