@@ -8,6 +8,7 @@ from multiprocessing.connection import Connection
 
 import pytest
 
+from tq import OffloadFailed
 from tq.errors import BY_CODE, NotLeader, Outcome, OutcomeUnknown, QueueFull, TqError, from_code
 
 KINDS = list(BY_CODE.values())
@@ -19,7 +20,8 @@ def all_kinds(base: type[TqError]) -> list[type[TqError]]:
 
 def test_error_codes_are_unique() -> None:
     own = [kind for kind in all_kinds(TqError) if "code" in vars(kind)]
-    assert sorted(kind.__name__ for kind in own) == sorted(kind.__name__ for kind in KINDS)
+    assert sorted(kind.__name__ for kind in own) == sorted(kind.__name__ for kind in [*KINDS, OffloadFailed])
+    assert OffloadFailed.code not in BY_CODE, "no broker sends it"
     assert all(code == kind.code for code, kind in BY_CODE.items())
 
 
