@@ -32,6 +32,8 @@ LEADER_MESSAGES = 12
 EQUAL_SECONDS = 12.0
 STUCK_SECONDS = 10.0
 """Longer than any lease lives without its worker, and any retry waits."""
+STUCK_MESSAGES = 60
+"""The last task may need a dozen attempts, each with two commits."""
 STEP_SECONDS = 0.2
 PROBES = 3
 WORKFLOW_SECONDS = 120.0
@@ -45,6 +47,7 @@ class Checker:
         self._workload = workload
         self._history = workload.history
         self._violated = cluster.invariants.violated
+        self._stuck_s = STUCK_SECONDS + STUCK_MESSAGES * cluster.options.latency[1]
 
     def check(self) -> list[Violation]:
         """Heal, wait for quiescence, run the checks and return all violations."""
@@ -62,7 +65,7 @@ class Checker:
         if not self._wait(self._are_equal, EQUAL_SECONDS):
             self._violated("I16 nodes differ", "", self._applied_indexes())
         elif not is_drained:
-            self._violated("I16 work is left", "", f"{self._live()} tasks, none ended in {STUCK_SECONDS} s")
+            self._violated("I16 work is left", "", f"{self._live()} tasks, none ended in {self._stuck_s:.1f} s")
         self._look_at_tasks()
         for node in self._cluster.nodes:
             if node.broker is not None:
@@ -90,9 +93,9 @@ class Checker:
         self._violated("I16 not live", "", f"{len(probes)} probes in {EQUAL_SECONDS} s after healing")
 
     def _drain(self) -> bool:
-        """Wait for all tasks to finish. Return False if none finishes for STUCK_SECONDS."""
+        """Wait for all tasks to finish. Return False if none finishes for `_stuck_s`."""
         left, since = self._live(), self._world.now
-        while left != 0 and self._world.now - since < STUCK_SECONDS:
+        while left != 0 and self._world.now - since < self._stuck_s:
             self._world.run_until(self._world.now + STEP_SECONDS)
             before, left = left, self._live()
             if left != before:
