@@ -1,4 +1,5 @@
 import msgpack
+import psutil
 
 from tests.support.waiting import wait_until
 from tq import Task
@@ -68,6 +69,8 @@ def test_a_batch_that_holds_the_gil_keeps_its_leases(project):
             ctypes.PyDLL(None).sleep(6)
             return [current().attempt] * 2
     """)
-    project.start("--heartbeat-interval", "2")
+    worker = psutil.Process(project.start("--heartbeat-interval", "2").pid)
+    # The lease keeper first sleeps once it has finished its imports.
+    wait_until(lambda: [each.status() for each in worker.children()] == [psutil.STATUS_SLEEPING])
     assert [project.result(each) for each in send_items(project, "hold", "ab")] == [1, 1]
     assert project.result(project.send("ping")) == "pong"
