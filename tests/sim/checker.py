@@ -65,7 +65,9 @@ class Checker:
         if not self._wait(self._are_equal, EQUAL_SECONDS):
             self._violated("I16 nodes differ", "", self._applied_indexes())
         elif not is_drained:
-            self._violated("I16 work is left", "", f"{self._live()} tasks, none ended in {self._stuck_s:.1f} s")
+            self._violated(
+                "I16 work is left", "", f"{self._live()} tasks, none ended in {self._stuck_s:.1f} s"
+            )
         self._look_at_tasks()
         for node in self._cluster.nodes:
             if node.broker is not None:
