@@ -111,7 +111,7 @@ async def test_new_jobs_go_only_to_connected_consumers() -> None:
         gone.cancel()
         await api.until(lambda: api.server.open_stream_count == 0)
         live = api.client.consume("mail")
-        await api.until(lambda: api.server.open_stream_count == 1)
+        await live.read()  # the first job again, so this consumer has registered
         ids = [await enqueue(api) for _ in range(10)]
         notifications: dict[str, str] = {}
         while len(notifications) < len(ids):
