@@ -26,6 +26,8 @@ class Cluster:
             stack,
             data_dir=lambda name: disk.path if name == "n3" else directory / name / "data",
             command=lambda name: (*(disk.enter if name == "n3" else ()), program("tq-broker")),
+            # n3's default. With a larger reserve, a leader that needs n3 for its quorum rejects new work.
+            persistence={"disk_reserve_bytes": DISK_MIB * MIB // 3},
         )
         self.client = stack.enter_context(Client(self.brokers.addresses, timeout=DEADLINE_S))
         self.kept = self.client.submit_task("kept", b"payload", queue="kept")
