@@ -11,12 +11,12 @@ from typing import NamedTuple
 
 from tq.app.app import App
 from tq.app.connection import ConnectionSettings
+from tq.app.loading import load_app
 from tq.client.role import declare_worker_process
 from tq.client.tls import client_context
 from tq.credentials import masked_repr
 from tq.parsing import namespace_in, parse_location
 from tq.worker.diagnostics.crash_file import install_fault_handler
-from tq.worker.loading import load_app
 from tq.worker.output import application_logging
 
 INDEX_VARIABLE = "TQ_PROCESS_INDEX"

@@ -12,12 +12,12 @@ from tests.support.logged import logged
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 from tq import App
+from tq.app.loading import load_app
 from tq.app.serialization import pack_arguments
 from tq.clock import ManualClock
 from tq.messages import Extend
 from tq.task import Cause
 from tq.worker.executors import recycling
-from tq.worker.loading import load_app
 from tq.worker.runtime import WorkerOptions
 
 INDEX_AT_IMPORT = os.environ.get("TQ_PROCESS_INDEX")

@@ -11,11 +11,11 @@ import pytest
 
 from tq.app.app import App
 from tq.app.definition import ExecutorKind
+from tq.app.loading import load_app
 from tq.app.options import Retry, SubmitOptions
 from tq.clock import ManualClock
 from tq.errors import BadRequest
 from tq.retry import CUSTOM, LINEAR, RetryPolicy
-from tq.worker.loading import load_app
 
 APP = App(clock=ManualClock(1_000_000))
 

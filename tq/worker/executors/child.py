@@ -19,6 +19,7 @@ from typing import Any, cast
 from tq.app.app import App
 from tq.app.context import TaskContext
 from tq.app.definition import ExecutorKind
+from tq.app.loading import load_app
 from tq.app.resources.waits import with_awaited_resource
 from tq.clock import Clock, SystemClock
 from tq.messages import Delivery
@@ -48,7 +49,6 @@ from tq.worker.executors.pipe import (
 from tq.worker.executors.tickets import TicketReader
 from tq.worker.framework import FrameworkApp, WorkerFlags
 from tq.worker.invoke import invoke_async, invoke_sync, run_until_done
-from tq.worker.loading import load_app
 from tq.worker.signals import ignore_stop_signals, reset_signals_after_fork
 from tq.worker.startup import StartupSettings
 

@@ -8,7 +8,7 @@ from celery.local import PromiseProxy, Proxy
 from werkzeug.local import LocalProxy
 
 from tq import BadRequest
-from tq.worker.loading import load_app
+from tq.app.loading import load_app
 
 CELERY = Celery("proxied", broker="tq://127.0.0.1:1", set_as_current=False)
 
