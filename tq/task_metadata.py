@@ -13,6 +13,10 @@ SCHEDULED_AT = "tq.scheduled_at"
 """The due time of the scheduled run that the task belongs to, in ISO 8601."""
 JSON_ARGUMENTS = "tq.json_arguments"
 """The arguments were sent as JSON and repacked as msgpack. The value is the `tq.payloads.call_form`."""
+CONVERT = "tq.convert"
+"""The arguments may be plain data from another language, so a worker converts them to their annotations."""
+INPUT_NAME = "tq.input_name"
+"""The parameter of an external task that the previous result of a chain stands for."""
 LIMITS_OFF = "tq.limits_off"
 """The declared limits that the sender turned off, separated by commas."""
 RESTARTS = "tq.restarts"
@@ -20,7 +24,7 @@ RESTARTS = "tq.restarts"
 PROPAGATED = "tq.propagated"
 """The keys that the sender's OpenTelemetry propagator added beside the W3C trace, separated by commas."""
 
-_OWN_KEYS = (SCHEDULED_AT, JSON_ARGUMENTS, LIMITS_OFF, RESTARTS)
+_OWN_KEYS = (SCHEDULED_AT, JSON_ARGUMENTS, CONVERT, INPUT_NAME, LIMITS_OFF, RESTARTS)
 _RESTARTS_DIGITS_MAX = 18
 
 

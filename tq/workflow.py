@@ -114,6 +114,14 @@ def has_raw_result(node: Node) -> bool:
     return node.is_raw
 
 
+def map_calls(node: Node, change: Callable[[Call], Call]) -> Node:
+    """Return the tree with each task and error handler changed."""
+    if isinstance(node, Call):
+        return change(node)
+    members = tuple(map_calls(member, change) for member in node.members)
+    return node._replace(members=members, on_error=node.on_error and change(node.on_error))
+
+
 def check_node(node: WorkflowNode) -> BadRequest | PayloadTooLarge | None:
     """Return an error if the node is invalid in any workflow."""
     task = node.task

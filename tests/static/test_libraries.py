@@ -65,7 +65,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
     "opentelemetry": ("tq/telemetry/tracing.py",),
     "pamqp": ("tq/integrations/rustq/",),
     "pydantic": (
-        "tq/app/json_arguments.py",
+        "tq/app/pydantic_values.py",
         "tq/broker/api/rest/",
         "tq/integrations/pydantic_ai/",
     ),

@@ -48,14 +48,15 @@ from tq.app.connection import AppConnection, ConnectionSettings, newest_with_tas
 from tq.app.context import CURRENT
 from tq.app.definition import FALLBACK_NAME, Definition, ExecutorKind, Registry, define, in_lane_of
 from tq.app.encryption import Encryption
+from tq.app.external import ExternalFunction, external_definition
 from tq.app.handle import Handle
 from tq.app.hints import warn_once
 from tq.app.limit_checks import LimitChecks
 from tq.app.middleware import AsyncMiddleware, SyncMiddleware
 from tq.app.object_store import in_thread
 from tq.app.offload import Offload
-from tq.app.options import SubmitOptions, TaskOptions, check_options
-from tq.app.submitter import Prepared, check_calls
+from tq.app.options import SubmitOptions, TaskDefaults, TaskOptions, check_options
+from tq.app.submitter import Prepared, check_calls, prepared_calls
 from tq.app.task_function import TaskFunction
 from tq.app.typed_values import unpacker_for
 from tq.app.value_types import Converter, ValueTypes, builtin_converter
@@ -137,6 +138,7 @@ class App(AppConnection):
         self._types = ValueTypes(self._functions, self._converters, is_confidential=encryption is not None)
         self._key_checked_ms: dict[str, int] = {}
         self._definitions: dict[str, Definition] = {}
+        self._externals: dict[str, Definition] = {}
         self._limit_checks = LimitChecks()
         self._schedules: dict[str, ScheduleSpec] = {}
         self._lifespans: list[Lifespan] = []
@@ -187,6 +189,45 @@ class App(AppConnection):
         if isinstance(function, str):
             name, function = function, None
         decorate = self._decorator(name, kind, aliases, options)
+        return decorate if function is None else decorate(function)
+
+    @overload
+    def external(self, function: Callable[P, R], /) -> TaskFunction[P, R, R]: ...
+    @overload
+    def external(
+        self, task_type: str = ..., /, *, name: str | None = None, **options: Unpack[TaskDefaults]
+    ) -> Decorator: ...
+    def external(
+        self,
+        function: Callable[..., Any] | str | None = None,
+        *,
+        name: str | None = None,
+        **options: Unpack[TaskDefaults],
+    ) -> Any:
+        """Declare a task that a TypeScript worker runs. It is sent like any task, and never served here.
+
+        The function gives only the types. Its arguments become one object, and the result is converted to
+        its return annotation. `name` defaults to the function's own, without the module.
+        """
+        if isinstance(function, str):
+            name, function = function, None
+        check_options(options)
+
+        def decorate(function: Callable[..., object]) -> TaskFunction[..., Any, Any]:
+            definition = define(
+                function,
+                name=name or getattr(function, "__name__", None),
+                kind="auto",
+                is_raw=False,
+                options=SubmitOptions(**options),
+                types=ValueTypes([function], self._converters, is_confidential=self._types.is_confidential),
+                encryption=self._encryption,
+            )
+            definition = external_definition(replace(definition, offload=self._offload))
+            self._add(definition)
+            self._functions.append(function)
+            return ExternalFunction(self, definition)
+
         return decorate if function is None else decorate(function)
 
     def batch(
@@ -380,7 +421,7 @@ class App(AppConnection):
         if not (encode and decode) and (encode or decode or not builtin_converter(kind)):
             raise BadRequest(f"register_type({kind.__qualname__}) needs both encode and decode")
         self._converters[kind] = Converter(encode, decode) if encode and decode else None
-        for types in (self._types, *(each.types for each in self.definitions)):
+        for types in (self._types, *(each.types for each in (*self.definitions, *self.externals))):
             types.reset()
         return kind
 
@@ -388,9 +429,9 @@ class App(AppConnection):
         if definition.cron is not None and definition.name in self._schedules:
             raise _schedule_exists(definition.name)
         for name in (definition.name, *definition.aliases):
-            if name in self._definitions:
+            if name in self._definitions or name in self._externals:
                 raise BadRequest(f"task {name!r} is already registered; pass a different name=")
-            self._definitions[name] = definition
+            (self._externals if definition.is_external else self._definitions)[name] = definition
         self._limit_checks.check(definition)
         self._mark_has_tasks()
 
@@ -408,6 +449,11 @@ class App(AppConnection):
     def definitions(self) -> list[Definition]:
         """All task definitions in registration order, without duplicates for aliases."""
         return list(dict.fromkeys(self._definitions.values()))
+
+    @property
+    def externals(self) -> list[Definition]:
+        """The tasks that `external` has declared. They are not among `definitions`."""
+        return list(self._externals.values())
 
     def declared_parameters(self) -> dict[str, Parameters]:
         """Map each task type and alias to the parameter names that a worker declares for it."""
@@ -497,12 +543,12 @@ class App(AppConnection):
         Up to 10,000 calls are atomic. For more, an error reports how many were accepted. Raises the
         same errors as `send`.
         """
-        prepared = list(calls)
+        prepared = prepared_calls(calls)
         return self._handles(prepared, self.submit_specs(self._specs(prepared)))
 
     async def asubmit_many(self, calls: Iterable[Prepared[R]]) -> list[Handle[R]]:
         """`submit_many` for async code."""
-        prepared = list(calls)
+        prepared = prepared_calls(calls)
         if large := [each for each in prepared if each.upload is not None]:
             await in_thread(lambda: [each.task for each in large])
         return self._handles(prepared, await self.asubmit_specs(self._specs(prepared)))
@@ -603,7 +649,7 @@ class App(AppConnection):
     def _handles(self, prepared: list[Prepared[R]], task_ids: list[str]) -> list[Handle[R]]:
         # Use the broker's ids: a unique key may have matched an existing task.
         return [
-            Handle(self, task_id, is_raw=each.is_raw, types=each.types)
+            Handle(self, task_id, is_raw=each.is_raw, types=each.types, unpack=each.unpack)
             for each, task_id in zip(prepared, task_ids, strict=True)
         ]
 

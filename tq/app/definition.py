@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, get_args
+from typing import TYPE_CHECKING, Any, Literal, get_args
 
 from tq.app.batch_policy import BatchPolicy, item_function
 from tq.app.encryption import Encryption, encrypt
@@ -20,13 +20,13 @@ from tq.app.options import ExceptionTypes, SubmitOptions
 from tq.app.parameters import item_parameters, parameters_of
 from tq.app.serialization import STANDARD_TYPES, unpack_arguments
 from tq.app.stored_values import from_stored, size_limit, to_stored
-from tq.app.value_types import ValueTypes, signature_of, underlying
+from tq.app.value_types import ValueTypes, function_hints, signature_of, underlying
 from tq.clock import SystemClock
 from tq.errors import BadRequest
 from tq.limits import PAYLOAD_BYTES_MAX
 from tq.parameters import UNKNOWN, Parameters
 from tq.task import DEFAULT_QUEUE, NAME_CHARS_MAX, Limit
-from tq.task_metadata import JSON_ARGUMENTS
+from tq.task_metadata import CONVERT, JSON_ARGUMENTS
 
 if TYPE_CHECKING:
     from tq.app.json_arguments import JsonArguments
@@ -56,6 +56,7 @@ class Definition:
     types: the application classes that its arguments and result may contain.
     encryption, offload: the keys and the object store of its App.
     batch: set if the function takes a list, with one item from each task.
+    is_external: a program in another language runs it, and the function only declares its types.
     is_fallback: it receives the task types that have no definition, from `fallback_queues` by default.
     """
 
@@ -78,6 +79,7 @@ class Definition:
     encryption: Encryption | None = None
     batch: BatchPolicy | None = None
     offload: Offload | None = None
+    is_external: bool = False
 
     @cached_property
     def signature(self) -> inspect.Signature:
@@ -89,7 +91,12 @@ class Definition:
         """The names under which its arguments are shown."""
         if self.is_raw:
             return UNKNOWN
-        return parameters_of(self.function) if self.batch is None else item_parameters(self._sent_function)
+        return parameters_of(self.function) if self.batch is None else item_parameters(self.sent_function)
+
+    @cached_property
+    def result_hint(self) -> object:
+        """The type to which its result is converted. A Python task's result keeps its own."""
+        return function_hints(self.function).get("return", Any) if self.is_external else Any
 
     @cached_property
     def limits(self) -> Limit:
@@ -141,10 +148,11 @@ class Definition:
     ) -> tuple[list[object], dict[str, object]]:
         """Decode a msgpack or JSON call, given its task's metadata. Raises BadRequest or OffloadFailed."""
         payload = from_stored(payload, self, deadline)
-        if metadata and JSON_ARGUMENTS in metadata and payload[:1] in _MSGPACK_PREFIXES:
-            return self._decode_member(payload, metadata[JSON_ARGUMENTS])
         if payload[:1] in _MSGPACK_PREFIXES:
-            return unpack_arguments(payload, self.types)
+            if metadata and JSON_ARGUMENTS in metadata:
+                return self._decode_member(payload, metadata[JSON_ARGUMENTS])
+            call = unpack_arguments(payload, self.types)
+            return self._json_arguments.convert("call", *call) if metadata and CONVERT in metadata else call
         if not payload or payload.isspace():
             self.check_call((), {})
             return [], {}
@@ -176,20 +184,21 @@ class Definition:
         return {}
 
     @property
-    def _sent_function(self) -> Callable[..., object]:
+    def sent_function(self) -> Callable[..., object]:
+        """A function with the signature of one send."""
         return self.function if self.batch is None else item_function(self.function)
 
     @cached_property
     def _json_arguments(self) -> JsonArguments:
-        from tq.app.json_arguments import JsonArguments  # deferred: loads pydantic
+        from tq.app.json_arguments import JsonArguments  # deferred: most calls need no conversion
 
-        return JsonArguments(self._sent_function, self.types)
+        return JsonArguments(self.sent_function, self.types)
 
     @cached_property
     def _json_member_arguments(self) -> JsonArguments:
-        from tq.app.json_arguments import JsonArguments  # deferred: loads pydantic
+        from tq.app.json_arguments import JsonArguments  # deferred: most calls need no conversion
 
-        return JsonArguments(self._sent_function, self.types, has_input=True)
+        return JsonArguments(self.sent_function, self.types, has_input=True)
 
 
 class Registry(dict[str, Definition]):

@@ -1,22 +1,18 @@
-"""Calls sent as JSON by REST, gRPC or the CLI. pydantic converts each value to its parameter's annotation."""
+"""Calls sent as JSON or from another language. Each value is converted to its parameter's annotation."""
 
 from __future__ import annotations
 
 import inspect
 import json
-from base64 import b64decode
 from collections.abc import Callable, Iterator
-from dataclasses import InitVar
-from functools import cache, partial
 from types import UnionType
-from typing import Annotated, Any, NotRequired, Required, Union, get_args, get_origin, is_typeddict
+from typing import Annotated, Any, Union, get_args, get_origin
 
-from pydantic import BeforeValidator, ConfigDict, PlainValidator, TypeAdapter, ValidationError
-
-from tq.app.value_types import ValueTypes, class_hints, function_hints, signature_of
+from tq.app.plain_values import convert_plain
+from tq.app.value_types import ValueTypes, function_hints, signature_of
 from tq.errors import BadRequest
+from tq.installation import missing_libraries
 
-ERRORS_SHOWN_MAX = 10
 _NOT_CONTAINERS = (Any, object, str, int, float, bool)
 Call = tuple[list[Any], dict[str, Any]]
 
@@ -36,12 +32,14 @@ class JsonArguments:
 
         ignores_unknown_fields: drop the keys that a record's constructor does not take, instead of failing.
         """
-        self._ignores_unknown_fields = ignores_unknown_fields
         signatures = signature_of(function), signature_of(function, follow_wrapped=False)
         self._signature, self._outer_signature = map(_without_first, signatures) if has_input else signatures
         self._hints = function_hints(function)
-        self._types = types
-        self._adapters: dict[object, TypeAdapter[Any]] = {}
+        self._convert_value: Callable[[str, Any, Any], Any] = convert_plain
+        if not missing_libraries("pydantic"):  # tq-sdk does not require it
+            from tq.app.pydantic_values import PydanticValues
+
+            self._convert_value = PydanticValues(types, ignores_unknown_fields=ignores_unknown_fields).convert
 
     def decode(self, payload: bytes) -> Call:
         """Raises BadRequest, naming the argument where there is one."""
@@ -146,103 +144,10 @@ class JsonArguments:
         return self._convert(name, value)
 
     def _convert(self, name: str, value: Any) -> Any:
-        if name not in self._hints:
-            return value
-        try:
-            return self._validate(name, self._hints[name], value)
-        except ValidationError as error:
-            problems = (
-                f"{'.'.join(map(str, (name, *each['loc'][1:])))}: {each['msg']}"
-                for each in error.errors()[:ERRORS_SHOWN_MAX]
-            )
-            raise BadRequest(f"invalid argument {'; '.join(problems)}") from None
-        except Exception as error:  # raised by the application's constructor or decoder
-            raise BadRequest(f"invalid argument {name}: {type(error).__name__}: {error}") from error
-
-    def _validate(self, key: object, hint: Any, value: Any) -> Any:
-        if key not in self._adapters:
-            # Wrapped in a tuple, because pydantic rejects a config for a bare model or dataclass.
-            wrapped: Any = tuple.__class_getitem__(self._adapt(hint))
-            self._adapters[key] = TypeAdapter(wrapped, config=ConfigDict(arbitrary_types_allowed=True))
-        if not _is_json(value):  # a decoded result or signal
-            return self._adapters[key].validate_python((value,))[0]
-        # JSON mode lets strict models accept strings for dates and UUIDs.
-        return self._adapters[key].validate_json(json.dumps([value]))[0]
-
-    def _adapt(self, hint: Any) -> Any:
-        """Replace classes that pydantic cannot build, or that may contain such classes, with validators."""
-        origin, args = get_origin(hint), get_args(hint)
-        if origin is not None:
-            adapted = tuple(map(self._adapt, args))
-            return hint if adapted == args else (Union if origin is UnionType else origin)[adapted]
-        if not isinstance(hint, type):
-            return hint
-        if converter := self._types.registered.get(hint):
-            return Annotated[Any, PlainValidator(partial(_decode, hint, converter.decode))]
-        if hint is bytes:
-            return Annotated[bytes, BeforeValidator(_from_base64)]
-        is_record = (
-            is_typeddict(hint) or hasattr(hint, "__attrs_attrs__") or hasattr(hint, "__dataclass_fields__")
-        )
-        if is_record and not hasattr(hint, "__pydantic_validator__"):
-            return Annotated[Any, PlainValidator(partial(self._build, hint, class_hints(hint)))]
-        return hint
-
-    def _build(self, cls: Any, hints: dict[str, Any], fields: Any) -> Any:
-        """Construct a record. pydantic reports only ValueError as invalid input."""
-        if not is_typeddict(cls) and isinstance(fields, cls):
-            return fields
-        if not isinstance(fields, dict):
-            raise ValueError(f"expected an object for {cls.__qualname__}")
-        if self._ignores_unknown_fields and not is_typeddict(cls):
-            accepted = _parameter_names(cls)
-            fields = {name: value for name, value in fields.items() if name in accepted}
-        values = dict(fields)
-        for name in fields.keys() & hints.keys():
-            hint = getattr(hints[name], "type", None) if isinstance(hints[name], InitVar) else hints[name]
-            if get_origin(hint) in (Required, NotRequired):
-                (hint,) = get_args(hint)
-            try:
-                values[name] = self._validate((cls, name), hint, fields[name])
-            except ValidationError as error:
-                first = error.errors()[0]
-                raise ValueError(f"{'.'.join(map(str, (name, *first['loc'][1:])))}: {first['msg']}") from None
-        try:
-            return cls(**values)
-        except TypeError as error:
-            raise ValueError(str(error)) from None
-
-
-def _is_json(value: object) -> bool:
-    pending = [value]
-    while pending:
-        each = pending.pop()
-        if type(each) is list:
-            pending += each
-        elif type(each) is dict and all(type(key) is str for key in each):
-            pending += each.values()
-        elif type(each) not in (str, int, float, bool, type(None)):
-            return False
-    return True
-
-
-def _decode(cls: type, decode: Callable[[Any], Any], value: Any) -> Any:
-    return value if isinstance(value, cls) and not _is_json(value) else decode(value)
-
-
-@cache
-def _parameter_names(cls: type) -> frozenset[str]:
-    return frozenset(signature_of(cls).parameters)
+        return self._convert_value(name, self._hints[name], value) if name in self._hints else value
 
 
 def _without_first(signature: inspect.Signature) -> inspect.Signature:
     parameters = list(signature.parameters.values())
     is_positional = bool(parameters) and parameters[0].kind <= inspect.Parameter.POSITIONAL_OR_KEYWORD
     return signature.replace(parameters=parameters[1:]) if is_positional else signature
-
-
-def _from_base64(value: Any) -> Any:
-    """Accept `{"base64": "..."}`, the form in which tq displays bytes. A string stands for its UTF-8."""
-    if isinstance(value, dict) and value.keys() == {"base64"} and isinstance(value["base64"], str):
-        return b64decode("".join(value["base64"].split()), validate=True)
-    return value

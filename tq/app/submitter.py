@@ -7,10 +7,12 @@ from typing import Generic, Protocol, TypeVar
 
 from tq.app.handle import ClientProvider, Handle
 from tq.app.namespace_checks import Origin, check_task
-from tq.app.serialization import STANDARD_TYPES
+from tq.app.serialization import STANDARD_TYPES, unpack_result
+from tq.app.typed_values import Unpack
 from tq.app.value_types import ValueTypes
 from tq.client.task import Task
 from tq.clock import Clock
+from tq.errors import BadRequest
 from tq.task import TaskSpec
 from tq.workflow import Node
 
@@ -23,7 +25,7 @@ class Prepared(Generic[R]):
     upload: offloads a large call and returns its payload. Until then, `draft` is the task without one.
     """
 
-    __slots__ = ("app", "draft", "is_raw", "types", "upload")
+    __slots__ = ("app", "draft", "is_raw", "types", "unpack", "upload")
 
     def __init__(
         self,
@@ -33,12 +35,14 @@ class Prepared(Generic[R]):
         types: ValueTypes = STANDARD_TYPES,
         app: Origin | None = None,
         upload: Callable[[], bytes] | None = None,
+        unpack: Unpack = unpack_result,
     ) -> None:
         self.app = app
         self.draft = task
         self.is_raw = is_raw
         self.types = types
         self.upload = upload
+        self.unpack = unpack
 
     @property
     def task(self) -> Task:
@@ -47,6 +51,18 @@ class Prepared(Generic[R]):
             self.draft = Task.from_spec(self.draft.spec_with(b"")._replace(payload=upload()))
             self.upload = None
         return self.draft
+
+
+def prepared_calls(calls: Iterable[Prepared[R]]) -> list[Prepared[R]]:
+    """Raises BadRequest for anything else, such as a signature."""
+    prepared = list(calls)
+    for call in prepared:
+        if not isinstance(call, Prepared):
+            raise BadRequest(
+                f"submit_many takes calls from task.prepare(...), not {call!r:.80}; to send signatures"
+                " together, use tq.group(...).send()"
+            )
+    return prepared
 
 
 def check_calls(sender: Origin, calls: Iterable[Prepared[R]], sent_with: str) -> None:

@@ -29,10 +29,11 @@ from tq.app.hints import missing_attribute, warn_once
 from tq.app.key_templates import key_templates
 from tq.app.object_store import in_thread
 from tq.app.options import OptionChanges, SubmitOptions
-from tq.app.serialization import pack_arguments
+from tq.app.serialization import pack_arguments, unpack_result
 from tq.app.stored_values import is_large
 from tq.app.submitter import Prepared as Prepared
 from tq.app.submitter import Submitter
+from tq.app.value_types import ValueTypes
 from tq.app.workflows import Signature, Target
 from tq.client.task import Task
 from tq.errors import BadRequest
@@ -94,6 +95,7 @@ class Sender(Generic[P, R]):
         self._keys = key_templates(definition.name, definition.function, options, definition.encryption)
         self._target: Target | None = None
         self._is_plain = definition.encryption is None and definition.offload is None
+        self._unpack = self._unpacker()
 
     def options(self, **changes: Unpack[OptionChanges]) -> Sender[P, R]:
         """Return a sender with these options overridden. See `SubmitOptions`."""
@@ -136,7 +138,14 @@ class Sender(Generic[P, R]):
         task = self._task(payload, self._app.new_id())
         if self._keys is not None:
             task = Task.from_spec(self._keys.apply(task.spec_with(b""), args, kwargs))
-        return Prepared(task, is_raw=definition.is_raw, types=definition.types, app=self._app, upload=upload)
+        return Prepared(
+            task,
+            is_raw=definition.is_raw,
+            types=definition.types,
+            app=self._app,
+            upload=upload,
+            unpack=self._unpack,
+        )
 
     @overload
     def s(self, /, *args: P.args, **kwargs: P.kwargs) -> Signature[R]: ...
@@ -191,14 +200,20 @@ class Sender(Generic[P, R]):
         specs = await self._astored(self._batch(calls))
         return list(map(self._handle, await self._app.asubmit_specs(specs)))
 
+    def _unpacker(self) -> Callable[[bytes, ValueTypes], object]:
+        return unpack_result
+
     def _signature(
         self, args: Sequence[object], kwargs: dict[str, object], *, takes_input: bool
     ) -> Signature[R]:
+        target, payload = self._own_target(), self._serialize(args, kwargs, is_complete=not takes_input)
+        return Signature(target, args, kwargs, payload, takes_input=takes_input)
+
+    def _own_target(self) -> Target:
         if self._target is None:
             self._fields()  # validates the options
             self._target = Target(self._app, self._definition, self._options, self._keys, self._fields)
-        payload = self._serialize(args, kwargs, is_complete=not takes_input)
-        return Signature(self._target, args, kwargs, payload, takes_input=takes_input)
+        return self._target
 
     def _one(self, args: Sequence[object], kwargs: dict[str, object]) -> list[TaskSpec]:
         payload = self._serialize(args, kwargs)
@@ -280,7 +295,10 @@ class Sender(Generic[P, R]):
         ]
 
     def _handle(self, task_id: str) -> Handle[R]:
-        return Handle(self._app, task_id, is_raw=self._definition.is_raw, types=self._definition.types)
+        definition = self._definition
+        return Handle(
+            self._app, task_id, is_raw=definition.is_raw, types=definition.types, unpack=self._unpack
+        )
 
 
 class TaskFunction(Sender[P, R], Generic[P, C, R]):

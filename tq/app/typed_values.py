@@ -6,10 +6,10 @@ from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from tq.app.plain_values import NeedsPydantic
 from tq.app.serialization import unpack_result
 from tq.app.value_types import ValueTypes
 from tq.errors import BadRequest
-from tq.installation import missing_libraries
 
 if TYPE_CHECKING:
     from tq.app.json_arguments import JsonArguments
@@ -33,14 +33,18 @@ _TYPING_MODULES = ("types", "typing", "typing_extensions")
 
 
 def _unpack_as(hint: object, data: bytes, types: ValueTypes) -> object:
-    """A value that was sent as JSON, or without its class, is converted as a JSON argument would be."""
-    reader = _reader_of(hint)
-    types = types.including(reader)
-    value = unpack_result(data, types)
-    if type(value) is hint:
+    return convert_value(hint, unpack_result(data, types.including(_reader_of(hint))), types)
+
+
+def convert_value(hint: object, value: object, types: ValueTypes) -> object:
+    """Convert a value that was sent as JSON, or without its class, as a JSON argument would be."""
+    if hint is Any or type(value) is hint:
         return value
+    reader = _reader_of(hint)
     try:
-        return _converter(reader, types).convert_parameter("value", value)
+        return _converter(reader, types.including(reader)).convert_parameter("value", value)
+    except NeedsPydantic as error:  # the value may be valid, so a signal must not be rejected for it
+        raise ImportError(error.text) from None
     except BadRequest as error:
         name = hint.__qualname__ if isinstance(hint, type) else hint
         # A validator's message may quote the value.
@@ -60,8 +64,6 @@ def _reader_of(hint: object) -> Callable[[object], None]:
 
 @lru_cache(CONVERTERS_MAX)
 def _converter(reader: Callable[[object], None], types: ValueTypes) -> JsonArguments:
-    if missing_libraries("pydantic"):  # tq-sdk does not require it
-        raise ImportError("converting a value with type= needs pydantic; pip install 'pydantic>=2.8'")
-    from tq.app.json_arguments import JsonArguments  # deferred: loads pydantic
+    from tq.app.json_arguments import JsonArguments  # deferred: most values need no conversion
 
     return JsonArguments(reader, types)

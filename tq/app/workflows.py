@@ -30,14 +30,17 @@ from tq.app.handle import ClientProvider, Handle
 from tq.app.namespace_checks import Origin, check_task
 from tq.app.object_store import in_thread
 from tq.app.running import RunningTask
+from tq.app.serialization import unpack_result
 from tq.app.stored_values import is_large
 from tq.app.submitter import Prepared, Submitter
+from tq.app.typed_values import Unpack, convert_value
 from tq.app.value_types import ValueTypes
 from tq.client.task import Task
 from tq.errors import BadRequest, TaskFailed
 from tq.messages.workflows import AS_ARGUMENT, AS_PAYLOAD, CHAIN, GROUP, NO_INPUT
 from tq.task import FlowSpec, TaskSpec
-from tq.workflow import NAME_OF_ROLE, Call, Composite, Node, too_deep_error, too_wide_error
+from tq.task_metadata import CONVERT, with_entries
+from tq.workflow import NAME_OF_ROLE, Call, Composite, Node, map_calls, too_deep_error, too_wide_error
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -118,7 +121,7 @@ class NeedsUpload(Exception):
     """A conversion that may not block has come to a large call, and must be repeated in a thread."""
 
 
-class _Build:
+class Build:
     """The state of one conversion to a tree.
 
     fields: the results of `Target.fields`.
@@ -203,14 +206,14 @@ class Workflow(ABC, Generic[R_co]):
         has_input: it receives a result, as the compensation of a call does.
         may_block, attempt: for tq's own use. They say whether, and until when, it may offload large calls.
         """
-        build = _Build(is_template=is_template, may_block=may_block, attempt=attempt)
+        build = Build(is_template=is_template, may_block=may_block, attempt=attempt)
         node = self._guarded_node(build, has_input=has_input)
         if sender is not None and (others := [each for each in build.fields if each.app is not sender]):
             own_names = (each.definition.name for each in build.fields if each.app is sender)
             sent_with = sent_with or next(own_names, "a workflow")
             for target in others:
                 check_task(sender, target.app, target.definition.name, sent_with)
-        return node
+        return converting(node) if any(each.definition.is_external for each in build.fields) else node
 
     def to_template(self, *, sender: Origin | None = None, sent_with: str = "") -> Task | Node:
         """Return what a schedule submits at each due time."""
@@ -220,7 +223,7 @@ class Workflow(ABC, Generic[R_co]):
         """Return the App of each task and error handler."""
         return [app for handler in self._handlers for app in handler.apps()]
 
-    def _guarded_node(self, build: _Build, *, has_input: bool) -> Node:
+    def _guarded_node(self, build: Build, *, has_input: bool) -> Node:
         """Add the error handlers. Only a chain or group can have one, and only one."""
         node = self._node(build, has_input=has_input)
         for handler in self._handlers:
@@ -240,8 +243,22 @@ class Workflow(ABC, Generic[R_co]):
         """Return the application classes that the result may contain."""
         return ValueTypes.union({target.definition.types: None for target in self._result_targets()})
 
+    @property
+    def has_external_result(self) -> bool:
+        """Whether the result contains plain data from another language."""
+        return any(target.definition.is_external for target in self._result_targets())
+
+    def unpacker(self) -> Unpack:
+        """Return the function that decodes the result, and converts those of external tasks."""
+        if not self.has_external_result:
+            return unpack_result
+        return lambda data, types: self._converted(unpack_result(data, types))
+
     @abstractmethod
-    def _node(self, build: _Build, *, has_input: bool) -> Node: ...
+    def _converted(self, result: Any) -> object: ...
+
+    @abstractmethod
+    def _node(self, build: Build, *, has_input: bool) -> Node: ...
 
     @abstractmethod
     def _targets(self) -> Iterator[Target]: ...
@@ -261,7 +278,8 @@ class Workflow(ABC, Generic[R_co]):
         return next((app for app in dict.fromkeys(self.apps()) if app.destination.is_explicit), first.app)
 
     def _handle(self, app: ClientProvider, task_id: str) -> Handle[R_co]:
-        return Handle(app, task_id, is_raw=self.has_raw_result, types=self.result_types())
+        is_raw, types = self.has_raw_result, self.result_types()
+        return Handle(app, task_id, is_raw=is_raw, types=types, unpack=self.unpacker())
 
 
 class Signature(Workflow[R_co], Generic[R_co, Input]):
@@ -329,7 +347,13 @@ class Signature(Workflow[R_co], Generic[R_co, Input]):
         definition = self._target.definition
         task = Task.from_spec(self._new_spec())
         return self._target.app.submit_on_commit(
-            Prepared(task, is_raw=definition.is_raw, types=definition.types, app=self._target.app)
+            Prepared(
+                task,
+                is_raw=definition.is_raw,
+                types=definition.types,
+                app=self._target.app,
+                unpack=self.unpacker(),
+            )
         )
 
     @property
@@ -356,10 +380,10 @@ class Signature(Workflow[R_co], Generic[R_co, Input]):
     def _new_spec(self, *, is_template: bool = False) -> TaskSpec:
         if self._handlers:
             raise BadRequest(f"{self!r} has an error handler, so it can be sent only as a workflow")
-        spec = self._node(_Build(is_template=is_template), has_input=False).task
+        spec = self._node(Build(is_template=is_template), has_input=False).task
         return spec if spec.task_id else spec._replace(task_id=self._target.app.new_ids(1)[0])
 
-    def _node(self, build: _Build, *, has_input: bool) -> Call:
+    def _node(self, build: Build, *, has_input: bool) -> Call:
         target, definition = self._target, self._target.definition
         keys = self._with_input if has_input else self._alone
         if isinstance(keys, str):
@@ -381,6 +405,10 @@ class Signature(Workflow[R_co], Generic[R_co, Input]):
         if not (has_input and self._takes_input):
             return Call(spec, NO_INPUT, definition.is_raw)
         return Call(spec, AS_PAYLOAD if definition.is_raw else AS_ARGUMENT, definition.is_raw)
+
+    def _converted(self, result: Any) -> object:
+        definition = self._target.definition
+        return convert_value(definition.result_hint, result, definition.types)
 
     def _targets(self) -> Iterator[Target]:
         yield self._target
@@ -451,7 +479,7 @@ class Composition(Workflow[R_co]):
         is_plain = not self._handlers and not self._task_id and not self._result_ttl_ms
         return self._members if self._role == CHAIN and is_plain else (self,)
 
-    def _node(self, build: _Build, *, has_input: bool) -> Composite:
+    def _node(self, build: Build, *, has_input: bool) -> Composite:
         is_chain = self._role == CHAIN
         members = tuple(
             member._guarded_node(build, has_input=has_input or (is_chain and position > 0))
@@ -460,6 +488,13 @@ class Composition(Workflow[R_co]):
         return Composite(
             self._role, members, None, self._task_id, self._result_ttl_ms, self._tolerates_failures
         )
+
+    def _converted(self, result: Any) -> object:
+        if self._role == CHAIN:
+            return self._members[-1]._converted(result)
+        pairs = zip(self._members, result, strict=False)  # a deploy may have changed a call's group
+        converted = [own if isinstance(own, TaskFailed) else member._converted(own) for member, own in pairs]
+        return [*converted, *result[len(converted) :]]
 
     def _targets(self) -> Iterator[Target]:
         for member in self._members or self._handlers:
@@ -515,6 +550,11 @@ def group(*members: Any, return_exceptions: bool = False) -> Composition[list[An
     if not isinstance(return_exceptions, bool):
         raise BadRequest(f"return_exceptions is {return_exceptions!r:.80}; it must be True or False")
     return Composition(GROUP, _checked_members(GROUP, members), tolerates_failures=return_exceptions)
+
+
+def converting(root: Node) -> Node:
+    """Let every task convert its arguments, since a previous result may be plain data."""
+    return map_calls(root, lambda call: call._replace(task=with_entries(call.task, {CONVERT: "1"})))
 
 
 def check_workflow(value: object, what: str) -> None:

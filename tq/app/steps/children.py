@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from operator import methodcaller
@@ -23,7 +23,7 @@ from tq.app.steps.replay import Replay
 from tq.app.steps.transfers import transfer
 from tq.app.steps.waits import Waits
 from tq.app.streams.emitter import Emitter
-from tq.app.workflows import Composition, NeedsUpload, Workflow, check_workflow
+from tq.app.workflows import Composition, NeedsUpload, Workflow, check_workflow, converting
 from tq.errors import BadRequest, TaskFailed, TqError, Unsupported
 from tq.limits import STEP_BYTES_MAX
 from tq.messages.workflows import CALL, DONE, FAILED, TIMED_OUT, WAITING, AwaitStep, Step, StepRef
@@ -31,7 +31,7 @@ from tq.payloads import OFFLOADED_PREFIX
 from tq.task import IN_PROGRESS, FlowSpec
 from tq.task_metadata import application_entries, with_entries
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
-from tq.workflow import Call, Node
+from tq.workflow import Call, Node, map_calls
 
 INHERITED_BYTES_MAX = 32 * 1024 * 1024
 """Metadata that one call copies to its tasks, in total. A compensation copies a quarter of its size limit."""
@@ -109,7 +109,7 @@ class Children:
             step = await op.download(step)
         if workflow.has_raw_result:
             return self._replay.saved_value(key, step, workflow.result_types(), lambda data, _: data) or b""
-        return self._replay.saved_value(key, step, workflow.result_types())
+        return self._replay.saved_value(key, step, workflow.result_types(), workflow.unpacker())
 
     async def _open_call(
         self,
@@ -128,7 +128,10 @@ class Children:
             raise refusal(key, BadRequest(problem))
         if undo is not None:
             _check(key, undo, "compensate")
-            options["compensation"] = await self._compensation(op, undo, has_input=True)
+            compensation = await self._compensation(op, undo, has_input=True)
+            options["compensation"] = (
+                converting(compensation) if workflow.has_external_result else compensation
+            )
         child_id = await op.run(
             self._submit(await self._waits.new_ref(op), root, **options), must_finish=True
         )
@@ -208,7 +211,7 @@ class Children:
             plain = task._replace(unique_key="", unique_ttl_ms=0, flow=None if flow == FlowSpec() else flow)
             return call._replace(task=plain)
 
-        return _map_calls(
+        return map_calls(
             await self._node(op, workflow, STEP_BYTES_MAX // 4, has_input=has_input), without_merging
         )
 
@@ -241,7 +244,7 @@ class Children:
             left_out += task is own
             return call._replace(task=task)
 
-        root = _map_calls(root, inherit)
+        root = map_calls(root, inherit)
         if left_out:
             self._replay.warn(
                 "metadata_not_inherited",
@@ -265,10 +268,3 @@ def _failure(step: Step) -> Exchange[TaskFailed]:
     if child is not None and child.has_ended and not child.succeeded:
         return child.failure()  # type: ignore[no-any-return]
     return TaskFailed(f"task {child_id} failed: {step.error}", task_id=child_id, error=step.error)
-
-
-def _map_calls(node: Node, change: Callable[[Call], Call]) -> Node:
-    if isinstance(node, Call):
-        return change(node)
-    members = tuple(_map_calls(member, change) for member in node.members)
-    return node._replace(members=members, on_error=node.on_error and change(node.on_error))

@@ -43,7 +43,7 @@ class AnnotationDecoder:
         records = list(_records_in(hint))
         if not records or _accepts_any_object(hint):
             return None
-        from tq.app.json_arguments import JsonArguments  # deferred: imports pydantic
+        from tq.app.json_arguments import JsonArguments  # deferred: only typed handlers need it
 
         arguments = JsonArguments(function, ValueTypes([function], {}), ignores_unknown_fields=True)
         convert = partial(arguments.convert_parameter, parameter.name)
