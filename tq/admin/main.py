@@ -29,6 +29,7 @@ from tq.admin.commands import (
     stackduck,
     streams,
     tasks,
+    typescript,
     workflows,
 )
 from tq.admin.output.humanize import escape_lines
@@ -56,6 +57,7 @@ COMMANDS = (
     *backup.COMMANDS,
     *keys.COMMANDS,
     *init.COMMANDS,
+    *typescript.COMMANDS,
 )
 GROUPS = {
     "namespaces": ("Create, list, change and delete namespaces.", namespaces.COMMANDS),

@@ -1,0 +1,142 @@
+"""`tq-admin typescript`. tests/conformance compiles and runs its output."""
+
+import sys
+from dataclasses import dataclass, field
+from datetime import date, datetime, timedelta
+from enum import Enum
+from typing import Annotated, Any, Literal, NamedTuple, NewType, NotRequired, TypedDict
+from uuid import UUID
+
+import pytest
+from pydantic import BaseModel, Field
+
+import tq
+from tests.support.admin import Admin
+from tq.admin.typescript.annotations import Translator
+from tq.admin.typescript.module import render
+
+SOURCE = '''
+import tq
+print("importing")
+app = tq.App()
+
+@app.task(queue={queue!r})
+def greet(name: str) -> str:
+    """Ends */ early."""
+'''
+
+
+class Colour(Enum):
+    RED, BLUE = "red", 2
+
+
+@dataclass
+class Tree:
+    name: str
+    children: list["Tree"] = field(default_factory=list)
+
+
+class Model(BaseModel):
+    user_id: int = Field(alias="user-id")
+    note: str = ""
+
+
+class Row(TypedDict):
+    a: str
+    b: NotRequired[str]
+
+
+class Pair(NamedTuple):
+    left: bool
+
+
+def generated(function, **options):
+    app, skipped = tq.App(), []
+    app.task(name="t", **options)(function)
+    return " ".join(render(app, skipped.append).split()), skipped
+
+
+@pytest.mark.parametrize(
+    ("hint", "expected"),
+    [
+        (Any, "unknown"),
+        (Annotated[NewType("Id", int), "note"] | None, "number | null"),
+        (str | tq.Snooze, "string"),
+        (Literal['a"b', 1, True], '"a\\"b" | 1 | true'),
+        (Colour, '"red" | 2'),
+        (
+            tuple[UUID, date, timedelta, datetime, bytes],
+            "[string, string, number, Date | string, Uint8Array]",
+        ),
+        (tuple[float, ...], "Array<number>"),
+        (frozenset[str], "Set<string>"),
+        (dict, "Record<string, unknown>"),
+        (dict[UUID, list], "Record<string, Array<unknown>>"),
+        (dict[int, str], "Map<number, string> | Record<string, never>"),
+        (range, "unknown"),
+    ],
+)
+def test_the_type_of_a_result(hint, expected):
+    assert Translator({}).type_of(hint, is_input=False) == expected
+
+
+@pytest.mark.parametrize(
+    ("cls", "is_input", "expected"),
+    [
+        (Tree, False, "Tree = { name: string; children: Array<Tree>; }"),
+        (Tree, True, "TreeInput = { name: string; children?: Array<TreeInput>; }"),
+        (Model, False, "Model = { user_id: number; note: string; }"),
+        (Model, True, 'ModelInput = { "user-id": number | bigint; note?: string; }'),
+        (Row, False, "Row = { a: string; b?: string; }"),
+        (Pair, False, "Pair = { left: boolean; }"),
+    ],
+)
+def test_a_record_gets_a_type_for_each_direction(cls, is_input, expected):
+    translator = Translator({})
+
+    name = translator.type_of(cls, is_input=is_input)
+
+    assert " ".join(translator.interfaces[name].split()) == f"export type {expected};"
+
+
+@pytest.mark.parametrize(
+    "template", ["{price}", "{name!r}", "{name:>5}", "{tree}", "{tree.size}", "{maybe}", "{name.upper}"]
+)
+def test_a_key_that_typescript_would_format_differently_is_refused(template):
+    def function(price: float, name: str, tree: Tree, maybe: str | None): ...
+
+    with pytest.raises(tq.BadRequest, match="task 't': TypeScript cannot format the template"):
+        generated(function, fair_by=template)
+
+
+def test_keywords_of_any_name_are_allowed_and_positional_parameters_are_reported():
+    assert "{ a?: unknown; } & Record<string, unknown>" in generated(lambda a=1, **others: None)[0]
+    assert generated(lambda a, /: None)[1] == [
+        "t is left out, because its parameters cannot be given by keyword"
+    ]
+
+
+def test_an_app_that_encrypts_is_refused():
+    app = tq.App(encryption=tq.Encryption(keys={"k1": bytes(range(32))}))
+
+    with pytest.raises(tq.BadRequest, match="encrypts"):
+        render(app, print)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_check_passes_however_the_file_was_saved_until_the_app_changes(tmp_path, monkeypatch, encoding):
+    def run(queue, *options):
+        (tmp_path / f"shop_{queue}.py").write_text(SOURCE.format(queue=queue))
+        sys.path_importer_cache.clear()
+        return Admin().run("typescript", f"shop_{queue}:app", *options)
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    text = run("a").out
+    (tmp_path / "tasks.ts").write_text(text, encoding, newline="\r\n")
+
+    assert text.startswith("// Generated")
+    assert "/** Ends * / early. */" in text
+    assert run("a", "--check", "tasks.ts").exit_code == 0
+    assert "tasks.ts is out of date" in run("b", "--check", "tasks.ts").errors
+    assert "cannot read missing.ts" in run("a", "--check", "missing.ts").errors

@@ -1,0 +1,1 @@
+"""Writes a Python App's tasks out as typed tasks for the TypeScript SDK."""

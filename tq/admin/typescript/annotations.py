@@ -1,0 +1,176 @@
+"""Translates Python annotations to TypeScript types, as the SDK converts the values."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import re
+from collections import abc
+from dataclasses import InitVar
+from datetime import datetime, timedelta
+from enum import Enum, Flag
+from types import NoneType, UnionType
+from typing import (
+    Annotated,
+    Any,
+    Literal,
+    NamedTuple,
+    NotRequired,
+    Required,
+    Union,
+    get_args,
+    get_origin,
+    is_typeddict,
+)
+
+from tq.app.value_types import class_hints, signature_of
+from tq.payloads import SCALARS
+
+NO_DEFAULT = inspect.Parameter.empty
+_PRIMITIVES: dict[Any, str] = {
+    NoneType: "null",
+    bool: "boolean",
+    str: "string",
+    float: "number",
+    bytes: "Uint8Array",
+    timedelta: "number",
+    datetime: "Date | string",
+}
+_TAKEN_NAMES = ("App", "Array", "Date", "Map", "Record", "Set", "Uint8Array")
+_ALIASES_MAX = 20
+
+
+class Member(NamedTuple):
+    """A parameter of a task, or a field of a record."""
+
+    hint: Any
+    is_optional: bool = False
+    default: object = NO_DEFAULT
+
+
+class Translator:
+    """interfaces: the declaration of each record that the types so far refer to, by its name."""
+
+    def __init__(self, registered: abc.Mapping[type, object]) -> None:
+        self.interfaces: dict[str, str] = {}
+        self._names: dict[tuple[type, bool], str] = {}
+        self._registered = registered
+
+    def object_type(self, members: abc.Mapping[str, Member], *, is_input: bool, indent: str = "") -> str:
+        lines = ""
+        for name, (hint, is_optional, _) in members.items():
+            key = property_name(name) + "?" * is_optional
+            lines += f"{indent}  {key}: {self.type_of(hint, is_input=is_input)};\n"
+        return f"{{\n{lines}{indent}}}" if lines else "Record<string, never>"
+
+    def type_of(self, hint: Any, *, is_input: bool, depth: int = 0) -> str:
+        """is_input: the value is sent to Python, which also converts what is close enough."""
+
+        def each(hints: abc.Iterable[Any]) -> list[str]:
+            return [self.type_of(one, is_input=is_input, depth=depth + 1) for one in hints]
+
+        hint = bare(hint)
+        origin, args = get_origin(hint) or hint, get_args(hint)
+        if origin in (Union, UnionType):  # a task may also return a Snooze, and a batch an exception
+            return _union(each(one for one in args if not _is_subclass(one, BaseException)))
+        if origin is Literal:
+            return _union(map(_literal, args))
+        if not isinstance(origin, type) or self._registered.get(origin) or depth > _ALIASES_MAX:
+            return "unknown"
+        if issubclass(origin, Enum):
+            return "number" if issubclass(origin, Flag) else _union(map(_literal, origin))
+        if origin is int:
+            return "number | bigint" if is_input else "number"
+        if origin in _PRIMITIVES or origin in SCALARS:
+            return _PRIMITIVES.get(origin, "string")
+        if (members := members_of(origin, is_input=is_input)) is not None:
+            return self._interface(origin, members, is_input)
+        return _collection(origin, args, each(one for one in args if one is not ...), is_input)
+
+    def _interface(self, cls: type, members: dict[str, Member], is_input: bool) -> str:
+        if (cls, is_input) not in self._names:
+            name = re.sub(r"\W", "", cls.__name__) + "Input" * is_input
+            while name in self.interfaces or name in _TAKEN_NAMES:
+                name += "_"
+            self._names[cls, is_input], self.interfaces[name] = name, ""  # it may refer to itself
+            self.interfaces[name] = f"export type {name} = {self.object_type(members, is_input=is_input)};"
+        return self._names[cls, is_input]
+
+
+def bare(hint: Any) -> Any:
+    """Return the type behind `Annotated`, a NewType, an alias and the like."""
+    for _ in range(_ALIASES_MAX):
+        if get_origin(hint) in (Annotated, Required, NotRequired):
+            hint = get_args(hint)[0]
+        elif isinstance(hint, InitVar):
+            hint = hint.type
+        elif not isinstance(hint, type):
+            hint = getattr(hint, "__supertype__", None) or getattr(hint, "__value__", hint)
+    return NoneType if hint is None else hint
+
+
+def members_of(cls: Any, *, is_input: bool) -> dict[str, Member] | None:
+    """Return the fields of a record, or None for any other class."""
+    if is_typeddict(cls):
+        # Postponed annotations hide NotRequired from the class.
+        return {
+            name: Member(
+                hint,
+                get_origin(hint) is NotRequired
+                or (name in cls.__optional_keys__ and get_origin(hint) is not Required),
+            )
+            for name, hint in class_hints(cls).items()
+        }
+    if getattr(cls, "__pydantic_root_model__", False):
+        return None
+    if isinstance(fields := getattr(cls, "model_fields", None), dict):
+        return {
+            _input_name(name, field) if is_input else name: Member(
+                field.annotation, is_input and not field.is_required(), field.default
+            )
+            for name, field in fields.items()
+        }
+    if not any(hasattr(cls, marker) for marker in ("__dataclass_fields__", "__attrs_attrs__", "_fields")):
+        return None
+    hints = class_hints(cls)
+    return {
+        name: Member(hints.get(name, Any), is_input and each.default is not NO_DEFAULT, each.default)
+        for name, each in signature_of(cls).parameters.items()
+    }
+
+
+def property_name(name: str) -> str:
+    return name if name.isascii() and name.isidentifier() else json.dumps(name)
+
+
+def _input_name(name: str, field: Any) -> str:
+    return field.validation_alias if isinstance(field.validation_alias, str) else name
+
+
+def _collection(origin: type, args: tuple[Any, ...], types: list[str], is_input: bool) -> str:
+    item = types[-1] if types else "unknown"
+    if origin is tuple and args and ... not in args:
+        return f"[{', '.join(types)}]"
+    if issubclass(origin, abc.Mapping):
+        if len(types) < 2 or all(key.startswith(('"', "string", "unknown")) for key in types[0].split(" | ")):
+            return f"Record<string, {item if len(types) == 2 else 'unknown'}>"
+        return f"Map<{types[0]}, {item}> | Record<string, never>"  # an empty one has no key to tell by
+    if issubclass(origin, abc.Set):
+        return f"Set<{item}> | Array<{item}>" if is_input else f"Set<{item}>"
+    is_list = issubclass(origin, list | tuple) or origin in (abc.Sequence, abc.Collection, abc.Iterable)
+    return f"Array<{item}>" if is_list else "unknown"
+
+
+def _literal(value: object) -> str:
+    value = value.value if isinstance(value, Enum) else value
+    is_plain = isinstance(value, str | NoneType) or (isinstance(value, int | float) and abs(value) < 2**53)
+    return json.dumps(value) if is_plain else "unknown"
+
+
+def _union(types: abc.Iterable[str]) -> str:
+    members = dict.fromkeys(types)
+    return "unknown" if "unknown" in members else " | ".join(members) or "never"
+
+
+def _is_subclass(hint: Any, base: type) -> bool:
+    return get_origin(hint) is None and isinstance(hint, type) and issubclass(hint, base)
