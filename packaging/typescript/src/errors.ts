@@ -1,0 +1,62 @@
+/** The errors that the SDK raises by itself, and the translation of the broker's. */
+
+import { BadRequest, BrokerUnavailable, ERROR_OF_CODE, OutcomeUnknown } from "./generated/errors.js";
+import { type Outcome, TqError } from "./tq-error.js";
+
+export * from "./generated/errors.js";
+export { type Outcome, TqError };
+
+/** The task ended without a result. */
+export class TaskFailed extends TqError {
+  override name = "TaskFailed";
+  override readonly code = "TASK_FAILED";
+  override readonly outcome = "rejected";
+  readonly taskId: string;
+  /** `dead_letter`, `cancelled` or `expired`. */
+  readonly status: string;
+  /** Why the last attempt ended, such as `error` or `timeout`. Empty if the task never ran. */
+  override readonly cause: string;
+  /** The worker's error text, with its stack. */
+  readonly error: string;
+
+  constructor(
+    message: string,
+    details: Partial<Record<"taskId" | "status" | "cause" | "error", string>> = {},
+  ) {
+    super(message);
+    this.taskId = details.taskId ?? "";
+    this.status = details.status ?? "";
+    this.cause = details.cause ?? "";
+    this.error = details.error ?? "";
+  }
+}
+
+/** A value is encrypted, and this SDK has no keys. */
+export class DecryptionFailed extends BadRequest {
+  override name = "DecryptionFailed";
+}
+
+/** A value is in an object store, which this SDK cannot read. */
+export class OffloadFailed extends BadRequest {
+  override name = "OffloadFailed";
+}
+
+/** A result, stream, signal or call did not come within its `timeout`. */
+export class TimeoutError extends Error {
+  override name = "TimeoutError";
+}
+
+/** Build the error in a NACK or CLOSE. An unknown code is handled by its outcome. */
+export function errorFromWire(fields: unknown[]): TqError {
+  const [code, outcome, text, retryAfterMs, leader] = fields as [string, string?, string?, number?, string?];
+  const byOutcome =
+    outcome === "rejected" ? BadRequest : outcome === "unavailable" ? BrokerUnavailable : OutcomeUnknown;
+  const error = new (ERROR_OF_CODE[code] ?? byOutcome)(text || code);
+  error.retryAfterMs = retryAfterMs ?? 0;
+  error.leader = leader ?? "";
+  return error;
+}
+
+export function messageOf(error: unknown): string {
+  return error instanceof Error ? error.message : String(error);
+}

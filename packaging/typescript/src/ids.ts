@@ -1,0 +1,34 @@
+/** Task ids: UUIDs, which are text in the API and 16 bytes in the protocol. */
+
+import { randomFillSync } from "node:crypto";
+
+import { BadRequest } from "./errors.js";
+import { show } from "./text.js";
+
+const UUID = /^[\da-f]{8}(-?[\da-f]{4}){3}-?[\da-f]{12}$/i;
+
+const ID_BYTES = 16;
+let entropy = Buffer.alloc(0);
+
+/** Return a UUIDv7. Its time order keeps the broker's writes close together. */
+export function newId(): Uint8Array {
+  if (!entropy.length) entropy = randomFillSync(Buffer.allocUnsafeSlow(256 * ID_BYTES));
+  const id = entropy.subarray(0, ID_BYTES);
+  entropy = entropy.subarray(ID_BYTES);
+  id.writeUIntBE(Date.now(), 0, 6);
+  id.writeUInt8(0x70 | (id.readUInt8(6) & 0x0f), 6);
+  id.writeUInt8(0x80 | (id.readUInt8(8) & 0x3f), 8);
+  return id;
+}
+
+export function idFromText(text: unknown, name = "the task id"): Uint8Array {
+  if (typeof text !== "string" || !UUID.test(text)) {
+    throw new BadRequest(`${name} is ${show(text)}; it must be a UUID`);
+  }
+  return Buffer.from(text.replaceAll("-", ""), "hex");
+}
+
+export function idToText(id: Uint8Array): string {
+  const hex = Buffer.from(id.buffer, id.byteOffset, id.length).toString("hex");
+  return `${hex.slice(0, 8)}-${hex.slice(8, 12)}-${hex.slice(12, 16)}-${hex.slice(16, 20)}-${hex.slice(20)}`;
+}

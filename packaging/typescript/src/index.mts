@@ -1,0 +1,2 @@
+// Both module systems load one copy of the classes, so that `instanceof` holds between them.
+export * from "./index.js";

@@ -1,0 +1,199 @@
+/** The caller's reference to a task, chain or group. */
+
+import { checkInteger, checkOptions } from "../arguments.js";
+import { type Duration, durationMs } from "../durations.js";
+import { OutcomeUnknown, TaskFailed, TimeoutError, TqError } from "../errors.js";
+import { Cause, Role, State, Status, STEP_BYTES_MAX } from "../generated/constants.js";
+import type { StreamPage, TaskView } from "../generated/messages.js";
+import { idFromText, idToText, newId } from "../ids.js";
+import { show } from "../text.js";
+import { pack } from "../values/pack.js";
+import { unpack } from "../values/unpack.js";
+import { pause, within } from "../waiting.js";
+import type { Abortable } from "./options.js";
+import type { Sender } from "./sender.js";
+
+/** `failed` means that the task is waiting for a retry. */
+export type TaskStatus = (typeof Status)[keyof typeof Status];
+
+export interface Progress {
+  /** The completed tasks and all tasks, at any depth. A single task counts as 1. */
+  done: number;
+  total: number;
+  /** From 0 to 1: a task's latest `ctx.progress`, or else the share of completed tasks. */
+  fraction: number;
+  text: string;
+}
+
+export interface WaitOptions extends Abortable {
+  /** How long the task has to end. By default there is no limit. */
+  timeout?: Duration;
+}
+
+/** Marks a retry in a task's stream. Discard the values so far, because the task emits them from the start. */
+export class Restarted {
+  /** Keeps other objects with an `attempt` from being typed as markers. */
+  declare private readonly isMarker: true;
+
+  constructor(readonly attempt: number) {}
+}
+
+const [POLL_MS, REPLY_MS, RETRY_MS] = [20_000, 5_000, 100];
+
+export class Handle<Result = unknown> {
+  /** The task's id, a UUID. `app.handle(id)` makes a handle from it in any process. */
+  readonly id: string;
+  readonly #taskId: Uint8Array;
+  readonly #sender: Sender;
+  readonly #isRaw: boolean;
+
+  /** @internal */
+  constructor(sender: Sender, id: string, isRaw = false) {
+    this.#taskId = idFromText(id);
+    this.id = idToText(this.#taskId);
+    this.#sender = sender;
+    this.#isRaw = isRaw;
+  }
+
+  /** Wait for the result, through any outage. Rejects with TaskFailed, TaskNotFound or TimeoutError. */
+  async result(options: WaitOptions = {}): Promise<Result> {
+    checkOptions(options, ["timeout", "signal"], "result");
+    const timeoutMs = timeoutMsOf(options);
+    const { ended, stop } = this.#sender.watches.watch(this.id);
+    const task = await within(ended, timeoutMs, () => this.#late(options), options.signal).finally(stop);
+    if (task.state !== State.COMPLETED) throw failureOf(task);
+    return decodeResult(task.result, this.#isRaw, `the result of task ${this.id}`) as Result;
+  }
+
+  async status(options: Abortable = {}): Promise<TaskStatus> {
+    checkOptions(options, ["signal"], "status");
+    return statusOf(await this.#view(options.signal));
+  }
+
+  /** Rejects with InvalidStatus if the task has ended, or if it is running and `force` is not set. */
+  async cancel(options: Abortable & { force?: boolean } = {}): Promise<void> {
+    checkOptions(options, ["force", "signal"], "cancel");
+    try {
+      await this.#sender.call("Cancel", { taskId: this.#taskId, force: options.force }, options.signal);
+    } catch (error) {
+      const task =
+        error instanceof OutcomeUnknown && (await this.#view(options.signal).catch(() => false as const));
+      if (!task || task.state !== State.CANCELLED) throw error;
+    }
+  }
+
+  /** Resume a dead-lettered or cancelled task. With `restart`, it discards its saved steps first. */
+  async retry(options: Abortable & { restart?: boolean } = {}): Promise<void> {
+    checkOptions(options, ["restart", "signal"], "retry");
+    await this.#sender.call("Retry", { taskId: this.#taskId, restart: options.restart }, options.signal);
+  }
+
+  /** Send a value to the task's `waitForSignal(name)`. It is kept until the task asks for it. */
+  async signal(name: string, value: unknown = null, options: Abortable = {}): Promise<void> {
+    checkOptions(options, ["signal"], "signal");
+    const packed = pack(value, `the signal ${show(name)}: value`, STEP_BYTES_MAX);
+    await this.#sender.call(
+      "Signal",
+      { taskId: this.#taskId, name, signalId: newId(), value: packed },
+      options.signal,
+    );
+  }
+
+  async progress(options: Abortable = {}): Promise<Progress> {
+    checkOptions(options, ["signal"], "progress");
+    const { nodes } = await this.#sender.call(
+      "GetWorkflow",
+      { taskId: this.#taskId, membersMax: 0 },
+      options.signal,
+    );
+    const { done = 0, total = 0, role } = nodes[0] ?? {};
+    if (role !== Role.TASK || done) return { done, total, fraction: total ? done / total : 1, text: "" };
+    const task = await this.#view(options.signal);
+    const [permille, text] = task.state === State.COMPLETED ? [1000, ""] : (task.progress ?? [0, ""]);
+    return { done: Number(task.state === State.COMPLETED), total, fraction: permille / 1000, text };
+  }
+
+  /**
+   * Yield every value that the task emits, from the first, until it ends. `after` skips items, markers included.
+   * Throws TaskFailed after the last value if the task did not complete.
+   */
+  async *stream<Value = unknown>(
+    options: WaitOptions & { after?: number } = {},
+  ): AsyncGenerator<Value | Restarted, void> {
+    checkOptions(options, ["after", "timeout", "signal"], "stream");
+    const deadline = performance.now() + timeoutMsOf(options);
+    let after = checkInteger(options.after ?? 0, "after", 0, Number.MAX_SAFE_INTEGER);
+    for (;;) {
+      const page = await this.#readPage(after, deadline, options);
+      if (page.restartedAttempt) yield new Restarted(page.restartedAttempt);
+      for (const value of page.values) yield unpack(value, `a value of task ${this.id}`) as Value;
+      after += Number(page.restartedAttempt > 0) + page.values.length;
+      if (page.state < State.COMPLETED) {
+        if (performance.now() >= deadline) throw this.#late(options);
+      } else if (after >= page.total) {
+        if (page.state === State.COMPLETED) return;
+        const task = await this.#view(options.signal);
+        if (task.state > State.COMPLETED) throw failureOf(task); // otherwise it has just been retried
+      }
+    }
+  }
+
+  async #readPage(after: number, deadline: number, options: WaitOptions): Promise<StreamPage> {
+    for (;;) {
+      const waitMs = Math.ceil(Math.max(0, Math.min(POLL_MS, deadline - performance.now())));
+      try {
+        return await this.#sender.call(
+          "ReadStream",
+          { taskId: this.#taskId, after, waitMs },
+          options.signal,
+          waitMs + REPLY_MS,
+        );
+      } catch (error) {
+        if (!(error instanceof TqError) || error.outcome === "rejected" || !this.#sender.hasConnected)
+          throw error;
+        if (performance.now() >= deadline) throw this.#late(options);
+        await pause(RETRY_MS, options.signal);
+      }
+    }
+  }
+
+  #view(signal: AbortSignal | undefined): Promise<TaskView> {
+    return this.#sender.call("GetTask", { taskId: this.#taskId, withResult: false }, signal);
+  }
+
+  #late({ timeout }: WaitOptions): TimeoutError {
+    const hint = this.#sender.hasConnected ? "" : ", and no broker has been reached";
+    return new TimeoutError(`task ${this.id} has not ended within ${show(timeout)}${hint}`);
+  }
+}
+
+/** @internal */
+export function decodeResult(result: Uint8Array | null, isRaw: boolean, what: string): unknown {
+  if (isRaw) return Buffer.from(result ?? []);
+  return result?.length ? unpack(result, what) : null;
+}
+
+/** @internal */
+export function failureOf(task: TaskView): TaskFailed {
+  const [taskId, status, { stateReason, error }] = [idToText(task.taskId), statusOf(task), task];
+  const attempt = task.attempts.findLast((each) => each.endedMs);
+  const cause =
+    Object.entries(Cause)
+      .find(([, number]) => number === attempt?.cause)?.[0]
+      .toLowerCase() ?? "";
+  const summary = `task ${taskId} ${show(task.taskType)} is ${status}: ${stateReason}`;
+  return new TaskFailed(summary.includes(error) ? summary : `${summary}\n${error}`, {
+    taskId,
+    status,
+    cause,
+    error,
+  });
+}
+
+function statusOf({ state }: TaskView): TaskStatus {
+  return Status[state as keyof typeof Status];
+}
+
+function timeoutMsOf({ timeout }: WaitOptions): number {
+  return timeout === undefined ? Infinity : durationMs(timeout, "timeout");
+}

@@ -1,0 +1,130 @@
+/** An App's link to the broker, which its tasks, workflows and handles share. */
+
+import { OutcomeUnknown, TqError } from "../errors.js";
+import { BATCH_DEPENDENCIES_MAX, BATCH_ITEMS_MAX, PART_BYTES_MAX } from "../generated/constants.js";
+import type { Rows, SubmitWorkflow, TaskSpec } from "../generated/messages.js";
+import { idToText, newId } from "../ids.js";
+import { Client } from "../transport/client.js";
+import type { ReplyTo, RequestName } from "../transport/connection.js";
+import type { Settings } from "../transport/settings.js";
+import { Watches } from "./watches.js";
+
+/** About what a task takes in a request, besides its payload and metadata. */
+const TASK_OVERHEAD_BYTES = 200;
+
+export class Sender {
+  #link: { client: Client; watches: Watches } | undefined;
+  /** The connections of a process that runs tasks may use the broker's disk reserve. */
+  role: "client" | "worker" = "client";
+
+  constructor(
+    readonly settings: Settings,
+    readonly timeoutMs: number,
+  ) {}
+
+  get watches(): Watches {
+    return this.#open().watches;
+  }
+
+  get hasConnected(): boolean {
+    return this.#link?.client.hasConnected ?? false;
+  }
+
+  call<Name extends RequestName>(
+    name: Name,
+    request: Rows[Name],
+    signal?: AbortSignal,
+    timeoutMs = this.timeoutMs,
+  ): Promise<ReplyTo<Name>> {
+    return this.#open().client.call(name, request, { timeoutMs, signal });
+  }
+
+  /** Return the broker's id for each task. It is that of an existing task if a key matched. */
+  async submit(specs: TaskSpec[], signal?: AbortSignal): Promise<string[]> {
+    const accepted: string[] = [];
+    for (const tasks of split(specs.map(withId), (task) => task, BATCH_ITEMS_MAX)) {
+      const ids = tasks.map((task) => idToText(task.taskId));
+      try {
+        const { existing } = await this.call("Submit", { tasks }, signal);
+        for (const { position, taskId } of existing) ids[position] = idToText(taskId);
+      } catch (error) {
+        if (!(error instanceof TqError)) throw error;
+        const note = accepted.length
+          ? `; the first ${accepted.length} of ${specs.length} tasks were accepted`
+          : "";
+        throw withDetails(error, note, [...accepted, ...ids]);
+      }
+      accepted.push(...ids);
+    }
+    return accepted;
+  }
+
+  async submitWorkflow(parts: SubmitWorkflow[], signal?: AbortSignal): Promise<string> {
+    let id = "";
+    for (const part of parts) {
+      const { taskId } = await this.call("SubmitWorkflow", part, signal).catch((error: unknown) => {
+        throw error instanceof TqError ? withDetails(error, "", [idToText(part.workflowId)]) : error;
+      });
+      id = idToText(taskId);
+    }
+    return id;
+  }
+
+  /** Whatever is waiting rejects. A later call connects again. */
+  close(): void {
+    this.#link?.client.close();
+    this.#link?.watches.close();
+    this.#link = undefined;
+  }
+
+  #open(): { client: Client; watches: Watches } {
+    if (!this.#link) {
+      const client: Client = new Client(this.settings, {
+        role: this.role,
+        pushes: { TaskEnded: ({ tasks }) => watches.onEnded(tasks) },
+      });
+      const watches = new Watches(client, this.timeoutMs);
+      this.#link = { client, watches };
+    }
+    return this.#link;
+  }
+}
+
+export function withId(task: TaskSpec): TaskSpec {
+  return task.taskId.length ? task : { ...task, taskId: newId() };
+}
+
+/** Split items into the parts that fit in one request each. */
+export function* split<T>(items: T[], taskOf: (item: T) => TaskSpec, countMax: number): Generator<T[]> {
+  let [start, bytes, dependencies] = [0, 0, 0];
+  for (const [index, item] of items.entries()) {
+    const task = taskOf(item);
+    const [size, count] = [sizeOf(task), task.dependencies?.length ?? 0];
+    const isFull =
+      index - start === countMax ||
+      bytes + size > PART_BYTES_MAX ||
+      dependencies + count > BATCH_DEPENDENCIES_MAX;
+    if (isFull && index > start) {
+      yield items.slice(start, index);
+      [start, bytes, dependencies] = [index, 0, 0];
+    }
+    bytes += size;
+    dependencies += count;
+  }
+  if (start < items.length) yield items.slice(start);
+}
+
+function sizeOf({ payload, metadata = {} }: TaskSpec): number {
+  return TASK_OVERHEAD_BYTES + (payload?.length ?? 0) + Object.entries(metadata).join().length;
+}
+
+/** Concurrent sends share the error of a connection, so the details go on a copy. */
+function withDetails(error: TqError, note: string, taskIds: string[]): TqError {
+  const copy = new (error.constructor as typeof TqError)(
+    error.message + note,
+    error.cause ? { cause: error.cause } : {},
+  );
+  copy.retryAfterMs = error.retryAfterMs;
+  if (error instanceof OutcomeUnknown) copy.taskIds = taskIds;
+  return copy;
+}

@@ -1,0 +1,137 @@
+/** A task type with its options, from which calls are sent. */
+
+import { checkOptions, isPlainObject } from "../arguments.js";
+import { BadRequest, PayloadTooLarge } from "../errors.js";
+import { INPUT_NAME, NAME_CHARS_MAX, PAYLOAD_BYTES_MAX } from "../generated/constants.js";
+import type { TaskSpec } from "../generated/messages.js";
+import { fitsName, show } from "../text.js";
+import { packCall } from "../values/calls.js";
+import { Handle } from "./handle.js";
+import { Keys, type Parameters } from "./keys.js";
+import {
+  type Abortable,
+  CALL_OPTIONS,
+  type CallOptions,
+  expiryMs,
+  mergeOptions,
+  taskSpec,
+} from "./options.js";
+import type { Sender } from "./sender.js";
+import { Workflow } from "./workflows.js";
+
+export type SendOptions = CallOptions & Abortable;
+
+/** What `tq-admin typescript` knows about a Python task. */
+export interface Declaration extends Parameters {
+  /** It is a raw handler, whose input and result are bytes. */
+  isRaw?: boolean;
+  /** A TypeScript worker runs it, so its input may have its first parameter even after another task. */
+  isExternal?: boolean;
+}
+
+/** The input may be left out if it has no required property. */
+type Call<Input, Options> =
+  Record<string, never> extends Input
+    ? [input?: Input, options?: Options]
+    : [input: Input, options?: Options];
+
+const SEND_OPTIONS = [...CALL_OPTIONS, "signal"];
+
+/** `First` is the parameter of a Python task that receives the previous result of a chain. */
+export class Task<Input = Record<string, unknown>, Result = unknown, First extends string = never> {
+  readonly #sender: Sender;
+  readonly #options: CallOptions;
+  readonly #declaration: Declaration;
+  /** The task type. */
+  readonly name: string;
+
+  /** @internal */
+  constructor(sender: Sender, name: string, options: CallOptions, declaration: Declaration = {}) {
+    if (typeof name !== "string" || !name || !fitsName(name)) {
+      throw new BadRequest(
+        `a task's name is ${show(name)}; it must have 1 to ${NAME_CHARS_MAX} printable characters`,
+      );
+    }
+    checkOptions(options, CALL_OPTIONS, `the task ${show(name)}`);
+    this.name = name;
+    this.#sender = sender;
+    this.#options = options;
+    this.#declaration = declaration;
+  }
+
+  /**
+   * Submit a call, and resolve once the broker has stored it.
+   *
+   * BadRequest, PayloadTooLarge, QueueFull and BrokerUnavailable mean that it was not submitted. After
+   * OutcomeUnknown or an abort, it may have been.
+   */
+  async send(...[input, options]: Call<Input, SendOptions>): Promise<Handle<Result>> {
+    const [handle] = await this.sendMany([input as Input], options);
+    return handle as Handle<Result>;
+  }
+
+  /** Submit one call per input. Up to 10,000 calls and about 4 MiB are stored together or not at all. */
+  async sendMany(inputs: Iterable<Input>, options: SendOptions = {}): Promise<Handle<Result>[]> {
+    checkOptions(options, SEND_OPTIONS, "send");
+    const merged = mergeOptions(this.#options, options);
+    const specs = Array.from(inputs, (input) => this.#spec(input, this.#payload(input), merged));
+    if (specs.length > 1 && (options.taskId || options.uniqueKey)) {
+      throw new BadRequest(
+        "the calls of sendMany cannot share a taskId or uniqueKey; use a `unique` template",
+      );
+    }
+    const ids = await this.#sender.submit(specs, options.signal);
+    return ids.map((id) => new Handle(this.#sender, id, this.#declaration.isRaw));
+  }
+
+  /**
+   * Serialize a call for a chain, a group or `ctx.call`. If a task comes before it, a TypeScript task gets that
+   * result as `ctx.previous`, and a Python task as its first parameter.
+   */
+  s(
+    ...[input, options]: Call<[First] extends [never] ? Input : Input | Omit<Input, First>, CallOptions>
+  ): Workflow<Result> {
+    return this.#signature(input, options, true);
+  }
+
+  /** Like `s`, but the call ignores the previous result. */
+  si(...[input, options]: Call<Input, CallOptions>): Workflow<Result> {
+    return this.#signature(input, options, false);
+  }
+
+  #signature(input: unknown, options: CallOptions | undefined = {}, takesInput: boolean): Workflow<Result> {
+    checkOptions(options, CALL_OPTIONS, takesInput ? "s" : "si");
+    const merged = mergeOptions(this.#options, options);
+    // Evaluated now, because the caller may change the input before the send.
+    const task = this.#spec(input, this.#payload(input), merged);
+    const { first, isRaw = false, isExternal } = this.#declaration;
+    const isFirstLeftOut = !!first && !(isPlainObject(input) && input[first] !== undefined);
+    const spec = (hasInput: boolean): TaskSpec => {
+      if (hasInput && first !== undefined && !isFirstLeftOut && !isExternal) {
+        const problem = first ? `its input has ${show(first)}, which` : "it has no parameter that";
+        throw new BadRequest(
+          `${this.name}: ${problem} receives the previous result; use si to ignore that result`,
+        );
+      }
+      const isNamed = hasInput && isFirstLeftOut && isExternal;
+      const metadata = isNamed ? { ...task.metadata, [INPUT_NAME]: first } : task.metadata;
+      // An expiry that is a duration counts from each send.
+      return { ...task, metadata, expiresAtMs: expiryMs(merged.expires) };
+    };
+    return new Workflow({ sender: this.#sender, isRaw, takesInput, spec });
+  }
+
+  #spec(input: unknown, payload: Uint8Array, options: CallOptions): TaskSpec {
+    return taskSpec(options, payload, new Keys(this.name, input, this.#declaration));
+  }
+
+  #payload(input: unknown): Uint8Array {
+    if (!this.#declaration.isRaw) return packCall(input === undefined ? {} : input, this.name);
+    const bytes = input ?? new Uint8Array();
+    if (!(bytes instanceof Uint8Array))
+      throw new BadRequest(`${this.name} takes a Uint8Array, not ${show(input)}`);
+    if (bytes.length > PAYLOAD_BYTES_MAX)
+      throw new PayloadTooLarge(`${this.name}: input takes more than ${PAYLOAD_BYTES_MAX} bytes`);
+    return bytes;
+  }
+}

@@ -1,0 +1,221 @@
+/** Signatures, chains and groups: descriptions of work that can be sent any number of times. */
+
+import { checkOptions } from "../arguments.js";
+import { type Duration, durationMs } from "../durations.js";
+import { BadRequest, type TaskFailed } from "../errors.js";
+import * as constants from "../generated/constants.js";
+import type { SubmitWorkflow, TaskSpec, WorkflowNode } from "../generated/messages.js";
+import { idFromText, newId } from "../ids.js";
+import { show } from "../text.js";
+import { Handle } from "./handle.js";
+import type { Abortable } from "./options.js";
+import { type Sender, split, withId } from "./sender.js";
+
+const { InputMode, Role } = constants;
+
+interface CallNode {
+  sender: Sender;
+  isRaw: boolean;
+  takesInput: boolean;
+  /** Throws BadRequest if the call does not fit its place. */
+  spec(hasInput: boolean): TaskSpec;
+}
+
+interface Composite {
+  role: typeof Role.CHAIN | typeof Role.GROUP;
+  members: Node[];
+  toleratesFailures?: boolean;
+}
+
+type Node = CallNode | Composite;
+
+export interface WorkflowOptions extends Abortable {
+  /** A UUID. Sending the same id again returns the existing workflow. */
+  taskId?: string;
+  resultTtl?: Duration;
+}
+
+/** A call that has not been sent, a chain or a group. */
+export class Workflow<Result = unknown> {
+  /** @internal */
+  readonly root: Node;
+
+  /** @internal */
+  constructor(root: Node) {
+    this.root = root;
+  }
+
+  /** Submit it, whole or not at all. */
+  async send(options: WorkflowOptions = {}): Promise<Handle<Result>> {
+    checkOptions(options, ["taskId", "resultTtl", "signal"], "send");
+    const { root } = this;
+    const sender = calls(root).next().value?.sender;
+    if (!sender)
+      throw new BadRequest("an empty group can only be called from a task, since it belongs to no App");
+    const own = {
+      ...(options.taskId !== undefined && { taskId: idFromText(options.taskId, "taskId") }),
+      ...(options.resultTtl !== undefined && { resultTtlMs: durationMs(options.resultTtl, "resultTtl") }),
+    };
+    const [id = ""] =
+      "spec" in root
+        ? await sender.submit([{ ...root.spec(false), ...own }], options.signal)
+        : [
+            await sender.submitWorkflow(
+              partsOf(flatten(root, sender.settings.namespace, false, own)),
+              options.signal,
+            ),
+          ];
+    return new Handle(sender, id, hasRawResult(root));
+  }
+}
+
+type ResultOf<Member> = Member extends Workflow<infer Result> ? Result : never;
+type Results<Members, Extra = never> = {
+  -readonly [Index in keyof Members]: ResultOf<Members[Index]> | Extra;
+};
+
+/** Run the members in order, and pass each result to the next. Takes several members or one array. */
+export function chain<Result>(...members: [...Workflow[], Workflow<Result>]): Workflow<Result>;
+export function chain(members: readonly Workflow[]): Workflow;
+export function chain(...given: unknown[]): Workflow {
+  const members = membersOf(given, "chain").flatMap((node) =>
+    "role" in node && node.role === Role.CHAIN ? node.members : node,
+  );
+  if (!members.length) throw new BadRequest("a chain needs at least one member");
+  return new Workflow({ role: Role.CHAIN, members });
+}
+
+/**
+ * Run the members in parallel, each with the previous result. The result is an array in their order.
+ * With `returnExceptions`, a member that fails gives a TaskFailed in its place.
+ */
+export function group<const Members extends readonly Workflow[]>(
+  ...members: Members
+): Workflow<Results<Members>>;
+export function group<const Members extends readonly Workflow[]>(
+  members: Members,
+  options?: { returnExceptions?: false },
+): Workflow<Results<Members>>;
+export function group<const Members extends readonly Workflow[]>(
+  members: Members,
+  options: { returnExceptions: boolean },
+): Workflow<Results<Members, TaskFailed>>;
+export function group(...given: unknown[]): Workflow {
+  const options = (Array.isArray(given[0]) ? given.splice(1)[0] : undefined) ?? {};
+  checkOptions(options, ["returnExceptions"], "group");
+  const toleratesFailures = (options as { returnExceptions?: boolean }).returnExceptions;
+  return new Workflow({ role: Role.GROUP, members: membersOf(given, "group"), toleratesFailures });
+}
+
+/** @internal */
+export function rootOf(workflow: unknown, what: string): Node {
+  if (workflow instanceof Workflow) return workflow.root;
+  throw new BadRequest(
+    `${what} is ${show(workflow)}; it must be a chain, a group or a call such as task.s(input)`,
+  );
+}
+
+function membersOf(given: unknown[], kind: string): Node[] {
+  const members: unknown[] = given.length === 1 && Array.isArray(given[0]) ? given[0] : given;
+  if (members.length > constants.GROUP_MEMBERS_MAX) {
+    throw new BadRequest(`a ${kind} has more than ${constants.GROUP_MEMBERS_MAX} members; split it`);
+  }
+  return members.map((member, index) => rootOf(member, `member ${index + 1} of the ${kind}`));
+}
+
+/**
+ * List the nodes, parents first, each with a new id. `own` overrides fields of the root's task.
+ * @internal
+ */
+export function flatten(
+  root: Node,
+  namespace: string,
+  hasInput: boolean,
+  own: Partial<TaskSpec> = {},
+): WorkflowNode[] {
+  const nodes: WorkflowNode[] = [];
+  const add = (
+    node: Node,
+    parentId: Uint8Array | null,
+    depth: number,
+    hasInput: boolean,
+    isResultUsed: boolean,
+  ): void => {
+    const common = { parentId, isResultUsed, isRaw: hasRawResult(node) };
+    if ("spec" in node) {
+      const task = withId(node.spec(hasInput && node.takesInput));
+      if (node.sender.settings.namespace !== namespace) {
+        throw new BadRequest(
+          `${task.taskType} belongs to an App of another namespace, so it cannot be sent from here`,
+        );
+      }
+      const inputMode = node.isRaw ? InputMode.AS_PAYLOAD : InputMode.AS_ARGUMENT;
+      nodes.push({
+        ...common,
+        task,
+        inputMode: hasInput && node.takesInput ? inputMode : InputMode.NO_INPUT,
+      });
+      return;
+    }
+    if (depth === constants.WORKFLOW_DEPTH_MAX)
+      throw new BadRequest(`chains and groups are nested more than ${depth} deep`);
+    const { role, members, toleratesFailures } = node;
+    const isChain = role === Role.CHAIN;
+    const task = {
+      taskId: newId(),
+      taskType: isChain ? "tq.chain" : "tq.group",
+      queue: constants.WORKFLOW_QUEUE,
+      ...(depth ? {} : own),
+    };
+    nodes.push({ ...common, task, role, toleratesFailures });
+    members.forEach((member, index) => {
+      const next = isChain ? members[index + 1] : undefined;
+      add(
+        member,
+        task.taskId,
+        depth + 1,
+        hasInput || (isChain && index > 0),
+        next ? takesInput(next) : isResultUsed,
+      );
+    });
+  };
+  add(root, null, 0, hasInput, true);
+  if (nodes.length > constants.WORKFLOW_NODES_MAX) {
+    throw new BadRequest(
+      `the workflow has more than ${constants.WORKFLOW_NODES_MAX} tasks, chains and groups; split it`,
+    );
+  }
+  return nodes;
+}
+
+/**
+ * Return the requests that submit the nodes, to be sent in order.
+ * @internal
+ */
+export function partsOf(all: WorkflowNode[]): SubmitWorkflow[] {
+  const [workflowId, total] = [(all[0] as WorkflowNode).task.taskId, all.length];
+  let sent = 0;
+  return Array.from(
+    split(all, (node) => node.task, constants.WORKFLOW_PART_NODES_MAX),
+    (nodes) => {
+      sent += nodes.length;
+      return { workflowId, nodes, offset: sent - nodes.length, total };
+    },
+  );
+}
+
+/** @internal */
+export function hasRawResult(node: Node): boolean {
+  return "spec" in node ? node.isRaw : node.role === Role.CHAIN && node.members.slice(-1).some(hasRawResult);
+}
+
+function takesInput(node: Node): boolean {
+  return "spec" in node
+    ? node.takesInput
+    : (node.role === Role.CHAIN ? node.members.slice(0, 1) : node.members).some(takesInput);
+}
+
+function* calls(node: Node): Generator<CallNode, undefined> {
+  if ("spec" in node) yield node;
+  else for (const member of node.members) yield* calls(member);
+}

@@ -1,0 +1,34 @@
+/** Text for messages, and the limits of the broker's names. */
+
+import { inspect } from "node:util";
+
+import { NAME_CHARS_MAX } from "./generated/constants.js";
+
+const UNPRINTABLE = /[\p{C}\p{Z}](?<! )/u;
+const WARNINGS_MAX = 1_000;
+const warned = new Set<string>();
+
+/** Show a value in an error message. */
+export function show(value: unknown): string {
+  return shorten(inspect(value, { depth: 1, breakLength: Infinity }), 80);
+}
+
+/** Cut the middle out of a text that has more than `length` characters. */
+export function shorten(text: string, length: number): string {
+  const half = Math.floor((length - 3) / 2);
+  return text.length <= length ? text : `${text.slice(0, half)}...${text.slice(-half)}`;
+}
+
+/** Whether the text is printable, as Python defines that, and short enough for a name or key. */
+export function fitsName(text: string): boolean {
+  const isShort = text.length <= NAME_CHARS_MAX || Array.from(text).length <= NAME_CHARS_MAX;
+  return isShort && !UNPRINTABLE.test(text);
+}
+
+/** Report suspect use of the API through Node's `warning` event, once per text. */
+export function warnOnce(text: string): void {
+  if (!warned.has(text) && warned.size < WARNINGS_MAX) {
+    warned.add(text);
+    process.emitWarning(text, "TqWarning");
+  }
+}

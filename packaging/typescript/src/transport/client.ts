@@ -1,0 +1,145 @@
+/** Sends requests to a cluster: it finds the leader, reconnects, and resends what is safe to resend. */
+
+import { BrokerUnavailable, NotLeader, OutcomeUnknown, TqError } from "../errors.js";
+import { OPERATIONS, type Rows, type Welcomed } from "../generated/messages.js";
+import { pause, within } from "../waiting.js";
+import { Connection, type PushHandlers, type ReplyTo, type RequestName } from "./connection.js";
+import { type Address, parseAddress, type Settings } from "./settings.js";
+
+const [BACKOFF_FIRST_MS, BACKOFF_MS_MAX] = [50, 1_000];
+/** How long a connection to a former leader is kept for the replies that are still due. */
+const RETIRE_MS = 1_000;
+
+export interface CallOptions {
+  /** The deadline, retries included. */
+  timeoutMs: number;
+  signal?: AbortSignal | undefined;
+}
+
+export interface Peer {
+  role: "client" | "worker";
+  pushes: PushHandlers;
+  /** Runs on each new connection, before any other request. */
+  prepare?(connection: Connection, welcome: Welcomed): Promise<void>;
+}
+
+export class Client {
+  /** Called when the connection in use has been lost or left. */
+  onDisconnect: ((reason: TqError) => void) | undefined;
+  hasConnected = false;
+  #connection: Connection | undefined;
+  #connecting: Promise<Connection> | undefined;
+  #latest: Connection | undefined;
+  #hint: Address | undefined;
+  #turn = 0;
+  #isClosed = false;
+
+  constructor(
+    readonly settings: Settings,
+    readonly peer: Peer,
+  ) {}
+
+  /** Rejects with OutcomeUnknown only if a write may have taken effect. */
+  async call<Name extends RequestName>(
+    name: Name,
+    request: Rows[Name],
+    options: CallOptions,
+  ): Promise<ReplyTo<Name>> {
+    const { idempotency } = OPERATIONS[name];
+    const [deadline, { signal }] = [performance.now() + options.timeoutMs, options];
+    const leftMs = (): number => deadline - performance.now();
+    let [last, unknown]: (TqError | undefined)[] = [];
+    for (let failures = 0; ; failures++) {
+      signal?.throwIfAborted();
+      let connection = this.#connection;
+      try {
+        if (!connection?.isOpen) {
+          const late = (): Error =>
+            last ?? new BrokerUnavailable(`cannot reach ${this.#latest?.address.text ?? "a broker"} in time`);
+          connection = await within(this.connect(), leftMs(), late, signal);
+        }
+        const { text } = connection.address;
+        const late = (): Error => new OutcomeUnknown(`${text} did not answer in time`);
+        return await within(connection.request(name, request), leftMs(), late, signal);
+      } catch (error) {
+        if (!(error instanceof TqError) || signal?.aborted) throw error;
+        last = error;
+        if (error.outcome === "unknown" && idempotency !== "READ") unknown = error;
+        if (error instanceof NotLeader && connection) this.leave(connection, error);
+        const delayMs = backoffMs(error, failures);
+        const isFinal = error.outcome === "rejected" || (unknown && idempotency === "UNSAFE_WRITE");
+        if (isFinal || delayMs >= leftMs() || this.#isClosed) throw finalError(name, error, unknown);
+        await pause(delayMs, signal);
+      }
+    }
+  }
+
+  /** Return the open connection, or try one node. Concurrent callers share the try. */
+  connect(): Promise<Connection> {
+    if (this.#connection?.isOpen) return Promise.resolve(this.#connection);
+    if (this.#isClosed) return Promise.reject(new BrokerUnavailable("the App has been closed"));
+    return (this.#connecting ??= this.#dial().finally(() => (this.#connecting = undefined)));
+  }
+
+  /** Use another connection from now on, to the leader if the error names it. */
+  leave(connection: Connection, reason: TqError): void {
+    if (connection !== this.#connection) return;
+    this.#connection = undefined;
+    this.#follow(reason, connection.address);
+    this.onDisconnect?.(reason);
+    setTimeout(() => connection.close(reason), RETIRE_MS).unref();
+  }
+
+  close(): void {
+    this.#isClosed = true;
+    this.#latest?.close(new BrokerUnavailable("the App has been closed"));
+  }
+
+  async #dial(): Promise<Connection> {
+    const { addresses } = this.settings;
+    const address = this.#hint ?? (addresses[this.#turn++ % addresses.length] as Address);
+    this.#hint = undefined;
+    const connection: Connection = new Connection(address, this.settings, {
+      ...this.peer.pushes,
+      Draining: () => this.leave(connection, new BrokerUnavailable(`${address.text} is stopping`)),
+    });
+    this.#latest = connection;
+    try {
+      const welcome = await connection.handshake(this.peer.role);
+      await this.peer.prepare?.(connection, welcome);
+    } catch (error) {
+      if (!(error instanceof TqError)) throw error;
+      connection.close(error);
+      this.#follow(error, address);
+      // The caller's own request has not been sent.
+      throw error.outcome === "unknown" ? new BrokerUnavailable(error.message, { cause: error }) : error;
+    }
+    this.hasConnected = true;
+    void connection.closed.then((reason) => this.leave(connection, reason));
+    return (this.#connection = connection);
+  }
+
+  #follow({ leader }: TqError, from: Address): void {
+    if (leader && leader !== from.text) this.#hint = parseAddress(leader);
+  }
+}
+
+/** The first retry is immediate, since it usually goes to another node. */
+export function backoffMs(error: TqError, failures: number): number {
+  if (error.retryAfterMs) return error.retryAfterMs * (1 + Math.random() / 10);
+  const doublings = error instanceof NotLeader ? Math.min(failures, 3) : failures;
+  return (
+    failures && (Math.min(BACKOFF_MS_MAX, BACKOFF_FIRST_MS * 2 ** (doublings - 1)) * (1 + Math.random())) / 2
+  );
+}
+
+/** An earlier try with an unknown outcome stays unknown: its success may be why a later one was refused. */
+function finalError(name: string, last: TqError, unknown: TqError | undefined): TqError {
+  if (unknown) {
+    const later = last === unknown ? "" : `; a later try failed too: ${last.message}`;
+    return new OutcomeUnknown(`${name} may or may not have taken effect: ${unknown.message}${later}`, {
+      cause: last,
+    });
+  }
+  return last.outcome === "unknown" ? new BrokerUnavailable(last.message, { cause: last }) : last;
+}

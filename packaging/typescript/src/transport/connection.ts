@@ -1,0 +1,195 @@
+/** One connection to one node: the handshake, pipelined requests and pushes. */
+
+import net from "node:net";
+import { hostname } from "node:os";
+import tls from "node:tls";
+
+import * as errors from "../errors.js";
+import * as constants from "../generated/constants.js";
+import { OPERATIONS, PUSHES, type Rows, type Welcomed } from "../generated/messages.js";
+import { type Deferred, deferred, within } from "../waiting.js";
+import { encodeFrame, FrameReader } from "./frames.js";
+import { decodeBody, fromRow, tooNew, toRow } from "./rows.js";
+import type { Address, Settings } from "./settings.js";
+
+const { Frame } = constants;
+const HANDSHAKE_MS = 5_000;
+/** A silent connection is pinged after a whole such interval, and closed after three. */
+const SILENCE_MS = 3_000;
+const SILENCES_MAX = 3;
+
+export type RequestName = keyof typeof OPERATIONS;
+export type ReplyTo<Name extends RequestName> = Rows[(typeof OPERATIONS)[Name]["reply"]];
+type PushName = (typeof PUSHES)[keyof typeof PUSHES];
+export type PushHandlers = { [Name in PushName]?: (push: Rows[Name]) => void };
+
+/** It does not keep the process alive. The timer of each call that waits for it does. */
+export class Connection {
+  /** Resolves with the reason when the connection has closed. */
+  readonly closed: Promise<errors.TqError>;
+  readonly #closing = deferred<errors.TqError>();
+  readonly #welcoming = deferred<Welcomed>();
+  readonly #socket: net.Socket;
+  readonly #reader = new FrameReader(constants.HELLO_FRAME_BYTES_MAX);
+  readonly #pending = new Map<number, Deferred<unknown[]>>();
+  /** The frames, by request id, that wait until fewer requests are in flight. */
+  readonly #unsent = new Map<number, Buffer>();
+  readonly #watchdog = setInterval(() => this.#checkAlive(), SILENCE_MS).unref();
+  #welcome: Welcomed | undefined;
+  #failure: errors.TqError | undefined;
+  #lastId = 0;
+  #silences = 0;
+
+  constructor(
+    readonly address: Address,
+    readonly settings: Settings,
+    readonly pushes: PushHandlers,
+  ) {
+    const { host, port } = address;
+    const servername = net.isIP(host) ? undefined : host;
+    this.#socket = settings.tls
+      ? tls.connect({ servername, ...settings.tls, host, port })
+      : net.connect(port, host);
+    this.#socket.setNoDelay().unref();
+    this.#socket.on("data", (chunk: Buffer) => this.#receive(chunk));
+    this.#socket.on("error", (error) => this.close(this.#explain(error)));
+    this.#socket.on("close", () => {
+      const hint = this.#welcome || settings.tls ? "" : " during the handshake; does it require TLS?";
+      this.close(new errors.BrokerUnavailable(`${address.text} closed the connection${hint}`));
+    });
+    this.closed = this.#closing.promise;
+  }
+
+  get isOpen(): boolean {
+    return !this.#failure;
+  }
+
+  async handshake(role: "client" | "worker"): Promise<Welcomed> {
+    const { apiKey: token, namespace } = this.settings;
+    const [version, software] = [constants.PROTOCOL_VERSION, `tq-sdk for Node ${constants.VERSION}`];
+    const hello = { version, role, token, name: `${hostname()}:${process.pid}`, software, namespace };
+    this.#write(encodeFrame(Frame.HELLO, toRow("HelloReceived", hello, version)));
+    const text = `${this.address.text} did not answer in time; is it a tq broker? Redis also uses port 6379`;
+    const welcome = await within(
+      this.#welcoming.promise,
+      HANDSHAKE_MS,
+      () => new errors.BrokerUnavailable(text),
+    );
+    if (namespace && namespace !== "default" && welcome.namespace !== namespace) {
+      throw new errors.Unsupported(`${this.address.text} does not support namespaces; upgrade the broker`);
+    }
+    return welcome;
+  }
+
+  /** Send a request once. If the connection is lost before the reply, it rejects with OutcomeUnknown. */
+  async request<Name extends RequestName>(name: Name, request: Rows[Name]): Promise<ReplyTo<Name>> {
+    const [welcome, operation] = [this.#welcome, OPERATIONS[name]];
+    if (this.#failure || !welcome) throw this.#failure ?? new errors.BrokerUnavailable("not connected");
+    if (operation.since > welcome.version) throw tooNew(name, operation.since, welcome.version);
+    const [id, reply] = [++this.#lastId, deferred<unknown[]>()];
+    const frame = encodeFrame(operation.frame, [id, ...toRow(name, request, welcome.version)]);
+    if (frame.length > (welcome.frameBytesMax || constants.FRAME_BYTES_MAX)) {
+      throw new errors.PayloadTooLarge(
+        `${name} takes ${frame.length} bytes, which is more than the broker reads`,
+      );
+    }
+    if (this.#pending.size < (welcome.requestsMax || constants.REQUESTS_MAX)) this.#write(frame);
+    else this.#unsent.set(id, frame);
+    this.#pending.set(id, reply);
+    return fromRow(operation.reply, await reply.promise) as ReplyTo<Name>;
+  }
+
+  close(reason: errors.TqError): void {
+    if (this.#failure) return;
+    this.#failure = reason;
+    clearInterval(this.#watchdog);
+    if (this.#welcome && this.#socket.writable) this.#socket.end(encodeFrame(Frame.CLOSE, [""]));
+    setImmediate(() => this.#socket.destroy());
+    const unknown = new errors.OutcomeUnknown(reason.message, { cause: reason });
+    for (const [id, reply] of this.#pending) reply.reject(this.#unsent.has(id) ? reason : unknown);
+    this.#pending.clear();
+    this.#welcoming.reject(reason);
+    this.#closing.resolve(reason);
+  }
+
+  /** The frames of one turn of the event loop share a system call. */
+  #write(frame: Buffer): void {
+    if (!this.#socket.writableCorked) {
+      this.#socket.cork();
+      process.nextTick(() => this.#socket.uncork());
+    }
+    this.#socket.write(frame);
+  }
+
+  #receive(chunk: Buffer): void {
+    this.#silences = 0;
+    try {
+      for (const [type, body] of this.#reader.read(chunk)) if (!this.#failure) this.#dispatch(type, body);
+    } catch (error) {
+      this.close(
+        new errors.ProtocolError(`${this.address.text}: ${errors.messageOf(error)}`, { cause: error }),
+      );
+    }
+  }
+
+  #dispatch(type: number, body: Buffer): void {
+    if (type === Frame.ACK || type === Frame.NACK) {
+      const [id, ...fields] = decodeBody(body) as [number, ...unknown[]];
+      if (type === Frame.ACK) this.#pending.get(id)?.resolve(fields);
+      else this.#pending.get(id)?.reject(errors.errorFromWire(fields));
+      this.#pending.delete(id);
+      this.#sendNext();
+    } else if (type === Frame.WELCOME) {
+      this.#reader.bytesMax = constants.PEER_FRAME_BYTES_MAX;
+      this.#welcoming.resolve((this.#welcome = fromRow("Welcomed", decodeBody(body))));
+    } else if (type === Frame.PING) {
+      this.#write(encodeFrame(Frame.ACK, decodeBody(body).slice(0, 1)));
+    } else if (type === Frame.CLOSE) {
+      const fields = decodeBody(body);
+      const normal = new errors.BrokerUnavailable(`${this.address.text} closed the connection`);
+      this.close(fields[0] ? errors.errorFromWire(fields) : normal);
+    } else if (type in PUSHES) {
+      const name = PUSHES[type as keyof typeof PUSHES];
+      this.pushes[name]?.(fromRow(name, decodeBody(body)) as never);
+    }
+  }
+
+  #sendNext(): void {
+    for (const [id, frame] of this.#unsent) {
+      this.#unsent.delete(id);
+      this.#write(frame);
+      return;
+    }
+  }
+
+  /** It counts intervals instead of time, so that a blocked event loop is not taken for a dead broker. */
+  #checkAlive(): void {
+    if (++this.#silences > SILENCES_MAX) {
+      this.close(new errors.BrokerUnavailable(`${this.address.text} has stopped answering`));
+    } else if (this.#silences === 2) {
+      this.request("Ping", {}).catch(() => undefined); // any reply shows that it is alive
+    }
+  }
+
+  #explain(error: NodeJS.ErrnoException): errors.TqError {
+    const [where, code, options] = [this.address.text, error.code ?? "", { cause: error }];
+    if (/WRONG_VERSION_NUMBER|PACKET_LENGTH_TOO_LONG/.test(code)) {
+      return new errors.ProtocolError(
+        `${where} does not speak TLS; enable it there or disable it here`,
+        options,
+      );
+    }
+    if (/ALERT_(CERTIFICATE|UNKNOWN_CA|BAD_CERTIFICATE|HANDSHAKE_FAILURE)/.test(code)) {
+      return new errors.AuthenticationFailed(`${where} rejected or requires a client certificate`, options);
+    }
+    if (this.settings.tls?.rejectUnauthorized !== false && /CERT|UNABLE_TO_(GET|VERIFY)/.test(code)) {
+      return new errors.AuthenticationFailed(
+        `${where} has a certificate that is not trusted: ${error.message}`,
+        options,
+      );
+    }
+    const hint =
+      code === "ECONNRESET" && !this.#welcome && !this.settings.tls ? "; does it require TLS?" : "";
+    return new errors.BrokerUnavailable(`cannot reach ${where}: ${error.message || code}${hint}`, options);
+  }
+}

@@ -1,0 +1,95 @@
+/** Converts messages to and from the arrays of the protocol, by the generated field tables. */
+
+import { isDeepStrictEqual } from "node:util";
+
+import { Decoder } from "@msgpack/msgpack";
+
+import { Unsupported } from "../errors.js";
+import { FIELDS, type Rows } from "../generated/messages.js";
+
+export interface Field {
+  name: string;
+  /** The default, as it is on the wire. */
+  fallback?: unknown;
+  /** The class of a nested row, or of each row in a list. */
+  row?: keyof Rows;
+  rows?: keyof Rows;
+  isMap?: true;
+  /** The protocol version that added it. An older broker would ignore it. */
+  since?: number;
+}
+
+/** The library refuses the key `__proto__`, which any sender can put in a task's metadata. */
+const KEY_PREFIX = ".";
+const decoder = new Decoder({
+  keyDecoder: {
+    canBeCached: () => true,
+    decode: (bytes, start, length) => KEY_PREFIX + (bytes as Buffer).toString("utf8", start, start + length),
+  },
+});
+
+export function decodeBody(body: Buffer): unknown[] {
+  return decoder.decode(body) as unknown[];
+}
+
+/** Every field with every property, and an empty message of each class: V8 is much faster with fixed shapes. */
+const SCHEMAS = new Map(
+  Object.entries(FIELDS).map(([name, given]) => {
+    const fields = given.map(({ name, fallback, row, rows, isMap, since }) => ({
+      name,
+      fallback,
+      row,
+      rows,
+      isMap,
+      since,
+    }));
+    return [name, { fields, blank: Object.fromEntries(given.map((field) => [field.name, null])) }];
+  }),
+);
+
+function schemaOf(name: keyof Rows): { fields: Field[]; blank: object } {
+  return SCHEMAS.get(name) as { fields: Field[]; blank: object };
+}
+
+export function fromRow<Name extends keyof Rows>(name: Name, row: unknown[]): Rows[Name] {
+  const { fields, blank } = schemaOf(name);
+  const message: Record<string, unknown> = { ...blank };
+  let index = 0;
+  for (const { name, fallback, row: inner, rows, isMap } of fields) {
+    const value = index < row.length ? row[index++] : fallback;
+    if (rows) message[name] = (value as unknown[][]).map((each) => fromRow(rows, each));
+    else if (inner && value) message[name] = fromRow(inner, value as unknown[]);
+    else message[name] = isMap ? withoutPrefix(value as object) : value;
+  }
+  return message as unknown as Rows[Name];
+}
+
+/** Leaves out trailing fields that are not given. Throws Unsupported for a field that is newer than `version`. */
+export function toRow(name: keyof Rows, message: object, version: number): unknown[] {
+  const row: unknown[] = [];
+  let length = 0;
+  for (const { name: key, fallback, row: inner, rows, since = 0 } of schemaOf(name).fields) {
+    const value = (message as Record<string, unknown>)[key];
+    if (value === undefined) {
+      row.push(fallback);
+      continue;
+    }
+    if (since > version && !isDeepStrictEqual(value, fallback))
+      throw tooNew(`${name}.${key}`, since, version);
+    if (rows) length = row.push((value as object[]).map((each) => toRow(rows, each, version)));
+    else if (inner && value) length = row.push(toRow(inner, value, version));
+    else length = row.push(typeof value === "string" ? value.toWellFormed() : value);
+  }
+  row.length = length;
+  return row;
+}
+
+export function tooNew(what: string, since: number, version: number): Unsupported {
+  return new Unsupported(
+    `${what} needs protocol version ${since}, but the broker has ${version}; upgrade the broker`,
+  );
+}
+
+function withoutPrefix(map: object): object {
+  return Object.fromEntries(Object.entries(map).map(([key, text]) => [key.slice(KEY_PREFIX.length), text]));
+}

@@ -1,0 +1,230 @@
+/** One lease of a task: it runs the handler, enforces the timeout, and is settled exactly once. */
+
+import { startTimer } from "../durations.js";
+import { DecryptionFailed, messageOf, OffloadFailed } from "../errors.js";
+import {
+  Cause,
+  INPUT_NAME,
+  PAYLOAD_BYTES_MAX,
+  PROGRESS_CHARS_MAX,
+  RESTARTS,
+} from "../generated/constants.js";
+import type { Delivery } from "../generated/messages.js";
+import { idToText } from "../ids.js";
+import { shorten, show } from "../text.js";
+import type { Client } from "../transport/client.js";
+import { type Call, unpackCall } from "../values/calls.js";
+import { pack } from "../values/pack.js";
+import { type Deferred, deferred } from "../waiting.js";
+import type { Context, Handler } from "./context.js";
+import * as calls from "./durable/calls.js";
+import { Run } from "./durable/run.js";
+import { log } from "./log.js";
+import { describe, type Settlement, settlementOf, Stopped } from "./outcomes.js";
+
+const WARNINGS_MAX = 20;
+
+export interface AttemptOwner {
+  readonly client: Client;
+  readonly isDraining: boolean;
+  settle(attempt: Attempt, settlement: Settlement): void;
+  onReport(attempt: Attempt): void;
+}
+
+export class Attempt {
+  readonly taskId: string;
+  /** The latest `ctx.progress`, in thousandths. */
+  report: [number, string] | undefined;
+  /** Set once the attempt must stop. */
+  stopped: Stopped | undefined;
+  #abort: AbortController | undefined;
+  #durable: Run | undefined;
+  #ended: Deferred<Settlement> | undefined;
+  #warnings: Set<string> | undefined;
+  #isSettled = false;
+  readonly #stopTimer: () => void;
+
+  constructor(
+    readonly delivery: Delivery,
+    readonly handler: Handler<never, unknown>,
+    readonly owner: AttemptOwner,
+  ) {
+    this.taskId = idToText(delivery.taskId);
+    this.#stopTimer = startTimer(() => this.#timeOut(), delivery.timeoutMs);
+  }
+
+  get isStopped(): boolean {
+    return this.stopped !== undefined;
+  }
+
+  /** Without tq's own entries, which describe one task. */
+  get metadata(): Record<string, string> {
+    return Object.fromEntries(
+      Object.entries(this.delivery.metadata).filter(([name]) => !name.startsWith("tq.")),
+    );
+  }
+
+  /** Created on first use, because that costs more than the rest of an attempt. */
+  get signal(): AbortSignal {
+    this.#abort ??= new AbortController();
+    if (this.stopped) this.#abort.abort(this.stopped);
+    return this.#abort.signal;
+  }
+
+  /** Resolves when the slot is free. */
+  async run(): Promise<void> {
+    this.#ended = deferred();
+    void this.#invoke(this.#ended.resolve);
+    const settlement = await this.#ended.promise;
+    // The broker waits for a cancelled attempt, so that it can still save its step and register a compensation.
+    this.#settle(this.stopped ? { cause: Cause.CANCELLED } : settlement);
+  }
+
+  cancel(reason: string): void {
+    this.stop(reason);
+    if (!this.#ended) this.#settle({ cause: Cause.CANCELLED });
+  }
+
+  /** Give the task back without using a retry. */
+  requeue(): void {
+    this.#abandon("the worker is stopping", { cause: this.stopped ? Cause.CANCELLED : Cause.RELEASED });
+  }
+
+  stop(reason: string): void {
+    if (this.stopped || this.#isSettled) return;
+    this.stopped = new Stopped(reason);
+    this.#abort?.abort(this.stopped);
+    this.#durable?.onStopped(this.stopped);
+  }
+
+  warn(event: string, message: string): void {
+    const warnings = (this.#warnings ??= new Set());
+    if (warnings.size < WARNINGS_MAX && !warnings.has(message))
+      log("warning", event, message, this.#fields());
+    warnings.add(message);
+  }
+
+  #timeOut(): void {
+    const error = `the attempt timed out after ${this.delivery.timeoutMs / 1000} s`;
+    this.#abandon(error, { cause: Cause.TIMEOUT, error });
+  }
+
+  /** Settle now, although the handler may still be running. */
+  #abandon(reason: string, settlement: Settlement): void {
+    this.stop(reason);
+    this.#settle(settlement);
+  }
+
+  #settle(settlement: Settlement): void {
+    if (this.#isSettled) return;
+    this.#isSettled = true;
+    this.#stopTimer();
+    if (settlement.error) log("warning", "task_failed", settlement.error, this.#fields());
+    this.owner.settle(
+      this,
+      settlement.cause === Cause.DONE ? settlement : { ...settlement, progress: this.report },
+    );
+  }
+
+  async #invoke(end: (settlement: Settlement) => void): Promise<void> {
+    let call: Call;
+    try {
+      call = unpackCall(this.delivery.payload);
+    } catch (error) {
+      const isTemporary = error instanceof DecryptionFailed || error instanceof OffloadFailed; // a Python worker may read it
+      end({
+        cause: isTemporary ? Cause.ERROR : Cause.FATAL,
+        error: `${(error as Error).name}: ${messageOf(error)}`,
+      });
+      return;
+    }
+    const durable = (): Run => (this.#durable ??= new Run(this, end));
+    if (this.delivery.savedSteps && !(await durable().load())) return;
+    const inputName = this.delivery.metadata[INPUT_NAME];
+    const input = inputName ? { ...call.input, [inputName]: call.previous } : call.input;
+    let settlement: Settlement;
+    let thrown: { error: unknown } | undefined;
+    try {
+      settlement = completion(
+        await this.handler(input as never, new AttemptContext(this, call.previous, durable)),
+      );
+    } catch (error) {
+      [settlement, thrown] = [settlementOf(error), { error }];
+    }
+    if (this.#durable) this.#durable.onHandlerEnded(settlement, thrown);
+    else end(settlement);
+  }
+
+  #fields(): Record<string, unknown> {
+    const { taskType, attempt } = this.delivery;
+    return { task_id: this.taskId, task_type: taskType, attempt };
+  }
+}
+
+function completion(result: unknown): Settlement {
+  try {
+    return { cause: Cause.DONE, result: pack(result, "result", PAYLOAD_BYTES_MAX) };
+  } catch (error) {
+    return { cause: Cause.FATAL, error: describe(error) }; // a retry would repeat the work and fail alike
+  }
+}
+
+/** Its methods are properties, so that a handler can destructure them. */
+class AttemptContext implements Context {
+  readonly taskId: string;
+  readonly taskType: string;
+  readonly queue: string;
+  readonly attempt: number;
+  readonly maxRetries: number;
+  readonly restarts: number;
+  readonly token: number;
+  readonly #attempt: Attempt;
+  readonly #run: () => Run;
+
+  constructor(
+    attempt: Attempt,
+    readonly previous: unknown,
+    run: () => Run,
+  ) {
+    const { delivery } = attempt;
+    this.taskId = attempt.taskId;
+    this.taskType = delivery.taskType;
+    this.queue = delivery.queue;
+    this.attempt = delivery.attempt;
+    this.maxRetries = delivery.maxRetries;
+    this.restarts = delivery.restarts + (Number(delivery.metadata[RESTARTS]) || 0);
+    this.token = delivery.token;
+    this.#attempt = attempt;
+    this.#run = run;
+  }
+
+  get signal(): AbortSignal {
+    return this.#attempt.signal;
+  }
+
+  get metadata(): Record<string, string> {
+    return this.#attempt.metadata;
+  }
+
+  readonly step = ((name, work) => calls.step(this.#run(), name, work)) as Context["step"];
+  readonly sleep = ((name, until, options) =>
+    calls.sleep(this.#run(), name, until, options)) as Context["sleep"];
+  readonly call = ((name, child, options) =>
+    calls.call(this.#run(), name, child, options)) as Context["call"];
+  readonly waitForSignal = ((name, options) =>
+    calls.waitForSignal(this.#run(), name, options)) as Context["waitForSignal"];
+  readonly compensate = ((name, undo) => calls.compensate(this.#run(), name, undo)) as Context["compensate"];
+  readonly emit: Context["emit"] = (value) => this.#run().emit(value);
+
+  readonly progress: Context["progress"] = (fraction, text = "") => {
+    const attempt = this.#attempt;
+    if (!(fraction >= 0 && fraction <= 1))
+      attempt.warn("progress_invalid", `ctx.progress takes a fraction from 0 to 1, not ${show(fraction)}`);
+    const shown = typeof text === "string" ? text : show(text);
+    attempt.report = [
+      Math.round(Math.min(1, Math.max(0, fraction) || 0) * 1000),
+      shorten(shown, PROGRESS_CHARS_MAX).toWellFormed(),
+    ];
+    attempt.owner.onReport(attempt);
+  };
+}

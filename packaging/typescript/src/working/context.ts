@@ -1,0 +1,65 @@
+/** The public types of a worker: its options, and what a handler receives. docs/typescript.md describes the behaviour. */
+
+import type { Duration } from "../durations.js";
+import type { Abortable } from "../sending/options.js";
+import type { Workflow } from "../sending/workflows.js";
+
+export interface WorkOptions extends Abortable {
+  /** The most tasks that run at once, from 1 to 10,000. The default is 4. */
+  concurrency?: number;
+  /** By default, `default` and the queues that the App's tasks declare. */
+  queues?: readonly string[];
+  /** The name that operators see. */
+  workerId?: string;
+  /** How long running tasks get in a drain before they are requeued. The default is a minute. */
+  gracefulShutdownTimeout?: Duration;
+}
+
+export type Handler<Input, Result> = (input: Input, ctx: Context) => Result | PromiseLike<Result>;
+
+export interface SignalOptions extends Abortable {
+  /** When the wait rejects with TimeoutError. It counts from the first run that reaches it. */
+  timeout?: Duration | Date;
+}
+
+export interface ChildOptions extends SignalOptions {
+  /** Registered by the broker as the child completes, and sent if this task does not complete. */
+  compensate?: Workflow;
+}
+
+/**
+ * One run of a task. A wait may end the run: its promise then never settles, and the handler runs again from the
+ * top when the wait is over. Aborting a wait's `signal` withdraws it, as the loser of a race should be.
+ */
+export interface Context {
+  readonly taskId: string;
+  readonly taskType: string;
+  readonly queue: string;
+  /** 1 is the first. */
+  readonly attempt: number;
+  readonly maxRetries: number;
+  /** How often the task was retried with `restart`. */
+  readonly restarts: number;
+  /** The fencing token, which grows with each lease of the task. */
+  readonly token: number;
+  readonly metadata: Readonly<Record<string, string>>;
+  /** The result of the task before this one in a chain. */
+  readonly previous: unknown;
+  /** Aborts with Stopped at a timeout, a cancel, a lost lease or the end of a drain. */
+  readonly signal: AbortSignal;
+
+  /** Call the function and save its result. Later runs get the result without the call. */
+  readonly step: <Value>(name: string, work: () => Value | PromiseLike<Value>) => Promise<Value>;
+  /** Wait for a duration, or until a time, without holding a slot. */
+  readonly sleep: (name: string, until: Duration | Date, options?: Abortable) => Promise<void>;
+  /** Send a child once and wait for its result. Rejects with TaskFailed if it fails. */
+  readonly call: <Result>(name: string, child: Workflow<Result>, options?: ChildOptions) => Promise<Result>;
+  /** Wait for the next signal of this name. */
+  readonly waitForSignal: <Value = unknown>(name: string, options?: SignalOptions) => Promise<Value>;
+  /** Register work for the broker to send if this task does not complete. */
+  readonly compensate: (name: string, undo: Workflow) => Promise<void>;
+  /** Append a value to the task's stream. Await it to slow down while many values are not stored yet. */
+  readonly emit: (value: unknown) => Promise<void>;
+  /** Report a fraction from 0 to 1. It never throws. */
+  readonly progress: (fraction: number, text?: string) => void;
+}

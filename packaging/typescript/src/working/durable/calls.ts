@@ -1,0 +1,174 @@
+/** The durable calls of a context. Each is an operation of the run. */
+
+import { checkOptions } from "../../arguments.js";
+import { type Duration, durationMs } from "../../durations.js";
+import { BadRequest, TimeoutError } from "../../errors.js";
+import { STEP_BYTES_MAX, StepKind, StepState } from "../../generated/constants.js";
+import type { Step } from "../../generated/messages.js";
+import { decodeResult } from "../../sending/handle.js";
+import { type Abortable, epochMs } from "../../sending/options.js";
+import { hasRawResult, rootOf } from "../../sending/workflows.js";
+import { show } from "../../text.js";
+import { packExactly } from "../../values/pack.js";
+import { unpack } from "../../values/unpack.js";
+import type { ChildOptions, SignalOptions } from "../context.js";
+import { markFinal, Stopped } from "../outcomes.js";
+import { Children } from "./children.js";
+import { ForHandler, readable } from "./link.js";
+import type { Operation } from "./operation.js";
+import type { Run } from "./run.js";
+
+const NO_TIMEOUT = -1;
+/** A compensation has no position. It comes first, before any other branch gets an outcome. */
+const AT_ONCE = 0;
+
+export function step(run: Run, name: string, work: () => unknown): Promise<unknown> {
+  return run.operate(StepKind.STEP, name, async (op) => {
+    if (typeof work !== "function")
+      throw new BadRequest(`its second argument must be a function, not ${show(work)}`);
+    if (op.saved) return replayStep(run, op, op.saved);
+    await run.prepare();
+    await run.sequencer.start();
+    if (run.attempt.stopped) throw run.attempt.stopped;
+    const beganMs = performance.now();
+    const value = await run.work(op, work).catch((error: unknown) => failStep(run, op, error));
+    const position = run.replay.newPosition();
+    const saved = await run.sequencer.turnAfter(position, saveStep(run, op, value, position, beganMs));
+    run.mustYield = saved.mustYield;
+    run.onOutcome();
+    return stepValue(op, saved);
+  });
+}
+
+async function replayStep(run: Run, op: Operation, saved: Step): Promise<unknown> {
+  if (saved.emitted.length) run.emitter.replay(saved.emitted, op.outer);
+  await run.sequencer.turn(saved.position);
+  run.onOutcome();
+  if (saved.state === StepState.FAILED) throw new ForHandler(run.failures.restore(op, saved));
+  return stepValue(op, saved);
+}
+
+async function failStep(run: Run, op: Operation, error: unknown): Promise<never> {
+  if (op.emitted.length) run.emitter.takeBack(op);
+  if (run.attempt.stopped) throw run.attempt.stopped; // the stop may be why it failed
+  const position = run.replay.newPosition();
+  await run.sequencer.turn(position);
+  run.failures.record(op, error, position);
+  run.onOutcome();
+  throw new ForHandler(error);
+}
+
+async function saveStep(
+  run: Run,
+  op: Operation,
+  result: unknown,
+  position: number,
+  beganMs: number,
+): Promise<Step> {
+  if (op.refusal) throw op.refusal;
+  const value = result === undefined ? undefined : packExactly(result, "its result", STEP_BYTES_MAX);
+  const noting = op.emitted.length ? run.emitter.note(op) : Promise.resolve(undefined);
+  const emitted = await noting.catch((error: unknown) => {
+    if (!(error instanceof Stopped)) throw error;
+    return undefined; // a cancelled attempt can save, but not emit
+  });
+  const durationMs = Math.round(performance.now() - beganMs);
+  return run.link.save("SaveStep", { step: run.replay.newRef(op), value, emitted, durationMs, position });
+}
+
+/** The first run gets the saved value too, so that every run sees the same. */
+function stepValue(op: Operation, { value }: Step): unknown {
+  return value?.length ? readable(() => unpack(value, `the saved ${op.toString()}`)) : undefined;
+}
+
+export function sleep(
+  run: Run,
+  name: string,
+  until: Duration | Date,
+  options: Abortable = {},
+): Promise<unknown> {
+  return run.operate(StepKind.SLEEP, name, (op) => {
+    checkOptions(options, ["signal"], "sleep");
+    return run.waits.run({
+      op,
+      signal: options.signal,
+      open: () => open(run, op, deadlineMs(until, "its duration")),
+      read: () => () => undefined,
+    });
+  });
+}
+
+export function waitForSignal(run: Run, name: string, options: SignalOptions = {}): Promise<unknown> {
+  return run.operate(StepKind.SIGNAL, name, (op) => {
+    checkOptions(options, ["timeout", "signal"], "waitForSignal");
+    const read = ({ state, value }: Step): (() => unknown) => {
+      if (state !== StepState.DONE)
+        return failing(new TimeoutError(`the signal '${name}' did not arrive in time`));
+      const received = readable(() => decodeResult(value, false, `the ${op.toString()}`));
+      return () => received;
+    };
+    // Inside a step, its name has that step's as a prefix.
+    const signals = op.name === name ? undefined : [name];
+    return run.waits.run({
+      op,
+      signalName: name,
+      signal: options.signal,
+      open: () => open(run, op, timeoutMsOf(options), signals),
+      read,
+    });
+  });
+}
+
+export function call(run: Run, name: string, child: unknown, options: ChildOptions = {}): Promise<unknown> {
+  return run.operate(StepKind.CALL, name, (op) => {
+    checkOptions(options, ["timeout", "compensate", "signal"], "call");
+    const [children, isRaw] = [new Children(run.link), hasRawResult(rootOf(child, "its second argument"))];
+    const submit = async (): Promise<undefined> => {
+      await run.prepare();
+      await children.call(run.replay.newRef(op), child, timeoutMsOf(options), options.compensate);
+    };
+    const read = async (step: Step): Promise<() => unknown> => {
+      if (step.state === StepState.DONE) {
+        const result = readable(() => decodeResult(step.value, isRaw, `the result of the ${op.toString()}`));
+        return () => result;
+      }
+      const isLate = step.state === StepState.TIMED_OUT;
+      const error = isLate
+        ? new TimeoutError(`the ${op.toString()} did not end in time`)
+        : await children.failure(step);
+      run.failedCalls.set(error, op);
+      return failing(error);
+    };
+    return run.waits.run({ op, signal: options.signal, open: submit, read });
+  });
+}
+
+export function compensate(run: Run, name: string, undo: unknown): Promise<unknown> {
+  return run.operate(StepKind.COMPENSATION, name, async (op) => {
+    const register = async (): Promise<void> => {
+      await run.prepare();
+      await new Children(run.link).compensate(run.replay.newRef(op), undo);
+    };
+    await run.sequencer.turnAfter(AT_ONCE, op.saved ? Promise.resolve() : register());
+  });
+}
+
+async function open(run: Run, op: Operation, timeoutMs: number, signals?: string[]): Promise<Step> {
+  await run.prepare();
+  return run.link.ask("AwaitStep", { step: run.replay.newRef(op), kind: op.kind, timeoutMs, signals });
+}
+
+/** A replay would fail alike, so the task is not retried for it. */
+function failing(error: Error): () => never {
+  return () => {
+    throw new ForHandler(markFinal(error));
+  };
+}
+
+function timeoutMsOf({ timeout }: SignalOptions): number {
+  return timeout === undefined ? NO_TIMEOUT : deadlineMs(timeout, "timeout");
+}
+
+function deadlineMs(until: Duration | Date, name: string): number {
+  return typeof until === "object" ? Math.max(0, epochMs(until, name) - Date.now()) : durationMs(until, name);
+}

@@ -1,0 +1,84 @@
+/** The workflows that a task starts: the children of `ctx.call`, and compensations. */
+
+import { BadRequest, TaskFailed } from "../../errors.js";
+import type { Step, StepRef, SubmitWorkflow, WorkflowNode } from "../../generated/messages.js";
+import { idToText } from "../../ids.js";
+import { failureOf } from "../../sending/handle.js";
+import { flatten, hasRawResult, partsOf, rootOf } from "../../sending/workflows.js";
+import type { Link } from "./link.js";
+
+/** The trace headers describe one task. */
+const NOT_INHERITED = /^trace(parent|state)$/;
+const READ_MS = 5_000;
+
+export class Children {
+  constructor(readonly link: Link) {}
+
+  /** Submit a child, which also opens the wait for it. */
+  async call(caller: StepRef, child: unknown, timeoutMs: number, undo: unknown): Promise<void> {
+    const parts = partsOf(this.#nodes(child, "the child", false));
+    const compensation =
+      undo === undefined
+        ? undefined
+        : { nodes: this.#undoing(undo, true).nodes, isInputRaw: hasRawResult(rootOf(child, "")) };
+    for (const part of parts) {
+      const isLast = part === parts.at(-1);
+      await this.link.ask("SubmitWorkflow", {
+        ...part,
+        caller,
+        timeoutMs,
+        compensation: isLast ? compensation : undefined,
+      });
+    }
+  }
+
+  async compensate(caller: StepRef, undo: unknown): Promise<void> {
+    await this.link.save("SubmitWorkflow", { ...this.#undoing(undo, false), caller, isCompensation: true });
+  }
+
+  /** The step holds only a summary. The child has its status and stack, if the API key may read it. */
+  async failure({ childId, error }: Step): Promise<TaskFailed> {
+    const taskId = childId ?? new Uint8Array();
+    const reading = this.link.attempt.owner.client.call(
+      "GetTask",
+      { taskId, withResult: false },
+      { timeoutMs: READ_MS },
+    );
+    const child = await reading.catch(() => undefined);
+    return child?.endedMs
+      ? failureOf(child)
+      : new TaskFailed(`task ${idToText(taskId)} failed: ${error}`, { taskId: idToText(taskId), error });
+  }
+
+  /** The work may be done by now, so an option that a workflow cannot have is no reason to refuse it. */
+  #undoing(undo: unknown, hasInput: boolean): SubmitWorkflow {
+    const nodes = this.#nodes(undo, "the compensation", hasInput);
+    for (const node of nodes.filter(({ task }) => task.uniqueKey || task.flow?.debounceMs)) {
+      const { task } = node;
+      this.link.attempt.warn(
+        "compensation_option_ignored",
+        `${task.taskType} is sent once, since a compensation cannot be unique or debounced`,
+      );
+      const flow = task.flow && { ...task.flow, debounceMs: 0, debounceKey: "", debounceMaxWaitMs: 0 };
+      node.task = { ...task, uniqueKey: "", uniqueTtlMs: 0, flow };
+    }
+    const [part, other] = partsOf(nodes);
+    if (!part || other)
+      throw new BadRequest(
+        "a compensation can have 1,000 tasks and 1 MiB; use one task that calls the others",
+      );
+    return part;
+  }
+
+  #nodes(workflow: unknown, what: string, hasInput: boolean): WorkflowNode[] {
+    const { metadata, owner } = this.link.attempt;
+    const inherited = Object.fromEntries(
+      Object.entries(metadata).filter(([name]) => !NOT_INHERITED.test(name)),
+    );
+    return flatten(rootOf(workflow, what), owner.client.settings.namespace, hasInput).map((node) =>
+      node.role
+        ? node
+        : { ...node, task: { ...node.task, metadata: { ...inherited, ...node.task.metadata } } },
+    );
+  }
+}

@@ -1,0 +1,83 @@
+/** The requests of one run. They are fenced by its lease and idempotent, so they are repeated through an outage. */
+
+import { LeaseLost, messageOf, QueueFull, TqError } from "../../errors.js";
+import { Cause } from "../../generated/constants.js";
+import type { Rows } from "../../generated/messages.js";
+import type { ReplyTo, RequestName } from "../../transport/connection.js";
+import type { Attempt } from "../attempt.js";
+import { describe, type Settlement, Stopped } from "../outcomes.js";
+
+const TRY_MS = 5_000;
+/** Outlasts a restart of the broker, since giving up discards the result of a step. */
+const TRIES_MAX = 24;
+const POSTPONE_MS = 5_000;
+
+/** Ends the run. The handler never sees it, so it cannot take one of tq's errors for a step's failure. */
+export class EndRun extends Error {
+  constructor(readonly settlement: Settlement) {
+    super(settlement.error);
+  }
+}
+
+/** Wraps an error that is meant for the handler. Any other, except Stopped, ends the run. */
+export class ForHandler extends Error {
+  constructor(readonly error: unknown) {
+    super();
+  }
+}
+
+/** For a mistake that every retry would repeat. */
+export function refusal(what: { toString(): string }, error: unknown): EndRun {
+  return new EndRun({
+    cause: Cause.FATAL,
+    error: describe(error).replace(": ", () => `: ${what.toString()}: `),
+  });
+}
+
+/** Decode a value. A failure is retried, since another worker may be able to read it. */
+export function readable<T>(decode: () => T): T {
+  try {
+    return decode();
+  } catch (error) {
+    throw new EndRun({ cause: Cause.ERROR, error: `${(error as Error).name}: ${messageOf(error)}` });
+  }
+}
+
+export class Link {
+  constructor(readonly attempt: Attempt) {}
+
+  /** Throws Stopped, EndRun or the broker's rejection. */
+  ask<Name extends RequestName>(name: Name, request: Rows[Name]): Promise<ReplyTo<Name>> {
+    return this.#send(name, request, false);
+  }
+
+  /** Like `ask`, for something that has already happened, so that a cancel does not end it. */
+  save<Name extends RequestName>(name: Name, request: Rows[Name]): Promise<ReplyTo<Name>> {
+    return this.#send(name, request, true);
+  }
+
+  async #send<Name extends RequestName>(
+    name: Name,
+    request: Rows[Name],
+    isSave: boolean,
+  ): Promise<ReplyTo<Name>> {
+    const { attempt } = this;
+    for (let tries = 1; ; tries++) {
+      if (attempt.stopped && !isSave) throw attempt.stopped;
+      try {
+        return await attempt.owner.client.call(name, request, { timeoutMs: TRY_MS });
+      } catch (error) {
+        if (error instanceof LeaseLost) {
+          attempt.stop("its lease was lost");
+          throw attempt.stopped ?? new Stopped("its lease was lost");
+        }
+        if (!(error instanceof TqError) || error.outcome === "rejected") throw error;
+        // A full queue may need this slot in order to shrink.
+        if (tries === TRIES_MAX || error instanceof QueueFull) {
+          attempt.warn("step_postponed", error.message);
+          throw new EndRun({ cause: Cause.SNOOZED, delayMs: POSTPONE_MS });
+        }
+      }
+    }
+  }
+}

@@ -1,0 +1,48 @@
+/** One use of `ctx.step`, `ctx.sleep` or a relative. Its kind, name and occurrence identify it in every run. */
+
+import { StepKind } from "../../generated/constants.js";
+import type { Step } from "../../generated/messages.js";
+import type { Entry } from "./emitter.js";
+
+export type Kind = (typeof StepKind)[keyof typeof StepKind];
+
+export class Operation {
+  /** What an earlier run saved of it. */
+  saved: Step | undefined;
+  /** It waits for the broker or for another run, so this run cannot get any further with it. */
+  isBlocked = false;
+  /** Resolves when the code has got its outcome. */
+  closed: Promise<unknown> | undefined;
+  /** The open operations inside its function. */
+  readonly inner = new Set<Operation>();
+  /** The values that its function has emitted, at any depth. */
+  readonly emitted: Entry[] = [];
+  /** Whether any of them came from code outside its function. */
+  hasAdopted = false;
+  /** Why its result must not be saved. */
+  refusal: Error | undefined;
+
+  constructor(
+    readonly kind: Kind,
+    readonly name: string,
+    public occurrence: number,
+    readonly outer: Operation | undefined,
+    /** See `Sequencer.burst`. */
+    readonly burst: number,
+  ) {}
+
+  /** The prefix of the names inside it. A replay skips those, so they have their own numbering. */
+  get scope(): string {
+    return this.occurrence === 1 ? `${this.name}/` : `${this.name}#${this.occurrence}/`;
+  }
+
+  /** Itself and the steps whose functions it is in. */
+  get ancestry(): Operation[] {
+    return [this, ...(this.outer?.ancestry ?? [])];
+  }
+
+  toString(): string {
+    const [kind = ""] = Object.entries(StepKind).find(([, kind]) => kind === this.kind) ?? [];
+    return `${kind.toLowerCase()} '${this.name}'`;
+  }
+}

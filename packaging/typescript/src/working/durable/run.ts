@@ -1,0 +1,330 @@
+/**
+ * One run of a durable task: which operations are open, which may begin, and when and how the run ends.
+ * DESIGN.md in the package's root explains how the five rules of durable tasks hold.
+ */
+
+import { AsyncLocalStorage } from "node:async_hooks";
+
+import { BadRequest } from "../../errors.js";
+import { Cause, NAME_CHARS_MAX, StepKind } from "../../generated/constants.js";
+import { fitsName, show } from "../../text.js";
+import { deferred } from "../../waiting.js";
+import type { Attempt } from "../attempt.js";
+import { type Settlement, Stopped } from "../outcomes.js";
+import { Emitter } from "./emitter.js";
+import { Failures } from "./failures.js";
+import { EndRun, ForHandler, Link, refusal } from "./link.js";
+import { type Kind, Operation } from "./operation.js";
+import { Replay } from "./replay.js";
+import { Sequencer } from "./sequencer.js";
+import { type WaitOwner, Waits } from "./waits.js";
+
+/** How long code that has got an outcome and begun nothing may be busy outside steps, before a wait ends the run. */
+const LINGER_MS = 1_000;
+/** A handler that catches Stopped in a loop would never yield to the event loop. */
+const REFUSALS_MAX = 100;
+const SUSPENSION: Settlement = { cause: Cause.SNOOZED, delayMs: 0 };
+
+/** The step whose function is running. A callback may inherit that of another task, through a shared socket. */
+const enclosing = new AsyncLocalStorage<Operation>();
+
+export class Run implements WaitOwner {
+  readonly link: Link;
+  readonly replay: Replay;
+  readonly failures: Failures;
+  readonly waits: Waits;
+  readonly sequencer = new Sequencer(() => this.#onIdle());
+  /** The calls that have failed, by the error that the code got. */
+  readonly failedCalls = new Map<unknown, Operation>();
+  /** Disk space is short, so the task makes way for others before its next step. */
+  mustYield = false;
+  begun = 0;
+  outcomes = 0;
+  #emitter: Emitter | undefined;
+  readonly #open = new Set<Operation>();
+  /** The latest open operation of each kind and name. */
+  readonly #latest = new Map<string, Operation>();
+  /** The steps whose functions are running, oldest first. */
+  readonly #working = new Set<Operation>();
+  /** Once it is set, steps in progress finish and compensations are registered, but nothing else begins. */
+  #ending: Settlement | undefined;
+  #thrown: { error: unknown } | undefined;
+  #lingerUntilMs = 0;
+  #lingerTimer: NodeJS.Timeout | undefined;
+  #refusals = 0;
+  #isOver = false;
+
+  constructor(
+    readonly attempt: Attempt,
+    readonly onEnded: (settlement: Settlement) => void,
+  ) {
+    this.link = new Link(attempt);
+    this.replay = new Replay(attempt.delivery);
+    this.failures = new Failures(this.link, this.replay);
+    this.waits = new Waits(this, this.link, this.replay, this.sequencer);
+  }
+
+  /** Created on first use, so that other tasks make no requests about their streams. */
+  get emitter(): Emitter {
+    return (this.#emitter ??= new Emitter(this.link, this.replay));
+  }
+
+  /** Load the saved steps. Returns false if the run has ended instead. */
+  async load(): Promise<boolean> {
+    await this.replay.load(this.link).catch((error: unknown) => this.#fail("the saved steps", error));
+    return !this.#ending;
+  }
+
+  // Operations
+
+  /** Begin an operation. Its promise never settles if the run ends first. */
+  operate(kind: Kind, name: string, body: (op: Operation) => Promise<unknown>): Promise<unknown> {
+    const { promise, resolve, reject } = deferred<unknown>();
+    const closed = promise.catch(() => undefined); // the code may await it later, or never
+    this.sequencer.schedule();
+    if (this.#isOver) {
+      this.#warnIfCutShort();
+      return promise;
+    }
+    let op: Operation | undefined;
+    (async () => {
+      op = this.#begin(kind, name);
+      op.closed = closed;
+      this.#admit(op);
+      return await body(op);
+    })().then(
+      (value) => {
+        this.#close(op);
+        resolve(value);
+      },
+      (error: unknown) => {
+        if (error instanceof ForHandler || (error instanceof Stopped && ++this.#refusals < REFUSALS_MAX)) {
+          this.#close(op);
+          reject(error instanceof ForHandler ? error.error : error);
+        } else {
+          if (op) op.isBlocked = true;
+          this.#fail(op ?? "a step", error);
+        }
+      },
+    );
+    return promise;
+  }
+
+  /** Save the failures that the code has gone on from. Call before anything new is done. */
+  prepare(): Promise<unknown> {
+    return this.sequencer.hold(
+      this.#thrown ? Promise.resolve() : this.failures.save(() => this.#emitter?.flush()),
+    );
+  }
+
+  /** Call a step's function. It runs until the steps inside it have ended, and the code has reacted to them. */
+  async work(op: Operation, work: () => unknown): Promise<unknown> {
+    this.#working.add(op);
+    try {
+      return await enclosing.run(op, work);
+    } finally {
+      await this.#finishInnerSteps(op);
+      this.#working.delete(op);
+      this.waits.withdrawSignals(op);
+      this.failures.forgetInside(op);
+    }
+  }
+
+  isAlone(op: Operation): boolean {
+    return this.#open.size === op.ancestry.length;
+  }
+
+  onOutcome(): void {
+    this.outcomes++;
+    this.#lingerUntilMs = performance.now() + LINGER_MS;
+  }
+
+  /** A replay repeats the values of a turn. Any other value belongs to a step, if one is running. */
+  emit(value: unknown): Promise<void> {
+    if (this.#isOver) this.#warnIfCutShort();
+    if (this.#isOver || this.attempt.stopped) return Promise.resolve();
+    const [own, { emitter }] = [this.#enclosing(), this];
+    const step = own ?? (this.sequencer.isInTurn ? undefined : [...this.#working].at(-1));
+    if (step && !own) step.hasAdopted = true;
+    if (!step && !this.sequencer.isInTurn && emitter.hasReplayedAdopted) {
+      this.attempt.warn(
+        "values_may_repeat",
+        "values that are emitted outside steps, beside a running step, repeat after a replay; emit them inside a step",
+      );
+    }
+    const onError = (error: unknown): void => {
+      if (error instanceof Stopped) return;
+      this.#fail("ctx.emit", error);
+      // These steps must not be saved without the value.
+      for (const each of step?.ancestry ?? []) each.refusal = new EndRun(this.#ending ?? SUSPENSION);
+    };
+    try {
+      emitter.add(value, step);
+    } catch (error) {
+      onError(error);
+    }
+    const flushing = emitter.flush().catch(onError);
+    return emitter.isFull ? flushing : Promise.resolve();
+  }
+
+  async #finishInnerSteps(op: Operation): Promise<void> {
+    for (;;) {
+      await this.sequencer.start();
+      const inner = [...op.inner].find((each) => each.kind === StepKind.STEP);
+      if (!inner) return;
+      await inner.closed;
+    }
+  }
+
+  #enclosing(): Operation | undefined {
+    let step = enclosing.getStore();
+    while (step && !this.#working.has(step)) step = step.outer;
+    return step;
+  }
+
+  #begin(kind: Kind, name: string): Operation {
+    const outer = this.#enclosing();
+    const fullName = (outer?.scope ?? "") + name;
+    if (typeof name !== "string" || !name || !fitsName(fullName)) {
+      throw new BadRequest(
+        `its name is ${show(name)}; with those of enclosing steps, it must have 1 to ${NAME_CHARS_MAX} printable characters`,
+      );
+    }
+    const { burst, isInTurn } = this.sequencer;
+    const op = new Operation(kind, fullName, this.replay.number(kind, fullName), outer, burst);
+    const rival = this.#latest.get(`${kind} ${fullName}`);
+    if (rival && rival.burst !== burst && !isInTurn && kind !== StepKind.SIGNAL) {
+      throw new BadRequest(
+        `concurrent branches share the ${op.toString()}, so a later run could swap their results; put the item in its name`,
+      );
+    }
+    op.saved = this.replay.reach(op);
+    this.#latest.set(`${kind} ${fullName}`, op);
+    this.#open.add(op);
+    outer?.inner.add(op);
+    this.begun++;
+    this.#lingerUntilMs = 0;
+    return op;
+  }
+
+  /** What is saved can always be replayed, and finished work can always be compensated. */
+  #admit(op: Operation): void {
+    if (op.saved || op.kind === StepKind.COMPENSATION) return;
+    if (this.attempt.stopped) throw this.attempt.stopped;
+    if (this.#ending) throw new EndRun(this.#ending);
+    if (op.kind !== StepKind.STEP) return;
+    if (this.attempt.owner.isDraining) throw new EndRun({ cause: Cause.RELEASED });
+    if (this.mustYield) throw new EndRun({ cause: Cause.SNOOZED, delayMs: 0 });
+  }
+
+  #close(op: Operation | undefined): void {
+    if (!op) return;
+    if (this.#latest.get(`${op.kind} ${op.name}`) === op) this.#latest.delete(`${op.kind} ${op.name}`);
+    this.#open.delete(op);
+    op.outer?.inner.delete(op);
+    this.sequencer.schedule();
+  }
+
+  // Ending
+
+  /** End the run once the steps in progress have finished. */
+  #end(settlement: Settlement): void {
+    if (!this.#ending || strengthOf(settlement) > strengthOf(this.#ending)) this.#ending = settlement;
+    this.sequencer.schedule();
+  }
+
+  onHandlerEnded(settlement: Settlement, thrown: { error: unknown } | undefined): void {
+    if (this.#isOver) return this.#warnIfCutShort();
+    this.#thrown = thrown;
+    this.#end(settlement);
+    if (this.#ending?.cause === Cause.DONE) this.waits.withdrawSignals();
+  }
+
+  onStopped(reason: Stopped): void {
+    this.waits.stop(reason);
+  }
+
+  #fail(what: { toString(): string }, error: unknown): void {
+    if (error instanceof Stopped) this.#end({ cause: Cause.CANCELLED });
+    else this.#end((error instanceof EndRun ? error : refusal(what, error)).settlement);
+  }
+
+  /** The run ends when it is ending or waiting, and no step's function can get any further. */
+  #onIdle(): void {
+    clearTimeout(this.#lingerTimer);
+    if (this.#isOver || !(this.#ending ?? this.#open.size)) return;
+    for (const op of this.#open) if (!op.isBlocked && !op.inner.size) return;
+    const lingerMs = this.#ending ? 0 : this.#lingerUntilMs - performance.now();
+    if (lingerMs > 0) {
+      this.#lingerTimer = setTimeout(() => this.sequencer.schedule(), lingerMs);
+      return;
+    }
+    this.#isOver = true;
+    this.waits.abandon();
+    const ending = (this.#ending ??= SUSPENSION);
+    this.#finish(ending).then(
+      () => this.onEnded(ending),
+      (error: unknown) => {
+        this.#fail("the end of the run", error);
+        this.onEnded(this.#ending ?? ending);
+      },
+    );
+  }
+
+  async #finish(ending: Settlement): Promise<void> {
+    if (this.attempt.stopped) return;
+    if (this.#thrown) {
+      await this.#finishFailure(this.#thrown.error, ending);
+    } else if (ending.cause === Cause.DONE) {
+      await this.#emitter?.complete();
+    } else if (ending.cause !== Cause.FATAL) {
+      await this.failures.save(() => this.#emitter?.flush());
+      await (ending === SUSPENSION ? this.#emitter?.suspend() : this.#emitter?.flush());
+    }
+    const { skipped, hasAdvanced } = this.replay;
+    if (ending.cause === Cause.DONE && hasAdvanced && skipped) {
+      this.attempt.warn(
+        "step_not_reached",
+        `this run began a new step and never reached the saved '${skipped}'; if that was renamed, its work was repeated`,
+      );
+    }
+  }
+
+  async #finishFailure(error: unknown, ending: Settlement): Promise<void> {
+    await this.failures.withdraw(error);
+    const call = this.failedCalls.get(error);
+    // Otherwise the steps of other branches would make the failure final, and a manual retry would not resume the child.
+    if (call)
+      await this.link.ask("AwaitStep", { step: this.replay.ref(call), kind: call.kind, isUncaught: true });
+    await this.#emitter?.flush();
+    const { lastReplayed, hasAdvanced } = this.replay;
+    if (ending.cause === Cause.SNOOZED && lastReplayed && !hasAdvanced && this.attempt.delivery.attempt > 1) {
+      this.attempt.warn(
+        "snooze_without_progress",
+        `this run replayed the saved outcome of ${lastReplayed.toString()} and snoozed; if that outcome is why, every run will, so throw Snooze inside the step`,
+      );
+    }
+  }
+
+  #warnIfCutShort(): void {
+    if (this.#ending !== SUSPENSION) return;
+    this.attempt.warn(
+      "run_cut_short",
+      "a wait ended the run while the handler was busy outside steps, so the rest is delayed until that wait is over;" +
+        " move the work into a step, or abort the wait's signal if it has lost a race",
+    );
+  }
+}
+
+/** When a run has several reasons to end, the strongest decides, and otherwise the first. */
+function strengthOf({ cause }: Settlement): number {
+  const weakestFirst: number[] = [
+    Cause.RELEASED,
+    Cause.DONE,
+    Cause.SNOOZED,
+    Cause.ERROR,
+    Cause.FATAL,
+    Cause.CANCELLED,
+  ];
+  return weakestFirst.indexOf(cause);
+}

@@ -1,0 +1,225 @@
+/** What sleeps, calls and waits for signals have in common: opening, asking again, taking a turn and withdrawing. */
+
+import { BadRequest } from "../../errors.js";
+import { Cause, StepKind, StepState } from "../../generated/constants.js";
+import type { AwaitStep, Step } from "../../generated/messages.js";
+import { deferred, onAbort, pause } from "../../waiting.js";
+import { markFinal, Stopped } from "../outcomes.js";
+import { EndRun, ForHandler, type Link } from "./link.js";
+import type { Operation } from "./operation.js";
+import type { Replay } from "./replay.js";
+import { afterMicrotasks, type Sequencer } from "./sequencer.js";
+
+/** While something else keeps the run going, a wait asks for its outcome at intervals that double up to the second. */
+const [POLL_FIRST_MS, POLL_MS_MAX] = [50, 1_000];
+/** More waits than this ask less often. */
+const POLLERS_MAX = 5;
+
+export interface Wait {
+  op: Operation;
+  /** For a signal, its name. */
+  signalName?: string;
+  /** The caller's, which withdraws the wait. */
+  signal: AbortSignal | undefined;
+  /** Opens a new wait at the broker, and returns its state if that is known. */
+  open(): Promise<Step | undefined>;
+  /** Prepares the outcome. The function that it returns is called in the wait's turn. */
+  read(step: Step): (() => unknown) | Promise<() => unknown>;
+}
+
+/** The part of a run that its waits need. */
+export interface WaitOwner {
+  /** Counts the operations that have begun, and the outcomes that the code has got. */
+  readonly begun: number;
+  readonly outcomes: number;
+  /** Whether nothing else is open, so that the code alone implies the order of outcomes. */
+  isAlone(op: Operation): boolean;
+  onOutcome(): void;
+}
+
+class OpenWait {
+  readonly withdrawal = new AbortController();
+  /** Resolves once it can take no further signal. */
+  readonly released = deferred();
+
+  constructor(readonly wait: Wait) {}
+}
+
+export class Waits {
+  readonly #open = new Set<OpenWait>();
+  /** The signals that went to a wait which the code may have left behind. */
+  readonly #unheard = new Set<string>();
+
+  constructor(
+    readonly owner: WaitOwner,
+    readonly link: Link,
+    readonly replay: Replay,
+    readonly sequencer: Sequencer,
+  ) {}
+
+  async run(wait: Wait): Promise<unknown> {
+    const [{ op, signal }, outcomesBefore] = [wait, this.owner.outcomes];
+    const earlier = this.#replaceEarlier(wait);
+    const open = new OpenWait(wait);
+    const withdrawal = open.withdrawal.signal;
+    const stopListening =
+      signal && onAbort(signal, () => open.withdrawal.abort(abortError(op, signal.reason)));
+    this.#open.add(open);
+    try {
+      while (op.saved?.isCancelled) await this.#replayWithdrawal(open, op.saved);
+      const outcome = await this.#receive(open, earlier);
+      if (!outcome) {
+        await this.#withdraw(open);
+        throw new ForHandler(withdrawal.reason);
+      }
+      if (wait.signalName && !signal && this.owner.outcomes > outcomesBefore)
+        this.#listenForReaction(wait.signalName);
+      this.owner.onOutcome();
+      return outcome();
+    } finally {
+      stopListening?.();
+      this.#release(open);
+    }
+  }
+
+  /** Withdraw the waits for signals inside a step that has ended or, by default, all. Their signals stay unread. */
+  withdrawSignals(step?: Operation): void {
+    for (const { wait, withdrawal } of this.#open) {
+      if (wait.signalName && (!step || wait.op.outer === step))
+        withdrawal.abort(abortError(wait.op, undefined));
+    }
+  }
+
+  /** Outcomes that have arrived still reach the code, so that it can register their compensations. */
+  stop(reason: Stopped): void {
+    for (const { wait, withdrawal } of this.#open) if (wait.op.isBlocked) withdrawal.abort(reason);
+  }
+
+  /** Stop asking, because the run is over. The waits stay open at the broker. */
+  abandon(): void {
+    for (const { withdrawal } of this.#open) withdrawal.abort(new EndRun({ cause: Cause.RELEASED }));
+  }
+
+  /** A promise cannot be cancelled, so the loser of a race would take the signal of the next wait. */
+  #replaceEarlier({ op, signalName }: Wait): Promise<unknown>[] {
+    if (signalName === undefined) return [];
+    if (this.#unheard.delete(signalName)) {
+      this.link.attempt.warn(
+        "signal_may_be_lost",
+        `an earlier ${op.toString()} went to a wait that may have lost a Promise.race; give that wait a timeout` +
+          " instead, or a signal to abort when it loses",
+      );
+    }
+    const earlier = [...this.#open].filter(
+      ({ wait }) => wait.signalName === signalName && wait.op.burst !== op.burst,
+    );
+    const text = `a later wait for the signal '${signalName}' has replaced this one; give each branch a signal of its own`;
+    for (const each of earlier) each.withdrawal.abort(markFinal(new BadRequest(text)));
+    return earlier.map((each) => each.released.promise);
+  }
+
+  #listenForReaction(signalName: string): void {
+    const { begun } = this.owner;
+    afterMicrotasks(() => this.owner.begun === begun && this.#unheard.add(signalName));
+  }
+
+  /** Return the outcome in its turn, or nothing if the wait is withdrawn first. */
+  async #receive(open: OpenWait, earlier: Promise<unknown>[]): Promise<(() => unknown) | undefined> {
+    const { sequencer } = this;
+    const [{ op }, withdrawal] = [open.wait, open.withdrawal.signal];
+    try {
+      const step = await this.#ended(open, earlier);
+      const outcome = await sequencer.hold(Promise.resolve(open.wait.read(step)));
+      if (step.position && step.state === op.saved?.state) {
+        await sequencer.turn(step.position, withdrawal);
+        return outcome;
+      }
+      await sequencer.arrival(step.endedMs, withdrawal);
+      this.#release(open);
+      if (step.position || !this.owner.isAlone(op)) {
+        const position = this.replay.newPosition();
+        await sequencer.turnAfter(position, this.#ask(op, { position })).catch((error: unknown) => {
+          // A cancelled attempt cannot save this, but must still get the result of a child.
+          if (!(error instanceof Stopped && op.kind === StepKind.CALL)) throw error;
+        });
+      }
+      return outcome;
+    } catch (error) {
+      if (error !== withdrawal.reason || error instanceof Stopped || error instanceof EndRun) throw error;
+      return undefined;
+    }
+  }
+
+  /** Return the step once it has an outcome. The run usually ends before that. */
+  async #ended({ wait, withdrawal }: OpenWait, earlier: Promise<unknown>[]): Promise<Step> {
+    const { sequencer, link } = this;
+    const { op } = wait;
+    let step = op.saved;
+    if (!step) {
+      step = await sequencer.hold(Promise.all(earlier).then(() => wait.open()));
+    } else if (step.state === StepState.WAITING || step.state === StepState.FAILED) {
+      step = await sequencer.hold(this.#ask(op, {})); // after a manual retry, this also resumes a failed child
+    }
+    for (
+      let pollMs = POLL_FIRST_MS;
+      !step || step.state === StepState.WAITING;
+      pollMs = Math.min(2 * pollMs, POLL_MS_MAX)
+    ) {
+      if (link.attempt.stopped) throw link.attempt.stopped;
+      const dueInMs = step?.dueMs ? Math.max(step.dueMs - Date.now(), POLL_FIRST_MS) : Infinity;
+      op.isBlocked = true;
+      await pause(
+        Math.min(dueInMs, pollMs * Math.max(1, this.#open.size / POLLERS_MAX)),
+        withdrawal.signal,
+      ).finally(() => {
+        op.isBlocked = false;
+      });
+      step = await sequencer.hold(this.#ask(op, {}));
+    }
+    return step;
+  }
+
+  /** A withdrawal is an outcome too, with a position. */
+  async #withdraw(open: OpenWait): Promise<void> {
+    const position = this.replay.newPosition();
+    const saving = this.#ask(open.wait.op, { position, isCancelled: true });
+    await this.sequencer.turnAfter(
+      position,
+      saving.finally(() => this.#release(open)),
+    );
+  }
+
+  /**
+   * Throw if the code has withdrawn the wait again by its position. It may not have, as when the step that won the
+   * race failed and is now retried. Then a sleep or call resumes, and a wait for a signal begins anew.
+   */
+  async #replayWithdrawal(open: OpenWait, saved: Step): Promise<void> {
+    const [{ op }, withdrawal] = [open.wait, open.withdrawal.signal];
+    const stopListening = onAbort(withdrawal, () => this.#release(open));
+    await this.sequencer.turn(saved.position).finally(stopListening);
+    if (withdrawal.aborted) throw new ForHandler(withdrawal.reason);
+    if (op.kind === StepKind.SIGNAL) {
+      op.occurrence = this.replay.number(op.kind, op.name);
+      op.saved = this.replay.reach(op);
+    } else {
+      op.saved = { ...saved, isCancelled: false, state: StepState.WAITING };
+    }
+  }
+
+  #release(open: OpenWait): void {
+    this.#open.delete(open);
+    open.released.resolve(undefined);
+  }
+
+  #ask(op: Operation, fields: Partial<AwaitStep>): Promise<Step> {
+    return this.link.ask("AwaitStep", { step: this.replay.ref(op), kind: op.kind, ...fields });
+  }
+}
+
+/** Named as in Node's own APIs. */
+function abortError(what: Operation, cause: unknown): Error {
+  return Object.assign(new Error(`the ${what.toString()} was aborted`, { cause }), {
+    name: "AbortError",
+    code: "ABORT_ERR",
+  });
+}

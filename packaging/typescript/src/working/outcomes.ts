@@ -1,0 +1,129 @@
+/** The errors that control what happens to a task, and what any other error means for it. */
+
+import { inspect } from "node:util";
+
+import { checkOptions } from "../arguments.js";
+import { type Duration, durationMs } from "../durations.js";
+import { BadRequest } from "../errors.js";
+import { Cause, ERROR_CHARS_MAX, PAUSE_ALL } from "../generated/constants.js";
+import type { SettleItem } from "../generated/messages.js";
+import { fitsName, shorten, show } from "../text.js";
+
+const DELAY_MS_MAX = 365 * 86_400_000;
+const ORIGINS_MAX = 1_000;
+
+interface PauseOptions {
+  /** Also pause a limit's key on all workers for the delay: the named limit, or with `true` the task's rates. */
+  pause?: string | boolean;
+  /** The failure of a step that is being handled. The next run calls that step again. */
+  cause?: unknown;
+}
+
+/** Dead-letter the task now, even if it has retries left. */
+export class Fatal extends Error {
+  override name = "Fatal";
+}
+
+/** Fail this attempt, and retry `after` a delay or by the retry policy. It uses a retry. */
+export class RetryLater extends Error {
+  override name = "RetryLater";
+  readonly delayMs: number;
+  readonly pause: string;
+
+  constructor(
+    message = "the handler asked for another attempt",
+    options: PauseOptions & { after?: Duration } = {},
+  ) {
+    if (typeof message !== "string") throw new BadRequest('write new RetryLater("why", { after: "30s" })');
+    checkOptions(options, ["after", "pause", "cause"], "RetryLater");
+    super(message, options);
+    this.delayMs = options.after === undefined ? -1 : delayMsOf(options.after, "after");
+    this.pause = pauseOf(options);
+  }
+}
+
+/** Run the task again after a delay, without using a retry. */
+export class Snooze extends Error {
+  override name = "Snooze";
+  readonly delayMs: number;
+  readonly pause: string;
+
+  constructor(delay: Duration, options: PauseOptions = {}) {
+    checkOptions(options, ["pause", "cause"], "Snooze");
+    super(`snoozed for ${delay}`, options);
+    this.delayMs = delayMsOf(delay, "the delay of Snooze");
+    this.pause = pauseOf(options);
+  }
+}
+
+/** The attempt has timed out, been cancelled or lost its lease. It is the reason of `ctx.signal`. */
+export class Stopped extends Error {
+  override name = "Stopped";
+}
+
+/**
+ * How a run has ended.
+ * @internal
+ */
+export type Settlement = Omit<SettleItem, "taskId" | "token"> & { cause: number };
+
+const finalErrors = new WeakSet<object>();
+
+/** Mark an error that every replay would raise again. If it leaves the task, the task is not retried. */
+export function markFinal<E extends Error>(error: E): E {
+  finalErrors.add(error);
+  return error;
+}
+
+export function isFinal(error: unknown): boolean {
+  return error instanceof Fatal || finalErrors.has(error as object);
+}
+
+/**
+ * An AggregateError means what its strongest member does.
+ * @internal
+ */
+export function settlementOf(error: unknown): Settlement {
+  const members =
+    error instanceof AggregateError && error.errors.length ? (error.errors as unknown[]) : [error];
+  const requests = members.filter((each) => each instanceof Snooze || each instanceof RetryLater);
+  const delay = {
+    delayMs: Math.max(-1, ...requests.map((each) => each.delayMs)),
+    pause: requests.find((each) => each.pause)?.pause,
+  };
+  if (members.some(isFinal)) return { cause: Cause.FATAL, error: describe(error) };
+  if (members.every((each) => each instanceof Snooze)) return { cause: Cause.SNOOZED, ...delay };
+  return { cause: Cause.ERROR, error: describe(error), ...delay };
+}
+
+/** Return the error, its causes and its members, at any depth. */
+export function originsOf(error: unknown): Set<unknown> {
+  const origins = new Set([error]);
+  for (const each of origins) {
+    if (!(each instanceof Error) || origins.size > ORIGINS_MAX) continue;
+    if (each.cause !== undefined) origins.add(each.cause);
+    if (each instanceof AggregateError) for (const member of each.errors) origins.add(member);
+  }
+  return origins;
+}
+
+/** The first line is `Name: message`, by which the dashboard groups failures. */
+export function describe(error: unknown): string {
+  const details = inspect(error, { depth: 2 });
+  if (!(error instanceof Error)) return shorten(`the handler threw ${details}`, ERROR_CHARS_MAX);
+  const headline = `${error.name === "Error" ? error.constructor.name : error.name}: ${error.message}`;
+  const stackAt = details.indexOf("\n    at ");
+  return shorten(headline + (stackAt < 0 ? "" : details.slice(stackAt)), ERROR_CHARS_MAX);
+}
+
+function delayMsOf(delay: Duration, name: string): number {
+  const ms = durationMs(delay, name);
+  if (ms > DELAY_MS_MAX) throw new BadRequest(`${name} is ${show(delay)}, which is longer than a year`);
+  return ms;
+}
+
+function pauseOf({ pause = false }: PauseOptions): string {
+  if (typeof pause === "boolean") return pause ? PAUSE_ALL : "";
+  if (typeof pause === "string" && fitsName(pause)) return pause;
+  throw new BadRequest(`pause is ${show(pause)}; it must be true or the name of a limit of the task`);
+}

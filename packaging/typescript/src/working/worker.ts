@@ -1,0 +1,297 @@
+/** A worker's session with the broker: its slots, leases, heartbeats and drain. */
+
+import { hostname } from "node:os";
+
+import { checkInteger, checkOptions } from "../arguments.js";
+import { durationMs, startTimer } from "../durations.js";
+import { BrokerUnavailable, LeaseLost, messageOf, NotLeader, TqError } from "../errors.js";
+import * as constants from "../generated/constants.js";
+import type { Abort, Delivery, Rows, SettleItem, Welcomed } from "../generated/messages.js";
+import { newId } from "../ids.js";
+import { backoffMs, Client } from "../transport/client.js";
+import type { Connection } from "../transport/connection.js";
+import type { Settings } from "../transport/settings.js";
+import { deferred, onAbort, pause } from "../waiting.js";
+import { Attempt, type AttemptOwner } from "./attempt.js";
+import type { Handler, WorkOptions } from "./context.js";
+import { log } from "./log.js";
+import type { Settlement } from "./outcomes.js";
+
+const STOP_SIGNALS = ["SIGTERM", "SIGINT"] as const;
+/** How long a worker that has drained still tries to deliver its results. */
+const GOODBYE_MS = 5_000;
+const PROGRESS_MS = 200;
+const RESEND_MS = 100;
+const SETTLE_BYTES_MAX = 4 * 1024 * 1024;
+
+export class Worker implements AttemptOwner {
+  readonly client: Client;
+  readonly #handlers: ReadonlyMap<string, Handler<never, unknown>>;
+  readonly #identity: Omit<Rows["Register"], "capacity">;
+  readonly #concurrency: number;
+  readonly #shutdownMs: number;
+  readonly #signal: AbortSignal | undefined;
+  /** By task id and token, until the broker has acknowledged the result or the lease is lost. */
+  readonly #leases = new Map<string, Attempt>();
+  /** Each takes a slot until its handler has settled, which may be after its lease has ended. */
+  readonly #running = new Set<Attempt>();
+  readonly #waiting = new Set<Attempt>();
+  readonly #reporting = new Set<Attempt>();
+  readonly #results = new Map<Attempt, SettleItem>();
+  readonly #done = deferred();
+  readonly #closing = new AbortController();
+  #offered = 0;
+  #isSettling = false;
+  #heartbeat: NodeJS.Timeout | undefined;
+  #stopDrainTimer: (() => void) | undefined;
+
+  constructor(
+    settings: Settings,
+    handlers: ReadonlyMap<string, Handler<never, unknown>>,
+    queues: string[],
+    options: WorkOptions,
+  ) {
+    checkOptions(options, ["concurrency", "queues", "workerId", "gracefulShutdownTimeout", "signal"], "work");
+    this.#handlers = handlers;
+    this.#concurrency = checkInteger(options.concurrency ?? 4, "concurrency", 1, constants.CAPACITY_MAX);
+    this.#shutdownMs = durationMs(options.gracefulShutdownTimeout ?? 60, "gracefulShutdownTimeout");
+    this.#signal = options.signal;
+    this.#identity = {
+      sessionId: newId(),
+      workerId: options.workerId ?? `${hostname()}-${process.pid}`,
+      queues: [options.queues ?? queues].flat(),
+      taskTypes: [...handlers.keys()],
+      host: hostname(),
+      pid: process.pid,
+      version: constants.VERSION,
+    };
+    this.client = new Client(settings, {
+      role: "worker",
+      prepare: (connection, welcome) => this.#register(connection, welcome),
+      pushes: {
+        Deliver: ({ tasks }) => tasks.forEach((task) => this.#accept(task)),
+        Abort: (push) => this.#abort(push),
+        Drain: ({ reason }) => this.#drain(reason || "an operator asked for it"),
+      },
+    });
+  }
+
+  get isDraining(): boolean {
+    return this.#stopDrainTimer !== undefined;
+  }
+
+  async run(): Promise<void> {
+    const onSignal = (name: string): void => (this.isDraining ? this.#requeueAll() : this.#drain(name));
+    for (const name of STOP_SIGNALS) process.on(name, onSignal);
+    const stopListening = this.#signal && onAbort(this.#signal, () => this.#drain("its signal was aborted"));
+    const progressTimer = setInterval(() => this.#reporting.size && this.#beat(), PROGRESS_MS);
+    try {
+      await Promise.race([this.#done.promise, this.#stayConnected()]);
+      if (this.client.hasConnected)
+        await this.client.call("Deregister", {}, { timeoutMs: GOODBYE_MS }).catch(() => undefined);
+      log("info", "stopped", "the worker has stopped");
+    } finally {
+      for (const name of STOP_SIGNALS) process.off(name, onSignal);
+      stopListening?.();
+      clearInterval(progressTimer);
+      clearInterval(this.#heartbeat);
+      this.#closing.abort();
+      this.#stopDrainTimer?.();
+      this.client.close();
+      for (const attempt of this.#leases.values()) attempt.requeue();
+    }
+  }
+
+  // The session
+
+  /** Rejects if the broker refuses the worker. */
+  async #stayConnected(): Promise<void> {
+    const { signal } = this.#closing;
+    for (let failures = 0; !signal.aborted;) {
+      try {
+        if (!(await this.client.connect()).isOpen) continue;
+        failures = 0;
+        const reason = await new Promise<TqError>((resolve) => (this.client.onDisconnect = resolve));
+        if (!this.#closing.signal.aborted) log("warning", "disconnected", `reconnecting: ${reason.message}`);
+      } catch (error) {
+        if (!(error instanceof TqError) || error.outcome === "rejected") throw error;
+        if (failures % 30 === 3) log("warning", "broker_unreachable", `still trying: ${error.message}`);
+        await pause(backoffMs(error, failures++), signal);
+      }
+    }
+  }
+
+  async #register(connection: Connection, welcome: Welcomed): Promise<void> {
+    const heartbeatMs = welcome.heartbeatMs || constants.HEARTBEAT_MS_ADVISED;
+    const holds = Array.from(this.#leases.values(), ({ delivery }): [Uint8Array, number] => [
+      delivery.taskId,
+      delivery.token,
+    ]);
+    this.#offered = this.#capacity();
+    const { lost } = await connection.request("Register", {
+      ...this.#identity,
+      capacity: this.#offered,
+      holds,
+      heartbeatMs,
+    });
+    this.#abort({ items: lost.map(([taskId, token]) => [taskId, token, "its lease was lost"]) });
+    clearInterval(this.#heartbeat);
+    this.#heartbeat = setInterval(() => this.#beat(), heartbeatMs).unref();
+    const { queues, workerId } = this.#identity;
+    const fields = { worker_id: workerId, queues, concurrency: this.#concurrency };
+    log(
+      "info",
+      this.client.hasConnected ? "reconnected" : "ready",
+      `connected to ${connection.address.text}`,
+      fields,
+    );
+  }
+
+  #beat(): void {
+    const progress = [...this.#reporting].flatMap(({ delivery, report }): [Uint8Array, number, string][] =>
+      report ? [[delivery.taskId, ...report]] : [],
+    );
+    this.#reporting.clear();
+    this.#tell("Heartbeat", {
+      running: this.#running.size,
+      memoryBytes: process.memoryUsage.rss(),
+      progress,
+    });
+  }
+
+  /** Send a request once. If it fails, registering again repairs the session. */
+  #tell<Name extends "Heartbeat" | "SetCapacity">(name: Name, request: Rows[Name]): void {
+    this.client.connect().then(
+      (connection) =>
+        connection.request(name, request).catch((error: unknown) => this.#reconnect(connection, error)),
+      () => undefined,
+    );
+  }
+
+  #reconnect(connection: Connection, error: unknown): void {
+    this.client.leave(connection, error instanceof TqError ? error : new BrokerUnavailable(messageOf(error)));
+  }
+
+  // Slots
+
+  #accept(delivery: Delivery): void {
+    const [key, handler] = [leaseKey(delivery.taskId, delivery.token), this.#handlers.get(delivery.taskType)];
+    if (this.#leases.has(key) || !handler) return;
+    const attempt = new Attempt(delivery, handler, this);
+    this.#leases.set(key, attempt);
+    if (this.isDraining) attempt.requeue();
+    else if (this.#running.size < this.#concurrency) this.#start(attempt);
+    else this.#waiting.add(attempt);
+  }
+
+  #start(attempt: Attempt): void {
+    this.#waiting.delete(attempt);
+    this.#running.add(attempt);
+    void attempt.run().then(() => {
+      this.#running.delete(attempt);
+      const [next] = this.#waiting;
+      if (next) this.#start(next);
+      else if (this.#offered < this.#concurrency) this.#offerCapacity();
+    });
+  }
+
+  /** The broker does not count a handler that has outlived its lease. */
+  #capacity(): number {
+    return this.isDraining
+      ? 0
+      : this.#concurrency - [...this.#running].filter((each) => each.isStopped).length;
+  }
+
+  #offerCapacity(): void {
+    const capacity = this.#capacity();
+    if (capacity !== this.#offered && !this.#closing.signal.aborted)
+      this.#tell("SetCapacity", { capacity: (this.#offered = capacity) });
+  }
+
+  #abort({ items }: Abort): void {
+    for (const [taskId, token, reason] of items) this.#leases.get(leaseKey(taskId, token))?.cancel(reason);
+    this.#offerCapacity();
+  }
+
+  // Results
+
+  onReport(attempt: Attempt): void {
+    this.#reporting.add(attempt);
+  }
+
+  settle(attempt: Attempt, settlement: Settlement): void {
+    this.#waiting.delete(attempt);
+    this.#reporting.delete(attempt);
+    if (attempt.isStopped) this.#offerCapacity();
+    this.#results.set(attempt, {
+      taskId: attempt.delivery.taskId,
+      token: attempt.delivery.token,
+      ...settlement,
+    });
+    if (!this.#isSettling) void this.#sendResults();
+  }
+
+  /** One request is in flight, and the results that come meanwhile share the next. */
+  async #sendResults(): Promise<void> {
+    this.#isSettling = true;
+    await new Promise(setImmediate);
+    while (this.#results.size && !this.#closing.signal.aborted) {
+      const batch = this.#nextResults();
+      const connection = await this.client.connect().catch(() => undefined);
+      try {
+        if (!connection) throw new BrokerUnavailable();
+        await connection.request("Settle", { items: batch.map(([, item]) => item) });
+      } catch (error) {
+        // Either means that this connection has no session.
+        const mustRegister = error instanceof LeaseLost || error instanceof NotLeader;
+        if (connection && mustRegister) this.#reconnect(connection, error);
+        if (mustRegister || !(error instanceof TqError) || error.outcome !== "rejected") {
+          await pause((error as TqError).retryAfterMs || RESEND_MS);
+          continue;
+        }
+        log(
+          "error",
+          "results_refused",
+          `the broker refused ${batch.length} results, so their tasks will run again: ${error.message}`,
+        );
+      }
+      for (const [attempt, { taskId, token }] of batch) {
+        this.#results.delete(attempt);
+        this.#leases.delete(leaseKey(taskId, token));
+      }
+    }
+    this.#isSettling = false;
+    if (this.isDraining && !this.#leases.size) this.#done.resolve(undefined);
+  }
+
+  #nextResults(): [Attempt, SettleItem][] {
+    const batch: [Attempt, SettleItem][] = [];
+    let bytes = 0;
+    for (const [attempt, item] of this.#results) {
+      bytes += (item.result?.length ?? 0) + (item.error?.length ?? 0) + (item.progress?.[1].length ?? 0);
+      if (batch.length === constants.BATCH_ITEMS_MAX || (batch.length && bytes > SETTLE_BYTES_MAX)) break;
+      batch.push([attempt, item]);
+    }
+    return batch;
+  }
+
+  // Draining
+
+  #drain(why: string): void {
+    if (this.isDraining || this.#closing.signal.aborted) return;
+    log("info", "draining", `draining ${this.#running.size} running tasks (${why})`);
+    this.#stopDrainTimer = startTimer(() => this.#requeueAll(), this.#shutdownMs);
+    this.#offerCapacity();
+    for (const attempt of this.#waiting) attempt.requeue();
+    if (!this.#leases.size) this.#done.resolve(undefined);
+  }
+
+  #requeueAll(): void {
+    for (const attempt of this.#leases.values()) attempt.requeue();
+    setTimeout(() => this.#done.resolve(undefined), GOODBYE_MS).unref();
+  }
+}
+
+function leaseKey(taskId: Uint8Array, token: number): string {
+  return Buffer.from(taskId.buffer, taskId.byteOffset, taskId.length).toString("latin1") + String(token);
+}

@@ -1,0 +1,316 @@
+// What is particular to promises. The model in tests/model checks the rules on generated programs.
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { setTimeout } from "node:timers/promises";
+
+import * as tq from "tq-sdk";
+
+import { gate, resultOf, serve, until } from "./serving.mjs";
+
+const blocked = (handle) => until(async () => (await handle.status()) === "blocked");
+
+async function itemsOf(handle) {
+  const items = [];
+  for await (const item of handle.stream()) items.push(item instanceof tq.Restarted ? "restarted" : item);
+  return items;
+}
+
+test("a wait that ends the run reaches neither catch nor finally", async (t) => {
+  const seen = [];
+  const { run } = serve(t, {
+    async run(_, { waitForSignal }) {
+      try {
+        return await waitForSignal("go");
+      } catch {
+        seen.push("catch");
+      } finally {
+        seen.push("finally");
+      }
+    },
+  });
+  const handle = await run.send();
+  await blocked(handle);
+  assert.deepEqual(seen, []);
+  await handle.signal("go", 2n ** 70n);
+  assert.equal(await handle.result(), 2n ** 70n);
+  assert.deepEqual(seen, ["finally"]);
+});
+
+test("a replayed failure has its name, message, cause and plain properties, and its class is warned of", async (t) => {
+  class Declined extends Error {
+    name = "Declined";
+    code = 402;
+    socket = new WeakMap();
+  }
+  const seen = [];
+  const { run, warnings } = serve(t, {
+    async run(_, ctx) {
+      const charge = () => Promise.reject(new Declined("no funds", { cause: new TypeError("why") }));
+      seen.push(await ctx.step("charge", charge).catch((error) => error));
+      await ctx.waitForSignal("go");
+    },
+  });
+  const handle = await run.send();
+  await blocked(handle);
+  await handle.signal("go");
+  await handle.result();
+  const [first, replayed] = seen;
+  assert.ok(
+    first instanceof Declined && replayed.cause instanceof TypeError && !(replayed instanceof Declined),
+  );
+  assert.deepEqual(
+    [replayed.name, replayed.message, replayed.code, replayed.socket],
+    ["Declined", "no funds", 402, undefined],
+  );
+  assert.ok(warnings.includes("step_failure_incomplete"));
+});
+
+test("a saved failure is kept unless it is the cause, and the worker says so", async (t) => {
+  const { run, warnings } = serve(t, {
+    run: ({ isCause }, ctx) =>
+      ctx
+        .step("fetch", () => (ctx.attempt === 1 ? Promise.reject(new Error()) : "fetched"))
+        .catch(async (cause) => {
+          await ctx.step("alert", () => {});
+          throw new tq.RetryLater("later", isCause ? { cause } : {});
+        }),
+  });
+  assert.equal(await resultOf(run, { isCause: true }), "fetched");
+  assert.ok(!warnings.includes("step_failure_kept"));
+  await assert.rejects(resultOf(run, { isCause: false }), tq.TaskFailed);
+  assert.ok(warnings.includes("step_failure_kept"));
+});
+
+test("the loser of a race does not take the signal of the next wait", async (t) => {
+  const { run } = serve(t, {
+    async run(_, ctx) {
+      await Promise.race([ctx.waitForSignal("paid"), ctx.sleep("remind", "1ms")]);
+      const paying = ctx.waitForSignal("paid");
+      ctx.progress(1);
+      return paying;
+    },
+  });
+  const handle = await run.send();
+  await until(async () => (await handle.progress()).fraction);
+  await blocked(handle);
+  await handle.signal("paid", 5);
+  assert.equal(await handle.result(), 5);
+});
+
+test("a signal that went to the loser of a race is warned of", async (t) => {
+  const { run, warnings } = serve(t, {
+    async run(_, ctx) {
+      await Promise.race([ctx.waitForSignal("paid"), ctx.step("quick", () => 1)]);
+      await ctx.step("meanwhile", () => app.handle(ctx.taskId).signal("paid"));
+      await ctx.waitForSignal("next");
+      await ctx.waitForSignal("paid");
+    },
+  });
+  const app = new tq.App();
+  const handle = await run.send();
+  await blocked(handle);
+  await handle.signal("next");
+  await until(() => warnings.includes("signal_may_be_lost"));
+});
+
+test("one wait can be raced against several steps", async (t) => {
+  const { run } = serve(t, {
+    async run(_, ctx) {
+      const stop = ctx.waitForSignal("stop");
+      for (;;) if (await Promise.race([stop, ctx.step("work", () => setTimeout(20))])) return stop;
+    },
+  });
+  const handle = await run.send();
+  await until(async () => (await handle.status()) === "in_progress");
+  await handle.signal("stop", "stopped");
+  assert.equal(await handle.result(), "stopped");
+});
+
+test("code that a wait has cut off outside steps is warned of", async (t) => {
+  const resume = gate();
+  const { run, warnings } = serve(t, {
+    async run(_, ctx) {
+      const waiting = ctx.waitForSignal("go");
+      await resume;
+      await ctx.step("ask", () => 1);
+      return waiting;
+    },
+  });
+  await blocked(await run.send());
+  resume.open();
+  await until(() => warnings.includes("run_cut_short"));
+});
+
+test("branches that could swap their results dead-letter the task", async (t) => {
+  const saving = gate();
+  const { run } = serve(t, {
+    run(_, ctx) {
+      const first = ctx.step("save", () => (saving.open(), second.opened));
+      const second = saving
+        .then(() => setTimeout(1))
+        .then(() => [ctx.step("save", () => 2), second.opened.open()]);
+      second.opened = gate();
+      return Promise.all([first, second]);
+    },
+  });
+  await assert.rejects(resultOf(run), {
+    cause: "fatal",
+    message: /concurrent branches share the step 'save'/,
+  });
+});
+
+test("a stream continues after a wait, and restarts if the replay emits something else", async (t) => {
+  let runs = 0;
+  const { run } = serve(t, {
+    async run({ isChanging }, ctx) {
+      await ctx.emit(isChanging ? ++runs : 0);
+      await ctx.step("speak", () => ctx.emit("inside"));
+      await ctx.waitForSignal("go");
+      await ctx.emit("after");
+    },
+  });
+  for (const [isChanging, expected] of [
+    [false, [0, "inside", "after"]],
+    [true, [1, "inside", "restarted", 2, "inside", "after"]],
+  ]) {
+    const handle = await run.send({ isChanging });
+    await blocked(handle);
+    await handle.signal("go");
+    assert.deepEqual(await itemsOf(handle), expected);
+  }
+});
+
+test("many values are all stored before the task completes", async (t) => {
+  const numbers = [...Array(25_000).keys()];
+  const { run } = serve(t, { run: (_, ctx) => void numbers.forEach(ctx.emit) });
+  assert.deepEqual(await itemsOf(await run.send()), numbers);
+});
+
+test("tq's own errors never reach the handler", async (t) => {
+  const mistakes = {
+    "its result is a WeakMap": (ctx) => ctx.step("post", () => new WeakMap()),
+    "its result takes more than 1048576 bytes": (ctx) => ctx.step("post", () => "x".repeat(2 << 20)),
+    "the value is a WeakMap": (ctx) => ctx.step("post", () => ctx.emit(new WeakMap())),
+    "its duration is 'soon'": (ctx) => ctx.sleep("nap", "soon"),
+    "its name is ''": (ctx) => ctx.step("", () => 1),
+    "must be a chain, a group or a call": (ctx) => ctx.call("child", "task"),
+  };
+  const { run } = serve(t, { run: ({ text }, ctx) => mistakes[text](ctx).catch(() => "fallback") });
+  for (const text of Object.keys(mistakes))
+    await assert.rejects(resultOf(run, { text }), { cause: "fatal", message: RegExp(text) });
+});
+
+test("an uncaught timeout or failed child is not retried, and a manual retry resumes the child", async (t) => {
+  let isBroken = true;
+  const tasks = serve(t, {
+    child: () => (isBroken ? Promise.reject(new tq.Fatal("broken")) : "mended"),
+    parent: (_, ctx) => ctx.call("child", tasks.child.s()),
+    waiter: (_, ctx) => ctx.waitForSignal("never", { timeout: "1ms" }),
+  });
+  await assert.rejects(resultOf(tasks.waiter), { cause: "fatal", message: /TimeoutError/ });
+  const handle = await tasks.parent.send();
+  await assert.rejects(handle.result(), { cause: "fatal", message: /broken/ });
+  isBroken = false;
+  await handle.retry();
+  assert.equal(await handle.result(), "mended");
+});
+
+test("steps that each fail once complete, and steps named after the attempt do not", async (t) => {
+  const { flaky, renamed } = serve(t, {
+    async flaky(_, ctx) {
+      for (let n = 1; n <= 4; n++) await ctx.step("call", () => assert.notEqual(ctx.attempt, n));
+      return ctx.attempt;
+    },
+    renamed: (_, ctx) => ctx.step(`try ${ctx.attempt}`, () => 1).then(() => assert.fail()),
+  });
+  assert.equal(await resultOf(flaky, {}, { maxRetries: 1 }), 5);
+  await assert.rejects(resultOf(renamed, {}, { maxRetries: 2 }), tq.TaskFailed);
+});
+
+test("a step's result keeps its types, in the first run and in a replay", async (t) => {
+  const value = [
+    Buffer.of(1),
+    Uint8Array.of(1),
+    5n,
+    new Map([
+      ["2", 1],
+      ["1", 2],
+    ]),
+    new Map(),
+    undefined,
+    new Set([1n]),
+  ];
+  const { run } = serve(t, {
+    async run(_, ctx) {
+      assert.deepEqual(await ctx.step("load", () => value), value);
+      return ctx.waitForSignal("go");
+    },
+  });
+  const handle = await run.send({}, { maxRetries: 0 });
+  await blocked(handle);
+  await handle.signal("go", Uint8Array.of(104, 105));
+  assert.equal((await handle.result()).toString("base64"), "aGk=");
+});
+
+test("the interleaved values of concurrent steps are not repeated after a wait", async (t) => {
+  const spoken = gate();
+  const { run } = serve(t, {
+    async run(_, { step, emit, waitForSignal }) {
+      await Promise.all([
+        step("a", () =>
+          emit(1)
+            .then(() => spoken)
+            .then(() => emit(3)),
+        ),
+        step("b", () => emit(2).then(spoken.open)),
+      ]);
+      await emit(4);
+      await waitForSignal("go");
+      await emit(5);
+    },
+  });
+  const handle = await run.send();
+  await blocked(handle);
+  await handle.signal("go");
+  assert.deepEqual(await itemsOf(handle), [1, 2, 3, 4, 5]);
+});
+
+test("waits that were withdrawn because a step failed take place in the retry", async (t) => {
+  const tasks = serve(t, {
+    child: () => "child",
+    run(_, ctx) {
+      const losers = new AbortController();
+      const { signal } = losers;
+      const waits = [
+        ctx.waitForSignal("go", { signal }),
+        ctx.sleep("nap", "1ms", { signal }),
+        ctx.call("child", tasks.child.s(), { signal }),
+      ];
+      return Promise.all([ctx.step("flaky", () => assert.ok(ctx.attempt > 1)), ...waits]).finally(() =>
+        losers.abort(),
+      );
+    },
+  });
+  const handle = await tasks.run.send();
+  await blocked(handle);
+  await handle.signal("go", "signal");
+  assert.deepEqual(await handle.result(), [null, "signal", null, "child"]);
+});
+
+test("a step that fails waits for the steps inside it, whose values the retry repeats", async (t) => {
+  const { run } = serve(t, {
+    run: (_, { step, emit, attempt }) =>
+      step("outer", () =>
+        Promise.all([
+          step("flaky", () => assert.ok(attempt > 1)),
+          step("slow", () =>
+            emit("a")
+              .then(() => setTimeout(5))
+              .then(() => emit("b")),
+          ),
+        ]),
+      ),
+  });
+  const items = await itemsOf(await run.send());
+  assert.deepEqual(items.slice(items.lastIndexOf("restarted") + 1), ["a", "b"]);
+});

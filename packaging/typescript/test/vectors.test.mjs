@@ -1,0 +1,77 @@
+// The vectors that Python is held to as well. These tests need no broker.
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { test } from "node:test";
+
+import { durationMs } from "../dist/durations.js";
+import { Keys } from "../dist/sending/keys.js";
+import { FrameReader } from "../dist/transport/frames.js";
+import { unpackCall } from "../dist/values/calls.js";
+import { pack } from "../dist/values/pack.js";
+import { unpack } from "../dist/values/unpack.js";
+
+const BAD_REQUEST = { name: "BadRequest" };
+
+function vectors(name) {
+  return JSON.parse(
+    readFileSync(new URL(`../../../tests/conformance/vectors/${name}.json`, import.meta.url)),
+  );
+}
+
+for (const { typescript, msgpack, isOneWay } of vectors("values")) {
+  test(`the value ${typescript}`, () => {
+    const [value, packed] = [eval(typescript), Buffer.from(msgpack, "hex")];
+    assert.deepEqual(unpack(packed, "it"), value);
+    assert.deepEqual(unpack(pack(value, "it", Infinity), "it"), value);
+    // Python writes microseconds and an offset.
+    if (!isOneWay && !(value instanceof Date))
+      assert.equal(Buffer.from(pack(value, "it", Infinity)).toString("hex"), msgpack);
+    assert.throws(() => unpack(packed.subarray(0, -1), "it"), BAD_REQUEST);
+  });
+}
+
+for (const { duration, ms } of vectors("durations")) {
+  test(`the duration ${duration}`, () => {
+    if (ms === null) assert.throws(() => durationMs(duration, "delay"), BAD_REQUEST);
+    else assert.equal(durationMs(duration, "delay"), ms);
+  });
+}
+
+for (const [number, { template, input, key }] of vectors("keys").entries()) {
+  test(`key ${number}`, () => {
+    if (key === null) assert.throws(() => new Keys("t", input, {}).key(template), BAD_REQUEST);
+    else assert.equal(new Keys("t", input, {}).key(template), key);
+  });
+}
+
+test("large containers survive a round trip", () => {
+  const value = [
+    Array(70_000).fill(1),
+    Object.fromEntries(Array.from({ length: 300 }, (_, n) => [`k${n}`, n])),
+  ];
+  assert.deepEqual(unpack(pack(value, "it", Infinity), "it"), value);
+});
+
+test("a JSON call keeps its large integers, and numbers in strings stay strings", () => {
+  const json =
+    '{"big": -12345678901234567890, "safe": 1000000000000000, "text": "\\" 12345678901234567890", "real": 0.12345678901234567}';
+  const expected = {
+    big: -12345678901234567890n,
+    safe: 1e15,
+    text: '" 12345678901234567890',
+    real: 0.12345678901234566,
+  };
+  assert.deepEqual(unpackCall(Buffer.from(json)).input, expected);
+});
+
+test("frames are the same however the data is split", () => {
+  const data = Buffer.from("00000002059000000003069101", "hex");
+  for (let size = 1; size <= data.length; size++) {
+    const [reader, frames] = [new FrameReader(100), []];
+    for (let at = 0; at < data.length; at += size) frames.push(...reader.read(data.subarray(at, at + size)));
+    assert.deepEqual(
+      frames.map(([type, body]) => `${type} ${body.toString("hex")}`),
+      ["5 90", "6 9101"],
+    );
+  }
+});
