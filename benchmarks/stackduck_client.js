@@ -6,7 +6,7 @@ const path = require('node:path');
 const { performance } = require('node:perf_hooks');
 
 const ROOT = path.join(__dirname, '..');
-const modules = path.join(ROOT, 'examples', 'node', 'node_modules');
+const modules = path.join(__dirname, 'node_modules');
 const grpc = require(path.join(modules, '@grpc', 'grpc-js'));
 const loader = require(path.join(modules, '@grpc', 'proto-loader'));
 

@@ -1,17 +1,14 @@
-"""The example Python and Node gRPC workers against a real broker, across a restart."""
+"""The example gRPC worker against a real broker, across a restart."""
 
 from __future__ import annotations
 
 import json
-import shutil
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import NamedTuple
 
 import grpc
-import pytest
 
 from lab.ports import ReservedPort
 from lab.processes import Process, wait_until
@@ -21,26 +18,9 @@ from tests.support.waiting import DEADLINE_S
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto import taskqueue_pb2_grpc as stubs
 
-
-class ExampleWorker(NamedTuple):
-    """A worker's command line without the address, and a (payload, result) pair per task type."""
-
-    command: tuple[str, ...]
-    work: dict[str, tuple[bytes, bytes]]
-
-
-def python_worker() -> ExampleWorker:
-    command = (sys.executable, "-m", "examples.grpc_worker")
-    return ExampleWorker(command, {"upper": (b"abc", b"ABC"), "sum": (b"[1, 2, 3]", b"6")})
-
-
-def node_worker() -> ExampleWorker:
-    node = shutil.which("node") or shutil.which("nodejs")
-    assert node, "this test needs Node (Debian: apt install nodejs npm)"
-    directory = ROOT / "examples" / "node"
-    assert (directory / "node_modules" / "@grpc" / "grpc-js").is_dir(), "run `make node` first"
-    command = (node, str(directory / "worker.js"))
-    return ExampleWorker(command, {"reverse": (b"abc", b"cba"), "length": (b"12345", b"5")})
+COMMAND = (sys.executable, "-m", "examples.grpc_worker")
+WORK = {"upper": (b"abc", b"ABC"), "sum": (b"[1, 2, 3]", b"6")}
+"""A payload and its result for each task type."""
 
 
 @contextmanager
@@ -68,23 +48,18 @@ def results(queue: stubs.TaskQueueStub, work: dict[str, tuple[bytes, bytes]], co
     return [task.result for task in ended]
 
 
-@pytest.mark.parametrize("language", [python_worker, node_worker], ids=["python", "node"])
-def test_worker_completes_tasks_and_survives_a_restart_of_the_broker(
-    language: object, tmp_path: Path
-) -> None:
-    assert callable(language)
-    example: ExampleWorker = language()
-    kinds = sorted(example.work)
-    expected = [example.work[kinds[number % len(kinds)]][1] for number in range(50)]
+def test_worker_completes_tasks_and_survives_a_restart_of_the_broker(tmp_path: Path) -> None:
+    kinds = sorted(WORK)
+    expected = [WORK[kinds[number % len(kinds)]][1] for number in range(50)]
 
     with (
         ReservedPort() as port,
         start_broker(tmp_path, "--grpc-port", str(port.number)) as broker,
         channel_to(broker) as (queue, address),
     ):
-        worker = Process([*example.command, address], log_path=tmp_path / "worker.log", directory=ROOT)
+        worker = Process([*COMMAND, address], log_path=tmp_path / "worker.log", directory=ROOT)
         with worker:
-            first = results(queue, example.work, 50)
+            first = results(queue, WORK, 50)
             failing = queue.SubmitTask(
                 pb.SubmitTaskRequest(task=pb.TaskSpec(task_type="sum", payload=b"x", max_retries=0))
             )
@@ -95,26 +70,24 @@ def test_worker_completes_tasks_and_survives_a_restart_of_the_broker(
                 ) as again,
                 channel_to(again) as (queue, _),
             ):
-                second = results(queue, example.work, 50)
+                second = results(queue, WORK, 50)
                 stats = queue.GetStats(pb.GetStatsRequest())
-                if "sum" in example.work:
-                    wait_until(
-                        lambda: (
-                            queue.GetTaskStatus(pb.GetTaskStatusRequest(task_id=failing.task_id)).status
-                            == pb.TASK_STATUS_DEAD_LETTER
-                        ),
-                        DEADLINE_S,
-                        what=lambda: "the task that fails did not end",
-                    )
+                wait_until(
+                    lambda: (
+                        queue.GetTaskStatus(pb.GetTaskStatusRequest(task_id=failing.task_id)).status
+                        == pb.TASK_STATUS_DEAD_LETTER
+                    ),
+                    DEADLINE_S,
+                    what=lambda: "the task that fails did not end",
+                )
 
             assert first == second == expected
             assert stats.worker_count == 1
             assert json.dumps(worker.log_tail()) == '""', "the worker logged an error"
 
 
-@pytest.mark.parametrize("path", ["grpc_worker.py", "node/worker.js"])
-def test_a_worker_takes_no_more_than_sixty_lines(path: str) -> None:
-    text = (ROOT / "examples" / path).read_text()
+def test_the_worker_takes_no_more_than_sixty_lines() -> None:
+    text = (ROOT / "examples" / "grpc_worker.py").read_text()
     lines = (line.strip() for line in text.rpartition('"""')[2].splitlines())
 
-    assert len([line for line in lines if line and not line.startswith("//")]) <= 60
+    assert len([line for line in lines if line]) <= 60
