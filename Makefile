@@ -24,6 +24,7 @@ PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check 
 NPM_INSTALL := npm install --silent --no-audit --no-fund --no-package-lock
 DASHBOARD := tq/broker/api/dashboard
 BROWSER_TESTS := tests/system/broker/api/dashboard
+TYPESCRIPT := packaging/typescript
 SOURCES := tq lab benchmarks examples packaging scripts tests
 
 AS_ROOT := $(if $(filter 0,$(shell id -u)),,sudo -n)
@@ -38,7 +39,7 @@ PYTEST_SERIAL := PYTHONHASHSEED=0 $(BIN)/python -m pytest
 # A module runs in one process, so that its broker starts once.
 PYTEST := $(PYTEST_SERIAL) -n $(TESTERS) --dist loadfile --no-loadscope-reorder
 # tests/support/areas.py says which tests each of these runs.
-AREAS := test test-cluster test-integrations test-web test-guides
+AREAS := test test-cluster test-integrations test-web test-typescript test-guides
 PYTEST_AREA = $(PYTEST) --area $@ $(OPTIONS) </dev/null
 CHECKS := types style layers generated docs
 COVERAGE_DATA := COVERAGE_FILE=$(CURDIR)/build/coverage/data
@@ -48,7 +49,7 @@ MEASURED := $(if $(COVERAGE),$(COVERAGE_DATA) COVERAGE_PROCESS_START=$(CURDIR)/p
 EXHAUSTIVE := tq/broker/machine/*,tq/protocol/*,tq/retry.py
 
 .DEFAULT_GOAL := help
-.PHONY: help setup node tools tracers h2load chromium servers seaweedfs demo $(AREAS) test-all test-changed coverage test-ranges test-celery interop bench-stackduck protoc bytecode collect check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim model chaos chaos-app soak fuzz clean
+.PHONY: help setup node typescript typescript-package tools tracers h2load chromium servers seaweedfs demo $(AREAS) test-all test-changed coverage test-ranges test-celery interop bench-stackduck protoc bytecode collect check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim model chaos chaos-app soak fuzz clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -80,7 +81,17 @@ $(VENV)/.installed: pyproject.toml constraints.txt | $(BIN)/python
 
 setup: $(VENV)/.installed  ## install tq and its development tools into .venv
 
-node: examples/node/node_modules/.installed  ## install the Node example's packages
+node: benchmarks/node_modules/.installed  ## install the Node clients that the benchmarks drive
+
+typescript: $(TYPESCRIPT)/node_modules/.installed examples/node/node_modules/.installed  ## build the TypeScript SDK and the Node example
+	@cd $(TYPESCRIPT) && npm run --silent build
+	@cd examples/node && npm run --silent build
+
+# Installing the example links the SDK, which must not happen while that is being installed.
+examples/node/node_modules/.installed: $(TYPESCRIPT)/node_modules/.installed
+
+typescript-package: $(TYPESCRIPT)/node_modules/.installed  ## pack the TypeScript SDK into build/, for npm install
+	@mkdir -p build && cd $(TYPESCRIPT) && npm pack --silent --pack-destination $(CURDIR)/build
 
 tools: $(BROWSER_TESTS)/node_modules/.installed  ## install the dashboard's type checker and formatter
 
@@ -125,13 +136,17 @@ test-cluster: bytecode tracers servers  ## replication, upgrades, namespaces, fu
 test-integrations: bytecode servers seaweedfs  ## Celery, Django, SQLAlchemy, S3, StackDuck, rustq, proxies and the releases' own tests
 	@$(MEASURED) $(PYTEST_AREA)
 
-test-web: bytecode dashboard node chromium servers  ## the dashboard in Chromium, the REST fuzzer and the gRPC example workers
+test-web: bytecode dashboard chromium servers  ## the dashboard in Chromium, the REST fuzzer and the gRPC example worker
+	@$(PYTEST_AREA)
+
+test-typescript: bytecode typescript  ## the TypeScript SDK: its linters, every pair of sender and worker, and the package
+	@cd $(TYPESCRIPT) && npm run --silent check
 	@$(PYTEST_AREA)
 
 test-guides: bytecode chromium servers  ## installation, the production guide, deployments, examples and the demo
 	@$(PYTEST_AREA)
 
-test-all:  ## all five of the above, with the coverage gates; CI runs the same
+test-all:  ## all six of the above, with the coverage gates; CI runs the same
 	@$(SUBMAKE) --jobs=1 --keep-going COVERAGE=1 $(AREAS) coverage
 
 test-changed: setup  ## make test, and the areas that changes since BASE (the upstream branch, or HEAD) touch
@@ -186,6 +201,7 @@ generated: setup  ## check that the generated files are up to date
 	@$(BIN)/python scripts/protocol_page.py --check
 	@$(BIN)/python scripts/reference.py --check
 	@$(BIN)/python scripts/dashboard_types.py --check
+	@$(BIN)/python scripts/typescript_protocol.py --check
 
 dashboard: tools  ## check the types and formatting of the dashboard's JavaScript
 	@$(BROWSER_TESTS)/node_modules/.bin/tsc --project $(DASHBOARD)
@@ -222,9 +238,10 @@ sim: setup  ## simulate SEEDS (100) fault schedules, starting at seed FIRST (1);
 	@$(PYTEST_SERIAL) tests/sim/pysyncobj_defects </dev/null
 	@$(BIN)/python -m tests.sim --seeds $(SEEDS) --first $(FIRST) --processes $(JOBS) $(if $(SHORT),--short)
 
-model: setup  ## check PROGRAMS (100000) durable programs with FAULTS (1) faults per order; 0 tries them all
+model: setup typescript  ## check PROGRAMS (100000) durable programs with FAULTS (1) faults per order; 0 tries them all
 	@$(BIN)/python -m tests.model --programs $(PROGRAMS) --faults $(FAULTS) --processes $(JOBS)
 	@$(BIN)/python -m tests.model.real --programs 500
+	@$(BIN)/python -m tests.model.real --programs 500 --typescript
 
 chaos: setup tracers  ## inject faults into NODES (3) real brokers for MINUTES (5) and verify what they acknowledged
 	@$(BIN)/python -m tests.faults.cluster.chaos --minutes $(MINUTES) --nodes $(NODES)
@@ -243,6 +260,7 @@ fuzz: setup  ## run each fuzz target for SECONDS (60)
 	done
 
 clean:  ## remove build output, caches and the virtual environment
-	@rm -rf $(VENV) build examples/node/node_modules $(BROWSER_TESTS)/node_modules *.egg-info .coverage .coverage.* \
+	@rm -rf $(VENV) build $(addsuffix /node_modules,benchmarks examples/node $(TYPESCRIPT) $(BROWSER_TESTS)) \
+	  examples/node/dist $(TYPESCRIPT)/dist *.egg-info .coverage .coverage.* \
 	  .hypothesis .mypy_cache .ruff_cache .pytest_cache .import_linter_cache
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -92,13 +92,18 @@ def _flat(stream):
 
 
 def _compensation(program, record, expected):
-    """Only a child whose compensation the caller has yet to register, or has none of, may be left."""
+    """Only a child whose compensation the caller has yet to register, or has none of, may be left.
+
+    So may a step, unnamed, if a cancel comes before the broker knows that the step's worker has died.
+    """
     booked = [each.path for each in record.ledger if each.path in expected.bookings]
     due = [] if record.status == "completed" else booked
     if extra := Counter(record.undone) - Counter(due):
         return Violation("compensation", f"{list(extra)} should not be compensated, or only once")
     counted = sum(map(int, re.findall(r"and (\d+) more", record.reason)))  # a reason names only a few
     for path in sorted(set(due) - set(record.undone)):
+        if record.was_cancelled_on_dead_worker and expected.bookings[path] in ("step", "unique"):
+            continue
         counted -= not any(f"book {path}." in text for text in (record.reason, *record.warnings))
         if not (counted >= 0 and expected.bookings[path] in ("call", "saga")):
             return Violation("compensation", f"{path} is not compensated: {record.reason}")

@@ -22,6 +22,7 @@ from tests.model.judge import judge
 from tests.model.programs import Generator, describe, signals_needed
 from tests.model.real_tasks import ROOTS
 from tests.model.real_world import KILL_REQUEST, EventFile, kill_marker, was_killed, was_lost
+from tests.model.typescript_workers import TypeScriptWorkers
 from tests.support.brokers import SHORT_GRACE_S, start_broker
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -48,16 +49,34 @@ class Report(NamedTuple):
     counts: Counter
 
 
+class PythonWorkers:
+    """What differs between the languages of workers. See also `TypeScriptWorkers`."""
+
+    def __init__(self, directory, client, stack):
+        self._directory = directory
+
+    def program(self, seed):
+        return Generator(seed).program()
+
+    def start(self, name, address, env):
+        arguments = ("tests.model.real_tasks:app", f"--concurrency={SLOTS}")
+        return start_worker(self._directory, address, *arguments, name=name, python_path=ROOT, env=env)
+
+    def root(self, seed, program):
+        return ROOTS[program.is_blocking].s(seed)
+
+
 class Deployment:
     """A broker and its workers."""
 
-    def __init__(self, directory, stack):
+    def __init__(self, directory, stack, language):
         self.directory, self.counts = directory, Counter()
         self._stack, self._port = stack, stack.enter_context(ReservedPort()).number
         self._names, self._serving, self._started = (f"worker-{n}" for n in count(1)), {}, []
         self._start_broker()
         stack.callback(lambda: self._broker.kill())  # noqa: PLW0108  a fault replaces it
         self.client = stack.enter_context(Client(self._address, timeout=DEADLINE_S))
+        self.workers = language(directory, self.client, stack)
 
     def repair(self):
         """Replace the workers that are killed or draining. Return whether all are ready."""
@@ -106,9 +125,9 @@ class Deployment:
         self._address = broker_address(self._broker)
 
     def _start_worker(self):
-        name, arguments = next(self._names), ("tests.model.real_tasks:app", f"--concurrency={SLOTS}")
+        name = next(self._names)
         env = {"MODEL_DIRECTORY": str(self.directory), "MODEL_WORKER": name, "TQ_BROKER_ADDR": self._address}
-        worker = start_worker(self.directory, self._address, *arguments, name=name, python_path=ROOT, env=env)
+        worker = self.workers.start(name, self._address, env)
         self._stack.callback(worker.kill)
         self._serving[name] = worker
         self._started.append(worker)
@@ -118,7 +137,7 @@ class Execution:
     """One program. The broker is never killed during its requests, so their outcomes are known."""
 
     def __init__(self, seed, deployment):
-        self.seed, self.program = seed, Generator(seed).program()
+        self.seed, self.program = seed, deployment.workers.program(seed)
         self._deployment, self._client = deployment, deployment.client
         self._events, self._signals = EventFile(deployment.directory, seed), signals_needed(self.program.body)
         self._id, self._accepted = None, 0
@@ -149,7 +168,9 @@ class Execution:
         return self._has_ended
 
     def _send(self):
-        self._id = self._client.submit_workflow(ROOTS[self.program.is_blocking].s(self.seed).to_node())
+        self._id = self._client.submit_workflow(
+            self._deployment.workers.root(self.seed, self.program).to_node()
+        )
 
     def _signal(self, name, value):
         with suppress(InvalidStatus):
@@ -167,7 +188,7 @@ class Execution:
         tasks = {
             each: self._client.get_task(each) for each in {self._id, *(r[0] for r in observed.task_types)}
         }
-        runs, directory = [], self._deployment.directory
+        runs, directory, is_unnoticed = [], self._deployment.directory, False
         for run, task_type in observed.task_types.items():
             attempts = {each.token: each for each in tasks[run.task_id].attempts}
             attempt = attempts.get(run.token, SUSPENDED)
@@ -180,6 +201,7 @@ class Execution:
                 )
             if run.task_id == self._id and not (was_interrupted or is_cancelled):
                 runs.append((observed.raised.get(run, []), Cause(attempt.cause).name))
+            is_unnoticed |= run.task_id == self._id and is_killed and is_cancelled
             counts["runs"] += 1
             counts["runs interrupted by a kill"] += is_killed
             counts["of these, after an effect"] += is_killed and run in observed.acted
@@ -188,6 +210,7 @@ class Execution:
         record = observed.record
         record.signals, record.accepted, record.runs = self._signals, self._accepted, runs
         record.is_cancelled, record.has_stalled = self._is_cancelled, self._has_stalled
+        record.was_cancelled_on_dead_worker = is_unnoticed
         record.undone = [path for paths in observed.undone.values() for path in paths]
         record.warnings = [text for task_id in tasks for text in warnings[task_id]]
         record.status, record.reason = root.status, root.state_reason
@@ -202,11 +225,11 @@ class Execution:
         return values
 
 
-def run(directory, programs, first=0):
+def run(directory, programs, first=0, language=PythonWorkers):
     """The seeds fix the programs, their signals and cancels, and the faults, but not the timing."""
     rng = random.Random(first)
     with ExitStack() as stack:
-        deployment = Deployment(directory, stack)
+        deployment = Deployment(directory, stack, language)
         executions = [Execution(seed, deployment) for seed in range(first, first + programs)]
 
         def wait_for(ending, started, condition=lambda: True):
@@ -257,10 +280,12 @@ def main():
     parser = argparse.ArgumentParser(prog="python -m tests.model.real", description=__doc__)
     parser.add_argument("--programs", type=int, default=500)
     parser.add_argument("--first", type=int, default=0, help="the seed of the first program")
+    parser.add_argument("--typescript", action="store_true", help="run them on the TypeScript worker")
     options = parser.parse_args()
+    language = TypeScriptWorkers if options.typescript else PythonWorkers
     started, directory = time.monotonic(), Path(tempfile.mkdtemp(prefix="tq-model-"))
     with stop_on_signals():
-        violations, counts = run(directory, options.programs, options.first)
+        violations, counts = run(directory, options.programs, options.first, language)
     print(*violations, *(f"{name}: {times:,}" for name, times in counts.items()), sep="\n")
     print(f"{len(violations)} violations, {time.monotonic() - started:.0f} s")
     if violations:

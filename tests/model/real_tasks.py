@@ -9,7 +9,7 @@ from zlib import crc32
 
 from tests.model import interpreter
 from tests.model.programs import Generator
-from tests.model.real_world import KILL_REQUEST, EventFile, Run, kill_marker, was_lost
+from tests.model.real_world import KILL_REQUEST, EventFile, Run, kill_marker
 from tests.model.record import leaf_names
 from tq import App, Retry, current
 
@@ -18,7 +18,7 @@ ROOT_TYPES = ("root", "blocking root")
 
 
 class World:
-    """One run's view of the outside world. It first takes back what the task's earlier runs may repeat."""
+    """One run's view of the outside world."""
 
     def __init__(self, seed):
         ctx = current()
@@ -26,17 +26,7 @@ class World:
         self._directory = Path(os.environ["MODEL_DIRECTORY"])
         self._events, self._run = EventFile(self._directory, seed), Run(ctx.task_id, ctx.token)
         self._is_child = ctx.task_type not in ROOT_TYPES
-        self._events.append(self._run, "start", ctx.task_type)
-        observed = self._events.read()
-        for run in observed.unsaved:
-            if run.task_id == ctx.task_id and run.token < ctx.token:
-                attempts = app.client.get_task(ctx.task_id).attempts
-                is_lost = any(
-                    each.token == run.token and was_lost(self._directory, each) for each in attempts
-                )
-                self._events.close_run(
-                    app.client, run, has_raised=run in observed.raised, was_interrupted=is_lost
-                )
+        self._events.begin_run(app.client, self._run, ctx.task_type)
 
     async def pause(self, path):
         if seconds := PAUSES_S[crc32(path.encode(), self.program_id) % len(PAUSES_S)]:

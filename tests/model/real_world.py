@@ -59,6 +59,20 @@ class EventFile:
             observed.apply(Run(task_id, token), kind, values)
         return observed
 
+    def begin_run(self, client, run, task_type):
+        """Record the start of a run, and take back what the task's earlier runs may repeat."""
+        self.append(run, "start", task_type)
+        observed = self.read()
+        for earlier in observed.unsaved:
+            if earlier.task_id == run.task_id and earlier.token < run.token:
+                attempts = client.get_task(run.task_id).attempts
+                is_lost = any(
+                    each.token == earlier.token and was_lost(self.path.parent, each) for each in attempts
+                )
+                self.close_run(
+                    client, earlier, has_raised=earlier in observed.raised, was_interrupted=is_lost
+                )
+
     def close_run(self, client, run, *, has_raised, was_interrupted):
         """Record what an ended run has saved. Call it before a later run of the task saves more."""
         steps = client.list_steps(run.task_id) if has_raised or was_interrupted else None

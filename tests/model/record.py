@@ -29,6 +29,7 @@ class Record:
     result: object = None
     is_cancelled: bool = False
     has_stalled: bool = False
+    was_cancelled_on_dead_worker: bool = False
 
     def forget(self, effects, saved, *, has_crashed):
         """Take back what a run may repeat, as if it were idempotent.

@@ -34,7 +34,7 @@ CORE = Area(
         *("system/admin", "system/app", "system/client", "system/telemetry"),
         *("system/broker/auth", "system/broker/rocksdb", "system/broker/storage"),
         *("system/test_flow_control.py", "system/test_sdk.py"),
-        *("integration", "unit", "static"),
+        *("integration", "unit", "static", "conformance/test_vectors.py"),
     ),
 )
 """Needs only Python, and runs after every change."""
@@ -71,7 +71,15 @@ AREAS = (
     Area(
         "test-web",
         ("system/broker/api/rest", "system/broker/api/dashboard", "system/broker/api/grpc"),
-        sources=("tq/broker/api", "tq/broker/auth", "tq/json_views", "tq/proto", "examples/node"),
+        sources=("tq/broker/api", "tq/broker/auth", "tq/json_views", "tq/proto"),
+    ),
+    Area(
+        "test-typescript",
+        ("conformance/test_pairs.py", "conformance/test_model.py", "conformance"),
+        sources=(
+            *("packaging/typescript", "examples/node", "docs/typescript.md", "tests/model"),
+            *("tq/admin/typescript", "tq/app", "tq/protocol", "tq/messages"),
+        ),
     ),
     Area(
         "test-guides",

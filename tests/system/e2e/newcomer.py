@@ -72,10 +72,11 @@ class Newcomer(ExitStack):
     def start(self, command: str) -> Process:
         """Start a command that stays in its terminal."""
         name, *arguments = shlex.split(command)
-        log_path = self.directory / f"{'-'.join(command.split())}.log"
-        process = Process(
-            [program(name), *arguments], log_path=log_path, env=self._environment, directory=self.directory
-        )
+        return self.start_program([program(name), *arguments], "-".join(command.split()))
+
+    def start_program(self, command: list[str], log_name: str = "program") -> Process:
+        log_path = self.directory / f"{log_name}.log"
+        process = Process(command, log_path=log_path, env=self._environment, directory=self.directory)
         return self.enter_context(process)
 
     def start_broker(self, command: str) -> None:

@@ -11,7 +11,7 @@ import pytest
 from tests.system.e2e.newcomer import DEFAULT_ADDRESS, Newcomer, blocks_of
 from tq import Client
 
-_INSTALL, TASK, DEV, SEND, DURABLE_TASK, SIGNAL, LIMIT, CELERY_SETTINGS = blocks_of("README.md")
+_INSTALL, TASK, DEV, SEND, DURABLE_TASK, SIGNAL, LIMIT, CELERY_SETTINGS, _TYPESCRIPT = blocks_of("README.md")
 REMINDERS = """
 from mail import remind
 

@@ -1,0 +1,40 @@
+"""Runs Node programs that import the SDK of this checkout."""
+
+import json
+import shutil
+import subprocess
+
+from lab.processes import Process
+from tests.support.paths import ROOT
+from tests.support.waiting import DEADLINE_S
+
+PACKAGE = ROOT / "packaging" / "typescript"
+PRELUDE = 'import * as tq from "tq-sdk"; import assert from "node:assert/strict";\n'
+"""A package can import itself by name, so these programs run in its directory."""
+
+
+def node():
+    found = shutil.which("node")
+    assert found, "these tests need Node (Debian: apt install nodejs npm)"
+    assert (PACKAGE / "dist").is_dir(), "run `make typescript` first"
+    return found
+
+
+def run(command, directory=PACKAGE, env=None):
+    """Return what the command prints. It must succeed."""
+    ended = subprocess.run(
+        command, cwd=directory, env=env, capture_output=True, text=True, timeout=DEADLINE_S, check=False
+    )
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    return ended.stdout
+
+
+def evaluate(source, env):
+    """Run the body of an async function, and return its result through JSON."""
+    program = f"{PRELUDE}console.log(JSON.stringify(await (async () => {{ {source} }})() ?? null));"
+    return json.loads(run([node(), "--input-type=module", "--eval", program], env=env))
+
+
+def start(source, log_path, env):
+    command = [node(), "--input-type=module", "--eval", PRELUDE + source]
+    return Process(command, log_path=log_path, env=env, directory=PACKAGE)

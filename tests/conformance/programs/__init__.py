@@ -1,0 +1,1 @@
+"""The same tasks and the same sender in each language."""

@@ -1,0 +1,11 @@
+"""The short form of `python -m tests.model.real --typescript`."""
+
+from tests.model.real import WAVE_PROGRAMS, run
+from tests.model.typescript_workers import TypeScriptWorkers
+
+
+def test_generated_programs_obey_the_rules_on_typescript_workers(tmp_path):
+    violations, counts = run(tmp_path, 3 * WAVE_PROGRAMS, language=TypeScriptWorkers)
+
+    assert violations == []
+    assert counts["runs interrupted by a kill"]

@@ -1,0 +1,43 @@
+"""Python gives what the vectors say. `packaging/typescript/test` holds TypeScript to the same files."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.conformance.python_values import TYPES, evaluate
+from tq import App, BadRequest
+from tq.app.serialization import pack_result, unpack_result
+from tq.parsing import duration_ms
+
+
+def vectors(name):
+    rows = json.loads((Path(__file__).parent / "vectors" / f"{name}.json").read_text())
+    return pytest.mark.parametrize("vector", rows, ids=range(len(rows)))
+
+
+@vectors("values")
+def test_values(vector):
+    value, packed = evaluate(vector["python"]), bytes.fromhex(vector["msgpack"])
+
+    assert pack_result(value, TYPES) == packed
+    assert vector.get("isOneWay") or unpack_result(packed) == value
+
+
+@vectors("durations")
+def test_durations(vector):
+    if vector["ms"] is None:
+        with pytest.raises(BadRequest):
+            duration_ms(vector["duration"], "delay")
+    else:
+        assert duration_ms(vector["duration"], "delay") == vector["ms"]
+
+
+@vectors("keys")
+def test_keys(vector):
+    """A key of null is one that Python replaces with a hash, and TypeScript refuses."""
+    task = App().task(name="t", fair_by=vector["template"])(lambda a=0, b=0: None)
+
+    key = task.prepare(**vector["input"]).task.spec_with(b"").flow.fair_key
+
+    assert key == vector["key"] if vector["key"] is not None else "#" in key
