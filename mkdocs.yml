@@ -37,6 +37,7 @@ nav:
       - Test tasks: testing.md
       - Reference application: reference-application.md
   - Integrate:
+      - TypeScript and Node: typescript.md
       - Run Celery applications: celery.md
       - Django: django.md
       - FastAPI and SQLAlchemy: sqlalchemy.md
@@ -81,4 +82,5 @@ nav:
       - Protocol: tq/protocol/DESIGN.md
       - Worker: tq/worker/DESIGN.md
       - Dashboard: tq/broker/api/dashboard/DESIGN.md
+      - TypeScript SDK: packaging/typescript/DESIGN.md
       - Chaos testing: tests/faults/cluster/DESIGN.md
