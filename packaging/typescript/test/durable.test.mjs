@@ -314,3 +314,9 @@ test("a step that fails waits for the steps inside it, whose values the retry re
   const items = await itemsOf(await run.send());
   assert.deepEqual(items.slice(items.lastIndexOf("restarted") + 1), ["a", "b"]);
 });
+
+test("a step that fails after the handler has returned is warned of", async (t) => {
+  const { run, warnings } = serve(t, { run: (_, ctx) => void ctx.step("forgotten", () => assert.fail()) });
+  await resultOf(run);
+  assert.ok(warnings.includes("step_not_awaited"));
+});

@@ -134,6 +134,10 @@ export class Worker implements AttemptOwner {
       holds,
       heartbeatMs,
     });
+    if (lost.length) {
+      const text = `${lost.length} tasks were cancelled or given to other workers meanwhile, so their results are discarded`;
+      log("warning", "lease_lost", `${text}; was the broker unreachable, or the event loop blocked?`);
+    }
     this.#abort({ items: lost.map(([taskId, token]) => [taskId, token, "its lease was lost"]) });
     clearInterval(this.#heartbeat);
     this.#heartbeat = setInterval(() => this.#beat(), heartbeatMs).unref();

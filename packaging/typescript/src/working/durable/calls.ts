@@ -2,7 +2,7 @@
 
 import { checkOptions } from "../../arguments.js";
 import { type Duration, durationMs } from "../../durations.js";
-import { BadRequest, TimeoutError } from "../../errors.js";
+import { BadRequest, messageOf, TimeoutError } from "../../errors.js";
 import { STEP_BYTES_MAX, StepKind, StepState } from "../../generated/constants.js";
 import type { Step } from "../../generated/messages.js";
 import { decodeResult } from "../../sending/handle.js";
@@ -53,6 +53,12 @@ async function failStep(run: Run, op: Operation, error: unknown): Promise<never>
   if (run.attempt.stopped) throw run.attempt.stopped; // the stop may be why it failed
   const position = run.replay.newPosition();
   await run.sequencer.turn(position);
+  if (run.hasReturned) {
+    run.attempt.warn(
+      "step_not_awaited",
+      `${op.toString()} failed after the handler had returned, so it is not retried: ${messageOf(error)}`,
+    );
+  }
   run.failures.record(op, error, position);
   run.onOutcome();
   throw new ForHandler(error);

@@ -69,6 +69,10 @@ export class Run implements WaitOwner {
     return (this.#emitter ??= new Emitter(this.link, this.replay));
   }
 
+  get hasReturned(): boolean {
+    return this.#ending?.cause === Cause.DONE;
+  }
+
   /** Load the saved steps. Returns false if the run has ended instead. */
   async load(): Promise<boolean> {
     await this.replay.load(this.link).catch((error: unknown) => this.#fail("the saved steps", error));
