@@ -52,6 +52,7 @@ TASKS = (in_thread, on_loop, in_process)
 """
 TASK = "0" * 32
 ONLINE = [
+    "typescript jobs:app",
     *(
         "submit --type t",
         "list",
