@@ -203,7 +203,7 @@ test("tq's own errors never reach the handler", async (t) => {
 test("an uncaught timeout or failed child is not retried, and a manual retry resumes the child", async (t) => {
   let isBroken = true;
   const tasks = serve(t, {
-    child: () => (isBroken ? Promise.reject(new tq.Fatal("broken")) : "mended"),
+    child: () => (isBroken ? Promise.reject(new tq.Fatal("broken")) : "recovered"),
     parent: (_, ctx) => ctx.call("child", tasks.child.s()),
     waiter: (_, ctx) => ctx.waitForSignal("never", { timeout: "1ms" }),
   });
@@ -212,7 +212,7 @@ test("an uncaught timeout or failed child is not retried, and a manual retry res
   await assert.rejects(handle.result(), { cause: "fatal", message: /broken/ });
   isBroken = false;
   await handle.retry();
-  assert.equal(await handle.result(), "mended");
+  assert.equal(await handle.result(), "recovered");
 });
 
 test("steps that each fail once complete, and steps named after the attempt do not", async (t) => {

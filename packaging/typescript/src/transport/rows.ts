@@ -28,6 +28,7 @@ const decoder = new Decoder({
   },
 });
 
+/** @internal */
 export function decodeBody(body: Buffer): unknown[] {
   return decoder.decode(body) as unknown[];
 }
