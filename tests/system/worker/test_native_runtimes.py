@@ -74,3 +74,17 @@ def test_a_runtime_keeps_its_fault_handler_but_not_the_stop_signals(project, the
     wait_until(lambda: not project.result(project.send("has_sigterm")), every=0.1)
     worker.terminate()
     assert worker.wait() == 0
+
+
+def test_starting_a_child_runs_none_of_the_applications_fork_handlers(project):
+    """One that waits for a lock of another thread would block the worker for good."""
+    project.write("""
+        os.register_at_fork(after_in_child=lambda: open("forked", "w").close())
+
+        @app.task(kind="process")
+        def ping(): return "pong"
+    """)
+    project.start("--concurrency", "1")
+
+    assert project.result(project.send("ping")) == "pong"
+    assert not (project.directory / "forked").exists()

@@ -58,6 +58,13 @@ async def test_a_child_that_dies_is_a_crash_with_its_exit_code_or_signal(
         assert msgpack.unpackb(after.result) == 42
 
 
+async def test_the_exit_of_a_child_is_noticed_without_process_descriptors(monkeypatch) -> None:
+    monkeypatch.delattr(os, "pidfd_open", raising=False)
+    async with running_worker(victim.make_app(), OPTIONS) as it:
+        outcome = await it.broker.settlement(it.broker.submit("process.exit_with", arguments(3)))
+        assert "exited with code 3" in outcome.error
+
+
 async def test_an_exception_or_system_exit_in_a_child_is_an_error_and_the_child_lives() -> None:
     async with running_worker(victim.make_app(), OPTIONS) as it:
         before = await it.broker.settlement(it.broker.submit("process.pid", arguments()))

@@ -10,10 +10,12 @@ import asyncio
 import os
 import signal
 import socket
+import subprocess
 import sys
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from contextvars import Context
 from typing import NamedTuple, Protocol, cast
 
 from tq.telemetry.logs import get_logger
@@ -45,6 +47,9 @@ from tq.worker.startup import INDEX_VARIABLE, StartupSettings
 
 log = get_logger("worker")
 
+CHILD_MODULE = "tq.worker.executors.child"
+EXIT_POLL_S = 0.05
+"""How often a child is checked for its exit, on a system without process descriptors."""
 SLOW_START_S = 30.0
 """A warning is logged this often while a child loads the App. The worker waits for as long as it lives."""
 STACK_WAIT_S = 0.35
@@ -113,7 +118,7 @@ class ChildProcess:
         self._parts: list[bytes] = []
         self._pipe: asyncio.WriteTransport | None = None
         self._tickets: TicketIssuer | None = None
-        self._process: asyncio.SubprocessTransport | None = None
+        self._process: subprocess.Popen[bytes] | None = None
         self._oom = oom
         self._crash_file: CrashFile | None = None
         self._stack_request: StackRequest | None = None
@@ -183,7 +188,7 @@ class ChildProcess:
             request.callbacks.append(kill)
 
     def _signal(self) -> None:
-        if self._process is not None and self._process.get_returncode() is None:
+        if self._process is not None and self._process.returncode is None:
             with suppress(ProcessLookupError):
                 os.kill(self.pid, STACK_SIGNAL)
 
@@ -226,34 +231,33 @@ class ChildProcess:
         try:
             self._pipe, _ = await self._loop.create_unix_connection(lambda: _Pipe(self), sock=ours)
             self._pipe.write(pack((command.startup, command.flags)))
-            self._process, _ = await self._loop.subprocess_exec(
-                lambda: _Process(self),
-                sys.executable,
-                "-m",
-                "tq.worker.executors.child",
-                str(theirs.fileno()),
-                str(tickets.read_fd),
-                str(crash_file.fd),
-                command.app_path,
-                command.kind,
-                stdin=None,
-                stdout=None,
-                stderr=None,
-                pass_fds=(theirs.fileno(), tickets.read_fd, crash_file.fd),
-                start_new_session=True,
-                cwd=directory,
-                env=os.environ | {INDEX_VARIABLE: str(self.index)},
-            )
+            fds = theirs.fileno(), tickets.read_fd, crash_file.fd
+            # In the context of a task, the child's output would be captured as that task's.
+            self._process = Context().run(self._spawn, directory, fds)
         except OSError as error:
             ours.close()
             self._gone(f"could not be started: {error}")
             return
         finally:
             theirs.close()
-        self.pid = self._process.get_pid()
+        self.pid = self._process.pid
+        _watch_exit(self._loop, self._process, self._on_process_exited)
         if self.is_killed:
             self.kill()
         self._loop.call_later(SLOW_START_S, self._check_started, SLOW_START_S)
+
+    def _spawn(self, directory: str, fds: Sequence[int]) -> subprocess.Popen[bytes]:
+        """Unlike uvloop's `subprocess_exec`, Popen runs no fork handlers.
+
+        One that needs a lock of another thread hangs the fork, and uvloop waits for it while holding the GIL.
+        """
+        return subprocess.Popen(
+            [sys.executable, "-m", CHILD_MODULE, *map(str, fds), self._command.app_path, self._command.kind],
+            pass_fds=fds,
+            start_new_session=True,
+            cwd=directory,
+            env=os.environ | {INDEX_VARIABLE: str(self.index)},
+        )
 
     def _check_started(self, waited_s: float) -> None:
         if not self.started.is_set():
@@ -313,13 +317,13 @@ class ChildProcess:
         self._pipe = None
         self._check_gone()
 
-    def on_process_exited(self) -> None:
+    def _on_process_exited(self) -> None:
         self._kill_group()
         self._check_gone()
         self._loop.call_later(PIPE_CLOSE_WAIT_S, self.retire)
 
     def _check_gone(self) -> None:
-        code = self._process.get_returncode() if self._process is not None else None
+        code = self._process.returncode if self._process is not None else None
         if code is not None and self._pipe is None:
             self._gone("was stopped" if self.is_killed else describe_exit(code, self._oom))
 
@@ -348,9 +352,25 @@ class _Pipe(asyncio.Protocol):
         self._child.on_pipe_closed()
 
 
-class _Process(asyncio.SubprocessProtocol):
-    def __init__(self, child: ChildProcess) -> None:
-        self._child = child
+def _watch_exit(
+    loop: asyncio.AbstractEventLoop, process: subprocess.Popen[bytes], on_exit: Callable[[], None]
+) -> None:
+    """Reap the process when it exits, and then call `on_exit` on the loop."""
 
-    def process_exited(self) -> None:
-        self._child.on_process_exited()
+    def poll() -> None:
+        if process.poll() is None:
+            loop.call_later(EXIT_POLL_S, poll)
+        else:
+            on_exit()
+
+    def on_readable(fd: int) -> None:
+        loop.remove_reader(fd)
+        os.close(fd)
+        poll()
+
+    try:
+        fd = os.pidfd_open(process.pid)
+    except (AttributeError, OSError):  # only Linux has it
+        loop.call_soon(poll)
+    else:
+        loop.add_reader(fd, on_readable, fd)
