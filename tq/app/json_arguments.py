@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import json
 from collections.abc import Callable, Iterator
+from functools import partial
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
 
@@ -15,6 +16,7 @@ from tq.installation import missing_libraries
 
 _NOT_CONTAINERS = (Any, object, str, int, float, bool)
 Call = tuple[list[Any], dict[str, Any]]
+Convert = Callable[[str, Any, Any], Any]
 
 
 class JsonArguments:
@@ -35,11 +37,15 @@ class JsonArguments:
         signatures = signature_of(function), signature_of(function, follow_wrapped=False)
         self._signature, self._outer_signature = map(_without_first, signatures) if has_input else signatures
         self._hints = function_hints(function)
-        self._convert_value: Callable[[str, Any, Any], Any] = convert_plain
+        self._has_input = has_input
+        self._from_json: Convert = convert_plain
+        self._from_sdk: Convert = convert_plain  # for values that may be records which Python serialized
         if not missing_libraries("pydantic"):  # tq-sdk does not require it
             from tq.app.pydantic_values import PydanticValues
 
-            self._convert_value = PydanticValues(types, ignores_unknown_fields=ignores_unknown_fields).convert
+            values = partial(PydanticValues, types, ignores_unknown_fields=ignores_unknown_fields)
+            self._from_json = values(by_name=False).convert
+            self._from_sdk = values(by_name=not ignores_unknown_fields).convert
 
     def decode(self, payload: bytes) -> Call:
         """Raises BadRequest, naming the argument where there is one."""
@@ -50,17 +56,17 @@ class JsonArguments:
                 f"the payload is not msgpack of [args, kwargs] or JSON ({error}); "
                 "use a raw handler (app.handler) for other formats"
             ) from None
-        return self._match(list(self._readings(document)))
+        return self._match(list(self._readings(document)), self._from_json)
 
     def convert(self, form: str, args: list[Any], kwargs: dict[str, Any]) -> Call:
         """Like `decode`, for a document that `tq.payloads.pack_call` has split. `form` is its `call_form`."""
         if form == "array" and not kwargs:
-            return self._match(list(self._readings(args)))
+            return self._match(list(self._readings(args)), self._from_json)
         if form == "object" and not args:
-            return self._match(list(self._readings(kwargs)))
-        return self._match([(args, kwargs)])
+            return self._match(list(self._readings(kwargs)), self._from_json)
+        return self._match([(args, kwargs)], self._from_json if self._has_input else self._from_sdk)
 
-    def _match(self, calls: list[Call]) -> Call:
+    def _match(self, calls: list[Call], convert: Convert) -> Call:
         """Convert the first of the calls that fits the signature."""
         for args, kwargs in calls:
             try:
@@ -68,7 +74,7 @@ class JsonArguments:
             except TypeError:
                 continue
             for name, value in bound.arguments.items():
-                bound.arguments[name] = self.convert_parameter(name, value)
+                bound.arguments[name] = self._convert_parameter(name, value, convert)
             # Keywords stay keywords: a decorator may look for them.
             by_name = {**bound.arguments, **bound.kwargs}
             return list(bound.args[: len(args)]), {name: by_name[name] for name in kwargs}
@@ -78,7 +84,7 @@ class JsonArguments:
         except TypeError as error:
             raise BadRequest(f"the JSON arguments do not match {self._signature}: {error}") from None
         # A decorator supplies some arguments, so only keywords can be matched to annotations.
-        return args, {name: self._convert(name, value) for name, value in kwargs.items()}
+        return args, {name: self._convert(name, value, convert) for name, value in kwargs.items()}
 
     def _readings(self, document: Any) -> Iterator[Call]:
         """Yield the calls that a document could mean, most specific first."""
@@ -127,24 +133,27 @@ class JsonArguments:
         if not get_args(hint) or Any in get_args(hint):
             return False
         try:
-            self._convert(name, items)
+            self._convert(name, items, self._from_json)
         except BadRequest:
             return False
         return True
 
     def convert_parameter(self, name: str, value: Any) -> Any:
         """Convert the JSON value of one parameter. Raises BadRequest."""
+        return self._convert_parameter(name, value, self._from_sdk)
+
+    def _convert_parameter(self, name: str, value: Any, convert: Convert) -> Any:
         kind = self._signature.parameters[name].kind
         if kind is inspect.Parameter.VAR_POSITIONAL:
-            return tuple(self._convert(name, item) for item in value)
+            return tuple(self._convert(name, item, convert) for item in value)
         if kind is inspect.Parameter.VAR_KEYWORD:
-            return {key: self._convert(name, item) for key, item in value.items()}
+            return {key: self._convert(name, item, convert) for key, item in value.items()}
         if value is None and self._signature.parameters[name].default is None:
             return None
-        return self._convert(name, value)
+        return self._convert(name, value, convert)
 
-    def _convert(self, name: str, value: Any) -> Any:
-        return self._convert_value(name, self._hints[name], value) if name in self._hints else value
+    def _convert(self, name: str, value: Any, convert: Convert) -> Any:
+        return convert(name, self._hints[name], value) if name in self._hints else value
 
 
 def _without_first(signature: inspect.Signature) -> inspect.Signature:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from dataclasses import InitVar
+from dataclasses import InitVar, is_dataclass
+from dataclasses import fields as dataclass_fields
 from functools import cache, partial
 from types import UnionType
 from typing import Annotated, Any, NotRequired, Required, Union, get_args, get_origin, is_typeddict
@@ -21,7 +22,11 @@ ERRORS_SHOWN_MAX = 10
 class PydanticValues:
     """Converts the arguments of one function."""
 
-    def __init__(self, types: ValueTypes, *, ignores_unknown_fields: bool) -> None:
+    def __init__(self, types: ValueTypes, *, ignores_unknown_fields: bool, by_name: bool) -> None:
+        """by_name: also accept a record as tq serializes it, with every field and without aliases."""
+        self._by_name = by_name
+        has_option = "by_name" in signature_of(TypeAdapter.validate_python).parameters  # since pydantic 2.11
+        self._options: dict[str, Any] = {"by_name": True} if by_name and has_option else {}
         self._types = types
         self._ignores_unknown_fields = ignores_unknown_fields
         self._adapters: dict[object, TypeAdapter[Any]] = {}
@@ -45,9 +50,9 @@ class PydanticValues:
             wrapped: Any = tuple.__class_getitem__(self._adapt(hint))
             self._adapters[key] = TypeAdapter(wrapped, config=ConfigDict(arbitrary_types_allowed=True))
         if not _is_json(value):  # a decoded result or signal
-            return self._adapters[key].validate_python((value,))[0]
+            return self._adapters[key].validate_python((value,), **self._options)[0]
         # JSON mode lets strict models accept strings for dates and UUIDs.
-        return self._adapters[key].validate_json(json.dumps([value]))[0]
+        return self._adapters[key].validate_json(json.dumps([value]), **self._options)[0]
 
     def _adapt(self, hint: Any) -> Any:
         """Replace classes that pydantic cannot build, or that may contain such classes, with validators."""
@@ -87,10 +92,20 @@ class PydanticValues:
             except ValidationError as error:
                 first = error.errors()[0]
                 raise ValueError(f"{'.'.join(map(str, (name, *first['loc'][1:])))}: {first['msg']}") from None
+        return self._construct(cls, values)
+
+    def _construct(self, cls: Any, values: dict[str, Any]) -> Any:
+        fields = dataclass_fields(cls) if self._by_name and is_dataclass(cls) else ()
+        assigned = {
+            each.name: values.pop(each.name) for each in fields if not each.init and each.name in values
+        }
         try:
-            return cls(**values)
+            record = cls(**values)
         except TypeError as error:
             raise ValueError(str(error)) from None
+        for name, value in assigned.items():
+            object.__setattr__(record, name, value)
+        return record
 
 
 def _is_json(value: object) -> bool:

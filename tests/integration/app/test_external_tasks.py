@@ -1,10 +1,11 @@
 """Tasks that another language runs. A raw handler stands in for its worker, and returns plain data."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import date
 
 import msgpack
 import pytest
+from pydantic import VERSION, BaseModel, Field
 
 import tq
 from tq.task_metadata import CONVERT, INPUT_NAME
@@ -55,6 +56,30 @@ def relay(on: date) -> list:
 @app.task
 def metadata() -> dict:
     return dict(tq.current().delivery.metadata)
+
+
+class Profile(BaseModel):
+    page_size: int = Field(10, alias="pageSize")
+
+
+@dataclass
+class Account:
+    profile: Profile
+    visits: int = field(init=False, default=0)
+
+
+@app.external
+def load_account() -> Account: ...
+
+
+@other_language.handler("load_account")
+def load_account_elsewhere(_payload):
+    return msgpack.packb({"profile": {"page_size": 50}, "visits": 3})
+
+
+@app.task
+def page_size(account: Account) -> int:
+    return account.profile.page_size
 
 
 @pytest.fixture(autouse=True)
@@ -109,6 +134,29 @@ def test_a_call_from_typescript_is_converted_and_its_children_are_not(tq_app):
     task_id = tq_app.client.submit_task(relay.name, payload, metadata={CONVERT: "1"})
 
     assert tq_app.finish(app.handle(task_id)) == [2026, {}]
+
+
+@pytest.mark.skipif(VERSION.startswith(("2.8.", "2.9.", "2.10.")), reason="needs pydantic 2.11")
+def test_a_record_can_be_sent_back_as_typescript_received_it(tq_app):
+    account = tq_app.finish(load_account.send())
+
+    assert (account.profile.page_size, account.visits) == (50, 3)
+    assert tq_app.finish((load_account.s() | page_size.s()).send()) == 50
+
+
+@pytest.mark.parametrize(
+    ("payload", "expected"),
+    [
+        (msgpack.packb([[], {"account": {"profile": {"pageSize": 50}}}]), 50),
+        (b'{"account": {"profile": {"page_size": 50}}}', 10),
+    ],
+)
+def test_typescript_may_use_an_alias_and_json_must(tq_app, payload, expected):
+    tq_app.serve(app)
+
+    task_id = tq_app.client.submit_task(page_size.name, payload, metadata={CONVERT: "1"})
+
+    assert tq_app.finish(app.handle(task_id)) == expected
 
 
 def test_its_app_does_not_serve_it():
