@@ -8,7 +8,8 @@ from typing import Annotated, Any, Literal, NamedTuple, NewType, NotRequired, Ty
 from uuid import UUID
 
 import pytest
-from pydantic import BaseModel, Field
+import typing_extensions
+from pydantic import BaseModel, Field, HttpUrl, RootModel, SecretStr
 
 import tq
 from tests.support.admin import Admin
@@ -46,6 +47,13 @@ class Row(TypedDict):
     b: NotRequired[str]
 
 
+class BackportedRow(typing_extensions.TypedDict):
+    a: str
+
+
+class Names(RootModel[list[str]]): ...
+
+
 class Pair(NamedTuple):
     left: bool
 
@@ -73,6 +81,7 @@ def generated(function, **options):
         (dict, "Record<string, unknown>"),
         (dict[UUID, list], "Record<string, Array<unknown>>"),
         (dict[int, str], "Map<number, string> | Record<string, never>"),
+        (tuple[HttpUrl, SecretStr], "[string, string]"),
         (range, "unknown"),
     ],
 )
@@ -88,6 +97,9 @@ def test_the_type_of_a_result(hint, expected):
         (Model, False, "Model = { user_id: number; note: string; }"),
         (Model, True, 'ModelInput = { "user-id": number | bigint; note?: string; }'),
         (Row, False, "Row = { a: string; b?: string; }"),
+        (BackportedRow, False, "BackportedRow = { a: string; }"),
+        (Names, False, "Names = { root: Array<string>; }"),
+        (Names, True, "NamesInput = Array<string>"),
         (Pair, False, "Pair = { left: boolean; }"),
     ],
 )
@@ -114,6 +126,17 @@ def test_keywords_of_any_name_are_allowed_and_positional_parameters_are_reported
     assert generated(lambda a, /: None)[1] == [
         "t is left out, because its parameters cannot be given by keyword"
     ]
+
+
+def test_an_external_task_takes_models_in_the_form_that_python_sends():
+    app = tq.App()
+
+    @app.external
+    def store(models: list[Model] | None, names: Names, tree: Tree): ...
+
+    text = " ".join(render(app, print).split())
+
+    assert "{ models: Array<Model> | null; names: Names; tree: TreeInput; }" in text
 
 
 def test_an_app_that_encrypts_is_refused():

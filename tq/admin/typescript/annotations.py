@@ -20,7 +20,6 @@ from typing import (
     Union,
     get_args,
     get_origin,
-    is_typeddict,
 )
 
 from tq.app.value_types import class_hints, signature_of
@@ -56,11 +55,20 @@ class Translator:
         self._names: dict[tuple[type, bool], str] = {}
         self._registered = registered
 
-    def object_type(self, members: abc.Mapping[str, Member], *, is_input: bool, indent: str = "") -> str:
+    def object_type(
+        self,
+        members: abc.Mapping[str, Member],
+        *,
+        is_input: bool,
+        indent: str = "",
+        is_external: bool = False,
+    ) -> str:
+        """is_external: a TypeScript handler gets it unconverted, so it must look as it does from Python."""
         lines = ""
         for name, (hint, is_optional, _) in members.items():
             key = property_name(name) + "?" * is_optional
-            lines += f"{indent}  {key}: {self.type_of(hint, is_input=is_input)};\n"
+            as_input = is_input and not (is_external and _has_two_forms(hint))
+            lines += f"{indent}  {key}: {self.type_of(hint, is_input=as_input)};\n"
         return f"{{\n{lines}{indent}}}" if lines else "Record<string, never>"
 
     def type_of(self, hint: Any, *, is_input: bool, depth: int = 0) -> str:
@@ -81,7 +89,7 @@ class Translator:
             return "number" if issubclass(origin, Flag) else _union(map(_literal, origin))
         if origin is int:
             return "number | bigint" if is_input else "number"
-        if origin in _PRIMITIVES or origin in SCALARS:
+        if origin in _PRIMITIVES or origin in SCALARS or _is_pydantic_text(origin):
             return _PRIMITIVES.get(origin, "string")
         if (members := members_of(origin, is_input=is_input)) is not None:
             return self._interface(origin, members, is_input)
@@ -93,7 +101,13 @@ class Translator:
             while name in self.interfaces or name in _TAKEN_NAMES:
                 name += "_"
             self._names[cls, is_input], self.interfaces[name] = name, ""  # it may refer to itself
-            self.interfaces[name] = f"export type {name} = {self.object_type(members, is_input=is_input)};"
+            if is_input and is_root_model(cls):
+                # TypeScript refuses an alias that refers to itself through Record.
+                root = self.type_of(members["root"].hint, is_input=True)
+                body = "unknown" if cls in _reachable(members["root"].hint) else root
+            else:
+                body = self.object_type(members, is_input=is_input)
+            self.interfaces[name] = f"export type {name} = {body};"
         return self._names[cls, is_input]
 
 
@@ -111,7 +125,7 @@ def bare(hint: Any) -> Any:
 
 def members_of(cls: Any, *, is_input: bool) -> dict[str, Member] | None:
     """Return the fields of a record, or None for any other class."""
-    if is_typeddict(cls):
+    if hasattr(cls, "__optional_keys__"):  # is_typeddict misses the TypedDict of typing_extensions
         # Postponed annotations hide NotRequired from the class.
         return {
             name: Member(
@@ -121,8 +135,6 @@ def members_of(cls: Any, *, is_input: bool) -> dict[str, Member] | None:
             )
             for name, hint in class_hints(cls).items()
         }
-    if getattr(cls, "__pydantic_root_model__", False):
-        return None
     if isinstance(fields := getattr(cls, "model_fields", None), dict):
         return {
             _input_name(name, field) if is_input else name: Member(
@@ -141,6 +153,36 @@ def members_of(cls: Any, *, is_input: bool) -> dict[str, Member] | None:
 
 def property_name(name: str) -> str:
     return name if name.isascii() and name.isidentifier() else json.dumps(name)
+
+
+def is_root_model(hint: Any) -> bool:
+    return bool(getattr(hint, "__pydantic_root_model__", False))
+
+
+def _is_pydantic_text(cls: type) -> bool:
+    is_text = cls.__name__ in ("EmailStr", "SecretStr") or hasattr(cls, "unicode_string")  # a URL
+    return is_text and cls.__module__.startswith("pydantic")
+
+
+def _has_two_forms(hint: Any) -> bool:
+    """Whether it contains a model that pydantic reads with other keys than tq writes."""
+    return any(
+        is_root_model(each)
+        or any(_input_name(name, field) != name for name, field in getattr(each, "model_fields", {}).items())
+        for each in _reachable(hint)
+    )
+
+
+def _reachable(hint: Any) -> list[Any]:
+    """Return the annotation, and those of its items and fields at any depth."""
+    found, pending = [], [hint]
+    while pending:
+        if (each := bare(pending.pop())) not in found:
+            found.append(each)
+            cls = get_origin(each) or each
+            members = members_of(cls, is_input=False) if isinstance(cls, type) else None
+            pending += [*get_args(each), *(member.hint for member in (members or {}).values())]
+    return found
 
 
 def _input_name(name: str, field: Any) -> str:

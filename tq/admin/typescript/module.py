@@ -85,7 +85,7 @@ def _entry(
     types = ["Uint8Array"] * 2
     if not definition.is_raw:
         types = [
-            _input_type(members, parameters, translator),
+            _input_type(members, parameters, translator, definition.is_external),
             translator.type_of(_result_hint(definition), is_input=False),
         ]
         first = next((each for each in parameters if each.kind < each.KEYWORD_ONLY), None)
@@ -97,9 +97,9 @@ def _entry(
 
 
 def _input_type(
-    members: dict[str, Member], parameters: list[inspect.Parameter], translator: Translator
+    members: dict[str, Member], parameters: list[inspect.Parameter], translator: Translator, is_external: bool
 ) -> str:
-    named = translator.object_type(members, is_input=True, indent=_INDENT)
+    named = translator.object_type(members, is_input=True, indent=_INDENT, is_external=is_external)
     if any(each.kind is each.VAR_KEYWORD for each in parameters):
         return f"{named} & " * bool(members) + "Record<string, unknown>"
     return named

@@ -10,7 +10,7 @@ from string import Formatter
 from typing import Any, Literal, get_args, get_origin
 from uuid import UUID
 
-from tq.admin.typescript.annotations import Member, bare, members_of
+from tq.admin.typescript.annotations import Member, bare, is_root_model, members_of
 from tq.app.definition import TRIAL_ID
 from tq.app.options import SubmitOptions
 from tq.client.flow import Concurrency, Debounce, Rate, listed
@@ -58,7 +58,7 @@ class Templates:
         member: Member | None = self._parameters.get(first, Member(Any))
         for part in parts:
             hint = member and bare(member.hint)
-            if (members := members_of(hint, is_input=True)) is not None:
+            if (members := members_of(hint, is_input=True)) is not None and not is_root_model(hint):
                 member = members.get(part)
             elif (get_origin(hint) or hint) in (dict, list, Any):
                 member = Member(get_args(hint)[-1] if get_args(hint) else Any)
