@@ -28,6 +28,10 @@ export async function typed(): Promise<Results> {
   await add.send({ n: "1" });
   // @ts-expect-error: there is no such option
   await add.send({ n: 1 }, { max_retries: 1 });
+  const scale = app.external<{ n: number; by?: number }, number, "n">("scale");
+  chain(scale.s({ n: 1 }), scale.s({ by: 2 }), scale.s());
+  // @ts-expect-error: the first parameter may be left out, but cannot have another type
+  app.external<{ n: number }, number, "n">("square").s({ n: "1" });
   const items = (await greet.send()).stream<string>();
   for await (const item of items) if (!(item instanceof Restarted)) item.trim();
   return [

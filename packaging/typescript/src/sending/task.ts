@@ -35,6 +35,9 @@ type Call<Input, Options> =
     ? [input?: Input, options?: Options]
     : [input: Input, options?: Options];
 
+/** `Omit` alone would accept the property with a value of any type. */
+type Without<Input, Name extends string> = Omit<Input, Name> & Partial<Record<Name, never>>;
+
 const SEND_OPTIONS = [...CALL_OPTIONS, "signal"];
 
 /** `First` is the parameter of a Python task that receives the previous result of a chain. */
@@ -89,7 +92,7 @@ export class Task<Input = Record<string, unknown>, Result = unknown, First exten
    * result as `ctx.previous`, and a Python task as its first parameter.
    */
   s(
-    ...[input, options]: Call<[First] extends [never] ? Input : Input | Omit<Input, First>, CallOptions>
+    ...[input, options]: Call<[First] extends [never] ? Input : Input | Without<Input, First>, CallOptions>
   ): Workflow<Result> {
     return this.#signature(input, options, true);
   }
