@@ -108,7 +108,7 @@ class Handle(Generic[R]):
         try:
             return self._value(self._app.client.wait_for_result(self._id, timeout))
         except TaskFailed as failure:
-            explain_failure(failure)
+            explain_failure(failure, self._app.offload)
             raise
 
     async def aresult(self, timeout: Duration | None = None) -> R:
@@ -117,7 +117,7 @@ class Handle(Generic[R]):
         try:
             result = await self._app.async_client.wait_for_result(self._id, timeout)
         except TaskFailed as failure:
-            explain_failure(failure)
+            explain_failure(failure, self._app.offload)
             raise
         if needs_download(result, self._app):
             return await in_thread(self._value, result)

@@ -24,6 +24,7 @@ ERROR_PREFIX = "OffloadFailed: "
 
 _UNIT_BYTES = {"B": 1, "kB": 1000, "KB": 1000, "KiB": 1024, "MB": 1000**2, "MiB": 1024**2}
 _SIZE = re.compile(rf"(\d{{1,9}}(?:\.\d{{1,9}})?) ?({'|'.join(_UNIT_BYTES)})")
+_GROUP_TOO_LARGE = re.compile(r"the results of a group of [\d,]+ are too large to pass on.*references\Z")
 
 
 class Offload:
@@ -103,8 +104,14 @@ def is_same_store(first: Offload, second: Offload) -> bool:
     return first is second or first._store.location() == second._store.location()
 
 
-def explain_failure(failure: TaskFailed) -> None:
-    """Raise a failure again as one that is also an OffloadFailed, if that was its cause."""
+def explain_failure(failure: TaskFailed, offload: Offload | None) -> None:
+    """Raise a failure again as one that is also an OffloadFailed, if that was its cause.
+
+    If a lower threshold would have prevented it, add that to its text. The broker does not know of the store.
+    """
+    if offload and offload.above > OFFLOAD_ABOVE_BYTES_MIN and _GROUP_TOO_LARGE.search(failure.text):
+        advice = f"lower `above` in tq.Offload from {offload.above:,} bytes and send the group again"
+        failure.args = (f"{failure.text}, or {advice}",)
     if failure.error.startswith(ERROR_PREFIX):
         raise TaskOffloadFailed(
             failure.text,

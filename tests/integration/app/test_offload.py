@@ -587,3 +587,23 @@ def test_apps_with_different_stores_are_warned_about(tq_app, tmp_path, caplog, o
     offload = {"none": None, "memory": Offload(MemoryStore()), "same": Offload(LocalStore(tmp_path))}[other]
     (deploy(Offload(tmp_path.as_uri())).echo.s(1) | deploy(offload).aecho.s()).send()
     assert ("do not offload to the same store" in caplog.text) == is_warned
+
+
+@pytest.mark.parametrize("is_chained", [False, True])
+@pytest.mark.parametrize("has_store", [False, True])
+def test_a_group_with_too_many_inline_results_says_to_lower_the_threshold(tq_app, has_store, is_chained):
+    app = App(offload=Offload(MemoryStore()) if has_store else None)
+
+    @app.task
+    def page():
+        return bytes(500_000)
+
+    @app.task
+    def count(pages):
+        return len(pages)
+
+    pages = group(page.s() for _ in range(17))
+    with pytest.raises(TaskFailed, match="too large to pass on") as caught:
+        tq_app.finish((pages | count.s() if is_chained else pages).send())
+
+    assert ("lower `above` in tq.Offload from 524,288 bytes" in str(caught.value)) == has_store
