@@ -383,3 +383,13 @@ def test_a_missing_extra_is_named():
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=DEADLINE_S)
 
     assert "install tq's `pydantic-ai` extra" in done.stderr
+
+
+def test_a_test_overrides_the_model_by_name_or_with_a_registered_instance(tq_app):
+    fake = scripted([call("echo", "a", text="fake")])
+    agent = make_agent(scripted(), echo, models={"fake": fake})
+
+    with agent.override(model="test"):
+        assert tq_app.finish(send_twice(agent)) == '{"echo":"echo"}'
+    with agent.override(model=fake):
+        assert tq_app.finish(send_twice(agent)) == "fake"
