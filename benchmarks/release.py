@@ -48,6 +48,7 @@ MEASURES = {
         ("broker CPU per task at 5,000 separate tasks a second, µs", "the rate that was reached"),
         "load(5_000, '--concurrency', '256')",
     ),
+    "failover": (("from the leader's kill to the next write, mean of 6 in ms",), "[failover_ms(6)]"),
     "memory": (("broker memory with 100,000 waiting tasks, MB",), "[waiting_memory()]"),
 }
 """Name -> the titles of its first figures, and the call that measures them in either tree."""
@@ -92,6 +93,11 @@ def cluster_starts():
 def load(rate_per_s, *worker_options):
     with unbatched.serving(1, *worker_options) as deployment:
         return list(uvloop.run(unbatched.steady_load(deployment, rate_per_s, 4)))
+
+def failover_ms(kills):
+    from benchmarks.cluster_faults import kill_leaders
+
+    return 1000 * sum(uvloop.run(kill_leaders(kills)).recoveries_s) / kills
 
 def waiting_memory():
     from benchmarks.harness import lab, memory_of
