@@ -1,7 +1,8 @@
 """The broker's end of a TCP connection: passes requests to the service and writes the replies.
 
 - There is no task, future or timer per request or connection; the server's periodic sweep checks timeouts.
-- Replies may complete in any order. All output of a loop iteration goes in one write.
+- Replies may complete in any order. All output of a loop iteration goes in one write, except that a lone
+  submit is acknowledged at once. Its sender then goes on while the broker performs the entry's effects.
 - Reading pauses when too many requests or bytes are in flight, and resumes at half the limit. It also pauses
   while the peer is not reading its replies. Stalled and idle peers are disconnected.
 - While the output budget is congested, a peer is behind as soon as it leaves a few kilobytes unread.
@@ -25,7 +26,7 @@ from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.output.budget import SMALL_BYTES
 from tq.broker.service import Caller, Service
 from tq.errors import AuthenticationFailed, BrokerUnavailable, ProtocolError, TqError
-from tq.messages import Push, Reply, Settle
+from tq.messages import Push, Reply, Settle, Submitted
 from tq.namespaces import DEFAULT_NAMESPACE
 from tq.protocol.connection import Connection, Role
 from tq.protocol.encoder import Encoder
@@ -54,6 +55,9 @@ class ConnectionOwner(Protocol):
     node_id: str
     now_ms: Callable[[], int]
     is_full: bool
+
+    @property
+    def has_unflushed(self) -> bool: ...
 
     def on_connected(self, connection: TcpConnection) -> None: ...
 
@@ -223,9 +227,20 @@ class TcpConnection(asyncio.Protocol):
             self._server.counters.rejections[reply.code] += 1
         if self._stage == _OPEN:
             self._core.send_reply(request_id, reply)
+            is_lone_submit = not self._is_dirty and type(reply) is Submitted and self._is_only_output()
             self._schedule_flush()
+            if is_lone_submit:
+                self.flush()
             if not self._is_reading:
                 self.update_flow_control()
+
+    def _is_only_output(self) -> bool:
+        """Whether the reply just queued has none before it, and none to share a write with."""
+        return not (
+            self._core.pending_replies
+            or self._server.has_unflushed
+            or self._transport.get_write_buffer_size()
+        )
 
     def push(self, push: Push) -> None:
         if self._stage == _OPEN:

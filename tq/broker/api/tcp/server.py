@@ -243,6 +243,10 @@ class TcpServer:
         """Output that peers have not read."""
         return sum(connection.unread_bytes for connection in self._connections)
 
+    @property
+    def has_unflushed(self) -> bool:
+        return bool(self._unflushed)
+
     def flush_soon(self, connection: TcpConnection) -> None:
         """Flush the connection at the end of this loop iteration."""
         if not self._unflushed:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import select
 import socket
 
 import pytest
 
 from tests.integration.broker.api.serving import serving
+from tests.support.waiting import DEADLINE_S
 from tq.broker.admission.limits import Limits
 from tq.broker.auth.permissions import Access, AuthCallback, Permission, Principal, principal
 from tq.errors import (
@@ -42,6 +44,22 @@ DRAINING = Draining(1_000, "stopping")
 
 def submit(count: int = 1, payload: bytes = b"p") -> Submit:
     return Submit(tuple(TaskSpec(new_id(), "t", payload) for _ in range(count)))
+
+
+@pytest.mark.parametrize("count", [1, 2])
+async def test_only_a_lone_submit_is_acknowledged_before_the_loop_iteration_ends(count) -> None:
+    async with serving() as api:
+        client = await api.dial()
+        api.backend.hold = True
+        request_ids = [client.send(submit()) for _ in range(count)]
+        await api.until_held(count)
+
+        api.backend.release()
+
+        sockets, is_lone = [client.writer.get_extra_info("socket")], count == 1
+        assert bool(select.select(sockets, [], [], DEADLINE_S if is_lone else 0)[0]) == is_lone
+        for request_id in request_ids:
+            assert isinstance(await client.reply_to(request_id), Submitted)
 
 
 async def test_a_task_goes_from_client_to_worker_and_its_result_back() -> None:
