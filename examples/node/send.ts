@@ -5,7 +5,11 @@ import { declare } from "./tasks.js";
 
 const { checkout } = declare(new App());
 
-const order = await checkout.send({ customer: "acme", lines: [{ item: "tea", count: 2 }, { item: "cake" }] });
+const lines = [
+  { item: "tea", count: 2 },
+  { item: "cake", count: 1 },
+];
+const order = await checkout.send({ customer: "acme", lines });
 for await (const request of order.stream<string>()) {
   if (request instanceof Restarted) continue; // after a crash, the request is repeated
   console.log(request);

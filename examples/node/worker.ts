@@ -3,12 +3,12 @@ import { randomUUID } from "node:crypto";
 
 import { App } from "tq-sdk";
 
-import { declare, type LineInput } from "./tasks.js";
+import { declare, type Line } from "./tasks.js";
 
 const app = new App();
 const { price } = declare(app);
 
-app.task("checkout", { queue: "orders" }, async (order: { lines: LineInput[]; customer: string }, ctx) => {
+app.task("checkout", { queue: "orders" }, async (order: { lines: Line[]; customer: string }, ctx) => {
   const total = await ctx.call("price", price.s(order));
   await ctx.emit(`please pay ${total}`);
   const card = await ctx.waitForSignal<string>("paid", { timeout: "1d" });

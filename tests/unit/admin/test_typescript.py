@@ -42,6 +42,11 @@ class Model(BaseModel):
     note: str = ""
 
 
+class Line(BaseModel):
+    price: int
+    quantity: int = 1
+
+
 class Row(TypedDict):
     a: str
     b: NotRequired[str]
@@ -128,15 +133,27 @@ def test_keywords_of_any_name_are_allowed_and_positional_parameters_are_reported
     ]
 
 
-def test_an_external_task_takes_models_in_the_form_that_python_sends():
+@pytest.mark.parametrize(
+    ("hint", "expected"),
+    [
+        (list[Model] | None, "Array<Model> | null"),
+        (Names, "Names"),
+        (Line, "Line"),
+        (Tree, "Tree"),
+        (dict[str, list[Line]], "Record<string, Array<Line>>"),
+        (set[str], "Set<string>"),
+        (Row, "RowInput"),
+        (int, "number | bigint"),
+    ],
+)
+def test_an_external_task_takes_values_in_the_form_that_python_sends(hint, expected):
+    """Nothing converts them, or fills in the default of a field."""
     app = tq.App()
 
     @app.external
-    def store(models: list[Model] | None, names: Names, tree: Tree): ...
+    def store(value: hint): ...
 
-    text = " ".join(render(app, print).split())
-
-    assert "{ models: Array<Model> | null; names: Names; tree: TreeInput; }" in text
+    assert f"{{ value: {expected}; }}" in " ".join(render(app, print).split())
 
 
 def test_an_app_that_encrypts_is_refused():

@@ -165,12 +165,19 @@ def _is_pydantic_text(cls: type) -> bool:
 
 
 def _has_two_forms(hint: Any) -> bool:
-    """Whether it contains a model that pydantic reads with other keys than tq writes."""
+    """Whether Python accepts a part of it in a form that Python would not send."""
+    classes = [cls for each in _reachable(hint) if isinstance(cls := get_origin(each) or each, type)]
     return any(
-        is_root_model(each)
-        or any(_input_name(name, field) != name for name, field in getattr(each, "model_fields", {}).items())
-        for each in _reachable(hint)
+        is_root_model(cls)
+        or issubclass(cls, abc.Set)
+        or _keys_of(cls, is_input=True) != _keys_of(cls, is_input=False)
+        for cls in classes
     )
+
+
+def _keys_of(cls: type, *, is_input: bool) -> dict[str, bool]:
+    """Return whether each key of a record is optional."""
+    return {name: member.is_optional for name, member in (members_of(cls, is_input=is_input) or {}).items()}
 
 
 def _reachable(hint: Any) -> list[Any]:
