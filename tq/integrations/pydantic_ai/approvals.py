@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 from pydantic import JsonValue, TypeAdapter
 from pydantic_ai import DeferredToolRequests, DeferredToolResults, RunContext
@@ -22,10 +22,19 @@ import tq
 from tq.integrations.pydantic_ai.runs import digest, next_id, step_name
 
 _TOKEN = re.compile(r"([0-9a-f-]{36})/(answer\.[0-9a-f]{16}(?:\.[0-9a-f]{16})?)")
-_PENDING: ContextVar[tuple[str, DeferredToolRequests] | None] = ContextVar("tq_pending_calls", default=None)
-"""The name of the wait that is about to begin, and its calls."""
 _RESULTS = TypeAdapter(DeferredToolResults)
 _ANY: TypeAdapter[Any] = TypeAdapter(Any)
+
+
+class _Pending(NamedTuple):
+    """A wait for tool calls that is about to begin. calls: the digest of their ids."""
+
+    wait: str
+    turn: int
+    calls: str
+
+
+_PENDING: ContextVar[_Pending | None] = ContextVar("tq_pending_calls", default=None)
 
 
 def resolve(app: tq.App, token: str, answer: object) -> None:
@@ -57,7 +66,8 @@ class PendingCalls(AbstractCapability[Any]):
     async def handle_deferred_tool_calls(
         self, ctx: RunContext[Any], *, requests: DeferredToolRequests
     ) -> None:
-        _PENDING.set((self.handlers[0].name, requests))
+        ids = ([call.tool_call_id for call in calls] for calls in (requests.approvals, requests.calls))
+        _PENDING.set(_Pending(self.handlers[0].name, ctx.run_step, _digest_calls(*ids)))
 
 
 class SignalWaiter(ExternalEventWaiter):
@@ -67,12 +77,13 @@ class SignalWaiter(ExternalEventWaiter):
     async def wait(
         self, name: str, *, ask: Callable[[str], Awaitable[JsonValue]], timeout: timedelta | None
     ) -> JsonValue:
-        ctx, step = tq.current(), step_name(f"{self._agent}__ask.{name}")
-        signal = f"answer.{digest(next_id(step)[0])}"
-        if (pending := _PENDING.get()) is not None and pending[0] == name:
+        operation, ending = f"{self._agent}__ask.{name}", ""
+        if (pending := _PENDING.get()) is not None and pending.wait == name:
             _PENDING.set(None)
-            kinds = pending[1].approvals, pending[1].calls
-            signal += "." + _digest_calls(*([call.tool_call_id for call in calls] for calls in kinds))
+            # A deploy can change which tools ask, so a question is found by its calls, not by its position.
+            operation, ending = f"{operation} turn {pending.turn} {pending.calls}", f".{pending.calls}"
+        ctx, step = tq.current(), step_name(operation)
+        signal = f"answer.{digest(next_id(step)[0])}{ending}"
         answer: JsonValue = await ctx.astep(step, _ask, ask, f"{ctx.task_id}/{signal}")
         if answer is not None:
             return answer
