@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
-from pydantic_ai import AgentRunResult, RunContext, UserError
+from pydantic_ai import AbstractToolset, AgentRunResult, RunContext, UserError
 from pydantic_ai.agent import AbstractAgent, EventStreamHandler
 from pydantic_ai.capabilities import (
     AbstractCapability,
@@ -25,6 +25,7 @@ from pydantic_ai.durable_exec import (
     ExternalEventWaiter,
     JournalCallableOperationBackend,
     RoleBasedOperationConfig,
+    ToolsetCallToolId,
     conversation_id_from_run_id,
     is_non_retryable,
     model_error_retry_after,
@@ -45,6 +46,7 @@ from pydantic_ai.tools import AgentDepsT
 import tq
 from tq.integrations.pydantic_ai import runs
 from tq.integrations.pydantic_ai.approvals import PendingCalls, SignalWaiter
+from tq.integrations.pydantic_ai.tool_usage import CALL_USAGE, CallUsage, UsageToolset
 
 RETRY_AFTER_SECONDS_MAX = 3_600
 """A provider's longer delay is cut to this."""
@@ -104,6 +106,10 @@ class TqDurability(BaseDurabilityCapability[AgentDepsT]):
             each for each in others if isinstance(each, HandleDeferredToolCalls) and each.get_ordering()
         ]
         return CombinedCapability([PendingCalls(asking), bound]) if asking else bound
+
+    def get_wrapper_toolset(self, toolset: AbstractToolset[AgentDepsT]) -> AbstractToolset[AgentDepsT] | None:
+        durable = super().get_wrapper_toolset(toolset)
+        return UsageToolset(durable) if durable is not None and tq.in_task() else durable
 
     def get_durable_operation_backend(self) -> JournalCallableOperationBackend[None]:
         return _StepBackend(self.name, self.default_model_id, saves_events=self._has_user_handler)
@@ -169,8 +175,11 @@ class _StepBackend(JournalCallableOperationBackend[None]):
     ) -> object:
         if isinstance(operation_id, EventStreamHandlerId) and not self._saves_events:
             return None  # text is emitted inside the model's step, and no other event is wanted
-        operation = _Operation(body)
-        result = await tq.current().astep(runs.step_name(name), operation.run)
+        usage = CALL_USAGE.get() if isinstance(operation_id, ToolsetCallToolId) else None
+        operation = _Operation(body, usage)
+        result, used = await tq.current().astep(runs.step_name(name), operation.run)
+        if usage is not None and not operation.has_run:
+            usage.restore(used)
         record_durable_unit(executed=operation.has_run)  # so that a replay adds no spans or token counts
         return result
 
@@ -178,11 +187,13 @@ class _StepBackend(JournalCallableOperationBackend[None]):
 @dataclass
 class _Operation:
     body: Callable[[], Awaitable[object]]
+    usage: CallUsage | None
     has_run: bool = False
 
-    async def run(self) -> object:
+    async def run(self) -> list[object]:
+        """Return the step's value: the result, and the usage that a tool added."""
         self.has_run = True
-        return await self.body()
+        return [await self.body(), self.usage and self.usage.dump()]
 
 
 def _classify(error: Exception) -> None:
