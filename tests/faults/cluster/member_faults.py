@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 from tests.faults.cluster.faults import Fault
 from tests.faults.cluster.testbed import ClusterTestbed
-from tq.errors import TqError
+from tq.errors import OutcomeUnknown, TqError
 from tq.messages import AddNode, RemoveNode, TransferLeadership
 
 TRANSFERS = 3
@@ -17,13 +17,20 @@ RETRY_SECONDS = 0.5
 
 
 async def _change(testbed: ClusterTestbed, request: AddNode | RemoveNode) -> None:
-    """Retry until accepted: the node may be disconnected, or another change may be in progress."""
+    """Retry until accepted: the node may be disconnected, or another change may be in progress.
+
+    A removal whose outcome was unknown may have taken effect, and its repetition is then refused.
+    """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + CHANGE_SECONDS_MAX
+    may_be_removed = False
     while True:
         try:
             await testbed.operator.call(request)
         except TqError as error:
+            if may_be_removed and "is not a cluster member" in error.text:
+                return
+            may_be_removed |= isinstance(request, RemoveNode) and isinstance(error, OutcomeUnknown)
             if loop.time() >= deadline:
                 testbed.history.violated(
                     f"{request} was refused for {CHANGE_SECONDS_MAX:.0f} s: {error.text}"
