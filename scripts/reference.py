@@ -86,7 +86,7 @@ INTERNAL = {
     "TaskFunction": "definition",
     "TqDurability": """durable_sleep engine_spec external_event_waiter for_agent get_default_conversation_id
         get_default_run_id get_durable_operation_backend get_run_start_time has_wrap_run_event_stream
-        in_durable_context wrap_run wrap_tool_execute wrap_tool_validate""",
+        get_wrapper_toolset in_durable_context wrap_run wrap_tool_execute wrap_tool_validate""",
     "Handle": "__init__",
     "Streams": "__init__ try_emit",
     "SubmitOptions": "at merged task",
