@@ -34,8 +34,11 @@ log = get_logger("worker")
 
 EXIT_WAIT_S = 5.0
 """How long leftover threads and the application's exit handlers may delay the exit."""
-SWITCH_INTERVAL_S = 0.0005
-"""The GIL switch interval. At the default of 5 ms, a CPU-bound handler delays every frame by that much."""
+SWITCH_INTERVAL_S = 0.001
+"""The GIL switch interval. At the default of 5 ms, a CPU-bound handler delays every frame by that much.
+
+A shorter one takes CPU from such handlers, because every waiting thread wakes once per interval.
+"""
 RECLAIM_SIGNALS_S = 0.5
 _LOADER_MODULES = ("tq.", "importlib", "contextlib")
 
