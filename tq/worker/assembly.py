@@ -221,11 +221,10 @@ class Assembly:
         """Create the executors that the tasks need, and always the async one, which runs the hooks."""
         needed = {definition.lane for definition in self.registry.values()}
         finished, buffer = self.consumer.finished, self.consumer.scheduler.buffer
-        executors: dict[str, Executor] = {
-            "async": AsyncExecutor(self._app, self._loop, finished, buffer, self._clock)
-        }
+        shared = self._app, self._loop, finished, self.consumer.mailbox, buffer
+        executors: dict[str, Executor] = {"async": AsyncExecutor(*shared, self._clock)}
         if "thread" in needed:
-            executors["thread"] = ThreadExecutor(self._app, self._loop, finished, buffer, self.recorder)
+            executors["thread"] = ThreadExecutor(*shared, self.recorder)
         if "process" in needed:
             if not self._options.app_path:
                 raise BadRequest(

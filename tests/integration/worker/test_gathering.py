@@ -18,6 +18,7 @@ from tq.messages import Deliver, Delivery, Prefetch
 from tq.task import Cause
 from tq.worker.link import result_sender
 from tq.worker.runtime import WorkerOptions
+from tq.worker.slots import consumer
 from tq.worker.slots.consumer import CONFIRM_AFTER_MS
 
 COUNT = 5
@@ -25,6 +26,7 @@ COUNT = 5
 
 def step(gate, fails):
     if gate:
+        Path(gate, "start").touch()
         wait_until(Path(gate, "end").exists, DEADLINE_S, what=lambda: "the gate stayed closed")
     if fails == "crash":
         os._exit(3)
@@ -150,7 +152,7 @@ async def test_a_task_that_counts_as_started_is_settled_at_once(scene):
     assert await scene.causes(keys[:3]) == [Cause.DONE] * 3
 
 
-@pytest.mark.parametrize(
+each_urgent_event = pytest.mark.parametrize(
     "event",
     [
         pytest.param(lambda scene: scene.deliver(QUICK, may_gather=False), id="an urgent task"),
@@ -161,10 +163,50 @@ async def test_a_task_that_counts_as_started_is_settled_at_once(scene):
         pytest.param(lambda scene: scene.it.broker.drop_connections(), id="a reconnection"),
     ],
 )
+
+
+@each_urgent_event
 async def test_gathered_results_are_sent_after(scene, event):
     keys = await gather_two(scene, QUICK)
     event(scene)
     assert await scene.causes(keys[:2]) == [Cause.DONE] * 2
+
+
+async def leave_two_in_the_mailbox(scene, **fields):
+    """One result is gathering, and two more have been posted since."""
+    first, second = ((gate, False) for gate in scene.gates)
+    keys = scene.deliver(QUICK, first, QUICK, second, QUICK, **fields)
+    assert await scene.is_held(1)
+    scene.open(0)
+    await until((scene.gates[1] / "start").exists)
+    return keys[:3]
+
+
+@each_urgent_event
+async def test_later_results_do_not_wake_the_loop_until(event, kind, tmp_path, monkeypatch):
+    monkeypatch.setattr(consumer, "SWEEP_S", 3600)
+    async with gathering(kind, tmp_path, monkeypatch) as scene:
+        keys = await leave_two_in_the_mailbox(scene)
+        await scene.it.session.connection.caught_up()
+        assert scene.it.session.results.count == 1
+        event(scene)
+        assert await scene.causes(keys) == [Cause.DONE] * 3
+
+
+async def test_a_result_in_the_mailbox_survives_a_late_cancel(kind, tmp_path, monkeypatch):
+    monkeypatch.setattr(consumer, "SWEEP_S", 3600)
+    async with gathering(kind, tmp_path, monkeypatch) as scene:
+        keys = await leave_two_in_the_mailbox(scene)
+        scene.it.broker.abort(keys[1])
+        await scene.it.session.connection.caught_up()
+        scene.open(1)
+        assert await scene.causes(keys) == [Cause.DONE] * 3
+
+
+async def test_a_result_in_the_mailbox_does_not_time_out(scene):
+    keys = await leave_two_in_the_mailbox(scene, timeout_ms=10)
+    await until(lambda: scene.clock.advance(10) or keys[2] in scene.it.broker.settled)
+    assert await scene.causes(keys) == [Cause.DONE] * 3
 
 
 async def test_a_gathered_task_does_not_time_out(scene):

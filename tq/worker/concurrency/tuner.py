@@ -137,6 +137,7 @@ class SlotTuner:
             self._update()
 
     def _poll(self) -> None:
+        self._consumer.mailbox.collect()  # the samples must count every attempt that has ended
         self._update()
         self._resources.sample(is_idle=self._consumer.is_idle)
         self._timer = asyncio.get_running_loop().call_later(

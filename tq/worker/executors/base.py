@@ -1,11 +1,8 @@
-"""The executor interface and its result mailbox. Executors are called on the main loop and never block it."""
+"""The executor interface. Executors are called on the main loop and never block it."""
 
 from __future__ import annotations
 
-import asyncio
-from collections import deque
 from collections.abc import Callable
-from contextvars import copy_context
 from typing import Protocol, TypeAlias
 
 from tq.worker.attempt import RELEASED, AttemptResult, RunningAttempt
@@ -58,33 +55,3 @@ class Executor(Protocol):
     async def close(self) -> None:
         """Shut down within a bounded time. No attempts are running."""
         ...
-
-
-class ResultMailbox:
-    """Passes results to the main loop with one wakeup per batch. Bounded by the worker's leases."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, finished: FinishedCallback) -> None:
-        self._loop = loop
-        self._finished = finished
-        self._posted: deque[tuple[RunningAttempt, AttemptResult]] = deque()
-        self._is_waking = False
-        # Not the posting handler's context, which the next task would inherit.
-        self._context = copy_context()
-
-    def post(self, run: RunningAttempt, result: AttemptResult) -> None:
-        """Thread-safe. Does nothing once the main loop is closed."""
-        self._posted.append((run, result))
-        if self._is_waking:
-            return
-        self._is_waking = True
-        try:
-            self._loop.call_soon_threadsafe(self._empty, context=self._context)
-        except RuntimeError:
-            return  # an abandoned thread outlived the loop
-
-    def _empty(self) -> None:
-        # Cleared first, so that a post after the last popleft schedules another wakeup.
-        self._is_waking = False
-        while self._posted:
-            run, result = self._posted.popleft()
-            self._finished(run, result)

@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from contextvars import Context, copy_context
+from functools import partial
 
 from tq.app.app import App
 from tq.app.resources.waits import (
@@ -30,14 +31,9 @@ from tq.telemetry.logs import get_logger
 from tq.worker.attempt import RELEASED, AttemptResult, RunningAttempt
 from tq.worker.diagnostics.blocked_loop import SAMPLE_S, BlockWatch
 from tq.worker.diagnostics.stacks import task_stack, thread_stack
-from tq.worker.executors.base import (
-    INTERRUPT_AFTER_S,
-    NOT_STARTED,
-    REQUEUE_DELAY_MS,
-    FinishedCallback,
-    ResultMailbox,
-)
+from tq.worker.executors.base import INTERRUPT_AFTER_S, NOT_STARTED, REQUEUE_DELAY_MS, FinishedCallback
 from tq.worker.executors.interrupt import ThreadInterrupter
+from tq.worker.executors.mailbox import ResultMailbox
 from tq.worker.invoke import invoke_async, run_until_done
 from tq.worker.loops import new_event_loop
 from tq.worker.slots.prefetch_buffer import PrefetchBuffer
@@ -66,6 +62,7 @@ class AsyncExecutor:
         app: App,
         loop: asyncio.AbstractEventLoop,
         finished: FinishedCallback,
+        mailbox: ResultMailbox,
         buffer: PrefetchBuffer,
         clock: Clock,
     ) -> None:
@@ -74,8 +71,8 @@ class AsyncExecutor:
         self._buffer = buffer
         self._loop = loop
         self._finished = finished
-        self._mailbox = ResultMailbox(loop, self._on_finished)
-        self._active = HandlerLoop(app, self._mailbox, loop, buffer)
+        self._post = partial(mailbox.post, self._on_finished)
+        self._active = HandlerLoop(app, self._post, loop, buffer)
         self._abandoned: set[RunningAttempt] = set()
         self._paused: dict[RunningAttempt, ExitStack] = {}
         self._is_closed = False
@@ -166,7 +163,7 @@ class AsyncExecutor:
 
     def _start_new_loop(self, after_s: float) -> None:
         """Switch to a new loop. Attempts queue there until its startup hooks finish."""
-        handler_loop = self._active = HandlerLoop(self._app, self._mailbox, self._loop, self._buffer)
+        handler_loop = self._active = HandlerLoop(self._app, self._post, self._loop, self._buffer)
         handler_loop.opened.add_done_callback(lambda opened: self._on_opened(handler_loop, opened))
         self._loop.call_later(after_s, lambda: None if self._is_closed else handler_loop.start())
 
@@ -196,12 +193,12 @@ class HandlerLoop:
     """
 
     def __init__(
-        self, app: App, mailbox: ResultMailbox, main_loop: asyncio.AbstractEventLoop, buffer: PrefetchBuffer
+        self, app: App, post: FinishedCallback, main_loop: asyncio.AbstractEventLoop, buffer: PrefetchBuffer
     ) -> None:
         self.opened: asyncio.Future[None] = main_loop.create_future()
         self._ended: asyncio.Future[None] = main_loop.create_future()
         self._app = app
-        self._mailbox = mailbox
+        self._post = post
         self._buffer = buffer
         self._is_replaced = False
         self._context = Context()
@@ -314,7 +311,7 @@ class HandlerLoop:
             run = self._arrived.popleft()
             run.runner = self
             if run.context.cancelled:  # while the start-up hooks ran
-                self._mailbox.post(run, NOT_STARTED)
+                self._post(run, NOT_STARTED)
             else:
                 self._tasks[run] = self._loop.create_task(self._attempt(run))
 
@@ -327,7 +324,7 @@ class HandlerLoop:
             self._tasks[successor] = self._loop.create_task(
                 self._attempt(successor), context=self._context.copy()
             )
-        self._mailbox.post(run, result)
+        self._post(run, result)
         if self._is_retiring:
             self._retire()
 
@@ -346,7 +343,7 @@ class HandlerLoop:
 
     def _post_unstarted(self, run: RunningAttempt) -> None:
         if self._tasks.pop(run, None) is not None:
-            self._mailbox.post(run, NOT_STARTED)
+            self._post(run, NOT_STARTED)
             if self._is_retiring:
                 self._retire()
 

@@ -11,6 +11,7 @@ import asyncio
 import threading
 from collections.abc import Callable
 from contextvars import copy_context
+from functools import partial
 from queue import SimpleQueue
 
 from tq.app.app import App
@@ -21,8 +22,9 @@ from tq.worker.attempt import AttemptResult, RunningAttempt
 from tq.worker.deferred import DeferredResult
 from tq.worker.diagnostics.crash_file import CrashRecorder
 from tq.worker.diagnostics.stacks import thread_stack
-from tq.worker.executors.base import INTERRUPT_AFTER_S, NOT_STARTED, FinishedCallback, ResultMailbox
+from tq.worker.executors.base import INTERRUPT_AFTER_S, NOT_STARTED, FinishedCallback
 from tq.worker.executors.interrupt import ThreadInterrupter, receive_stopped, release_logging_locks
+from tq.worker.executors.mailbox import ResultMailbox
 from tq.worker.invoke import invoke_sync
 from tq.worker.slots.prefetch_buffer import PrefetchBuffer
 
@@ -40,6 +42,7 @@ class ThreadExecutor:
         app: App,
         loop: asyncio.AbstractEventLoop,
         finished: FinishedCallback,
+        mailbox: ResultMailbox,
         buffer: PrefetchBuffer,
         recorder: CrashRecorder | None = None,
     ) -> None:
@@ -48,7 +51,7 @@ class ThreadExecutor:
         self._buffer = buffer
         self._loop = loop
         self._finished = finished
-        self._mailbox = ResultMailbox(loop, self._on_finished)
+        self._post = partial(mailbox.post, self._on_finished)
         self._waiting: SimpleQueue[RunningAttempt | None] = SimpleQueue()
         self._threads = 0
         """Those that are neither abandoned nor told to exit."""
@@ -122,7 +125,7 @@ class ThreadExecutor:
         self._finished(run, result)
 
     def _add_thread(self) -> None:
-        thread = HandlerThread(self._app, self._waiting, self._mailbox, self._buffer, self._recorder)
+        thread = HandlerThread(self._app, self._waiting, self._post, self._buffer, self._recorder)
         try:
             thread.start()
         except RuntimeError as error:
@@ -143,7 +146,7 @@ class HandlerThread(threading.Thread):
         self,
         app: App,
         waiting: SimpleQueue[RunningAttempt | None],
-        mailbox: ResultMailbox,
+        post: FinishedCallback,
         buffer: PrefetchBuffer,
         recorder: CrashRecorder | None = None,
     ) -> None:
@@ -151,7 +154,7 @@ class HandlerThread(threading.Thread):
         self._recorder = recorder
         self._app = app
         self._waiting = waiting
-        self._mailbox = mailbox
+        self._post = post
         self._buffer = buffer
         self._guard = threading.Lock()
         self._run: RunningAttempt | None = None
@@ -173,7 +176,7 @@ class HandlerThread(threading.Thread):
                     row[:] = run.key[0]
                 result = self._attempt(run)
                 finished, run = run, None if result.pause else self._buffer.take_after(run)
-                self._post(finished, result)
+                self._post_when_final(finished, result)
 
     @property
     def is_idle(self) -> bool:
@@ -204,11 +207,11 @@ class HandlerThread(threading.Thread):
             self._is_retired = self._run is run
             return self._is_retired
 
-    def _post(self, run: RunningAttempt, result: AttemptResult) -> None:
+    def _post_when_final(self, run: RunningAttempt, result: AttemptResult) -> None:
         if isinstance(result, DeferredResult):
-            result.final.add_done_callback(lambda final: self._mailbox.post(run, final.result()))
+            result.final.add_done_callback(lambda final: self._post(run, final.result()))
         else:
-            self._mailbox.post(run, result)
+            self._post(run, result)
 
     def _attempt(self, run: RunningAttempt) -> AttemptResult:
         result = NOT_STARTED

@@ -55,12 +55,15 @@ class ResultSender:
         rng: random.Random,
         on_empty: Callable[[], None],
         on_commit: Callable[[float], None],
+        collect: Callable[[], None],
     ) -> None:
         """`on_empty` is called whenever the last pending result is acknowledged.
 
         `on_commit` receives the round trip of each acknowledged Settle, in seconds.
+        `collect` is called before each Settle, to add the results that relied on `room`.
         """
         self._loop = loop
+        self._collect = collect
         self._rng = rng
         self._on_empty = on_empty
         self._on_commit = on_commit
@@ -71,6 +74,8 @@ class ResultSender:
         self._flush_due = False
         self._gathered = 0
         """How many of the waiting results are held back. A Settle is due once there are others."""
+        self.room = 0
+        """How many more results would complete those that are gathering, or 0. Any thread may read it."""
         self._gather_timer: asyncio.TimerHandle | None = None
         self._failures = 0
         self._send_singly = 0
@@ -107,6 +112,7 @@ class ResultSender:
             return
         self._waiting.append(item)
         self._gathered += 1
+        self.room = count_max - self._gathered
         if self._gather_timer is None:
             self._gather_timer = self._loop.call_later(GATHER_S_MAX, self.send_gathered)
 
@@ -142,7 +148,7 @@ class ResultSender:
         self._notify_if_empty()
 
     def _end_gathering(self) -> None:
-        self._gathered = 0
+        self._gathered = self.room = 0
         if self._gather_timer is not None:
             self._gather_timer.cancel()
             self._gather_timer = None
@@ -153,14 +159,17 @@ class ResultSender:
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        self._flush_due = False
-        if self._connection is None or self._in_flight or len(self._waiting) == self._gathered:
+        connection = self._connection
+        if connection is None or self._in_flight or len(self._waiting) == self._gathered:
+            self._flush_due = False
             return
-        self._end_gathering()
+        self._end_gathering()  # first, so that a result that `collect` misses does not wait
+        self._collect()
+        self._flush_due = False
         self._in_flight, batch_bytes = self._take_batch()
         wait_s = SETTLE_WAIT_S + batch_bytes / BYTES_PER_S_MIN
         self._sent_s = time.perf_counter()  # uvloop's clock has only milliseconds
-        future = self._connection.request(Settle(tuple(self._in_flight)), self._loop.time() + wait_s)
+        future = connection.request(Settle(tuple(self._in_flight)), self._loop.time() + wait_s)
         future.add_done_callback(self._on_reply)
 
     def _take_batch(self) -> tuple[list[SettleItem], int]:

@@ -95,8 +95,11 @@ class WorkerSession:
         prefetch_max: int = 0,
         read_stack: Callable[[LeaseKey, Callable[[str], None]], None] | None = None,
         are_short: Callable[[Sequence[Delivery]], bool] = lambda deliveries: False,
+        collect: Callable[[], None] = lambda: None,
     ) -> None:
-        """are_short: whether these tasks are known to end soon. Results gather only among such tasks."""
+        """are_short: whether these tasks are known to end soon. Results gather only among such tasks.
+        collect: see `ResultSender`.
+        """
         self._are_short = are_short
         self._context = context
         self._holder = holder
@@ -107,7 +110,7 @@ class WorkerSession:
         loop = context.loop
         self.prefetch = PrefetchController(loop, prefetch_max, lambda keys: self.results.requeue(keys))
         self.results: ResultSender = ResultSender(
-            loop, context.rng, context.events.on_settled, self.prefetch.record_commit
+            loop, context.rng, context.events.on_settled, self.prefetch.record_commit, collect
         )
         self.heartbeats = HeartbeatSender(loop, context.clock, self._on_lost)
         self._senders: list[Sender] = [self.results, self.heartbeats, self.prefetch]

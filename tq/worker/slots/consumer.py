@@ -17,9 +17,10 @@ from tq.app.context import TaskContext
 from tq.app.definition import Registry
 from tq.limits import CAPACITY_MAX
 from tq.messages import Delivery
-from tq.worker.attempt import CANCELLED, LEASE_LOST, RELEASED, TIMEOUT, AttemptResult, RunningAttempt
+from tq.worker.attempt import CANCELLED, DONE, LEASE_LOST, RELEASED, TIMEOUT, AttemptResult, RunningAttempt
 from tq.worker.concurrency.forgiveness import forgive
 from tq.worker.executors.base import ABANDON_AFTER_MS, Executor
+from tq.worker.executors.mailbox import ResultMailbox
 from tq.worker.link.connection import WorkerIdentity
 from tq.worker.link.prefetch import RUN_MS_MAX
 from tq.worker.link.result_sender import LeaseKey
@@ -90,6 +91,7 @@ class Consumer:
         self._listener = listener
         self.scheduler = SlotScheduler(options.slots_max, self._clock, self._start, self)
         self.reporter = AttemptReporter(registry, options, identity.worker_id, self._clock.monotonic_ms())
+        self.mailbox = ResultMailbox(self._loop, self._may_wait)
         prefetch_max = min(options.prefetch, CAPACITY_MAX - options.slots_max)
         self.session = WorkerSession(
             identity,
@@ -98,6 +100,7 @@ class Consumer:
             prefetch_max=prefetch_max,
             read_stack=self.read_stack,
             are_short=self._are_short,
+            collect=self.mailbox.collect,
         )
         self._executors: Mapping[str, Executor] = {}
         self._runs: dict[LeaseKey, RunningAttempt] = {}
@@ -220,6 +223,7 @@ class Consumer:
             self._watch_buffer()
 
     def on_cancel(self, reasons: Mapping[LeaseKey, str]) -> None:
+        self.mailbox.collect()  # a finished attempt keeps its result
         for key, reason in reasons.items():
             self.cancel(key, reason)
 
@@ -261,6 +265,16 @@ class Consumer:
             if definition is None or self.reporter.last_run_ms.get(definition.name, inf) > RUN_MS_MAX:
                 return False
         return True
+
+    def _may_wait(self, run: RunningAttempt, result: AttemptResult, posted: int) -> bool:
+        """Whether `_end` would only add the result to those that are gathering. Thread-safe."""
+        return (
+            posted < self.session.results.room
+            and run.successor is not None
+            and result.cause == DONE
+            and not run.is_confirmed
+            and self.scheduler.buffer.available > 0
+        )
 
     def _mark_draining(self, run: RunningAttempt) -> None:
         run.context.is_draining = True
@@ -347,6 +361,7 @@ class Consumer:
 
     def _sweep(self) -> None:
         self._sweeper = self._loop.call_later(SWEEP_S, self._sweep)
+        self.mailbox.collect()  # or a finished attempt could time out
         now_ms = self._clock.monotonic_ms()
         late_ms = now_ms - self._swept_ms - int(SWEEP_S * 1000)
         self._swept_ms = now_ms
