@@ -14,6 +14,8 @@ from tests.system.integrations.rustq.places import Deployment, Seen, ended, serv
 from tq.integrations.rustq import End, JobOptions, JobStatus, WorkerOptions, names
 from tq.integrations.rustq.rabbitmq import recovery
 from tq.integrations.rustq.rabbitmq import worker as deployment_worker
+from tq.integrations.rustq.rabbitmq.connection import AmqpConnection
+from tq.integrations.rustq.rabbitmq.consumer import Subscription
 from tq.integrations.rustq.redis_storage import RedisStorage
 
 LOOKS = 5
@@ -33,10 +35,12 @@ class Watched(RedisStorage):
     def __init__(self, url: str) -> None:
         super().__init__(url)
         self.is_due = False
+        self.looking = None
         self._looks = 0
         self._is_enough = asyncio.Event()
 
     async def take_overdue(self, queue: str, again_ms: int, limit: int) -> Sequence[str]:
+        self.looking = asyncio.current_task()
         self._looks += self.is_due
         if self._looks > LOOKS:
             self._is_enough.set()
@@ -112,13 +116,38 @@ async def test_what_is_no_job_among_the_delayed_ones_is_passed_over(deployment: 
         assert await storage.take_overdue(deployment.name, 60_000, 10) == [job_id]
 
 
-@pytest.mark.parametrize("status", ["Pending", "Processing"])
+def start_consumers_between_counts(monkeypatch: pytest.MonkeyPatch, storage: Watched, main: str) -> None:
+    """The worker starts its consumers just after a look for overdue jobs has counted the main queue's."""
+    counts, consume = AmqpConnection.counts, Subscription.consume
+    is_counted, is_consuming = asyncio.Event(), asyncio.Event()
+
+    async def count_and_wait(link, queue):
+        found = await counts(link, queue)
+        if queue == main and asyncio.current_task() is storage.looking:
+            is_counted.set()
+            await is_consuming.wait()
+        return found
+
+    async def wait_and_consume(subscription, source):
+        await is_counted.wait()
+        await consume(subscription, source)
+        is_consuming.set()
+
+    monkeypatch.setattr(AmqpConnection, "counts", count_and_wait)
+    monkeypatch.setattr(Subscription, "consume", wait_and_consume)
+
+
+@pytest.mark.parametrize(
+    ("status", "starts_late"), [("Pending", False), ("Processing", False), ("Pending", True)]
+)
 async def test_what_a_rust_worker_holds_is_not_queued_again(
-    deployment: Deployment, impatient: None, status: str
+    deployment: Deployment, impatient: None, monkeypatch: pytest.MonkeyPatch, status: str, starts_late: bool
 ) -> None:
     """It takes all there is, whether it has room or not, and runs whatever comes."""
 
     storage = Watched(deployment.redis_url)
+    if starts_late:
+        start_consumers_between_counts(monkeypatch, storage, deployment.name)
     async with deployment.queue(storage=storage) as queue, deployment.stores() as (redis, channel):
         held: asyncio.Queue[aio_pika.abc.AbstractIncomingMessage] = asyncio.Queue()
         main = await rust.declare_main(channel, deployment.name)

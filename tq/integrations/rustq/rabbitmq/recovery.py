@@ -81,11 +81,13 @@ class Recovery:
 
         AMQP does not report unacknowledged messages. tq workers skip duplicates, but a Rust worker prefetches
         everything and runs all of it. Rust workers consume only the main queue, so they show as extra
-        consumers there.
+        consumers there. The low queue is counted before and after it, since a tq worker may start or stop
+        meanwhile.
         """
+        low_before = await self._link.counts(self._names.low) or Counts(0, 0)
         counts = {queue: await self._link.counts(queue) or Counts(0, 0) for queue in self._names.by_priority}
         tolerance_ms = {queue: BACKLOG_MS if counts[queue].ready else 0 for queue in counts}
-        if counts[self._names.main].consumers > counts[self._names.low].consumers:
+        if counts[self._names.main].consumers > min(low_before.consumers, counts[self._names.low].consumers):
             tolerance_ms[self._names.main] = HELD_MS
         return tolerance_ms
 
