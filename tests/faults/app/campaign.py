@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from dataclasses import asdict
 from datetime import datetime, timedelta
+from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
@@ -35,8 +36,8 @@ from tests.faults.app.judge import (
 from tests.faults.app.large_values import LargeValues
 from tests.faults.app.releases import AUDITS
 
-OVERTIME_SECONDS_MAX = 300
-"""How much longer a run may last to gather missing evidence, as on a slow machine."""
+EXTRA_FAULTS_MAX = 24
+"""For missing evidence. It is a count and not a time, so that a slow machine gets as many chances."""
 PROGRESS_SECONDS_MAX = 120
 """After each fault, the application must be analyzing pages again within this time."""
 PROGRESS_ANALYSES = 20
@@ -51,7 +52,7 @@ CAUSES = {
     "analyses in staging while production was paused": "vendor overloaded",
     RESUMED: "all workers killed during a charge",
     "calls during an outage": "vendor down",
-    **{name: name for name in FAULTS},
+    "charges that were repeated with their key": "all workers killed during a charge",
 }
 """The fault to inject when time is up and this evidence is missing."""
 TESTERS = 2
@@ -194,21 +195,18 @@ class _Campaign:
         self._faults = Counter(dict.fromkeys(FAULTS, 0))
 
     def inject_faults(self, seconds: float) -> None:
-        """Inject shuffled rounds of all faults until time is up, and then those whose evidence is missing."""
-        end, names = time.monotonic() + seconds, []
-        while True:
-            self._wait_for_progress()
-            if (now := time.monotonic()) >= end + OVERTIME_SECONDS_MAX:
+        """Inject all faults in shuffled rounds, at least one, and then those whose evidence is missing."""
+        end = time.monotonic() + seconds
+        rounds = (name for _ in count() for name in self._rng.sample(list(FAULTS), len(FAULTS)))
+        self._wait_for_progress()
+        while time.monotonic() < end or not all(self._faults.values()):
+            self._inject(next(rounds))
+        for _ in range(EXTRA_FAULTS_MAX):
+            if not (missing := Verdict([], self.evidence()).missing):
                 return
-            if now >= end:
-                if not (missing := Verdict([], self.evidence()).missing):
-                    return
-                self._report(f"no evidence yet: {'; '.join(missing)}")
-                names = [CAUSES[each] for each in missing if each in CAUSES] or names
-            names = names or self._rng.sample(list(FAULTS), len(FAULTS))
-            self._report(name := names.pop())
-            FAULTS[name](self._deployment, self._rng)
-            self._faults[name] += 1
+            self._report(f"no evidence yet: {'; '.join(missing)}")
+            causes = [CAUSES[each] for each in missing if each in CAUSES]
+            self._inject(min(causes, key=self._faults.__getitem__) if causes else next(rounds))
 
     def finish(self) -> None:
         self._report("no more faults; waiting for the last documents")
@@ -226,6 +224,12 @@ class _Campaign:
         production, staging = (each.read_history() for each in self._environments)
         found = {**self._faults, **count_evidence(production), **count_staging_evidence(production, staging)}
         return found | self._agents.count_evidence()
+
+    def _inject(self, name: str) -> None:
+        self._report(name)
+        FAULTS[name](self._deployment, self._rng)
+        self._faults[name] += 1
+        self._wait_for_progress()
 
     def _wait_for_progress(self) -> None:
         """This also keeps one task from meeting three crashes in a row, which would dead-letter it."""
