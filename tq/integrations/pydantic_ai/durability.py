@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -32,20 +32,15 @@ from pydantic_ai.durable_exec import (
     record_durable_unit,
     replay_scope,
 )
-from pydantic_ai.messages import (
-    AgentStreamEvent,
-    PartDeltaEvent,
-    PartStartEvent,
-    TextPart,
-    TextPartDelta,
-    ToolCallPart,
-)
+from pydantic_ai.messages import ToolCallPart
 from pydantic_ai.models import Model
 from pydantic_ai.tools import AgentDepsT
 
 import tq
 from tq.integrations.pydantic_ai import runs
 from tq.integrations.pydantic_ai.approvals import PendingCalls, SignalWaiter
+from tq.integrations.pydantic_ai.changed_deps import DepsCheckingToolset
+from tq.integrations.pydantic_ai.streaming import emit_text
 from tq.integrations.pydantic_ai.tool_usage import CALL_USAGE, CallUsage, UsageToolset
 
 RETRY_AFTER_SECONDS_MAX = 3_600
@@ -85,7 +80,7 @@ class TqDurability(BaseDurabilityCapability[AgentDepsT]):
         event_stream_handler: EventStreamHandler[AgentDepsT] | None = None,
         name: str | None = None,
     ) -> None:
-        handler = partial(_emit_text, event_stream_handler) if stream else event_stream_handler
+        handler = partial(emit_text, event_stream_handler) if stream else event_stream_handler
         super().__init__(models=models, event_stream_handler=handler, name=name)
         self._has_user_handler = event_stream_handler is not None
 
@@ -109,7 +104,7 @@ class TqDurability(BaseDurabilityCapability[AgentDepsT]):
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[AgentDepsT]) -> AbstractToolset[AgentDepsT] | None:
         durable = super().get_wrapper_toolset(toolset)
-        return UsageToolset(durable) if durable is not None and tq.in_task() else durable
+        return UsageToolset(DepsCheckingToolset(durable)) if durable is not None and tq.in_task() else durable
 
     def get_durable_operation_backend(self) -> JournalCallableOperationBackend[None]:
         return _StepBackend(self.name, self.default_model_id, saves_events=self._has_user_handler)
@@ -204,29 +199,3 @@ def _classify(error: Exception) -> None:
         seconds = model_error_retry_after(error, maximum=RETRY_AFTER_SECONDS_MAX)
         if seconds is not None:
             tq.if_uncaught(error, tq.RetryLater(text, after=max(0, seconds)))
-
-
-async def _emit_text(
-    handler: EventStreamHandler[Any] | None, ctx: RunContext[Any], events: AsyncIterable[AgentStreamEvent]
-) -> None:
-    async def emitting() -> AsyncIterator[AgentStreamEvent]:
-        async for event in events:
-            if (text := _new_text(event)) and tq.in_task():
-                await tq.current().aemit(text)
-            yield event
-
-    stream = emitting()
-    if handler is not None:
-        await handler(ctx, stream)
-    async for _ in stream:
-        pass
-
-
-def _new_text(event: AgentStreamEvent) -> str:
-    match event:
-        case (
-            PartStartEvent(part=TextPart(content=text))
-            | PartDeltaEvent(delta=TextPartDelta(content_delta=text))
-        ):
-            return text
-    return ""

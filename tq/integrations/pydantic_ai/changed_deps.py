@@ -1,0 +1,61 @@
+"""Warns when a tool changes `ctx.deps`, because a replay skips the tool and so lacks the change."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field, is_dataclass
+from itertools import islice
+from typing import Any
+
+from pydantic import BaseModel
+from pydantic_ai import RunContext, ToolsetTool, WrapperToolset
+
+import tq
+
+VALUES_MAX = 1_000
+"""How many values are compared, the least nested first."""
+_COLLECTIONS = (dict, list, tuple, set, deque)
+
+
+@dataclass
+class DepsCheckingToolset(WrapperToolset[Any]):
+    """warned: the names of the tools that this agent run has reported."""
+
+    warned: set[str] = field(default_factory=set)
+
+    async def call_tool(
+        self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
+    ) -> Any:
+        before, logger = _Snapshot(ctx.deps), tq.current().logger
+        try:
+            return await super().call_tool(name, tool_args, ctx, tool)
+        finally:
+            if name not in self.warned and _Snapshot(ctx.deps).contents != before.contents:
+                self.warned.add(name)
+                logger.warning(
+                    "deps_changed",
+                    f"ctx.deps changed while the tool {name!r} ran; after a wait or a retry, a finished tool"
+                    " is skipped and its change is missing, so return the data from the tool instead",
+                )
+
+
+class _Snapshot:
+    """The identities and sizes of what deps hold. It keeps the values alive, so that no id is used again."""
+
+    def __init__(self, deps: object) -> None:
+        self._values = values = [deps]
+        for value in values:
+            if (room := VALUES_MAX - len(values)) <= 0:
+                break
+            if isinstance(value, _COLLECTIONS):
+                values += islice(value.values() if isinstance(value, dict) else value, room)
+            # Other objects are clients and pools, whose state changes with use.
+            elif value is deps or is_dataclass(value) or isinstance(value, BaseModel):
+                values += _public_attributes(value)[:room]
+        self.contents = [(id(each), len(each) if isinstance(each, _COLLECTIONS) else 0) for each in values]
+
+
+def _public_attributes(record: object) -> list[object]:
+    slots = {name: getattr(record, name, None) for name in getattr(type(record), "__slots__", ())}
+    attributes = {**slots, **getattr(record, "__dict__", {})}
+    return [value for name, value in attributes.items() if not name.startswith("_")]
