@@ -100,7 +100,7 @@ def test_the_type_of_a_result(hint, expected):
         (Tree, False, "Tree = { name: string; children: Array<Tree>; }"),
         (Tree, True, "TreeInput = { name: string; children?: Array<TreeInput>; }"),
         (Model, False, "Model = { user_id: number; note: string; }"),
-        (Model, True, 'ModelInput = { "user-id": number | bigint; note?: string; }'),
+        (Model, True, 'ModelInput = { "user-id": number | bigint; note?: string; } | Model'),
         (Row, False, "Row = { a: string; b?: string; }"),
         (BackportedRow, False, "BackportedRow = { a: string; }"),
         (Names, False, "Names = { root: Array<string>; }"),

@@ -107,6 +107,8 @@ class Translator:
                 body = "unknown" if cls in _reachable(members["root"].hint) else root
             else:
                 body = self.object_type(members, is_input=is_input)
+                if is_input and members.keys() != _keys_of(cls, is_input=False).keys():
+                    body += f" | {self.type_of(cls, is_input=False)}"  # a result has no aliases
             self.interfaces[name] = f"export type {name} = {body};"
         return self._names[cls, is_input]
 
