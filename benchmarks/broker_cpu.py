@@ -28,7 +28,7 @@ from tq import AsyncClient, Task
 CPU = Target("broker CPU at 5,000 separate tasks/s", "% of a core", must=50, aim=25, more_is_better=False)
 RATE_PER_SECOND = 5_000
 WORKER_OPTIONS = ("--concurrency", "256")
-RUNS = 3
+RUNS = 5
 SECONDS = 4
 BATCHED_TASKS = 30_000
 RATES = {"100 a second": 100, "1,000 a second": 1_000, "as fast as possible": 1_000_000}

@@ -1,6 +1,6 @@
 """Measure throughput, latency, failover and the cost of each feature, and update docs/performance.md.
 
-Run it on an idle machine. It takes about five minutes on two cores.
+Run it on an idle machine. It takes about eight minutes on two cores.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ OPTIONS: dict[str, Callable[[int], Task]] = {
 class Sizes(NamedTuple):
     """The Method section of the page states those of a full run."""
 
-    rounds: int = 3
+    rounds: int = 5
     tasks: int = 30_000
     latencies: int = 2_000
     failovers: int = 10
@@ -161,7 +161,9 @@ def other_features(sizes: Sizes) -> str:
         ("celery worker", celery_speed.STOCK),
         ("tq-worker --kind thread", celery_speed.THREADS),
     ):
-        rates[f"Celery tasks run by `{title}`"] = celery_speed.run_trial(*case, sizes.celery_tasks).drain_rate
+        rates[f"Celery tasks run by `{title}`"] = median(
+            [celery_speed.run_trial(*case, sizes.celery_tasks).drain_rate for _ in rounds]
+        )
     rows = ([title, rounded(rate)] for title, rate in rates.items())
     return f"## REST, workflows and Celery\n\n{table(('Work', 'Per second'), rows, align=RIGHT)}"
 

@@ -19,7 +19,7 @@ BATCH = 1_000
 CONNECTIONS = 16
 """Keep-alive connections, each with one request in flight."""
 PAGES = 200
-RUNS = 3
+RUNS = 5
 
 
 async def measure_single(*, quick: bool) -> list[Row]:
