@@ -161,7 +161,8 @@ def test_snapshot_that_takes_longer_to_make_than_the_kept_log_lasts_is_the_only_
     cluster.settle()
 
 
-def test_log_is_trimmed_again_once_the_node_has_caught_up() -> None:
+@pytest.mark.parametrize("dies_next", [False, True])
+def test_log_is_trimmed_again_once_the_node_has_caught_up(dies_next: bool) -> None:
     cluster = VirtualCluster(3, trailing_entries=5)
     lagging = leave_behind(cluster)
     cluster.heal()
@@ -169,6 +170,9 @@ def test_log_is_trimmed_again_once_the_node_has_caught_up() -> None:
     lagging.crash()
     lagging.start()
     cluster.settle()
+    if dies_next:
+        cluster.run(0.3)  # the leader hears from it
+        lagging.crash()
     write_more(cluster, 100)
     leader = cluster.elect()
     assert leader.journal.last.index - leader.journal.base.index < 20

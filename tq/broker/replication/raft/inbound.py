@@ -259,6 +259,7 @@ class MessageHandler:
         grew = self._sender.on_ack(peer, ack)
         if grew:
             self._sender.pause_if_spare(peer, self._configuration().voters)
+            self._snapshots_out.end_if_caught_up(peer, self._sender.lagging_peers)
         if self._is_voter(peer):
             self._raft.deliver(
                 peer,

@@ -63,6 +63,11 @@ class SnapshotSender:
         """Drop all transfers on stepping down."""
         self._transfers.clear()
 
+    def end_if_caught_up(self, peer: str, lagging_peers: Callable[[], Collection[str]]) -> None:
+        """Call when the peer has advanced. By the next trim it may be down, and look as if it never had."""
+        if peer in self._transfers and peer not in lagging_peers():
+            del self._transfers[peer]
+
     def lowest_index(self, behind: Collection[str]) -> int | None:
         """Return the highest index that may be trimmed, or None if there are no transfers.
 
