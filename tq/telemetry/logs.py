@@ -185,6 +185,8 @@ class _LogOutput:
         self.level = LEVELS["warning"]
         self._loggers: dict[str, structlog.BoundLoggerBase] = {}
         self._format = "text"
+        self._stderr: TextIO | None = None
+        """The stream in use until `configure`. Test runners replace `sys.stderr`, and close the old one."""
 
     def open(self, level: int, format: str, stream: TextIO, clock: Clock) -> None:
         # Deferred: structlog imports Rich, which would add 100 ms to every CLI start.
@@ -204,11 +206,13 @@ class _LogOutput:
             ).bind()
             for name, render in (("json", _as_json), ("text", _as_text))
         }
-        self.level, self._format = level, format
+        self.level, self._format, self._stderr = level, format, None
 
     def write(self, event: str, line: dict[str, object], *, as_json: bool = False) -> None:
-        if not self._loggers:
-            self.open(self.level, "text", sys.stderr, SystemClock())
+        stderr = getattr(sys.stderr, "unwrapped", sys.stderr)
+        if not self._loggers or self._stderr not in (None, stderr):
+            self.open(self.level, "text", stderr, SystemClock())
+            self._stderr = stderr
         self._loggers["json" if as_json else self._format]._proxy_to_logger("msg", event, fields=line)
 
 

@@ -10,6 +10,7 @@ import sys
 import threading
 import warnings
 from collections.abc import Iterator
+from contextlib import redirect_stderr
 from datetime import date
 from decimal import Decimal
 from pathlib import Path
@@ -81,6 +82,15 @@ def test_everyday_values_are_logged_as_text_that_can_be_searched_for() -> None:
     values = [UUID(int=1), date(2030, 1, 2), Decimal("1.10"), Path("/a")]
     logs.get_logger("x").info("happened", values=values)
     assert lines_of(stream)[0]["values"] == [str(each) for each in values]
+
+
+def test_without_configure_a_warning_goes_to_the_current_stderr(monkeypatch: pytest.MonkeyPatch) -> None:
+    """pytest's `capsys` gives each test a new one, and closes it."""
+    monkeypatch.setattr(logs, "_output", logs._LogOutput())
+    for _ in range(2):
+        with io.StringIO() as stream, redirect_stderr(stream):
+            logs.get_logger("early").warning("happened")
+            assert "happened" in stream.getvalue()
 
 
 def test_a_logger_made_before_configure_follows_it() -> None:
