@@ -14,23 +14,28 @@ import tq
 
 VALUES_MAX = 1_000
 """How many values are compared, the least nested first."""
+ITEMS_MAX = 50
+"""Of one collection, so that a large one leaves room for the rest."""
 _COLLECTIONS = (dict, list, tuple, set, deque)
 
 
 @dataclass
 class DepsCheckingToolset(WrapperToolset[Any]):
-    """warned: the names of the tools that this agent run has reported."""
+    """warned: the names of the tools that this agent run has reported. ended: how many calls have ended."""
 
     warned: set[str] = field(default_factory=set)
+    ended: int = 0
 
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
     ) -> Any:
-        before, logger = _Snapshot(ctx.deps), tq.current().logger
+        before, ended, logger = _Snapshot(ctx.deps), self.ended, tq.current().logger
         try:
             return await super().call_tool(name, tool_args, ctx, tool)
         finally:
-            if name not in self.warned and _Snapshot(ctx.deps).contents != before.contents:
+            # Once a parallel call has ended, a change may come from its hooks, which a replay runs too.
+            is_first, self.ended = self.ended == ended, self.ended + 1
+            if is_first and name not in self.warned and _Snapshot(ctx.deps).contents != before.contents:
                 self.warned.add(name)
                 logger.warning(
                     "deps_changed",
@@ -48,7 +53,7 @@ class _Snapshot:
             if (room := VALUES_MAX - len(values)) <= 0:
                 break
             if isinstance(value, _COLLECTIONS):
-                values += islice(value.values() if isinstance(value, dict) else value, room)
+                values += islice(value.values() if isinstance(value, dict) else value, min(room, ITEMS_MAX))
             # Other objects are clients and pools, whose state changes with use.
             elif value is deps or is_dataclass(value) or isinstance(value, BaseModel):
                 values += _public_attributes(value)[:room]

@@ -1,5 +1,6 @@
 """What a durable agent cannot make right gets a warning."""
 
+import asyncio
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 
@@ -62,11 +63,12 @@ def agent_that_calls_twice(use, *capabilities):
         (Deps, lambda deps: deps.sources.append("page")),
         (Deps, lambda deps: setattr(deps.carts["a"], "total", 5)),
         (lambda: Deps([0] * VALUES_MAX * 2), lambda deps: deps.sources.append("page")),
+        (lambda: Deps([0] * VALUES_MAX * 2), lambda deps: setattr(deps.carts["a"], "total", 5)),
         (SimpleNamespace, lambda deps: setattr(deps, "user", "a")),
         (lambda: {"calls": 0}, lambda deps: deps.update(calls=deps["calls"] + 1)),
         (set, lambda deps: deps.add("page")),
     ],
-    ids=["list", "nested model", "long list", "plain object", "dict", "set"],
+    ids=["list", "nested model", "long list", "beside a long list", "plain object", "dict", "set"],
 )
 def test_a_tool_that_changes_its_deps_is_named_once(tq_app, make_deps, change):
     (warning,) = warnings_of(tq_app, "deps_changed", agent_that_calls_twice(change), make_deps)
@@ -100,6 +102,30 @@ def test_a_hook_may_change_the_deps_because_a_replay_runs_it(tq_app):
 
     assert warnings_of(tq_app, "deps_changed", agent, iter(runs).__next__) == []
     assert [deps.sources for deps in runs] == [["found", "found"]] * 2
+
+
+@pytest.mark.parametrize("do_tools_change", [False, True])
+def test_parallel_tools_are_reported_for_their_changes_and_not_for_a_hooks(tq_app, do_tools_change):
+    both_run, hook_has_run = asyncio.Barrier(2), asyncio.Event()
+
+    async def lookup(ctx: RunContext, is_slow: bool = False) -> str:
+        await both_run.wait()
+        if is_slow:
+            await hook_has_run.wait()
+        if do_tools_change:
+            ctx.deps.sources.append("page")
+        return "found"
+
+    async def keep(ctx, *, result, **_):
+        ctx.deps.sources.append(result)
+        hook_has_run.set()
+        return result
+
+    model = scripted([call("lookup", "a"), call("lookup", "b", is_slow=True)])
+    capabilities = [Hooks(after_tool_execute=keep), TqDurability()]
+    agent = Agent(model, name="support", tools=[lookup], capabilities=capabilities)
+
+    assert len(warnings_of(tq_app, "deps_changed", agent)) == do_tools_change
 
 
 @pytest.mark.parametrize(
