@@ -476,9 +476,7 @@ class TcpConnection(asyncio.Protocol):
             allowed_ms = limits.idle_ms + self._received_bytes * 1000 // limits.receive_bytes_per_s_min
             if now_ms - self._last_frame_ms >= allowed_ms:
                 text = f"no complete frame in {now_ms - self._last_frame_ms} ms; send pings while idle"
-                # Silence is no fault: a blocking client cannot ping, and reconnects for its next call.
-                close = self._close_with_warning if self._received_bytes else self.close
-                close(BrokerUnavailable(text), "idle")
+                self._close_with_warning(BrokerUnavailable(text), "idle")
 
     def _handshake_timeout(self) -> tuple[TqError, str]:
         """Return the error and metric reason for a handshake timeout."""

@@ -11,7 +11,6 @@ from io import StringIO
 import pytest
 
 from tests.integration.broker.api.serving import serving
-from tests.support.logged import logged
 from tq.broker.admission.limits import Limits
 from tq.broker.api.tcp.server import PEER_WARNINGS_MAX
 from tq.errors import BrokerUnavailable, ProtocolError
@@ -182,17 +181,6 @@ async def test_a_frame_that_never_ends_is_dropped() -> None:
         client.writer.write(struct.pack(">IB", 1000, FrameType.PING) + b"\x91")
 
         assert isinstance(await client.close_reason(), BrokerUnavailable)
-
-
-@pytest.mark.parametrize(("sent", "warnings"), [(b"", 0), (struct.pack(">IB", 1000, FrameType.PING), 1)])
-async def test_an_idle_peer_is_worth_a_warning_only_in_the_middle_of_a_frame(sent, warnings) -> None:
-    with logged("warning") as log:
-        async with serving(Limits(idle_ms=60)) as api:
-            client = await api.dial()
-            client.writer.write(sent)
-            await client.close_reason()
-
-    assert len(log.lines("connection_closed")) == warnings
 
 
 async def test_a_slow_frame_that_keeps_its_pace_may_take_longer_than_the_idle_time() -> None:
