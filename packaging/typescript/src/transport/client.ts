@@ -119,7 +119,10 @@ export class Client {
     return (this.#connection = connection);
   }
 
+  /** Choose the next node: the leader that the error names, or else the one after the node that failed. */
   #follow({ leader }: TqError, from: Address): void {
+    const position = this.settings.addresses.findIndex(({ text }) => text === from.text);
+    if (position >= 0) this.#turn = position + 1;
     if (leader && leader !== from.text) this.#hint = parseAddress(leader);
   }
 }

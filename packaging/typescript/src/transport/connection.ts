@@ -14,9 +14,14 @@ import type { Address, Settings } from "./settings.js";
 
 const { Frame } = constants;
 const HANDSHAKE_MS = 5_000;
-/** A silent connection is pinged after a whole such interval, and closed after three. */
-const SILENCE_MS = 3_000;
+/**
+ * A silent connection is pinged after a whole such interval, and closed after three. With several nodes it is
+ * short, so that a worker leaves a hung leader while the new one still keeps its leases.
+ */
+const [SILENCE_MS, CLUSTER_SILENCE_MS] = [3_000, 1_000];
 const SILENCES_MAX = 3;
+/** A ping queues behind the unanswered requests, so they allow another interval for this many bytes. */
+const BYTES_PER_SILENCE = 256 * 1024;
 
 export type RequestName = keyof typeof OPERATIONS;
 export type ReplyTo<Name extends RequestName> = Rows[(typeof OPERATIONS)[Name]["reply"]];
@@ -31,10 +36,10 @@ export class Connection {
   readonly #welcoming = deferred<Welcomed>();
   readonly #socket: net.Socket;
   readonly #reader = new FrameReader(constants.HELLO_FRAME_BYTES_MAX);
-  readonly #pending = new Map<number, Deferred<unknown[]>>();
+  readonly #pending = new Map<number, Deferred<unknown[]> & { bytes: number }>();
   /** The frames, by request id, that wait until fewer requests are in flight. */
   readonly #unsent = new Map<number, Buffer>();
-  readonly #watchdog = setInterval(() => this.#checkAlive(), SILENCE_MS).unref();
+  readonly #watchdog: NodeJS.Timeout;
   #welcome: Welcomed | undefined;
   #failure: errors.TqError | undefined;
   #lastId = 0;
@@ -58,6 +63,8 @@ export class Connection {
       this.close(new errors.BrokerUnavailable(`${address.text} closed the connection${hint}`));
     });
     this.closed = this.#closing.promise;
+    const silenceMs = settings.addresses.length > 1 ? CLUSTER_SILENCE_MS : SILENCE_MS;
+    this.#watchdog = setInterval(() => this.#checkAlive(), silenceMs).unref();
   }
 
   get isOpen(): boolean {
@@ -95,7 +102,7 @@ export class Connection {
     }
     if (this.#pending.size < (welcome.requestsMax || constants.REQUESTS_MAX)) this.#write(frame);
     else this.#unsent.set(id, frame);
-    this.#pending.set(id, reply);
+    this.#pending.set(id, Object.assign(reply, { bytes: frame.length }));
     return fromRow(operation.reply, await reply.promise) as ReplyTo<Name>;
   }
 
@@ -164,11 +171,16 @@ export class Connection {
 
   /** It counts intervals instead of time, so that a blocked event loop is not taken for a dead broker. */
   #checkAlive(): void {
-    if (++this.#silences > SILENCES_MAX) {
-      this.close(new errors.BrokerUnavailable(`${this.address.text} has stopped answering`));
-    } else if (this.#silences === 2) {
+    if (!this.#welcome) return; // the handshake has its own deadline
+    if (++this.#silences === 2) {
       this.request("Ping", {}).catch(() => undefined); // any reply shows that it is alive
+    } else if (this.#silences > SILENCES_MAX + Math.floor(this.#pendingBytes() / BYTES_PER_SILENCE)) {
+      this.close(new errors.BrokerUnavailable(`${this.address.text} has stopped answering`));
     }
+  }
+
+  #pendingBytes(): number {
+    return [...this.#pending.values()].reduce((sum, { bytes }) => sum + bytes, 0);
   }
 
   #explain(error: NodeJS.ErrnoException): errors.TqError {

@@ -1,0 +1,59 @@
+// A node that hangs keeps its connections open. The SDK counts intervals, which these tests advance.
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { connect, createServer } from "node:net";
+import { test } from "node:test";
+
+import * as tq from "tq-sdk";
+
+const BROKER = process.env.TQ_BROKER_ADDR;
+/** The default of `broker.session_grace_seconds`, less a second to reconnect. */
+const DETECTION_MS_MAX = 4_000;
+
+/** Start a proxy to the broker. `hang` holds back what its clients send, until `resume`. */
+async function startNode(t) {
+  const [[host, port], links] = [BROKER.split(":"), []];
+  const server = createServer((client) => {
+    const broker = connect(Number(port), host);
+    links.push([client, broker]);
+    for (const socket of [client, broker]) socket.on("error", () => undefined);
+    client.pipe(broker).pipe(client);
+  }).listen(0, "127.0.0.1");
+  await once(server, "listening");
+  t.after(() => (server.close(), links.flat().forEach((socket) => socket.destroy())));
+  return {
+    address: `127.0.0.1:${server.address().port}`,
+    links,
+    hang: () => links.forEach(([client, broker]) => client.unpipe(broker)),
+    resume: () => links.forEach(([client, broker]) => client.pipe(broker)),
+  };
+}
+
+/** Return a task of an App with two nodes, whose connection to the first has hung. */
+async function hungCluster(t) {
+  t.mock.timers.enable({ apis: ["setInterval"] });
+  const [first, second] = [await startNode(t), await startNode(t)];
+  const app = new tq.App({ address: [first.address, second.address] });
+  t.after(() => app.close());
+  const task = app.external("unserved", { queue: "unserved" });
+  await task.send();
+  first.hang();
+  return { first, second, task };
+}
+
+test("a hung node is left before a new leader would give a worker's tasks away", async (t) => {
+  const { first, second, task } = await hungCluster(t);
+  const sending = task.send();
+  t.mock.timers.tick(DETECTION_MS_MAX);
+  await sending;
+  assert.deepEqual([first.links.length, second.links.length], [1, 1]);
+});
+
+test("a slow upload is not taken for a hung node", async (t) => {
+  const { first, second, task } = await hungCluster(t);
+  const sending = task.send({ data: new Uint8Array(8 << 20) });
+  t.mock.timers.tick(5 * DETECTION_MS_MAX);
+  first.resume();
+  await sending;
+  assert.deepEqual([first.links.length, second.links.length], [1, 0]);
+});
