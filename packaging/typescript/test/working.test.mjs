@@ -93,3 +93,24 @@ test("a handler that catches Stopped in a loop does not block the worker", async
   await assert.rejects(resultOf(tasks.stubborn, {}, { timeout: "10ms", maxRetries: 0 }), tq.TaskFailed);
   assert.equal(await resultOf(tasks.next), "ran");
 });
+
+test("a handler that ignores a previous result causes one warning", async (t) => {
+  const warn = t.mock.method(process, "emitWarning", () => undefined);
+  const { nine, nothing, reads, ignores } = serve(t, {
+    nine: () => 9,
+    nothing: () => undefined,
+    reads: async (_, ctx) => {
+      const read = await ctx.step("read", () => ctx.previous);
+      await ctx.sleep("replay", "1ms");
+      return read;
+    },
+    ignores: ({ n }) => n * 2,
+  });
+  const run = async (...members) => (await tq.chain(members).send()).result();
+
+  assert.equal(await run(nine.s(), ignores.si(), nothing.si(), ignores.s(), nine.si(), reads.s()), 9);
+  assert.equal(warn.mock.callCount(), 0);
+  await run(nine.s(), ignores.s(), ignores.s());
+  assert.equal(warn.mock.callCount(), 1);
+  assert.match(warn.mock.calls[0].arguments[0], /'ignores' ignored .* read ctx.previous/);
+});

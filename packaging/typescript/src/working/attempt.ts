@@ -11,7 +11,7 @@ import {
 } from "../generated/constants.js";
 import type { Delivery } from "../generated/messages.js";
 import { idToText } from "../ids.js";
-import { shorten, show } from "../text.js";
+import { shorten, show, warnOnce } from "../text.js";
 import type { Client } from "../transport/client.js";
 import { type Call, unpackCall } from "../values/calls.js";
 import { pack } from "../values/pack.js";
@@ -142,12 +142,19 @@ export class Attempt {
     if (this.delivery.savedSteps && !(await durable().load())) return;
     const inputName = this.delivery.metadata[INPUT_NAME];
     const input = inputName ? { ...call.input, [inputName]: call.previous } : call.input;
+    // A replay may skip the step that read it.
+    let isPreviousUnread = call.previous != null && !inputName && !this.delivery.savedSteps;
+    const previous = (): unknown => {
+      isPreviousUnread = false;
+      return call.previous;
+    };
     let settlement: Settlement;
     let thrown: { error: unknown } | undefined;
     try {
       settlement = completion(
-        await this.handler(input as never, new AttemptContext(this, call.previous, durable)),
+        await this.handler(input as never, new AttemptContext(this, previous, durable)),
       );
+      if (isPreviousUnread) warnOfUnreadPrevious(this.delivery.taskType);
     } catch (error) {
       [settlement, thrown] = [settlementOf(error), { error }];
     }
@@ -169,6 +176,13 @@ function completion(result: unknown): Settlement {
   }
 }
 
+function warnOfUnreadPrevious(taskType: string): void {
+  warnOnce(
+    `the task ${show(taskType)} ignored the result of the task before it, which is not in its input; ` +
+      'read ctx.previous, or send the task with si (over REST, with "input": "none")',
+  );
+}
+
 /** Its methods are properties, so that a handler can destructure them. */
 class AttemptContext implements Context {
   readonly taskId: string;
@@ -179,13 +193,10 @@ class AttemptContext implements Context {
   readonly restarts: number;
   readonly token: number;
   readonly #attempt: Attempt;
+  readonly #previous: () => unknown;
   readonly #run: () => Run;
 
-  constructor(
-    attempt: Attempt,
-    readonly previous: unknown,
-    run: () => Run,
-  ) {
+  constructor(attempt: Attempt, previous: () => unknown, run: () => Run) {
     const { delivery } = attempt;
     this.taskId = attempt.taskId;
     this.taskType = delivery.taskType;
@@ -195,7 +206,12 @@ class AttemptContext implements Context {
     this.restarts = delivery.restarts + (Number(delivery.metadata[RESTARTS]) || 0);
     this.token = delivery.token;
     this.#attempt = attempt;
+    this.#previous = previous;
     this.#run = run;
+  }
+
+  get previous(): unknown {
+    return this.#previous();
   }
 
   get signal(): AbortSignal {
