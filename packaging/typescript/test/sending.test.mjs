@@ -120,6 +120,14 @@ test("a call that has its first argument cannot follow a task", async () => {
   await assert.rejects(tq.chain(add.s({ n: 1 }), add.s({ n: 2 })).send(), /use si/);
 });
 
+test("a call that lacks its first argument must follow a task", async () => {
+  const add = app.external("add", { queue: "unserved" }, { first: "n" });
+  await assert.rejects(add.s().send(), /needs 'n'/);
+  await assert.rejects(tq.group([add.s()]).send(), /needs 'n'/);
+  const optional = app.external("add", { queue: "unserved" }, { first: "n", isFirstOptional: true });
+  assert.equal(await (await optional.s().send()).status(), "pending");
+});
+
 test("metadata of any name reaches the handler", async (t) => {
   const { read } = serve(t, {
     read: (_, ctx) => Object.entries(ctx.metadata).filter(([, text]) => text === "x"),

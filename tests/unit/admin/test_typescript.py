@@ -47,6 +47,16 @@ class Line(BaseModel):
     quantity: int = 1
 
 
+class Cat(BaseModel):
+    kind: Literal["cat"] = "cat"
+
+
+@dataclass
+class Total:
+    net: float
+    gross: float = field(init=False)
+
+
 class Row(TypedDict):
     a: str
     b: NotRequired[str]
@@ -75,6 +85,7 @@ def generated(function, **options):
         (Any, "unknown"),
         (Annotated[NewType("Id", int), "note"] | None, "number | null"),
         (str | tq.Snooze, "string"),
+        (list[str | tq.TaskFailed], 'Array<string | import("tq-sdk").TaskFailed>'),
         (Literal['a"b', 1, True], '"a\\"b" | 1 | true'),
         (Colour, '"red" | 2'),
         (
@@ -101,6 +112,9 @@ def test_the_type_of_a_result(hint, expected):
         (Tree, True, "TreeInput = { name: string; children?: Array<TreeInput>; }"),
         (Model, False, "Model = { user_id: number; note: string; }"),
         (Model, True, 'ModelInput = { "user-id": number | bigint; note?: string; } | Model'),
+        (Cat, True, 'CatInput = { kind: "cat"; }'),
+        (Total, False, "Total = { net: number; gross: number; }"),
+        (Total, True, "TotalInput = { net: number; } | Total"),
         (Row, False, "Row = { a: string; b?: string; }"),
         (BackportedRow, False, "BackportedRow = { a: string; }"),
         (Names, False, "Names = { root: Array<string>; }"),
@@ -124,6 +138,13 @@ def test_a_key_that_typescript_would_format_differently_is_refused(template):
 
     with pytest.raises(tq.BadRequest, match="task 't': TypeScript cannot format the template"):
         generated(function, fair_by=template)
+
+
+@pytest.mark.parametrize(
+    ("function", "is_optional"), [(lambda a: None, False), (lambda a=1: None, True), (lambda *a: None, True)]
+)
+def test_the_sdk_is_told_whether_a_call_needs_its_first_argument(function, is_optional):
+    assert ("isFirstOptional: true" in generated(function)[0]) == is_optional
 
 
 def test_keywords_of_any_name_are_allowed_and_positional_parameters_are_reported():

@@ -6,7 +6,7 @@ import inspect
 import json
 import re
 from collections import abc
-from dataclasses import InitVar
+from dataclasses import InitVar, fields, is_dataclass
 from datetime import datetime, timedelta
 from enum import Enum, Flag
 from types import NoneType, UnionType
@@ -23,6 +23,7 @@ from typing import (
 )
 
 from tq.app.value_types import class_hints, signature_of
+from tq.errors import TaskFailed
 from tq.payloads import SCALARS
 
 NO_DEFAULT = inspect.Parameter.empty
@@ -36,6 +37,7 @@ _PRIMITIVES: dict[Any, str] = {
     datetime: "Date | string",
 }
 _TAKEN_NAMES = ("App", "Array", "Date", "Map", "Record", "Set", "Uint8Array")
+_TASK_FAILED = 'import("tq-sdk").TaskFailed'
 _ALIASES_MAX = 20
 
 
@@ -80,7 +82,8 @@ class Translator:
         hint = bare(hint)
         origin, args = get_origin(hint) or hint, get_args(hint)
         if origin in (Union, UnionType):  # a task may also return a Snooze, and a batch an exception
-            return _union(each(one for one in args if not _is_subclass(one, BaseException)))
+            values = each(one for one in args if not _is_subclass(one, BaseException))
+            return _union(values + [_TASK_FAILED] * (TaskFailed in args and not is_input))
         if origin is Literal:
             return _union(map(_literal, args))
         if not isinstance(origin, type) or self._registered.get(origin) or depth > _ALIASES_MAX:
@@ -106,7 +109,7 @@ class Translator:
                 root = self.type_of(members["root"].hint, is_input=True)
                 body = "unknown" if cls in _reachable(members["root"].hint) else root
             else:
-                body = self.object_type(members, is_input=is_input)
+                body = self.object_type(_with_required_tags(members), is_input=is_input)
                 if is_input and members.keys() != _keys_of(cls, is_input=False).keys():
                     body += f" | {self.type_of(cls, is_input=False)}"  # a result has no aliases
             self.interfaces[name] = f"export type {name} = {body};"
@@ -137,16 +140,18 @@ def members_of(cls: Any, *, is_input: bool) -> dict[str, Member] | None:
             )
             for name, hint in class_hints(cls).items()
         }
-    if isinstance(fields := getattr(cls, "model_fields", None), dict):
+    if isinstance(model_fields := getattr(cls, "model_fields", None), dict):
         return {
             _input_name(name, field) if is_input else name: Member(
                 field.annotation, is_input and not field.is_required(), field.default
             )
-            for name, field in fields.items()
+            for name, field in model_fields.items()
         }
     if not any(hasattr(cls, marker) for marker in ("__dataclass_fields__", "__attrs_attrs__", "_fields")):
         return None
     hints = class_hints(cls)
+    if is_dataclass(cls) and not is_input:  # it may have fields that its constructor does not take
+        return {each.name: Member(hints.get(each.name, Any)) for each in fields(cls)}
     return {
         name: Member(hints.get(name, Any), is_input and each.default is not NO_DEFAULT, each.default)
         for name, each in signature_of(cls).parameters.items()
@@ -164,6 +169,18 @@ def is_root_model(hint: Any) -> bool:
 def _is_pydantic_text(cls: type) -> bool:
     is_text = cls.__name__ in ("EmailStr", "SecretStr") or hasattr(cls, "unicode_string")  # a URL
     return is_text and cls.__module__.startswith("pydantic")
+
+
+def _with_required_tags(members: dict[str, Member]) -> dict[str, Member]:
+    """A field with one possible value tells the records of a union apart, so its default does not apply."""
+
+    def is_tag(member: Member) -> bool:
+        hint = bare(member.hint)
+        return member.default is not NO_DEFAULT and get_origin(hint) is Literal and len(get_args(hint)) == 1
+
+    return {
+        name: each._replace(is_optional=False) if is_tag(each) else each for name, each in members.items()
+    }
 
 
 def _has_two_forms(hint: Any) -> bool:

@@ -90,6 +90,8 @@ def _entry(
         ]
         first = next((each for each in parameters if each.kind < each.KEYWORD_ONLY), None)
         declaration["first"] = first and first.name
+        if first and (first.name not in members or members[first.name].is_optional):
+            declaration["isFirstOptional"] = True
         types += [json.dumps(first.name)] if first else []
     arguments = (json.dumps(definition.name), _literal(options), _literal(declaration))
     call = f"app.external<\n{_lines(types).removesuffix(',')}\n    >(\n{_lines(arguments)}\n    )"

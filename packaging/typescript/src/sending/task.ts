@@ -27,6 +27,8 @@ export interface Declaration extends Parameters {
   isRaw?: boolean;
   /** A TypeScript worker runs it, so its input may have its first parameter even after another task. */
   isExternal?: boolean;
+  /** Its first parameter has a default, so a call needs neither that argument nor a previous result. */
+  isFirstOptional?: boolean;
 }
 
 /** The input may be left out if it has no required property. */
@@ -107,7 +109,7 @@ export class Task<Input = Record<string, unknown>, Result = unknown, First exten
     const merged = mergeOptions(this.#options, options);
     // Evaluated now, because the caller may change the input before the send.
     const task = this.#spec(input, this.#payload(input), merged);
-    const { first, isRaw = false, isExternal } = this.#declaration;
+    const { first, isRaw = false, isExternal, isFirstOptional } = this.#declaration;
     const isFirstLeftOut = !!first && !(isPlainObject(input) && input[first] !== undefined);
     const spec = (hasInput: boolean): TaskSpec => {
       if (hasInput && first !== undefined && !isFirstLeftOut && !isExternal) {
@@ -115,6 +117,9 @@ export class Task<Input = Record<string, unknown>, Result = unknown, First exten
         throw new BadRequest(
           `${this.name}: ${problem} receives the previous result; use si to ignore that result`,
         );
+      }
+      if (!hasInput && isFirstLeftOut && !isFirstOptional) {
+        throw new BadRequest(`${this.name}: its input needs ${show(first)}, since no task comes before it`);
       }
       const isNamed = hasInput && isFirstLeftOut && isExternal;
       const metadata = isNamed ? { ...task.metadata, [INPUT_NAME]: first } : task.metadata;

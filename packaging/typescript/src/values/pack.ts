@@ -58,7 +58,7 @@ class Writer {
 
   write(value: unknown): void {
     if (typeof value === "string" && !value.isWellFormed()) {
-      throw this.#refusal("is not valid Unicode; send it as a Uint8Array");
+      throw this.#refusal("is not valid Unicode; if a character was cut in two, call toWellFormed()");
     } else if (value == null || ["string", "number", "boolean"].includes(typeof value)) {
       this.append(encoder.encodeSharedRef(value));
     } else if (typeof value === "bigint") {
