@@ -20,6 +20,7 @@ from pydantic_ai.durable_exec import ExternalEventError, ExternalEventWaiter
 
 import tq
 from tq.integrations.pydantic_ai.runs import digest, next_id, step_name
+from tq.integrations.pydantic_ai.tool_calls import tool_call
 
 _TOKEN = re.compile(r"([0-9a-f-]{36})/(answer\.[0-9a-f]{16}(?:\.[0-9a-f]{16})?)")
 _RESULTS = TypeAdapter(DeferredToolResults)
@@ -58,6 +59,7 @@ async def aresolve(app: tq.App, token: str, answer: object) -> None:
 class PendingCalls(AbstractCapability[Any]):
     """Comes just before the handlers that take a token, and tells the waiter which calls are open."""
 
+    agent: str
     handlers: Sequence[HandleDeferredToolCalls[Any]]
 
     def get_ordering(self) -> CapabilityOrdering:
@@ -65,9 +67,22 @@ class PendingCalls(AbstractCapability[Any]):
 
     async def handle_deferred_tool_calls(
         self, ctx: RunContext[Any], *, requests: DeferredToolRequests
-    ) -> None:
-        ids = ([call.tool_call_id for call in calls] for calls in (requests.approvals, requests.calls))
-        _PENDING.set(_Pending(self.handlers[0].name, ctx.run_step, _digest_calls(*ids)))
+    ) -> DeferredToolResults | None:
+        """Let the calls pass that an earlier run has decided, so that they get their saved outcomes."""
+        if not tq.in_task():
+            return None
+        asked: list[str] = []
+        decided = DeferredToolResults()
+        for part in requests.approvals:
+            with tool_call(self.agent, ctx.run_step, part) as call:
+                if await call.hold_for_approval():
+                    asked.append(part.tool_call_id)
+                else:
+                    decided.approvals[part.tool_call_id] = True
+        if asked or requests.calls:
+            calls = _digest_calls(asked, (part.tool_call_id for part in requests.calls))
+            _PENDING.set(_Pending(self.handlers[0].name, ctx.run_step, calls))
+        return decided if decided.approvals else None
 
 
 class SignalWaiter(ExternalEventWaiter):

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
-from pydantic_ai import AbstractToolset, AgentRunResult, RunContext, UserError
+from pydantic import ValidationError
+from pydantic_ai import AbstractToolset, AgentRunResult, ModelRetry, RunContext, UserError
 from pydantic_ai.agent import AbstractAgent, EventStreamHandler
 from pydantic_ai.capabilities import (
     AbstractCapability,
@@ -41,6 +43,7 @@ from tq.integrations.pydantic_ai import runs
 from tq.integrations.pydantic_ai.approvals import PendingCalls, SignalWaiter
 from tq.integrations.pydantic_ai.changed_deps import DepsCheckingToolset
 from tq.integrations.pydantic_ai.streaming import emit_text
+from tq.integrations.pydantic_ai.tool_calls import CURRENT_CALL, tool_call
 from tq.integrations.pydantic_ai.tool_usage import CALL_USAGE, CallUsage, UsageToolset
 
 RETRY_AFTER_SECONDS_MAX = 3_600
@@ -100,7 +103,8 @@ class TqDurability(BaseDurabilityCapability[AgentDepsT]):
         asking = [
             each for each in others if isinstance(each, HandleDeferredToolCalls) and each.get_ordering()
         ]
-        return CombinedCapability([PendingCalls(asking), bound]) if asking else bound
+        pending = PendingCalls(self.name or agent.name or "", asking)
+        return CombinedCapability([pending, bound]) if asking else bound
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[AgentDepsT]) -> AbstractToolset[AgentDepsT] | None:
         durable = super().get_wrapper_toolset(toolset)
@@ -142,11 +146,18 @@ class TqDurability(BaseDurabilityCapability[AgentDepsT]):
     async def wrap_tool_validate(
         self, ctx: RunContext[AgentDepsT], *, call: ToolCallPart, **rest: Any
     ) -> Any:
-        with runs.tool_call(ctx.run_step, call.tool_call_id):
+        if not tq.in_task():
             return await super().wrap_tool_validate(ctx, call=call, **rest)
+        with tool_call(self.name, ctx.run_step, call) as checked:
+            try:
+                return await super().wrap_tool_validate(ctx, call=call, **rest)
+            except (ValidationError, ModelRetry) as error:
+                if await checked.reject(error):
+                    raise
+                return call.args_as_dict()  # only hooks see these, since the outcome is saved
 
     async def wrap_tool_execute(self, ctx: RunContext[AgentDepsT], *, call: ToolCallPart, **rest: Any) -> Any:
-        with runs.tool_call(ctx.run_step, call.tool_call_id):
+        with tool_call(self.name, ctx.run_step, call) if tq.in_task() else nullcontext():
             return await super().wrap_tool_execute(ctx, call=call, **rest)
 
 
@@ -170,9 +181,13 @@ class _StepBackend(JournalCallableOperationBackend[None]):
     ) -> object:
         if isinstance(operation_id, EventStreamHandlerId) and not self._saves_events:
             return None  # text is emitted inside the model's step, and no other event is wanted
-        usage = CALL_USAGE.get() if isinstance(operation_id, ToolsetCallToolId) else None
+        is_tool = isinstance(operation_id, ToolsetCallToolId)
+        usage = CALL_USAGE.get() if is_tool else None
         operation = _Operation(body, usage)
-        result, used = await tq.current().astep(runs.step_name(name), operation.run)
+        if is_tool and (call := CURRENT_CALL.get()) is not None:
+            result, used = await call.execute(operation.run)
+        else:
+            result, used = await tq.current().astep(runs.step_name(name), operation.run)
         if usage is not None and not operation.has_run:
             usage.restore(used)
         record_durable_unit(executed=operation.has_run)  # so that a replay adds no spans or token counts

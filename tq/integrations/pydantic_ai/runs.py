@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from hashlib import blake2b
@@ -67,14 +67,21 @@ def agent_run(agent: str, run_id: str) -> Iterator[None]:
         raise tq.if_uncaught(tq.BadRequest(problem), tq.Fatal(problem))
     attempt.running.add(identity)
     try:
-        with _naming(f" run {run_id}" if number is None else f" run #{number}" * (number > 1)):
+        with naming(f" run {run_id}" if number is None else f" run #{number}" * (number > 1)):
             yield
     finally:
         attempt.running.discard(identity)
 
 
-def tool_call(turn: int, call_id: str) -> AbstractContextManager[None]:
-    return _naming(f" turn {turn} {call_id}")
+@contextmanager
+def naming(suffix: str) -> Iterator[None]:
+    """Append to the names of the block's steps."""
+    outer = _SUFFIX.get()
+    _SUFFIX.set(outer + suffix)
+    try:
+        yield
+    finally:
+        _SUFFIX.set(outer)  # `reset` fails if the garbage collector closes the coroutine
 
 
 def step_name(operation: str) -> str:
@@ -92,13 +99,3 @@ def _scoped(name: str) -> str:
 
 def _attempt() -> _Attempt:
     return _ATTEMPTS.setdefault(tq.current(), _Attempt())
-
-
-@contextmanager
-def _naming(suffix: str) -> Iterator[None]:
-    outer = _SUFFIX.get()
-    _SUFFIX.set(outer + suffix)
-    try:
-        yield
-    finally:
-        _SUFFIX.set(outer)  # `reset` fails if the garbage collector closes the coroutine

@@ -85,37 +85,6 @@ def test_a_repeated_answer_does_not_approve_the_next_call(tq_app):
     assert tq_app.finish(handle) == "refunded" and desk.refunds == [1, 1]
 
 
-@pytest.mark.parametrize("lookup_id", ["l", "a"], ids=["own id", "the refund's id"])
-@pytest.mark.parametrize("asked_before", [False, True], ids=["added", "removed"])
-def test_a_deploy_may_change_whether_an_earlier_tool_asks(tq_app, asked_before, lookup_id):
-    lookups, approval = [], {"approvals": {lookup_id: True}}
-
-    async def lookup() -> None:
-        lookups.append(1)
-
-    def desk_with(asks):
-        turns = [call("lookup", lookup_id)], [call("refund", "a")]
-        return Desk(*turns, tools=[Tool(lookup, requires_approval=asks)])
-
-    old, new = desk_with(asked_before), desk_with(not asked_before)
-    handle = old.send()
-    tq_app.drain()
-    if asked_before:
-        resolve(old.app, old.tokens[0], approval)
-        tq_app.drain()
-
-    old.agent = new.agent
-    resolve(old.app, old.tokens[-1], YES)
-    tq_app.drain()
-    assert len(new.tokens) == (not asked_before)
-    for token in new.tokens:
-        assert not new.refunds
-        resolve(old.app, token, approval)
-
-    assert tq_app.finish(handle) == "refunded"
-    assert (lookups, new.refunds) == ([1], [1])
-
-
 @pytest.mark.parametrize(
     ("answer", "error"),
     [

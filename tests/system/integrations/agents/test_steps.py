@@ -66,7 +66,7 @@ def test_a_replay_repeats_no_request_and_no_tool(tq_app):
 
     assert tq_app.finish(handle) == "order 7"
     assert (requests, calls) == ([0, 1, 2], [-1, 7])
-    request, tool = "support__model.request", "support__function_toolset__<agent>.call_tool:lookup"
+    request, tool = "support__model.request", "support__tool:lookup"
     assert saved_names(tq_app.client, handle.id) == [
         request,
         f"{tool} turn 1 a",

@@ -1,0 +1,83 @@
+"""Gives a tool call in a replay the outcome that it had before, even if its checks now decide otherwise.
+
+pydantic-ai validates a call, and looks whether it needs approval, in every replay. A deploy or the time of
+day can change both answers. So a call that is held back saves that under the name of the tool's step, and
+whichever outcome is saved first stands: a finished call is not repeated, and a refused one does not run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from pydantic_ai import ApprovalRequired, ModelRetry
+from pydantic_ai.messages import ToolCallPart
+
+import tq
+from tq.integrations.pydantic_ai import runs
+
+REASON_CHARS_MAX = 4_000
+
+Outcome = list[Any] | dict[str, str]
+"""The value of the step: a list if the tool ran, or else `{"held": why, "reason": text}`."""
+
+
+class ToolCall:
+    """One call, in one run of the task."""
+
+    def __init__(self, step: str) -> None:
+        self._step = step
+        self._has_begun = False
+        self._saved: Outcome | Exception | None = None
+        """An earlier outcome that a check has come upon. `execute` gives it, and calls nothing."""
+
+    async def reject(self, error: Exception) -> bool:
+        """Save that its arguments are invalid. False means that an earlier run accepted them."""
+        return await self._hold("invalid", f"{error!s:.{REASON_CHARS_MAX}}")
+
+    async def hold_for_approval(self) -> bool:
+        """Save that it needs approval. False means that an earlier run decided it without asking."""
+        return self._has_begun or await self._hold("approval")  # then the step itself has asked
+
+    async def execute(self, run: Callable[[], Awaitable[list[Any]]]) -> list[Any]:
+        """Return the value of the tool's step, or raise what held the call back before."""
+        saved, self._saved, self._has_begun = self._saved, None, True
+        outcome: Outcome | Exception = await tq.current().astep(self._step, run) if saved is None else saved
+        if isinstance(outcome, Exception):
+            raise outcome
+        if isinstance(outcome, dict):
+            raise ApprovalRequired() if outcome["held"] == "approval" else ModelRetry(outcome["reason"])
+        return outcome
+
+    async def _hold(self, why: str, reason: str = "") -> bool:
+        if self._saved is None:
+            try:
+                self._saved = await tq.current().astep(self._step, lambda: {"held": why, "reason": reason})
+            except Exception as error:  # noqa: BLE001  the tool had raised it, and a hook had handled it
+                self._saved = error
+        is_held = isinstance(self._saved, dict) and self._saved["held"] == why
+        if is_held:
+            self._saved = None
+        return is_held
+
+
+CURRENT_CALL: ContextVar[ToolCall | None] = ContextVar("tq_tool_call", default=None)
+"""The innermost call that is being checked or executed."""
+_CALLS: WeakKeyDictionary[object, dict[str, ToolCall]] = WeakKeyDictionary()
+
+
+@contextmanager
+def tool_call(agent: str, turn: int, part: ToolCallPart) -> Iterator[ToolCall]:
+    """Enter a call, so that the steps of the block have its turn and id in their names."""
+    ctx, outer = tq.current(), CURRENT_CALL.get()
+    with runs.naming(f" turn {turn} {part.tool_call_id}"):
+        step = runs.step_name(f"{agent}__tool:{part.tool_name}")
+        call = _CALLS.setdefault(ctx, {}).setdefault(ctx.step_prefix + step, ToolCall(step))
+        CURRENT_CALL.set(call)
+        try:
+            yield call
+        finally:
+            CURRENT_CALL.set(outer)  # `reset` fails if the garbage collector closes the coroutine
