@@ -48,7 +48,7 @@ from tq.testing.finished_tasks import Sent as Sent
 from tq.testing.inline import AsyncDrainingClient, DrainingClient, PollingContext, ProgressReports
 from tq.testing.memory_broker import MemoryBroker
 from tq.testing.namespaces import REFUSAL, SingleNamespace
-from tq.testing.reports import describe_call, describe_tasks
+from tq.testing.reports import describe_call, describe_tasks, describe_value
 from tq.worker.attempt import FAILURES, AttemptResult, as_stored
 from tq.worker.batches.envelope import pack_batch, unpack_results
 from tq.worker.batches.splitting import BatchSplitter
@@ -464,7 +464,8 @@ class AppUnderTest:
             given.apply_defaults()
             if (not status or sent.status == status) and wanted.items() <= given.arguments.items():
                 return sent
-        what = f"no {task.name} {'is ' + status if status else 'was sent'} with {wanted or 'any arguments'}"
+        arguments = describe_value(wanted) if wanted else "any arguments"
+        what = f"no {task.name} {'is ' + status if status else 'was sent'} with {arguments}"
         raise AssertionError(f"{what}; {describe_tasks(task.name, self.tasks(), self._reason_of)}")
 
     def _reason_of(self, sent: Sent) -> str:

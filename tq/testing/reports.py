@@ -8,6 +8,7 @@ from tq.testing.finished_tasks import Sent
 
 LINES_MAX = 20
 """Tasks that are shown in each list."""
+VALUE_CHARS_MAX = 500
 
 
 def describe_tasks(task_type: str, tasks: Sequence[Sent], reason_of: Callable[[Sent], str]) -> str:
@@ -25,8 +26,16 @@ def describe_tasks(task_type: str, tasks: Sequence[Sent], reason_of: Callable[[S
 
 
 def describe_call(sent: Sent) -> str:
-    given = [*map(repr, sent.args), *(f"{name}={value!r}" for name, value in sent.kwargs.items())]
+    given = [
+        *map(describe_value, sent.args),
+        *(f"{name}={describe_value(value)}" for name, value in sent.kwargs.items()),
+    ]
     return f"{sent.task_type}({', '.join(given)})"
+
+
+def describe_value(value: object) -> str:
+    text = repr(value)
+    return text if len(text) <= VALUE_CHARS_MAX else f"{text[:VALUE_CHARS_MAX]}..."
 
 
 def _lines(tasks: Sequence[Sent], reason_of: Callable[[Sent], str]) -> Iterator[str]:

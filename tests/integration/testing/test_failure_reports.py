@@ -51,6 +51,15 @@ def test_an_assertion_says_that_nothing_was_sent(tq_app):
         tq_app.assert_sent(divide)
 
 
+def test_an_assertion_shortens_large_arguments(tq_app):
+    divide.send(bytes(2**21))
+
+    with pytest.raises(AssertionError, match=r"divide\(b'.*\.\.\.\) pending") as raised:
+        tq_app.assert_done(divide, bytes(2**21))
+
+    assert len(str(raised.value)) < 2_000
+
+
 def test_an_assertion_says_which_tasks_are_held_and_why(tq_app):
     start.send()
     start.options(delay="1h").send()
