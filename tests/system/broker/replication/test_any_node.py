@@ -206,6 +206,21 @@ def test_local_wait_finds_a_task_that_is_still_on_its_way_to_the_follower(broker
         assert TaskQueueStub(channel).GetTaskStatus(asked).status == pb.TASK_STATUS_PENDING
 
 
+def test_local_wait_on_a_follower_returns_the_finished_task(brokers: Brokers, tmp_path: Path) -> None:
+    with start_worker(tmp_path, brokers.addresses):
+        for follower in brokers.followers():
+            with grpc.insecure_channel(brokers.api_address(follower, "grpc")) as channel:
+                for _ in range(5):
+                    made = brokers.ask(follower, "POST", "/tasks", {**TASK, "queue": "default"})[1]
+                    path = f"/tasks/{made['task_id']}?consistency=local&wait=60"
+                    assert brokers.ask(follower, "GET", path)[1].get("status") == "completed"
+                    made = brokers.ask(follower, "POST", "/tasks", {**TASK, "queue": "default"})[1]
+                    asked = pb.GetTaskStatusRequest(
+                        task_id=made["task_id"], wait_seconds=60, consistency=pb.CONSISTENCY_LOCAL
+                    )
+                    assert TaskQueueStub(channel).GetTaskStatus(asked).status == pb.TASK_STATUS_COMPLETED
+
+
 @pytest.fixture
 def impatient_brokers(tmp_path: Path) -> Iterator[Brokers]:
     with ExitStack() as stack:

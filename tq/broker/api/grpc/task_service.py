@@ -23,6 +23,7 @@ from tq.broker.events import EVENTS_MAX
 from tq.broker.service import Caller, Service
 from tq.errors import TaskNotFound, TqError
 from tq.messages import (
+    LEADER,
     LOCAL,
     Cancel,
     GetStack,
@@ -109,8 +110,11 @@ class TaskQueue:
         if wait_ms:
             wait = _Wait()
             caller = caller._replace(peer=wait)
-            until_ended = self._wait_locally if level == LOCAL else self._wait
-            await until_ended(context.service, wait, caller, task_id, _seconds_to_wait(context, wait_ms))
+            seconds = _seconds_to_wait(context, wait_ms)
+            if level == LOCAL:
+                level = await self._wait_locally(context.service, wait, caller, task_id, seconds)
+            else:
+                await self._wait(context.service, wait, caller, task_id, seconds)
             caller = caller._replace(is_charged=True)
         view = await context.service.call(caller, GetTask(task_id, 0, message.with_payload, level))
         assert isinstance(view, TaskView)
@@ -137,8 +141,11 @@ class TaskQueue:
 
     async def _wait_locally(
         self, service: Service, wait: _Wait, caller: Caller, task_id: bytes, seconds: float
-    ) -> None:
-        """Wait on this node's own state, or ask the leader if the task has not been replicated here yet."""
+    ) -> int:
+        """Wait on this node's own state, or ask the leader if the task has not been replicated here yet.
+
+        Return the consistency at which to read it, since this node may not yet have what the leader saw.
+        """
         self._calls.register_stream(wait, caller)
         try:
             if refusal := service.connect(wait):
@@ -152,8 +159,10 @@ class TaskQueue:
         if isinstance(wait.reply, TaskNotFound):
             watch = _Wait()
             await self._wait(service, watch, caller._replace(peer=watch, is_charged=True), task_id, seconds)
-        elif isinstance(wait.reply, TqError):
+            return LEADER
+        if isinstance(wait.reply, TqError):
             raise wait.reply
+        return LOCAL
 
 
 def _submitted_one(request: Submit, reply: Submitted) -> pb.SubmitTaskResponse:

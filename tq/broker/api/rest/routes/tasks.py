@@ -55,6 +55,7 @@ from tq.json_views.tasks import (
 )
 from tq.messages import (
     LOCAL,
+    LEADER,
     Cancel,
     CancelMany,
     ForgetMany,
@@ -229,13 +230,13 @@ def add_read_routes(api: Router, pages: TaskListHandler, stopping: asyncio.Event
         request: Request, task_id: TaskIdPath, query: Annotated[TaskQuery, Query()]
     ) -> Response:
         """Get a task. With `wait`, respond when it finishes or the wait times out."""
-        found = parse_task_id(task_id)
+        found, level = parse_task_id(task_id), query.level
         if query.wait:
-            await _wait_for_task(dispatcher, request, found, query, stopping)
+            level = await _wait_for_task(dispatcher, request, found, query, stopping)
         message = GetTask(
             found,
             with_payload=query.with_payload,
-            consistency=query.level,
+            consistency=level,
             with_result=query.with_result,
         )
         view = await dispatcher.call(request, message, TaskView)
@@ -299,8 +300,8 @@ class _Waiter:
 
 async def _wait_for_task(
     dispatcher: RestDispatcher, request: Request, task_id: bytes, query: TaskQuery, stopping: asyncio.Event
-) -> None:
-    """Wait until the task finishes or the wait times out.
+) -> int:
+    """Wait until the task finishes or the wait times out. Return the consistency at which to read it.
 
     Raises TooManyConnections, BrokerUnavailable if the broker stops, or ClientDisconnect.
     """
@@ -319,11 +320,12 @@ async def _wait_for_task(
                 await _wait(
                     dispatcher.call(request, message, TaskView, peer=waiter), request, stopping, seconds=None
                 )
-                return
+                return LOCAL
         watching = await dispatcher.call(request, Watch((task_id,)), Watching, peer=waiter)
         if not watching.unknown and not watching.ended:
             count_as_connection()
             await _wait(waiter.is_over.wait(), request, stopping, seconds=query.wait)
+        return max(query.level, LEADER)  # this node may not yet have what the leader saw
     finally:
         service.disconnected(waiter)
 
