@@ -51,6 +51,11 @@ def publish(earlier: str, is_draft: bool, on: date | None = None):
     return f"{earlier!r} {is_draft!r} {on!r} {tq.current().scheduled_at is not None}"
 
 
+@app.task(name="show_date", queue="flows")
+def show_date(on: date):
+    return repr(on)
+
+
 @app.task(name="parse", queue="flows", max_retries=0)
 def parse(key):
     """Fails on the first run for a key that starts with `bad`."""

@@ -150,7 +150,7 @@ class Definition:
         payload = from_stored(payload, self, deadline)
         if payload[:1] in _MSGPACK_PREFIXES:
             if metadata and JSON_ARGUMENTS in metadata:
-                return self._decode_member(payload, metadata[JSON_ARGUMENTS])
+                return self._decode_member(payload, metadata)
             call = unpack_arguments(payload, self.types)
             return self._json_arguments.convert("call", *call) if metadata and CONVERT in metadata else call
         if not payload or payload.isspace():
@@ -158,13 +158,22 @@ class Definition:
             return [], {}
         return self._json_arguments.decode(payload)
 
-    def _decode_member(self, payload: bytes, form: str) -> tuple[list[object], dict[str, object]]:
-        """Decode a member of a JSON workflow. Its first argument is a result, which has its type already."""
+    def _decode_member(
+        self, payload: bytes, metadata: Mapping[str, str]
+    ) -> tuple[list[object], dict[str, object]]:
+        """Decode a member of a JSON workflow. Its first argument is a result, converted only on request."""
         args, kwargs = unpack_arguments(payload, self.types)
-        own_args, kwargs = self._json_member_arguments.convert(form, args[1:], kwargs)
+        own_args, kwargs = self._json_member_arguments.convert(metadata[JSON_ARGUMENTS], args[1:], kwargs)
         args = [*args[:1], *own_args]
         if problem := self.call_problem(len(args), kwargs):
             raise BadRequest(f"{problem}; the first argument is the previous result, unless `input` is none")
+        if args and CONVERT in metadata:
+            args[0] = self._json_arguments.convert_first(args[0])
+        elif args and (expected := self._json_arguments.unmet_class(args[0])):
+            warn_once(
+                f"{self.name} expects a {expected.__qualname__}, but the previous result is a plain"
+                f' {type(args[0]).__name__}; to convert it, give the task "metadata": {{"{CONVERT}": "1"}}'
+            )
         return args, kwargs
 
     def is_retryable(self, error: BaseException) -> bool:

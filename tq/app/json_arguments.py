@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import json
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
@@ -141,6 +142,18 @@ class JsonArguments:
     def convert_parameter(self, name: str, value: Any) -> Any:
         """Convert the JSON value of one parameter. Raises BadRequest."""
         return self._convert_parameter(name, value, self._from_sdk)
+
+    def convert_first(self, value: Any) -> Any:
+        """Convert the first positional argument. Raises BadRequest."""
+        return self._convert(next(iter(self._signature.parameters), ""), value, self._from_sdk)
+
+    def unmet_class(self, value: Any) -> type | None:
+        """Return the class of the first parameter, if the value is an object or string in its place."""
+        hint = self._hints.get(next(iter(self._signature.parameters), ""))
+        if type(value) in (dict, str) and isinstance(hint, type):
+            with suppress(TypeError):  # Any, a TypedDict or a Protocol
+                return None if isinstance(value, hint) else hint
+        return None
 
     def _convert_parameter(self, name: str, value: Any, convert: Convert) -> Any:
         kind = self._signature.parameters[name].kind

@@ -8,7 +8,8 @@ import pytest
 from pydantic import VERSION, BaseModel, Field
 
 import tq
-from tq.task_metadata import CONVERT, INPUT_NAME
+from tq.payloads import call_form
+from tq.task_metadata import CONVERT, INPUT_NAME, JSON_ARGUMENTS
 
 app, other_language = tq.App(), tq.App()
 
@@ -157,6 +158,22 @@ def test_typescript_may_use_an_alias_and_json_must(tq_app, payload, expected):
     task_id = tq_app.client.submit_task(page_size.name, payload, metadata={CONVERT: "1"})
 
     assert tq_app.finish(app.handle(task_id)) == expected
+
+
+def test_a_json_workflow_warns_of_a_result_that_it_does_not_convert(caplog):
+    other = tq.App()
+
+    @other.task(name="typed")
+    def typed(page: Page): ...
+
+    @other.task(name="plain")
+    def plain(page: dict): ...
+
+    for definition in other.definitions:
+        definition.decode_arguments(msgpack.packb([[{}], {}]), {JSON_ARGUMENTS: call_form(None)})
+
+    (warning,) = caplog.messages
+    assert warning.startswith("typed expects a Page, but the previous result is a plain dict")
 
 
 def test_its_app_does_not_serve_it():
