@@ -25,10 +25,13 @@ from tq.json_views.values import (
 )
 from tq.json_views.view import Field, View, array, nullable, or_null
 from tq.messages import Changed, Purged, SearchMatch, SearchPage, TaskPage, TaskRef, TaskStack
+from tq.messages.workflows import CHAIN
 from tq.parameters import render_value
-from tq.payloads import Readable
+from tq.payloads import Readable, readable_result
 from tq.retry import STRATEGIES, RetryPolicy
 from tq.task import Attempt, Counters, TaskView
+from tq.task_metadata import JSON_ARGUMENTS
+from tq.workflow import TYPE_OF_ROLE
 
 RETRY_POLICY = View[RetryPolicy](
     "RetryPolicyShown",
@@ -226,3 +229,12 @@ PURGED = View[Purged](
     Field("more", BOOLEAN),
     description="Repeat the request while `more` is true.",
 )
+
+
+def readable_task_result(task: TaskView, payload: Readable | None) -> Readable | None:
+    """Decode a task's result for display. The byte `*` is text from a raw handler, and 42 from a function.
+
+    A chain has no payload to tell by, and a later member of a JSON workflow may have none.
+    """
+    is_call = task.task_type == TYPE_OF_ROLE[CHAIN] or JSON_ARGUMENTS in task.metadata
+    return readable_result(task.result or b"", is_call=is_call or (payload is not None and payload.is_call))

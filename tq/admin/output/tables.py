@@ -12,6 +12,7 @@ from tq.admin.output.model import Cell, Grid, KeyValues, Part, Styled, TextBlock
 from tq.admin.output.warnings import slots_advice
 from tq.bounds import OptionKind
 from tq.json_views import cause_name, iso_timestamp
+from tq.json_views.tasks import readable_task_result
 from tq.messages import (
     BackedUp,
     Cluster,
@@ -25,7 +26,7 @@ from tq.messages import (
     Workers,
 )
 from tq.parameters import name_arguments
-from tq.payloads import readable_payload, readable_result
+from tq.payloads import readable_payload
 from tq.task import Attempt, TaskView
 from tq.task_options import REPORTED_OPTIONS
 
@@ -78,7 +79,7 @@ def of_task(task: TaskView, now_ms: int) -> View:
     if logged := [attempt for attempt in task.attempts if attempt.logs]:
         parts.append(TextBlock(logged[-1].logs, f"logs of attempt {logged[-1].number}"))
     arguments = readable_payload(task.payload or b"")
-    value = readable_result(task.result or b"", is_call=arguments is not None and arguments.is_call)
+    value = readable_task_result(task, arguments)
     for name, content, readable in (("payload", task.payload, arguments), ("result", task.result, value)):
         if content is None:
             continue

@@ -25,9 +25,10 @@ from tq.broker.api.workflows import send_parts
 from tq.errors import OutcomeUnknown
 from tq.json_views.workflows import STEP_PAGE, WORKFLOW, decodable_steps
 from tq.messages import Step, StepPage
-from tq.proto import schedules_pb2
+from tq.proto import schedules_pb2, taskqueue_pb2
 from tq.proto import workflows_pb2 as pb
 from tq.proto.schedules_pb2_grpc import SchedulesStub
+from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
 from tq.proto.workflows_pb2_grpc import WorkflowsStub
 
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
@@ -134,6 +135,30 @@ def test_later_members_get_converted_arguments_and_an_unchanged_result(http, stu
     over_grpc = stub.SubmitWorkflow(pb.SubmitWorkflowRequest(workflow={"chain": {"members": members}}))
     over_rest = submit(http, {"chain": [task("price"), task("publish", DRAFT)]})
     assert result(http, over_rest) == result(http, over_grpc.task_id) == f"{PUBLISHED} False"
+
+
+@pytest.mark.parametrize("number", [ord("$"), ord("1")])
+def test_a_small_integer_from_a_chain_is_not_shown_as_text(http, addresses, admin, number):
+    last = task("add")
+    last_id = last["task"]["task_id"] = str(uuid.uuid4())
+    chain_id = submit(http, {"chain": [task("add", [number]), last]})
+
+    with grpc.insecure_channel(addresses["grpc"]) as channel:
+        for task_id in (chain_id, last_id):
+            assert finished(http, task_id)["result_decoded"] == {"format": "msgpack", "value": number}
+            asked = taskqueue_pb2.GetTaskStatusRequest(task_id=task_id, with_payload=True)
+            assert TaskQueueStub(channel).GetTaskStatus(asked).result_json == str(number)
+            assert admin.run("status", task_id).out.split()[-1] == str(number)
+
+
+@pytest.mark.parametrize(
+    ("metadata", "shown"), [({}, "'2030-01-02'"), ({"tq.convert": "1"}, "datetime.date(2030, 1, 2)")]
+)
+def test_a_member_may_ask_for_the_previous_result_to_be_converted(http, metadata, shown):
+    last = task("show_date")
+    last["task"]["metadata"] = metadata
+
+    assert result(http, submit(http, {"chain": [task("add", ["2030", "-01-02"]), last]})) == shown
 
 
 def test_error_handler_gets_converted_arguments(http):

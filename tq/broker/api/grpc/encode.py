@@ -11,8 +11,9 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from tq.bounds import OptionKind
 from tq.ids import to_text
 from tq.json_views import cause_name
+from tq.json_views.tasks import readable_task_result
 from tq.messages import QueueStats, Stats, Submit, Submitted, TaskPage, TaskRef
-from tq.payloads import readable_payload, readable_result
+from tq.payloads import readable_payload
 from tq.proto import taskqueue_pb2 as pb
 from tq.retry import RetryPolicy
 from tq.task import Attempt, TaskView
@@ -59,17 +60,17 @@ def task(view: TaskView) -> pb.Task:
     )
     _add_timestamps(message, view)
     if view.payload is not None:
-        _add_json(message, view.payload, view.result or b"")
+        _add_json(message, view)
     if view.progress is not None:
         message.progress.fraction, message.progress.text = view.progress[0] / 1000, view.progress[1]
     return message
 
 
-def _add_json(message: pb.Task, payload: bytes, result: bytes) -> None:
-    arguments = readable_payload(payload)
+def _add_json(message: pb.Task, view: TaskView) -> None:
+    arguments = readable_payload(view.payload or b"")
     if arguments is not None:
         message.payload_json = json.dumps(arguments.value)
-    value = readable_result(result, is_call=arguments is not None and arguments.is_call)
+    value = readable_task_result(view, arguments)
     if value is not None:
         message.result_json = json.dumps(value.value)
 

@@ -52,10 +52,11 @@ from tq.json_views.tasks import (
     TASK,
     TASK_PAGE,
     TASK_REF,
+    readable_task_result,
 )
 from tq.messages import (
-    LOCAL,
     LEADER,
+    LOCAL,
     Cancel,
     CancelMany,
     ForgetMany,
@@ -200,8 +201,7 @@ def _is_result_ambiguous(task: TaskView) -> bool:
 
 def _decoded_fields(task: TaskView, raw_payload: bytes | None) -> dict[str, object]:
     payload = readable_payload(raw_payload or b"")
-    is_call = payload is not None and payload.is_call
-    result = readable_result(task.result or b"", is_call=is_call)
+    result = readable_task_result(task, payload)
     named = name_arguments(*payload, task.parameters) if payload else None
     return {
         **({"named_arguments": list(map(NAMED_ARGUMENT.encode, named))} if named else {}),
