@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from textwrap import indent
 
 import pytest
 
@@ -77,8 +78,12 @@ def test_both_module_systems_get_its_types_and_the_same_classes(project):
 
 
 def test_the_guide_works_as_printed(project):
-    _install, tasks, generate, send, worker, external, call, _race = blocks_of("docs/typescript.md")
+    _install, tasks, generate, send, worker, external, call, stand_in, _race = blocks_of("docs/typescript.md")
     (project / "shop.py").write_text(f"{tasks.text}\n\n{external.text}")
+    (project / "test_shop.py").write_text(
+        f"import shop, tq\n\ndef test_render(tq_app):\n{indent(stand_in.text, '    ')}\n"
+        "    assert tq_app.finish(shop.render.send('a.example')) == 'a page'\n"
+    )
     (project / "send.mts").write_text(send.text)
     (project / "worker.mts").write_text(worker.text)
 
@@ -86,6 +91,7 @@ def test_the_guide_works_as_printed(project):
         reader.shell(
             f"{generate.text}\ntq-admin typescript shop:app --check tasks.mts\n{TSC} send.mts worker.mts"
         )
+        assert "1 passed" in reader.shell("python -m pytest test_shop.py")
         reader.start_broker("tq-broker --host 127.0.0.1 --data-dir guide")
         reader.start("tq-worker shop:app")
         node_worker = reader.start_program([node(), "worker.mjs"])
