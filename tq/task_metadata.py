@@ -17,6 +17,8 @@ CONVERT = "tq.convert"
 """The arguments may be plain data from another language, so a worker converts them to their annotations."""
 INPUT_NAME = "tq.input_name"
 """The parameter of an external task that the previous result of a chain stands for."""
+RAW_RESULT = "tq.raw_result"
+"""The result of this chain is not msgpack, which matters when it is displayed."""
 LIMITS_OFF = "tq.limits_off"
 """The declared limits that the sender turned off, separated by commas."""
 RESTARTS = "tq.restarts"
@@ -24,7 +26,7 @@ RESTARTS = "tq.restarts"
 PROPAGATED = "tq.propagated"
 """The keys that the sender's OpenTelemetry propagator added beside the W3C trace, separated by commas."""
 
-_OWN_KEYS = (SCHEDULED_AT, JSON_ARGUMENTS, CONVERT, INPUT_NAME, LIMITS_OFF, RESTARTS)
+_OWN_KEYS = (SCHEDULED_AT, JSON_ARGUMENTS, CONVERT, INPUT_NAME, RAW_RESULT, LIMITS_OFF, RESTARTS)
 _RESTARTS_DIGITS_MAX = 18
 
 

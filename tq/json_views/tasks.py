@@ -30,7 +30,7 @@ from tq.parameters import render_value
 from tq.payloads import Readable, readable_result
 from tq.retry import STRATEGIES, RetryPolicy
 from tq.task import Attempt, Counters, TaskView
-from tq.task_metadata import JSON_ARGUMENTS
+from tq.task_metadata import JSON_ARGUMENTS, RAW_RESULT
 from tq.workflow import TYPE_OF_ROLE
 
 RETRY_POLICY = View[RetryPolicy](
@@ -236,5 +236,8 @@ def readable_task_result(task: TaskView, payload: Readable | None) -> Readable |
 
     A chain has no payload to tell by, and a later member of a JSON workflow may have none.
     """
-    is_call = task.task_type == TYPE_OF_ROLE[CHAIN] or JSON_ARGUMENTS in task.metadata
-    return readable_result(task.result or b"", is_call=is_call or (payload is not None and payload.is_call))
+    if task.task_type == TYPE_OF_ROLE[CHAIN]:
+        is_call = RAW_RESULT not in task.metadata
+    else:
+        is_call = JSON_ARGUMENTS in task.metadata or (payload is not None and payload.is_call)
+    return readable_result(task.result or b"", is_call=is_call)

@@ -221,6 +221,11 @@ def test_raw_results_become_payloads(http):
     assert b64decode(finished(http, task_id)["result"]) == b'"HI"!!'
 
 
+def test_one_raw_byte_from_a_chain_is_not_shown_as_an_integer(http):
+    task_id = submit(http, {"chain": [task("shout", raw_result=True)]})
+    assert finished(http, task_id)["result_decoded"] == {"format": "text", "value": "!"}
+
+
 def test_large_groups_are_submitted_in_parts_and_paged(http, stub):
     over_rest = submit(http, {"group": [task(f"t{n % 7}", queue="idle") for n in range(1_100)]})
     members = [spec(f"t{n % 7}", queue="idle") for n in range(1_100)]
