@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import importlib
 import socket
+import sys
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from types import SimpleNamespace
 
 import msgpack
 import pytest
@@ -179,3 +184,92 @@ async def test_an_abandoned_handler_goes_no_further_when_its_call_returns() -> N
         assert not went_on.is_set()
     returning.close()
     waiting.close()
+
+
+SLOW_MODULE = """
+import import_gate as gate
+
+gate.has_begun.set()
+while not gate.may_end.wait(0.001):
+    pass
+is_whole = True
+"""
+
+
+@pytest.mark.parametrize("kind", ["thread", "async"])
+async def test_a_stop_lets_an_import_finish(kind, tmp_path, monkeypatch) -> None:
+    app, name = App(), f"slow_import_{kind}"
+    gate = SimpleNamespace(has_begun=threading.Event(), may_end=threading.Event())
+    monkeypatch.setitem(sys.modules, "import_gate", gate)
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / f"{name}.py").write_text(SLOW_MODULE)
+
+    def importing() -> None:
+        importlib.import_module(name)
+        while True:
+            pass
+
+    async def importing_async() -> None:
+        importing()
+
+    app.task(name="importing")(importing if kind == "thread" else importing_async)
+    async with running_worker(app, WorkerOptions(concurrency=1)) as it:
+        key = it.broker.submit("importing", NO_ARGUMENTS)
+        await until(gate.has_begun.is_set)
+        it.broker.abort(key)
+        assert (await it.broker.settlement(key)).cause == Cause.CANCELLED
+        gate.may_end.set()
+        await until(lambda: it.worker.counts.abandoned == 0)
+
+    assert sys.modules.pop(name).is_whole
+
+
+async def test_a_stop_leaves_no_lock_held() -> None:
+    app, lock, is_waiting = App(), threading.Lock(), threading.Event()
+
+    @app.task(name="locking")
+    def locking() -> None:
+        while not current().cancelled:
+            is_waiting.set()
+        lock.acquire()
+        try:
+            while True:
+                len("")
+        finally:
+            lock.release()
+
+    async with running_worker(app, WorkerOptions(concurrency=1)) as it:
+        with lock:
+            key = it.broker.submit("locking", NO_ARGUMENTS)
+            await until(is_waiting.is_set)
+            it.broker.abort(key)
+            assert (await it.broker.settlement(key)).cause == Cause.CANCELLED
+        await until(lambda: it.worker.counts.abandoned == 0)
+
+    assert not lock.locked()
+
+
+async def test_cleanup_that_never_ends_is_interrupted() -> None:
+    app, has_begun, has_ended = App(), threading.Event(), threading.Event()
+
+    @contextmanager
+    def endless() -> Iterator[None]:
+        has_begun.set()
+        while True:
+            len("")
+        yield
+
+    @app.task(name="entering")
+    def entering() -> None:
+        try:
+            with endless():
+                pass
+        finally:
+            has_ended.set()
+
+    async with running_worker(app, WorkerOptions(concurrency=1)) as it:
+        key = it.broker.submit("entering", NO_ARGUMENTS)
+        await until(has_begun.is_set)
+        it.broker.abort(key)
+        await until(has_ended.is_set)
+        assert (await it.broker.settlement(key)).cause == Cause.CANCELLED

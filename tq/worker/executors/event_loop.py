@@ -21,7 +21,6 @@ from functools import partial
 from tq.app.app import App
 from tq.app.resources.waits import (
     PAUSE_S_MAX,
-    is_in_generator,
     resource_blocking,
     time_limit_paused,
     with_awaited_resource,
@@ -32,7 +31,7 @@ from tq.worker.attempt import RELEASED, AttemptResult, RunningAttempt
 from tq.worker.diagnostics.blocked_loop import SAMPLE_S, BlockWatch
 from tq.worker.diagnostics.stacks import task_stack, thread_stack
 from tq.worker.executors.base import INTERRUPT_AFTER_S, NOT_STARTED, REQUEUE_DELAY_MS, FinishedCallback
-from tq.worker.executors.interrupt import ThreadInterrupter
+from tq.worker.executors.interrupt import BLOCKED_RETRY_S, ThreadInterrupter
 from tq.worker.executors.mailbox import ResultMailbox
 from tq.worker.invoke import invoke_async, run_until_done
 from tq.worker.loops import new_event_loop
@@ -42,8 +41,6 @@ log = get_logger("worker")
 
 LAST_CANCEL_WAIT_S = 0.5
 """How long abandoned handlers get to react to cancellation when the loop shuts down."""
-INTERRUPT_RETRY_S = 0.1
-"""Interval between tries to interrupt a handler that is in a blocking call."""
 HOOKS_PAUSE_S = 0.5
 """Delay before starting another loop after the startup hooks failed."""
 CLOSE_WAIT_S = 5.0
@@ -100,7 +97,7 @@ class AsyncExecutor:
 
     def stop(self, run: RunningAttempt) -> None:
         handler_loop = self._loop_of(run)
-        handler_loop.mark_cpu_time()
+        handler_loop.prepare_interrupt()
         handler_loop.cancel(run)
         self._loop.call_later(INTERRUPT_AFTER_S, self._interrupt, run)
 
@@ -137,10 +134,11 @@ class AsyncExecutor:
             self._paused.popitem()[1].close()
 
     def _interrupt(self, run: RunningAttempt) -> None:
-        """Interrupt the attempt if it blocks the loop. Retry later if it is in a blocking call."""
-        handler_loop = self._loop_of(run)
-        if not run.stop_seen and not self._is_closed and not handler_loop.interrupt(run):
-            self._loop.call_later(INTERRUPT_RETRY_S, self._interrupt, run)
+        """Interrupt the attempt if it blocks the loop, once it can be."""
+        if run.stop_seen or self._is_closed:
+            return
+        if (retry_s := self._loop_of(run).interrupt(run)) is not None:
+            self._loop.call_later(retry_s, self._interrupt, run)
 
     def _replace_blocked(self, handler_loop: HandlerLoop) -> None:
         self._start_new_loop(after_s=0.0)
@@ -235,19 +233,15 @@ class HandlerLoop:
     def cancel(self, run: RunningAttempt) -> None:
         self._call(self._cancel, run)
 
-    def mark_cpu_time(self) -> None:
-        """Set the baseline from which `interrupt` decides whether the thread is running."""
+    def prepare_interrupt(self) -> None:
         if self._interrupter is not None:
-            self._interrupter.has_run()
+            self._interrupter.reset()
 
-    def interrupt(self, run: RunningAttempt) -> bool:
-        """Raise Stopped in the attempt if it blocks the loop. False means that the caller should retry."""
-        if self._interrupter is None or not self._interrupter.has_run() or self.blocker() is not run:
-            return False
-        if is_in_generator(self._thread.ident):
-            return False
-        self._interrupter.throw_stopped(lambda: run in self._tasks and self._thread.is_alive())
-        return True
+    def interrupt(self, run: RunningAttempt) -> float | None:
+        """Raise Stopped in the attempt if it blocks the loop, or return the seconds until the next try."""
+        if self._interrupter is None or self.blocker() is not run:
+            return BLOCKED_RETRY_S
+        return self._interrupter.interrupt(lambda: run in self._tasks and self._thread.is_alive())
 
     def blocker(self) -> RunningAttempt | None:
         """Return the attempt that the loop is executing right now."""

@@ -4,6 +4,9 @@ CPython delivers the exception when the thread next runs bytecode. Until then th
 breaker stays set, and on CPython 3.11 that stops every traced thread (coverage, profilers) from entering a
 function. So only a thread that was recently running is interrupted. It may have blocked since, so a helper
 thread keeps clearing the eval breaker.
+
+The exception arrives where the thread last gave up the GIL, so its frames tell beforehand whether that is
+safe; see `critical_sections`.
 """
 
 from __future__ import annotations
@@ -16,9 +19,18 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
+from types import FrameType
 
 from tq.app.control import Stopped
+from tq.app.resources.waits import is_in_generator
+from tq.worker.executors.critical_sections import Section, section_of
 
+BLOCKED_RETRY_S = 0.1
+"""Interval between tries to interrupt a blocked thread. Bounds how long it runs after the call returns."""
+RUNNING_RETRY_S = 0.01
+CLEANUP_S_MAX = 0.15
+"""How long Stopped waits for cleanup code. The handler can still stop before it would be abandoned."""
 DELIVERY_STEPS = 10_000
 """Enough empty iterations for CPython to deliver a pending exception. Takes 0.3 ms, only after an interrupt.
 """
@@ -35,9 +47,47 @@ class ThreadInterrupter:
         get_clock_id = getattr(time, "pthread_getcpuclockid", None)
         self._clock_id = get_clock_id(self._thread_id) if get_clock_id else None
         self._last_ns = 0
-        self.has_run()
+        self._cleanup_ends: float | None = None
+        """When Stopped no longer waits for cleanup code. None until it has had to."""
+        self.reset()
 
-    def has_run(self) -> bool:
+    def reset(self) -> None:
+        """Begin a stop request. Only CPU time from now on shows that the thread is running."""
+        self._has_run()
+        self._cleanup_ends = None
+
+    def interrupt(self, is_in_handler: Callable[[], bool]) -> float | None:
+        """Raise Stopped in the thread when it next runs bytecode, or return the seconds until the next try.
+
+        The thread must be inside a handler. `is_in_handler` reports whether it still is, and is called from
+        another thread.
+        """
+        has_run, frame = self._has_run(), self._innermost_frame()
+        is_due = has_run or self._cleanup_ends is not None
+        if frame is None or not is_due or is_in_generator(self._thread_id):
+            return BLOCKED_RETRY_S
+        position, section = frame.f_lasti, section_of(frame)
+        if section is Section.CRITICAL:
+            return RUNNING_RETRY_S if has_run else BLOCKED_RETRY_S
+        if section is Section.CLEANUP:
+            self._cleanup_ends = self._cleanup_ends or time.monotonic() + CLEANUP_S_MAX
+            if time.monotonic() < self._cleanup_ends:
+                return RUNNING_RETRY_S
+        if sys.version_info < (3, 12):
+            with suppress(RuntimeError):  # thread limit reached
+                # Threads started through `threading` would be traced too.
+                _thread.start_new_thread(_keep_breaker_down, (is_in_handler,))
+        throw = _thrower(self._thread_id)
+        # The thread may have moved on. Only a call gives up the GIL, and none follows the last comparison.
+        if self._innermost_frame() is frame and frame.f_lasti == position:
+            throw()
+            return None
+        return RUNNING_RETRY_S
+
+    def _innermost_frame(self) -> FrameType | None:
+        return sys._current_frames().get(self._thread_id)
+
+    def _has_run(self) -> bool:
         """Whether the thread has used CPU time since the last call. False once it has exited."""
         if self._clock_id is None:
             return True  # macOS has no such clock; Stopped then stays pending while the thread is blocked
@@ -47,17 +97,6 @@ class ThreadInterrupter:
             return False
         before_ns, self._last_ns = self._last_ns, now_ns
         return now_ns != before_ns
-
-    def throw_stopped(self, is_in_handler: Callable[[], bool]) -> None:
-        """Raise Stopped in the thread when it next runs bytecode. The thread must be inside a handler.
-
-        `is_in_handler` reports whether it still is, and is called from another thread.
-        """
-        if sys.version_info < (3, 12):
-            with suppress(RuntimeError):  # thread limit reached
-                # Threads started through `threading` would be traced too.
-                _thread.start_new_thread(_keep_breaker_down, (is_in_handler,))
-        _throw(self._thread_id)
 
 
 def receive_stopped() -> None:
@@ -72,7 +111,7 @@ def receive_stopped() -> None:
 def release_logging_locks() -> None:
     """Release the locks of `logging` that this thread still holds, or the other threads would hang.
 
-    Before Python 3.13, `logging` acquires them just ahead of a `try`, so a Stopped can arrive in between.
+    Before Python 3.13, a Stopped that has waited CLEANUP_S_MAX in vain can skip their release.
     """
     loggers = [logging.root, *list(logging.root.manager.loggerDict.values())]
     handlers = [handler for logger in loggers for handler in list(getattr(logger, "handlers", ()))]
@@ -90,11 +129,13 @@ def _keep_breaker_down(is_needed: Callable[[], bool]) -> None:
     while True:
         time.sleep(LOWER_EVERY_S)
         with suppress(Stopped):
-            _throw(threading.get_ident())
+            _thrower(threading.get_ident())()
             receive_stopped()
         if not is_needed():
             return
 
 
-def _throw(thread_id: int) -> None:
-    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread_id), ctypes.py_object(Stopped))
+def _thrower(thread_id: int) -> Callable[[], object]:
+    """Return a function that raises Stopped in the thread, and runs no bytecode before it does."""
+    set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
+    return partial(set_exception, ctypes.c_ulong(thread_id), ctypes.py_object(Stopped))

@@ -2,7 +2,8 @@
 
 Python cannot kill a thread. Stopping an attempt first sets `ctx.cancelled`, then raises Stopped in the
 thread. A thread in a blocking call is abandoned and replaced. It is a daemon thread, takes no more work and
-receives Stopped when the call returns. So does a thread that is opening a resource, which other tasks need.
+receives Stopped when the call returns. So does a thread that is opening a resource or importing a module,
+which other tasks need.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from queue import SimpleQueue
 
 from tq.app.app import App
 from tq.app.control import Stopped
-from tq.app.resources.waits import is_in_generator, with_awaited_resource
+from tq.app.resources.waits import with_awaited_resource
 from tq.telemetry.logs import get_logger
 from tq.worker.attempt import AttemptResult, RunningAttempt
 from tq.worker.deferred import DeferredResult
@@ -29,9 +30,6 @@ from tq.worker.invoke import invoke_sync
 from tq.worker.slots.prefetch_buffer import PrefetchBuffer
 
 log = get_logger("worker")
-
-INTERRUPT_RETRY_S = 0.1
-"""Interval between tries to interrupt a blocked thread. Bounds how long it runs after the call returns."""
 
 
 class ThreadExecutor:
@@ -83,7 +81,7 @@ class ThreadExecutor:
 
     def stop(self, run: RunningAttempt) -> None:
         if isinstance(run.runner, HandlerThread):
-            run.runner.mark_cpu_time()
+            run.runner.prepare_interrupt()
         self._loop.call_later(INTERRUPT_AFTER_S, self._interrupt, run)
 
     def abandon(self, run: RunningAttempt) -> None:
@@ -107,15 +105,15 @@ class ThreadExecutor:
             self._waiting.put(None)
 
     def _interrupt(self, run: RunningAttempt) -> None:
-        """Interrupt the handler, or retry later if it is in a blocking call.
+        """Interrupt the handler, or retry later if it is in a blocking call or a critical section.
 
         Retries continue after abandonment, so that the handler does not resume when its call returns.
         """
         thread = run.runner
         if not isinstance(thread, HandlerThread) or not thread.is_running(run) or self._is_closed:
             return
-        if not thread.interrupt(run):
-            self._loop.call_later(INTERRUPT_RETRY_S, self._interrupt, run)
+        if (retry_s := thread.interrupt(run)) is not None:
+            self._loop.call_later(retry_s, self._interrupt, run)
 
     def _on_finished(self, run: RunningAttempt, result: AttemptResult) -> None:
         if not run.ended:
@@ -185,21 +183,18 @@ class HandlerThread(threading.Thread):
     def is_running(self, run: RunningAttempt) -> bool:
         return self._run is run
 
-    def mark_cpu_time(self) -> None:
-        """Set the baseline from which `interrupt` decides whether the thread is running."""
+    def prepare_interrupt(self) -> None:
         if self._interrupter is not None:
-            self._interrupter.has_run()
+            self._interrupter.reset()
 
-    def interrupt(self, run: RunningAttempt) -> bool:
-        """Raise Stopped if the thread still runs this attempt. False means that the caller should retry."""
+    def interrupt(self, run: RunningAttempt) -> float | None:
+        """Raise Stopped if the thread still runs this attempt, or return the seconds until the next try."""
         with self._guard:
             if self._run is not run or self._interrupter is None:
-                return True
-            if not self._interrupter.has_run() or is_in_generator(self.ident):
-                return False
-            self._was_interrupted = True
-            self._interrupter.throw_stopped(lambda: self.is_running(run))
-            return True
+                return None
+            retry_s = self._interrupter.interrupt(lambda: self.is_running(run))
+            self._was_interrupted |= retry_s is None
+            return retry_s
 
     def retire(self, run: RunningAttempt) -> bool:
         """Exit after this attempt. Returns False, and keeps the thread, if it has already finished."""

@@ -1,0 +1,69 @@
+"""Finds the code in which an asynchronous exception would harm the other tasks of a worker.
+
+Such an exception between taking a lock and the `try` that releases it leaves the lock held forever. In an
+import it can do that to the interpreter's import lock, or leave a package half initialized.
+"""
+
+from __future__ import annotations
+
+import dis
+from collections.abc import Iterator
+from enum import Enum, auto
+from functools import lru_cache
+from types import CodeType, FrameType
+
+from tq.app.resources.waits import Latch
+from tq.client.transport.sync_connection import ThreadWaiter
+from tq.client.transport.sync_waits import Signal
+
+CODE_OBJECTS_MAX = 256
+
+_IMPORT_MACHINERY = "<frozen importlib._bootstrap>"
+_CLEANUP_METHODS = frozenset({"__enter__", "__exit__", "__aenter__", "__aexit__", "__del__"})
+_LOCK_CALLS = frozenset(
+    {"acquire", "release", "__enter__", "__exit__"}
+    | {"_acquire_restore", "_release_save", "_acquireLock", "_releaseLock"}  # in `threading` and `logging`
+)
+_SLEEPS = frozenset(
+    {"Condition.wait", "Thread._wait_for_tstate_lock"}
+    | {sleep.__qualname__ for sleep in (Latch.wait, Signal.wait, ThreadWaiter.sleep)}
+)
+"""These call `acquire` only in order to sleep, and an exception there harms no other thread."""
+
+
+class Section(Enum):
+    ORDINARY = auto()
+    CLEANUP = auto()
+    """Below a lock's method, a context manager's or a finalizer. That is usually brief, but need not end."""
+    CRITICAL = auto()
+    """In an import, or on the very line that takes or releases a lock."""
+
+
+def section_of(innermost: FrameType) -> Section:
+    """Classify the place where a thread would receive an exception now."""
+    frames = list(_outwards(innermost))
+    if _is_at_lock(innermost) or any(frame.f_code.co_filename == _IMPORT_MACHINERY for frame in frames):
+        return Section.CRITICAL
+    if any(frame.f_code.co_name in _CLEANUP_METHODS or _is_at_lock(frame) for frame in frames):
+        return Section.CLEANUP
+    return Section.ORDINARY
+
+
+def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def _is_at_lock(frame: FrameType) -> bool:
+    return not _LOCK_CALLS.isdisjoint(frame.f_code.co_names) and frame.f_lineno in _lock_lines(frame.f_code)
+
+
+@lru_cache(CODE_OBJECTS_MAX)
+def _lock_lines(code: CodeType) -> frozenset[int | None]:
+    names = _LOCK_CALLS - {"acquire"} if code.co_qualname in _SLEEPS else _LOCK_CALLS
+    return frozenset(
+        each.positions.lineno
+        for each in dis.get_instructions(code)
+        if each.opcode in dis.hasname and each.argval in names and each.positions
+    )
