@@ -216,6 +216,11 @@ def readable_result(
     return None
 
 
+def is_ambiguous(result: bytes) -> bool:
+    """Whether the result reads differently as msgpack and as text: the byte `*` is also the integer 42."""
+    return readable_result(result) != readable_result(result, is_call=True)
+
+
 def _read_json(data: bytes) -> Readable:
     return Readable("json", _display(json.loads(data.decode(), object_pairs_hook=tuple), 0))
 

@@ -404,6 +404,7 @@ class TaskView(NamedTuple):
     run_id: the top-level task, chain or group that it is part of; None if it has no parent.
     cause_id: for a dead letter that only passed on a failure from below, the root cause.
     parameters: with the payload, each set of parameter names that was declared during the task's life.
+    is_result_packed: set if a chain's result is msgpack but is also valid text, as 42 is `*`.
     """
 
     task_id: Uuid
@@ -441,6 +442,7 @@ class TaskView(NamedTuple):
     run_id: Annotated[Uuid | None, Since(3)] = None
     cause_id: Annotated[Uuid | None, Since(3)] = None
     parameters: Annotated[tuple[Parameters, ...], Since(3)] = ()
+    is_result_packed: Annotated[bool, Since(4)] = False
 
     @property
     def status(self) -> str:

@@ -7,6 +7,7 @@ from datetime import datetime
 
 from tq.limits import METADATA_ITEMS_MAX
 from tq.parsing import from_epoch_ms
+from tq.payloads import Readable
 from tq.task import METADATA_BYTES_MAX, TaskSpec
 
 SCHEDULED_AT = "tq.scheduled_at"
@@ -17,8 +18,6 @@ CONVERT = "tq.convert"
 """The arguments may be plain data from another language, so a worker converts them to their annotations."""
 INPUT_NAME = "tq.input_name"
 """The parameter of an external task that the previous result of a chain stands for."""
-RAW_RESULT = "tq.raw_result"
-"""The result of this chain is not msgpack, which matters when it is displayed."""
 LIMITS_OFF = "tq.limits_off"
 """The declared limits that the sender turned off, separated by commas."""
 RESTARTS = "tq.restarts"
@@ -26,7 +25,7 @@ RESTARTS = "tq.restarts"
 PROPAGATED = "tq.propagated"
 """The keys that the sender's OpenTelemetry propagator added beside the W3C trace, separated by commas."""
 
-_OWN_KEYS = (SCHEDULED_AT, JSON_ARGUMENTS, CONVERT, INPUT_NAME, RAW_RESULT, LIMITS_OFF, RESTARTS)
+_OWN_KEYS = (SCHEDULED_AT, JSON_ARGUMENTS, CONVERT, INPUT_NAME, LIMITS_OFF, RESTARTS)
 _RESTARTS_DIGITS_MAX = 18
 
 
@@ -42,6 +41,11 @@ def application_entries(metadata: Mapping[str, str]) -> dict[str, str]:
     """Return a copy without tq's entries, which describe one task and must not be passed on."""
     own = (*_OWN_KEYS, *propagated_keys(metadata))
     return {name: text for name, text in metadata.items() if name not in own}
+
+
+def is_call(payload: Readable | None, metadata: Mapping[str, str]) -> bool:
+    """Whether a task calls a function, and so returns msgpack. A workflow's member may have no payload."""
+    return JSON_ARGUMENTS in metadata or (payload is not None and payload.is_call)
 
 
 def propagated_keys(metadata: Mapping[str, str]) -> list[str]:

@@ -26,7 +26,6 @@ from tq.messages.workflows import (
     WorkflowNode,
 )
 from tq.task import TaskSpec
-from tq.task_metadata import RAW_RESULT, with_entries
 from tq.workflow_values import is_call_payload
 
 WORKFLOW_QUEUE = "tq.workflows"
@@ -217,8 +216,6 @@ def _flatten(
         raise BadRequest("a chain needs at least one member")
     task_id = node.task_id or new_id()
     task = TaskSpec(task_id, TYPE_OF_ROLE[role], queue=WORKFLOW_QUEUE, result_ttl_ms=node.result_ttl_ms)
-    if has_raw_result(node):
-        task = with_entries(task, {RAW_RESULT: "1"})
     handler = None if on_error is None else ErrorHandler(_with_id(on_error.task, new_id), on_error.input_mode)
     yield WorkflowNode(
         task,

@@ -25,13 +25,11 @@ from tq.json_views.values import (
 )
 from tq.json_views.view import Field, View, array, nullable, or_null
 from tq.messages import Changed, Purged, SearchMatch, SearchPage, TaskPage, TaskRef, TaskStack
-from tq.messages.workflows import CHAIN
 from tq.parameters import render_value
 from tq.payloads import Readable, readable_result
 from tq.retry import STRATEGIES, RetryPolicy
 from tq.task import Attempt, Counters, TaskView
-from tq.task_metadata import JSON_ARGUMENTS, RAW_RESULT
-from tq.workflow import TYPE_OF_ROLE
+from tq.task_metadata import is_call
 
 RETRY_POLICY = View[RetryPolicy](
     "RetryPolicyShown",
@@ -232,12 +230,7 @@ PURGED = View[Purged](
 
 
 def readable_task_result(task: TaskView, payload: Readable | None) -> Readable | None:
-    """Decode a task's result for display. The byte `*` is text from a raw handler, and 42 from a function.
-
-    A chain has no payload to tell by, and a later member of a JSON workflow may have none.
-    """
-    if task.task_type == TYPE_OF_ROLE[CHAIN]:
-        is_call = RAW_RESULT not in task.metadata
-    else:
-        is_call = JSON_ARGUMENTS in task.metadata or (payload is not None and payload.is_call)
-    return readable_result(task.result or b"", is_call=is_call)
+    """Decode a task's result for display. The byte `*` is text from a raw handler, and 42 from a function."""
+    return readable_result(
+        task.result or b"", is_call=task.is_result_packed or is_call(payload, task.metadata)
+    )

@@ -217,6 +217,7 @@ views = st.builds(
     parameters=listed(st.just(Parameters(("order",), 1, "rest", True, "key"))),
     run_id=st.none() | ids,
     cause_id=st.none() | ids,
+    is_result_packed=st.booleans(),
     flow=st.none()
     | st.builds(lambda size, key: FlowSpec(size, concurrency_key=key), st.integers(0, 1000), names),
 )

@@ -26,7 +26,6 @@ export const PAUSE_ALL = "*";
 export const CONVERT = "tq.convert";
 export const INPUT_NAME = "tq.input_name";
 export const LIMITS_OFF = "tq.limits_off";
-export const RAW_RESULT = "tq.raw_result";
 export const RESTARTS = "tq.restarts";
 export const WORKFLOW_QUEUE = "tq.workflows";
 export const PART_BYTES_MAX = 4194304;

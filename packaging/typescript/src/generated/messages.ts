@@ -363,6 +363,7 @@ export interface TaskView {
   runId: Uint8Array | null;
   causeId: Uint8Array | null;
   parameters: Array<Parameters>;
+  isResultPacked: boolean;
 }
 
 export interface Attempt {
@@ -881,6 +882,7 @@ export const FIELDS: Record<keyof Rows, readonly Field[]> = {
     { name: "runId", fallback: null, since: 3 },
     { name: "causeId", fallback: null, since: 3 },
     { name: "parameters", fallback: [], rows: "Parameters", since: 3 },
+    { name: "isResultPacked", fallback: false, since: 4 },
   ],
   Attempt: [
     { name: "number" },

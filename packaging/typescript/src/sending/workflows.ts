@@ -165,7 +165,6 @@ export function flatten(
       taskId: newId(),
       taskType: isChain ? "tq.chain" : "tq.group",
       queue: constants.WORKFLOW_QUEUE,
-      ...(common.isRaw && { metadata: { [constants.RAW_RESULT]: "1" } }),
       ...(depth ? {} : own),
     };
     nodes.push({ ...common, task, role, toleratesFailures });

@@ -137,11 +137,11 @@ def test_later_members_get_converted_arguments_and_an_unchanged_result(http, stu
     assert result(http, over_rest) == result(http, over_grpc.task_id) == f"{PUBLISHED} False"
 
 
-@pytest.mark.parametrize("number", [ord("$"), ord("1")])
+@pytest.mark.parametrize("number", [ord("$"), ord("1"), 150])
 def test_a_small_integer_from_a_chain_is_not_shown_as_text(http, addresses, admin, number):
     last = task("add")
     last_id = last["task"]["task_id"] = str(uuid.uuid4())
-    chain_id = submit(http, {"chain": [task("add", [number]), last]})
+    chain_id = submit(http, {"chain": [task("add", [number]), {"chain": [last]}]})
 
     with grpc.insecure_channel(addresses["grpc"]) as channel:
         for task_id in (chain_id, last_id):
@@ -221,9 +221,11 @@ def test_raw_results_become_payloads(http):
     assert b64decode(finished(http, task_id)["result"]) == b'"HI"!!'
 
 
-def test_one_raw_byte_from_a_chain_is_not_shown_as_an_integer(http):
-    task_id = submit(http, {"chain": [task("shout", raw_result=True)]})
-    assert finished(http, task_id)["result_decoded"] == {"format": "text", "value": "!"}
+@pytest.mark.parametrize("is_declared", [True, False])
+def test_one_raw_byte_from_a_chain_is_not_shown_as_an_integer(http, is_declared):
+    members = [task("add", [1]), task("shout", input="none", raw_result=is_declared)]
+    shown = finished(http, submit(http, {"chain": members}))
+    assert (shown["result_decoded"], shown["metadata"]) == ({"format": "text", "value": "!"}, {})
 
 
 def test_large_groups_are_submitted_in_parts_and_paged(http, stub):

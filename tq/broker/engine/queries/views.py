@@ -7,6 +7,7 @@ from itertools import islice
 from typing import Any
 
 from tq.broker.engine.commit.codec import unpack_attempt, unpack_ended, unpack_metadata
+from tq.broker.engine.queries.chain_results import is_packed_chain_result
 from tq.broker.engine.queries.error_text import complete_reason
 from tq.broker.engine.queries.runs import find_run_id, workflow_rows
 from tq.broker.engine.workflows.inputs import delivered_payload
@@ -190,6 +191,8 @@ class ViewReader:
             result = self._result(record.seq)
             self._count(len(result))
             view = view._replace(result=result if with_result else None, result_bytes=len(result))
+            if whole and record.member and is_packed_chain_result(self._store, record, result):
+                view = view._replace(is_result_packed=True)
         if record.has_progress:
             view = view._replace(progress=read_progress(self._workflows, record))
         member = record.member

@@ -75,7 +75,7 @@ from tq.messages import (
     Watching,
 )
 from tq.parameters import name_arguments
-from tq.payloads import DISPLAY_BYTES_MAX, readable_payload, readable_result
+from tq.payloads import DISPLAY_BYTES_MAX, is_ambiguous, readable_payload
 from tq.task import STATE_OF_STATUS, TaskSpec, TaskView
 from tq.telemetry.trace_context import TRACEPARENT, TRACESTATE
 from tq.telemetry.tracing import with_trace_headers
@@ -193,10 +193,8 @@ def add_task_routes(api: Router, submits: SubmitHandlers) -> None:
 
 
 def _is_result_ambiguous(task: TaskView) -> bool:
-    """Whether only the payload can tell msgpack from text: the byte `*` is also the integer 42."""
-    if not task.result or not 0 < task.payload_bytes <= DISPLAY_BYTES_MAX:
-        return False
-    return readable_result(task.result) != readable_result(task.result, is_call=True)
+    """Whether only the payload can tell msgpack from text."""
+    return 0 < task.payload_bytes <= DISPLAY_BYTES_MAX and is_ambiguous(task.result or b"")
 
 
 def _decoded_fields(task: TaskView, raw_payload: bytes | None) -> dict[str, object]:
