@@ -2,6 +2,7 @@
 
 import json
 import re
+from contextlib import closing
 from urllib.request import Request, urlopen
 from uuid import UUID
 
@@ -84,18 +85,30 @@ def test_raw_and_batch_handlers_can_be_sent(in_node):
     """) == [[3, 2, 1], 8]
 
 
+def result_over_rest(broker, env, path, body):
+    address = broker.wait_for_event("ready")["addresses"]["rest"]
+    headers = {"Content-Type": "application/json"}
+    with urlopen(Request(f"http://{address}/api/v1/{path}", json.dumps(body).encode(), headers)) as reply:
+        task_id = json.load(reply)["task_id"]
+    with closing(tq.App(env["TQ_BROKER_ADDR"])) as app:
+        return app.handle(task_id).result(DEADLINE_S)
+
+
 @pytest.mark.usefixtures("in_node")
 def test_a_json_object_sent_over_rest_is_an_input(broker, env):
-    address = broker.wait_for_event("ready")["addresses"]["rest"]
-    body = json.dumps({"task_type": "echo", "queue": "node", "payload_json": {"n": 2**70 + 1}}).encode()
-    with urlopen(
-        Request(f"http://{address}/api/v1/tasks", body, {"Content-Type": "application/json"})
-    ) as reply:
-        task_id = json.load(reply)["task_id"]
+    task = {"task_type": "echo", "queue": "node", "payload_json": {"n": 2**70 + 1}}
 
-    app = tq.App(env["TQ_BROKER_ADDR"])
-    assert app.handle(task_id).result(DEADLINE_S) == {"input": {"n": 2**70 + 1}, "previous": None}
-    app.close()
+    assert result_over_rest(broker, env, "tasks", task) == {"input": {"n": 2**70 + 1}, "previous": None}
+
+
+@pytest.mark.usefixtures("in_node")
+def test_a_member_sent_over_rest_can_name_the_previous_result(broker, env):
+    first = {"task_type": "echo", "queue": "node", "payload_json": {"n": 1}}
+    second = {**first, "metadata": {"tq.input_name": "earlier"}}
+
+    result = result_over_rest(broker, env, "workflows", {"chain": [{"task": first}, {"task": second}]})
+
+    assert result["input"] == {"n": 1, "earlier": {"input": {"n": 1}, "previous": None}}
 
 
 @pytest.mark.filterwarnings("ignore:echo is external")
