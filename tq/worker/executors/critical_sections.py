@@ -24,6 +24,8 @@ _LOCK_CALLS = frozenset(
     {"acquire", "release", "__enter__", "__exit__"}
     | {"_acquire_restore", "_release_save", "_acquireLock", "_releaseLock"}  # in `threading` and `logging`
 )
+_WITH_OPCODE = dis.opmap.get("LOAD_SPECIAL")
+"""From Python 3.14, `with` uses an ordinary call for `__enter__`, so it has the same gap as `acquire`."""
 _SLEEPS = frozenset(
     {"Condition.wait", "Thread._wait_for_tstate_lock"}
     | {sleep.__qualname__ for sleep in (Latch.wait, Signal.wait, ThreadWaiter.sleep)}
@@ -56,14 +58,17 @@ def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
 
 
 def _is_at_lock(frame: FrameType) -> bool:
-    return not _LOCK_CALLS.isdisjoint(frame.f_code.co_names) and frame.f_lineno in _lock_lines(frame.f_code)
+    return frame.f_lineno in _lock_lines(frame.f_code)
 
 
 @lru_cache(CODE_OBJECTS_MAX)
 def _lock_lines(code: CodeType) -> frozenset[int | None]:
     names = _LOCK_CALLS - {"acquire"} if code.co_qualname in _SLEEPS else _LOCK_CALLS
+    if names.isdisjoint(code.co_names) and _WITH_OPCODE not in [*code.co_code[::2]]:
+        return frozenset()  # disassembling a whole stack would stall the main loop
     return frozenset(
         each.positions.lineno
         for each in dis.get_instructions(code)
-        if each.opcode in dis.hasname and each.argval in names and each.positions
+        if each.positions
+        and (each.opcode == _WITH_OPCODE or (each.opcode in dis.hasname and each.argval in names))
     )
