@@ -10,12 +10,13 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import gc
-import sys
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property, partial
 from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType, MethodType
 from typing import Any, NamedTuple
+
+from tq.app.thread_frames import frames_of_all_threads, frames_of_thread
 
 TASKS_MAX = 200
 """Tasks and futures followed for one stack."""
@@ -68,7 +69,7 @@ def task_chains(task: asyncio.Task[Any]) -> list[list[Frame]]:
 
 def thread_chains(ident: int | None) -> list[list[Frame]]:
     """The same for a thread. It has one chain, unless it waits for async code."""
-    return list(_Walk().follow(*_split_thread(_call_chain(sys._current_frames().get(ident or 0))), []))
+    return list(_Walk().follow(*_split_thread(frames_of_thread(ident)), []))
 
 
 class _Walk:
@@ -105,7 +106,7 @@ class _Walk:
 
     @cached_property
     def _threads(self) -> list[list[Any]]:
-        return [_call_chain(frame) for frame in sys._current_frames().values()]
+        return frames_of_all_threads()
 
     @cached_property
     def _pool_calls(self) -> dict[object, list[FrameType]]:
@@ -116,14 +117,6 @@ class _Walk:
                 if _name(frame) in _POOL_CALLS:
                     calls[getattr(frame.f_locals.get("self"), "future", None)] = frames[position + 1 :]
         return calls
-
-
-def _call_chain(innermost: FrameType | None) -> list[FrameType]:
-    frames = []
-    while innermost is not None:
-        frames.append(innermost)
-        innermost = innermost.f_back
-    return frames[::-1]
 
 
 def _split_thread(frames: list[FrameType]) -> tuple[list[FrameType], Iterable[object]]:

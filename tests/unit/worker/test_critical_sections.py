@@ -5,6 +5,7 @@ import logging
 import queue
 import sys
 import threading
+import traceback
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from itertools import count
@@ -16,6 +17,10 @@ from tq.app.resources.waits import Latch
 from tq.client.transport.sync_connection import ThreadWaiter
 from tq.client.transport.sync_waits import Signal
 from tq.worker.executors.critical_sections import Section, section_of
+
+
+def section_at(frame):
+    return section_of([each for each, _ in traceback.walk_stack(frame)][::-1])
 
 
 def takes(lock):
@@ -131,7 +136,7 @@ def stop_at(use, number):
     def on_event(frame, kind, _):
         nonlocal section
         if kind in ("call", "c_return") and next(numbers) == number:
-            section = section_of(frame)
+            section = section_at(frame)
             raise Stopped
 
     with suppress(Stopped, RuntimeError):  # the latter from releasing a lock that is not held
@@ -166,7 +171,7 @@ def test_all_of_an_import_is_critical(tmp_path, monkeypatch):
     sections = {}
 
     def on_event(frame, kind, _):
-        sections.setdefault(frame.f_code.co_name, set()).add(section_of(frame))
+        sections.setdefault(frame.f_code.co_name, set()).add(section_at(frame))
 
     sys.setprofile(on_event)
     try:
@@ -193,7 +198,7 @@ def test_a_thread_that_sleeps_on_a_lock_can_be_stopped(wait):
 
     def on_event(frame, kind, function):
         if kind == "c_return" and function.__name__ in ("acquire", "join"):
-            sections.add(section_of(frame))
+            sections.add(section_at(frame))
 
     def run():
         sys.setprofile(on_event)
@@ -208,7 +213,7 @@ def test_a_thread_that_sleeps_on_a_lock_can_be_stopped(wait):
 
 def test_a_name_alone_does_not_protect_a_function():
     def release(acquire):
-        return section_of(sys._getframe()), acquire, "release"
+        return section_at(sys._getframe()), acquire, "release"
 
     task = release
 

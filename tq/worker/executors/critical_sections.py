@@ -7,7 +7,7 @@ import it can do that to the interpreter's import lock, or leave a package half 
 from __future__ import annotations
 
 import dis
-from collections.abc import Iterator
+from collections.abc import Sequence
 from enum import Enum, auto
 from functools import lru_cache
 from types import CodeType, FrameType
@@ -41,20 +41,13 @@ class Section(Enum):
     """In an import, or on the very line that takes or releases a lock."""
 
 
-def section_of(innermost: FrameType) -> Section:
-    """Classify the place where a thread would receive an exception now."""
-    frames = list(_outwards(innermost))
-    if _is_at_lock(innermost) or any(frame.f_code.co_filename == _IMPORT_MACHINERY for frame in frames):
+def section_of(frames: Sequence[FrameType]) -> Section:
+    """Classify the place where a thread would receive an exception now. The innermost frame comes last."""
+    if _is_at_lock(frames[-1]) or any(frame.f_code.co_filename == _IMPORT_MACHINERY for frame in frames):
         return Section.CRITICAL
     if any(frame.f_code.co_name in _CLEANUP_METHODS or _is_at_lock(frame) for frame in frames):
         return Section.CLEANUP
     return Section.ORDINARY
-
-
-def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
 
 
 def _is_at_lock(frame: FrameType) -> bool:

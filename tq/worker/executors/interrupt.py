@@ -20,10 +20,10 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from types import FrameType
 
 from tq.app.control import Stopped
 from tq.app.resources.waits import is_in_generator
+from tq.app.thread_frames import frames_of_thread
 from tq.worker.executors.critical_sections import Section, section_of
 
 BLOCKED_RETRY_S = 0.1
@@ -62,11 +62,11 @@ class ThreadInterrupter:
         The thread must be inside a handler. `is_in_handler` reports whether it still is, and is called from
         another thread.
         """
-        has_run, frame = self._has_run(), self._innermost_frame()
-        is_due = has_run or self._cleanup_ends is not None
-        if frame is None or not is_due or is_in_generator(self._thread_id):
+        has_run = self._has_run()
+        is_due = (has_run or self._cleanup_ends is not None) and not is_in_generator(self._thread_id)
+        if not is_due or not (frames := frames_of_thread(self._thread_id)):
             return BLOCKED_RETRY_S
-        position, section = frame.f_lasti, section_of(frame)
+        position, section = frames[-1].f_lasti, section_of(frames)
         if section is Section.CRITICAL:
             return RUNNING_RETRY_S if has_run else BLOCKED_RETRY_S
         if section is Section.CLEANUP:
@@ -79,13 +79,10 @@ class ThreadInterrupter:
                 _thread.start_new_thread(_keep_breaker_down, (is_in_handler,))
         throw = _thrower(self._thread_id)
         # The thread may have moved on. Only a call gives up the GIL, and none follows the last comparison.
-        if self._innermost_frame() is frame and frame.f_lasti == position:
+        if frames_of_thread(self._thread_id) == frames and frames[-1].f_lasti == position:
             throw()
             return None
         return RUNNING_RETRY_S
-
-    def _innermost_frame(self) -> FrameType | None:
-        return sys._current_frames().get(self._thread_id)
 
     def _has_run(self) -> bool:
         """Whether the thread has used CPU time since the last call. False once it has exited."""

@@ -1,0 +1,37 @@
+"""Reads the frames of other threads."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from types import FrameType
+
+
+def frames_of_thread(ident: int | None) -> list[FrameType]:
+    """Return its frames, outermost first, or none if it has exited."""
+    return _snapshot({ident}).get(ident, [])
+
+
+def frames_of_all_threads() -> list[list[FrameType]]:
+    return list(_snapshot(None).values())
+
+
+def _snapshot(wanted: set[int | None] | None) -> dict[int | None, list[FrameType]]:
+    """On Python 3.11, a garbage collection in `_current_frames` can deadlock the process (issue 106883)."""
+    pauses_collector = sys.version_info < (3, 12) and gc.isenabled()
+    try:
+        if pauses_collector:
+            gc.disable()
+        threads = sys._current_frames().items()
+        return {ident: _call_chain(frame) for ident, frame in threads if wanted is None or ident in wanted}
+    finally:
+        if pauses_collector:
+            gc.enable()
+
+
+def _call_chain(innermost: FrameType | None) -> list[FrameType]:
+    frames = []
+    while innermost is not None:
+        frames.append(innermost)
+        innermost = innermost.f_back
+    return frames[::-1]
