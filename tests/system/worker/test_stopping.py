@@ -6,8 +6,11 @@ import importlib
 import socket
 import sys
 import threading
+import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
+from math import inf
+from time import monotonic
 from types import SimpleNamespace
 
 import msgpack
@@ -18,10 +21,12 @@ from tests.integration.worker.harness import POLL_S, running_worker, seconds_of,
 from tests.support.logged import logged
 from tq.app.app import App
 from tq.app.context import current
+from tq.app.control import Stopped
 from tq.app.serialization import pack_arguments
 from tq.clock import SystemClock
 from tq.messages import Heartbeat
 from tq.task import Cause
+from tq.worker.executors.interrupt import BLOCKED_RETRY_S
 from tq.worker.runtime import WorkerOptions
 
 NO_ARGUMENTS = pack_arguments((), {}, of="test")
@@ -273,3 +278,41 @@ async def test_cleanup_that_never_ends_is_interrupted() -> None:
         it.broker.abort(key)
         await until(has_ended.is_set)
         assert (await it.broker.settlement(key)).cause == Cause.CANCELLED
+
+
+@pytest.mark.parametrize("kind", ["thread", "async"])
+async def test_a_stop_is_repeated_only_if_a_finalizer_discards_it(kind) -> None:
+    app, has_begun, places = App(), threading.Event(), []
+
+    def spin(seconds: float = inf) -> None:
+        end = monotonic() + seconds
+        while monotonic() < end:
+            pass
+
+    def finalize() -> None:
+        try:
+            has_begun.set()
+            spin()
+        finally:
+            places.append("finalizer")
+
+    def finalizing() -> None:
+        try:
+            weakref.finalize(threading.Event(), finalize)
+            spin()
+        except Stopped:
+            places.append("handler")
+            spin(3 * BLOCKED_RETRY_S)
+            places.append("end of the cleanup")
+
+    async def finalizing_async() -> None:
+        finalizing()
+
+    app.task(name="finalizing")(finalizing if kind == "thread" else finalizing_async)
+    async with running_worker(app, WorkerOptions(concurrency=1)) as it:
+        key = it.broker.submit("finalizing", NO_ARGUMENTS)
+        await until(has_begun.is_set)
+        it.broker.abort(key)
+        await until(lambda: len(places) == 3)
+
+    assert places == ["finalizer", "handler", "end of the cleanup"]

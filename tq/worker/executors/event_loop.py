@@ -135,10 +135,8 @@ class AsyncExecutor:
 
     def _interrupt(self, run: RunningAttempt) -> None:
         """Interrupt the attempt if it blocks the loop, once it can be."""
-        if run.stop_seen or self._is_closed:
-            return
-        if (retry_s := self._loop_of(run).interrupt(run)) is not None:
-            self._loop.call_later(retry_s, self._interrupt, run)
+        if not run.stop_seen and not self._is_closed:
+            self._loop.call_later(self._loop_of(run).interrupt(run), self._interrupt, run)
 
     def _replace_blocked(self, handler_loop: HandlerLoop) -> None:
         self._start_new_loop(after_s=0.0)
@@ -237,11 +235,11 @@ class HandlerLoop:
         if self._interrupter is not None:
             self._interrupter.reset()
 
-    def interrupt(self, run: RunningAttempt) -> float | None:
-        """Raise Stopped in the attempt if it blocks the loop, or return the seconds until the next try."""
+    def interrupt(self, run: RunningAttempt) -> float:
+        """See `ThreadInterrupter.interrupt`. It does nothing unless the attempt blocks the loop."""
         if self._interrupter is None or self.blocker() is not run:
             return BLOCKED_RETRY_S
-        return self._interrupter.interrupt(lambda: run in self._tasks and self._thread.is_alive())
+        return self._interrupter.interrupt(run.key, lambda: run in self._tasks and self._thread.is_alive())
 
     def blocker(self) -> RunningAttempt | None:
         """Return the attempt that the loop is executing right now."""

@@ -6,7 +6,8 @@ function. So only a thread that was recently running is interrupted. It may have
 thread keeps clearing the eval breaker.
 
 The exception arrives where the thread last gave up the GIL, so its frames tell beforehand whether that is
-safe; see `critical_sections`.
+safe; see `critical_sections`. It is raised once, or it would interrupt the cleanup that it causes. But Python
+discards an exception in a finalizer or a weak reference's callback, and then it is raised again.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from tq.app.control import Stopped
 from tq.app.resources.waits import is_in_generator
@@ -37,6 +39,8 @@ DELIVERY_STEPS = 10_000
 LOWER_EVERY_S = 0.01
 """How often the eval breaker is cleared, which bounds the stall of traced threads."""
 
+_THIS_THREAD = threading.local()
+
 
 class ThreadInterrupter:
     """Interrupts the thread that created it, and uses CPU time to tell whether that thread is blocked."""
@@ -47,21 +51,26 @@ class ThreadInterrupter:
         get_clock_id = getattr(time, "pthread_getcpuclockid", None)
         self._clock_id = get_clock_id(self._thread_id) if get_clock_id else None
         self._last_ns = 0
+        self.interrupted: object = None
+        """The attempt in which Stopped was last raised, unless Python discarded it."""
         self._cleanup_ends: float | None = None
         """When Stopped no longer waits for cleanup code. None until it has had to."""
         self.reset()
+        _THIS_THREAD.interrupter = self
 
     def reset(self) -> None:
         """Begin a stop request. Only CPU time from now on shows that the thread is running."""
         self._has_run()
         self._cleanup_ends = None
 
-    def interrupt(self, is_in_handler: Callable[[], bool]) -> float | None:
-        """Raise Stopped in the thread when it next runs bytecode, or return the seconds until the next try.
+    def interrupt(self, attempt: object, is_in_handler: Callable[[], bool]) -> float:
+        """Raise Stopped in the thread if that is due and safe. Return the seconds until the next call.
 
-        The thread must be inside a handler. `is_in_handler` reports whether it still is, and is called from
-        another thread.
+        The thread must be inside the attempt's handler. `is_in_handler` reports whether it still is, and is
+        called from another thread.
         """
+        if self.interrupted == attempt:
+            return BLOCKED_RETRY_S
         has_run = self._has_run()
         is_due = (has_run or self._cleanup_ends is not None) and not is_in_generator(self._thread_id)
         if not is_due or not (frames := frames_of_thread(self._thread_id)):
@@ -77,11 +86,13 @@ class ThreadInterrupter:
             with suppress(RuntimeError):  # thread limit reached
                 # Threads started through `threading` would be traced too.
                 _thread.start_new_thread(_keep_breaker_down, (is_in_handler,))
+        if not isinstance(sys.unraisablehook, _DiscardHook):
+            sys.unraisablehook = _DiscardHook(sys.unraisablehook)
         throw = _thrower(self._thread_id)
         # The thread may have moved on. Only a call gives up the GIL, and none follows the last comparison.
         if frames_of_thread(self._thread_id) == frames and frames[-1].f_lasti == position:
+            self.interrupted = attempt
             throw()
-            return None
         return RUNNING_RETRY_S
 
     def _has_run(self) -> bool:
@@ -94,6 +105,19 @@ class ThreadInterrupter:
             return False
         before_ns, self._last_ns = self._last_ns, now_ns
         return now_ns != before_ns
+
+
+class _DiscardHook:
+    """Tells a thread's interrupter that Python has discarded its Stopped, and passes on all else."""
+
+    def __init__(self, other_hook: Callable[[Any], object]) -> None:
+        self._other_hook = other_hook
+
+    def __call__(self, unraisable: Any) -> None:
+        if unraisable.exc_type is Stopped and hasattr(_THIS_THREAD, "interrupter"):
+            _THIS_THREAD.interrupter.interrupted = None
+        else:
+            self._other_hook(unraisable)
 
 
 def receive_stopped() -> None:

@@ -24,7 +24,12 @@ from tq.worker.deferred import DeferredResult
 from tq.worker.diagnostics.crash_file import CrashRecorder
 from tq.worker.diagnostics.stacks import thread_stack
 from tq.worker.executors.base import INTERRUPT_AFTER_S, NOT_STARTED, FinishedCallback
-from tq.worker.executors.interrupt import ThreadInterrupter, receive_stopped, release_logging_locks
+from tq.worker.executors.interrupt import (
+    BLOCKED_RETRY_S,
+    ThreadInterrupter,
+    receive_stopped,
+    release_logging_locks,
+)
 from tq.worker.executors.mailbox import ResultMailbox
 from tq.worker.invoke import invoke_sync
 from tq.worker.slots.prefetch_buffer import PrefetchBuffer
@@ -105,15 +110,14 @@ class ThreadExecutor:
             self._waiting.put(None)
 
     def _interrupt(self, run: RunningAttempt) -> None:
-        """Interrupt the handler, or retry later if it is in a blocking call or a critical section.
+        """Interrupt the handler once it can be, and check on it until it ends.
 
-        Retries continue after abandonment, so that the handler does not resume when its call returns.
+        This continues after abandonment, so that the handler does not resume when its call returns.
         """
         thread = run.runner
         if not isinstance(thread, HandlerThread) or not thread.is_running(run) or self._is_closed:
             return
-        if (retry_s := thread.interrupt(run)) is not None:
-            self._loop.call_later(retry_s, self._interrupt, run)
+        self._loop.call_later(thread.interrupt(run), self._interrupt, run)
 
     def _on_finished(self, run: RunningAttempt, result: AttemptResult) -> None:
         if not run.ended:
@@ -187,13 +191,13 @@ class HandlerThread(threading.Thread):
         if self._interrupter is not None:
             self._interrupter.reset()
 
-    def interrupt(self, run: RunningAttempt) -> float | None:
-        """Raise Stopped if the thread still runs this attempt, or return the seconds until the next try."""
+    def interrupt(self, run: RunningAttempt) -> float:
+        """See `ThreadInterrupter.interrupt`. It does nothing once the thread has left this attempt."""
         with self._guard:
             if self._run is not run or self._interrupter is None:
-                return None
-            retry_s = self._interrupter.interrupt(lambda: self.is_running(run))
-            self._was_interrupted |= retry_s is None
+                return BLOCKED_RETRY_S
+            retry_s = self._interrupter.interrupt(run.key, lambda: self.is_running(run))
+            self._was_interrupted |= self._interrupter.interrupted == run.key
             return retry_s
 
     def retire(self, run: RunningAttempt) -> bool:
