@@ -67,6 +67,8 @@ DRAIN_MS = 1_500
 """How long shutdown waits for requests in flight."""
 DISCONNECT_MS = 1_500
 """How long shutdown waits for peers to read the final frame and disconnect."""
+QUORUM_WAIT_S = 6.0
+"""How long shutdown waits for a write to commit. Its own deadline grows with the election timeout."""
 STOP_S_MAX = 9.0
 """Below the 10 s after which container runtimes send SIGKILL."""
 
@@ -275,8 +277,10 @@ class Node:
         """
         assert self._tcp is not None
         self._force_stop = force_stop
-        overdue = asyncio.get_running_loop().call_later(STOP_S_MAX, self._fatal, _overdue())
+        loop = asyncio.get_running_loop()
+        timers = [loop.call_later(STOP_S_MAX, self._fatal, _overdue())]
         if self._member is not None:
+            timers.append(loop.call_later(QUORUM_WAIT_S, self._member.log.abandon_proposals))
             await self._unless_hurried(self._member.resign_leadership())
         servers: list[TcpServer | ApiServer] = [self._tcp, *(listener.server for listener in self._listeners)]
         for server in servers:
@@ -287,7 +291,8 @@ class Node:
             server.broadcast(Draining(STOPPING_RETRY_MS, "the broker is stopping"))
         await self._unless_hurried(self._tcp.wait_idle(DRAIN_MS))
         await self._stack.aclose()
-        overdue.cancel()
+        for timer in timers:
+            timer.cancel()
 
     async def _close_tcp(self, server: TcpServer) -> None:
         """Runs after the backend has stopped, or after a start that failed."""

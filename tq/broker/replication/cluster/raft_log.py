@@ -188,6 +188,7 @@ class RaftLog:
         self._identity = identity
         self._journal = journal
         self._disk = disk
+        self._is_abandoning = False
         self._on_fatal = on_fatal
         self._clock = clock
         self._redirect = LeaderRedirect(address_of)
@@ -296,6 +297,9 @@ class RaftLog:
         if self._refusal or self._watch.is_late or self._core is None:
             future.set_exception(BrokerUnavailable(self._refusal or DISK_STALLED))
             return future
+        if self._is_abandoning:
+            future.set_exception(BrokerUnavailable("the broker is stopping"))
+            return future
         self._in_flight, self._in_flight_data = future, data
         self._unsynced_bytes += len(data)
         self._core.propose(data, lambda outcome: self._ended(future, outcome))
@@ -306,6 +310,12 @@ class RaftLog:
         if self._core is not None and not self._refusal:
             self._core.release(upto)
             self._drive()
+
+    def abandon_proposals(self) -> None:
+        """Stop waiting for the entry in flight and refuse others, so that shutdown needs no quorum."""
+        self._is_abandoning = True
+        if self._in_flight is not None:
+            self._ended(self._in_flight, OutcomeUnknown("the broker stopped before a quorum had the write"))
 
     async def close(self) -> None:
         """Wait for the entry in flight, stop participating and sync. Idempotent."""
