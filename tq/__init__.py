@@ -9,11 +9,11 @@ if TYPE_CHECKING:
     from tq.app.app import App
     from tq.app.context import current, in_task
     from tq.app.control import Fatal, RetryLater, Snooze, Suspended, if_uncaught
-    from tq.app.encryption import DecryptionFailed, Encryption
     from tq.app.handle import Handle
-    from tq.app.object_store import OffloadFailed
-    from tq.app.offload import Offload
     from tq.app.options import Retry
+    from tq.app.values.encryption import DecryptionFailed, Encryption
+    from tq.app.values.object_store import OffloadFailed
+    from tq.app.values.offload import Offload
     from tq.app.workflows import Signature, Workflow, chain, group
     from tq.client.aio import AsyncClient
     from tq.client.aio import AsyncClient as TaskQueueAsyncClient
@@ -62,10 +62,10 @@ _EXPORTS = {
     "Suspended": "tq.app.control:Suspended",
     "if_uncaught": "tq.app.control:if_uncaught",
     "in_task": "tq.app.context:in_task",
-    "Encryption": "tq.app.encryption:Encryption",
-    "DecryptionFailed": "tq.app.encryption:DecryptionFailed",
-    "Offload": "tq.app.offload:Offload",
-    "OffloadFailed": "tq.app.object_store:OffloadFailed",
+    "Encryption": "tq.app.values.encryption:Encryption",
+    "DecryptionFailed": "tq.app.values.encryption:DecryptionFailed",
+    "Offload": "tq.app.values.offload:Offload",
+    "OffloadFailed": "tq.app.values.object_store:OffloadFailed",
     "current": "tq.app.context:current",
     "Handle": "tq.app.handle:Handle",
     "Restarted": "tq.client.info:Restarted",

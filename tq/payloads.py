@@ -31,7 +31,7 @@ DISPLAY_DEPTH_MAX = 64
 FAILURE_CLASS = b"tq.errors:TaskFailed"
 """Names the record that stands for a failed member in a group's result."""
 ENCRYPTED_CLASS = b"tq:Encrypted"
-"""Names an encrypted value, whose contents are its key's id and bytes. See `tq.app.encryption`."""
+"""Names an encrypted value, whose contents are its key's id and bytes. See `tq.app.values.encryption`."""
 OFFLOADED_CLASS = b"tq:Offloaded"
 """Names a reference to a value in an object store: its SHA-256, its size and whether it is a call."""
 CALL_WITHOUT_INPUT = b"\x92\x90"
@@ -140,7 +140,7 @@ class _Offloaded(dict[str, object]):
 
 
 def without_ciphertext(error: str) -> str:
-    """Shorten the encrypted parts of an error for display. See `tq.app.encrypted_text`."""
+    """Shorten the encrypted parts of an error for display. See `tq.app.values.encrypted_text`."""
     return _ENCRYPTED_TEXT.sub("[encrypted]", error)
 
 

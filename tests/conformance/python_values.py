@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 
 from pydantic import BaseModel
 
-from tq.app.value_types import ValueTypes
+from tq.app.values.classes import ValueTypes
 
 
 class Colour(Enum):

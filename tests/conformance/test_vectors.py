@@ -7,7 +7,7 @@ import pytest
 
 from tests.conformance.python_values import TYPES, evaluate
 from tq import App, BadRequest
-from tq.app.serialization import pack_result, unpack_result
+from tq.app.values.serialization import pack_result, unpack_result
 from tq.parsing import duration_ms
 
 

@@ -12,7 +12,7 @@ from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 from tq import App, Client
-from tq.app.serialization import pack_arguments
+from tq.app.values.serialization import pack_arguments
 
 PACKAGES = ("onnxruntime", "tokenizers>=1", "huggingface-hub", "numpy")
 DOWNLOAD_S = 1_800

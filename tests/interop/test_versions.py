@@ -25,7 +25,8 @@ TEST_TOOLS = (
 )
 CELERY = "tests/system/integrations/celery/test_celery_workers.py"
 APPLICATION_TESTS = (
-    *(f"tests/unit/app/test_{name}.py" for name in ("app", "values", "json_arguments", "cron")),
+    *(f"tests/unit/app/test_{name}.py" for name in ("app", "cron")),
+    *(f"tests/unit/app/values/test_{name}.py" for name in ("values", "json_arguments")),
     *(f"tests/integration/app/test_{name}.py" for name in ("functions", "step_timeouts", "step_failures")),
     *(f"tests/integration/worker/test_{name}.py" for name in ("session", "results", "metrics")),
     "tests/unit/app/test_asyncio_internals.py",

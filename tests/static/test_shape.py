@@ -34,7 +34,7 @@ BANNED: dict[str, tuple[tuple[str, ...], str]] = {
             "tests/system/broker/replication/test_stream_failover.py",
             "tests/integration/worker/victim.py",
             "tests/model/real.py",  # its faults have a schedule
-            "tq/app/object_store.py",  # the pause before the next try
+            "tq/app/values/object_store.py",  # the pause before the next try
             "tq/app/steps/operations.py",
             "tq/app/streams/buffer.py",
             "tq/broker/engine/commit/applier.py",

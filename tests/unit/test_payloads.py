@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tq.app.serialization import pack_arguments
+from tq.app.values.serialization import pack_arguments
 from tq.payloads import DISPLAY_BYTES_MAX, readable_payload, readable_result
 
 

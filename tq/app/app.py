@@ -47,19 +47,19 @@ from tq.app.connection import DEFAULT_BROKER as DEFAULT_BROKER
 from tq.app.connection import AppConnection, ConnectionSettings, newest_with_tasks
 from tq.app.context import CURRENT
 from tq.app.definition import FALLBACK_NAME, Definition, ExecutorKind, Registry, define, in_lane_of
-from tq.app.encryption import Encryption
 from tq.app.external import ExternalFunction, external_definition
 from tq.app.handle import Handle
 from tq.app.hints import warn_once
 from tq.app.limit_checks import LimitChecks
 from tq.app.middleware import AsyncMiddleware, SyncMiddleware
-from tq.app.object_store import in_thread
-from tq.app.offload import Offload
 from tq.app.options import SubmitOptions, TaskDefaults, TaskOptions, check_options
 from tq.app.submitter import Prepared, check_calls, prepared_calls
 from tq.app.task_function import TaskFunction
-from tq.app.typed_values import unpacker_for
-from tq.app.value_types import Converter, ValueTypes, builtin_converter
+from tq.app.values.classes import Converter, ValueTypes, builtin_converter
+from tq.app.values.encryption import Encryption
+from tq.app.values.object_store import in_thread
+from tq.app.values.offload import Offload
+from tq.app.values.typed import unpacker_for
 from tq.clock import Clock, SystemClock
 from tq.errors import BadRequest, BrokerUnavailable, TqError
 from tq.parameters import Parameters

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable
 from typing import Annotated, Any, NamedTuple, get_args, get_origin
 
-from tq.app.value_types import function_hints, signature_of, underlying
+from tq.app.values.classes import function_hints, signature_of, underlying
 from tq.errors import BadRequest
 from tq.limits import BATCH_SIZE_MAX, BATCH_WAIT_MS_MAX
 from tq.parsing import Duration, duration_ms

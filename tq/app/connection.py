@@ -10,17 +10,17 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, ClassVar, NamedTuple, TypedDict
 
-from tq.app.encrypted_text import give_keys
 from tq.app.hints import warn_once
 from tq.app.namespace_checks import Destination
+from tq.app.values.encrypted_text import give_keys
 from tq.credentials import mask_address, optional_key
 from tq.errors import BadRequest, BrokerUnavailable
 from tq.namespaces import DEFAULT_NAMESPACE
 from tq.parsing import Duration, Location, duration_s, parse_location
 
 if TYPE_CHECKING:
-    from tq.app.encryption import Encryption
-    from tq.app.offload import Offload
+    from tq.app.values.encryption import Encryption
+    from tq.app.values.offload import Offload
     from tq.client.aio import AsyncClient
     from tq.client.sync import Client
     from tq.workflow import Node

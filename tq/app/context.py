@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from tq.app.handle import Handle
     from tq.app.steps import StepApp
     from tq.app.steps.runner import Steps
-    from tq.app.value_types import ValueTypes
+    from tq.app.values.classes import ValueTypes
     from tq.app.workflows import Workflow
 
 P = ParamSpec("P")

@@ -11,16 +11,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, get_args
 
 from tq.app.batch_policy import BatchPolicy, item_function
-from tq.app.encryption import Encryption, encrypt
 from tq.app.hints import warn_once
 from tq.app.key_templates import key_templates
-from tq.app.object_store import Deadline
-from tq.app.offload import Offload
 from tq.app.options import ExceptionTypes, SubmitOptions
 from tq.app.parameters import item_parameters, parameters_of
-from tq.app.serialization import STANDARD_TYPES, unpack_arguments
-from tq.app.stored_values import from_stored, size_limit, to_stored
-from tq.app.value_types import ValueTypes, function_hints, signature_of, underlying
+from tq.app.values.classes import ValueTypes, function_hints, signature_of, underlying
+from tq.app.values.encryption import Encryption, encrypt
+from tq.app.values.object_store import Deadline
+from tq.app.values.offload import Offload
+from tq.app.values.serialization import STANDARD_TYPES, unpack_arguments
+from tq.app.values.stored import from_stored, size_limit, to_stored
 from tq.clock import SystemClock
 from tq.errors import BadRequest
 from tq.limits import PAYLOAD_BYTES_MAX
@@ -29,7 +29,7 @@ from tq.task import DEFAULT_QUEUE, NAME_CHARS_MAX, Limit
 from tq.task_metadata import CONVERT, JSON_ARGUMENTS
 
 if TYPE_CHECKING:
-    from tq.app.json_arguments import JsonArguments
+    from tq.app.values.json_arguments import JsonArguments
     from tq.client.schedule_info import Missed, Overlap
     from tq.schedules.timing import Cron, Interval
 
@@ -199,13 +199,13 @@ class Definition:
 
     @cached_property
     def _json_arguments(self) -> JsonArguments:
-        from tq.app.json_arguments import JsonArguments  # deferred: most calls need no conversion
+        from tq.app.values.json_arguments import JsonArguments  # deferred: most calls need no conversion
 
         return JsonArguments(self.sent_function, self.types)
 
     @cached_property
     def _json_member_arguments(self) -> JsonArguments:
-        from tq.app.json_arguments import JsonArguments  # deferred: most calls need no conversion
+        from tq.app.values.json_arguments import JsonArguments  # deferred: most calls need no conversion
 
         return JsonArguments(self.sent_function, self.types, has_input=True)
 

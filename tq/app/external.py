@@ -12,10 +12,10 @@ from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, Unpack
 from tq.app.definition import Definition
 from tq.app.hints import warn_once
 from tq.app.options import OptionChanges
-from tq.app.serialization import unpack_result
 from tq.app.task_function import Sender, TaskFunction
-from tq.app.typed_values import convert_value
-from tq.app.value_types import ValueTypes
+from tq.app.values.classes import ValueTypes
+from tq.app.values.serialization import unpack_result
+from tq.app.values.typed import convert_value
 from tq.app.workflows import Build, Signature
 from tq.errors import BadRequest
 from tq.messages.workflows import AS_ARGUMENT

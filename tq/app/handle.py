@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar, c
 
 from tq.app.hints import missing_attribute, warn_once
 from tq.app.namespace_checks import Origin, check_reference
-from tq.app.object_store import in_thread
-from tq.app.offload import explain_failure
 from tq.app.running import RUNNING
-from tq.app.serialization import STANDARD_TYPES, pack_step_value, unpack_result
-from tq.app.stored_values import from_stored, is_large, needs_download, size_limit, to_stored
-from tq.app.value_types import ValueTypes
+from tq.app.values.classes import ValueTypes
+from tq.app.values.object_store import in_thread
+from tq.app.values.offload import explain_failure
+from tq.app.values.serialization import STANDARD_TYPES, pack_step_value, unpack_result
+from tq.app.values.stored import from_stored, is_large, needs_download, size_limit, to_stored
 from tq.errors import TaskFailed
 from tq.limits import STEP_BYTES_MAX
 from tq.messages.workflows import TASK
@@ -20,7 +20,7 @@ from tq.parsing import Duration
 from tq.task import COMPLETED
 
 if TYPE_CHECKING:
-    from tq.app.typed_values import Unpack
+    from tq.app.values.typed import Unpack
     from tq.client.aio import AsyncClient
     from tq.client.info import Restarted, TaskInfo
     from tq.client.sync import Client

@@ -9,11 +9,11 @@ from functools import cached_property
 from string import Formatter
 from typing import Any
 
-from tq.app.encrypted_text import encrypt_key
-from tq.app.encryption import Encryption, digest
 from tq.app.hints import warn_once
 from tq.app.options import SubmitOptions
-from tq.app.value_types import signature_of
+from tq.app.values.classes import signature_of
+from tq.app.values.encrypted_text import encrypt_key
+from tq.app.values.encryption import Encryption, digest
 from tq.client.flow import Rate, fit_key, flow_spec, listed
 from tq.errors import BadRequest
 from tq.parsing import COST_EXAMPLE, cost_permille

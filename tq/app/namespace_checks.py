@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import NamedTuple, Protocol
 
-from tq.app.encryption import Encryption, can_decrypt
 from tq.app.hints import warn_once
-from tq.app.offload import Offload, is_same_store
-from tq.app.stored_values import ValueOwner
+from tq.app.values.encryption import Encryption, can_decrypt
+from tq.app.values.offload import Offload, is_same_store
+from tq.app.values.stored import ValueOwner
 from tq.errors import BadRequest
 
 

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Iterable, Mapping
 from typing import Annotated, get_args, get_origin
 
-from tq.app.value_types import function_hints, signature_of
+from tq.app.values.classes import function_hints, signature_of
 from tq.limits import PARAMETER_CHARS_MAX, PARAMETERS_MAX
 from tq.parameters import UNKNOWN, Parameters
 

@@ -15,7 +15,7 @@ from tq.app.handle import ClientProvider, Handle
 from tq.app.hints import warn_once
 from tq.app.key_templates import key_templates
 from tq.app.options import SubmitOptions
-from tq.app.serialization import pack_arguments
+from tq.app.values.serialization import pack_arguments
 from tq.app.workflows import Composition, Signature, Workflow
 from tq.client.schedule_info import ScheduleInfo, ScheduleOptions, schedule_spec
 from tq.client.task import Task

@@ -7,9 +7,9 @@ from typing import Generic, Protocol, TypeVar
 
 from tq.app.handle import ClientProvider, Handle
 from tq.app.namespace_checks import Origin, check_task
-from tq.app.serialization import STANDARD_TYPES, unpack_result
-from tq.app.typed_values import Unpack
-from tq.app.value_types import ValueTypes
+from tq.app.values.classes import ValueTypes
+from tq.app.values.serialization import STANDARD_TYPES, unpack_result
+from tq.app.values.typed import Unpack
 from tq.client.task import Task
 from tq.clock import Clock
 from tq.errors import BadRequest

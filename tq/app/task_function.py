@@ -27,13 +27,13 @@ from tq.app.definition import TRIAL_ID, Definition
 from tq.app.handle import Handle, check_handle
 from tq.app.hints import missing_attribute, warn_once
 from tq.app.key_templates import key_templates
-from tq.app.object_store import in_thread
 from tq.app.options import OptionChanges, SubmitOptions
-from tq.app.serialization import pack_arguments, unpack_result
-from tq.app.stored_values import is_large
 from tq.app.submitter import Prepared as Prepared
 from tq.app.submitter import Submitter
-from tq.app.value_types import ValueTypes
+from tq.app.values.classes import ValueTypes
+from tq.app.values.object_store import in_thread
+from tq.app.values.serialization import pack_arguments, unpack_result
+from tq.app.values.stored import is_large
 from tq.app.workflows import Signature, Target
 from tq.client.task import Task
 from tq.errors import BadRequest

@@ -28,13 +28,13 @@ from tq import ids, limits
 from tq.app.connection import AppConnection, newest_with_tasks
 from tq.app.handle import ClientProvider, Handle
 from tq.app.namespace_checks import Origin, check_task
-from tq.app.object_store import in_thread
 from tq.app.running import RunningTask
-from tq.app.serialization import unpack_result
-from tq.app.stored_values import is_large
 from tq.app.submitter import Prepared, Submitter
-from tq.app.typed_values import Unpack, convert_value
-from tq.app.value_types import ValueTypes
+from tq.app.values.classes import ValueTypes
+from tq.app.values.object_store import in_thread
+from tq.app.values.serialization import unpack_result
+from tq.app.values.stored import is_large
+from tq.app.values.typed import Unpack, convert_value
 from tq.client.task import Task
 from tq.errors import BadRequest, TaskFailed
 from tq.messages.workflows import AS_ARGUMENT, AS_PAYLOAD, CHAIN, GROUP, NO_INPUT

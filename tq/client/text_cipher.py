@@ -12,7 +12,7 @@ KEY_PREFIX = "encrypted-key:"
 
 
 class TextCipher:
-    """That of a client without keys, which changes nothing. See `tq.app.encrypted_text`."""
+    """That of a client without keys, which changes nothing. See `tq.app.values.encrypted_text`."""
 
     def decrypt(self, reply: T) -> T:
         return reply

@@ -16,12 +16,12 @@ from tq.app.app import App
 from tq.app.connection import AppConnection
 from tq.app.context import TaskContext
 from tq.app.definition import FALLBACK_NAME, Definition, Registry
-from tq.app.encrypted_text import give_keys
-from tq.app.encryption import Encryption
 from tq.app.handle import Handle
 from tq.app.schedules import AppSchedules, declared_spec
 from tq.app.task_function import TaskFunction
-from tq.app.value_types import signature_of
+from tq.app.values.classes import signature_of
+from tq.app.values.encrypted_text import give_keys
+from tq.app.values.encryption import Encryption
 from tq.app.workflows import Workflow
 from tq.client.aio import AsyncClient
 from tq.client.info import TaskInfo

@@ -8,11 +8,11 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from tq.app.definition import Definition
-from tq.app.encrypted_text import decrypt_reply
-from tq.app.encryption import DecryptionFailed
-from tq.app.object_store import OffloadFailed
-from tq.app.serialization import STANDARD_TYPES, unpack_arguments, unpack_result
-from tq.app.stored_values import from_stored
+from tq.app.values.encrypted_text import decrypt_reply
+from tq.app.values.encryption import DecryptionFailed
+from tq.app.values.object_store import OffloadFailed
+from tq.app.values.serialization import STANDARD_TYPES, unpack_arguments, unpack_result
+from tq.app.values.stored import from_stored
 from tq.client.info import TaskInfo
 from tq.client.sync import Client
 from tq.errors import BadRequest, TaskNotFound

@@ -12,12 +12,12 @@ import tq.app
 from tq.app.context import TaskContext
 from tq.app.control import Snooze
 from tq.app.definition import Definition
-from tq.app.encrypted_text import encrypt_error
-from tq.app.object_store import ObjectLost, OffloadFailed
-from tq.app.offload import ERROR_PREFIX
 from tq.app.outcomes import Meaning, decide
-from tq.app.serialization import checked_result, pack_result
-from tq.app.stored_values import is_large, to_stored
+from tq.app.values.encrypted_text import encrypt_error
+from tq.app.values.object_store import ObjectLost, OffloadFailed
+from tq.app.values.offload import ERROR_PREFIX
+from tq.app.values.serialization import checked_result, pack_result
+from tq.app.values.stored import is_large, to_stored
 from tq.errors import TaskFailed, TqError
 from tq.messages import Delivery
 from tq.task import ERROR_CHARS_MAX, Cause

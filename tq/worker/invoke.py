@@ -20,13 +20,13 @@ from tq.app.control import (
     RetryLater,
     Snooze,
 )
-from tq.app.encryption import MissingKey
 from tq.app.middleware import AsyncCall, SyncCall, wrap_async, wrap_sync
-from tq.app.object_store import OffloadFailed, in_thread
-from tq.app.offload import ERROR_PREFIX
 from tq.app.resources.users import begin_use
-from tq.app.serialization import is_unknown_class
-from tq.app.stored_values import from_stored, needs_download
+from tq.app.values.encryption import MissingKey
+from tq.app.values.object_store import OffloadFailed, in_thread
+from tq.app.values.offload import ERROR_PREFIX
+from tq.app.values.serialization import is_unknown_class
+from tq.app.values.stored import from_stored, needs_download
 from tq.errors import BadRequest
 from tq.messages import Delivery
 from tq.telemetry.tracing import run_span

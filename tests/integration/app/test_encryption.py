@@ -7,7 +7,7 @@ import pytest
 
 import tq
 from tq import App, Debounce, DecryptionFailed, Encryption, PayloadTooLarge, Task, TaskFailed, group
-from tq.app.encryption import encrypt
+from tq.app.values.encryption import encrypt
 from tq.limits import PAYLOAD_BYTES_MAX, STEP_BYTES_MAX
 from tq.payloads import encryption_key_id
 

@@ -17,8 +17,8 @@ from tests.support.logged import logged
 from tests.support.waiting import async_wait_until, wait_until
 from tq import App, BadRequest, Encryption, Offload, OffloadFailed, PayloadTooLarge, TaskFailed, group
 from tq.app.hints import warn_once
-from tq.app.object_store import ObjectStore
-from tq.app.serialization import is_unknown_class, unpack_arguments
+from tq.app.values.object_store import ObjectStore
+from tq.app.values.serialization import is_unknown_class, unpack_arguments
 from tq.limits import BATCH_PAYLOAD_BYTES_MAX, OFFLOADED_BYTES_MAX, PAYLOAD_BYTES_MAX
 from tq.payloads import OFFLOADED_PREFIX
 

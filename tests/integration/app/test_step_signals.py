@@ -5,8 +5,8 @@ from dataclasses import make_dataclass
 import pytest
 
 from tq import TaskFailed, current
-from tq.app.serialization import pack_result
-from tq.app.value_types import ValueTypes
+from tq.app.values.classes import ValueTypes
+from tq.app.values.serialization import pack_result
 from tq.errors import InvalidStatus
 from tq.messages.workflows import DONE, FAILED, SIGNAL
 

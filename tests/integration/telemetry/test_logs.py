@@ -13,7 +13,7 @@ from tests.support.brokers import start_broker
 from tests.support.logged import Logged, logged
 from tq import Client, Task
 from tq.app.app import App
-from tq.app.serialization import pack_arguments
+from tq.app.values.serialization import pack_arguments
 from tq.errors import TqError
 from tq.ids import to_text
 from tq.messages import Deregister, SetCapacity, Settle, SettleItem, Submit

@@ -18,7 +18,7 @@ from tests.integration.telemetry.test_exporter import run_some
 from tests.integration.worker.harness import running_worker
 from tests.static.sources import ROOT, text_of
 from tq.app.app import App
-from tq.app.serialization import pack_arguments
+from tq.app.values.serialization import pack_arguments
 from tq.broker.metrics.exporter import Exporter
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.metrics.samples import DISK_BOUNDS_NS, Histogram, LogSamples, StoreSamples

@@ -25,7 +25,7 @@ from tests.support.brokers import start_broker
 from tests.support.logged import logged
 from tq import AsyncClient, QueueFull, current
 from tq.app.app import App
-from tq.app.serialization import pack_arguments
+from tq.app.values.serialization import pack_arguments
 from tq.broker.stackduck.model.tasks import job_of_task
 from tq.client.routing import parse_addresses
 from tq.ids import new_id, to_text

@@ -14,7 +14,7 @@ from tests.integration.worker.harness import running_worker, until
 from tq import ids
 from tq.app.app import App
 from tq.app.context import CURRENT, TaskContext, current
-from tq.app.serialization import pack_arguments
+from tq.app.values.serialization import pack_arguments
 from tq.client.routing import Address
 from tq.task import Cause
 from tq.worker.link.connection import ConnectOptions

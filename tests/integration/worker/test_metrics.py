@@ -14,7 +14,7 @@ from tests.integration.worker.harness import running_worker, until
 from tests.support.paths import ROOT
 from tests.support.waiting import async_wait_until
 from tq.app.app import App
-from tq.app.serialization import pack_arguments
+from tq.app.values.serialization import pack_arguments
 from tq.errors import BrokerUnavailable
 from tq.messages import Register
 from tq.telemetry import metrics_server

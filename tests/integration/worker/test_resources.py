@@ -13,7 +13,7 @@ from tests.support.logged import logged
 from tests.support.waiting import wait_until
 from tq import App, current
 from tq.app.resources import values, waits
-from tq.app.serialization import pack_arguments
+from tq.app.values.serialization import pack_arguments
 from tq.clock import ManualClock
 from tq.messages import Extend
 from tq.task import Cause, lease_ms

@@ -10,7 +10,7 @@ import pytest
 from tests.integration.worker.harness import running_worker, until
 from tq.app.app import App
 from tq.app.control import Fatal, RetryLater, Snooze
-from tq.app.serialization import pack_arguments
+from tq.app.values.serialization import pack_arguments
 from tq.errors import BadRequest, BrokerUnavailable, LeaseLost
 from tq.messages import Extend, Settle
 from tq.task import PAYLOAD_BYTES_MAX, Cause

@@ -13,7 +13,7 @@ from tests.integration.worker.harness import running_worker, until
 from tests.support.logged import logged
 from tq.app.app import App
 from tq.app.context import current
-from tq.app.serialization import pack_arguments
+from tq.app.values.serialization import pack_arguments
 from tq.client.routing import parse_addresses
 from tq.errors import AuthenticationFailed, NotLeader
 from tq.messages import Deliver, Deregister, Register, Request, SetCapacity

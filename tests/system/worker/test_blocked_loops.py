@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 
 from tests.integration.worker.harness import RunningWorker, running_worker, until
 from tq.app.app import App
-from tq.app.serialization import pack_arguments
+from tq.app.values.serialization import pack_arguments
 from tq.task import Cause
 from tq.worker.runtime import WorkerOptions
 

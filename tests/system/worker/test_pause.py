@@ -8,7 +8,7 @@ from tests.integration.worker.harness import running_worker, until
 from tests.support.logged import logged
 from tests.system.worker.test_process_pipeline import prefetch
 from tq import App, Snooze, Unsupported
-from tq.app.serialization import pack_arguments
+from tq.app.values.serialization import pack_arguments
 from tq.clock import ManualClock
 from tq.messages import Prefetch, Recall, Settle
 from tq.task import Cause

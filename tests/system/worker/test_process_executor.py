@@ -21,7 +21,7 @@ from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S
 from tq.app.app import App
 from tq.app.context import current
-from tq.app.serialization import pack_arguments
+from tq.app.values.serialization import pack_arguments
 from tq.client.routing import Address
 from tq.clock import ManualClock
 from tq.errors import BadRequest

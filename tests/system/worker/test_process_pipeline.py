@@ -17,7 +17,7 @@ from tests.integration.worker.harness import running_worker, until
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S
 from tq import App, ids
-from tq.app.serialization import pack_arguments
+from tq.app.values.serialization import pack_arguments
 from tq.clock import ManualClock
 from tq.limits import PREFETCH_WAIT_MS_MAX
 from tq.messages import Abort, Delivery, Prefetch

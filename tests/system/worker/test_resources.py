@@ -13,7 +13,7 @@ from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 from tq import App
 from tq.app.loading import load_app
-from tq.app.serialization import pack_arguments
+from tq.app.values.serialization import pack_arguments
 from tq.clock import ManualClock
 from tq.messages import Extend
 from tq.task import Cause

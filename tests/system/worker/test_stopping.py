@@ -22,7 +22,7 @@ from tests.support.logged import logged
 from tq.app.app import App
 from tq.app.context import current
 from tq.app.control import Stopped
-from tq.app.serialization import pack_arguments
+from tq.app.values.serialization import pack_arguments
 from tq.clock import SystemClock
 from tq.messages import Heartbeat
 from tq.task import Cause

@@ -22,7 +22,7 @@ from typing import (
     get_origin,
 )
 
-from tq.app.value_types import class_hints, signature_of
+from tq.app.values.classes import class_hints, signature_of
 from tq.errors import TaskFailed
 from tq.payloads import SCALARS
 

@@ -34,7 +34,7 @@ from tq.app.resources.values import (
     openings_behind,
 )
 from tq.app.resources.waits import LOCK, poll_delays, thread_blocked
-from tq.app.value_types import signature_of, underlying
+from tq.app.values.classes import signature_of, underlying
 from tq.errors import BadRequest
 from tq.telemetry.logs import get_logger
 

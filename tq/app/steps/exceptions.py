@@ -17,8 +17,8 @@ from typing import Any, NoReturn
 import msgpack
 
 from tq.app.control import HANDLED_ATTRIBUTE
-from tq.app.serialization import pack_step_value, unpack_result
-from tq.app.value_types import ValueTypes
+from tq.app.values.classes import ValueTypes
+from tq.app.values.serialization import pack_step_value, unpack_result
 from tq.errors import BadRequest, PayloadTooLarge, TqError
 from tq.limits import STEP_BYTES_MAX, STEP_ERROR_CHARS_MAX
 
@@ -41,6 +41,13 @@ _CREDENTIAL = re.compile(
 )
 """Matches the names of the headers that are never saved."""
 _ARGS = vars(BaseException)["args"]
+_SAVED_MODULES = {
+    "tq.app.values.encryption": "tq.app.encryption",
+    "tq.app.values.object_store": "tq.app.object_store",
+    "tq.app.values.offload": "tq.app.offload",
+    "tq.app.values.without_pydantic": "tq.app.plain_values",
+}
+"""tq's own exceptions keep their first module in the saved form, so that every release restores them."""
 
 
 def pack_exception(error: Exception, types: ValueTypes) -> tuple[bytes, list[str]]:
@@ -85,7 +92,7 @@ class _Packer:
 
     def record(self, error: Exception, depth: int) -> dict[str, Any]:
         cls = type(error)
-        record: dict[str, Any] = {"type": f"{cls.__module__}:{cls.__qualname__}"}
+        record: dict[str, Any] = {"type": _saved_name(cls)}
         args = _ARGS.__get__(error)
         if isinstance(error, ExceptionGroup):
             members = [self.record(member, max(0, depth - 1)) for member in error.exceptions]
@@ -313,6 +320,10 @@ def _validation_error(cls: Any, title: str, lines: list[Any], *, types: ValueTyp
 # Finding classes
 
 
+def _saved_name(cls: type[Exception]) -> str:
+    return f"{_SAVED_MODULES.get(cls.__module__, cls.__module__)}:{cls.__qualname__}"
+
+
 def _find_class(name: str) -> type[Exception]:
     module, _, qualname = name.partition(":")
     found: Any = sys.modules.get(module)
@@ -320,10 +331,8 @@ def _find_class(name: str) -> type[Exception]:
         found = getattr(found, "__dict__", {}).get(part)  # a module's `__getattr__` could import
     if issubclass(type(found), type) and issubclass(found, Exception):
         return found  # type: ignore[no-any-return]
-    # A class that was created in a function is no attribute of its module.
-    classes = [
-        cls for cls in _exception_classes() if (cls.__module__, cls.__qualname__) == (module, qualname)
-    ]
+    # A class that was created in a function, or has moved, is no attribute of that module.
+    classes = [cls for cls in _exception_classes() if _saved_name(cls) == name]
     if not classes:
         raise BadRequest(f"the exception class {name!r:.200} is not loaded; import it in the task's module")
     return classes[0] if len(classes) == 1 else _in_scope(classes)

@@ -15,7 +15,7 @@ from tq.app.control import Stopped, Suspended
 from tq.app.handle import ClientProvider
 from tq.app.running import RunningTask
 from tq.app.steps.keys import Key, refusal
-from tq.app.value_types import ValueTypes
+from tq.app.values.classes import ValueTypes
 from tq.errors import BrokerUnavailable, LeaseLost, Outcome, QueueFull, TqError
 from tq.messages import Request
 from tq.messages.workflows import CALL

@@ -10,14 +10,14 @@ import sys
 from dataclasses import dataclass, field
 
 from tq.app.control import Fatal, RetryLater, Snooze, handled_by
-from tq.app.encryption import encrypt
 from tq.app.steps.deadlines import elapsed_ms
 from tq.app.steps.exceptions import pack_exception, safe_text, summary, unpack_exception
 from tq.app.steps.exchanges import Exchange, request
 from tq.app.steps.failure_tracker import BranchRunner, FailureTracker, Raised, contexts, members, origins
 from tq.app.steps.keys import Key
 from tq.app.steps.replay import Replay, listed
-from tq.app.value_types import ValueTypes
+from tq.app.values.classes import ValueTypes
+from tq.app.values.encryption import encrypt
 from tq.errors import TqError, Unsupported
 from tq.limits import STEP_BYTES_MAX
 from tq.messages.workflows import FAILED, WAITING, SaveStep, Step

@@ -10,15 +10,15 @@ from itertools import count, islice
 from typing import Any
 
 from tq.app.control import ReplayFailed, mark_final
-from tq.app.encryption import decrypt
 from tq.app.running import RunningTask
-from tq.app.serialization import pack_step_value, unpack_result
 from tq.app.steps.exchanges import BestEffort, EndRun, Exchange, request
 from tq.app.steps.keys import Key, refusal
 from tq.app.steps.transfers import transfer
-from tq.app.stored_values import ValueOwner, from_stored, is_large, size_limit, to_stored
 from tq.app.streams.notes import count_note
-from tq.app.value_types import UNKNOWN_FIELDS, ValueTypes
+from tq.app.values.classes import UNKNOWN_FIELDS, ValueTypes
+from tq.app.values.encryption import decrypt
+from tq.app.values.serialization import pack_step_value, unpack_result
+from tq.app.values.stored import ValueOwner, from_stored, is_large, size_limit, to_stored
 from tq.errors import BadRequest
 from tq.limits import STEP_BYTES_MAX, STEPS_MAX
 from tq.messages.workflows import CALL, SIGNAL, STEP, TIMED_OUT, WAITING, LoadSteps, SaveStep, Step, StepRef

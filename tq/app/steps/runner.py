@@ -33,7 +33,7 @@ from tq.app.steps.operations import AsyncOperation, Operation, Shared, carried, 
 from tq.app.steps.replay import Replay
 from tq.app.steps.waits import Waits
 from tq.app.streams.emitter import Emitter
-from tq.app.value_types import ValueTypes
+from tq.app.values.classes import ValueTypes
 from tq.errors import BadRequest, TqError
 from tq.messages.workflows import CALL, COMPENSATION, FAILED, SIGNAL, STEP, WAITING, SaveStep, Step
 from tq.payloads import OFFLOADED_PREFIX

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
 from tq.app.control import EndedByLostObject, EndedByTransfer
-from tq.app.object_store import ObjectLost, OffloadFailed, start_thread
 from tq.app.steps.exchanges import EndRun, Exchange
 from tq.app.steps.keys import Key
+from tq.app.values.object_store import ObjectLost, OffloadFailed, start_thread
 
 T = TypeVar("T")
 

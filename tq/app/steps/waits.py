@@ -9,10 +9,8 @@ from typing import Any
 
 from tq import ids
 from tq.app.control import mark_final
-from tq.app.encryption import MissingKey
 from tq.app.handle import Handle, check_handle
 from tq.app.running import RunningTask
-from tq.app.serialization import is_msgpack
 from tq.app.steps import deadlines
 from tq.app.steps.deadlines import NO_TIMEOUT, Deadline
 from tq.app.steps.exceptions import summary
@@ -22,7 +20,9 @@ from tq.app.steps.keys import Key, refusal
 from tq.app.steps.operations import Operation
 from tq.app.steps.replay import Replay, unreadable
 from tq.app.streams.emitter import Emitter
-from tq.app.typed_values import unpacker_for
+from tq.app.values.encryption import MissingKey
+from tq.app.values.serialization import is_msgpack
+from tq.app.values.typed import unpacker_for
 from tq.errors import BadRequest, Unsupported
 from tq.limits import SELECT_SIGNALS_MAX
 from tq.messages.workflows import (

@@ -17,7 +17,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from zlib import crc32
 
-from tq.app.encryption import decrypt
 from tq.app.running import RunningTask
 from tq.app.steps.exchanges import BestEffort, Exchange, StepApp, request
 from tq.app.steps.failure_tracker import current_runner
@@ -35,7 +34,8 @@ from tq.app.streams.notes import (
     unpack_note,
     unpack_pauses,
 )
-from tq.app.value_types import ValueTypes
+from tq.app.values.classes import ValueTypes
+from tq.app.values.encryption import decrypt
 from tq.errors import BadRequest, TqError, Unsupported
 from tq.limits import STREAM_VALUES_MAX, WAITS_MAX
 from tq.messages import Emit, ReadStream

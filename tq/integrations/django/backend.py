@@ -9,8 +9,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 
 from tq import App, BadRequest, DecryptionFailed, Priority, Task, TaskNotFound, ids
-from tq.app.stored_values import from_stored, to_stored
 from tq.app.submitter import Prepared
+from tq.app.values.stored import from_stored, to_stored
 from tq.integrations.django import results
 from tq.integrations.django.project import app_for, app_path, project_app
 from tq.integrations.django.results import DjangoTask, TaskResult

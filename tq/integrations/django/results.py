@@ -14,7 +14,7 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from tq import BadRequest, Cause, Priority, State, TaskInfo
-from tq.app.stored_values import ValueOwner, from_stored
+from tq.app.values.stored import ValueOwner, from_stored
 from tq.integrations.django.tasks_api import base, is_task, loaded
 from tq.task import Attempt
 

@@ -11,7 +11,7 @@ from types import UnionType
 from typing import Any, Union, get_args, get_origin
 
 from tq.app.hints import warn_once
-from tq.app.value_types import ValueTypes, function_hints, signature_of, underlying
+from tq.app.values.classes import ValueTypes, function_hints, signature_of, underlying
 from tq.errors import BadRequest
 
 _RECORD_MARKS = ("__dataclass_fields__", "__attrs_attrs__", "__pydantic_validator__", "_fields")
@@ -43,7 +43,7 @@ class AnnotationDecoder:
         records = list(_records_in(hint))
         if not records or _accepts_any_object(hint):
             return None
-        from tq.app.json_arguments import JsonArguments  # deferred: only typed handlers need it
+        from tq.app.values.json_arguments import JsonArguments  # deferred: only typed handlers need it
 
         arguments = JsonArguments(function, ValueTypes([function], {}), ignores_unknown_fields=True)
         convert = partial(arguments.convert_parameter, parameter.name)

@@ -18,8 +18,8 @@ from sqlalchemy.util import await_only
 
 from tq import App, BadRequest, Handle
 from tq.app.hints import warn_once
-from tq.app.object_store import in_thread
 from tq.app.submitter import Prepared, check_calls
+from tq.app.values.object_store import in_thread
 from tq.integrations.outbox.namespaces import label_for, owner_of
 from tq.integrations.outbox.ordering import Scan
 from tq.integrations.outbox.relay import PAUSE_S, Pauses, poll_interval_s

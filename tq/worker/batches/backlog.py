@@ -7,7 +7,7 @@ from collections.abc import Container, Iterable
 from math import inf
 
 from tq.app.batch_policy import BatchPolicy
-from tq.app.offload import offloaded_bytes
+from tq.app.values.offload import offloaded_bytes
 from tq.limits import BATCH_PAYLOAD_BYTES_MAX
 from tq.messages import Delivery
 from tq.payloads import OFFLOADED_PREFIX

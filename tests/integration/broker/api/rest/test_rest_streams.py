@@ -14,8 +14,8 @@ from tests.support.references import reference
 from tests.support.waiting import async_wait_until
 from tq import Cause, Encryption
 from tq import messages as m
-from tq.app.encryption import encrypt
-from tq.app.serialization import STANDARD_TYPES, pack_step_value
+from tq.app.values.encryption import encrypt
+from tq.app.values.serialization import STANDARD_TYPES, pack_step_value
 from tq.errors import PayloadTooLarge
 from tq.ids import new_id, to_text
 from tq.limits import STEP_BYTES_MAX

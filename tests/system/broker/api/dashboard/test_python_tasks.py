@@ -10,7 +10,7 @@ from pydantic import SecretStr
 from lab.processes import start_worker
 from tests.system.broker.api.dashboard.site import eventually
 from tq import App, Client, Encryption, Offload, ids
-from tq.app.encrypted_text import encrypt_error
+from tq.app.values.encrypted_text import encrypt_error
 from tq.messages import Claim, Deregister, Register, Settle, SettleItem
 from tq.task import Cause
 

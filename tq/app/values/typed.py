@@ -6,13 +6,13 @@ from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from tq.app.plain_values import NeedsPydantic
-from tq.app.serialization import unpack_result
-from tq.app.value_types import ValueTypes
+from tq.app.values.classes import ValueTypes
+from tq.app.values.serialization import unpack_result
+from tq.app.values.without_pydantic import NeedsPydantic
 from tq.errors import BadRequest
 
 if TYPE_CHECKING:
-    from tq.app.json_arguments import JsonArguments
+    from tq.app.values.json_arguments import JsonArguments
 
 CONVERTERS_MAX = 256
 """Converters that are cached. Building one takes about a millisecond."""
@@ -64,6 +64,6 @@ def _reader_of(hint: object) -> Callable[[object], None]:
 
 @lru_cache(CONVERTERS_MAX)
 def _converter(reader: Callable[[object], None], types: ValueTypes) -> JsonArguments:
-    from tq.app.json_arguments import JsonArguments  # deferred: most values need no conversion
+    from tq.app.values.json_arguments import JsonArguments  # deferred: most values need no conversion
 
     return JsonArguments(reader, types)

@@ -9,9 +9,9 @@ from __future__ import annotations
 from os.path import commonprefix
 from typing import Protocol
 
-from tq.app.encryption import Encryption, decrypt, encrypt
-from tq.app.object_store import Deadline
-from tq.app.offload import Offload, download, upload
+from tq.app.values.encryption import Encryption, decrypt, encrypt
+from tq.app.values.object_store import Deadline
+from tq.app.values.offload import Offload, download, upload
 from tq.errors import PayloadTooLarge
 from tq.limits import OFFLOADED_BYTES_MAX, PAYLOAD_BYTES_MAX
 from tq.payloads import ENCRYPTED_PREFIX, OFFLOADED_PREFIX

@@ -6,7 +6,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tq.app.serialization import checked_result, pack_arguments, pack_result, unpack_arguments, unpack_result
+from tq.app.values.serialization import (
+    checked_result,
+    pack_arguments,
+    pack_result,
+    unpack_arguments,
+    unpack_result,
+)
 from tq.errors import BadRequest, PayloadTooLarge
 from tq.task import PAYLOAD_BYTES_MAX
 

@@ -7,7 +7,7 @@ import msgpack
 import pytest
 
 from tq import App, BadRequest, DecryptionFailed, Encryption, PayloadTooLarge
-from tq.app.encryption import MissingKey, decrypt, digest, encrypt
+from tq.app.values.encryption import MissingKey, decrypt, digest, encrypt
 from tq.broker.engine.queries.arguments import PageArguments
 from tq.limits import PAYLOAD_BYTES_MAX
 from tq.messages.workflows import AS_ARGUMENT

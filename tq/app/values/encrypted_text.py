@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, TypeVar, cast
 
-from tq.app.encryption import TEXT_OVERHEAD_BYTES, Encryption, decrypt_text, encrypt_text
+from tq.app.values.encryption import TEXT_OVERHEAD_BYTES, Encryption, decrypt_text, encrypt_text
 from tq.client.flow import fit_key
 from tq.client.text_cipher import KEY_PREFIX, TextCipher
 from tq.task import Cause

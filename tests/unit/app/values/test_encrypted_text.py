@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 
 from tq import Encryption
 from tq.admin.output.humanize import escape_line, escape_lines
-from tq.app.encrypted_text import ERROR_BYTES_MAX, encrypt_error
-from tq.app.encryption import decrypt_text
+from tq.app.values.encrypted_text import ERROR_BYTES_MAX, encrypt_error
+from tq.app.values.encryption import decrypt_text
 from tq.broker.machine.handlers.settle import error_summary
 from tq.payloads import without_ciphertext
 from tq.task import ERROR_CHARS_MAX, Cause

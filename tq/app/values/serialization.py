@@ -15,7 +15,7 @@ import msgpack
 from msgpack import ExtType
 
 from tq.app.hints import warn_once
-from tq.app.value_types import UnknownClass, ValueTypes, builtin_converter
+from tq.app.values.classes import UnknownClass, ValueTypes, builtin_converter
 from tq.errors import BadRequest, PayloadTooLarge
 from tq.limits import STEP_BYTES_MAX
 from tq.payloads import SCALAR_OF_CODE, SCALARS, TAGS, Tag

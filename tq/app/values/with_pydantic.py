@@ -12,8 +12,8 @@ from typing import Annotated, Any, NotRequired, Required, Union, get_args, get_o
 
 from pydantic import BeforeValidator, ConfigDict, PlainValidator, TypeAdapter, ValidationError
 
-from tq.app.plain_values import from_base64
-from tq.app.value_types import ValueTypes, class_hints, signature_of
+from tq.app.values.classes import ValueTypes, class_hints, signature_of
+from tq.app.values.without_pydantic import from_base64
 from tq.errors import BadRequest
 
 ERRORS_SHOWN_MAX = 10

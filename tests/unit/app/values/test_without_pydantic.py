@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal
 import pytest
 
 from tq import BadRequest
-from tq.app.plain_values import NeedsPydantic, convert_plain
+from tq.app.values.without_pydantic import NeedsPydantic, convert_plain
 
 WITHOUT_PYDANTIC = """
 import sys

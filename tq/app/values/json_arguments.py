@@ -10,8 +10,8 @@ from functools import partial
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
 
-from tq.app.plain_values import convert_plain
-from tq.app.value_types import ValueTypes, function_hints, signature_of
+from tq.app.values.classes import ValueTypes, function_hints, signature_of
+from tq.app.values.without_pydantic import convert_plain
 from tq.errors import BadRequest
 from tq.installation import missing_libraries
 
@@ -42,7 +42,7 @@ class JsonArguments:
         self._from_json: Convert = convert_plain
         self._from_sdk: Convert = convert_plain  # for values that may be records which Python serialized
         if not missing_libraries("pydantic"):  # tq-sdk does not require it
-            from tq.app.pydantic_values import PydanticValues
+            from tq.app.values.with_pydantic import PydanticValues
 
             values = partial(PydanticValues, types, ignores_unknown_fields=ignores_unknown_fields)
             self._from_json = values(by_name=False).convert

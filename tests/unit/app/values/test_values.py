@@ -17,7 +17,7 @@ import pytest
 
 from tests.unit.app import shop
 from tq import App, BadRequest
-from tq.app.serialization import pack_result, unpack_result
+from tq.app.values.serialization import pack_result, unpack_result
 from tq.errors import TaskFailed
 from tq.payloads import Tag, readable_payload
 from tq.workflow_values import failure_value

@@ -1,0 +1,151 @@
+"""Moves large serialized values to an object store, and brings them back.
+
+The broker gets the msgpack `[tag, [SHA-256, size, is_call]]`, wherever an encrypted value could be. The tag
+is that of a class which no application has, so an older worker fails and retries. The object is named by
+the hash, and holds the bytes that the broker would have stored.
+"""
+
+from __future__ import annotations
+
+import re
+from hashlib import sha256
+from typing import NamedTuple
+
+import msgpack
+
+from tq.app.values.object_store import Deadline, ObjectLost, ObjectStore, OffloadFailed
+from tq.app.values.spliced import joined_call, raw_result, split_items
+from tq.errors import BadRequest, TaskFailed
+from tq.limits import OFFLOAD_ABOVE_BYTES_MAX, OFFLOAD_ABOVE_BYTES_MIN, OFFLOADED_TOTAL_BYTES_MAX
+from tq.payloads import CALL_WITHOUT_INPUT, OFFLOADED_PREFIX
+
+ERROR_PREFIX = "OffloadFailed: "
+"""Begins the error of an attempt that could not write or read a value."""
+
+_UNIT_BYTES = {"B": 1, "kB": 1000, "KB": 1000, "KiB": 1024, "MB": 1000**2, "MiB": 1024**2}
+_SIZE = re.compile(rf"(\d{{1,9}}(?:\.\d{{1,9}})?) ?({'|'.join(_UNIT_BYTES)})")
+_GROUP_TOO_LARGE = re.compile(r"the results of a group of [\d,]+ are too large to pass on.*references\Z")
+
+
+class Offload:
+    """The object store in which an App keeps large arguments, results, steps, signals and emitted values."""
+
+    __slots__ = ("_store", "above")
+
+    def __init__(self, store: object, *, above: int | str = "512KiB") -> None:
+        """store: an `s3://`, `gs://`, `az://` or `file://` URL, or an obstore store. tq deletes no object.
+
+        above: a value whose serialized size exceeds this is offloaded. From 1 KiB to 1,000 KiB, as a number
+        of bytes or as text. A value can have up to 256 MiB.
+        Raises BadRequest, or ImportError without the `offload` extra.
+        """
+        self.above = _threshold_bytes(above)
+        self._store = ObjectStore(store)
+
+    def __repr__(self) -> str:
+        return f"<Offload above {self.above:,} bytes>"
+
+
+class TaskOffloadFailed(TaskFailed, OffloadFailed):
+    """The task was dead-lettered because an offloaded value could not be written or read."""
+
+
+class _Reference(NamedTuple):
+    digest: bytes
+    size: int
+    is_call: bool
+
+
+def upload(data: bytes, offload: Offload, deadline: Deadline, *, is_call: bool) -> bytes:
+    """Write an object and return its reference. One that exists is written again, to renew its age."""
+    digest = sha256(data).digest()
+    offload._store.write(digest.hex(), data, deadline)
+    reference: bytes = OFFLOADED_PREFIX + msgpack.packb([digest, len(data), is_call])
+    return CALL_WITHOUT_INPUT + reference if is_call else reference
+
+
+def download(data: bytes, offload: Offload | None, deadline: Deadline) -> bytes:
+    """Replace the references in a payload or result by their objects. Raises OffloadFailed."""
+    items = split_items(data)
+    references = _references(items)
+    if not references:
+        return data  # a raw payload, such as an archive, that merely contains references
+    if offload is None:
+        raise OffloadFailed(
+            "a value is in an object store, but this App has none; pass App(offload=tq.Offload(...)) the"
+            " store of the App that wrote it"
+        )
+    if (total := sum(each.size for each in references.values())) > OFFLOADED_TOTAL_BYTES_MAX:
+        raise ObjectLost(
+            f"its offloaded values take {total:,} bytes together, and the limit is"
+            f" {OFFLOADED_TOTAL_BYTES_MAX:,}; use smaller groups"
+        )
+    for position, (digest, size, is_call) in references.items():
+        value = offload._store.read(digest.hex(), size, deadline)
+        if sha256(value).digest() != digest:
+            raise ObjectLost(f"the object {digest.hex()} has been changed: its SHA-256 is not its name")
+        if is_call:
+            if position != len(items) - 1 or (call := joined_call(b"".join(items[:-1]), value)) is None:
+                raise _malformed()
+            return call
+        items[position] = value if items[position].startswith(OFFLOADED_PREFIX) else msgpack.packb(value)
+    return b"".join(items)
+
+
+def offloaded_bytes(data: bytes) -> int:
+    """Return the total size of the objects that a payload refers to."""
+    try:
+        return sum(each.size for each in _references(split_items(data)).values())
+    except ObjectLost:
+        return 0
+
+
+def is_same_store(first: Offload, second: Offload) -> bool:
+    return first is second or first._store.location() == second._store.location()
+
+
+def explain_failure(failure: TaskFailed, offload: Offload | None) -> None:
+    """Raise a failure again as one that is also an OffloadFailed, if that was its cause.
+
+    If a lower threshold would have prevented it, add that to its text. The broker does not know of the store.
+    """
+    if offload and offload.above > OFFLOAD_ABOVE_BYTES_MIN and _GROUP_TOO_LARGE.search(failure.text):
+        advice = f"lower `above` in tq.Offload from {offload.above:,} bytes and send the group again"
+        failure.args = (f"{failure.text}, or {advice}",)
+    if failure.error.startswith(ERROR_PREFIX):
+        raise TaskOffloadFailed(
+            failure.text,
+            task_id=failure.task_id,
+            status=failure.status,
+            cause=failure.cause,
+            error=failure.error,
+        ) from None
+
+
+def _references(items: list[bytes]) -> dict[int, _Reference]:
+    found = {}
+    for position, item in enumerate(items):
+        if stored := item if item.startswith(OFFLOADED_PREFIX) else raw_result(item, OFFLOADED_PREFIX):
+            try:
+                reference = _Reference(*msgpack.unpackb(stored[len(OFFLOADED_PREFIX) :]))
+            except (ValueError, TypeError):
+                raise _malformed() from None
+            is_typed = tuple(map(type, reference)) == (bytes, int, bool)
+            if not is_typed or len(reference.digest) != sha256().digest_size or reference.size <= 0:
+                raise _malformed()
+            found[position] = reference
+    return found
+
+
+def _malformed() -> ObjectLost:
+    return ObjectLost("the reference to an offloaded value is malformed")
+
+
+def _threshold_bytes(above: object) -> int:
+    found = _SIZE.fullmatch(above) if isinstance(above, str) else None
+    size = int(float(found[1]) * _UNIT_BYTES[found[2]]) if found else above
+    if type(size) is not int or not OFFLOAD_ABOVE_BYTES_MIN <= size <= OFFLOAD_ABOVE_BYTES_MAX:
+        raise BadRequest(
+            f'above is {above!r:.80}; it must be from "1KiB" to "1000KiB", or that number of bytes'
+        )
+    return size
