@@ -28,22 +28,23 @@ nav:
       - Streaming output and progress: streams.md
       - Large values: large-values.md
       - Debugging a task: debugging.md
-      - Calling a rate-limited API: rate-limited-api.md
-      - Serving a machine-learning model: machine-learning.md
       - A durable agent: agents.md
       - Schedules: schedules.md
       - Python clients: client.md
       - Key-value store and topics: kv.md
       - Test tasks: testing.md
+  - Examples:
+      - Calling a rate-limited API: rate-limited-api.md
+      - Serving a machine-learning model: machine-learning.md
       - Reference application: reference-application.md
   - Integrate:
       - TypeScript and Node: typescript.md
       - Run Celery applications: celery.md
       - Django: django.md
       - FastAPI and SQLAlchemy: sqlalchemy.md
+  - Compatibility:
       - StackDuck compatibility: stackduck.md
       - rustq compatibility: rustq.md
-      - Interoperability: interop.md
   - Operate:
       - Deploy to production: production.md
       - Operate a cluster: cluster.md
@@ -73,6 +74,7 @@ nav:
       - Architecture: architecture.md
       - Changelog: CHANGELOG.md
       - Contributing: CONTRIBUTING.md
+      - Tests of the manual and integrations: tests/README.md
   - Design notes:
       - State machine: tq/broker/machine/DESIGN.md
       - Durable tasks: tq/app/DESIGN.md

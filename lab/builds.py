@@ -29,7 +29,7 @@ def run(*command: str | Path, directory: Path | None = None, env: Mapping[str, s
     """Run a command and return its standard output. Raises ProcessFailed with the end of its output."""
     words = [str(word) for word in command]
     if shutil.which(words[0]) is None:
-        raise ProcessFailed(f"{words[0]} is not installed; docs/interop.md lists the required tools")
+        raise ProcessFailed(f"{words[0]} is not installed; tests/README.md lists the required tools")
     done = subprocess.run(
         words,
         cwd=directory,

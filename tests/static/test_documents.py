@@ -56,18 +56,25 @@ def contents_of(page: Path, groups: list[tuple[str, str]]) -> list[tuple[str, li
     return [(title, [(page.parent / link).resolve() for link in links_in(text)]) for title, text in groups]
 
 
-def test_the_readme_and_the_index_group_the_pages_as_the_site_does() -> None:
-    readme, index = ROOT / "README.md", ROOT / "docs" / "index.md"
-    rows = re.findall(r"(?m)^\| ([\w ]+) \| (\[.*)", text_of(readme).partition("\n## Documentation\n")[2])
+def test_the_index_groups_the_pages_as_the_site_does() -> None:
+    index = ROOT / "docs" / "index.md"
     sections = re.findall(r"(?m)^## (.+)\n\n((?:\|.*\n)+)", text_of(index))
 
-    assert contents_of(readme, rows) == site_contents()
     assert contents_of(index, sections) == site_contents()
+
+
+def test_the_readme_links_to_the_first_pages_and_to_each_other_group() -> None:
+    readme = ROOT / "README.md"
+    table = text_of(readme).partition("\n## Documentation\n")[2]
+    first, *others = site_contents()
+
+    assert contents_of(readme, re.findall(r"(?m)^\| (\w+) \| (\[.*)", table)) == [first]
+    assert re.findall(r"(?m)^\| \[(.+?)\]\(docs/index\.md#", table) == [title for title, _ in others]
 
 
 def test_every_document_is_in_the_table_of_contents() -> None:
     listed = [page for _, pages in site_contents() for page in pages]
-    documents = sources("docs/*.md", "*DESIGN.md", "CHANGELOG.md", "CONTRIBUTING.md")
+    documents = sources("docs/*.md", "*DESIGN.md", "CHANGELOG.md", "CONTRIBUTING.md", "tests/README.md")
 
     assert sorted([*listed, ROOT / "docs" / "index.md"]) == list(documents)
 

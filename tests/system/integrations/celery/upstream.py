@@ -59,7 +59,7 @@ KNOWN_FAILURES = {
     "test_mutable_errback_called_by_chord_from_group_fail_multiple_on_body_failure",
     "test_replaced_task_nesting_level_0",
 }
-"""CONTRIBUTING.md explains these and those of the releases."""
+"""tests/README.md explains these and those of the releases."""
 
 
 class Release(NamedTuple):
