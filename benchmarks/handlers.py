@@ -19,9 +19,3 @@ async def noop(payload: bytes) -> bytes:
 async def started(payload: bytes) -> bytes:
     """Return the start time in nanoseconds of the system-wide monotonic clock."""
     return struct.pack(">q", time.monotonic_ns())
-
-
-@app.handler("started_wall")
-async def started_wall(payload: bytes) -> bytes:
-    """Return the start time in nanoseconds of the wall clock, which schedules use."""
-    return struct.pack(">q", time.time_ns())

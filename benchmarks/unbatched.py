@@ -1,6 +1,6 @@
 """Latency and broker CPU for tasks that are sent one at a time, as most applications send them.
 
-`benchmarks.release` runs this module in older trees too, so it uses only what 0.2.0 has. The tasks are `def`
+`benchmarks.release` runs this module in older trees too, so it uses only what 0.3.0 has. The tasks are `def`
 functions on a worker with default settings, unless a function says otherwise.
 """
 

@@ -1,1 +1,1 @@
-"""Benchmarks of chains, groups and durable steps, and their fault campaign."""
+"""The workflows that the benchmarks run, and their fault campaign."""

@@ -1,4 +1,4 @@
-"""tq's side of the workflow benchmarks."""
+"""The groups and durable steps that `performance` and `release` time."""
 
 from __future__ import annotations
 
@@ -43,13 +43,6 @@ async def count_to(steps: int) -> int:
     for _ in range(steps):
         number = await ctx.astep("increment", increment, number)
     return number
-
-
-@app.task
-async def remind(text: str) -> None:
-    ctx = tq.current()
-    await ctx.astep("prepare", len, text)
-    await ctx.asleep("wait", "1d")
 
 
 @contextmanager

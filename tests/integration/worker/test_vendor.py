@@ -1,6 +1,6 @@
 """Pauses and breakers on real workers, judged by the log of the vendor that they call.
 
-The broker's clock moves only when the test says so. `benchmarks.limits` runs an outage in real time.
+The broker's clock moves only when the test says so.
 """
 
 import asyncio

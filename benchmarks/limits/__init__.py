@@ -1,1 +1,0 @@
-"""Several limits per task, and what a vendor sees during an outage."""
