@@ -1,4 +1,4 @@
-"""The leader's CPU time per task, each submitted, leased and settled, and the ceiling that follows from it.
+"""The leader's CPU time per task, each submitted, leased and settled, and the rate estimated from it.
 
 `python -m benchmarks.broker_cpu` prints the figures of "The ceiling of one leader" in docs/performance.md.
 """
@@ -70,18 +70,19 @@ def _median(runs: list[Load]) -> Load:
     return Load(*map(median, zip(*runs, strict=True)))
 
 
+def _cells(load: Load) -> list[str]:
+    """The CPU time per task, the rate at which it would fill one core, and the rate that was reached."""
+    estimate = 1_000_000 / load.cpu_us_per_task
+    return [rounded(figure) for figure in (load.cpu_us_per_task, estimate, load.tasks_per_s)]
+
+
 def main() -> None:
     argparse.ArgumentParser(prog="python -m benchmarks.broker_cpu", description=__doc__).parse_args()
     with stop_on_signals():
         one, three = (uvloop.run(_measure_traffic(nodes)) for nodes in (1, 3))
-    rows = ([title, *map(rounded, (*one[title], *three[title]))] for title in one)
-    header = (
-        "Traffic",
-        "One node: CPU per task, µs",
-        "Tasks per second",
-        "Leader of three: µs",
-        "Tasks per second",
-    )
+    rows = ([title, *_cells(one[title]), *_cells(three[title])] for title in one)
+    rates = ("Estimated tasks per second", "Measured")
+    header = ("Traffic", "One node: CPU per task, µs", *rates, "Leader of three: µs", *rates)
     print(f"{hardware()}\n\n{table(header, rows, align='--:')}")
 
 
