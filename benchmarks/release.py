@@ -1,4 +1,4 @@
-"""Compare rates, latency and CPU time with another commit: `python -m benchmarks.release [COMMIT]`.
+"""Compare rates, latency and CPU time with a release: `python -m benchmarks.release [BASELINE]`.
 
 Each side runs its own broker, client, worker and benchmark code on the same installed libraries. The sides
 alternate, so that drift in the machine's speed affects both. Both use this tree's `unbatched` module.
@@ -20,7 +20,11 @@ from statistics import median
 from benchmarks.harness import ROOT, SCRATCH
 from benchmarks.pages import rounded
 
-LAST_RELEASE = "13bb5fc"
+RELEASES = {
+    "0.3.0": "13bb5fc64cb2f215f6973efabd75079e79cec040",
+    "0.4.0": "b5b5c49210c5ad4c7aa8226d4f58872f56e32aba",
+}
+LAST_RELEASE = list(RELEASES)[-1]
 COSTS = (
     "CPU of all three brokers per task, µs",
     "commits per task",
@@ -35,6 +39,7 @@ MEASURES = {
     ),
     "drain": (("drain by one worker, per second",), "rates_of(drain.measure_one(quick=False))"),
     "steps": (("steps of 100 concurrent tasks, per second",), "[step_rate()]"),
+    "emits": (("values emitted by one task, per second",), "[emit_rate()]"),
     "result": (("send to result, p50 in ms", "the same, p99"), "result_latency(1)"),
     "cluster": (("send to result on three nodes, p50 in ms", "the same, p99"), "result_latency(3)"),
     "cluster-send": (("send one at a time on three nodes, per second", *COSTS), "cluster_sends()"),
@@ -55,6 +60,7 @@ MEASURES = {
 ROUND_SECONDS_MAX = 600
 ROUND = """
 import json, time, uvloop
+from contextlib import closing
 from benchmarks import drain, submit_many, submit_single, unbatched
 
 def rates_of(measure):
@@ -70,6 +76,17 @@ def step_rate(tasks=100, steps=200):
         for handle in count_to.send_many([(steps,)] * tasks):
             assert handle.result(WAIT_S) == steps
         return tasks * steps / (time.perf_counter() - started_s)
+
+def emit_rate(values=200_000):
+    from benchmarks.harness import lab, median
+    from benchmarks.streams.__main__ import values_per_second
+    from benchmarks.streams.tasks import emit_many
+    from tq import App
+
+    with lab() as running, closing(App(running.address)) as app:
+        running.start_worker(concurrency=4, app="benchmarks.streams.tasks:app")
+        values_per_second(app, emit_many, values // 10)
+        return median([values_per_second(app, emit_many, values) for _ in range(3)])
 
 def result_latency(nodes):
     with unbatched.serving(nodes):
@@ -115,7 +132,12 @@ print(json.dumps({call}))
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("commit", nargs="?", default=LAST_RELEASE, help="baseline (default: %(default)s)")
+    parser.add_argument(
+        "baseline",
+        nargs="?",
+        default=LAST_RELEASE,
+        help=f"{', '.join(RELEASES)} or a commit (default: %(default)s)",
+    )
     parser.add_argument("--rounds", type=int, default=5, help="rounds per side (default: %(default)s)")
     parser.add_argument(
         "--only", nargs="+", choices=MEASURES, default=MEASURES, help="take only these measures"
@@ -124,10 +146,12 @@ def main() -> None:
     SCRATCH.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=SCRATCH) as directory:
         baseline = Path(directory)
-        archive = subprocess.check_output(["git", "archive", arguments.commit], cwd=ROOT)
+        commit = RELEASES.get(arguments.baseline, arguments.baseline)
+        archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
         subprocess.run(["tar", "-x"], input=archive, cwd=baseline, check=True)
         shutil.copy(ROOT / "benchmarks" / "unbatched.py", baseline / "benchmarks")
-        print(f"| measure | {arguments.commit} | this tree | median ratio | range |\n|---|--:|--:|--:|---|")
+        print(f"| measure | {arguments.baseline} | this tree | median ratio | range |")
+        print("|---|--:|--:|--:|---|")
         for name in arguments.only:
             _compare(baseline, *MEASURES[name], arguments.rounds)
 
