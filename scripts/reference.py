@@ -90,10 +90,11 @@ INTERNAL = {
     "Handle": "__init__",
     "Streams": "__init__ try_emit",
     "SubmitOptions": "at merged task",
-    "TaskContext": """begin clock delivery enable_steps has_progressed is_draining is_in_step limit
-        mark_in_step mark_progress mark_stopped steps""",
+    "TaskContext": """begin clock delivery enable_steps expects_dead_letter handler_id has_ended
+        has_progressed is_batch is_draining is_in_step limit log_lines mark_in_step mark_progress mark_stopped
+        steps unfinished_lines""",
     "Task": "from_spec spec_with",
-    "Stream": "deliver fail open request",
+    "Stream": "deliver fail open",
     "Watch": "deliver request",
     "Subscription": "deliver request",
     "AppUnderTest": "async_client_of client_of schedules_of",
@@ -101,11 +102,15 @@ INTERNAL = {
     "Session": """before_register held_leases load on_abort on_cancel on_deliver on_disconnected on_drain
         on_lost on_recall on_received on_registered on_session_open on_settled send_heartbeat""",
 }
-"""Members that only other parts of tq call."""
+"""Members that only other parts of tq call. A test keeps this from growing: give a new one an underscore."""
 INTRODUCTION = """\
 # Python API
 
 <!-- Generated from the docstrings by scripts/reference.py. -->
+
+**The public API is what this manual names**: the classes, functions and members on this page, and the import
+paths that other pages show. They keep working in every later release. Everything else is internal and may
+change: other modules, names that begin with an underscore, and the members that this page leaves out.
 
 A name that begins with `tq.` is imported from there: `from tq import App`. The other classes are those of
 objects that tq returns, or describe keyword arguments. A `Duration` is a number of seconds, a `timedelta` or
