@@ -8,7 +8,7 @@ import yaml
 
 from tests.interop.control_plane import control_plane
 from tests.support.paths import ROOT
-from tests.support.release import LAST_RELEASE, extract_release
+from tests.support.release import extract_release
 
 MANIFESTS = ROOT / "deploy" / "kubernetes"
 BROKERS = ("tq-0", "tq-1", "tq-2")
@@ -122,8 +122,8 @@ def restart_without_first_broker(shop):
     return before
 
 
-def test_the_last_release_is_upgraded_in_place_and_waits_for_a_broker_that_is_down(plane, tmp_path):
-    release = extract_release(tmp_path, LAST_RELEASE, ["deploy/kubernetes"])
+def test_an_upgrade_that_adds_the_policies_waits_for_a_broker_that_is_down(plane, tmp_path):
+    release = extract_release(tmp_path, "0.3.0", ["deploy/kubernetes"])
     shop = Namespace(plane)
     shop.kubectl("apply", "-k", release.path / "deploy" / "kubernetes")
     pods = shop.start_brokers()

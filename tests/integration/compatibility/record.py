@@ -2,7 +2,7 @@
 
 Run it only to pin a release, never to make a test pass. It runs on the release's code, so the module paths
 here and in `stored_state` are the release's own. Needs `unshare`, because RocksDB writes the host name
-into its table files.
+into its table files, and `make typescript`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, ParamSpec, TypeVar
 
-from tests.integration.compatibility import rows, surface
+from tests.integration.compatibility import members, rows, surface, typescript
 from tests.integration.compatibility.broker import read_openapi
 from tests.integration.compatibility.stored_state import DIRECTORIES, write_directories
 from tests.support.paths import ROOT
@@ -66,10 +66,12 @@ def public_paths(reference: dict[str, Any]) -> Iterator[str]:
 def record_python() -> None:
     """Describe each object once, under its first path, and list its other paths as aliases.
 
-    Members that the API page leaves out as internal are not recorded.
+    The members that the API page leaves out are recorded apart, so that no later release adds to them.
     """
     described, aliases, first_paths = {}, {}, {}
     reference = runpy.run_path("scripts/reference.py")
+    undocumented = members.undocumented(reference)
+    by_class = {reference["resolve"](name): found for name, found in undocumented.items()}
     for path in public_paths(reference):
         value = pkgutil.resolve_name(path)
         if isinstance(value, TypeVar | ParamSpec):
@@ -80,7 +82,8 @@ def record_python() -> None:
                 aliases.setdefault(first, set()).update(others)
             if first != path:
                 continue
-        internal = reference["INTERNAL"].get(path.partition(":")[2], "").split()
+        internal = set(reference["INTERNAL"].get(path.partition(":")[2], "").split())
+        internal |= by_class.get(value, set()) if inspect.isclass(value) else set()
         described[path] = {
             fact
             for fact in surface.of_object(value)
@@ -92,6 +95,7 @@ def record_python() -> None:
                 described[f"{path}.{name}"] = surface.of_object(getattr(value, name))
     save("python", described)
     save("aliases", aliases)
+    save("internal", undocumented)
 
 
 def record_data() -> None:
@@ -130,7 +134,10 @@ def main() -> int:
             "sh",
         ]
         program = "from tests.integration.compatibility.record import record; record()"
-        return subprocess.call([*anonymous, *release.python, "-B", "-c", program], cwd=directory)
+        if code := subprocess.call([*anonymous, *release.python, "-B", "-c", program], cwd=directory):
+            return code
+        save("typescript", typescript.describe(typescript.build_release(release.path, LAST_RELEASE)))
+        return 0
 
 
 if __name__ == "__main__":

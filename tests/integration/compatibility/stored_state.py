@@ -15,6 +15,7 @@ from msgpack import packb
 
 from tests.integration.compatibility import frameworks, surface
 from tests.integration.compatibility.application import Shop
+from tests.integration.compatibility.auction import OBJECTS, Auction
 from tests.integration.compatibility.broker import (
     NAMESPACE,
     RECORDED_AT_MS,
@@ -32,7 +33,7 @@ from tq.clock import ManualClock
 from tq.parameters import Parameters
 from tq.task import BreakerSpec, ConcurrencySpec, EndedTask, FlowSpec, RateSpec, TaskSpec
 
-DIRECTORIES = ("stopped", "crashed", "backup", "interrupted", "application")
+DIRECTORIES = ("stopped", "crashed", "backup", "interrupted", "application", OBJECTS)
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
 BACKLOG = 2_500
 """More dependents and members than two log entries handle."""
@@ -289,7 +290,7 @@ async def write_twice(stopped: Path, crashed: Path) -> None:
             await write_namespaces(client, name)
             for namespace in ("default", NAMESPACE):
                 await write_namespace(address_of(at, namespace), name, stack)
-            for application in (Shop, Travel):
+            for application in (Shop, Travel, Auction):
                 with application(at["tcp"], clock) as running:
                     await asyncio.to_thread(running.start_work, name)
             clock.advance(3_000)

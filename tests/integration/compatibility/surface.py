@@ -41,8 +41,11 @@ def save(release: str, part: str, surface: Surface) -> None:
 
 
 def load(release: str, part: str) -> Surface:
-    rows = map(str.split, (directory_of(release) / f"{part}.txt").read_text().splitlines())
-    return {name: set(facts) for name, *facts in rows}
+    return parse((directory_of(release) / f"{part}.txt").read_text())
+
+
+def parse(text: str) -> Surface:
+    return {name: set(facts) for name, *facts in map(str.split, text.splitlines())}
 
 
 def breaking_changes(old: Surface, new: Surface) -> list[str]:
@@ -173,6 +176,12 @@ def own_members(model: type) -> Iterator[tuple[str, Any]]:
             yield from vars(base).items()
 
 
+def member_names(model: type) -> set[str]:
+    """The methods and attributes of a class and its instances that do not begin with an underscore."""
+    names = _attribute_names(model) | {name for name, _ in own_members(model)}
+    return {name for name in names if name[0] != "_"}
+
+
 def _of_class(model: Any) -> Iterator[str]:
     if issubclass(model, enum.Enum):
         yield from (f"{member.name}={_literal(member.value)}" for member in model)
@@ -181,15 +190,20 @@ def _of_class(model: Any) -> Iterator[str]:
         yield from (f"<{base.__name__}" for base in model.__mro__[1:-2])
         yield f"code={getattr(model, 'code', '')}"
     yield from _of_signature(model)
-    attributes = set()
-    for name, member in own_members(model):
-        if not inspect.isfunction(member):
-            attributes.add(name)
-        elif name == "__init__":
-            attributes.update(op.argval for op in dis.get_instructions(member) if op.opname == "STORE_ATTR")
+    attributes = _attribute_names(model)
     if issubclass(model, tuple):
         attributes -= set(model._fields)  # the signature has them already
     yield from (f".{name}" for name in attributes if name[0] != "_")
+
+
+def _attribute_names(model: type) -> set[str]:
+    names = set()
+    for name, member in own_members(model):
+        if not inspect.isfunction(member):
+            names.add(name)
+        elif name == "__init__":
+            names.update(op.argval for op in dis.get_instructions(member) if op.opname == "STORE_ATTR")
+    return names
 
 
 def _of_signature(function: Any) -> Iterator[str]:

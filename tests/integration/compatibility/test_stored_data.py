@@ -10,6 +10,7 @@ import pytest
 
 from tests.integration.compatibility import frameworks, rows, surface
 from tests.integration.compatibility.application import ORDER, Shop
+from tests.integration.compatibility.auction import PHOTO, REFUSAL, Auction
 from tests.integration.compatibility.broker import (
     NAMESPACE,
     RECORDED_AT_MS,
@@ -19,7 +20,7 @@ from tests.integration.compatibility.broker import (
 )
 from tests.integration.compatibility.travel import GUEST, Travel
 from tests.support.release import RELEASES, releases_since, unpack
-from tq import AsyncClient, Restarted, TaskFailed, messages, verbs
+from tq import AsyncClient, Client, Restarted, TaskFailed, messages, verbs
 from tq.admin.main import main as admin
 from tq.broker.storage.rocks import RocksStore
 from tq.broker.tables import Table
@@ -29,6 +30,7 @@ from tq.task import FlowSpec, TaskSpec
 pytestmark = pytest.mark.anyio
 since_0_2_0 = pytest.mark.parametrize("release", releases_since("0.2.0"))
 since_0_3_0 = pytest.mark.parametrize("release", releases_since("0.3.0"))
+since_0_4_0 = pytest.mark.parametrize("release", releases_since("0.4.0"))
 
 
 @pytest.fixture
@@ -139,19 +141,24 @@ async def test_work_that_spans_several_log_entries_resumes(recorded: Path) -> No
 
 
 @since_0_2_0
-async def test_celery_messages_and_results_and_outbox_rows_are_read(recorded: Path) -> None:
+async def test_celery_messages_and_results_and_outbox_rows_are_read(recorded: Path, release: str) -> None:
     directory, clock = recorded / "application", ManualClock(RECORDED_AT_MS)
     async with serving(directory / "data", clock) as at, AsyncClient(at["tcp"]) as client:
         assert await frameworks.run("read", directory, at["tcp"]) == ["shop.add", [2, 3], {"sum": 5}]
-        relayed = await client.get_task(frameworks.OUTBOX_TASK_ID, with_payload=True)
-        assert (relayed.queue, relayed.priority, relayed.payload) == ("mail", 7, b"\x92\x91\x2a\x80")
+        task_ids = [frameworks.OUTBOX_TASK_ID]
+        if release in releases_since("0.4.0"):
+            task_ids.append(frameworks.SQLALCHEMY_TASK_ID)
+        for task_id in task_ids:
+            relayed = await client.get_task(task_id, with_payload=True)
+            assert (relayed.queue, relayed.priority, relayed.payload) == ("mail", 7, b"\x92\x91\x2a\x80")
         assert [(key.name, key.concurrency) for key in (await client.limits()).keys] == [("receipt", 2)]
 
 
 @since_0_3_0
 def test_the_recording_has_every_kind_of_row_that_the_release_declares(recorded: Path, release: str) -> None:
     stored = rows.stored_kinds(recorded / "stopped") | rows.stored_kinds(recorded / "interrupted")
-    assert stored == surface.load(release, "rows").keys()
+    retired = {"extra/wq"} if release in releases_since("0.4.0") else set()  # written below cluster version 4
+    assert stored == surface.load(release, "rows").keys() - retired
     assert (recorded / "interrupted/history.unsaved").exists()
 
 
@@ -177,6 +184,35 @@ async def test_encrypted_durable_tasks_and_their_streams_continue(recorded: Path
                 assert items == [*one_pass, Restarted(2), *one_pass, "booked"]
     # No saved step is called again, whether it returned or raised, and only a cancelled booking is released.
     assert sorted(travel.calls) == sorted(2 * ["quote 2", "quote 5", "quote 50", f"release {room}"])
+
+
+@since_0_4_0
+@pytest.mark.parametrize("directory", ["stopped", "crashed"])
+async def test_selects_races_and_offloaded_values_continue(recorded: Path, directory: str) -> None:
+    def finish(auction: Auction, prefix: str) -> None:
+        assert auction.handle(prefix, "sold").info().progress == (0.5, "bidding")
+        assert auction.finish_work(prefix) == {
+            "sold": ["lot 7", "none", ["bid", 10], ["bid", 20], 0],
+            "resold": ["lot 7", "none", ["bid", 10], ["bid", 20], 1],
+            "race": [["quick", "slow"], "win", 30, 40],
+            "catalogue": 5 * PHOTO,
+            "printed": 5 * PHOTO,
+        }
+        items = list(auction.handle(prefix, "sold").stream(timeout=30))
+        assert items == ["holding", "taken back", Restarted(1), "holding", "open", "sold"]
+        assert list(auction.handle(prefix, "catalogue").stream(timeout=30)) == [3 * PHOTO]
+        refused = auction.handle(prefix, "refused")
+        assert REFUSAL in refused.info().error
+        with Client(at["tcp"]) as without_keys:
+            assert REFUSAL not in without_keys.get_task(refused.id).error
+
+    clock = ManualClock(RECORDED_AT_MS)
+    async with serving(recorded / directory, clock) as at:
+        with Auction(at["tcp"], clock, recorded) as auction:
+            for prefix in ("one", "two"):
+                await asyncio.to_thread(finish, auction, prefix)
+    # No step or child runs again, whether it returned, raised or was cancelled.
+    assert auction.calls == ["free lot 7", "free lot 7"]
 
 
 @since_0_3_0

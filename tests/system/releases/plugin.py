@@ -14,6 +14,10 @@ import tq
 
 REPORT = "report.json"
 PRIVATE_NAMES = {
+    "tq.app.serialization:is_unknown_class": "tq.app.values.serialization:is_unknown_class",
+    "tq.app.serialization:pack_result": "tq.app.values.serialization:pack_result",
+    "tq.app.serialization:unpack_arguments": "tq.app.values.serialization:unpack_arguments",
+    "tq.app.value_types:ValueTypes": "tq.app.values.classes:ValueTypes",
     "tq.app.steps.emit_buffer:BUFFER_VALUES_MAX": "tq.app.streams.buffer:BUFFER_VALUES_MAX",
     "tq.broker.access:Access": None,
     "tq.broker.access:OpenAccess": None,

@@ -49,9 +49,9 @@ SUITES = {
             ),
         ),
     ),
+    # The scenarios of 0.2.0 and 0.3.0, and their drivers, are the same as those of 0.4.0.
     "0.2.0": Suite(
         "tests/integration",
-        # Its scenarios and their drivers are the same as those of 0.3.0.
         "app testing client/test_methods.py client/test_update_task.py",
         tests_min=237,
         differences=(
@@ -65,7 +65,7 @@ SUITES = {
     ),
     "0.3.0": Suite(
         "tests/integration",
-        "scenarios agreement app testing client/test_methods.py client/test_update_task.py",
+        "agreement app testing client/test_methods.py client/test_update_task.py",
         tests_min=736,
         differences=(
             Difference(
@@ -85,5 +85,10 @@ SUITES = {
             ),
             _SIGNAL_IN_STEP,
         ),
+    ),
+    "0.4.0": Suite(
+        "tests/integration",
+        "scenarios agreement app testing client/test_methods.py client/test_update_task.py",
+        tests_min=736,
     ),
 }

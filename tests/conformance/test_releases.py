@@ -1,0 +1,101 @@
+"""Programs written for a released TypeScript SDK keep working, and so do the tasks that it left waiting."""
+
+import shutil
+from functools import cache
+
+import pytest
+
+from lab.processes import Process
+from tests.conformance.node import PACKAGE, PRELUDE, evaluate, node, run
+from tests.integration.compatibility import surface, typescript
+from tests.support.release import releases_since
+from tests.support.waiting import wait_until
+from tq import Client
+
+pytestmark = pytest.mark.parametrize("release", releases_since("0.4.0"))
+
+PUBLIC_TESTS = ("durable", "sending", "silence", "working")
+"""The other module imports private files."""
+WORKER = """
+    import { appendFileSync } from "node:fs";
+    const { CALLS: calls, QUEUE: queue } = process.env;
+    const call = (name, value) => (appendFileSync(calls, `${name}\\n`), value);
+    const app = new tq.App();
+    const pay = app.task("pay", { queue }, ({ cents }) => call("pay", cents));
+    const refund = app.task("refund", { queue }, () => call("refund", null));
+    app.task("order", { queue }, async (_, ctx) => {
+      const quote = async () => (await ctx.emit("quoted"), call("quote", 2n ** 70n));
+      const quoted = await ctx.step("quote", quote);
+      const card = () => Promise.reject(Object.assign(new TypeError(call("card", "no")), { code: 402 }));
+      const failure = await ctx.step("card", card).catch(({ name, message, code }) => [name, message, code]);
+      const paid = await ctx.call("pay", pay.s({ cents: 250 }), { compensate: refund.si() });
+      const loser = new AbortController();
+      const wait = (name) => ctx.waitForSignal(name, { signal: loser.signal });
+      const first = await Promise.race([wait("skip"), wait("note")]);
+      loser.abort();
+      const last = await ctx.waitForSignal("skip");
+      await ctx.emit("done");
+      return [String(quoted), failure, paid, first, last];
+    });
+    await app.work({ queues: [queue] });
+"""
+START = """
+    const order = await new tq.App().external("order", { queue: process.env.QUEUE }).send({});
+    await order.signal("note", "first");
+    return order.id;
+"""
+FINISH = """
+    const [order, items] = [new tq.App().handle(process.env.ORDER), []];
+    await order.signal("skip", "last");
+    for await (const item of order.stream()) items.push(item);
+    return [await order.result(), items];
+"""
+
+
+@pytest.fixture(scope="module")
+def built(tmp_path_factory):
+    """Return a function that gives the package of a release."""
+    return cache(lambda release: typescript.build_release(tmp_path_factory.mktemp("release"), release))
+
+
+def test_nothing_released_was_removed_or_changed(release):
+    changes = surface.breaking_changes(surface.load(release, "typescript"), typescript.describe(PACKAGE))
+
+    assert not changes, "\n".join(changes)
+
+
+@pytest.mark.parametrize("module", PUBLIC_TESTS)
+def test_the_releases_own_tests_pass(release, module, built, env, tmp_path):
+    shutil.copytree(built(release) / "test", tmp_path / "test")
+    (tmp_path / "node_modules").mkdir()
+    (tmp_path / "node_modules/tq-sdk").symlink_to(PACKAGE)
+
+    report = run([node(), "--test-reporter=tap", f"test/{module}.test.mjs"], tmp_path, env)
+
+    assert "\n# fail 0\n# cancelled 0\n" in report
+    assert "\n# pass 0\n" not in report
+
+
+@pytest.mark.parametrize("change", ["upgrade", "rollback"])
+def test_a_waiting_task_finishes_on_the_other_version(release, change, built, env, tmp_path):
+    before, after = (built(release), PACKAGE) if change == "upgrade" else (PACKAGE, built(release))
+    env = env | {"CALLS": str(tmp_path / "calls"), "QUEUE": f"{change}-{release}"}
+
+    def worker(package):
+        command = [node(), "--input-type=module", "--eval", PRELUDE + WORKER]
+        return Process(command, log_path=tmp_path / "worker.log", env=env, directory=package)
+
+    with worker(before) as process, Client(env["TQ_BROKER_ADDR"]) as client:
+        env["ORDER"] = order_id = evaluate(START, env)
+
+        def is_in_the_last_wait():
+            names = [step.name for step in client.list_steps(order_id)]
+            return names.count("skip") == 2 and client.get_task(order_id).status == "blocked"
+
+        wait_until(is_in_the_last_wait, what=process.log_tail)
+    with worker(after):
+        result, items = evaluate(FINISH, env)
+
+    assert result == [str(2**70), ["TypeError", "no", 402], 250, "first", "last"]
+    assert items == ["quoted", "done"]
+    assert (tmp_path / "calls").read_text().split() == ["quote", "card", "pay"]
