@@ -48,7 +48,7 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
         "tq/app/values/spliced.py",
         "tq/app/values/classes.py",
         "tq/app/steps/exceptions.py",
-        "tq/app/streams/notes.py",
+        "tq/app/streams/references.py",
         "tq/broker/engine/versioning.py",
         "tq/broker/engine/commit/codec.py",
         "tq/broker/engine/reporting/history/",

@@ -14,7 +14,7 @@ from tq.app.running import RunningTask
 from tq.app.steps.exchanges import BestEffort, EndRun, Exchange, request
 from tq.app.steps.keys import Key, refusal
 from tq.app.steps.transfers import transfer
-from tq.app.streams.notes import count_note
+from tq.app.streams.references import count_note
 from tq.app.values.classes import UNKNOWN_FIELDS, ValueTypes
 from tq.app.values.encryption import decrypt
 from tq.app.values.serialization import pack_step_value, unpack_result

@@ -25,7 +25,7 @@ from tq.app.steps.operations import Operation
 from tq.app.steps.replay import Replay, unreadable
 from tq.app.streams.buffer import EmitBuffer
 from tq.app.streams.late import LateValues
-from tq.app.streams.notes import (
+from tq.app.streams.references import (
     Checkpoint,
     NoteReader,
     first_of_note,

@@ -20,7 +20,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from zlib import crc32
 
 from tq.app.steps.failure_tracker import BranchRunner
-from tq.app.streams.notes import unpack_note, unpack_pauses
+from tq.app.streams.references import unpack_note, unpack_pauses
 
 STANDING_SECONDS_MAX = 3.0
 UNKNOWN_PAUSE_MS = 1_000
