@@ -223,12 +223,12 @@ class TaskContext:
         In a direct call outside a worker, this does nothing.
         """
         if self._origin is not None:
-            self._streaming().emit(value)
+            (self.steps or self._streaming()).emit(value)
 
     async def aemit(self, value: object) -> None:
         """`emit` for async code."""
         if self._origin is not None:
-            await self._streaming().aemit(value)
+            await (self.steps or self._streaming()).aemit(value)
 
     def extend(self, duration: Duration) -> None:
         """Move the deadline to `duration` from now, at most 30 days, and extend the lease to cover it."""
@@ -257,7 +257,7 @@ class TaskContext:
         """
         if self._origin is None:
             return function(*args, **kwargs)
-        steps = self._durable()
+        steps = self.steps or self._durable()
         return cast("R", steps.perform(STEP, name, steps.step, function, args, kwargs))
 
     @overload
@@ -271,7 +271,7 @@ class TaskContext:
         if self._origin is None:
             value = function(*args, **kwargs)
             return await value if inspect.isawaitable(value) else value
-        steps = self._durable()
+        steps = self.steps or self._durable()
         return await steps.aperform(STEP, name, steps.step, function, args, kwargs)
 
     def sleep(self, name: str, duration: Duration | datetime) -> None:
@@ -468,9 +468,10 @@ class TaskContext:
                 " signal; send it to a worker, or use the tq_app fixture in a test"
             )
         from tq.app.steps.runner import Steps  # deferred: it loads asyncio, and most tasks have no steps
+        from tq.app.streams.emitter import Emitter  # deferred: as above
 
         with _CREATING_STEPS:
-            self.steps = self.steps or Steps(self, *self._origin)
+            self.steps = self.steps or Steps(self, *self._origin, Emitter)
         return self.steps
 
     # The remaining members are for the worker.

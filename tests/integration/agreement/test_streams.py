@@ -577,7 +577,7 @@ def test_a_branch_that_is_fed_by_steps_may_emit_the_same_values_again(task, stre
 
 
 def test_a_branch_that_is_too_slow_to_wait_for_gets_a_warning(world, task, streamed, monkeypatch):
-    monkeypatch.setattr(late, "STANDING_SECONDS_MAX", 0)
+    monkeypatch.setattr(late, "GRACE_S_MAX", 0)
 
     async def tick(may_tick):
         await asyncio.sleep(SOON)
@@ -602,7 +602,7 @@ def test_a_branch_that_is_too_slow_to_wait_for_gets_a_warning(world, task, strea
 
 
 def test_a_long_series_is_repeated_without_being_waited_out(task, streamed, monkeypatch):
-    monkeypatch.setattr(late, "STANDING_SECONDS_MAX", 30 * SOON)
+    monkeypatch.setattr(late, "GRACE_S_MAX", 30 * SOON)
 
     async def count():
         for number in range(60):

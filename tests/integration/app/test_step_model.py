@@ -8,6 +8,7 @@ from tq.app.steps.cancellations import Cancellations
 from tq.app.steps.replay import Replay
 from tq.app.streams.emitter import Emitter
 from tq.app.streams.late import LateValues
+from tq.app.streams.replay import StreamReplay
 
 FOUND_SEEDS = (
     248, 1016, 1301, 2352, 3505, 4784, 5682, 6303, 6778, 7157, 7517, 7589, 8770, 17038, 25513, 27478, 28928,
@@ -39,8 +40,8 @@ PACED = Statement("gather", blocks=((Statement("emit", "paced", "x"),), (Stateme
     ("cls", "method", "statement", "rule"),
     [
         (Cancellations, "record_wait", RACE, "signals"),
-        (Emitter, "take_back", Statement("fallback", "step", "x", ((),)), "streams"),
-        (Emitter, "_restore", Statement("feed", emits="x"), "streams"),
+        (Emitter, "on_failed", Statement("fallback", "step", "x", ((),)), "streams"),
+        (StreamReplay, "_restore", Statement("feed", emits="x"), "streams"),
         (LateValues, "is_repeat", PACED, "streams"),
         (Replay, "new_position", WAIT, "steps"),
     ],

@@ -40,6 +40,11 @@ PRIVATE_NAMES = {
 None is for a name that only tests which are not run here use. Never list a public name: it needs an alias.
 """
 
+PATCHED_NAMES = {
+    "tq.app.streams.late:STANDING_SECONDS_MAX": "GRACE_S_MAX",
+}
+"""Private constants that the releases' tests patch, and their present names in the same module."""
+
 _outcomes = {}
 
 
@@ -64,6 +69,14 @@ def pytest_sessionstart():
         except ModuleNotFoundError:
             module = sys.modules[module_name] = ModuleType(module_name)
         setattr(module, name, resolve_name(new_path) if new_path else Unavailable(path))
+    for path, new_name in PATCHED_NAMES.items():
+        module_name, name = path.split(":")
+        _forward(import_module(module_name), name, new_name)
+
+
+def _forward(module, name, new_name):
+    alias = property(lambda _: getattr(module, new_name), lambda _, value: setattr(module, new_name, value))
+    module.__class__ = type("ModuleWithAlias", (type(module),), {name: alias})
 
 
 def pytest_runtest_setup(item):

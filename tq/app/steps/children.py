@@ -20,9 +20,9 @@ from tq.app.steps.in_progress import UNWIND_SECONDS, StepsInProgress
 from tq.app.steps.keys import Key, refusal
 from tq.app.steps.operations import Operation
 from tq.app.steps.replay import Replay
+from tq.app.steps.stream import Stream
 from tq.app.steps.transfers import transfer
 from tq.app.steps.waits import Waits
-from tq.app.streams.emitter import Emitter
 from tq.app.workflows import Composition, NeedsUpload, Workflow, check_workflow, converting
 from tq.errors import BadRequest, TaskFailed, TqError, Unsupported
 from tq.limits import STEP_BYTES_MAX
@@ -47,7 +47,7 @@ class Children:
         replay: Replay,
         tracker: FailureTracker,
         waits: Waits,
-        emitter: Emitter,
+        stream: Stream,
         in_progress: StepsInProgress,
     ) -> None:
         self.failed: dict[Key, Raised] = {}
@@ -60,7 +60,7 @@ class Children:
         self._replay = replay
         self._tracker = tracker
         self._waits = waits
-        self._emitter = emitter
+        self._stream = stream
         self._in_progress = in_progress
 
     async def call(
@@ -78,7 +78,7 @@ class Children:
         step = saved or await self._open_call(op, workflow, timeout, undo, is_streamed)
         self._open[key] = ids.to_text(step.child_id or b"")
         if is_streamed:
-            await op.run(self._emitter.follow(key, step.child_id or b"", op.enclosing), must_finish=True)
+            await op.run(self._stream.on_child_streaming(op, step.child_id or b""), must_finish=True)
         if step.is_cancelled:
             await op.await_cancel(step)
         if saved is not None and (step.is_cancelled or step.state not in (DONE, TIMED_OUT)):
@@ -92,7 +92,7 @@ class Children:
         await self._waits.receive(op, step, is_new=saved is None or saved.state == WAITING)
         del self._open[key]
         if step.state != DONE:
-            self._emitter.take_back(key)
+            self._stream.on_failed(op)
             if undo is not None and isinstance(workflow, Composition) and not step.position:
                 self._replay.warn(
                     "call_not_compensated",
@@ -100,7 +100,7 @@ class Children:
                     " tasks did; to undo those, call each with its own compensate=",
                 )
         elif is_streamed:
-            await op.run(self._emitter.end_following(key), must_finish=True)
+            await op.run(self._stream.on_child_completed(op), must_finish=True)
         if step.state == TIMED_OUT:
             raise self._failing(key, TimeoutError(f"the {key} did not end {deadlines.describe(timeout)}"))
         if step.state == FAILED:

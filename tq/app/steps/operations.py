@@ -59,7 +59,7 @@ class Operation:
     """In blocking code. Threads run in no fixed order, so their outcomes have no positions.
 
     enclosing: the steps whose functions it is in, outermost first.
-    emitted_count: how many values the run had emitted when it began.
+    emitted_count: how many values the run had emitted outside steps when it began.
     saved_position: that of the outcome that an earlier run saved for it, if any.
     cancellation: what to tell the broker if the code cancels it.
     is_settled: its outcome or cancellation is known already, so a cancellation now is not to be saved.

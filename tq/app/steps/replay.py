@@ -14,7 +14,6 @@ from tq.app.running import RunningTask
 from tq.app.steps.exchanges import BestEffort, EndRun, Exchange, request
 from tq.app.steps.keys import Key, refusal
 from tq.app.steps.transfers import transfer
-from tq.app.streams.references import count_note
 from tq.app.values.classes import UNKNOWN_FIELDS, ValueTypes
 from tq.app.values.encryption import decrypt
 from tq.app.values.serialization import pack_step_value, unpack_result
@@ -39,8 +38,7 @@ class Replay:
     reached: the steps that this run has come to, in order and under their saved names.
     unread_signals: how many signals the task has not asked for, as of the broker's last reply.
     last_position: that of the outcome that the code got last.
-    furthest_position: the highest that the code has got, or at which the run has stood still.
-    noted_values: how many values from outside steps the saved steps refer to.
+    furthest_position: the highest that the code has got, or at which an operation was held back.
     """
 
     def __init__(self, context: RunningTask, app: ValueOwner) -> None:
@@ -49,7 +47,7 @@ class Replay:
         self.saved: dict[Key, Step] = {}
         self.is_loaded = not context.delivery.saved_steps
         self.reached: dict[Key, None] = {}
-        self.unread_signals = self.last_position = self.furthest_position = self.noted_values = 0
+        self.unread_signals = self.last_position = self.furthest_position = 0
         self._context = context
         self._task_id, self._token = context.delivery.task_id, context.delivery.token
         self._uses: dict[tuple[int, str], Iterator[int]] = {}
@@ -120,7 +118,6 @@ class Replay:
             return
         self.saved = {Key(step.kind, step.name, step.occurrence): step for step in steps if step.is_awaited}
         self.unread_signals = sum(not step.is_awaited for step in steps)
-        self.noted_values = sum(count_note(step.emitted_before) for step in steps if step.emitted_before)
         self._inside = Counter(
             scope for key in self.saved if "/" in key.name for scope in _scopes_of(key.name)
         )

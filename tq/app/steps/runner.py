@@ -31,8 +31,8 @@ from tq.app.steps.in_progress import StepsInProgress
 from tq.app.steps.keys import SAVED_STEPS, STREAM, Key, function_name, refusal
 from tq.app.steps.operations import AsyncOperation, Operation, Shared, carried, complete, unwrapped
 from tq.app.steps.replay import Replay
+from tq.app.steps.stream import Stream
 from tq.app.steps.waits import Waits
-from tq.app.streams.emitter import Emitter
 from tq.app.values.classes import ValueTypes
 from tq.errors import BadRequest, TqError
 from tq.messages.workflows import CALL, COMPENSATION, FAILED, SIGNAL, STEP, WAITING, SaveStep, Step
@@ -41,6 +41,7 @@ from tq.payloads import OFFLOADED_PREFIX
 T = TypeVar("T")
 Body = Callable[..., Awaitable[T]]
 """The logic of an operation. It takes the `Operation` and further arguments."""
+NewStream = Callable[[RunningTask, StepApp, Replay, ValueTypes], Stream]
 
 _ENCLOSING: ContextVar[tuple[Key, ...]] = ContextVar("tq_enclosing_steps", default=())
 """The steps whose functions are running here, outermost first."""
@@ -52,7 +53,7 @@ class Steps:
     suspension: set once the run is over, even if the handler swallowed the exception.
     """
 
-    def __init__(self, context: RunningTask, app: StepApp, types: ValueTypes) -> None:
+    def __init__(self, context: RunningTask, app: StepApp, types: ValueTypes, new_stream: NewStream) -> None:
         self.suspension: Suspended | None = None
         self.replay = replay = Replay(context, app)
         self._context = context
@@ -62,10 +63,10 @@ class Steps:
         self._failures = Failures(replay, self._tracker)
         self._cancellations = Cancellations(context, replay)
         self._in_progress = StepsInProgress(context, replay)
-        self._emitter = Emitter(context, app, replay, types)
-        self.waits = Waits(context, app, replay, self._emitter, self._in_progress)
+        self._stream = new_stream(context, app, replay, types)
+        self.waits = Waits(context, app, replay, self._stream, self._in_progress)
         self.children = Children(
-            context, app, replay, self._tracker, self.waits, self._emitter, self._in_progress
+            context, app, replay, self._tracker, self.waits, self._stream, self._in_progress
         )
         self._must_yield = False
         self._outer_steps: set[Key] = set()
@@ -86,15 +87,13 @@ class Steps:
         return self._shared.sequencer().keep_running()
 
     def emit(self, value: object) -> None:
-        emitted = self._emitted(value)
-        if not self._emitter.try_add(*emitted):
-            complete(self._emit(Operation, emitted))
+        if adding := self._stream.on_emit(value, self._emitting_steps()):
+            complete(self._emit(Operation, adding))
 
     async def aemit(self, value: object) -> None:
-        emitted = self._emitted(value)
-        if not self._emitter.try_add(*emitted):
-            await self._emit(AsyncOperation, emitted)
-        if not self._emitter.is_live:  # the next outcome waits for the values that preceded it
+        if adding := self._stream.on_emit(value, self._emitting_steps()):
+            await self._emit(AsyncOperation, adding)
+        if not self._stream.is_live:  # the next outcome waits for the values that preceded it
             self._shared.sequencer().postpone()
 
     def finish(self, error: BaseException | None, *, is_final: bool = False) -> None:
@@ -126,7 +125,7 @@ class Steps:
         enclosing = _ENCLOSING.get()
         key = self.replay.number(kind, name, enclosing[-1] if enclosing else None)
         op = cls(self._shared, key, enclosing, current_runner())
-        op.emitted_count, began_s = self._emitter.count, time.monotonic()
+        op.emitted_count, began_s = self._stream.outside_count, time.monotonic()
         self._in_progress.enter(key, op.runner)
         if enclosing:
             self._outer_steps.update(enclosing)
@@ -178,7 +177,7 @@ class Steps:
     def _on_cancelled(self, op: Operation, began_s: float) -> None:
         if self.suspension is not None or self._context.cancelled:  # it was not the code's choice
             return
-        self._emitter.take_back(op.key)
+        self._stream.on_failed(op)
         if op.is_settled:
             return
         if op.cancellation is not None:
@@ -201,7 +200,7 @@ class Steps:
         except asyncio.CancelledError:
             self._on_cancelled(op, began_s)
             raise
-        self._emitter.on_blocked(op.key, op.enclosing)
+        self._stream.on_blocked(op)
         if self._failures.unsaved or self._cancellations.unsaved:  # of other branches, since it began
             with suppress(EndRun):
                 await op.catch_up(self._catching_up)
@@ -257,7 +256,7 @@ class Steps:
             # The task is about to see a TimeoutError, and may handle it like any other failure.
             if not self._context.cancelled and await has_expired():
                 op.is_settled = True
-                position, count = replay.new_position(), self._emitter.count
+                position, count = replay.new_position(), self._stream.outside_count
                 self._failures.record(key, error, identity, types, TimeoutError(), began_s, position, count)
             raise
         return await self._save(op, value, identity, types, began_s)
@@ -268,11 +267,11 @@ class Steps:
         replay.skip_inside(key)
         replay.check_function(key, saved.function, function)
         op.is_settled, op.saved_position = True, saved.position
-        self._emitter.repeat(saved, op.enclosing)
+        self._stream.on_step_skipped(op, saved)
         if saved.position:
             op.place(saved.position)
             await op.await_place()
-        await self._emitter.on_replayed(op, saved)
+        await self._stream.on_replayed(op, saved)
         if saved.state == FAILED:
             raise carried(self._failures.replay(key, saved, types))
         if saved.value and OFFLOADED_PREFIX in saved.value:
@@ -284,11 +283,7 @@ class Steps:
         is_resumed = bool(self.replay.saved) and self.replay.has_steps_inside(op.key)
         if not is_resumed:  # otherwise it is part of the replay
             await op.await_start()
-            if self._emitter.is_used:
-                await self._emitter.await_late_values(op, is_last=True)
-        self._emitter.on_starting(is_resumed=is_resumed)
-        if self._emitter.is_used and self._emitter.has_work:
-            await op.run(self._emitter.write())
+        await self._stream.on_step_starting(op, is_resumed=is_resumed)
         self._context.check_cancelled()  # all this may have taken a while
         # Between two outermost steps, the slot can be freed without losing any work.
         if self._context.is_draining and not op.enclosing:
@@ -303,11 +298,12 @@ class Steps:
         self, op: Operation, error: Exception, function: str, types: ValueTypes, began_s: float
     ) -> None:
         op.is_settled = True
-        self._emitter.take_back(op.key)
+        self._stream.on_failed(op)
         position = op.place()
         await op.await_place()
-        self._failures.record(op.key, error, function, types, error, began_s, position, self._emitter.count)
-        if self._emitter.count > op.emitted_count and len(self._in_progress.runners) == 1:
+        outside_count = self._stream.outside_count
+        self._failures.record(op.key, error, function, types, error, began_s, position, outside_count)
+        if outside_count > op.emitted_count and len(self._in_progress.runners) == 1:
             self._failures.note_outside_values(op.key)
 
     async def _save(
@@ -325,8 +321,8 @@ class Steps:
                 await op.catch_up(_nothing)
             if self._failures.unsaved:
                 self._failures.forget_inside(key)
-                if self._emitter.count and not op.enclosing:  # the step will refer to those values
-                    await op.catch_up(lambda: self._failures.save_before_values(self._emitter.count))
+                if self._stream.outside_count and not op.enclosing:  # the step will refer to those values
+                    await op.catch_up(lambda: self._failures.save_before_values(self._stream.outside_count))
             stored = stored or await op.run(self.replay.upload(key, plain), is_save=True)
             step = await op.run(self._saving(op, stored, function, duration_ms, position), is_save=True)
         except TqError as error:
@@ -348,14 +344,10 @@ class Steps:
     def _saving(
         self, op: Operation, value: bytes, function: str, duration_ms: int, position: int
     ) -> Exchange[Step]:
-        key, emitter, emitted, before = op.key, self._emitter, b"", b""
-        if emitter.is_used:
-            own, outside = emitter.take_own(key), emitter.take_unnoted(op.enclosing, emitter.count)
-            emitted = yield from emitter.store(own)
-            before = yield from emitter.store(outside, is_outside=True)
+        emitted, emitted_before = yield from self._stream.on_step_returned(op)
         if self._cancellations.unsaved:  # a replay will not come to the waits inside this step
             yield from self._cancellations.save(only_signals=True)
-        ref = self.replay.new_ref(key, before)
+        ref = self.replay.new_ref(op.key, emitted_before)
         step: Step = yield request(
             SaveStep(ref, value, function, emitted=emitted, duration_ms=duration_ms, position=position)
         )
@@ -365,17 +357,17 @@ class Steps:
 
     # The stream
 
-    def _emitted(self, value: object) -> tuple[bytes, bytes, Sequence[Key]]:
-        """Return the arguments of `Emitter.add`."""
+    def _emitting_steps(self) -> Sequence[Key]:
+        """Return the steps that a value emitted here belongs to. Outside steps, raise if the run is over."""
         enclosing: Sequence[Key] = _ENCLOSING.get()
         if RUNNING.get(None) is None and len(self._in_progress.runners) == 1:
             # A thread of a pool does not share the context of the step that uses it.
             enclosing = [key for key in list(self._in_progress.runners) if key.kind == STEP]
         if not enclosing and self.suspension is not None:
-            self._refuse_late_emit()
-        return *self._emitter.pack(value), enclosing
+            self._refuse_emit_after_wait()
+        return enclosing
 
-    def _refuse_late_emit(self) -> None:
+    def _refuse_emit_after_wait(self) -> None:
         if id(runner := current_runner()) != self._context.handler_id:
             _silence(runner)
             self.replay.warn(
@@ -385,11 +377,11 @@ class Steps:
             )
         self._check_not_suspended()
 
-    async def _emit(self, cls: type[Operation], emitted: tuple[bytes, bytes, Sequence[Key]]) -> None:
+    async def _emit(self, cls: type[Operation], adding: Callable[[], Exchange[None]]) -> None:
         op = cls(self._shared, STREAM, (), current_runner())
         self._waiting_emits.add(op)
         try:
-            await op.catch_up(lambda: self._emitter.add(*emitted), STREAM)
+            await op.catch_up(adding, STREAM)
         except EndRun as end:
             raise self._suspend(end) from None
         finally:
@@ -420,7 +412,7 @@ class Steps:
             if has_returned and self._cancellations.unsaved:  # so that their signals count as unread
                 await op.run(self._cancellations.save(only_signals=True))
             op.key = STREAM
-            await op.run(self._emitter.close(has_returned=has_returned, is_waiting=is_waiting))
+            await op.run(self._stream.on_run_ending(has_returned=has_returned, is_waiting=is_waiting))
             if has_returned and self.replay.unread_signals:
                 await op.run(self.replay.warn_of_unread_signals())
         # A task completes only once all that is stored. Any other outcome stands without it.
@@ -432,7 +424,7 @@ class Steps:
             if has_returned:
                 raise
         finally:
-            self._emitter.discard()
+            self._stream.on_run_ended()
         self._report(error)
 
     def _withdrawing(self, error: BaseException, op: Operation) -> Exchange[None]:

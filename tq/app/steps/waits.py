@@ -19,7 +19,7 @@ from tq.app.steps.in_progress import StepsInProgress
 from tq.app.steps.keys import Key, refusal
 from tq.app.steps.operations import Operation
 from tq.app.steps.replay import Replay, unreadable
-from tq.app.streams.emitter import Emitter
+from tq.app.steps.stream import Stream
 from tq.app.values.encryption import MissingKey
 from tq.app.values.serialization import is_msgpack
 from tq.app.values.typed import unpacker_for
@@ -53,13 +53,13 @@ class Waits:
         context: RunningTask,
         app: StepApp,
         replay: Replay,
-        emitter: Emitter,
+        stream: Stream,
         in_progress: StepsInProgress,
     ) -> None:
         self._context = context
         self._app = app
         self._replay = replay
-        self._emitter = emitter
+        self._stream = stream
         self._in_progress = in_progress
 
     async def reach(self, op: Operation) -> Step | None:
@@ -68,18 +68,13 @@ class Waits:
         if step is not None:
             op.cancellation = AwaitStep(self._replay.ref(op.key), op.key.kind)
             op.saved_position = step.position
-            await self._emitter.on_replayed(op, step)
+            await self._stream.on_replayed(op, step)
         return step
 
     async def new_ref(self, op: Operation) -> StepRef:
         """Return the reference with which to open a wait or call."""
-        if not self._emitter.is_used:
-            return self._replay.new_ref(op.key)
-        self._emitter.on_starting(is_resumed=not op.is_alone)
-        await op.run(self._emitter.write(), must_finish=True)
-        before = self._emitter.take_unnoted(op.enclosing, op.emitted_count)
-        note = await op.run(self._emitter.store(before, is_outside=True), must_finish=True)
-        return self._replay.new_ref(op.key, note)
+        emitted_before = await self._stream.on_wait_opening(op)
+        return self._replay.new_ref(op.key, emitted_before)
 
     async def watch(self, op: Operation, step: Step) -> Step:
         """Return the outcome of an open wait if it comes while other branches keep the run going."""
@@ -94,7 +89,7 @@ class Waits:
             raise waiting_for(op.key)
         is_new = is_new or not (step.position or op.is_alone)
         await op.receive(step)
-        await self._emitter.on_passed(op, is_new=is_new)
+        await self._stream.on_wait_ended(op, is_new=is_new)
 
     async def sleep(self, op: Operation, until: Deadline) -> None:
         await self._outcome(op, until)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from tq.app.handle import ClientProvider
@@ -31,15 +31,13 @@ IDLE_SECONDS = 2.0
 
 
 class EmitBuffer:
-    """Thread-safe.
+    """The values of one attempt that the broker is not known to have. Thread-safe.
 
-    start: the number of the attempt's first value in the stream, once it is stored.
     is_rejected: the broker has rejected a request that was sent in the background.
     """
 
     def __init__(self, app: ClientProvider, delivery: Delivery, *, drops_checkpoint: bool = False) -> None:
         self._drops_checkpoint = drops_checkpoint
-        self.start = 0
         self.is_rejected = False
         self._app = app
         self._lease = delivery.task_id, delivery.token
@@ -47,6 +45,7 @@ class EmitBuffer:
         self._values: list[bytes] = []
         self._bytes = 0
         self._stored = 0
+        self._start = 0
         self._is_queued = False
 
     @property
@@ -62,16 +61,20 @@ class EmitBuffer:
     def is_full(self) -> bool:
         return self._bytes >= BUFFER_BYTES_MAX or len(self._values) >= BUFFER_VALUES_MAX
 
+    def numbers(self, offsets: Iterable[int]) -> list[int]:
+        """Return the item numbers in the stream of stored values."""
+        return [self._start + offset for offset in offsets]
+
     def add(self, value: bytes) -> int:
-        """Return the value's number within the attempt."""
+        """Return the value's offset, which counts from the attempt's first item."""
         with self._lock:
             self._values.append(value)
             self._bytes += len(value)
-            number = self._stored + len(self._values) - 1
+            offset = self._stored + len(self._values) - 1
             was_queued, self._is_queued = self._is_queued, True
         if not was_queued:
             _Sender.queue(self._app, self)
-        return number
+        return offset
 
     def request(self) -> Emit:
         """Return a request for the oldest values that are not known to be stored."""
@@ -89,7 +92,7 @@ class EmitBuffer:
             self._bytes -= sum(map(len, self._values[:count]))
             del self._values[:count]
             self._stored += count
-            self.start = reply.start
+            self._start = reply.start
 
     def flush(self) -> Exchange[None]:
         count = self.count
@@ -105,7 +108,7 @@ class EmitBuffer:
 
         def acknowledge() -> None:
             with self._lock:
-                self._stored, self.start = count + (count > 0), emitted.start
+                self._stored, self._start = count + (count > 0), emitted.start
 
         return acknowledge
 

@@ -1,12 +1,13 @@
 """Recognizes the values that a branch emits again after the replay has overtaken it.
 
 A replay can pass a saved step with fewer values than the first run had emitted by then. These *missing*
-values stay in the pass. Either a step's function fed them to the code, and they will not come again, or a
-branch that keeps its own pace is *late* with them. To tell which, the run stands still before it does
-anything new, while its branches keep emitting missing values at their earlier pace.
+values stay in the pass. Either a step's function passed them to the code, as through a queue, and they will
+not come again, or a branch that keeps its own pace is *late* with them. To tell which, the run does nothing
+new for a *grace period*, which lasts while its branches keep emitting missing values at their earlier pace.
+This is inferred from the content of values and from the pauses between them.
 
-Afterwards every value is new, with one exception, so that a long series need not be waited out: if the run
-stops waiting while a branch is still repeating the last of the earlier values, in order, it may finish that.
+Afterwards every value is new, with one exception, so that a long series need not be waited out: if the period
+ends while a branch is still repeating the last of the earlier values, in order, it may finish that.
 """
 
 from __future__ import annotations
@@ -14,21 +15,21 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 from weakref import WeakKeyDictionary, WeakSet
 from zlib import crc32
 
 from tq.app.steps.failure_tracker import BranchRunner
-from tq.app.streams.references import unpack_note, unpack_pauses
+from tq.app.streams.references import Reference
 
-STANDING_SECONDS_MAX = 3.0
+GRACE_S_MAX = 3.0
 UNKNOWN_PAUSE_MS = 1_000
-"""Assumed for values that no note refers to: the last of a run, and those that release 0.3.0 emitted."""
+"""Assumed for values that no saved step refers to: the last of a run, and those from release 0.3.0."""
 PAUSE_FACTOR, PAUSE_SLACK_MS = 1.5, 50
 """How much longer than before a pause may take."""
-STALL_SECONDS = 0.02
-"""More than this between two calls of `try_go_on` is a stall, which has held up the late branches too."""
+STALL_S = 0.02
+"""More than this between two calls of `try_end_grace` is a stall, which has held up late branches too."""
 SUSPECT_VALUES = 3
 """A branch that emits this many missing values in order, but too late, gets a warning."""
 NAMES_MAX = 20
@@ -36,124 +37,126 @@ HANDLER, THREAD = 0, 1
 """The names of branches. That of any other asyncio task is the checksum of its function's name."""
 
 
-class _Phase(Enum):
-    """Which branches may repeat a missing value."""
+class Grace(Enum):
+    """The state of the grace period, which decides what branches may repeat a missing value."""
 
-    REPLAYING = auto()
+    NOT_BEGUN = auto()
     """Any, unless the first run emitted the same value at this position."""
-    STANDING = auto()
+    RUNNING = auto()
     """Any, which shows that it is late."""
-    PAST = auto()
+    OVER = auto()
     """Only one that is late, and only the next."""
 
 
 class LateValues:
-    """Those of one run. The caller holds the emitter's lock.
+    """Tells the late values of one run from its new ones. The caller holds the emitter's lock.
 
+    expects_all: the run has come as far as the one that it continues, so a value that is not late is new.
     pauses: the longest time in milliseconds that this run's branches took for a value, by name.
     doubtful_position: that of the last value that was taken for a repeat, although it may have been the next
-    of the pass; or -1. The note that covers this position settles it.
+    of the pass; or -1. The reference that covers this position settles it.
     """
 
     def __init__(self, handler_id: int, *, is_replay: bool) -> None:
+        self.grace = Grace.NOT_BEGUN if is_replay else Grace.OVER
+        self.expects_all = False
         self.pauses: dict[int, int] = {}
         self.doubtful_position = -1
         self._handler_id = handler_id
-        self._phase = _Phase.REPLAYING if is_replay else _Phase.PAST
         # Earlier runs
         self._values: dict[int, bytes] | None = None
         self._sequence: Sequence[bytes] = ()
-        self._passed_notes: list[bytes] = []
+        self._passed: list[Reference] = []
         self._ahead: Counter[bytes] = Counter()
-        """The values that are expected already, although the replay has not passed their note."""
+        """The values that are expected already, although the replay has not passed their reference."""
         # A value is missing while it is expected more often than it has been emitted.
         self._expected: Counter[bytes] = Counter()
         self._emitted: Counter[bytes] = Counter()
         # A branch repeats a value only as often as a branch of its name can have emitted it.
-        self._noted_by: Counter[tuple[int, bytes]] | None = None
-        self._unnoted: Counter[bytes] = Counter()
+        self._referenced_by: Counter[tuple[int, bytes]] | None = None
+        self._unreferenced: Counter[bytes] = Counter()
         self._emitted_by: Counter[tuple[int, bytes]] = Counter()
         self._late: WeakSet[BranchRunner] = WeakSet()
         self._rest: deque[bytes] = deque()
-        """The missing values in order, once the run has gone on."""
+        """The missing values in order, once the grace period is over."""
         self._matched: WeakKeyDictionary[BranchRunner, int] = WeakKeyDictionary()
         self._emitted_s: WeakKeyDictionary[BranchRunner, float] = WeakKeyDictionary()
         self._began_s = _now_s()
-        self._pause_s = self._stood_s = self._silent_s = 0.0
+        self._pause_s = self._waited_s = self._silent_s = 0.0
         self._asked_s: float | None = None
 
     @property
-    def is_replaying(self) -> bool:
-        return self._phase is _Phase.REPLAYING
-
-    @property
-    def is_past(self) -> bool:
-        return self._phase is _Phase.PAST
-
-    @property
     def needs_values(self) -> bool:
-        return self._values is None and self._phase is not _Phase.PAST
+        return self._values is None and self.grace is not Grace.OVER
 
-    def set_values(self, noted: Mapping[int, bytes], unnoted: Sequence[bytes]) -> None:
-        """Take the values that earlier runs emitted outside steps, in order. noted: by item number."""
-        self._values, self._sequence = dict(noted), [*noted.values(), *unnoted]
-        self._unnoted, self._noted_by = Counter(unnoted), Counter()
-        for note in self._passed_notes:
-            self.expect(note)
+    def set_values(self, referenced: dict[int, bytes], unreferenced: Sequence[bytes]) -> None:
+        """Take the values that earlier runs emitted outside steps, in order. referenced: by item number."""
+        self._values = referenced
+        self._sequence = [*referenced.values(), *unreferenced]
+        self._unreferenced = Counter(unreferenced)
+        self._referenced_by = Counter()
+        for reference in self._passed:
+            self.expect(reference)
 
-    def expect(self, note: bytes) -> None:
-        """Record that the replay has passed a note."""
+    def expect(self, reference: Reference) -> None:
+        """Record that the replay has passed a saved step's reference to values from outside steps."""
         if self._values is None:
-            self._passed_notes.append(note)
+            self._passed.append(reference)
         elif self._values:
-            values = Counter(self._values[number] for number in unpack_note(note))
+            values = Counter(self._values[number] for number in reference.numbers)
             values, self._ahead = values - self._ahead, self._ahead - values
             self._expected.update(values)
-            for name, _ in unpack_pauses(note):
-                assert self._noted_by is not None, "it is set with the values"
-                self._noted_by.update({(name, value): count for value, count in values.items()})
+            for name, _ in reference.pauses:
+                assert self._referenced_by is not None, "it is set with the values"
+                self._referenced_by.update({(name, value): count for value, count in values.items()})
 
-    def expect_all(self, values: Sequence[bytes], notes: Iterable[bytes]) -> None:
+    def expect_all(self, values: Sequence[bytes], references: Iterable[Reference]) -> None:
         """Record that the run has come as far as the one that it continues, which emitted these."""
         if self._values:
-            self._noted_by, self._ahead = Counter(), Counter()
-            for note in notes:
-                self.expect(note)
-        self._values, self._sequence, self._expected = {}, values, Counter(values)
+            self._referenced_by, self._ahead = Counter(), Counter()
+            for reference in references:
+                self.expect(reference)
+        self.expects_all = True
+        self._values = {}
+        self._sequence = values
+        self._expected = Counter(values)
 
-    def is_repeat(self, value: bytes, branch: BranchRunner, position: int, *, may_be_noted: bool) -> bool:
+    def is_repeat(
+        self, value: bytes, branch: BranchRunner, position: int, *, may_be_referenced: bool
+    ) -> bool:
         """Record a value from outside steps, and return whether the pass has it already.
 
-        position: how many such values the pass has. may_be_noted: the replay has not passed the last note.
+        position: how many such values the pass has. may_be_referenced: the replay has references left.
         """
         origin = self._name(branch), value
         self._measure(branch, origin[0])
         is_missing = self._expected[value] > self._emitted[value] and (
-            self._noted_by is None or self._noted_by[origin] + self._unnoted[value] > self._emitted_by[origin]
+            self._referenced_by is None
+            or self._referenced_by[origin] + self._unreferenced[value] > self._emitted_by[origin]
         )
-        is_in_place = self._phase is _Phase.REPLAYING and value in self._sequence[position : position + 1]
-        if is_in_place and is_missing and may_be_noted:
+        is_in_place = self.grace is Grace.NOT_BEGUN and value in self._sequence[position : position + 1]
+        if is_in_place and is_missing and may_be_referenced:
             is_repeat, self.doubtful_position = True, position
         elif is_in_place:
             is_repeat = False
             self._ahead[value] += 1
             self._expected[value] += 1
-            if self._noted_by is not None:
-                self._noted_by[origin] += 1
-        elif self._phase is _Phase.PAST:
+            if self._referenced_by is not None:
+                self._referenced_by[origin] += 1
+        elif self.grace is Grace.OVER:
             is_repeat = branch in self._late and self._take_next(value)
         else:
             is_repeat = is_missing
-        if is_repeat or may_be_noted or self._phase is not _Phase.PAST:
+        if is_repeat or may_be_referenced or self.grace is not Grace.OVER:
             self._emitted[value] += 1
             self._emitted_by[origin] += 1
-        if is_repeat and self._phase is _Phase.STANDING:
+        if is_repeat and self.grace is Grace.RUNNING:
             self._late.add(branch)
             self._silent_s = 0.0
         return is_repeat
 
     def may_be_repeat(self, value: bytes, branch: BranchRunner) -> bool:
-        """Whether a branch has begun with the missing values after the run stopped waiting for them."""
+        """Whether a branch has begun with the missing values after the grace period."""
         if not self._rest or id(branch) == self._handler_id:
             return False
         matched, suspect = self._matched.get(branch, 0), min(SUSPECT_VALUES, len(self._rest))
@@ -161,7 +164,7 @@ class LateValues:
         self._matched[branch] = matched + 1 if is_matching else SUSPECT_VALUES
         return is_matching and matched + 1 == suspect
 
-    def stand_still(
+    def begin_grace(
         self,
         branch: BranchRunner,
         pauses: Iterable[tuple[int, int]],
@@ -177,34 +180,40 @@ class LateValues:
         if not knows_pauses:
             awaited.append(UNKNOWN_PAUSE_MS)
         self._pause_s = (max(awaited) * PAUSE_FACTOR + PAUSE_SLACK_MS) / 1000 if awaited else 0
-        self._phase, self._stood_s, self._silent_s, self._asked_s = _Phase.STANDING, 0.0, 0.0, None
+        self.grace = Grace.RUNNING
+        self._waited_s = self._silent_s = 0.0
+        self._asked_s = None
 
-    def try_go_on(self) -> bool:
-        """Stop standing still, unless values are missing and there is time left for them."""
+    def try_end_grace(self) -> bool:
+        """End the grace period, unless values are missing and there is time left. Return if it is over."""
         now_s = _now_s()
-        if self._phase is _Phase.STANDING:
-            elapsed_s, self._asked_s = min(now_s - (self._asked_s or now_s), STALL_SECONDS), now_s
-            self._stood_s, self._silent_s = self._stood_s + elapsed_s, self._silent_s + elapsed_s
+        if self.grace is Grace.RUNNING:
+            elapsed_s = min(now_s - (self._asked_s or now_s), STALL_S)
+            self._asked_s = now_s
+            self._waited_s += elapsed_s
+            self._silent_s += elapsed_s
             if self._silent_s >= self._pause_s or self._expected <= self._emitted:
                 self._late.clear()
-                self.go_on()
-            elif self._stood_s >= STANDING_SECONDS_MAX:
-                if self._silent_s > STANDING_SECONDS_MAX / 3:  # it may be waiting to be fed
+                self.end_grace()
+            elif self._waited_s >= GRACE_S_MAX:
+                if self._silent_s > GRACE_S_MAX / 3:  # it may be waiting for a step's values
                     self._late.clear()
-                self.go_on()
-        return self._phase is _Phase.PAST
+                self.end_grace()
+        return self.grace is Grace.OVER
 
-    def go_on(self) -> None:
-        self._phase, self._began_s = _Phase.PAST, _now_s()
-        missing, self._rest = self._expected - self._emitted, deque()
+    def end_grace(self) -> None:
+        self.grace = Grace.OVER
+        self._began_s = _now_s()
+        self._rest = deque()
+        missing = self._expected - self._emitted
         expected = self._sequence[: self._expected.total()]
         for value in reversed(expected if missing else ()):
             if missing[value]:
                 missing[value] -= 1
                 self._rest.appendleft(value)
         if list(self._rest) != list(expected[len(expected) - len(self._rest) :]):
-            self._late.clear()  # some were passed over, so they were fed, and new ones may equal them
-        # The time that the run has stood still is no pause of a branch that waits to be fed.
+            self._late.clear()  # some were skipped, so they came from a step, and new ones may equal them
+        # The grace period is no pause of a branch that was waiting for a step's values.
         self._emitted_s = WeakKeyDictionary()
 
     def _take_next(self, value: bytes) -> bool:

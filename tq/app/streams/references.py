@@ -1,8 +1,8 @@
-"""Lets a run find values that an earlier run emitted. A *note* is a set of item numbers, stored as bytes."""
+"""Lets a run find the values that an earlier run emitted: what is saved about them, and how to read them."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import msgpack
@@ -11,59 +11,61 @@ from tq.app.steps.exchanges import Exchange, request
 from tq.messages import ReadStream
 
 
-class Checkpoint(NamedTuple):
-    """What a run that ends in a wait leaves for the next.
+class Reference(NamedTuple):
+    """Identifies values in a task's stream.
 
-    waits: checksums of the waits that it ends at.
-    note: the values since the last restart marker that were emitted outside steps.
+    numbers: their item numbers, which `unpack` sorts.
+    pauses: the items of `LateValues.pauses`. Release 0.3.0 cannot read a reference that has them.
+    """
+
+    numbers: list[int]
+    pauses: Sequence[tuple[int, int]] = ()
+
+    @property
+    def first(self) -> int:
+        return min(self.numbers, default=0)
+
+    def pack(self) -> bytes:
+        """Use the first number and a bitmap, since concurrent steps interleave their values."""
+        first = self.first
+        bitmap = bytearray((max(self.numbers, default=0) - first) // 8 + 1)
+        for number in self.numbers:
+            byte, bit = divmod(number - first, 8)
+            bitmap[byte] |= 1 << bit
+        packed: bytes = msgpack.packb((first, bitmap, *self.pauses))
+        return packed
+
+    @classmethod
+    def unpack(cls, packed: bytes) -> Reference:
+        first, bitmap, *pauses = msgpack.unpackb(packed)
+        bits = [8 * at + bit for at, byte in enumerate(bitmap) for bit in range(8) if byte >> bit & 1]
+        return cls([first + bit for bit in bits], pauses)
+
+
+class Checkpoint(NamedTuple):
+    """What a run that ends in a wait saves, so that the next can continue its pass.
+
+    waits: checksums of the keys of the waits that it ends at.
+    numbers: the item numbers of the pass's values from outside steps.
     """
 
     waits: Sequence[int]
-    note: bytes
+    numbers: list[int]
 
     def pack(self) -> bytes:
-        packed: bytes = msgpack.packb(self)
+        packed: bytes = msgpack.packb((self.waits, Reference(self.numbers).pack()))
         return packed
 
     @classmethod
     def unpack(cls, packed: bytes) -> Checkpoint:
-        return cls(*msgpack.unpackb(packed))
+        if not packed:
+            return cls((), [])
+        waits, reference = msgpack.unpackb(packed)
+        return cls(waits, Reference.unpack(reference).numbers)
 
 
-def pack_note(numbers: Sequence[int], pauses: Mapping[int, int] | None = None) -> bytes:
-    """Use the first number and a bitmap, since concurrent steps interleave their values.
-
-    pauses: see `LateValues`. Release 0.3.0 cannot read a note that has them.
-    """
-    first = min(numbers, default=0)
-    bitmap = bytearray((max(numbers, default=0) - first) // 8 + 1)
-    for number in numbers:
-        byte, bit = divmod(number - first, 8)
-        bitmap[byte] |= 1 << bit
-    note: bytes = msgpack.packb((first, bitmap, *(pauses or {}).items()))
-    return note
-
-
-def unpack_note(note: bytes) -> list[int]:
-    first, bitmap, *_ = msgpack.unpackb(note)
-    return [first + 8 * at + bit for at, byte in enumerate(bitmap) for bit in range(8) if byte >> bit & 1]
-
-
-def unpack_pauses(note: bytes) -> list[tuple[int, int]]:
-    return [(name, pause_ms) for name, pause_ms in msgpack.unpackb(note)[2:]]
-
-
-def first_of_note(note: bytes) -> int:
-    first: int = msgpack.unpackb(note)[0]
-    return first
-
-
-def count_note(note: bytes) -> int:
-    return int.from_bytes(msgpack.unpackb(note)[1]).bit_count()
-
-
-class NoteReader:
-    """Reads the values that notes refer to. It keeps the last page, since the next note is likely on it."""
+class ItemReader:
+    """Reads a stream's values by item number. It keeps the last page, which is likely to have the next."""
 
     def __init__(self, task_id: bytes) -> None:
         self._task_id = task_id

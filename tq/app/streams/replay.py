@@ -1,0 +1,275 @@
+"""Follows a run through what earlier runs emitted, and decides which of its values are new. It does no I/O.
+
+Only values from outside steps need that, because a step's function is either skipped or emits new values.
+Each saved step refers to those that preceded it. If the run passes such a reference with fewer values than
+that, it *restores* the missing ones: its pass gets them from the stream.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from enum import Enum
+from functools import cached_property
+from zlib import crc32
+
+from tq.app.running import RunningTask
+from tq.app.steps.failure_tracker import current_runner
+from tq.app.steps.keys import STREAM, Key
+from tq.app.steps.operations import Operation
+from tq.app.steps.replay import Replay
+from tq.app.streams.late import Grace, LateValues
+from tq.app.streams.references import Checkpoint, Reference
+from tq.app.streams.segments import Pass, Segment
+from tq.app.streams.writer import Writer
+from tq.messages.workflows import Step
+
+
+class Phase(Enum):
+    """A run goes from REPLAYING to LIVE through either of the other two. A first run starts as LIVE."""
+
+    REPLAYING = False, False
+    """Values are kept in the pass, and not written."""
+    CAUGHT_UP = True, False
+    """The code has come to work that no earlier run finished. The next value or write ends the replay."""
+    AHEAD = False, True
+    """The code is still replaying steps, but no earlier value is left to repeat, so values are written."""
+    LIVE = True, True
+
+    def __init__(self, has_caught_up: bool, is_live: bool) -> None:
+        self.has_caught_up = has_caught_up
+        self.is_live = is_live
+
+
+class StreamReplay:
+    """The replay of one run's stream. The caller holds the emitter's lock to change it."""
+
+    def __init__(self, context: RunningTask, steps: Replay, pass_: Pass, writer: Writer) -> None:
+        is_replay = bool(context.delivery.saved_steps)
+        self.phase = Phase.REPLAYING if is_replay else Phase.LIVE
+        self.late = LateValues(context.handler_id, is_replay=is_replay)
+        self._steps = steps
+        self._pass = pass_
+        self._writer = writer
+        # The checkpoint of the previous run, and how far this run has come toward it
+        self._last_waits: frozenset[int] = frozenset()
+        self._earlier_values: list[bytes] = []
+        self._replayed_values: list[bytes] = []
+        self._passed_waits: set[Key] = set()
+        self._passed_outer_steps: list[Key] = []
+        # Counts of the pass's values from outside steps
+        self._referenced = 0
+        """Those of the references that the run has passed."""
+        self._unreferenced = 0
+        """Those that belong neither to these references nor to one that this run has saved."""
+        self._repeatable = 0
+        """The restored ones that the code may still emit."""
+
+    # What earlier runs saved
+
+    @cached_property
+    def references(self) -> list[Reference]:
+        """The saved steps' references to values from outside steps, oldest first."""
+        assert self._steps.is_loaded, "every operation, and the first emit, loads the saved steps"
+        packed = [step.emitted_before for step in self._steps.saved.values() if step.emitted_before]
+        return sorted(map(Reference.unpack, packed), key=lambda reference: reference.first)
+
+    @cached_property
+    def _total(self) -> int:
+        return sum(len(reference.numbers) for reference in self.references)
+
+    @cached_property
+    def _unpassed(self) -> list[Reference]:
+        return self.references[::-1]
+
+    def set_checkpoint(self, checkpoint: Checkpoint, values: list[bytes]) -> None:
+        """values: those that it refers to, as serialized."""
+        self._last_waits = frozenset(checkpoint.waits)
+        self._earlier_values = values
+        if self.has_passed_checkpoint():
+            self.catch_up()
+
+    def set_referenced_values(self, numbers: list[int], values: list[bytes]) -> None:
+        """Take the item numbers of all `references`, in order, and their values as serialized."""
+        self.late.set_values(dict(zip(numbers, values, strict=True)), self._earlier_values[len(numbers) :])
+
+    def checksum(self, key: Key) -> int:
+        """Return what stands for a wait in a checkpoint."""
+        return crc32(repr(tuple(self._steps.stored(key))).encode())
+
+    def is_last_wait(self, key: Key) -> bool:
+        """Whether the previous run ended at this wait."""
+        return bool(self._last_waits) and self.checksum(key) in self._last_waits
+
+    def has_passed_checkpoint(self) -> bool:
+        """Whether the run has passed a wait at which the previous one ended, or skipped a step around one."""
+        if not self._last_waits:
+            return False
+        passed = [*self._passed_waits, *self._steps.inside(list(self._passed_outer_steps))]
+        return any(map(self.is_last_wait, passed))
+
+    @property
+    def lacks_referenced_values(self) -> bool:
+        """Whether the saved steps refer to more values from outside steps than the pass has."""
+        return self._referenced + self._unreferenced < self._total
+
+    # Phases
+
+    def catch_up(self) -> None:
+        self.phase = Phase.LIVE if self.phase.is_live else Phase.CAUGHT_UP
+
+    def end_unless_repeating(self) -> None:
+        """Call before a value is added. End the replay unless an earlier run may have emitted that value."""
+        if self._writer.is_continuing:
+            may_repeat = len(self._replayed_values) < len(self._earlier_values)
+        else:
+            awaits_restored = self._repeatable > 0 and self.late.grace is not Grace.OVER
+            may_repeat = awaits_restored or self.lacks_referenced_values
+        if self.phase.has_caught_up or not may_repeat:
+            self.end()
+
+    def end(self) -> None:
+        """Go live, and tell the writer what the stream lacks. It is kept if it has the pass so far.
+
+        The comparison drops no value: it only detects code that has emitted something else this time.
+        """
+        if self.phase.is_live:
+            return
+        self.phase = Phase.LIVE if self.phase.has_caught_up else Phase.AHEAD
+        replayed, self._replayed_values = self._replayed_values, []
+        earlier, self._earlier_values = self._earlier_values, []
+        if not self._writer.is_continuing:
+            self._writer.queue = list(self._pass.segments)
+        elif len(replayed) < len(earlier) and self.has_passed_checkpoint():
+            self._restore_unreferenced()
+            self._writer.needs_marker |= not Counter(replayed) <= Counter(earlier)
+        elif replayed != earlier:
+            self._writer.needs_marker = True
+
+    # Values from outside steps
+
+    def add_outside(self, plain: bytes, stored: bytes) -> bool:
+        """Add a value, as serialized and as stored. Return False instead if it was restored already."""
+        phase, late = self.phase, self.late
+        if late.grace is Grace.NOT_BEGUN and (
+            phase.has_caught_up or (phase.is_live and not self._pass.restored)
+        ):
+            late.end_grace()
+        branch, position = current_runner(), self._referenced + self._unreferenced
+        is_late = late.is_repeat(plain, branch, position, may_be_referenced=self._referenced < self._total)
+        if not is_late and late.may_be_repeat(plain, branch):
+            self._steps.warn(
+                "values_may_repeat",
+                "a concurrent branch is emitting the same values as in an earlier run, too late for the"
+                " replay to tell whether they are new, so readers get them again; emit them inside ctx.step",
+            )
+        is_new = late.expects_all and not is_late
+        if not (phase.is_live or is_new):
+            self._replayed_values.append(plain)
+        if is_late and (phase.is_live or self._repeatable):
+            self._repeatable = max(0, self._repeatable - 1)
+            return False
+        if phase.is_live:
+            self._writer.append(self._pass.tail((), is_written=True), stored)
+        elif is_new:  # it is written as soon as the replay ends
+            self._writer.queue.append(self._pass.add(Segment(values=[stored])))
+        else:
+            self._pass.tail((), is_written=False).values.append(stored)
+        self._unreferenced += 1
+        return True
+
+    def take_unreferenced(self, *, skip: int) -> Segment:
+        """Return the values that a new step or wait is to refer to. skip: how many came after it began.
+
+        A replay may not emit them again, as when a step's function passed them to the code through a queue.
+        """
+        count = self._referenced + self._unreferenced - self._total - skip
+        if count <= 0 or not self.phase.is_live or self._writer.queue:
+            return Segment()
+        self._unreferenced -= count
+        self._pass.seal()
+        return self._writer.last_outside(count, skip=skip)
+
+    # Saved steps and waits
+
+    def add_saved(self, op: Operation, saved: Step) -> None:
+        """Add the values that were emitted inside a saved step."""
+        numbers = Reference.unpack(saved.emitted).numbers
+        segment = self._pass.add(Segment((*op.enclosing, STREAM), numbers=numbers))
+        if self.phase.is_live and not self._writer.is_continuing:
+            self._writer.queue.append(segment)
+        elif self._pass.restored:
+            self._pass.move_restored_after(numbers[0])
+
+    def pass_outer_step(self, key: Key) -> None:
+        """Record that the run has skipped a step with others inside it, which may be in the checkpoint."""
+        self._passed_outer_steps.append(key)
+
+    def pass_wait(self, key: Key, *, is_new: bool) -> None:
+        self._passed_waits.add(key)
+        if is_new or self.is_last_wait(key):
+            self.catch_up()
+
+    def pass_saved(self, op: Operation, saved: Step) -> None:
+        """Pass the reference of an outermost step or wait, and any older ones, which it has overtaken."""
+        referenced = self._referenced
+        newest = Reference.unpack(saved.emitted_before).first if saved.emitted_before else -1
+        has_restored = self._pass_references(lambda reference: reference.first <= newest)
+        if has_restored and (self.phase.has_caught_up or self.late.grace is Grace.OVER):
+            self._begin_grace(op)  # again, because another branch has gone ahead
+        self._pass.seal()
+        if self._referenced > referenced and self.late.expects_all:
+            self._restore_unreferenced()
+
+    def _pass_references(self, is_due: Callable[[Reference], bool]) -> bool:
+        """Pass the oldest references while they are due. Return whether that has restored values."""
+        numbers: list[int] = []
+        while self._unpassed and is_due(self._unpassed[-1]):
+            reference = self._unpassed.pop()
+            self.late.expect(reference)
+            numbers += reference.numbers
+            self._referenced += len(reference.numbers)
+            self._unreferenced -= len(reference.numbers)
+        if is_short := self._unreferenced < 0:
+            self._restore(numbers, -self._unreferenced)
+        return is_short
+
+    def _restore_unreferenced(self) -> None:
+        """Restore the previous run's values after its last reference, once this run has passed that."""
+        numbers = self._writer.continued[self._referenced :]
+        if self._referenced == self._total and self._unreferenced < len(numbers):
+            self._restore(numbers, len(numbers) - self._unreferenced)
+
+    def _restore(self, numbers: list[int], missing: int) -> None:
+        segment, count = self._pass.restore(numbers, missing)
+        self._unreferenced += missing
+        self._repeatable += count
+        if self.phase.is_live and not self._writer.is_continuing:
+            self._writer.needs_marker |= segment is not self._pass.segments[-1]
+            self._writer.queue.append(segment)
+
+    # The grace period; see `late`
+
+    @property
+    def may_get_late_values(self) -> bool:
+        return self.late.grace is not Grace.OVER and (bool(self._pass.restored) or self._writer.is_continuing)
+
+    def begin_grace_if_due(self, op: Operation, *, is_last: bool) -> None:
+        """is_last: the run does something new after `op`."""
+        # After the last reference, nothing would restore a value that was taken for a repeat.
+        is_last |= not self._writer.is_continuing and self._referenced == self._total
+        if is_last and self.late.grace is Grace.NOT_BEGUN:
+            self._pass_references(lambda _: self._referenced <= self.late.doubtful_position)
+            self._begin_grace(op)
+
+    def _begin_grace(self, op: Operation) -> None:
+        if self._earlier_values and (self.is_last_wait(op.key) or self.has_passed_checkpoint()):
+            self.late.expect_all(self._earlier_values, self.references)
+            self._restore_unreferenced()
+        self.late.begin_grace(
+            op.runner,
+            (pause for reference in self.references for pause in reference.pauses),
+            # A handler that reads a queue is common, and each turn of a conversation would wait for it.
+            awaits_handler=not self._writer.is_continuing,
+            knows_pauses=len(self._earlier_values) <= self._total,
+        )

@@ -1,0 +1,185 @@
+"""Keeps the items after a stream's last marker equal to the run's pass.
+
+A run that follows a wait *continues* the pass that is in the stream. Any other run writes its pass after a
+marker. So does a run whose pass turns out to differ from the stream, as when a step's values are taken back.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Mapping, Sequence
+
+from tq.app.handle import ClientProvider
+from tq.app.steps.exchanges import BestEffort, Exchange, request
+from tq.app.streams.buffer import EmitBuffer
+from tq.app.streams.references import Checkpoint, ItemReader, Reference, read_child
+from tq.app.streams.segments import Pass, Segment
+from tq.errors import Unsupported
+from tq.messages import Delivery
+
+
+class Writer:
+    """Writes one run's pass. Its exchanges take `lock` themselves. For other changes, the caller holds it.
+
+    queue: the segments to write next, in order.
+    needs_marker: the stream differs from the pass, so all of that must be written again.
+    is_continuing: the stream has the start of the pass from the previous run. That holds until a marker.
+    continued: the item numbers of the values in that start that are from outside steps.
+    copied: how many items of each child's stream the broker has added to it, by the child's id.
+    """
+
+    def __init__(
+        self,
+        delivery: Delivery,
+        app: ClientProvider,
+        pass_: Pass,
+        lock: threading.Lock,
+        warn: Callable[[str, str], None],
+    ) -> None:
+        self.reader = ItemReader(delivery.task_id)
+        self.queue: list[Segment] = []
+        self.needs_marker = False
+        self.is_continuing = False
+        self.continued: list[int] = []
+        self.copied: dict[bytes, int] = {}
+        self._delivery = delivery
+        self._app = app
+        self._pass = pass_
+        self._lock = lock
+        self._warn = warn
+        self._buffer: EmitBuffer | None = None
+        self._markers = 0
+        self._outside: list[int] = []
+        """The offsets of the values from outside steps that were written since the last marker."""
+
+    def continue_from(self, checkpoint: Checkpoint, copied: Mapping[bytes, int]) -> None:
+        self.is_continuing = bool(checkpoint.waits)
+        self.continued = checkpoint.numbers
+        self.copied = dict(copied) if checkpoint.waits else {}
+
+    @property
+    def has_work(self) -> bool:
+        return self.needs_marker or bool(self.queue)
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether a new value can be appended without `write` and `make_room`."""
+        buffer = self._buffer
+        return not (self.needs_marker or self.queue or (buffer and (buffer.is_full or buffer.is_rejected)))
+
+    def append(self, segment: Segment, value: bytes) -> None:
+        self._buffer = self._buffer or EmitBuffer(self._app, self._delivery)
+        offset = self._buffer.add(value)
+        segment.offsets.append(offset)
+        if not segment.steps:
+            self._outside.append(offset)
+
+    def last_outside(self, count: int, *, skip: int) -> Segment:
+        """Return the last `count` values from outside steps in the stream, before the very last `skip`."""
+        end = len(self._outside) - skip
+        start = end - count  # negative if the previous run wrote some of them
+        numbers = self.continued[max(0, len(self.continued) + start) :][:count]
+        return Segment(numbers=numbers, offsets=self._outside[max(0, start) : max(0, end)])
+
+    def write(self) -> Exchange[None]:
+        """Write the marker and the segments that are due. Several branches may do so together."""
+        while self.has_work:
+            yield from self._write_marker() if self.needs_marker else self._write_segment()
+
+    def make_room(self) -> Exchange[None]:
+        if self._buffer is not None and (self._buffer.is_full or self._buffer.is_rejected):
+            yield from self._buffer.flush()
+
+    def flush(self) -> Exchange[None]:
+        if self._buffer is not None:
+            yield from self._buffer.flush()
+
+    def discard(self) -> None:
+        if self._buffer is not None:
+            self._buffer.discard()
+
+    def store(self, segment: Segment, pauses: Mapping[int, int]) -> Exchange[bytes]:
+        """Wait until the broker has a segment's values, and return a packed `Reference` to them, if any."""
+        numbers, buffer = segment.numbers, self._buffer
+        if segment.offsets and buffer is not None:
+            last = max(segment.offsets)
+            while buffer.stored <= last:
+                emit = buffer.request()
+                emitted = (yield BestEffort(request(emit), is_repeated=True)) if emit.values else None
+                if emitted is None:  # a cancelled attempt cannot emit, but must still save its step
+                    return b""
+                buffer.acknowledge(emit, emitted)
+            numbers = numbers + buffer.numbers(segment.offsets)
+        with self._lock:
+            return Reference(numbers, list(pauses.items())).pack() if numbers else b""
+
+    def save_checkpoint(self, waits: Sequence[int], streaming: Sequence[Segment]) -> Exchange[None]:
+        """Let the next run continue after these waits, if any, and the broker copy from these children."""
+        if not (self._buffer or streaming or self.copied or self.continued):
+            return
+        buffer = self._buffer or EmitBuffer(self._app, self._delivery)
+        checkpoint = b""
+        # A late branch may not have come to a call whose values are in the stream.
+        if waits and self.copied.keys() <= {segment.child_id for segment in self._pass.segments}:
+            checkpoint = Checkpoint(waits, self.continued + buffer.numbers(self._outside)).pack()
+        follows = tuple((segment.child_id, segment.copied) for segment in streaming)
+        if checkpoint or follows:
+            try:
+                yield request(buffer.request()._replace(checkpoint=checkpoint, follows=follows))
+            except Unsupported:
+                self._warn(
+                    "child_not_followed",
+                    "a call's values appear only once it has ended: stream=True needs cluster version 4",
+                )
+
+    def _write_segment(self) -> Exchange[None]:
+        with self._lock:
+            if not self.queue:
+                return
+            segment, markers = self.queue[0], self._markers
+            values, copied, is_restarted = segment.values, segment.copied, False
+        if segment.child_id and not segment.is_removed:
+            values, copied, is_restarted = yield from read_child(segment.child_id, copied)
+        elif segment.numbers and not segment.is_removed:
+            values = yield from self.reader.read(segment.numbers)
+        with self._lock:
+            if markers != self._markers or not self.queue or self.queue[0] is not segment:
+                return  # another branch was faster
+            if is_restarted and segment.copied and not segment.is_removed:
+                self.needs_marker = True
+                return
+            del self.queue[0]
+            segment.values, segment.numbers, segment.copied = [], [], copied
+            for value in () if segment.is_removed else values:
+                self.append(segment, value)
+        if self._buffer is not None and self._buffer.is_full:
+            yield from self._buffer.flush()
+
+    def _write_marker(self) -> Exchange[None]:
+        """Append a marker, and queue the whole pass after it."""
+        with self._lock:
+            markers = self._markers
+            buffer = self._buffer or EmitBuffer(self._app, self._delivery, drops_checkpoint=True)
+            self._buffer = buffer
+        try:
+            acknowledge = yield from buffer.send_marker()
+        except Unsupported:
+            self.needs_marker = False
+            self._warn(
+                "values_not_taken_back",
+                "readers keep the values of a step that has failed, because that needs cluster version 4",
+            )
+            return
+        with self._lock:
+            if markers != self._markers:
+                return  # another branch was faster
+            acknowledge()
+            self._markers += 1
+            self._outside = []
+            self.needs_marker = False
+            self.continue_from(Checkpoint((), []), {})
+            for segment in self._pass.segments:
+                if segment.offsets and not segment.child_id:
+                    segment.numbers = buffer.numbers(segment.offsets)
+                segment.offsets, segment.copied = [], 0
+            self.queue = [segment for segment in self._pass.segments if not segment.is_removed]
