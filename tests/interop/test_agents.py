@@ -9,8 +9,8 @@ from packaging.version import Version
 import tq
 from lab.builds import run
 from lab.processes import TCP_ONLY, Process, broker_address
-from tests.interop.environments import empty_environment, sdk_environment, with_extras
 from tests.support.brokers import SHORT_GRACE_S, start_broker
+from tests.support.environments import empty_environment, sdk_environment, with_extras
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S, wait_until
 from tests.system.integrations.agents.support import saved_names

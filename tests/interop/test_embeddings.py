@@ -7,8 +7,8 @@ import pytest
 
 from lab.builds import cache_directory, run
 from lab.processes import TCP_ONLY, Process, broker_address
-from tests.interop.environments import sdk_environment
 from tests.support.brokers import start_broker
+from tests.support.environments import sdk_environment
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 from tq import App, Client

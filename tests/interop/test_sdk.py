@@ -7,8 +7,8 @@ import pytest
 
 from lab.builds import run
 from lab.processes import broker_address
-from tests.interop.environments import EXTRAS, SDK, empty_environment, sdk_environment, uv, with_extras
 from tests.support.brokers import start_broker
+from tests.support.environments import EXTRAS, SDK, empty_environment, sdk_environment, uv, with_extras
 from tests.support.paths import ROOT
 from tq.version import VERSION
 

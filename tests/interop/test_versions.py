@@ -13,8 +13,8 @@ from packaging.version import Version
 from websockets.sync.client import connect
 
 from lab.builds import run
-from tests.interop.environments import EXTRAS, empty_environment, with_extras
 from tests.support.brokers import start_broker
+from tests.support.environments import EXTRAS, empty_environment, with_extras
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S
 

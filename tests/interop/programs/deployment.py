@@ -9,8 +9,8 @@ import pytest
 
 from lab.builds import run
 from lab.processes import TCP_ONLY, Process, broker_address
-from tests.interop.environments import Environment
 from tests.support.brokers import SHORT_GRACE_S, start_broker
+from tests.support.environments import Environment
 
 APPLICATIONS = Path(__file__).parent / "applications"
 TIMEOUT_S = 300

@@ -10,8 +10,8 @@ import pytest
 from lab.builds import run
 from lab.ports import ReservedPort
 from lab.servers import PostgresServer, binary, probe
-from tests.interop.environments import SDK, empty_environment, with_extras
 from tests.interop.programs.deployment import TIMEOUT_S, both_workers, deployed
+from tests.support.environments import SDK, empty_environment, with_extras
 from tests.support.waiting import wait_until
 from tq import Client
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.interop.environments import sdk_environment
 from tests.interop.programs.deployment import TIMEOUT_S, deployed
+from tests.support.environments import sdk_environment
 
 
 @pytest.fixture(scope="module")

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from tests.interop.environments import sdk_environment
 from tests.interop.programs.deployment import both_workers, deployed
+from tests.support.environments import sdk_environment
 
 
 @pytest.fixture(scope="module")

@@ -4,8 +4,8 @@ import signal
 
 import pytest
 
-from tests.interop.environments import sdk_environment
 from tests.interop.programs.deployment import TIMEOUT_S, deployed
+from tests.support.environments import sdk_environment
 from tq import Client
 
 

@@ -1,7 +1,7 @@
 """`tq-worker` needs real threads."""
 
-from tests.interop.environments import sdk_environment
 from tests.interop.programs.deployment import TIMEOUT_S, deployed
+from tests.support.environments import sdk_environment
 
 
 def test_an_application_that_eventlet_has_patched_is_refused_by_name(tmp_path):

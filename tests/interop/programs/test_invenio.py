@@ -6,8 +6,8 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from tests.interop.environments import sdk_environment
 from tests.interop.programs.deployment import TIMEOUT_S, both_workers, deployed
+from tests.support.environments import sdk_environment
 from tests.support.waiting import wait_until
 from tq import Client
 

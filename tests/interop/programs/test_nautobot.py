@@ -7,8 +7,8 @@ import shutil
 import pytest
 
 from lab.servers import PostgresServer, RedisServer
-from tests.interop.environments import sdk_environment
 from tests.interop.programs.deployment import APPLICATIONS, TIMEOUT_S, deployed
+from tests.support.environments import sdk_environment
 from tests.support.waiting import wait_until
 
 PROBES = ("ready", "heartbeat")

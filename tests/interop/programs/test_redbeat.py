@@ -3,8 +3,8 @@
 import pytest
 
 from lab.servers import RedisServer
-from tests.interop.environments import sdk_environment
 from tests.interop.programs.deployment import TIMEOUT_S, both_workers, deployed
+from tests.support.environments import sdk_environment
 from tests.support.waiting import wait_until
 
 WARNING = "keep a Redis for it and set redbeat_redis_url"

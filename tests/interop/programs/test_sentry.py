@@ -7,8 +7,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from tests.interop.environments import sdk_environment
 from tests.interop.programs.deployment import TIMEOUT_S, both_workers, deployed
+from tests.support.environments import sdk_environment
 from tests.support.waiting import wait_until
 
 SEND = "from with_sentry import divide; print(divide.delay(1, 0).id)"

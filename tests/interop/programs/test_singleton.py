@@ -1,8 +1,8 @@
 """celery-singleton needs a Redis of its own for its locks."""
 
 from lab.servers import RedisServer
-from tests.interop.environments import sdk_environment
 from tests.interop.programs.deployment import TIMEOUT_S, deployed
+from tests.support.environments import sdk_environment
 
 WARNING = "keep a Redis for it and set singleton_backend_url"
 

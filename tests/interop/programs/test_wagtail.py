@@ -8,8 +8,8 @@ import pytest
 
 from lab.processes import ProcessFailed
 from lab.servers import PostgresServer
-from tests.interop.environments import sdk_environment
 from tests.interop.programs.deployment import TIMEOUT_S, deployed
+from tests.support.environments import sdk_environment
 from tests.support.paths import ROOT
 from tq import Client
 

@@ -21,8 +21,8 @@ from xml.etree import ElementTree
 
 from lab.processes import TCP_ONLY, Process, broker_address, stop_on_signals
 from lab.servers import RedisServer
-from tests.interop.environments import sdk_environment
 from tests.support.brokers import SHORT_GRACE_S, start_broker
+from tests.support.environments import sdk_environment
 from tests.support.paths import ROOT
 
 BUILD = ROOT / "build" / "celery"
