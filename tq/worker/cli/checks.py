@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import sysconfig
 from collections.abc import Sequence
 
 from tq import ids
@@ -85,6 +86,16 @@ def green_thread_patch() -> str:
     if eventlet is not None and eventlet.is_monkey_patched("thread"):
         return "eventlet's monkey_patch()"
     return ""
+
+
+def warn_about_free_threading() -> None:
+    """Even with the GIL turned back on, such a build passes a task's context on to its threads."""
+    if sysconfig.get_config_var("Py_GIL_DISABLED"):
+        log.warning(
+            "unsupported_python",
+            "this free-threaded build of Python is not supported: a timeout may not stop a thread, and a "
+            "thread that a task starts inherits that task's context; use a build with the GIL",
+        )
 
 
 def warn_about_mixed_clusters(connect: ConnectOptions) -> None:
