@@ -1,4 +1,4 @@
-# Development commands; `make help` lists them. They need Python 3.11+ with venv and install the rest.
+# Development commands; `make help` lists them. They need Python 3.11 to 3.14 with venv and install the rest.
 
 VENV ?= .venv
 KILLS ?= 300
@@ -39,7 +39,7 @@ PYTEST_SERIAL := PYTHONHASHSEED=0 $(BIN)/python -m pytest
 # A module runs in one process, so that its broker starts once.
 PYTEST := $(PYTEST_SERIAL) -n $(TESTERS) --dist loadfile --no-loadscope-reorder
 # tests/support/areas.py says which tests each of these runs.
-AREAS := test test-cluster test-integrations test-web test-typescript test-guides
+AREAS := test test-cluster test-integrations test-web test-typescript test-guides test-pythons
 PYTEST_AREA = $(PYTEST) --area $@ $(OPTIONS) </dev/null
 CHECKS := types style layers generated docs
 COVERAGE_DATA := COVERAGE_FILE=$(CURDIR)/build/coverage/data
@@ -49,7 +49,7 @@ MEASURED := $(if $(COVERAGE),$(COVERAGE_DATA) COVERAGE_PROCESS_START=$(CURDIR)/p
 EXHAUSTIVE := tq/broker/machine/*,tq/protocol/*,tq/retry.py
 
 .DEFAULT_GOAL := help
-.PHONY: help setup node typescript typescript-package tools tracers h2load chromium servers seaweedfs demo $(AREAS) test-all test-changed coverage test-ranges test-celery interop bench-stackduck protoc bytecode collect check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim model chaos chaos-app soak fuzz clean
+.PHONY: help setup uv node typescript typescript-package tools tracers h2load chromium servers seaweedfs demo $(AREAS) test-all test-changed coverage test-ranges test-celery interop bench-stackduck protoc bytecode collect check style types dashboard layers generated docs pictures bench peers crash faults duckfaults sim model chaos chaos-app soak fuzz clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -57,12 +57,16 @@ help:  ## list the targets
 
 # Installation
 
+# Succeeds on a Python for which the broker's libraries have wheels. Any other is tried last.
+HAS_WHEELS := import sys; sys.exit(sys.version_info >= (3, 15) or "t" in sys.abiflags)
+
 $(BIN)/python:
-	@for python in "$(PYTHON)" python3 python3.14 python3.13 python3.12 python3.11; do \
+	@for python in "$(PYTHON)" $$(for each in python3 python3.14 python3.13 python3.12 python3.11; do \
+	  $$each -c '$(HAS_WHEELS)' 2>/dev/null && echo $$each; done) python3; do \
 	  "$$python" -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' 2>/dev/null \
 	    && "$$python" -m venv $(VENV) && exit; \
 	done; \
-	echo "tq needs Python 3.11 or newer with venv (Debian: apt install python3-venv)" >&2; exit 1
+	echo "tq needs Python 3.11 to 3.14 with venv (Debian: apt install python3-venv)" >&2; exit 1
 
 $(VENV)/.runtime: pyproject.toml constraints.txt | $(BIN)/python
 	@echo "installing tq into $(VENV)"
@@ -80,6 +84,9 @@ $(VENV)/.installed: pyproject.toml constraints.txt | $(BIN)/python
 	@touch $@
 
 setup: $(VENV)/.installed  ## install tq and its development tools into .venv
+
+uv: setup  ## install uv, which makes the environments of other Python versions
+	@$(PIP_INSTALL) uv </dev/null
 
 node: benchmarks/node_modules/.installed  ## install the Node clients that the benchmarks drive
 
@@ -146,7 +153,10 @@ test-typescript: bytecode typescript  ## the TypeScript SDK: its linters, every 
 test-guides: bytecode chromium servers  ## installation, the production guide, deployments, examples and the demo
 	@$(PYTEST_AREA)
 
-test-all:  ## all six of the above, with the coverage gates; CI runs the same
+test-pythons: bytecode uv  ## the code that reads CPython's frames on Python 3.11 to 3.14, and installation on later ones
+	@$(PYTEST_AREA)
+
+test-all:  ## all seven of the above, with the coverage gates; CI runs the same
 	@$(SUBMAKE) --jobs=1 --keep-going COVERAGE=1 $(AREAS) coverage
 
 test-changed: setup  ## make test, and the areas that changes since BASE (the upstream branch, or HEAD) touch
@@ -164,8 +174,7 @@ test-ranges: setup servers  ## test on the lowest and newest dependencies and Py
 	@$(PIP_INSTALL) --editable '.[dev,interop]' </dev/null
 	@$(PYTEST_SERIAL) --timeout 3600 tests/interop/test_versions.py </dev/null
 
-test-celery: setup servers  ## run Celery's own integration suite on tq, with the newest and the oldest Celery
-	@$(PIP_INSTALL) uv </dev/null
+test-celery: uv servers  ## run Celery's own integration suite on tq, with the newest and the oldest Celery
 	@$(BIN)/python -m tests.system.integrations.celery.upstream
 
 interop: setup servers protoc  ## test against StackDuck, Go, Rust, Kubernetes, systemd, generated clients, real applications and other versions

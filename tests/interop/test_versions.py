@@ -14,11 +14,10 @@ from websockets.sync.client import connect
 
 from lab.builds import run
 from tests.support.brokers import start_broker
-from tests.support.environments import EXTRAS, empty_environment, with_extras
+from tests.support.environments import EXTRAS, PYTHONS, empty_environment, with_extras
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S
 
-NEWEST = ("3.11", "3.12", "3.13", "3.14")
 TEST_TOOLS = (
     *("pytest>=9.2", "pytest-timeout", "pytest-xdist", "hypothesis", "coverage", "httpx", "trustme", "attrs"),
     *("numpy", "gevent", "django-tasks", "psycopg[binary,pool]", "opentelemetry-sdk", "aiosqlite"),
@@ -169,9 +168,9 @@ def test_suite_passes_on_the_lowest_versions(lowest):
     assert " passed" in run_tests(lowest, *APPLICATION_TESTS, *LIBRARY_TESTS)
 
 
-@pytest.mark.parametrize("python", NEWEST)
+@pytest.mark.parametrize("python", PYTHONS)
 def test_suite_passes_on_the_newest_versions(newest, python):
-    paths = (*APPLICATION_TESTS, *(LIBRARY_TESTS if python == NEWEST[-1] else ()))
+    paths = (*APPLICATION_TESTS, *(LIBRARY_TESTS if python == PYTHONS[-1] else ()))
 
     assert " passed" in run_tests(newest(python), *paths)
 

@@ -92,6 +92,15 @@ AREAS = (
             *("tq/admin", "tq/config", "tq/broker/main.py", "tq/broker/node.py"),
         ),
     ),
+    Area(
+        "test-pythons",
+        ("system/pythons",),
+        sources=(
+            *("tq/app/asyncio_internals.py", "tq/app/thread_frames.py", "tq/app/steps", "tq/app/streams"),
+            *("tq/app/resources", "tq/worker/executors", "tq/worker/diagnostics", "tq/worker/cli"),
+            *("tests/model", "packaging/sdk"),
+        ),
+    ),
 )
 SHARED_SOURCES = ("Makefile", "pyproject.toml", "constraints.txt", "lab", "tests/support")
 """A change to one of these calls for every area."""

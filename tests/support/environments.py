@@ -12,6 +12,8 @@ from tests.support.paths import ROOT
 
 SDK = ROOT / "packaging" / "sdk"
 EXTRAS = ("celery", "django", "offload", "otel", "rustq", "sqlalchemy", "stackduck", "testing")
+PYTHONS = ("3.11", "3.12", "3.13", "3.14")
+"""The versions on which the broker runs."""
 THIS_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
@@ -64,7 +66,7 @@ def uv(*arguments):
 
 
 def find_python(version):
-    """The interpreter of a version such as "3.13": one that uv finds, or else one from conda-forge."""
+    """The interpreter of a version such as "3.13" or "3.14t": one that uv finds, or else conda-forge's."""
     if version == THIS_PYTHON:
         return sys.executable
     prefix = cache_directory() / f"python{version}"
@@ -81,5 +83,6 @@ def find_python(version):
             "or install micromamba"
         )
     channel = ("--override-channels", "--channel", "conda-forge")
-    run("micromamba", "create", "--yes", "--prefix", prefix, *channel, f"python={version}")
+    package = f"python-freethreading={version[:-1]}" if version.endswith("t") else f"python={version}"
+    run("micromamba", "create", "--yes", "--prefix", prefix, *channel, package)
     return str(created)

@@ -1,0 +1,38 @@
+"""The code that depends on CPython's frames, bytecode and asyncio internals works on each Python."""
+
+import re
+import tomllib
+
+import pytest
+
+from lab.builds import run
+from tests.support.environments import PYTHONS, empty_environment
+from tests.support.paths import ROOT
+
+INTERPRETER_TESTS = (
+    "tests/integration/app/test_step_model.py",
+    "tests/unit/app/test_asyncio_internals.py",
+    "tests/unit/app/test_thread_frames.py",
+    "tests/unit/worker/test_critical_sections.py",
+    "tests/unit/worker/test_interrupt.py",
+)
+TEST_TOOLS = ("pytest", "pytest-timeout", "pytest-xdist", "hypothesis", "coverage")
+
+
+def test_the_tested_versions_are_the_declared_ones():
+    classifiers = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["classifiers"]
+
+    assert tuple(re.findall(r"Python :: (3\.\d+)", "\n".join(classifiers))) == PYTHONS
+
+
+@pytest.mark.timeout(900)  # it may have to download the interpreter and every dependency
+@pytest.mark.parametrize("python", PYTHONS)
+def test_the_tests_of_the_interpreters_internals_pass(python, tmp_path):
+    environment = empty_environment(tmp_path / "environment", python)
+    environment.install("--constraints", ROOT / "constraints.txt", "--editable", ROOT, *TEST_TOOLS)
+    options = ("-p", "no:cacheprovider", "--tb=short", "--basetemp", tmp_path / "tests")
+
+    output = run(environment.python, "-m", "pytest", *options, *INTERPRETER_TESTS, directory=ROOT)
+
+    assert run(environment.python, "--version").startswith(f"Python {python}.")
+    assert re.search(r"^\d+ passed", output, re.MULTILINE), output
