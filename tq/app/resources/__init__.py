@@ -9,7 +9,7 @@ A sync resource belongs to the process. An async one belongs to an event loop, w
 own holds it open. That task enters and leaves the generator, as task groups require, and outlives the caller
 that asked first.
 
-`values` has the rules of a reset, and `waits` keeps openings out of time limits.
+`table` has the rules of a reset, and `waits` keeps openings out of time limits.
 """
 
 from tq.app.resources.resource import AppResources, Resource

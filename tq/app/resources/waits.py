@@ -10,12 +10,9 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
 
+from tq.app.resources.definition import Definition
 from tq.app.running import RunningTask
-
-if TYPE_CHECKING:
-    from tq.app.resources.resource import Resource
 
 PAUSE_S_MAX = 1_800.0
 """How long an attempt may wait for resources before its time limit runs again."""
@@ -26,18 +23,18 @@ LOCK = threading.RLock()
 
 @dataclass(slots=True)
 class _Pause:
-    resources: list[Resource[Any]]
+    resources: list[Definition]
     remaining_s: float
     deadline_ms: int
 
 
 _PAUSES: dict[RunningTask, _Pause] = {}
-_BLOCKED: dict[int | None, tuple[Resource[Any], bool]] = {}
+_BLOCKED: dict[int | None, tuple[Definition, bool]] = {}
 """By thread: the resource that keeps it, and whether the thread is running a resource's generator."""
 
 
 @contextmanager
-def time_limit_paused(task: RunningTask, resource: Resource[Any], seconds_max: float) -> Iterator[None]:
+def time_limit_paused(task: RunningTask, resource: Definition, seconds_max: float) -> Iterator[None]:
     """Extend the deadline and the lease by `seconds_max`, and take back the unused part afterwards.
 
     Blocks may overlap, in any threads. An extension that the task makes meanwhile stands.
@@ -64,11 +61,11 @@ def with_awaited_resource(stack: str, task: RunningTask) -> str:
     pause = _PAUSES.get(task)
     if not (resources := pause.resources[-1:] if pause else []):
         return stack
-    return f"It is waiting for resource {resources[0]._name} to open or close.\n\n{stack}".rstrip()
+    return f"It is waiting for resource {resources[0].name} to open or close.\n\n{stack}".rstrip()
 
 
 @contextmanager
-def thread_blocked(resource: Resource[Any], *, runs_generator: bool) -> Iterator[None]:
+def thread_blocked(resource: Definition, *, runs_generator: bool) -> Iterator[None]:
     thread = threading.get_ident()
     outer = _BLOCKED.get(thread)
     try:
@@ -81,7 +78,7 @@ def thread_blocked(resource: Resource[Any], *, runs_generator: bool) -> Iterator
             _BLOCKED[thread] = outer
 
 
-def resource_blocking(thread: int | None) -> Resource[Any] | None:
+def resource_blocking(thread: int | None) -> Definition | None:
     """Return the resource that this thread is opening, closing or waiting for."""
     entry = _BLOCKED.get(thread)
     return entry[0] if entry else None
