@@ -20,7 +20,7 @@ from tq.app.steps.in_progress import UNWIND_SECONDS, StepsInProgress
 from tq.app.steps.keys import Key, refusal
 from tq.app.steps.operations import Operation
 from tq.app.steps.replay import Replay
-from tq.app.steps.stream import Stream
+from tq.app.steps.stream import StreamEvents
 from tq.app.steps.transfers import transfer
 from tq.app.steps.waits import Waits
 from tq.app.workflows import Composition, NeedsUpload, Workflow, check_workflow, converting
@@ -47,7 +47,7 @@ class Children:
         replay: Replay,
         tracker: FailureTracker,
         waits: Waits,
-        stream: Stream,
+        stream: StreamEvents,
         in_progress: StepsInProgress,
     ) -> None:
         self.failed: dict[Key, Raised] = {}

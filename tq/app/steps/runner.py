@@ -31,7 +31,7 @@ from tq.app.steps.in_progress import StepsInProgress
 from tq.app.steps.keys import SAVED_STEPS, STREAM, Key, function_name, refusal
 from tq.app.steps.operations import AsyncOperation, Operation, Shared, carried, complete, unwrapped
 from tq.app.steps.replay import Replay
-from tq.app.steps.stream import Stream
+from tq.app.steps.stream import StreamEvents
 from tq.app.steps.waits import Waits
 from tq.app.values.classes import ValueTypes
 from tq.errors import BadRequest, TqError
@@ -41,7 +41,7 @@ from tq.payloads import OFFLOADED_PREFIX
 T = TypeVar("T")
 Body = Callable[..., Awaitable[T]]
 """The logic of an operation. It takes the `Operation` and further arguments."""
-NewStream = Callable[[RunningTask, StepApp, Replay, ValueTypes], Stream]
+NewStream = Callable[[RunningTask, StepApp, Replay, ValueTypes], StreamEvents]
 
 _ENCLOSING: ContextVar[tuple[Key, ...]] = ContextVar("tq_enclosing_steps", default=())
 """The steps whose functions are running here, outermost first."""

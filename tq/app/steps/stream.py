@@ -11,7 +11,7 @@ from tq.app.steps.operations import Operation
 from tq.messages.workflows import Step
 
 
-class Stream(Protocol):
+class StreamEvents(Protocol):
     """Receives the events of one run, from any of its threads and asyncio tasks. A call counts as a wait.
 
     outside_count: how many values the run has emitted outside steps.

@@ -19,7 +19,7 @@ from tq.app.steps.in_progress import StepsInProgress
 from tq.app.steps.keys import Key, refusal
 from tq.app.steps.operations import Operation
 from tq.app.steps.replay import Replay, unreadable
-from tq.app.steps.stream import Stream
+from tq.app.steps.stream import StreamEvents
 from tq.app.values.encryption import MissingKey
 from tq.app.values.serialization import is_msgpack
 from tq.app.values.typed import unpacker_for
@@ -53,7 +53,7 @@ class Waits:
         context: RunningTask,
         app: StepApp,
         replay: Replay,
-        stream: Stream,
+        stream: StreamEvents,
         in_progress: StepsInProgress,
     ) -> None:
         self._context = context

@@ -1,4 +1,4 @@
-"""Handles the events of `Stream`: it holds the lock, and does the I/O that the replay's decisions need."""
+"""Implements `StreamEvents`: it holds the lock, and does the I/O that the replay's decisions need."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tq.payloads import OFFLOADED_PREFIX
 
 
 class Emitter:
-    """The `Stream` of one run, which documents its public members."""
+    """Adds one run's values to its task's stream. `StreamEvents` documents the public members."""
 
     def __init__(self, context: RunningTask, app: StepApp, steps: Replay, types: ValueTypes) -> None:
         self.outside_count = 0
