@@ -2,7 +2,7 @@
 
 # pyright: reportUnnecessaryTypeIgnoreComment=error
 
-from collections.abc import Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, TypedDict, TypeVar, assert_type
 
@@ -241,3 +241,17 @@ def priorities(number: int) -> None:
     resize.options(priority="high")
     resize.options(priority="urgent")  # type: ignore[arg-type]
     app.task(priority="urgent")  # type: ignore[call-overload]
+
+
+@app.resource
+def connection() -> Iterator[int]:
+    yield 1
+
+
+@app.resource(open_timeout="10s")
+async def session() -> AsyncIterator[str]:
+    yield ""
+
+
+assert_type(connection.get(), int)
+assert_type(session.get(), str)

@@ -24,7 +24,7 @@ from contextlib import (
 )
 from dataclasses import replace
 from datetime import tzinfo
-from functools import cached_property
+from functools import cached_property, partial
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -79,6 +79,9 @@ Middleware = TypeVar("Middleware", bound=AsyncMiddleware | SyncMiddleware)
 RawHandler = TypeVar("RawHandler", bound=Callable[[bytes], Any])
 Hook = TypeVar("Hook", bound=Callable[[], object])
 Lifespan = Callable[[], AbstractAsyncContextManager[object]]
+_ResourceFunction = Callable[
+    [], Iterator[R] | AsyncIterator[R] | AbstractContextManager[R] | AbstractAsyncContextManager[R]
+]
 Dialing = ConnectionSettings
 """Its name until 0.2.0."""
 
@@ -500,19 +503,28 @@ class App(AppConnection):
 
     @overload
     def resource(
-        self, function: Callable[[], AsyncIterator[R] | AbstractAsyncContextManager[R]], /
+        self, function: _ResourceFunction[R], /, *, open_timeout: Duration | None = None
     ) -> Resource[R]: ...
     @overload
-    def resource(self, function: Callable[[], Iterator[R] | AbstractContextManager[R]], /) -> Resource[R]: ...
-    def resource(self, function: Callable[[], object], /) -> Resource[Any]:
+    def resource(
+        self, /, *, open_timeout: Duration | None = None
+    ) -> Callable[[_ResourceFunction[R]], Resource[R]]: ...
+    def resource(
+        self, function: Callable[[], object] | None = None, /, *, open_timeout: Duration | None = None
+    ) -> Any:
         """Share the value that a sync or async generator yields, such as a client or a connection pool.
 
         Each process opens it once: a sync one on first use, and an async one when the worker starts. After
         the shutdown hooks, resources are closed in reverse order of opening.
 
-        Raises BadRequest unless the function is a generator without parameters.
+        open_timeout: how long `get` and `aget` wait for it before they raise TimeoutError. The opening goes
+        on. With this, a sync resource always opens in a thread of its own.
+
+        Raises BadRequest unless the function is a generator without parameters, and any timeout is positive.
         """
-        return self.resources.define(function)
+        if function is None:
+            return partial(self.resource, open_timeout=open_timeout)
+        return self.resources.define(function, open_timeout)
 
     @cached_property
     def resources(self) -> AppResources:

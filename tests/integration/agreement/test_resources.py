@@ -1,9 +1,11 @@
 """Opening and resetting a resource."""
 
+import threading
 import weakref
 
 import pytest
 
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq import TaskFailed, current
 
 
@@ -153,6 +155,52 @@ def test_the_error_of_an_opening_keeps_its_type_and_names_the_resource(world, ta
         world.finish(task(ause if is_async else use).send())
     assert failure.value.error.startswith("FileNotFoundError")
     assert f"while opening resource {__name__}." in failure.value.error
+
+
+@pytest.mark.parametrize(
+    ("use", "is_async"),
+    [("thread", False), ("blocking", False), ("aget", False), ("blocking", True), ("aget", True)],
+)
+def test_a_wait_for_an_opening_ends_at_the_open_timeout(world, task, use, is_async):
+    may_open = threading.Event()
+
+    def model():
+        yield may_open.wait(DEADLINE_S)
+
+    async def engine():
+        yield await async_wait_until(may_open.is_set)
+
+    resource = world.app.resource(open_timeout="20ms")(engine if is_async else model)
+
+    def in_thread():
+        resource.get()
+
+    async def on_loop():
+        await resource.aget() if use == "aget" else resource.get()
+
+    run = task(in_thread if use == "thread" else on_loop)
+    try:
+        for _ in ("the task that begins the opening", "one that finds it in progress"):
+            with pytest.raises(TaskFailed) as failure:
+                world.finish(run.send())
+            name = "engine" if is_async else "model"
+            assert failure.value.error.startswith(f"TimeoutError: resource {__name__}.")
+            assert f"{name} did not open within its open_timeout of 0.02 s" in failure.value.error
+    finally:
+        may_open.set()
+
+
+def test_an_open_timeout_above_30_minutes_pauses_the_time_limit_for_as_long(world, task):
+    @world.app.resource(open_timeout="2h")
+    def model():
+        yield current().remaining
+
+    @task
+    def remaining():
+        return model.get(), current().remaining
+
+    during, after = world.finish(remaining.send())
+    assert after <= 300 < 7_200 < during
 
 
 def test_the_time_limit_of_a_batch_is_paused_during_an_opening(world, request):

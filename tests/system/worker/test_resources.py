@@ -36,6 +36,16 @@ def predict():
     return model.get()
 
 
+@app.resource(open_timeout="20ms")
+def impatient():
+    yield model.get()
+
+
+@app.task(name="hurry", kind="process")
+def hurry():
+    return impatient.get()
+
+
 @app.task(name="identify", kind="process")
 def identify(gate="", crashes=False):
     wait_until(lambda: not gate or os.path.exists(gate))
@@ -73,6 +83,8 @@ async def test_a_child_opens_a_resource_outside_the_time_limit_but_not_forever(d
         return key
 
     async with running_worker(app, OPTIONS, clock=clock) as it:
+        hurried = await it.broker.settlement(send(it, "hurry"))
+        assert "impatient did not open within its open_timeout of 0.02 s" in hurried.error
         stuck = await it.broker.settlement(await wait_in_opening(3_600_000))
         assert stuck.cause == Cause.TIMEOUT
         slow = await wait_in_opening(600_000)

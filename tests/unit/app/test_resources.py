@@ -4,7 +4,7 @@ import sys
 import textwrap
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 
 import pytest
 
@@ -247,6 +247,46 @@ def test_a_function_that_cannot_be_a_resource_fails_with_an_example(app):
         app.resource(lambda: "client")
     with pytest.raises(BadRequest, match="must take no arguments"):
         app.resource(needs_argument)
+
+
+@pytest.mark.parametrize("timeout", [0, "0s", -1, "soon", True])
+def test_a_bad_open_timeout_is_rejected_with_the_name_of_the_resource(app, timeout):
+    def db():
+        yield
+
+    with pytest.raises(BadRequest, match=r"open_timeout of resource \S+\.db is "):
+        app.resource(open_timeout=timeout)(db)
+
+
+def test_an_opening_goes_on_after_its_open_timeout(app, events):
+    may_open = threading.Event()
+
+    @app.resource(open_timeout=0.01)
+    def model():
+        events.append("open")
+        wait_until(may_open.is_set)
+        yield "model"
+
+    def try_get():
+        with suppress(TimeoutError):
+            return model.get()
+
+    assert try_get() is None
+    may_open.set()
+    wait_until(try_get)
+    assert (model.get(), events) == ("model", ["open"])
+
+
+async def test_a_generators_own_error_is_not_taken_for_the_open_timeout(app):
+    @app.resource(open_timeout="1h")
+    def db():
+        raise TimeoutError("no route")
+        yield
+
+    with pytest.raises(TimeoutError, match="no route"):
+        db.get()
+    with pytest.raises(TimeoutError, match="no route"):
+        await db.aget()
 
 
 def test_a_forked_child_opens_its_own_and_never_closes_its_parents():

@@ -6,6 +6,7 @@ import asyncio
 import atexit
 import os
 import threading
+import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Generic, TypeVar, cast
@@ -33,6 +34,7 @@ from tq.app.resources.values import (
 )
 from tq.app.resources.waits import LOCK, poll_delays, thread_blocked
 from tq.app.values.classes import underlying
+from tq.parsing import Duration
 from tq.telemetry.logs import get_logger
 
 log = get_logger("worker")
@@ -44,16 +46,19 @@ Fake = TypeVar("Fake")
 class Resource(Generic[T]):
     """A value that tasks share, as returned by `@app.resource`."""
 
-    def __init__(self, function: Callable[[], object], owner: AppResources) -> None:
+    def __init__(
+        self, function: Callable[[], object], owner: AppResources, open_timeout: Duration | None = None
+    ) -> None:
         self.__doc__ = underlying(function).__doc__
-        self._definition = Definition(function, owner)
+        self._definition = Definition(function, owner, open_timeout)
         self._owner = owner
         self._overrides: list[Any] = []
 
     def get(self) -> T:
         """Return the value. A sync resource is opened on first use, and by one thread only.
 
-        Up to 30 minutes of waiting for an opening do not count toward the task's timeout. If opening fails,
+        Up to 30 minutes of waiting for an opening do not count toward the task's timeout. A resource with an
+        `open_timeout` is waited for that long instead, and then this raises TimeoutError. If opening fails,
         this raises its exception and the next call tries again. Raises RuntimeError for an async resource
         unless it is open, as it is in a worker, and this runs on its event loop.
         """
@@ -63,7 +68,7 @@ class Resource(Generic[T]):
             return self._get_async()
         if not (found := self._take(None)):
             with self._waiting(), thread_blocked(self._definition, runs_generator=False):
-                delays = poll_delays()
+                delays = self._delays_until_timeout()
                 while not (found := self._take(None)):
                     self._open_or_wait(delays)
         return found[0]
@@ -75,9 +80,10 @@ class Resource(Generic[T]):
         loop = self._own_loop() if self._definition.is_async else None
         if not (found := self._take(loop)):
             with self._waiting():
-                delays = poll_delays()
-                while not (found := self._take(loop)):
-                    await (self._aopen_or_wait(delays) if loop is None else self._open_on(loop))
+                async with self._timeout():
+                    delays = poll_delays()
+                    while not (found := self._take(loop)):
+                        await (self._aopen_or_wait(delays) if loop is None else self._open_on(loop))
         return found[0]
 
     def reset(self) -> None:
@@ -139,6 +145,23 @@ class Resource(Generic[T]):
         finally:
             awaited.remove(resource)
 
+    def _delays_until_timeout(self) -> Iterator[float]:
+        timeout_s, began_s = self._definition.open_timeout_s, time.monotonic()
+        for delay_s in poll_delays():
+            if timeout_s is not None and time.monotonic() - began_s >= timeout_s:
+                raise self._definition.timeout_error()
+            yield delay_s
+
+    @asynccontextmanager
+    async def _timeout(self) -> AsyncIterator[None]:
+        try:
+            async with asyncio.timeout(self._definition.open_timeout_s) as timeout:
+                yield
+        except TimeoutError:
+            if timeout.expired():  # otherwise it is the generator's own error
+                raise self._definition.timeout_error() from None
+            raise
+
     # Sync resources
 
     def _open_or_wait(self, delays: Iterator[float]) -> None:
@@ -146,10 +169,17 @@ class Resource(Generic[T]):
         try:
             current = value.claim()
             self._check_can_block()
-            if current is value:
-                value.open()
-            else:
+            if current is not value:
                 current.after_opening.wait(next(delays))
+            elif self._definition.open_timeout_s is None:
+                value.open()
+            else:  # this thread could not leave the generator at the timeout
+                with thread_blocked(self._definition, runs_generator=True):  # no interrupt during the start
+                    value.open_in_thread()
+                while value.state is State.OPENING:
+                    value.after_opening.wait(next(delays))
+                if value.failure is not None:
+                    raise value.failure
         finally:
             value.discard_if_failed()
 
@@ -182,6 +212,9 @@ class Resource(Generic[T]):
             raise RuntimeError(f"resource {resource.name} could not be opened: {failure!r}") from failure
         values = [each for each in TABLE.values(resource) if each.loop is loop]
         if not any(each.is_reset or each.is_replacement for each in values):
+            is_opening = any(each.state is State.OPENING for each in values)
+            if is_opening and resource.open_timeout_s and isinstance(_current_holder(), ResourceUser):
+                raise resource.timeout_error()  # the worker has stopped waiting for it, and started the task
             raise NotOpen(resource, self.aget, "it opens after the start-up hooks, and closes at shutdown")
         if isinstance(user := _current_holder(), ResourceUser):
             raise _postpone(resource, user)
@@ -252,8 +285,8 @@ class AppResources:
         self._keepers: set[object] = set()
         _watch_process(self)
 
-    def define(self, function: Callable[[], object]) -> Resource[Any]:
-        resource: Resource[Any] = Resource(function, self)
+    def define(self, function: Callable[[], object], open_timeout: Duration | None = None) -> Resource[Any]:
+        resource: Resource[Any] = Resource(function, self, open_timeout)
         self._resources.append(resource)
         HAS_RESOURCES.set()
         return resource

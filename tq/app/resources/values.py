@@ -179,15 +179,19 @@ class SyncValue(LiveValue):
             self.discard_if_failed()
             ended.set_result(None)
 
+        self._opener = threading.Thread(
+            target=copy_context().run, args=(run,), name="tq-resource", daemon=True
+        )
         try:
-            threading.Thread(target=copy_context().run, args=(run,), name="tq-resource", daemon=True).start()
+            self._opener.start()
         except RuntimeError:  # thread limit reached
-            self.discard_if_failed()
+            self._mark_closed()
             raise
         return ended
 
     def discard_if_failed(self) -> None:
-        if self.state is State.OPENING:
+        """Leave it alone if another thread is opening it."""
+        if self.state is State.OPENING and self._opener in (None, threading.current_thread()):
             self._mark_closed()
 
     def close(self) -> None:

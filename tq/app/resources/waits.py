@@ -1,7 +1,8 @@
 """Records who waits for a resource, and keeps that time out of an attempt's time limit.
 
-A sync resource opens in the thread that asks for it, because some clients work only in their own thread.
-The executors read these records so that they neither interrupt an opening nor blame a task for one.
+A sync resource without an `open_timeout` opens in the thread that asks for it, because some clients work
+only in their own thread. The executors read these records so that they neither interrupt an opening nor
+blame a task for one.
 """
 
 from __future__ import annotations
@@ -37,12 +38,13 @@ _BLOCKED: dict[int | None, tuple[Definition, bool]] = {}
 def time_limit_paused(task: RunningTask, resource: Definition, seconds_max: float) -> Iterator[None]:
     """Extend the deadline and the lease by `seconds_max`, and take back the unused part afterwards.
 
+    A resource's `open_timeout` applies instead if it is longer.
     Blocks may overlap, in any threads. An extension that the task makes meanwhile stands.
     """
     with LOCK:
         if (pause := _PAUSES.get(task)) is None:
             if (remaining_s := task.remaining) > 0:
-                task.extend(remaining_s + seconds_max)
+                task.extend(remaining_s + max(seconds_max, resource.open_timeout_s or 0))
             pause = _PAUSES[task] = _Pause([], remaining_s, task.deadline_ms)
         pause.resources.append(resource)
     try:
