@@ -159,7 +159,7 @@ async def test_stopping_the_task_that_opens_leaves_the_opening_to_the_next(model
         await until(lambda: model.clock.advance(100) or first in it.broker.settled)
         stopped = it.broker.settled[first]
         assert stopped.cause == (Cause.CANCELLED if stop == "cancel" else Cause.TIMEOUT)
-        assert f"waiting for resource {model.resource._definition.name}" in stopped.error
+        assert f"waiting for resource {model.resource._spec.name}" in stopped.error
         model.may_open.set()
         assert await result(it, send(it, use)) == 1
 

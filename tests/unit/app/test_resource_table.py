@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from tq.app.resources.definition import Definition
+from tq.app.resources.spec import ResourceSpec
 from tq.app.resources.table import Attempt, ResourceTable, State, Value
 
 SEEDS = range(1_500)
@@ -23,7 +23,7 @@ def define():
     def generator():
         yield
 
-    return Definition(generator, owner=None)
+    return ResourceSpec(generator, owner=None)
 
 
 class Process:

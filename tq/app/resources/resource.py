@@ -13,7 +13,7 @@ from typing import Any, Generic, TypeVar, cast
 from weakref import WeakSet
 
 from tq.app.control import Snooze
-from tq.app.resources.definition import Definition
+from tq.app.resources.spec import ResourceSpec
 from tq.app.resources.table import Holder, State, Value
 from tq.app.resources.users import (
     HAS_RESOURCES,
@@ -50,7 +50,7 @@ class Resource(Generic[T]):
         self, function: Callable[[], object], owner: AppResources, open_timeout: Duration | None = None
     ) -> None:
         self.__doc__ = underlying(function).__doc__
-        self._definition = Definition(function, owner, open_timeout)
+        self._spec = ResourceSpec(function, owner, open_timeout)
         self._owner = owner
         self._overrides: list[Any] = []
 
@@ -64,10 +64,10 @@ class Resource(Generic[T]):
         """
         if overrides := self._overrides[-1:]:
             return cast("T", overrides[0])
-        if self._definition.is_async:
+        if self._spec.is_async:
             return self._get_async()
         if not (found := self._take(None)):
-            with self._waiting(), thread_blocked(self._definition, runs_generator=False):
+            with self._waiting(), thread_blocked(self._spec, runs_generator=False):
                 delays = self._delays_until_timeout()
                 while not (found := self._take(None)):
                     self._open_or_wait(delays)
@@ -77,7 +77,7 @@ class Resource(Generic[T]):
         """`get` for async code. It also opens an async resource, and opens a sync one in another thread."""
         if overrides := self._overrides[-1:]:
             return cast("T", overrides[0])
-        loop = self._own_loop() if self._definition.is_async else None
+        loop = self._own_loop() if self._spec.is_async else None
         if not (found := self._take(loop)):
             with self._waiting():
                 async with self._timeout():
@@ -97,12 +97,12 @@ class Resource(Generic[T]):
             return
         with LOCK:
             holder = _current_holder()
-            values, newly_reset = TABLE.reset(self._definition, holder)
+            values, newly_reset = TABLE.reset(self._spec, holder)
             for value in newly_reset:
                 if isinstance(value, AsyncValue):
                     value.replace_soon()
         if newly_reset:
-            name = self._definition.name
+            name = self._spec.name
             log.warning("resource_reset", f"resource {name} was reset; it closes once it is unused")
         if not isinstance(holder, ResourceUser):
             for value in values:
@@ -119,17 +119,17 @@ class Resource(Generic[T]):
             del self._overrides[max(n for n, each in enumerate(self._overrides) if each is fake)]
 
     def __repr__(self) -> str:
-        return f"<resource {self._definition.name}>"
+        return f"<resource {self._spec.name}>"
 
     def _take(self, loop: asyncio.AbstractEventLoop | None) -> tuple[T] | None:
         """Return the caller's value if it is open. The tuple tells a value of None from no value."""
         with LOCK:
-            value = TABLE.take(self._definition, loop, _current_holder())
+            value = TABLE.take(self._spec, loop, _current_holder())
             return None if value is None else (cast("T", live(value).yielded),)
 
     @contextmanager
     def _waiting(self) -> Iterator[None]:
-        resource, holder = self._definition, _current_holder()
+        resource, holder = self._spec, _current_holder()
         awaited = (holder or TABLE.unattributed).awaited
         try:
             with LOCK:
@@ -146,35 +146,35 @@ class Resource(Generic[T]):
             awaited.remove(resource)
 
     def _delays_until_timeout(self) -> Iterator[float]:
-        timeout_s, began_s = self._definition.open_timeout_s, time.monotonic()
+        timeout_s, began_s = self._spec.open_timeout_s, time.monotonic()
         for delay_s in poll_delays():
             if timeout_s is not None and time.monotonic() - began_s >= timeout_s:
-                raise self._definition.timeout_error()
+                raise self._spec.timeout_error()
             yield delay_s
 
     @asynccontextmanager
     async def _timeout(self) -> AsyncIterator[None]:
         try:
-            async with asyncio.timeout(self._definition.open_timeout_s) as timeout:
+            async with asyncio.timeout(self._spec.open_timeout_s) as timeout:
                 yield
         except TimeoutError:
             if timeout.expired():  # otherwise it is the generator's own error
-                raise self._definition.timeout_error() from None
+                raise self._spec.timeout_error() from None
             raise
 
     # Sync resources
 
     def _open_or_wait(self, delays: Iterator[float]) -> None:
-        value = SyncValue(self._definition)
+        value = SyncValue(self._spec)
         try:
             current = value.claim()
             self._check_can_block()
             if current is not value:
                 current.after_opening.wait(next(delays))
-            elif self._definition.open_timeout_s is None:
+            elif self._spec.open_timeout_s is None:
                 value.open()
             else:  # this thread could not leave the generator at the timeout
-                with thread_blocked(self._definition, runs_generator=True):  # no interrupt during the start
+                with thread_blocked(self._spec, runs_generator=True):  # no interrupt during the start
                     value.open_in_thread()
                 while value.state is State.OPENING:
                     value.after_opening.wait(next(delays))
@@ -184,7 +184,7 @@ class Resource(Generic[T]):
             value.discard_if_failed()
 
     async def _aopen_or_wait(self, delays: Iterator[float]) -> None:
-        value = SyncValue(self._definition)
+        value = SyncValue(self._spec)
         if value.claim() is value:
             await asyncio.wrap_future(value.open_in_thread())
             if value.failure is not None:
@@ -196,13 +196,13 @@ class Resource(Generic[T]):
         """Blocking an event loop would keep the holders of a reset value on that loop from ever finishing."""
         if (user := current_user()) is None or not _is_on_event_loop():
             return
-        if (value := TABLE.held_up_by_thread(self._definition, user)) is not None:
+        if (value := TABLE.held_up_by_thread(self._spec, user)) is not None:
             raise _postpone(value.resource, user)
 
     # Async resources
 
     def _get_async(self) -> T:
-        resource, loop = self._definition, self._own_loop()
+        resource, loop = self._spec, self._own_loop()
         if found := self._take(loop):
             return found[0]
         if loop not in self._owner.loops:
@@ -221,7 +221,7 @@ class Resource(Generic[T]):
         raise NotOpen(resource, self.aget, "it is being reset")
 
     async def _open_on(self, loop: asyncio.AbstractEventLoop) -> None:
-        value = AsyncValue.current(self._definition, loop)
+        value = AsyncValue.current(self._spec, loop)
         if value.state is not State.OPENING:  # it is closing
             await value.aclose()
         await value.tried.wait()
@@ -230,7 +230,7 @@ class Resource(Generic[T]):
 
     def _own_loop(self) -> asyncio.AbstractEventLoop:
         """Return the running loop, if it may use this resource."""
-        name = self._definition.name
+        name = self._spec.name
         try:
             loop = asyncio.get_running_loop()
         except RuntimeError:
@@ -240,7 +240,7 @@ class Resource(Generic[T]):
             ) from None
         if loop in self._owner.loops:
             return loop
-        used = [each.loop for each in TABLE.values(self._definition) if isinstance(each, AsyncValue)]
+        used = [each.loop for each in TABLE.values(self._spec) if isinstance(each, AsyncValue)]
         if loop not in used and any(not other.is_closed() for other in (*used, *self._owner.loops)):
             raise RuntimeError(
                 f"the async resource {name} belongs to another event loop; use it in an `async def`"
@@ -249,7 +249,7 @@ class Resource(Generic[T]):
         return loop
 
 
-def _postpone(resource: Definition, user: ResourceUser) -> Exception:
+def _postpone(resource: ResourceSpec, user: ResourceUser) -> Exception:
     """A task that has reset something must use a retry, or it could run again without end."""
     text = f"resource {resource.name} is being reset, and `get` cannot wait for that in an async task"
     if user.has_reset:
@@ -315,11 +315,11 @@ class AppResources:
     async def open_async(self) -> None:
         """Open the async resources in order of definition. A failure affects only the tasks that need it."""
         for resource in self._resources:
-            if resource._definition.is_async:
+            if resource._spec.is_async:
                 try:
                     await resource.aget()
                 except Exception as error:  # noqa: BLE001  the application's generator may raise anything
-                    log_failed_opening(resource._definition, error)
+                    log_failed_opening(resource._spec, error)
 
     def keep(self, keeper: object) -> None:
         """Keep the sync resources open until `release`, however often the App starts and stops."""
@@ -336,12 +336,12 @@ class AppResources:
         self.loops = []
         self._keepers = set()
         for resource in self._resources:
-            resource._definition.last_failure = None
+            resource._spec.last_failure = None
 
     def _values(self) -> list[Value]:
         """List the values in order of opening, and then the async ones that are still opening."""
         with LOCK:
-            values = [each for resource in self._resources for each in TABLE.values(resource._definition)]
+            values = [each for resource in self._resources for each in TABLE.values(resource._spec)]
             opening = [each for each in values if each.loop is not None and each.state is State.OPENING]
             return [each for each in TABLE.opened if each.resource.owner is self] + opening
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from enum import Enum, auto
 
-from tq.app.resources.definition import Definition
+from tq.app.resources.spec import ResourceSpec
 
 
 class State(Enum):
@@ -34,8 +34,8 @@ class Holder:
 
     def __init__(self, thread: int | None) -> None:
         self.thread = thread
-        self.held: dict[Definition, Value] = {}
-        self.awaited: list[Definition] = []
+        self.held: dict[ResourceSpec, Value] = {}
+        self.awaited: list[ResourceSpec] = []
 
     @property
     def is_halted(self) -> bool:
@@ -55,7 +55,7 @@ class Attempt(Holder):
         super().__init__(thread)
         self.outer = outer
         self.inner = 0
-        self.asked: set[Definition] = set()
+        self.asked: set[ResourceSpec] = set()
         self.given_up: list[Value] = []
         self.has_reset = False
         self.has_ended = False
@@ -70,7 +70,7 @@ class Value(Holder):
     replaced: the reset values that must close before it opens.
     """
 
-    def __init__(self, resource: Definition, loop: object, thread: int | None) -> None:
+    def __init__(self, resource: ResourceSpec, loop: object, thread: int | None) -> None:
         super().__init__(thread)
         self.resource = resource
         self.loop = loop
@@ -92,18 +92,18 @@ class ResourceTable:
     unattributed: stands for the waiting threads that have no attempt. Any holder may be waiting for them.
     """
 
-    def __init__(self, resource_blocking: Callable[[int | None], Definition | None]) -> None:
+    def __init__(self, resource_blocking: Callable[[int | None], ResourceSpec | None]) -> None:
         """resource_blocking: returns the resource that a thread is opening, closing or waiting for."""
         self.opened: list[Value] = []
         self.unattributed = Holder(None)
         self._resource_blocking = resource_blocking
-        self._values: dict[Definition, list[Value]] = {}
+        self._values: dict[ResourceSpec, list[Value]] = {}
 
-    def values(self, resource: Definition) -> list[Value]:
+    def values(self, resource: ResourceSpec) -> list[Value]:
         """Return those that have not closed. Apart from reset ones, there is one, or one for each loop."""
         return list(self._values.get(resource, ()))
 
-    def current(self, resource: Definition, loop: object) -> Value | None:
+    def current(self, resource: ResourceSpec, loop: object) -> Value | None:
         return next((each for each in self.values(resource) if each.loop is loop and not each.is_reset), None)
 
     def clear(self) -> None:
@@ -153,7 +153,7 @@ class ResourceTable:
 
     # Holding
 
-    def take(self, resource: Definition, loop: object, holder: Holder | None) -> Value | None:
+    def take(self, resource: ResourceSpec, loop: object, holder: Holder | None) -> Value | None:
         """Return the open value that the holder has, or else let it hold the current one if that is open."""
         if isinstance(holder, Attempt):
             holder.asked.add(resource)
@@ -169,7 +169,7 @@ class ResourceTable:
             self._hold(holder, value)
         return value
 
-    def reset(self, resource: Definition, holder: Holder | None) -> tuple[list[Value], list[Value]]:
+    def reset(self, resource: ResourceSpec, holder: Holder | None) -> tuple[list[Value], list[Value]]:
         """Reset the holder's value or, if it has not asked for one, the open ones.
 
         Return those, and all the values that are reset now and were not before, dependents first.
@@ -224,7 +224,7 @@ class ResourceTable:
             value.holders.discard(holder)
         holder.held = {}
 
-    def _release_given_up(self, attempt: Attempt, resource: Definition) -> None:
+    def _release_given_up(self, attempt: Attempt, resource: ResourceSpec) -> None:
         """If it has given up its value of this resource, release all that keeps the replacement waiting."""
         related = {
             each for value in attempt.given_up for each in (value, *value.holders, *value.held.values())
@@ -239,7 +239,7 @@ class ResourceTable:
 
     # Waits that may never end
 
-    def cycle(self, resource: Definition, holder: Holder | None) -> tuple[Value, ...]:
+    def cycle(self, resource: ResourceSpec, holder: Holder | None) -> tuple[Value, ...]:
         """Return the openings through which this resource waits for the holder, if it does."""
         return next((path for path in self._openings_behind(resource) if path[-1] is holder), ())
 
@@ -248,7 +248,7 @@ class ResourceTable:
         paths = (path for each in list(self.unattributed.awaited) for path in self._openings_behind(each))
         return any(value in path for path in paths) or all(map(self._is_stuck, value.replaced))
 
-    def held_up_by_thread(self, resource: Definition, attempt: Attempt) -> Value | None:
+    def held_up_by_thread(self, resource: ResourceSpec, attempt: Attempt) -> Value | None:
         """Return a reset value that delays this resource, and that another holder on the same thread has."""
         for path in self._openings_behind(resource):
             for value in path[-1].replaced:
@@ -268,7 +268,7 @@ class ResourceTable:
         return any(path[-1].replaced for each in awaited for path in self._openings_behind(each))
 
     def _openings_behind(
-        self, resource: Definition, path: tuple[Value, ...] = ()
+        self, resource: ResourceSpec, path: tuple[Value, ...] = ()
     ) -> Iterator[tuple[Value, ...]]:
         """Yield each chain of openings in which one waits for the next, starting at this resource."""
         for value in self.values(resource):

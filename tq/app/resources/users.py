@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 
-from tq.app.resources.definition import Definition
+from tq.app.resources.spec import ResourceSpec
 from tq.app.resources.table import Attempt, State, Value
 from tq.app.resources.values import TABLE, aclose_if_unused, close_if_unused
 from tq.app.resources.waits import LOCK, PAUSE_S_MAX, poll_delays, time_limit_paused
@@ -28,7 +28,7 @@ class ResourceUser(Attempt):
     def __init__(self, task: RunningTask, outer: ResourceUser | None) -> None:
         super().__init__(threading.get_ident(), outer)
         self.task = task
-        self.missed: list[Definition] = []
+        self.missed: list[ResourceSpec] = []
         self._paused_s = 0.0
 
     @property
@@ -36,7 +36,7 @@ class ResourceUser(Attempt):
         return self.task.cancelled
 
     @contextmanager
-    def paused(self, resource: Definition) -> Iterator[None]:
+    def paused(self, resource: ResourceSpec) -> Iterator[None]:
         clock = self.task.clock
         started_ms, paused_s = clock.monotonic_ms(), self._paused_s
         try:
@@ -93,7 +93,7 @@ def current_user() -> ResourceUser | None:
 
 
 @contextmanager
-def current_attempt_paused(resource: Definition) -> Iterator[None]:
+def current_attempt_paused(resource: ResourceSpec) -> Iterator[None]:
     user = USER.get()
     if user is None and (task := RUNNING.get(None)) is not None:
         user = ResourceUser(task, None)  # the handler has imported the first resource of this process

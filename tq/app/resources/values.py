@@ -20,7 +20,7 @@ from contextlib import (
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, cast
 
-from tq.app.resources.definition import Definition
+from tq.app.resources.spec import ResourceSpec
 from tq.app.resources.table import ResourceTable, State, Value
 from tq.app.resources.waits import LOCK, Latch, poll_delays, resource_blocking, thread_blocked
 from tq.telemetry.logs import get_logger
@@ -41,7 +41,7 @@ OPENING: ContextVar[Value | None] = ContextVar("tq_opening_resource", default=No
 class NotOpen(RuntimeError):
     """`get` cannot wait for an async resource to open. aget: the resource's method that can."""
 
-    def __init__(self, resource: Definition, aget: Callable[[], Awaitable[object]], reason: str) -> None:
+    def __init__(self, resource: ResourceSpec, aget: Callable[[], Awaitable[object]], reason: str) -> None:
         super().__init__(
             f"the async resource {resource.name} is not open, because {reason};"
             " open it with `await resource.aget()`, or replace it with `with resource.override(fake):`"
@@ -53,7 +53,7 @@ class NotOpen(RuntimeError):
 class LiveValue(Value, ABC):
     """A value with its generator. yielded: what that has yielded, while the value is open."""
 
-    def __init__(self, resource: Definition, loop: asyncio.AbstractEventLoop | None) -> None:
+    def __init__(self, resource: ResourceSpec, loop: asyncio.AbstractEventLoop | None) -> None:
         super().__init__(resource, loop, None if loop is None else threading.get_ident())
         self.yielded: object = None
         self.failure: BaseException | None = None
@@ -137,7 +137,7 @@ async def aclose_if_unused(value: Value) -> None:
 
 
 class SyncValue(LiveValue):
-    def __init__(self, resource: Definition) -> None:
+    def __init__(self, resource: ResourceSpec) -> None:
         super().__init__(resource, None)
         self._manager: AbstractContextManager[object] | None = None
         self._opener: threading.Thread | None = None
@@ -219,7 +219,7 @@ class AsyncValue(LiveValue):
 
     loop: asyncio.AbstractEventLoop
 
-    def __init__(self, resource: Definition, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, resource: ResourceSpec, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(resource, loop)
         self.tried = asyncio.Event()
         self._must_close = asyncio.Event()
@@ -229,7 +229,7 @@ class AsyncValue(LiveValue):
         TABLE.add(self)
 
     @classmethod
-    def current(cls, resource: Definition, loop: asyncio.AbstractEventLoop) -> AsyncValue:
+    def current(cls, resource: ResourceSpec, loop: asyncio.AbstractEventLoop) -> AsyncValue:
         """Return the resource's value on the running loop, or start a new one."""
         with LOCK:
             return cast("AsyncValue", TABLE.current(resource, loop) or cls(resource, loop))
@@ -267,7 +267,7 @@ class AsyncValue(LiveValue):
             for each in self.replaced:
                 await aclose_if_unused(each)
             await asyncio.sleep(delay_s)
-        needed: set[Definition] = set()
+        needed: set[ResourceSpec] = set()
         while True:
             made: Any = self.resource.function()
             manager: AbstractAsyncContextManager[object] = (
@@ -319,13 +319,13 @@ class AsyncValue(LiveValue):
         self.tried.set()
 
 
-def log_failed_opening(resource: Definition, error: Exception) -> None:
+def log_failed_opening(resource: ResourceSpec, error: Exception) -> None:
     text = f"resource {resource.name} could not be opened; its next use tries again"
     log.error("resource_failed", f"{text}: {error!r}", exc_info=error)
 
 
 @contextmanager
-def _logging_close_errors(resource: Definition) -> Iterator[None]:
+def _logging_close_errors(resource: ResourceSpec) -> Iterator[None]:
     try:
         yield
     except Exception as error:  # noqa: BLE001  the other resources must still be closed

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from tq.app.resources.definition import Definition
+from tq.app.resources.spec import ResourceSpec
 from tq.app.running import RunningTask
 
 PAUSE_S_MAX = 1_800.0
@@ -24,18 +24,18 @@ LOCK = threading.RLock()
 
 @dataclass(slots=True)
 class _Pause:
-    resources: list[Definition]
+    resources: list[ResourceSpec]
     remaining_s: float
     deadline_ms: int
 
 
 _PAUSES: dict[RunningTask, _Pause] = {}
-_BLOCKED: dict[int | None, tuple[Definition, bool]] = {}
+_BLOCKED: dict[int | None, tuple[ResourceSpec, bool]] = {}
 """By thread: the resource that keeps it, and whether the thread is running a resource's generator."""
 
 
 @contextmanager
-def time_limit_paused(task: RunningTask, resource: Definition, seconds_max: float) -> Iterator[None]:
+def time_limit_paused(task: RunningTask, resource: ResourceSpec, seconds_max: float) -> Iterator[None]:
     """Extend the deadline and the lease by `seconds_max`, and take back the unused part afterwards.
 
     A resource's `open_timeout` applies instead if it is longer.
@@ -67,7 +67,7 @@ def with_awaited_resource(stack: str, task: RunningTask) -> str:
 
 
 @contextmanager
-def thread_blocked(resource: Definition, *, runs_generator: bool) -> Iterator[None]:
+def thread_blocked(resource: ResourceSpec, *, runs_generator: bool) -> Iterator[None]:
     thread = threading.get_ident()
     outer = _BLOCKED.get(thread)
     try:
@@ -80,7 +80,7 @@ def thread_blocked(resource: Definition, *, runs_generator: bool) -> Iterator[No
             _BLOCKED[thread] = outer
 
 
-def resource_blocking(thread: int | None) -> Definition | None:
+def resource_blocking(thread: int | None) -> ResourceSpec | None:
     """Return the resource that this thread is opening, closing or waiting for."""
     entry = _BLOCKED.get(thread)
     return entry[0] if entry else None

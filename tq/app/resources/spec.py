@@ -16,7 +16,7 @@ _EXAMPLE = """
             yield connection"""
 
 
-class Definition:
+class ResourceSpec:
     """Identifies a resource in the modules below `Resource`.
 
     owner: its App's resources, which close together.
