@@ -57,7 +57,7 @@ def limits_of(task):
         "concurrency": flow.concurrency_limits,
         "breaker": filter(None, [flow.breaker]),
     }
-    task_type = task.policy.kind.task_type
+    task_type = task.policy.queue_type.task_type
     found = {(role, one.name or task_type, one.key): one for role, limits in roles.items() for one in limits}
     return found | {("type", task_type, ""): None}
 
@@ -247,6 +247,6 @@ class LimitChecker:
             return key_id[0] != "rate" or wait_ms(ledger, limit, costs[key_id], state.clock_ms) <= 0
 
         for task, limits in pending:
-            kind = task.policy.kind
-            if kind.queue not in state.pauses and any(group.serves(kind) for group in groups):
+            queue_type = task.policy.queue_type
+            if queue_type.queue not in state.pauses and any(group.serves(queue_type) for group in groups):
                 assert not all(map(admits, limits, limits.values())), "a task that its limits allow waits"

@@ -27,9 +27,9 @@ class Table(Enum):
     ATTEMPT = "attempt"
     """(seq, attempt number) -> finished attempt"""
     INDEX = "index"
-    """(index class, kind number, seq) -> task id; used to list tasks and to expire results"""
+    """(index class, queue type number, seq) -> task id; used to list tasks and to expire results"""
     KIND = "kind"
-    """kind number -> (queue, task type)"""
+    """queue type number -> (queue, task type)"""
     SESSION = "session"
     """session id -> worker registration"""
     UNIQUE = "unique"
@@ -39,7 +39,7 @@ class Table(Enum):
     METER = "meter"
     """minute -> completions, dead letters and run time"""
     COUNT = "count"
-    """kind number -> finished tasks per state"""
+    """queue type number -> finished tasks per state"""
 
 
 KV_TABLE = Table.EXTRA

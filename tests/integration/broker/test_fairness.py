@@ -136,9 +136,12 @@ async def scheduled_tasks(broker, monkeypatch):
 
 @floods(
     "Pairs of queue and task type",
-    patches={"machine.handlers.submit.KINDS_MAX": 10, "engine.commit.applier.KINDS_ELSEWHERE_MAX": 5},
+    patches={
+        "machine.handlers.submit.QUEUE_TYPES_MAX": 10,
+        "engine.commit.applier.QUEUE_TYPES_ELSEWHERE_MAX": 5,
+    },
 )
-async def kinds(broker, monkeypatch):
+async def queue_types(broker, monkeypatch):
     await broker.renew_loud()
     with pytest.raises(BadRequest, match="pairs of queue and task type"):
         for number in range(10):

@@ -285,11 +285,11 @@ class TaskDispatcher(Component):
         return Delivery(
             task.task_id,
             lease.token,
-            policy.kind.task_type,
+            policy.queue_type.task_type,
             payload,
             task.attempts,
             policy.timeout_ms,
-            policy.kind.queue,
+            policy.queue_type.queue,
             policy.priority,
             task.created_ms,
             policy.max_retries,

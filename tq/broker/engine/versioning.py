@@ -23,7 +23,7 @@ from tq.telemetry.logs import get_logger
 
 DIGEST_INTERVAL_MS = 1_000
 DIGESTS_MAX = 64
-SAMPLED_KINDS = 32
+SAMPLED_QUEUE_TYPES = 32
 SAMPLED_SESSIONS = 8
 
 _log = get_logger("broker")
@@ -149,13 +149,19 @@ def sampled_digest(state: MachineState, named: Sequence[MachineState] = ()) -> b
 
 def _digest_parts(state: MachineState) -> Iterator[object]:
     yield state.record(), state.totals, state.tiers, sorted(state.meter.items())
-    yield len(state.kinds), len(state.sessions), len(state.unique), len(state.pauses), len(state.dependents)
-    for number in _sample(range(1, state.last_kind + 1), SAMPLED_KINDS, state.index):
-        kind = state.kinds_by_number.get(number)
-        if kind is None:
+    yield (
+        len(state.queue_types),
+        len(state.sessions),
+        len(state.unique),
+        len(state.pauses),
+        len(state.dependents),
+    )
+    for number in _sample(range(1, state.last_queue_type + 1), SAMPLED_QUEUE_TYPES, state.index):
+        queue_type = state.queue_types_by_number.get(number)
+        if queue_type is None:
             continue
-        yield kind.queue, kind.task_type, kind.queue in state.pauses, kind.counts
-        yield kind.peek().record() if kind.mask else None
+        yield queue_type.queue, queue_type.task_type, queue_type.queue in state.pauses, queue_type.counts
+        yield queue_type.peek().record() if queue_type.mask else None
     # Sorted, because a restored node holds its sessions and leases in a different order.
     for session_id in _sample(sorted(state.sessions), SAMPLED_SESSIONS, state.index):
         session = state.sessions[session_id]

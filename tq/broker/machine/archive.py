@@ -41,9 +41,9 @@ def revive(
     is_restart: bool,
 ) -> TaskRef:
     """Make a task that passed `check_revival` live. The caller updates its workflow."""
-    kind = state.kinds_by_number[record.kind]
+    queue_type = state.queue_types_by_number[record.queue_type]
     max_retries = record.max_retries if max_retries < 0 else max_retries
-    policy = state.intern_policy(kind, record.priority, record.timeout_ms, max_retries, record.retry)
+    policy = state.intern_policy(queue_type, record.priority, record.timeout_ms, max_retries, record.retry)
     extras = extras_from_record(record.extras)
     task = LiveTask(task_id, record.seq, policy, PENDING, record.created_ms, extras)
     # If the task finished in this same entry, its old index row is still in the store.
@@ -118,15 +118,15 @@ def _key_is_taken(state: MachineState, task_id: bytes, key: str) -> InvalidStatu
 
 def _unarchive(state: MachineState, task_id: bytes, record: EndedRecord) -> None:
     """Remove a finished task from the archive and its counts."""
-    kind = state.kinds_by_number[record.kind]
-    kind.counts[record.state] -= 1
-    kind.propagated -= record.state == DEAD_LETTER and bool(record.cause_id)
+    queue_type = state.queue_types_by_number[record.queue_type]
+    queue_type.counts[record.state] -= 1
+    queue_type.propagated -= record.state == DEAD_LETTER and bool(record.cause_id)
     state.totals[record.state] -= 1
-    state.changed_counts[record.kind] = kind
+    state.changed_counts[record.queue_type] = queue_type
     # A task that finished in this entry has no rows yet; deleting them is harmless.
     state.ended_records.pop(task_id, None)
     state.write(Table.ENDED, task_id, None)
-    state.write(Table.INDEX, (INDEX_CLASS[record.state], record.kind, record.seq), None)
+    state.write(Table.INDEX, (INDEX_CLASS[record.state], record.queue_type, record.seq), None)
     if record.extras is not None and (key := record.expiry_key()):
         state.write(Table.INDEX, key, None)
     state.deleted[task_id] = None

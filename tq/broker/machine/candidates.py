@@ -28,10 +28,10 @@ Target: TypeAlias = tuple[str, str]
 
 
 class Source(Protocol):
-    """The pending tasks of one kind in one category, at least one of which is eligible."""
+    """The pending tasks of one queue type in one category, at least one of which is eligible."""
 
     @property
-    def kind(self) -> ReadyQueue: ...
+    def queue_type(self) -> ReadyQueue: ...
 
     @property
     def category(self) -> int: ...
@@ -128,10 +128,10 @@ class Candidates:
         """Record that a source has an eligible task, or a better one than before."""
         node = self.sources.get(source)
         if node is None:
-            kind, node = source.kind, self._tops[source.category]
-            if self._caps and (TYPE, kind.task_type) in self._caps:
-                node = self._child(node, (TYPE, kind.task_type))
-            node = self.sources[source] = self._child(node, (QUEUE, kind.queue))
+            queue_type, node = source.queue_type, self._tops[source.category]
+            if self._caps and (TYPE, queue_type.task_type) in self._caps:
+                node = self._child(node, (TYPE, queue_type.task_type))
+            node = self.sources[source] = self._child(node, (QUEUE, queue_type.queue))
         node.offer(source, rank)
 
     def remove(self, source: Source) -> None:
@@ -181,7 +181,7 @@ class Candidates:
 
     def _move(self, source: Source) -> bool:
         """Put a source below its type's node if the type was capped after the source was listed."""
-        node, target = self.sources[source], (TYPE, source.kind.task_type)
+        node, target = self.sources[source], (TYPE, source.queue_type.task_type)
         if target not in self._caps or node.parent not in self._tops:
             return False
         rank = node.entries[source][0]

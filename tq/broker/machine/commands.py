@@ -178,8 +178,8 @@ class UpdatePrefetch(NamedTuple):
     waiting: Annotated[tuple[tuple[bytes, int], ...], Since(3, cluster_version=3, is_hint=True)] = ()
 
 
-class FreeKinds(NamedTuple):
-    """Forget the kinds with these numbers, skipping any that has a task. Reply: Done."""
+class FreeQueueTypes(NamedTuple):
+    """Forget the queue types with these numbers, skipping any that has a task. Reply: Done."""
 
     numbers: tuple[int, ...]
 
@@ -450,7 +450,7 @@ Command: TypeAlias = (
     | RaiseVersion
     | ChangeTask
     | UpdatePrefetch
-    | FreeKinds
+    | FreeQueueTypes
     | SetOverride
     | ReopenKeys
     | SetQueueWeights
@@ -508,7 +508,7 @@ COMMANDS: dict[type[Command], CommandRow] = {
     RaiseVersion: CommandRow(15),
     ChangeTask: CommandRow(16, 2, "UpdateTask"),
     UpdatePrefetch: CommandRow(17, 2, "Prefetch"),
-    FreeKinds: CommandRow(20, 2, "freeing queue and task type names"),
+    FreeQueueTypes: CommandRow(20, 2, "freeing queue and task type names"),
     PutField: CommandRow(23, 2, "the key-value store"),
     DeleteField: CommandRow(24, 2, "the key-value store"),
     ExpireFields: CommandRow(25, 2, "the key-value store"),

@@ -72,13 +72,13 @@ class ApplyResult(NamedTuple):
     ended: tasks that finished. A later command in the entry may have retried or deleted one; `archived` is
     authoritative.
     changed: every changed task, finished ones included, in order of first change.
-    leased: (kind, milliseconds spent ready) for each new lease.
+    leased: (queue type, milliseconds spent ready) for each new lease.
     attempts: unsuccessful attempts, with their tasks.
     member_results: the results of tasks in workflows, by seq. They too serve reads.
     attempt_sessions: the session that made each of `attempts`.
     completions: (session, tasks that it completed) for each settle.
     opened_or_closed: the sessions that registered or were closed.
-    suspended: (kind, milliseconds) for each run that ended in a wait. It is not among `attempts`.
+    suspended: (queue type, milliseconds) for each run that ended in a wait. It is not among `attempts`.
     """
 
     replies: list[Reply | TqError]

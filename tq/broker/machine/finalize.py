@@ -107,10 +107,10 @@ def failed_dependency_reason(task_id: bytes, end: int) -> str:
 def _end_one(state: MachineState, task: LiveTask, end: int, *, reason: str, lease: Lease | None) -> None:
     old = task.state
     state.transition(task, end)
-    if old == PENDING and task.seq in task.policy.kind.keyed:
+    if old == PENDING and task.seq in task.policy.queue_type.keyed:
         state.flow.dequeue(task)
     elif old == PENDING:
-        task.policy.kind.discard(task, task.policy.priority)
+        task.policy.queue_type.discard(task, task.policy.priority)
     elif old in (SCHEDULED, RETRYING):
         state.timers.cancel(task.due_ms, DUE, task)
     if task.extras is not None and task.extras.flow is not None:
@@ -119,7 +119,7 @@ def _end_one(state: MachineState, task: LiveTask, end: int, *, reason: str, leas
         state.flow.remove(task)
     del state.live_tasks[task.task_id]
     state.ended.append(task)
-    state.changed_counts[task.policy.kind.number] = task.policy.kind
+    state.changed_counts[task.policy.queue_type.number] = task.policy.queue_type
     _archive(state, task, reason, lease)
     if (extras := task.extras) is not None:
         _release_extras(state, task, extras, old)
@@ -129,14 +129,14 @@ def _end_one(state: MachineState, task: LiveTask, end: int, *, reason: str, leas
         state.runs_ms.append(state.clock_ms - lease.started_ms)
     elif end == DEAD_LETTER:
         state.failed_count += 1
-        task.policy.kind.propagated += bool(state.ended_records[task.task_id].cause_id)
+        task.policy.queue_type.propagated += bool(state.ended_records[task.task_id].cause_id)
 
 
 def _archive(state: MachineState, task: LiveTask, reason: str, lease: Lease | None) -> None:
     policy = task.policy
     record = EndedRecord(
         task.seq,
-        policy.kind.number,
+        policy.queue_type.number,
         policy.priority,
         policy.timeout_ms,
         policy.max_retries,

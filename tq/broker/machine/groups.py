@@ -1,7 +1,7 @@
-"""Creates and removes consumer groups, and links them to the kinds that they serve.
+"""Creates and removes consumer groups, and links them to the queue types that they serve.
 
-A group can serve every kind there is, so both directions can be spread over several entries. The links are
-not stored and change no choice: a group is fully linked before it gets its first free slot.
+A group can serve every queue type there is, so both directions can be spread over several entries. The
+links are not stored and change no choice: a group is fully linked before it gets its first free slot.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from tq.broker.machine.sessions import ConsumerGroup, Session
 from tq.broker.machine.state import MachineState
 
 LINKS_MAX = 1_000
-"""Kinds linked by a session that opens without slots, or unlinked by an entry."""
+"""Queue types linked by a session that opens without slots, or unlinked by an entry."""
 
 
 def get_or_create_group(
@@ -32,11 +32,11 @@ def get_or_create_group(
 
 
 def has_many_unlinked(state: MachineState, queues: tuple[str, ...], task_types: tuple[str, ...]) -> bool:
-    """Whether a session with slots for these queues and types may have to link more than LINKS_MAX kinds."""
+    """Whether a session with slots for these queues and types may need more than LINKS_MAX links."""
     group = state.groups.get((frozenset(queues), frozenset(task_types)))
     if group is not None:
         return group.linking is not None
-    sizes = [len(state.kinds_by_queue.get(queue, ())) for queue in queues]
+    sizes = [len(state.queue_types_by_queue.get(queue, ())) for queue in queues]
     return sum([min(size, len(task_types) or size) for size in sizes]) > LINKS_MAX
 
 
@@ -50,48 +50,50 @@ def leave_group(state: MachineState, session: Session) -> None:
 
 
 def unlink_groups(state: MachineState) -> None:
-    """Unlink up to LINKS_MAX kinds from removed groups."""
+    """Unlink up to LINKS_MAX queue types from removed groups."""
     budget = LINKS_MAX
     while state.unlinking and (budget := budget - len(list(islice(state.unlinking[0], budget)))):
         state.unlinking.popleft()
 
 
 def _link(state: MachineState, group: ConsumerGroup) -> Iterator[None]:
-    for kind in _kinds_of(state, group):
-        # A kind that is newer than the group is linked already.
-        if group not in kind.groups:
-            kind.groups.append(group)
-            for source, rank in _ready_sources(state, kind):
+    for queue_type in _queue_types_of(state, group):
+        # A queue type that is newer than the group is linked already.
+        if group not in queue_type.groups:
+            queue_type.groups.append(group)
+            for source, rank in _ready_sources(state, queue_type):
                 group.candidates.offer(source, rank)
         yield
 
 
 def _unlink(state: MachineState, group: ConsumerGroup) -> Iterator[None]:
-    for kind in _kinds_of(state, group):
-        if group in kind.groups:
-            kind.groups.remove(group)
-            for source, _ in _ready_sources(state, kind):
+    for queue_type in _queue_types_of(state, group):
+        if group in queue_type.groups:
+            queue_type.groups.remove(group)
+            for source, _ in _ready_sources(state, queue_type):
                 group.candidates.remove(source)
         yield
 
 
-def _ready_sources(state: MachineState, kind: ReadyQueue) -> list[tuple[Source, int]]:
-    found: list[tuple[Source, int]] = [(kind, kind.next_rank())] if kind.mask else []
-    for is_fair in (False, True) if kind.keyed else ():
-        root = state.flow.roots.get((kind.number, is_fair))
+def _ready_sources(state: MachineState, queue_type: ReadyQueue) -> list[tuple[Source, int]]:
+    found: list[tuple[Source, int]] = [(queue_type, queue_type.next_rank())] if queue_type.mask else []
+    for is_fair in (False, True) if queue_type.keyed else ():
+        root = state.flow.roots.get((queue_type.number, is_fair))
         if root is not None and root.rank is not None:
             found.append((root, root.rank))
     return found
 
 
-def _kinds_of(state: MachineState, group: ConsumerGroup) -> Iterator[ReadyQueue]:
-    """Each queue costs its kinds or the group's types, whichever is less. Kinds may change between steps."""
+def _queue_types_of(state: MachineState, group: ConsumerGroup) -> Iterator[ReadyQueue]:
+    """Each queue costs its task types or the group's, whichever are fewer. They may change between steps."""
     queues, task_types = group.key
     for queue in queues:
-        kinds = state.kinds_by_queue.get(queue, ())
+        queue_types = state.queue_types_by_queue.get(queue, ())
         if not task_types:
-            yield from list(kinds)
-        elif len(kinds) < len(task_types):
-            yield from [kind for kind in kinds if kind.task_type in group.task_types]
+            yield from list(queue_types)
+        elif len(queue_types) < len(task_types):
+            yield from [queue_type for queue_type in queue_types if queue_type.task_type in group.task_types]
         else:
-            yield from [kind for name in task_types if (kind := state.kinds.get((queue, name)))]
+            yield from [
+                queue_type for name in task_types if (queue_type := state.queue_types.get((queue, name)))
+            ]

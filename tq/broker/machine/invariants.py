@@ -19,8 +19,8 @@ def check_invariants(state: MachineState) -> None:
     _check_counts(state)
     for task in state.live_tasks.values():
         _check_task(state, task)
-    for kind in state.kinds.values():
-        _check_ready(kind)
+    for queue_type in state.queue_types.values():
+        _check_ready(queue_type)
     for session in state.sessions.values():
         _check_session(state, session)
     for group in state.groups.values():
@@ -33,29 +33,31 @@ def check_invariants(state: MachineState) -> None:
 
 
 def _check_counts(state: MachineState) -> None:
-    live = {number: [0] * COMPLETED for number in state.kinds_by_number}
+    live = {number: [0] * COMPLETED for number in state.queue_types_by_number}
     tiers = [0, 0, 0]
     for task in state.live_tasks.values():
-        live[task.policy.kind.number][task.state] += 1
+        live[task.policy.queue_type.number][task.state] += 1
         if task.state == PENDING:
             tiers[task.policy.tier] += 1
     assert state.tiers == tiers, "tiers count the pending tasks"
-    assert len(live) == len(state.kinds), "every kind is registered by name and number"
-    for index in (state.kinds_by_queue, state.kinds_by_type):
-        listed = [kind.number for kinds in index.values() for kind in kinds]
-        assert sorted(listed) == sorted(live), "kinds are indexed"
-        assert all(index.values()), "a listed queue or type has a kind"
-    assert list(state.queue_names) == sorted({*state.kinds_by_queue, *state.pauses}), (
+    assert len(live) == len(state.queue_types), "every queue type is registered by name and number"
+    for index in (state.queue_types_by_queue, state.queue_types_by_type):
+        listed = [queue_type.number for queue_types in index.values() for queue_type in queue_types]
+        assert sorted(listed) == sorted(live), "queue types are indexed"
+        assert all(index.values()), "a listed queue or type has a queue type"
+    assert list(state.queue_names) == sorted({*state.queue_types_by_queue, *state.pauses}), (
         "queue names are in order"
     )
     totals = [0] * 10
-    for kind in state.kinds.values():
-        name = f"{kind.queue}/{kind.task_type}"
-        assert state.kinds_by_number[kind.number] is kind, f"{name} is registered under its number"
-        assert kind.counts[:COMPLETED] == live[kind.number], f"counts of {name}"
-        assert min(kind.counts) >= 0, f"a count of {name} is negative"
-        totals = [left + right for left, right in zip(totals, kind.counts, strict=True)]
-    assert state.totals == totals, "totals are the sum over kinds"
+    for queue_type in state.queue_types.values():
+        name = f"{queue_type.queue}/{queue_type.task_type}"
+        assert state.queue_types_by_number[queue_type.number] is queue_type, (
+            f"{name} is registered under its number"
+        )
+        assert queue_type.counts[:COMPLETED] == live[queue_type.number], f"counts of {name}"
+        assert min(queue_type.counts) >= 0, f"a count of {name} is negative"
+        totals = [left + right for left, right in zip(totals, queue_type.counts, strict=True)]
+    assert state.totals == totals, "totals are the sum over queue types"
 
 
 def _check_task(state: MachineState, task: LiveTask) -> None:
@@ -81,11 +83,11 @@ def _check_task(state: MachineState, task: LiveTask) -> None:
         assert task.extras is None or not task.extras.is_held, f"{name}: a held task is blocked"
 
 
-def _check_ready(kind: ReadyQueue) -> None:
+def _check_ready(queue_type: ReadyQueue) -> None:
     ready: list[LiveTask] = []
-    for priority, bucket in kind.buckets.items():
-        assert kind.mask >> priority & 1, "a bucket is in the mask"
-        heap = kind.requeued.get(priority, [])
+    for priority, bucket in queue_type.buckets.items():
+        assert queue_type.mask >> priority & 1, "a bucket is in the mask"
+        heap = queue_type.requeued.get(priority, [])
         assert bucket or heap, "a bucket that is in the mask holds something"
         assert not bucket or bucket[0].state == PENDING, "the front of a bucket is valid"
         assert not heap or heap[0][1].state == PENDING, "the front of a requeue heap is valid"
@@ -94,14 +96,14 @@ def _check_ready(kind: ReadyQueue) -> None:
         waiting += [task for _, task in heap if task.state == PENDING]
         assert all(task.policy.priority == priority for task in waiting), "priority and bucket agree"
         stale = len(bucket) + len(heap) - len(waiting)
-        assert stale <= kind.stale, "stale entries are counted"
+        assert stale <= queue_type.stale, "stale entries are counted"
         ready += waiting
     assert len({id(task) for task in ready}) == len(ready), "a task is queued once"
-    assert len(ready) + len(kind.keyed) == kind.counts[PENDING], "every pending task is queued"
-    assert bin(kind.mask).count("1") == len(kind.buckets), "mask and buckets agree"
-    assert kind.requeued.keys() <= kind.buckets.keys(), "every requeue heap has a bucket"
+    assert len(ready) + len(queue_type.keyed) == queue_type.counts[PENDING], "every pending task is queued"
+    assert bin(queue_type.mask).count("1") == len(queue_type.buckets), "mask and buckets agree"
+    assert queue_type.requeued.keys() <= queue_type.buckets.keys(), "every requeue heap has a bucket"
     if ready:
-        assert kind.peek() is min(ready, key=_rank), "highest priority first, then first in, first out"
+        assert queue_type.peek() is min(ready, key=_rank), "highest priority first, then first in, first out"
 
 
 def _check_session(state: MachineState, session: Session) -> None:
@@ -152,8 +154,10 @@ def _check_group(state: MachineState, group: ConsumerGroup) -> None:
     if group.linking is not None:
         assert not group.free | group.prefetching, "a group with a free slot is linked"
         return
-    for kind in state.kinds.values():
-        assert (group in kind.groups) == group.serves(kind), "kinds know the groups that serve them"
+    for queue_type in state.queue_types.values():
+        assert (group in queue_type.groups) == group.serves(queue_type), (
+            "queue types know the groups that serve them"
+        )
     _check_candidates(state, group)
     if has_work(group):
         assert not group.free | group.prefetching or group.is_awake, (
@@ -162,14 +166,14 @@ def _check_group(state: MachineState, group: ConsumerGroup) -> None:
 
 
 def _check_candidates(state: MachineState, group: ConsumerGroup) -> None:
-    sources: list[Source] = [kind for kind in state.kinds.values() if kind.mask]
-    sources = [source for source in (*sources, *state.flow.ready) if group.serves(source.kind)]
+    sources: list[Source] = [queue_type for queue_type in state.queue_types.values() if queue_type.mask]
+    sources = [source for source in (*sources, *state.flow.ready) if group.serves(source.queue_type)]
     assert group.candidates.sources.keys() == set(sources), "groups list exactly the ready sources"
     eligible = [
         source
         for source in sources
-        if source.kind.queue not in state.pauses
-        and all(cap.is_open for cap in state.flow.caps_of(source.kind))
+        if source.queue_type.queue not in state.pauses
+        and all(cap.is_open for cap in state.flow.caps_of(source.queue_type))
     ]
     for category in (PLAIN, KEYED, FAIR):
         rivals = [source for source in eligible if source.category == category]

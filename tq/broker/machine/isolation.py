@@ -84,7 +84,7 @@ def _with_free_slot(group: ConsumerGroup) -> Iterator[Session]:
 def park(state: MachineState, task: LiveTask, spread: int) -> None:
     """Schedule a dequeued task to ask again, so that it does not hold up its queue. `spread` is arbitrary."""
     mark_suspect(task).is_parked = True
-    period_ms = task.policy.kind.counts[SCHEDULED] * PARKED_MS_PER_TASK
+    period_ms = task.policy.queue_type.counts[SCHEDULED] * PARKED_MS_PER_TASK
     period_ms = min(max(period_ms, PARKED_MS_MIN), PARKED_MS_MAX)
     state.wait_until(task, SCHEDULED, state.clock_ms + period_ms // 4 + spread % period_ms)
 
@@ -123,7 +123,7 @@ def review_reservations(state: MachineState) -> None:
 
 def start(state: MachineState, task: LiveTask, lease: Lease) -> None:
     """Deliver a reserved task, unless its queue or one of its keys has been paused meanwhile."""
-    if task.policy.kind.queue in state.pauses or is_held_by_closed_key(state, task):
+    if task.policy.queue_type.queue in state.pauses or is_held_by_closed_key(state, task):
         withdraw(state, task)
         return
     mode = ALONE if count_leases(state, state.sessions[lease.session_id]) == 1 else BESIDE

@@ -176,18 +176,18 @@ def _emit(state: MachineState, changed: list[LiveTask]) -> None:
         task.indexed_class = new_class = INDEX_CLASS[task.state]
         is_live = task.state < COMPLETED
         if new_class != old_class:
-            kind = task.policy.kind.number
+            queue_type = task.policy.queue_type.number
             if old_class:
-                write((index, (old_class, kind, seq), None))
+                write((index, (old_class, queue_type, seq), None))
             if is_live:
-                write((index, (new_class, kind, seq), task.task_id))
+                write((index, (new_class, queue_type, seq), task.task_id))
         if is_live:
             write((live, seq, task.record()))
         elif old_class:
             write((live, seq, None))
     for task_id, record in state.ended_records.items():
         write((ended, task_id, record))
-        write((index, (INDEX_CLASS[record.state], record.kind, record.seq), task_id))
+        write((index, (INDEX_CLASS[record.state], record.queue_type, record.seq), task_id))
     for number, counted in state.changed_counts.items():
         row = tuple(counted.counts[COMPLETED:])
         write((Table.COUNT, number, (*row, counted.propagated) if counted.propagated else row))

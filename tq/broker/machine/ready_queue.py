@@ -1,4 +1,4 @@
-"""The ready tasks of one kind, a (queue, task type) pair: strict priority, then FIFO.
+"""The ready tasks of one queue type (a pair of queue and task type): strict priority, then FIFO.
 
 Each priority has a deque, and a bit mask finds the highest non-empty one. Requeued tasks keep their order and
 go in a heap beside the deque, which avoids a search. Deletion is lazy: an entry that is no longer PENDING
@@ -46,11 +46,11 @@ class Consumers(Protocol):
 
 
 class ReadyQueue:
-    """The ready tasks and task counts of one kind.
+    """The ready tasks and task counts of one queue type.
 
     counts: tasks per state, finished ones included.
     propagated: the dead letters among them that have an `EndedRecord.cause_id`.
-    groups: the consumer groups that serve this kind.
+    groups: the consumer groups that serve this queue type.
     buckets: priority -> deque, one per set bit of `mask`.
     requeued: priority -> heap of (order, task).
     keyed: seq -> leaf, for the pending tasks that use flow control. They are not in the buckets.
@@ -86,8 +86,8 @@ class ReadyQueue:
         self.groups: list[Consumers] = []
 
     @property
-    def kind(self) -> ReadyQueue:
-        """A kind is the `Source` of its own plain tasks."""
+    def queue_type(self) -> ReadyQueue:
+        """A queue type is the `Source` of its own plain tasks."""
         return self
 
     def append(self, task: LiveTask, priority: int) -> None:
@@ -120,7 +120,7 @@ class ReadyQueue:
         return bucket[0]
 
     def pop(self) -> LiveTask:
-        """Remove and return the task to run next. The kind must not be empty."""
+        """Remove and return the task to run next. The queue type must not be empty."""
         if self.requeued:
             return self._pop_merged()
         priority = self.mask.bit_length() - 1

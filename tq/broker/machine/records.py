@@ -24,12 +24,17 @@ class TaskPolicy:
     tier: 0, 1 or 2 for low, normal or high priority.
     """
 
-    __slots__ = ("kind", "max_retries", "priority", "retry", "tier", "timeout_ms")
+    __slots__ = ("max_retries", "priority", "queue_type", "retry", "tier", "timeout_ms")
 
     def __init__(
-        self, kind: ReadyQueue, priority: int, timeout_ms: int, max_retries: int, retry: RetryPolicy | None
+        self,
+        queue_type: ReadyQueue,
+        priority: int,
+        timeout_ms: int,
+        max_retries: int,
+        retry: RetryPolicy | None,
     ) -> None:
-        self.kind = kind
+        self.queue_type = queue_type
         self.priority = priority
         self.tier = (priority >= PRIORITY_NORMAL_MIN) + (priority >= PRIORITY_HIGH_MIN)
         self.timeout_ms = timeout_ms
@@ -268,7 +273,7 @@ class LiveTask:
         policy = self.policy
         return (
             self.task_id,
-            policy.kind.number,
+            policy.queue_type.number,
             policy.priority,
             policy.timeout_ms,
             policy.max_retries,
@@ -293,7 +298,7 @@ class EndedRecord(NamedTuple):
     """
 
     seq: int
-    kind: int
+    queue_type: int
     priority: int
     timeout_ms: int
     max_retries: int
@@ -343,7 +348,7 @@ class EndedRecord(NamedTuple):
     def expiry_key(self) -> tuple[int, int, int] | None:
         """Return the INDEX key that schedules this task's deletion, if it completed and has a result TTL.
 
-        The second of expiry, rounded up, takes the place of the kind.
+        The second of expiry, rounded up, takes the place of the queue type.
         """
         extras = extras_from_record(self.extras) if self.state == COMPLETED else None
         if extras is None or not extras.result_ttl_ms:

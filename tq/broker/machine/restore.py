@@ -70,10 +70,10 @@ def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> Non
         state.index, state.clock_ms, state.sequence = record[:3]
         # Without this field, any existing task may have been imported.
         state.imported_seq = record[4] if len(record) > 4 else state.sequence
-        state.last_kind = record[5] if len(record) > 5 else 0
+        state.last_queue_type = record[5] if len(record) > 5 else 0
         state.lease_limit = record[6] if len(record) > 6 else NO_LEASE_LIMIT
     elif table is Table.KIND:
-        state.add_kind(key, record[0], record[1])
+        state.add_queue_type(key, record[0], record[1])
     elif table is Table.QUEUE:
         state.set_pause(key, Pause(*record))
     elif table is Table.UNIQUE:
@@ -88,9 +88,11 @@ def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> Non
 
 
 def _restore_task(state: MachineState, seq: int, record: Any) -> None:
-    task_id, kind, priority, timeout_ms, max_retries, retry = record[:6]
+    task_id, queue_type, priority, timeout_ms, max_retries, retry = record[:6]
     retry = decode_retry_policy(retry)
-    policy = state.intern_policy(state.kinds_by_number[kind], priority, timeout_ms, max_retries, retry)
+    policy = state.intern_policy(
+        state.queue_types_by_number[queue_type], priority, timeout_ms, max_retries, retry
+    )
     task_state, order, created_ms, updated_ms, due_ms, attempts, counters, extras, lease = record[6:15]
     task = LiveTask(task_id, seq, policy, task_state, created_ms, extras_from_record(extras))
     task.order = order
@@ -110,13 +112,13 @@ def _restore_task(state: MachineState, seq: int, record: Any) -> None:
         if task.lease.mode >= RESERVED:
             state.isolated_tasks[session.session_id] = task
     state.live_tasks[task_id] = task
-    policy.kind.counts[task_state] += 1
+    policy.queue_type.counts[task_state] += 1
     state.totals[task_state] += 1
 
 
 def _restore_counts(state: MachineState, number: int, record: Any) -> None:
-    counts = state.kinds_by_number[number].counts
-    state.kinds_by_number[number].propagated = record[4] if len(record) > 4 else 0
+    counts = state.queue_types_by_number[number].counts
+    state.queue_types_by_number[number].propagated = record[4] if len(record) > 4 else 0
     for offset, count in enumerate(record[:4]):
         counts[COMPLETED + offset] = count
         state.totals[COMPLETED + offset] += count
@@ -211,8 +213,8 @@ def digest(state: MachineState) -> str:
 
 def _parts(state: MachineState) -> Iterator[object]:
     yield state.record()
-    for kind in state.kinds.values():
-        yield kind.number, kind.queue, kind.task_type, kind.counts
+    for queue_type in state.queue_types.values():
+        yield queue_type.number, queue_type.queue, queue_type.task_type, queue_type.counts
     for task in sorted(state.live_tasks.values(), key=_seq):
         yield task.record()
     for session in sorted(state.sessions.values(), key=_session_id):

@@ -121,10 +121,10 @@ def _serve(
         if state.totals[IN_PROGRESS] >= running_max:
             group.wake()
             break
-        kind = source.kind
-        task = kind.pop()
+        queue_type = source.queue_type
+        task = queue_type.pop()
         if task.extras is not None and _is_overdue(state, task):
-            kind.requeue(task, task.policy.priority)
+            queue_type.requeue(task, task.policy.priority)
             if overdue == overdue_max:
                 group.wake()
                 break
@@ -135,7 +135,7 @@ def _serve(
         is_isolated = task.attempts > 1 and isolation.must_run_alone(state, task)
         if (is_suspect or is_isolated) and mode == PREFETCHED:
             # It waits for a free slot, and nothing overtakes it.
-            kind.requeue(task, task.policy.priority)
+            queue_type.requeue(task, task.policy.priority)
             group.wake()
             break
         session = group.next_of(positions, position)
@@ -145,7 +145,7 @@ def _serve(
         elif (host := isolation.choose_session(state, group)) is not None:
             _lease_alone(state, task, host, leased)
         elif overdue == overdue_max:
-            kind.requeue(task, task.policy.priority)
+            queue_type.requeue(task, task.policy.priority)
             group.wake()
             break
         else:
@@ -202,7 +202,7 @@ def _serve_keyed(
             group.wake()
             break
         if source.category == PLAIN:
-            source.kind.pop()
+            source.queue_type.pop()
         flow.start(task)
         if task is chosen:
             selector.record(session, source)
@@ -231,10 +231,10 @@ def _park(state: MachineState, task: LiveTask) -> None:
 
 
 def _dequeue_and_park(state: MachineState, task: LiveTask) -> None:
-    if task.seq in task.policy.kind.keyed:
+    if task.seq in task.policy.queue_type.keyed:
         state.flow.dequeue(task)
     else:
-        task.policy.kind.pop()
+        task.policy.queue_type.pop()
     _park(state, task)
 
 
@@ -259,7 +259,7 @@ def _lease(
     )
     task.lease = Lease(session.session_id, session.worker_id, state.index, now_ms, deadline_ms, mode)
     task.attempts += 1
-    state.leased.append((task.policy.kind, now_ms - task.updated_ms))
+    state.leased.append((task.policy.queue_type, now_ms - task.updated_ms))
     state.transition(task, IN_PROGRESS)
     state.deadlines.add(task, deadline_ms)
     session.is_isolating = mode == ISOLATED

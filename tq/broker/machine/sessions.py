@@ -31,7 +31,7 @@ class ConsumerGroup:
     slots: the members' total capacity.
     weighted: how many members have queue weights.
     candidates: the queues that have a task for it.
-    linking: takes a step per kind that has yet to be linked to the group, or None; see `groups`.
+    linking: takes a step per queue type that has yet to be linked to the group, or None; see `groups`.
     """
 
     __slots__ = (
@@ -72,11 +72,13 @@ class ConsumerGroup:
         self.woken = woken
         self.is_awake = False
 
-    def serves(self, kind: ReadyQueue) -> bool:
-        return kind.queue in self.queues and (kind.task_type in self.task_types or not self.task_types)
+    def serves(self, queue_type: ReadyQueue) -> bool:
+        return queue_type.queue in self.queues and (
+            queue_type.task_type in self.task_types or not self.task_types
+        )
 
     def link(self, limit: int | None = None) -> None:
-        """Link up to `limit` more kinds, or all."""
+        """Link up to `limit` more queue types, or all."""
         if self.linking is not None and len(list(islice(self.linking, limit))) != limit:
             self.linking = None
 

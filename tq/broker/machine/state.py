@@ -46,10 +46,10 @@ from tq.task import (
 
 POLICIES_MAX = 10_000
 """Size of the policy cache. It is cleared when full; policies in use are unaffected."""
-KINDS_MAX = 100_000
+QUEUE_TYPES_MAX = 100_000
 """Limit on (queue, task type) pairs in use, because generated names could exhaust memory."""
-KIND_NUMBER_MAX = 2**32 - 1
-"""The highest kind number that fits in a key. Numbers are never reused."""
+QUEUE_TYPE_NUMBER_MAX = 2**32 - 1
+"""The highest queue type number that fits in a key. Numbers are never reused."""
 DEPENDENTS_MAX = 1_000
 """From version 2, the dependents that an entry resolves at once. The rest are deferred to ticks."""
 DEFERRED_PREFIX = "unresolved/"
@@ -143,24 +143,24 @@ class MachineState:
         # Above this seq, tasks are in order of creation time. Imported tasks may be older than their seq
         # suggests.
         self.imported_seq = 0
-        self.last_kind = 0
-        # The kinds of other namespaces, which count towards KINDS_MAX. The applier sets it before an entry.
-        self.kinds_elsewhere = 0
+        self.last_queue_type = 0
+        # Those of other namespaces, which count towards QUEUE_TYPES_MAX. The applier sets it for each entry.
+        self.queue_types_elsewhere = 0
         self.lease_limit = NO_LEASE_LIMIT
         self.live_tasks: dict[bytes, LiveTask] = {}
-        self.kinds: dict[tuple[str, str], ReadyQueue] = {}
-        self.kinds_by_number: dict[int, ReadyQueue] = {}
-        self.kinds_by_queue: dict[str, dict[ReadyQueue, None]] = {}
-        self.kinds_by_type: dict[str, dict[ReadyQueue, None]] = {}
-        # The queues that have a kind or are paused.
+        self.queue_types: dict[tuple[str, str], ReadyQueue] = {}
+        self.queue_types_by_number: dict[int, ReadyQueue] = {}
+        self.queue_types_by_queue: dict[str, dict[ReadyQueue, None]] = {}
+        self.queue_types_by_type: dict[str, dict[ReadyQueue, None]] = {}
+        # The queues that have a queue type or are paused.
         self.queue_names: SortedSet[str] = SortedSet()
-        self._removed_kinds = 0
+        self._removed_queue_types = 0
         self.sessions: dict[bytes, Session] = {}
         # The sessions of each worker process, and by session id the tasks that have one to themselves.
         self.processes: dict[ProcessKey, list[Session]] = {}
         self.isolated_tasks: dict[bytes, LiveTask] = {}
         self.groups: dict[tuple[frozenset[str], frozenset[str]], ConsumerGroup] = {}
-        # The steps that detach removed groups from their kinds.
+        # The steps that detach removed groups from their queue types.
         self.unlinking: deque[Iterator[None]] = deque()
         self.unique: dict[str, UniqueKeyOwner] = {}
         self.pauses: dict[str, Pause] = {}
@@ -190,7 +190,7 @@ class MachineState:
         row = (self.index, self.clock_ms, self.sequence)
         if self.version < META_ROW_VERSION:
             return row
-        added = (self.version, self.imported_seq, self.last_kind)
+        added = (self.version, self.imported_seq, self.last_queue_type)
         return (*row, *added) if self.version < LEASE_LIMIT_ROW_VERSION else (*row, *added, self.lease_limit)
 
     # ------------------------------------------------------------ one entry
@@ -232,37 +232,43 @@ class MachineState:
     def write(self, table: Table, key: object, record: RowValue) -> None:
         self.writes.append((table, key, record))
 
-    # ------------------------------------------------------------ kinds and policies
+    # ------------------------------------------------------------ queue types and policies
 
-    def new_kind(self, queue: str, task_type: str) -> ReadyQueue:
-        """Create and persist a kind."""
-        kind = self.add_kind(self.last_kind + 1, queue, task_type)
-        self.write(Table.KIND, kind.number, (queue, task_type))
-        return kind
+    def new_queue_type(self, queue: str, task_type: str) -> ReadyQueue:
+        """Create and persist a queue type."""
+        queue_type = self.add_queue_type(self.last_queue_type + 1, queue, task_type)
+        self.write(Table.KIND, queue_type.number, (queue, task_type))
+        return queue_type
 
-    def add_kind(self, number: int, queue: str, task_type: str) -> ReadyQueue:
-        kind = ReadyQueue(number, queue, task_type)
-        self.last_kind = max(self.last_kind, number)
-        kind.groups = [group for group in self.groups.values() if group.serves(kind)]
-        self.kinds[queue, task_type] = self.kinds_by_number[number] = kind
-        if queue not in self.kinds_by_queue:
+    def add_queue_type(self, number: int, queue: str, task_type: str) -> ReadyQueue:
+        queue_type = ReadyQueue(number, queue, task_type)
+        self.last_queue_type = max(self.last_queue_type, number)
+        queue_type.groups = [group for group in self.groups.values() if group.serves(queue_type)]
+        self.queue_types[queue, task_type] = self.queue_types_by_number[number] = queue_type
+        if queue not in self.queue_types_by_queue:
             self.queue_names.add(queue)
-        self.kinds_by_queue.setdefault(queue, {})[kind] = None
-        self.kinds_by_type.setdefault(task_type, {})[kind] = None
-        return kind
+        self.queue_types_by_queue.setdefault(queue, {})[queue_type] = None
+        self.queue_types_by_type.setdefault(task_type, {})[queue_type] = None
+        return queue_type
 
-    def remove_kind(self, kind: ReadyQueue) -> None:
-        del self.kinds_by_number[kind.number], self.kinds[kind.queue, kind.task_type]
-        for index, name in ((self.kinds_by_queue, kind.queue), (self.kinds_by_type, kind.task_type)):
-            del index[name][kind]
+    def remove_queue_type(self, queue_type: ReadyQueue) -> None:
+        del (
+            self.queue_types_by_number[queue_type.number],
+            self.queue_types[queue_type.queue, queue_type.task_type],
+        )
+        for index, name in (
+            (self.queue_types_by_queue, queue_type.queue),
+            (self.queue_types_by_type, queue_type.task_type),
+        ):
+            del index[name][queue_type]
             if not index[name]:
                 del index[name]
-        if kind.queue not in self.kinds_by_queue and kind.queue not in self.pauses:
-            self.queue_names.discard(kind.queue)
-        self._removed_kinds += 1
-        if self._removed_kinds > len(self.kinds):
+        if queue_type.queue not in self.queue_types_by_queue and queue_type.queue not in self.pauses:
+            self.queue_names.discard(queue_type.queue)
+        self._removed_queue_types += 1
+        if self._removed_queue_types > len(self.queue_types):
             # A dict does not shrink, and iterating over it visits the places of deleted items too.
-            self.kinds, self._removed_kinds = dict(self.kinds), 0
+            self.queue_types, self._removed_queue_types = dict(self.queue_types), 0
 
     def set_pause(self, queue: str, pause: Pause | None) -> None:
         if pause is not None:
@@ -270,27 +276,32 @@ class MachineState:
             self.queue_names.add(queue)
         else:
             del self.pauses[queue]
-            if queue not in self.kinds_by_queue:
+            if queue not in self.queue_types_by_queue:
                 self.queue_names.discard(queue)
         self.flow.update_target((QUEUE, queue))
 
-    def find_kinds(self, queue: str, task_type: str) -> Collection[ReadyQueue]:
-        """Return the kinds with this queue and task type, without a scan. An empty name matches any."""
+    def find_queue_types(self, queue: str, task_type: str) -> Collection[ReadyQueue]:
+        """Return the queue types with this queue and task type, without a scan. An empty name matches any."""
         if queue and task_type:
-            return [kind] if (kind := self.kinds.get((queue, task_type))) else []
+            return [queue_type] if (queue_type := self.queue_types.get((queue, task_type))) else []
         if queue:
-            return self.kinds_by_queue.get(queue, ())
-        return self.kinds_by_type.get(task_type, ()) if task_type else self.kinds.values()
+            return self.queue_types_by_queue.get(queue, ())
+        return self.queue_types_by_type.get(task_type, ()) if task_type else self.queue_types.values()
 
     def intern_policy(
-        self, kind: ReadyQueue, priority: int, timeout_ms: int, max_retries: int, retry: RetryPolicy | None
+        self,
+        queue_type: ReadyQueue,
+        priority: int,
+        timeout_ms: int,
+        max_retries: int,
+        retry: RetryPolicy | None,
     ) -> TaskPolicy:
-        key = (kind.number, priority, timeout_ms, max_retries, retry)
+        key = (queue_type.number, priority, timeout_ms, max_retries, retry)
         policy = self._policies.get(key)
         if policy is None:
             if len(self._policies) >= POLICIES_MAX:
                 self._policies.clear()
-            policy = self._policies[key] = TaskPolicy(kind, priority, timeout_ms, max_retries, retry)
+            policy = self._policies[key] = TaskPolicy(queue_type, priority, timeout_ms, max_retries, retry)
         return policy
 
     # ------------------------------------------------------------ task operations
@@ -300,19 +311,19 @@ class MachineState:
         self.live_tasks[task.task_id] = task
         policy = task.policy
         state = task.state
-        policy.kind.counts[state] += 1
+        policy.queue_type.counts[state] += 1
         self.totals[state] += 1
         self.touched[task.seq] = task
         if state == PENDING:
             self.tiers[policy.tier] += 1
             if task.extras is None or task.extras.flow is None:
-                policy.kind.append(task, policy.priority)
+                policy.queue_type.append(task, policy.priority)
             else:
                 self.flow.enqueue(task)
 
     def transition(self, task: LiveTask, state: int) -> None:
         """Change a task's state. The caller updates the ready queue."""
-        counts = task.policy.kind.counts
+        counts = task.policy.queue_type.counts
         totals = self.totals
         old = task.state
         counts[old] -= 1
@@ -337,7 +348,7 @@ class MachineState:
     def enqueue(self, task: LiveTask) -> None:
         """Queue a pending task whose order is the highest so far."""
         if task.extras is None or task.extras.flow is None:
-            task.policy.kind.append(task, task.policy.priority)
+            task.policy.queue_type.append(task, task.policy.priority)
         else:
             self.flow.enqueue(task)
 
@@ -345,7 +356,7 @@ class MachineState:
         """Make a task whose lease was released pending again, at its original position."""
         self.transition(task, PENDING)
         if task.extras is None or task.extras.flow is None:
-            task.policy.kind.requeue(task, task.policy.priority)
+            task.policy.queue_type.requeue(task, task.policy.priority)
         else:
             self.flow.enqueue(task)
 
@@ -360,19 +371,19 @@ class MachineState:
     def set_priority(self, task: LiveTask, priority: int) -> None:
         """Change a waiting task's priority. A pending task keeps its order, but its object is replaced."""
         old = task.policy
-        kind = old.kind
-        new = self.intern_policy(kind, priority, old.timeout_ms, old.max_retries, old.retry)
+        queue_type = old.queue_type
+        new = self.intern_policy(queue_type, priority, old.timeout_ms, old.max_retries, old.retry)
         if task.state == PENDING:
             self.tiers[old.tier] -= 1
             self.tiers[new.tier] += 1
-        if task.seq in kind.keyed:
+        if task.seq in queue_type.keyed:
             self.flow.dequeue(task)
             task.policy = new
             self.flow.enqueue(task)
         elif task.state == PENDING:
             task = self._dequeue(task)
             task.policy = new
-            kind.requeue(task, priority)
+            queue_type.requeue(task, priority)
         else:
             task.policy = new
         self.touched[task.seq] = task
@@ -385,7 +396,7 @@ class MachineState:
         """
         task = self.live_tasks[stale.task_id] = copy(stale)
         stale.state = CANCELLED
-        stale.policy.kind.discard(stale, stale.policy.priority)
+        stale.policy.queue_type.discard(stale, stale.policy.priority)
         if task.extras is not None and task.extras.expires_at_ms and not task.attempts:
             self.timers.cancel(task.extras.expires_at_ms, EXPIRY, stale)
             self.timers.add(task.extras.expires_at_ms, task.seq, EXPIRY, task)

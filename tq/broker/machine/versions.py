@@ -16,7 +16,7 @@ SUPPORTED_VERSION = 4
 # ---------------------------------------------------------------- version 2 (tq 0.2.0)
 
 META_ROW_VERSION = 2
-"""The META row held only the index, clock and sequence: no version, `imported_seq` or `last_kind`."""
+"""The META row held only the index, clock and sequence: no version, `imported_seq` or `last_queue_type`."""
 DEFERRED_DEPENDENTS_VERSION = 2
 """One entry resolved all the dependents of a task, however many."""
 ISOLATED_LAST_ATTEMPT_VERSION = 2
@@ -105,7 +105,7 @@ EMPTY_RESTART_VERSION = 4
 """`Emit.drops_checkpoint` had no effect without values or a checkpoint."""
 PROBE_STEPS_VERSION = 4
 """Only a probe that completed reopened a broken key, whatever steps it had saved."""
-OWN_KINDS_VERSION = 4
+OWN_QUEUE_TYPES_VERSION = 4
 """Other namespaces could use up all pairs of queue and task type."""
 
 

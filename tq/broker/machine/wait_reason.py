@@ -25,7 +25,7 @@ SIGNALS_SHOWN_MAX = 5
 
 
 def wait_reason(state: MachineState, task: LiveTask) -> str:
-    """Return the explanation. A kind's pending tasks share it, unless they are keyed or have run before."""
+    """Return the explanation. Pending tasks of a queue type share it, unless they are keyed or have run."""
     if task.state == PENDING:
         reason = _why_pending(state, task)
         is_isolated = isolation.must_run_alone(state, task)
@@ -105,21 +105,21 @@ def _describe_wait(state: MachineState, step: StepRecord) -> str:
 
 
 def _why_pending(state: MachineState, task: LiveTask) -> str:
-    kind = task.policy.kind
-    pause = state.pauses.get(kind.queue)
+    queue_type = task.policy.queue_type
+    pause = state.pauses.get(queue_type.queue)
     if pause is not None:
-        return f"queue {kind.queue!r} is paused" + (f": {pause.reason}" if pause.reason else "")
+        return f"queue {queue_type.queue!r} is paused" + (f": {pause.reason}" if pause.reason else "")
     if holding := [key for key in state.flow.keys_of(task) if not key.admits(task.task_id)]:
         return _why_held(max(holding, key=_closure_rank))
-    workers = sum(len(group.members) for group in kind.groups)
+    workers = sum(len(group.members) for group in queue_type.groups)
     if not workers:
-        return f"no connected worker serves type {kind.task_type!r} on queue {kind.queue!r}"
-    slots = sum(group.slots for group in kind.groups)
+        return f"no connected worker serves type {queue_type.task_type!r} on queue {queue_type.queue!r}"
+    slots = sum(group.slots for group in queue_type.groups)
     if not slots:
-        return f"every worker that serves type {kind.task_type!r} is draining"
+        return f"every worker that serves type {queue_type.task_type!r} is draining"
     if state.totals[IN_PROGRESS] >= state.lease_limit:
         return describe_lease_limit(state)
-    if reserved := sum(isolation.count_reserved(state, group) for group in kind.groups):
+    if reserved := sum(isolation.count_reserved(state, group) for group in queue_type.groups):
         return (
             f"waiting for a free slot; {reserved} of {_pluralize(workers, 'worker')} that can run it"
             " may start nothing until a task that crashed before has run alone"
@@ -127,7 +127,7 @@ def _why_pending(state: MachineState, task: LiveTask) -> str:
     return (
         f"waiting for a free slot; in use: {_pluralize(slots, 'slot')}"
         f" of {_pluralize(workers, 'worker')} that can run it;"
-        f" pending: {_pluralize(kind.counts[PENDING], 'task')} of this type;"
+        f" pending: {_pluralize(queue_type.counts[PENDING], 'task')} of this type;"
         " to run more at once, use tq-worker --concurrency auto or add workers"
     )
 

@@ -131,7 +131,7 @@ class _Reader:
         self._tables = tables
         self._queue = queue
         self._now_ms = now_ms
-        self._kinds = dict(tables.decoded(Table.KIND))
+        self._queue_types = dict(tables.decoded(Table.KIND))
         self._workflows = workflow_rows.WorkflowRows(lambda key: tables.get(KV_TABLE, key))
         self._live_ids: set[bytes] = set()
         """The unfinished tasks so far. They come oldest first, and a dependency is older than its task."""
@@ -139,7 +139,7 @@ class _Reader:
         """How many finished tasks still held one."""
 
     def items(self) -> Iterator[Item]:
-        queues = sorted({kind[0] for kind in self._kinds.values()})
+        queues = sorted({queue_type[0] for queue_type in self._queue_types.values()})
         if self._queue and self._queue not in queues:
             yield Item("unknown_queue", queues)
         for task_id, value in self._tables.scan(Table.ENDED):
@@ -339,8 +339,8 @@ class _Reader:
         extras = extras_from_record(record.extras) or TaskExtras()
         return _Task(self._spec(task_id, *record[1:6]), record.seq, record.state, 0, record.attempts, extras)
 
-    def _spec(self, task_id: bytes, kind: int, *policy: Any) -> TaskSpec:
-        queue, task_type = self._kinds[kind][:2]
+    def _spec(self, task_id: bytes, queue_type: int, *policy: Any) -> TaskSpec:
+        queue, task_type = self._queue_types[queue_type][:2]
         options = dict(zip(("priority", "timeout_ms", "max_retries", "retry"), policy, strict=True))
         return TaskSpec(task_id, task_type, queue=queue, **options)
 

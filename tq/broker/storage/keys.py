@@ -1,12 +1,12 @@
 """Key encoding. Tables are scanned in byte order.
 
 Integers are big-endian, so byte order is numeric order. Encoders raise struct.error or OverflowError for a
-value that does not fit. A kind is the number of a (queue, task type) pair. Field sizes are in bytes:
+value that does not fit. A queue type, a (queue, task type) pair, is stored as its number. Sizes are in bytes:
 
     LIVE, PAYLOAD, EXTRA, RESULT  seq 8
     ATTEMPT                       seq 8 | number 4
-    INDEX                         state class 1 | kind 4 | seq 8
-    KIND, COUNT                   kind 4
+    INDEX                         state class 1 | queue type 4 | seq 8
+    KIND, COUNT                   queue type 4
     METER                         minute 8
     ENDED, SESSION                id (16 bytes)
     UNIQUE, QUEUE, META           name, UTF-8
@@ -21,21 +21,21 @@ from collections.abc import Callable
 from struct import Struct
 
 SEQ_BYTES = 8
-KIND_BYTES = 4
+QUEUE_TYPE_BYTES = 4
 NAMESPACE_BYTES = 4
 
 _SEQ = Struct(">Q")
 _ATTEMPT = Struct(">QI")
 _INDEX = Struct(">BIQ")
 _INDEX_PREFIX = Struct(">BI")
-_KIND = Struct(">I")
+_QUEUE_TYPE = Struct(">I")
 
 
 # Bound directly, to save a Python call per row.
 seq_key: Callable[[int], bytes] = _SEQ.pack
 """Key of LIVE, PAYLOAD, EXTRA and RESULT."""
 index_key: Callable[[int, int, int], bytes] = _INDEX.pack
-"""Key of INDEX: state class, kind, seq."""
+"""Key of INDEX: state class, queue type, seq."""
 
 
 def seq_of(key: bytes) -> int:
@@ -48,25 +48,25 @@ def attempt_key(seq: int, number: int) -> bytes:
 
 
 def index_of(key: bytes) -> tuple[int, int, int]:
-    """(state class, kind, seq)"""
-    state_class, kind, seq = _INDEX.unpack(key)
-    return state_class, kind, seq
+    """(state class, queue type, seq)"""
+    state_class, queue_type, seq = _INDEX.unpack(key)
+    return state_class, queue_type, seq
 
 
-def index_range(state_class: int, kind: int | None = None) -> tuple[bytes, bytes]:
-    """(start, stop) of a scan over one state class, or over one kind in it."""
-    if kind is None:
+def index_range(state_class: int, queue_type: int | None = None) -> tuple[bytes, bytes]:
+    """(start, stop) of a scan over one state class, or over one queue type in it."""
+    if queue_type is None:
         prefix = bytes((state_class,))
     else:
-        prefix = _INDEX_PREFIX.pack(state_class, kind)
+        prefix = _INDEX_PREFIX.pack(state_class, queue_type)
     return prefix, prefix_end(prefix)
 
 
-def kind_key(kind: int) -> bytes:
-    return _KIND.pack(kind)
+def queue_type_key(queue_type: int) -> bytes:
+    return _QUEUE_TYPE.pack(queue_type)
 
 
-def kind_of(key: bytes) -> int:
+def queue_type_of(key: bytes) -> int:
     return int.from_bytes(key, "big")
 
 

@@ -17,14 +17,14 @@ ROWS = [DeadLetterRow(seq, bytes(16), 1, 1_000, "fatal: x", "fatal: x") for seq 
 
 
 class Rows:
-    """A synchronous in-memory DeadLetterScanner that records the kinds of each full-scan step."""
+    """A synchronous in-memory DeadLetterScanner that records the queue types of each full-scan step."""
 
     def __init__(self, left: list[DeadLetterRow]) -> None:
         self.left = left
         self.fully_scanned: list[list[int]] = []
         self.after_walk: Callable[[], None] = lambda: None
 
-    def kinds(self, scope: GroupDeadLetters) -> list[ReadyQueue]:
+    def queue_types(self, scope: GroupDeadLetters) -> list[ReadyQueue]:
         return [ReadyQueue(1, "default", "echo")] if self.left else []
 
     def total(self, scope: GroupDeadLetters) -> int:
@@ -43,12 +43,12 @@ class Rows:
 
     def step(
         self,
-        kinds: Sequence[int],
+        queue_types: Sequence[int],
         cursor: int,
         done: Callable[[list[DeadLetterRow] | TqError], None],
         peer: None,
     ) -> None:
-        self.fully_scanned.append(list(kinds))
+        self.fully_scanned.append(list(queue_types))
         done([row for row in self.left if not cursor or row.seq < cursor])
 
 
@@ -68,8 +68,8 @@ def asked(groups: DeadLetterGrouper) -> DeadLetters:
 
 
 def groups_over(rows: Rows) -> DeadLetterGrouper:
-    kinds = {1: ReadyQueue(1, "default", "echo")}
-    return DeadLetterGrouper(rows, kinds, lambda: 0, lambda seconds, then: then())  # type: ignore[arg-type]
+    queue_types = {1: ReadyQueue(1, "default", "echo")}
+    return DeadLetterGrouper(rows, queue_types, lambda: 0, lambda seconds, then: then())  # type: ignore[arg-type]
 
 
 def test_no_full_scan_when_all_rows_were_removed_since_the_last() -> None:

@@ -34,7 +34,7 @@ def small_slices(monkeypatch):
     monkeypatch.setattr(slices, "SLICE_ITEMS", 3)
     monkeypatch.setattr(statistics, "QUEUES_SHOWN_MAX", 8)
     monkeypatch.setattr(pagination, "STEP_BUCKETS", 3)
-    monkeypatch.setattr(counters, "KINDS_ON_DEMAND_MAX", 5)
+    monkeypatch.setattr(counters, "QUEUE_TYPES_ON_DEMAND_MAX", 5)
 
 
 async def test_waiting_jobs_share_one_slice_per_loop_iteration():
@@ -94,7 +94,7 @@ async def test_dead_letters_of_many_queues_are_grouped_and_listed(engine, monkey
 
 
 async def test_purge_of_many_queues_removes_them_from_the_statistics(engine, monkeypatch):
-    monkeypatch.setattr(retention, "KINDS_KEPT_MAX", 5)
+    monkeypatch.setattr(retention, "QUEUE_TYPES_KEPT_MAX", 5)
     await engine.submit(*[spec(queue=name) for name in NAMES], spec("other", queue="kept"))
 
     await engine.call(Purge(PENDING, task_type="echo"))

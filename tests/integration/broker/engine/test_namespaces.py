@@ -359,7 +359,7 @@ async def test_quotas_that_add_up_to_more_than_the_brokers_limit_are_reported():
 
 
 async def test_pairs_of_queue_and_task_type_are_limited_in_the_sum(engine, monkeypatch):
-    monkeypatch.setattr(submit, "KINDS_MAX", 3)
+    monkeypatch.setattr(submit, "QUEUE_TYPES_MAX", 3)
     await (await create(engine, "shop")).submit(spec("a"), spec("b"))
     await engine.submit(spec("a"))
 

@@ -186,7 +186,7 @@ def test_command_codes_are_never_reused() -> None:
         "RaiseVersion": 15,
         "ChangeTask": 16,
         "UpdatePrefetch": 17,
-        "FreeKinds": 20,
+        "FreeQueueTypes": 20,
         "SetOverride": 30,
         "SetQueueWeights": 31,
         "PutSchedule": 35,

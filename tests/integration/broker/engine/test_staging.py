@@ -34,7 +34,7 @@ async def test_the_reply_covers_every_part_and_later_submits_follow_them(engine)
 
 
 async def test_a_rejected_batch_leaves_no_part(engine, monkeypatch):
-    monkeypatch.setattr(submit, "KINDS_MAX", 1)
+    monkeypatch.setattr(submit, "QUEUE_TYPES_MAX", 1)
 
     with pytest.raises(BadRequest, match="pairs of queue and task type"):
         await engine.submit(*keyed(COUNT), spec("other"))

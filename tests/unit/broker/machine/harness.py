@@ -145,30 +145,30 @@ def check_rows(node: Node) -> None:
     index: dict[bytes, bytes] = {}
     live_rows: dict[bytes, bytes] = {}
     for live in state.live_tasks.values():
-        kind = live.policy.kind.number
-        index[keys.index_key(INDEX_CLASS[live.state], kind, live.seq)] = live.task_id
+        queue_type = live.policy.queue_type.number
+        index[keys.index_key(INDEX_CLASS[live.state], queue_type, live.seq)] = live.task_id
         live_rows.update(
             (key, value) for _, key, value in pack_writes([(Table.LIVE, live.seq, live.record())]) if value
         )
         assert live.task_id not in tables[Table.ENDED], "a live task is not among the ended ones"
-    counts = {number: [0] * 5 for number in state.kinds_by_number}
+    counts = {number: [0] * 5 for number in state.queue_types_by_number}
     seqs = {live.seq for live in state.live_tasks.values()}
     for task_id in tables[Table.ENDED]:
         record = node.rows.get(task_id)
         assert record is not None
-        index[keys.index_key(INDEX_CLASS[record.state], record.kind, record.seq)] = task_id
+        index[keys.index_key(INDEX_CLASS[record.state], record.queue_type, record.seq)] = task_id
         if expiry_key := record.expiry_key():
             index[keys.index_key(*expiry_key)] = task_id
-        counts[record.kind][record.state - COMPLETED] += 1
-        counts[record.kind][4] += bool(record.cause_id)
+        counts[record.queue_type][record.state - COMPLETED] += 1
+        counts[record.queue_type][4] += bool(record.cause_id)
         seqs.add(record.seq)
     assert tables[Table.LIVE] == live_rows
     assert tables[Table.INDEX] == index
-    assert set(tables[Table.COUNT]) <= set(tables[Table.KIND]) == set(map(keys.kind_key, counts))
-    for number, one in state.kinds_by_number.items():
+    assert set(tables[Table.COUNT]) <= set(tables[Table.KIND]) == set(map(keys.queue_type_key, counts))
+    for number, one in state.queue_types_by_number.items():
         assert [*one.counts[COMPLETED:], one.propagated] == counts[number]
-        row = tables[Table.COUNT].get(keys.kind_key(number))
-        stored = [0] * 4 if row is None else unpack_row(Table.COUNT, keys.kind_key(number), row)[1]
+        row = tables[Table.COUNT].get(keys.queue_type_key(number))
+        stored = [0] * 4 if row is None else unpack_row(Table.COUNT, keys.queue_type_key(number), row)[1]
         assert [*stored, 0][:5] == counts[number]
     assert {keys.seq_of(key) for key in tables[Table.PAYLOAD]} == seqs
     for table in (Table.EXTRA, Table.RESULT, Table.ATTEMPT):

@@ -1,4 +1,4 @@
-"""Granting and releasing many leases, and linking a group to many kinds, take several entries."""
+"""Granting and releasing many leases, and linking a group to many queue types, take several entries."""
 
 import pytest
 
@@ -67,7 +67,7 @@ def test_closing_in_steps_blames_the_same_tasks_as_closing_at_once():
 
 @pytest.fixture
 def many_types(monkeypatch):
-    """Five kinds with a task each, of which an entry links two."""
+    """Five queue types with a task each, of which an entry links two."""
     monkeypatch.setattr(groups, "LINKS_MAX", 2)
     monkeypatch.setattr(sessions, "LINKS_MAX", 2)
     broker = broker_with(2, 0)
@@ -76,10 +76,10 @@ def many_types(monkeypatch):
 
 
 def linked(broker):
-    return sum(bool(kind.groups) for kind in broker.machine.state.kinds.values())
+    return sum(bool(queue_type.groups) for queue_type in broker.machine.state.queue_types.values())
 
 
-def test_session_without_slots_links_its_kinds_in_steps(many_types):
+def test_session_without_slots_links_its_queue_types_in_steps(many_types):
     counts = []
     while groups.has_many_unlinked(many_types.machine.state, ("default",), ()):
         many_types.open(capacity=0, task_types=())
@@ -88,7 +88,7 @@ def test_session_without_slots_links_its_kinds_in_steps(many_types):
     assert counts == [2, 4, 5]
 
 
-def test_first_free_slot_links_the_rest_including_new_kinds(many_types):
+def test_first_free_slot_links_the_rest_including_new_queue_types(many_types):
     many_types.open(capacity=0, queues=("default", "later"), task_types=())
     many_types.submit(spec(5, queue="later"))
 

@@ -32,7 +32,7 @@ def test_repeated_changes_deliver_the_task_once_and_leave_bounded_garbage() -> N
 
     scenario.apply(*[ChangeTask(task_id(3), turn % 2, False) for turn in range(4 * STALE_MIN)])
 
-    assert sum(map(len, scenario.task(3).policy.kind.requeued.values())) <= STALE_MIN + 1
+    assert sum(map(len, scenario.task(3).policy.queue_type.requeued.values())) <= STALE_MIN + 1
     assert leased(scenario.open(capacity=9)) == [2, 3, 1]
 
 

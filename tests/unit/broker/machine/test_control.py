@@ -366,10 +366,10 @@ def test_deleted_import_leaves_nothing_behind(scenario: Scenario) -> None:
         assert not tables[table], table
 
 
-def test_import_that_would_make_too_many_kinds_is_refused_whole(
+def test_import_that_would_make_too_many_queue_types_is_refused_whole(
     scenario: Scenario, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tq.broker.machine.handlers.submit.KINDS_MAX", 1)
+    monkeypatch.setattr("tq.broker.machine.handlers.submit.QUEUE_TYPES_MAX", 1)
 
     assert isinstance(scenario.import_tasks(imported(1), imported(2, task_type="other")), BadRequest)
     assert scenario.machine.state.totals[DEAD_LETTER] == 0

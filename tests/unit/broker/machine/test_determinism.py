@@ -21,7 +21,7 @@ from tq.broker.machine.commands import (
     Command,
     DeleteTasks,
     ExtendLeases,
-    FreeKinds,
+    FreeQueueTypes,
     ImportTasks,
     LimitLeases,
     RaiseVersion,
@@ -63,7 +63,7 @@ def _command(rng: random.Random, scenario: Scenario) -> Command:
             rng.choice(list(state.live_tasks)), rng.choice((None, 0, 150, 255)), rng.random() < 0.5
         )
     if state.version > 1 and rng.random() < 0.1:
-        return FreeKinds(tuple(state.kinds_by_number))
+        return FreeQueueTypes(tuple(state.queue_types_by_number))
     if state.version > 1 and state.sessions and rng.random() < 0.2:
         session = rng.choice(list(state.sessions.values()))
         started, returned = (tuple(one for one in session.held.items() if rng.random() < 0.2) for _ in "ab")

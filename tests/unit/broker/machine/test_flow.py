@@ -77,7 +77,7 @@ def test_full_key_holds_its_tasks_and_delays_no_other(broker):
     assert list(broker.node.rows.tables[Table.META]) == [b"machine"]
 
 
-def test_other_kinds_are_served_when_one_runs_out(broker):
+def test_other_queue_types_are_served_when_one_runs_out(broker):
     submit(broker, (1, 2), FlowSpec(1), task_type="a")
     submit(broker, (3, 4, 5, 6), FlowSpec(3), task_type="b")
 
@@ -392,7 +392,7 @@ def random_command(rng, broker, has_overrides):
             commands.ChangeTask(live, rng.choice((0, 9)), rng.random() < 0.5),
             commands.RetryTask(task_id(number), -1),
             commands.SetPause("x", rng.random() < 0.2, ""),
-            commands.FreeKinds(tuple(state.kinds_by_number)),
+            commands.FreeQueueTypes(tuple(state.queue_types_by_number)),
             commands.Tick(),
             commands.Tick(),
         )

@@ -39,7 +39,7 @@ def test_inside_a_priority_first_in_is_first_out_across_types_and_queues(scenari
     assert leased(scenario.open(capacity=9, queues=("a", "b"), task_types=("send", "pack"))) == [1, 2, 3, 4]
 
 
-def test_higher_priority_that_arrives_later_is_found_among_many_kinds(scenario: Scenario) -> None:
+def test_higher_priority_that_arrives_later_is_found_among_many_queue_types(scenario: Scenario) -> None:
     queues = tuple(f"q{number}" for number in range(5))
     scenario.submit(*[spec(number, queue=f"q{number % 5}") for number in range(20)])
     scenario.open(queues=queues)
@@ -56,7 +56,7 @@ def test_higher_priority_that_arrives_later_is_found_among_many_kinds(scenario: 
     assert order == [91, 90, *range(1, 20)]
 
 
-def test_kind_that_another_group_has_emptied_is_skipped(scenario: Scenario) -> None:
+def test_queue_type_that_another_group_has_emptied_is_skipped(scenario: Scenario) -> None:
     scenario.submit(spec(1, queue="a"), spec(2, queue="a"), spec(3, queue="b"), spec(4, queue="c"))
     scenario.open("both", 1, queues=("a", "b", "c"))
     scenario.open("only", 1, queues=("a",))
@@ -89,7 +89,7 @@ def test_released_task_that_is_cancelled_while_it_waits_is_skipped(scenario: Sce
     assert leased(scenario.open(capacity=9)) == [3, 5]
 
 
-def test_released_task_of_the_only_kind_is_seen_again(scenario: Scenario) -> None:
+def test_released_task_of_the_only_queue_type_is_seen_again(scenario: Scenario) -> None:
     scenario.submit(spec(1))
     scenario.open("a")
     scenario.open("b", queues=("default", "other"))
@@ -151,9 +151,9 @@ def test_stale_entries_of_a_bucket_do_not_leak(big: Scenario, monkeypatch: pytes
     for number in reversed(range(10, 1_990)):
         big.cancel(number)
 
-    kind = big.machine.state.kinds["default", "send"]
+    queue_type = big.machine.state.queue_types["default", "send"]
 
-    standing = len(kind.buckets[150]) + len(kind.requeued[150])
+    standing = len(queue_type.buckets[150]) + len(queue_type.requeued[150])
     assert standing <= 20 + 51
     assert leased(big.open(capacity=99)) == [*range(10), *range(1_990, 2_000)]
     big.machine.check()
@@ -184,7 +184,9 @@ def test_slots_of_deadlines_that_come_and_go_do_not_leak(
     assert big.machine.next_due_ms() == big.now_ms + 7_000
 
 
-def test_ranks_of_kinds_that_come_and_go_do_not_leak(big: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ranks_of_queue_types_that_come_and_go_do_not_leak(
+    big: Scenario, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(candidates, "ENTRIES_SPARE", 20)
     big.open(capacity=0, task_types=())
     big.submit(spec(999, task_type="other"))
@@ -197,7 +199,7 @@ def test_ranks_of_kinds_that_come_and_go_do_not_leak(big: Scenario, monkeypatch:
     assert len(node.heap) <= 23
 
 
-def test_ten_thousand_kinds_cost_a_lease_no_search(big: Scenario) -> None:
+def test_ten_thousand_queue_types_cost_a_lease_no_search(big: Scenario) -> None:
     queues = tuple(f"q{number}" for number in range(10_000))
     big.submit(*[spec(number, queue=queue) for number, queue in enumerate(queues)])
     calls = 0
@@ -210,8 +212,8 @@ def test_ten_thousand_kinds_cost_a_lease_no_search(big: Scenario) -> None:
             calls += 1
             return super().next_rank()
 
-    for kind in big.machine.state.kinds.values():
-        kind.__class__ = Counting
+    for queue_type in big.machine.state.queue_types.values():
+        queue_type.__class__ = Counting
     big.open(capacity=1, queues=queues)
     calls = 0
     for number in range(1_000):
@@ -227,8 +229,8 @@ def test_requeuing_ten_thousand_tasks_needs_no_search(big: Scenario) -> None:
 
     big.apply(*[CloseSession(name.encode(), Cause.RELEASED) for name in names])
 
-    kind = big.machine.state.kinds["default", "send"]
-    assert len(kind.requeued[150]) == 10_000 and not kind.buckets[150]
+    queue_type = big.machine.state.queue_types["default", "send"]
+    assert len(queue_type.requeued[150]) == 10_000 and not queue_type.buckets[150]
     assert leased(big.open(capacity=10_000)) == list(range(10_000))
 
 

@@ -102,9 +102,9 @@ def test_retired_schedule_is_hidden_until_it_is_declared_again():
     assert reply(broker, plan(broker)) == Changed(5, 0, 0)
 
 
-def test_limits_on_schedules_and_kinds(monkeypatch):
+def test_limits_on_schedules_and_queue_types(monkeypatch):
     monkeypatch.setattr("tq.broker.machine.schedules.SCHEDULES_MAX", 1)
-    monkeypatch.setattr("tq.broker.machine.handlers.submit.KINDS_MAX", 0)
+    monkeypatch.setattr("tq.broker.machine.handlers.submit.QUEUE_TYPES_MAX", 0)
     broker = scheduled()
     assert "limit" in reply(broker, PutSchedule(SPEC._replace(name="other"), False)).text
     assert reply(broker, plan(broker)) == Changed(0, 1, 0)
@@ -204,7 +204,7 @@ def test_workflow_that_has_not_started_expires_as_a_whole_after_a_restart():
 
 def test_each_node_of_a_workflow_counts_towards_the_limit(monkeypatch):
     monkeypatch.setattr("tq.broker.machine.schedules.SCHEDULES_MAX", 6)
-    monkeypatch.setattr("tq.broker.machine.handlers.submit.KINDS_MAX", 1)
+    monkeypatch.setattr("tq.broker.machine.handlers.submit.QUEUE_TYPES_MAX", 1)
     broker = scheduled_workflow()
     broker.apply(PutSchedule(SPEC._replace(name="fits"), False))
     for spec in (SPEC._replace(name="more"), workflow_spec(width=3)):

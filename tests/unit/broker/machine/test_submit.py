@@ -89,15 +89,17 @@ def test_task_sent_again_is_not_refused_for_a_dependency_purged_since(scenario: 
     assert isinstance(reply, Submitted) and len(reply.existing) == 1
 
 
-def test_more_kinds_than_the_limit_are_refused(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(submit, "KINDS_MAX", 2)
+def test_more_queue_types_than_the_limit_are_refused(
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(submit, "QUEUE_TYPES_MAX", 2)
 
     assert isinstance(scenario.submit(spec(1, queue="a"), spec(2, queue="a"), spec(3, queue="b")), Submitted)
     assert isinstance(scenario.submit(spec(4, queue="a"), spec(5, queue="b")), Submitted)
     reply = scenario.submit(spec(6, queue="a"), spec(7, queue="c"))
 
     assert isinstance(reply, BadRequest) and "2 is the limit" in reply.text
-    assert len(scenario.machine.state.kinds) == 2
+    assert len(scenario.machine.state.queue_types) == 2
 
 
 # ---------------------------------------------------------------- unique keys

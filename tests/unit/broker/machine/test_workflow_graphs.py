@@ -182,7 +182,7 @@ def test_the_error_handler_runs_once_per_failure_with_the_failed_id(broker):
 
 
 def test_a_refused_error_handler_is_named_in_the_reason(broker, monkeypatch):
-    monkeypatch.setattr(task_submit, "KINDS_MAX", 2)
+    monkeypatch.setattr(task_submit, "QUEUE_TYPES_MAX", 2)
     broker.send(chain(9, call(1), on_error=call(5, task_type="alert")))
     broker.fail(1)
     assert "its error handler was refused" in broker.record(9).reason
@@ -331,7 +331,7 @@ def _with_last(part, **fields):
     ],
 )
 def test_a_refused_part_discards_the_whole_workflow(broker, small_parts, monkeypatch, change, text):
-    monkeypatch.setattr(task_submit, "KINDS_MAX", 2)
+    monkeypatch.setattr(task_submit, "QUEUE_TYPES_MAX", 2)
     broker.send(group(20, call(21), call(22)))
     broker.finish(22)
     first, last = parts(group(9, call(1), call(2)))

@@ -35,13 +35,13 @@ from tq.broker.engine.queries.batcher import ReadBatcher
 from tq.broker.engine.queries.pagination import (
     SEQ_MAX,
     STATES,
-    STEP_KINDS,
+    STEP_QUEUE_TYPES,
     Bucket,
     IndexPage,
     PageSearch,
     bucket_rows,
 )
-from tq.broker.machine.commands import COMMANDS, CancelTask, DeleteTasks, FreeKinds
+from tq.broker.machine.commands import COMMANDS, CancelTask, DeleteTasks, FreeQueueTypes
 from tq.broker.machine.namespaces import DEFAULT_NUMBER
 from tq.broker.machine.ready_queue import ReadyQueue
 from tq.broker.machine.state import INDEX_CLASS, MachineState
@@ -67,7 +67,7 @@ SPAN_MS = 60_000
 class AgeSearch:
     """A search for up to `limit` tasks in one state that were last updated by before_ms.
 
-    buckets: those remaining, searched from the last. kinds: those not yet examined for a bucket.
+    buckets: those remaining, searched from the last. queue_types: those not yet examined for a bucket.
     above: the seq reached in the current bucket.
     found: the matching ids, which may exceed `limit`.
     now_ms, imported_seq: the machine's values when the step was queued. Any update that the step cannot see
@@ -80,16 +80,16 @@ class AgeSearch:
         "buckets",
         "found",
         "imported_seq",
-        "kinds",
         "limit",
         "now_ms",
+        "queue_types",
         "read_rows",
         "state",
     )
 
-    def __init__(self, state: int, kinds: list[ReadyQueue], *, before_ms: int, limit: int) -> None:
+    def __init__(self, state: int, queue_types: list[ReadyQueue], *, before_ms: int, limit: int) -> None:
         self.state = state
-        self.kinds = kinds
+        self.queue_types = queue_types
         self.buckets: list[Bucket] = []
         self.before_ms = before_ms
         self.limit = limit
@@ -108,14 +108,18 @@ class AgeSearch:
 
     @property
     def _is_at_end(self) -> bool:
-        return not self.buckets and not self.kinds
+        return not self.buckets and not self.queue_types
 
     def find_buckets(self) -> None:
-        """Examine the next kinds if no bucket is left. Runs on the loop."""
+        """Examine the next queue types if no bucket is left. Runs on the loop."""
         if not self.buckets:
-            state, kinds = self.state, self.kinds[-STEP_KINDS:]
-            del self.kinds[-STEP_KINDS:]
-            self.buckets = [(INDEX_CLASS[state], kind.number) for kind in kinds if kind.counts[state]]
+            state, queue_types = self.state, self.queue_types[-STEP_QUEUE_TYPES:]
+            del self.queue_types[-STEP_QUEUE_TYPES:]
+            self.buckets = [
+                (INDEX_CLASS[state], queue_type.number)
+                for queue_type in queue_types
+                if queue_type.counts[state]
+            ]
 
 
 class _Span(NamedTuple):
@@ -140,11 +144,11 @@ class OldTaskScanner:
         while budget > 0 and search.buckets and not search.has_more:
             budget -= BUCKET_ROWS + self._advance(search, budget)
 
-    def forget(self, kinds: Iterable[int]) -> None:
-        """Drop the spans of freed kinds. Runs on the disk thread."""
-        for kind in kinds:
+    def forget(self, queue_types: Iterable[int]) -> None:
+        """Drop the spans of freed queue types. Runs on the disk thread."""
+        for queue_type in queue_types:
             for state_class in INDEX_CLASS.values():
-                self._spans.pop((state_class, kind), None)
+                self._spans.pop((state_class, queue_type), None)
 
     def _advance(self, search: AgeSearch, rows_max: int) -> int:
         """Scan the next span that may hold old tasks, or past the last span. Return the row count."""
@@ -217,8 +221,8 @@ def _last_seq(span: _Span) -> int:
     return span.last_seq
 
 
-KINDS_KEPT_MAX = 50
-"""With more kinds, one that a purge empties is freed at once and not by the next retention pass."""
+QUEUE_TYPES_KEPT_MAX = 50
+"""With more queue types, one that a purge empties is freed at once and not by the next retention pass."""
 RETENTION_CHUNK = 1_000
 DELETE_CHUNK_TASKS = 500
 """Tasks per delete command: about 10 ms on the loop, including cancels. Other requests run in between."""
@@ -276,7 +280,7 @@ class Purger(Component):
         self._run(self._purge_scanner, request, on_reply, pause_s=0)
 
     def enforce_retention(self) -> None:
-        """Delete tasks past their retention, in chunks, then free unused kinds. Call about once a minute."""
+        """Delete tasks past their retention, in chunks, then free unused queue types. Call every minute."""
         if self._is_enforcing:
             return
         self._is_enforcing = True
@@ -360,7 +364,7 @@ class Purger(Component):
     def _trim_completed(self, count: int, cursor: int) -> None:
         """Delete the `count` earliest submitted completed tasks after the cursor."""
         if count <= 0:
-            self._free_kinds(list(self._state.kinds.values()))
+            self._free_queue_types(list(self._state.queue_types.values()))
             return
 
         def on_page(page: IndexPage | Exception) -> None:
@@ -377,34 +381,42 @@ class Purger(Component):
         request = ListTasks(COMPLETED, limit=min(count, RETENTION_CHUNK), cursor=cursor, oldest_first=True)
         PageSearch(self._store, self._reads, self._state, request).run(on_page)
 
-    def _free_kinds(self, kinds: list[ReadyQueue]) -> None:
-        """Free those of the kinds that have no task, a chunk at a time, ending the pass."""
-        if not kinds or self._state.version < COMMANDS[FreeKinds].version:
+    def _free_queue_types(self, queue_types: list[ReadyQueue]) -> None:
+        """Free those of the queue types that have no task, a chunk at a time, ending the pass."""
+        if not queue_types or self._state.version < COMMANDS[FreeQueueTypes].version:
             self._is_enforcing = False
             return
-        unused = tuple([kind.number for kind in kinds[-RETENTION_CHUNK:] if not any(kind.counts)])
-        del kinds[-RETENTION_CHUNK:]
+        unused = tuple(
+            [queue_type.number for queue_type in queue_types[-RETENTION_CHUNK:] if not any(queue_type.counts)]
+        )
+        del queue_types[-RETENTION_CHUNK:]
         if unused:
             self._propose_free(
-                unused, lambda reply: self._free_kinds([] if isinstance(reply, TqError) else kinds)
+                unused,
+                lambda reply: self._free_queue_types([] if isinstance(reply, TqError) else queue_types),
             )
-        elif kinds:
-            self._call_later(0, lambda: self._free_kinds(kinds))
+        elif queue_types:
+            self._call_later(0, lambda: self._free_queue_types(queue_types))
         else:
             self._is_enforcing = False
 
-    def _free_emptied_kinds(self) -> None:
-        """Free the kinds that the last entry emptied, if there are so many kinds that they slow reports."""
+    def _free_emptied_queue_types(self) -> None:
+        """Free the queue types that the last entry emptied, if there are so many that they slow reports."""
         state = self._state
-        if len(state.kinds) > KINDS_KEPT_MAX and state.version >= COMMANDS[FreeKinds].version:
-            unused = tuple([number for number, kind in state.changed_counts.items() if not any(kind.counts)])
+        if (
+            len(state.queue_types) > QUEUE_TYPES_KEPT_MAX
+            and state.version >= COMMANDS[FreeQueueTypes].version
+        ):
+            unused = tuple(
+                [number for number, queue_type in state.changed_counts.items() if not any(queue_type.counts)]
+            )
             if unused:
                 self._propose_free(unused, ignore_reply)
 
     def _propose_free(self, numbers: tuple[int, ...], on_reply: ReplyCallback) -> None:
         for scanner in (self._purge_scanner, self._retention_scanner):
             self._reads.call(partial(scanner.forget, numbers), lambda _: None)
-        self._proposer.add(FreeKinds(numbers), on_reply, tasks=len(numbers))
+        self._proposer.add(FreeQueueTypes(numbers), on_reply, tasks=len(numbers))
 
     def _run(
         self, scanner: OldTaskScanner, request: Purge, on_reply: ReplyCallback, *, pause_s: float
@@ -422,9 +434,9 @@ class Purger(Component):
         self._advance(scanner, search, on_deleted, pause_s=pause_s)
 
     def _search(self, request: Purge) -> AgeSearch:
-        kinds = list(self._state.find_kinds(request.queue, request.task_type))
+        queue_types = list(self._state.find_queue_types(request.queue, request.task_type))
         before_ms = self._now_ms() - request.older_than_ms
-        return AgeSearch(request.state, kinds, before_ms=before_ms, limit=request.limit)
+        return AgeSearch(request.state, queue_types, before_ms=before_ms, limit=request.limit)
 
     def _advance(
         self, scanner: OldTaskScanner, search: AgeSearch, on_reply: ReplyCallback, *, pause_s: float
@@ -460,7 +472,7 @@ class Purger(Component):
 
             def on_deleted(reply: Reply | TqError) -> None:
                 if isinstance(reply, Purged):
-                    self._free_emptied_kinds()
+                    self._free_emptied_queue_types()
                     delete_from(start + DELETE_CHUNK_TASKS, purged + reply.purged)
                 else:
                     # Report the partial progress; the client's next request gets the error.

@@ -23,8 +23,8 @@ from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.namespaces import DEFAULT_NUMBER
 from tq.broker.machine.restore import RESTORE_ORDER
-from tq.broker.machine.state import KINDS_MAX
-from tq.broker.machine.versions import OWN_KINDS_VERSION
+from tq.broker.machine.state import QUEUE_TYPES_MAX
+from tq.broker.machine.versions import OWN_QUEUE_TYPES_VERSION
 from tq.broker.storage.disk import DiskThread
 from tq.broker.storage.namespace import NamespaceStore
 from tq.broker.storage.store import NodeStore, Store
@@ -44,7 +44,7 @@ RECOVERY_CHUNK_ROWS = 128
 """Rows restored between pauses: about a millisecond of work."""
 SYNC_ENTRIES = 5_000
 """Entries applied before the store is synced and the log behind it may be trimmed."""
-KINDS_ELSEWHERE_MAX = KINDS_MAX - 1_000
+QUEUE_TYPES_ELSEWHERE_MAX = QUEUE_TYPES_MAX - 1_000
 """However many pairs of queue and task type the others have, a namespace may use the rest of the limit."""
 
 Outcomes: TypeAlias = dict[int, ApplyResult]
@@ -113,7 +113,7 @@ class Applier:
         self._namespaces = self.default.machine.namespaces
         self._directory = self._namespaces.by_name
         """The one that `named` matches."""
-        self._named_kinds = 0
+        self._named_queue_types = 0
         self._unflushed: dict[int, Partition[NamespaceStore]] = {}
         self._erased: list[bytes] = []
         self._store = store
@@ -153,7 +153,7 @@ class Applier:
             partition.recover(pause_s)
             if not partition.machine.state.index:
                 raise StoreDamaged(f"the namespace {namespace.name!r} has no rows; run `tq-admin verify`")
-            self._named_kinds += len(partition.machine.state.kinds)
+            self._named_queue_types += len(partition.machine.state.queue_types)
         self._report_version()
         self._synced = self._state.index
         return self._synced
@@ -165,7 +165,9 @@ class Applier:
 
     def apply(self, index: int, now_ms: int, commands: Sequence[Command], named: NamedCommands) -> Outcomes:
         """Apply `commands` in `default`, then `named`. A deleted namespace gets no outcome."""
-        self._state.kinds_elsewhere = self._named_kinds and self._counted_kinds(self._named_kinds)
+        self._state.queue_types_elsewhere = self._named_queue_types and self._counted_queue_types(
+            self._named_queue_types
+        )
         outcomes = {DEFAULT_NUMBER: self.default.apply(index, now_ms, commands)}
         if self._namespaces.by_name is not self._directory or self._state.version != self._version:
             self._match_directory()
@@ -189,14 +191,20 @@ class Applier:
     def _apply_named(self, number: int, index: int, now_ms: int, commands: Sequence[Command]) -> ApplyResult:
         partition = self._unflushed[number] = self.named[number]
         state = partition.machine.state
-        self._named_kinds -= len(state.kinds)
-        state.kinds_elsewhere = self._counted_kinds(self._named_kinds + len(self._state.kinds))
+        self._named_queue_types -= len(state.queue_types)
+        state.queue_types_elsewhere = self._counted_queue_types(
+            self._named_queue_types + len(self._state.queue_types)
+        )
         outcome = partition.apply(index, now_ms, commands)
-        self._named_kinds += len(state.kinds)
+        self._named_queue_types += len(state.queue_types)
         return outcome
 
-    def _counted_kinds(self, elsewhere: int) -> int:
-        return min(elsewhere, KINDS_ELSEWHERE_MAX) if self._state.version >= OWN_KINDS_VERSION else elsewhere
+    def _counted_queue_types(self, elsewhere: int) -> int:
+        return (
+            min(elsewhere, QUEUE_TYPES_ELSEWHERE_MAX)
+            if self._state.version >= OWN_QUEUE_TYPES_VERSION
+            else elsewhere
+        )
 
     def _match_directory(self) -> None:
         """Drop the partitions of deleted namespaces, and add empty ones for the new."""
@@ -205,7 +213,7 @@ class Applier:
         for number in [each for each in self.named if each not in numbers]:
             partition = self.named.pop(number)
             self._unflushed.pop(number, None)
-            self._named_kinds -= len(partition.machine.state.kinds)
+            self._named_queue_types -= len(partition.machine.state.queue_types)
             self._erased.append(partition.store.prefix)
         for number in numbers:
             if number not in self.named:

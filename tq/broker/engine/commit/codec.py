@@ -97,22 +97,22 @@ _KEY_ENCODERS: dict[Table, Callable[[Any], bytes]] = {
     Table.RESULT: keys.seq_key,
     Table.ATTEMPT: lambda key: keys.attempt_key(*key),
     Table.INDEX: lambda key: keys.index_key(*key),
-    Table.KIND: keys.kind_key,
+    Table.KIND: keys.queue_type_key,
     Table.SESSION: bytes,
     Table.UNIQUE: keys.name_key,
     Table.QUEUE: keys.name_key,
     Table.METER: keys.minute_key,
-    Table.COUNT: keys.kind_key,
+    Table.COUNT: keys.queue_type_key,
 }
 _KEY_DECODERS: dict[Table, Callable[[bytes], Any]] = {
     Table.META: keys.name_of,
     Table.LIVE: keys.seq_of,
-    Table.KIND: keys.kind_of,
+    Table.KIND: keys.queue_type_of,
     Table.SESSION: bytes,
     Table.UNIQUE: keys.name_of,
     Table.QUEUE: keys.name_of,
     Table.METER: keys.minute_of,
-    Table.COUNT: keys.kind_of,
+    Table.COUNT: keys.queue_type_of,
 }
 
 

@@ -49,7 +49,7 @@ class FlowHandlers(Component):
 
         def is_closed(task: LiveTask) -> bool:
             key_ids = [key.id for key in state.flow.keys_of(task)]
-            return (QUEUE, task.policy.kind.queue, "") in closed or not closed.isdisjoint(key_ids)
+            return (QUEUE, task.policy.queue_type.queue, "") in closed or not closed.isdisjoint(key_ids)
 
         for session_id, session in state.sessions.items():
             leases = [lease for lease in session.held.items() if is_closed(state.live_tasks[lease[0]])]
@@ -77,8 +77,8 @@ def _build_limits(state: MachineState, errors: BreakerErrors, limit: int) -> Job
     busiest: list[Key] = []
     capped: Counter[Key] = Counter()
 
-    def count(cap: Key, kinds: list[ReadyQueue]) -> None:
-        capped[cap] += sum([kind.counts[PENDING] for kind in kinds])
+    def count(cap: Key, queue_types: list[ReadyQueue]) -> None:
+        capped[cap] += sum([queue_type.counts[PENDING] for queue_type in queue_types])
 
     start = ("", "", "")
     while key_ids := flow.key_ids.page(start, slices.SLICE_ITEMS):
@@ -87,7 +87,9 @@ def _build_limits(state: MachineState, errors: BreakerErrors, limit: int) -> Job
         start = (*key_ids[-1][:2], key_ids[-1][2] + "\0")
         if len(keys) == slices.SLICE_ITEMS:
             yield
-    yield from visit_groups((flow.kinds_of(cap), partial(count, cap)) for cap in list(flow.caps.values()))
+    yield from visit_groups(
+        (flow.queue_types_of(cap), partial(count, cap)) for cap in list(flow.caps.values())
+    )
     views = [
         _view_of(key, capped.get(key, key.waiting), errors) for key in dict.fromkeys((*busiest, *capped))
     ]

@@ -180,7 +180,7 @@ class WorkerHandlers(Component):
                 # A later registration, on a newer connection, must not be overridden.
                 registered(BrokerUnavailable("the session registered again"))
             elif is_new and has_many_unlinked(self._state, command.queues, command.task_types):
-                # Each such command links some more kinds, so no entry has to link them all.
+                # Each such command links some more queue types, so no entry has to link them all.
                 self._proposer.add(command._replace(capacity=0, holds=()), open_session, tasks=LINKS_MAX)
             else:
                 # Checking a lease or a queue costs about a tenth as much as a submit.
@@ -224,7 +224,9 @@ class WorkerHandlers(Component):
         """
         task = self._state.live_tasks.get(item.task_id)
         lease = (
-            task.lease if task is not None and task.policy.kind.queue == self._settle_by_id_queue else None
+            task.lease
+            if task is not None and task.policy.queue_type.queue == self._settle_by_id_queue
+            else None
         )
         if lease is None or self._state.sessions[lease.session_id].capacity:
             on_reply(Settled(bytes([SETTLED_LEASE_LOST])))

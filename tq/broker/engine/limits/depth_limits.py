@@ -213,13 +213,13 @@ class DepthLimits(Component):
 
     def on_elected(self) -> None:
         if self._has_schedule and self._queue_max:
-            self._overfull = {queue for queue in self._state.kinds_by_queue if self._excess(queue)}
+            self._overfull = {queue for queue in self._state.queue_types_by_queue if self._excess(queue)}
 
     def on_applied(self, outcome: ApplyResult) -> None:
         """Note the queues that tasks took over their limit by becoming due."""
         self._depths.update()
         if self._has_schedule and self._queue_max:
-            queues = {task.policy.kind.queue for task in outcome.changed if task.state == PENDING}
+            queues = {task.policy.queue_type.queue for task in outcome.changed if task.state == PENDING}
             self._overfull = set(filter(self._excess, self._overfull | queues))
         self.publish_usage()
 

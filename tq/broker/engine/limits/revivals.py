@@ -56,7 +56,7 @@ def _queue_of(state: MachineState, record: EndedRecord) -> str:
             break
         last = state.workflows.stored.child(composite.seq, composite.members - 1)
         record = state.archive.get(composite.failed_id or last.task_id) or record
-    return state.kinds_by_number[record.kind].queue
+    return state.queue_types_by_number[record.queue_type].queue
 
 
 def _composite(state: MachineState, record: EndedRecord) -> Composite | None:

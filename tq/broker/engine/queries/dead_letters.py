@@ -26,7 +26,7 @@ from tq.broker.engine.queries.error_text import complete_reason, shorten, summar
 from tq.broker.engine.queries.pagination import (
     SEQ_MAX,
     STEP_BUCKETS,
-    STEP_KINDS,
+    STEP_QUEUE_TYPES,
     IndexPage,
     PageSearch,
     bucket_rows,
@@ -48,7 +48,7 @@ from tq.task import DEAD_LETTER
 STEP_ROWS = 400
 """Rows per job on the disk thread: a few milliseconds."""
 INDEX_ROWS = 10 * STEP_ROWS
-"""Index rows per search of many kinds, which has to visit them all."""
+"""Index rows per search of many queue types, which has to visit them all."""
 ERROR_CHARS_MAX = 300
 REASONS_MAX = 10_000
 """Size of the fingerprint cache."""
@@ -72,7 +72,7 @@ class DeadLetterRow(NamedTuple):
 
     seq: int
     task_id: bytes
-    kind: int
+    queue_type: int
     ended_ms: int
     fingerprint: str
     error: str
@@ -81,8 +81,8 @@ class DeadLetterRow(NamedTuple):
     run_type: str = ""
 
 
-def _root_causes(kind: ReadyQueue) -> int:
-    return kind.counts[DEAD_LETTER] - kind.propagated
+def _root_causes(queue_type: ReadyQueue) -> int:
+    return queue_type.counts[DEAD_LETTER] - queue_type.propagated
 
 
 class DeadLetterScanner:
@@ -94,22 +94,22 @@ class DeadLetterScanner:
         # Only the disk thread touches it.
         self._fingerprints: dict[tuple[int, str, str], tuple[str, str, str]] = {}
 
-    def kinds(self, scope: GroupDeadLetters) -> list[ReadyQueue]:
-        return list(self._state.find_kinds(scope.queue, scope.task_type))
+    def queue_types(self, scope: GroupDeadLetters) -> list[ReadyQueue]:
+        return list(self._state.find_queue_types(scope.queue, scope.task_type))
 
     def total(self, scope: GroupDeadLetters) -> int:
         """Count the root causes."""
-        return sum(map(_root_causes, self._kinds_if_any_dead(scope)))
+        return sum(map(_root_causes, self._queue_types_if_any_dead(scope)))
 
     def propagated(self, scope: GroupDeadLetters) -> int:
-        return sum([kind.propagated for kind in self._kinds_if_any_dead(scope)])
+        return sum([queue_type.propagated for queue_type in self._queue_types_if_any_dead(scope)])
 
-    def _kinds_if_any_dead(self, scope: GroupDeadLetters) -> list[ReadyQueue]:
-        return self.kinds(scope) if self._state.totals[DEAD_LETTER] else []
+    def _queue_types_if_any_dead(self, scope: GroupDeadLetters) -> list[ReadyQueue]:
+        return self.queue_types(scope) if self._state.totals[DEAD_LETTER] else []
 
     def step(
         self,
-        kinds: Sequence[int],
+        queue_types: Sequence[int],
         cursor: int,
         done: Callable[[list[DeadLetterRow] | TqError], None],
         peer: Peer | None,
@@ -121,7 +121,7 @@ class DeadLetterScanner:
         peer: the requester, or None for a background read that no disconnect cancels.
         """
         self._reads.call(
-            lambda: self._read(kinds, cursor, oldest_first), lambda rows: done(_or_error(rows)), peer
+            lambda: self._read(queue_types, cursor, oldest_first), lambda rows: done(_or_error(rows)), peer
         )
 
     def walk(
@@ -134,7 +134,7 @@ class DeadLetterScanner:
         oldest_first: bool = False,
     ) -> None:
         """Pass batches of rows after the cursor to `take` until it returns False. A short one is the last."""
-        if len(self._state.find_kinds(scope.queue, scope.task_type)) > STEP_BUCKETS:
+        if len(self._state.find_queue_types(scope.queue, scope.task_type)) > STEP_BUCKETS:
             request = ListTasks(
                 DEAD_LETTER,
                 scope.task_type,
@@ -150,8 +150,10 @@ class DeadLetterScanner:
             if take(rows) and isinstance(rows, list):
                 self.walk(scope, rows[-1].seq, take, peer, oldest_first=oldest_first)
 
-        kinds = [kind.number for kind in self.kinds(scope) if _root_causes(kind)]
-        self.step(kinds, cursor, stepped, peer, oldest_first=oldest_first)
+        queue_types = [
+            queue_type.number for queue_type in self.queue_types(scope) if _root_causes(queue_type)
+        ]
+        self.step(queue_types, cursor, stepped, peer, oldest_first=oldest_first)
 
     def _walk_pages(
         self,
@@ -160,7 +162,7 @@ class DeadLetterScanner:
         take: Callable[[list[DeadLetterRow] | TqError], bool],
         peer: Peer | None,
     ) -> None:
-        """Walk more kinds than one job may open. rows: those read but not yet taken."""
+        """Walk more queue types than one job may open. rows: those read but not yet taken."""
 
         def on_page(page: IndexPage | Exception) -> None:
             if isinstance(page, Exception):
@@ -188,11 +190,13 @@ class DeadLetterScanner:
 
         PageSearch(self._store, self._reads, self._state, request).run(on_page, peer)
 
-    def _read(self, kinds: Sequence[int], cursor: int, oldest_first: bool) -> list[DeadLetterRow]:
+    def _read(self, queue_types: Sequence[int], cursor: int, oldest_first: bool) -> list[DeadLetterRow]:
         """Runs on the disk thread."""
         state_class = INDEX_CLASS[DEAD_LETTER]
-        existing = filter(None, map(self._state.kinds_by_number.get, kinds))
-        buckets = [((state_class, kind.number), kind.counts[DEAD_LETTER]) for kind in existing]
+        existing = filter(None, map(self._state.queue_types_by_number.get, queue_types))
+        buckets = [
+            ((state_class, queue_type.number), queue_type.counts[DEAD_LETTER]) for queue_type in existing
+        ]
         if oldest_first:
             scans = [
                 bucket_rows(self._store, *bucket, SEQ_MAX, above=cursor, oldest_first=True)
@@ -213,11 +217,11 @@ class DeadLetterScanner:
         return rows
 
     def _row(self, task_id: bytes, record: EndedRecord) -> DeadLetterRow:
-        place = (record.seq, task_id, record.kind, record.ended_ms)
+        place = (record.seq, task_id, record.queue_type, record.ended_ms)
         if record.cause_id:
             return DeadLetterRow(*place, "", "")
         reason = without_ciphertext(without_left_work(record.reason))
-        details = self._fingerprint(record.kind, reason, without_ciphertext(self._last_error(record)))
+        details = self._fingerprint(record.queue_type, reason, without_ciphertext(self._last_error(record)))
         run = find_run(self._workflows, record.member)
         if run is None:
             return DeadLetterRow(*place, *details)
@@ -225,10 +229,12 @@ class DeadLetterScanner:
 
     def _type_of(self, task_id: bytes) -> str:
         if (task := self._state.live_tasks.get(task_id)) is not None:
-            return task.policy.kind.task_type
+            return task.policy.queue_type.task_type
         value = self._store.get(Table.ENDED, task_id)
-        kind = None if value is None else self._state.kinds_by_number.get(unpack_ended(value).kind)
-        return "" if kind is None else kind.task_type
+        queue_type = (
+            None if value is None else self._state.queue_types_by_number.get(unpack_ended(value).queue_type)
+        )
+        return "" if queue_type is None else queue_type.task_type
 
     def _last_error(self, record: EndedRecord) -> str:
         """A task that failed for its dependency has no token, and its attempts are from an earlier run."""
@@ -236,17 +242,17 @@ class DeadLetterScanner:
         value = self._store.get(Table.ATTEMPT, key) if record.token else None
         return "" if value is None else unpack_attempt(value).error
 
-    def _fingerprint(self, kind: int, reason: str, last_error: str) -> tuple[str, str, str]:
+    def _fingerprint(self, queue_type: int, reason: str, last_error: str) -> tuple[str, str, str]:
         """Return (fingerprint, one-line error, location)."""
         location = error_location(last_error)
-        known = self._fingerprints.get((kind, reason, location))
+        known = self._fingerprints.get((queue_type, reason, location))
         if known is None:
             if len(self._fingerprints) >= REASONS_MAX:
                 self._fingerprints.clear()
             error = summary_line(reason.partition(_LAST_TIME)[2] or reason)
             shown = shorten(complete_reason(error, last_error), ERROR_CHARS_MAX)
-            known = (fingerprint_of(kind, error[:ERROR_CHARS_MAX], location), shown, location)
-            self._fingerprints[kind, reason, location] = known
+            known = (fingerprint_of(queue_type, error[:ERROR_CHARS_MAX], location), shown, location)
+            self._fingerprints[queue_type, reason, location] = known
         return known
 
 
@@ -254,9 +260,9 @@ def _or_error(rows: list[DeadLetterRow] | Exception) -> list[DeadLetterRow] | Tq
     return rows if isinstance(rows, list | TqError) else TqError(f"reading the store failed: {rows}")
 
 
-def fingerprint_of(kind: int, error: str, location: str = "") -> str:
-    """Return 16 hex digits, equal for errors of one kind and location that differ only in variable parts."""
-    text = f"{kind} {_VARYING.sub('#', error)}{location}"
+def fingerprint_of(queue_type: int, error: str, location: str = "") -> str:
+    """Return 16 hex digits, equal for errors of a queue type and location that differ in variable parts."""
+    text = f"{queue_type} {_VARYING.sub('#', error)}{location}"
     return blake2b(text.encode(), digest_size=8).hexdigest()
 
 
@@ -299,13 +305,13 @@ class DeadLetterGrouper:
     def __init__(
         self,
         rows: DeadLetterScanner,
-        kinds: dict[int, ReadyQueue],
+        queue_types: dict[int, ReadyQueue],
         elapsed_ms: Callable[[], int],
         call_later: CallLater,
     ) -> None:
-        """kinds: by number. elapsed_ms: a monotonic clock."""
+        """queue_types: by number. elapsed_ms: a monotonic clock."""
         self._rows = rows
-        self._kinds = kinds
+        self._queue_types = queue_types
         self._elapsed_ms = elapsed_ms
         self._call_later = call_later
         self._cache: dict[GroupDeadLetters, _CachedReply] = {}
@@ -347,7 +353,7 @@ class DeadLetterGrouper:
             is_exhausted = len(rows) < STEP_ROWS
             if not is_exhausted and found.rows < QUICK_ROWS:
                 return True
-            reply = found.reply(self._kinds, total)
+            reply = found.reply(self._queue_types, total)
             self._cache_reply(request, reply, self._elapsed_ms() - began_ms, is_full_scan=False)
             self._reply_all(request, reply)
             if not is_exhausted:
@@ -383,15 +389,15 @@ class DeadLetterGrouper:
     def _start_full_scan(self, request: GroupDeadLetters) -> None:
         # Every dead letter may have been removed since the last scan.
         if self._full_scan is None and self._rows.total(request):
-            self._full_scan = _FullScan(request, self._rows.kinds(request), self._elapsed_ms())
+            self._full_scan = _FullScan(request, self._rows.queue_types(request), self._elapsed_ms())
             self._advance(self._full_scan)
 
     def _advance(self, scan: _FullScan) -> None:
-        """Run one step, within a single kind so that it reads one key range."""
+        """Run one step, within a single queue type so that it reads one key range."""
         scan.step_ms = self._elapsed_ms()
-        scan.skip_empty_kinds()
+        scan.skip_empty_queue_types()
         self._rows.step(
-            [scan.kinds[-1].number], scan.cursor, lambda rows: self._on_scan_step(scan, rows), None
+            [scan.queue_types[-1].number], scan.cursor, lambda rows: self._on_scan_step(scan, rows), None
         )
 
     def _on_scan_step(self, scan: _FullScan, rows: list[DeadLetterRow] | TqError) -> None:
@@ -401,13 +407,13 @@ class DeadLetterGrouper:
             return
         scan.work_ms += took_ms
         scan.take(rows)
-        if scan.kinds and scan.found.rows < FULL_SCAN_ROWS_MAX:
+        if scan.queue_types and scan.found.rows < FULL_SCAN_ROWS_MAX:
             pause_s = min(max(PAUSE_FACTOR * took_ms / 1000, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX)
             self._call_later(pause_s, lambda: self._advance(scan))
             return
         self._full_scan = None
         total = self._rows.total(scan.request)
-        reply = scan.found.reply(self._kinds, total)
+        reply = scan.found.reply(self._queue_types, total)
         for fingerprint, tasks in scan.removed.items():
             reply = _subtract(reply, fingerprint, tasks)
         self._cache_reply(scan.request, reply, 0 if scan.removed else scan.work_ms, is_full_scan=True)
@@ -416,31 +422,31 @@ class DeadLetterGrouper:
 class _FullScan:
     """The progress of a full scan.
 
-    kinds: those remaining; the last is being read.
+    queue_types: those remaining; the last is being read.
     removed: fingerprint -> tasks removed since the scan began.
     """
 
-    def __init__(self, request: GroupDeadLetters, kinds: list[ReadyQueue], now_ms: int) -> None:
+    def __init__(self, request: GroupDeadLetters, queue_types: list[ReadyQueue], now_ms: int) -> None:
         self.request = request
-        self.kinds = kinds
+        self.queue_types = queue_types
         self.cursor = 0
         self.found = _GroupBuilder()
         self.removed: Counter[str] = Counter()
         self.work_ms = 0
         self.step_ms = now_ms
 
-    def skip_empty_kinds(self) -> None:
-        """Drop some kinds without root causes, but not the last."""
-        for _ in range(min(STEP_KINDS, len(self.kinds) - 1)):
-            if _root_causes(self.kinds[-1]):
+    def skip_empty_queue_types(self) -> None:
+        """Drop some queue types without root causes, but not the last."""
+        for _ in range(min(STEP_QUEUE_TYPES, len(self.queue_types) - 1)):
+            if _root_causes(self.queue_types[-1]):
                 return
-            self.kinds.pop()
+            self.queue_types.pop()
             self.cursor = 0
 
     def take(self, rows: list[DeadLetterRow]) -> None:
         self.found.count(rows)
         if len(rows) < STEP_ROWS:
-            self.kinds.pop()
+            self.queue_types.pop()
             self.cursor = 0
         else:
             self.cursor = rows[-1].seq
@@ -471,21 +477,23 @@ class _GroupBuilder:
             group.first_ms = min(group.first_ms, row.ended_ms)
             group.last_ms = max(group.last_ms, row.ended_ms)
 
-    def reply(self, kinds: dict[int, ReadyQueue], total: int) -> DeadLetters:
+    def reply(self, queue_types: dict[int, ReadyQueue], total: int) -> DeadLetters:
         """total: the number of root causes, which may have changed during the scan."""
         groups = sorted(self._groups.values(), key=lambda group: -group.count)[:GROUPS_SHOWN_MAX]
         shown = tuple(
-            _group_view(group, kinds[group.row.kind]) for group in groups if group.row.kind in kinds
+            _group_view(group, queue_types[group.row.queue_type])
+            for group in groups
+            if group.row.queue_type in queue_types
         )
         return DeadLetters(shown, max(total, self.scanned), self.scanned)
 
 
-def _group_view(group: _Group, kind: ReadyQueue) -> DeadLetterGroup:
+def _group_view(group: _Group, queue_type: ReadyQueue) -> DeadLetterGroup:
     row = group.row
     return DeadLetterGroup(
         row.fingerprint,
-        kind.task_type,
-        kind.queue,
+        queue_type.task_type,
+        queue_type.queue,
         row.error,
         group.count,
         group.first_ms,
@@ -524,7 +532,7 @@ class DeadLetterReader:
     ) -> None:
         """elapsed_ms: a monotonic clock."""
         self._rows = DeadLetterScanner(store, reads, state)
-        self._groups = DeadLetterGrouper(self._rows, state.kinds_by_number, elapsed_ms, call_later)
+        self._groups = DeadLetterGrouper(self._rows, state.queue_types_by_number, elapsed_ms, call_later)
         self.on_removed: Callable[[str, int], None] = self._groups.on_removed
         """Call with a fingerprint and the number of its tasks that were retried or deleted."""
 

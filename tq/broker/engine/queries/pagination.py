@@ -1,8 +1,8 @@
 """Reads pages of tasks from the index, at a cost that depends on the page and not on the store's size.
 
-The index has one row per task, keyed by (state class, kind, seq). A page merges the non-empty matching
+The index has one row per task, keyed by (state class, queue type, seq). A page merges the non-empty matching
 buckets by seq. The cursor is the last seq returned, so it stays valid when tasks change state. With many
-kinds, the buckets are read in steps, and each step keeps the best rows so far.
+queue types, the buckets are read in steps, and each step keeps the best rows so far.
 
 A busy queue leaves many tombstones, and RocksDB skips them about ten times slower in reverse. A bucket that a
 newest-first page may exhaust is therefore read forwards and reversed in memory.
@@ -32,11 +32,11 @@ REVERSED_ROWS_MAX = 5_000
 """Rows per page that may be read forwards and reversed: a few milliseconds."""
 STEP_BUCKETS = 200
 """Buckets opened per job on the disk thread: a few milliseconds."""
-STEP_KINDS = 2_000
-"""Kinds examined per step on the loop."""
+STEP_QUEUE_TYPES = 2_000
+"""Queue types examined per step on the loop."""
 
 Bucket: TypeAlias = tuple[int, int]
-"""(state class, kind number): a part of the index"""
+"""(state class, queue type number): a part of the index"""
 
 
 class IndexPage(NamedTuple):
@@ -68,7 +68,7 @@ class PageSearch:
         self._state = state
         self._request = request
         self._states = (request.state,) if request.state else states
-        self._kinds: list[ReadyQueue] = []
+        self._queue_types: list[ReadyQueue] = []
         # One row beyond the page shows whether there is a next page.
         self._wanted = request.offset + request.limit + 1
         self._rows: list[tuple[int, bytes]] = []
@@ -81,7 +81,9 @@ class PageSearch:
             if request.state in (0, IN_PROGRESS):
                 self._find_running()
         else:
-            self._kinds = list(state.find_kinds(request.queue, "" if self._type_part else request.task_type))
+            self._queue_types = list(
+                state.find_queue_types(request.queue, "" if self._type_part else request.task_type)
+            )
         self._step(done, requester)
 
     def _step(self, done: Callable[[IndexPage | Exception], None], requester: object) -> None:
@@ -90,7 +92,7 @@ class PageSearch:
         def stepped(error: Exception | None) -> None:
             if error is not None:
                 done(error)
-            elif self._kinds:
+            elif self._queue_types:
                 self._step(done, requester)
             else:
                 page = self._rows[self._request.offset : self._wanted - 1]
@@ -101,26 +103,26 @@ class PageSearch:
     def _take_buckets(self) -> dict[Bucket, int]:
         """Return the next non-empty buckets with their counts.
 
-        All buckets of a kind are read in one step, so a task that changes state is not seen twice.
+        All buckets of a queue type are read in one step, so a task that changes state is not seen twice.
         """
         buckets: dict[Bucket, int] = {}
-        for _ in range(min(STEP_KINDS, len(self._kinds))):
-            kind = self._kinds.pop()
-            if not self._has_type(kind):
+        for _ in range(min(STEP_QUEUE_TYPES, len(self._queue_types))):
+            queue_type = self._queue_types.pop()
+            if not self._has_type(queue_type):
                 continue
             for one in self._states:
-                if count := kind.counts[one]:
-                    bucket = INDEX_CLASS[one], kind.number
+                if count := queue_type.counts[one]:
+                    bucket = INDEX_CLASS[one], queue_type.number
                     buckets[bucket] = buckets.get(bucket, 0) + count
             if len(buckets) >= STEP_BUCKETS:
                 break
         self._total += sum(buckets.values())
         return buckets
 
-    def _has_type(self, kind: ReadyQueue) -> bool:
+    def _has_type(self, queue_type: ReadyQueue) -> bool:
         if self._type_part:
-            return self._type_part in kind.task_type.casefold()
-        return self._request.task_type in ("", kind.task_type)
+            return self._type_part in queue_type.task_type.casefold()
+        return self._request.task_type in ("", queue_type.task_type)
 
     def _find_running(self) -> None:
         """Running tasks are listed from the sessions, because the index counts them as pending."""
@@ -131,10 +133,10 @@ class PageSearch:
                 task = state.live_tasks.get(task_id)
                 if task is None or task.lease is None or task.lease.token != token:
                     continue
-                kind = task.policy.kind
+                queue_type = task.policy.queue_type
                 if (
-                    request.queue in ("", kind.queue)
-                    and self._has_type(kind)
+                    request.queue in ("", queue_type.queue)
+                    and self._has_type(queue_type)
                     and request.worker_id in ("", task.lease.worker_id)
                 ):
                     found.append((task.seq, task_id))
@@ -197,16 +199,22 @@ def scan_newest_first(
 
 
 def _reversed_rows(
-    store: Store, state_class: int, kind: int, below: int, *, above: int
+    store: Store, state_class: int, queue_type: int, below: int, *, above: int
 ) -> Iterator[tuple[int, bytes]]:
-    yield from reversed(list(bucket_rows(store, state_class, kind, below, above=above, oldest_first=True)))
+    yield from reversed(
+        list(bucket_rows(store, state_class, queue_type, below, above=above, oldest_first=True))
+    )
 
 
 def _rows_in(state: MachineState, bucket: Bucket) -> int:
     """Count all rows in the bucket; the pending class includes running tasks."""
     state_class, number = bucket
-    kind = state.kinds_by_number.get(number)
-    return sum([kind.counts[one] for one in STATES if INDEX_CLASS[one] == state_class]) if kind else 0
+    queue_type = state.queue_types_by_number.get(number)
+    return (
+        sum([queue_type.counts[one] for one in STATES if INDEX_CLASS[one] == state_class])
+        if queue_type
+        else 0
+    )
 
 
 def _count(bucket: tuple[Bucket, int]) -> int:
@@ -214,10 +222,13 @@ def _count(bucket: tuple[Bucket, int]) -> int:
 
 
 def bucket_rows(
-    store: Store, state_class: int, kind: int, below: int, *, above: int = 0, oldest_first: bool = False
+    store: Store, state_class: int, queue_type: int, below: int, *, above: int = 0, oldest_first: bool = False
 ) -> Iterator[tuple[int, bytes]]:
     """Yield a bucket's (seq, task id) with above < seq < below, newest first by default."""
-    start, stop = keys.index_key(state_class, kind, above + 1), keys.index_key(state_class, kind, below)
+    start, stop = (
+        keys.index_key(state_class, queue_type, above + 1),
+        keys.index_key(state_class, queue_type, below),
+    )
     for key, task_id in store.scan(Table.INDEX, start, stop, reverse=not oldest_first):
         yield keys.index_of(key)[2], task_id
 

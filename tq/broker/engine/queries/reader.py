@@ -57,7 +57,7 @@ class TaskReader(Component):
         self._reads = reads
         self._machine = machine
         self._state = machine.state
-        self._views = ViewReader(store, machine.state.kinds_by_number, count=reads.count_bytes)
+        self._views = ViewReader(store, machine.state.queue_types_by_number, count=reads.count_bytes)
         self._waiters = waiters
         self._registry = registry
         self._long_polls = LongPolls(loop, waiters, machine.state.live_tasks, self._get_now)

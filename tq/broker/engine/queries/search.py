@@ -182,7 +182,7 @@ class _Scan:
         tasks, pages = self._state.live_tasks, PageViews(self._machine)
         live = {one.task_id: pages.of(tasks[one.task_id]) for one in matches if one.task_id in tasks}
         stored = ViewReader(
-            self._store, self._state.kinds_by_number, count=lambda size: None, lists_attempts=False
+            self._store, self._state.queue_types_by_number, count=lambda size: None, lists_attempts=False
         )
 
         def read() -> list[TaskView]:
@@ -236,17 +236,17 @@ class _Scan:
         """Return None if the task was deleted."""
         task = live.get(task_id) or self._state.live_tasks.get(task_id)
         if task is not None:
-            return _Facts(task.policy.kind.task_type, task.created_ms, task.attempts)
+            return _Facts(task.policy.queue_type.task_type, task.created_ms, task.attempts)
         value = self._store.get(Table.ENDED, task_id)
         if value is None:
             return None
         record = unpack_ended(value)
-        kind = self._state.kinds_by_number.get(record.kind)
-        if kind is None:
+        queue_type = self._state.queue_types_by_number.get(record.queue_type)
+        if queue_type is None:
             return None
         if record.state == COMPLETED:
-            return _Facts(kind.task_type, record.created_ms, record.attempts - 1)
-        return _Facts(kind.task_type, record.created_ms, record.attempts, record.reason)
+            return _Facts(queue_type.task_type, record.created_ms, record.attempts - 1)
+        return _Facts(queue_type.task_type, record.created_ms, record.attempts, record.reason)
 
     def _read_call(self, seq: int, task_id: bytes, facts: _Facts) -> _Call:
         parameters = self._declared.of_stored(task_id, facts.task_type, facts.created_ms)

@@ -32,7 +32,7 @@ class TimelineReader(Component):
         self._store = store
         self._reads = reads
         self._machine = machine
-        self._views = ViewReader(store, machine.state.kinds_by_number, count=reads.count_bytes)
+        self._views = ViewReader(store, machine.state.queue_types_by_number, count=reads.count_bytes)
         self._rows = workflow_rows(store)
 
     def handlers(self) -> HandlerTable:

@@ -61,20 +61,20 @@ def purged_view(task: LiveTask) -> TaskView:
 
 
 class PageViews:
-    """Builds live views for one page, computing the pending reason once per kind."""
+    """Builds live views for one page, computing the pending reason once per queue type."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
         self._why_pending: dict[int, str] = {}
-        """kind number -> reason"""
+        """queue type number -> reason"""
 
     def of(self, task: LiveTask, progress: tuple[int, str] | None = None) -> TaskView:
-        if task.state != PENDING or task.attempts > 1 or task.seq in task.policy.kind.keyed:
+        if task.state != PENDING or task.attempts > 1 or task.seq in task.policy.queue_type.keyed:
             return live_view(self._machine, task, progress)
-        kind = task.policy.kind.number
-        reason = self._why_pending.get(kind)
+        queue_type = task.policy.queue_type.number
+        reason = self._why_pending.get(queue_type)
         if reason is None:
-            reason = self._why_pending[kind] = self._machine.wait_reason(task)
+            reason = self._why_pending[queue_type] = self._machine.wait_reason(task)
         return _with_rows(self._machine, task, _view(task, reason, progress))
 
 
@@ -95,8 +95,8 @@ def _view(task: LiveTask, reason: str, progress: tuple[int, str] | None) -> Task
     # Positional, because keyword arguments would double the cost per listed task.
     view = TaskView(
         task.task_id,
-        policy.kind.task_type,
-        policy.kind.queue,
+        policy.queue_type.task_type,
+        policy.queue_type.queue,
         task.state,
         reason,
         policy.priority,
@@ -142,7 +142,7 @@ class ViewReader:
     def __init__(
         self,
         store: Store,
-        kinds: dict[int, ReadyQueue],
+        queue_types: dict[int, ReadyQueue],
         *,
         count: Callable[[int], None],
         lists_attempts: bool = True,
@@ -153,7 +153,7 @@ class ViewReader:
         self._lists_attempts = lists_attempts
         self._count = count
         self._store = store
-        self._kinds = kinds
+        self._queue_types = queue_types
         self._workflows = workflow_rows(store)
 
     def complete(
@@ -180,13 +180,13 @@ class ViewReader:
         if value is None:
             return None
         record = unpack_ended(value)
-        kind = self._kinds.get(record.kind)
-        if kind is None:
-            # The task was deleted and its kind freed after this read was queued.
+        queue_type = self._queue_types.get(record.queue_type)
+        if queue_type is None:
+            # The task was deleted and its queue type freed after this read was queued.
             return None
         has_past = record.attempts > 1 or record.state != COMPLETED
         past = self._attempts(record.seq, with_logs=whole) if has_past else ()
-        view = ended_view(task_id, record, kind, past)
+        view = ended_view(task_id, record, queue_type, past)
         if record.state == COMPLETED and (with_result or whole):
             result = self._result(record.seq)
             self._count(len(result))
@@ -268,12 +268,14 @@ def views_from_entry(outcome: ApplyResult, tasks: dict[bytes, LiveTask]) -> dict
         result = results.get(record.seq, b"")
         if record.seq != task.seq or not isinstance(result, bytes):
             return None  # a later command deleted it, and may have used its id again
-        view = ended_view(task_id, record, task.policy.kind, ())
+        view = ended_view(task_id, record, task.policy.queue_type, ())
         views[task_id] = view._replace(result=result, result_bytes=len(result))
     return views
 
 
-def ended_view(task_id: bytes, record: EndedRecord, kind: ReadyQueue, past: tuple[Attempt, ...]) -> TaskView:
+def ended_view(
+    task_id: bytes, record: EndedRecord, queue_type: ReadyQueue, past: tuple[Attempt, ...]
+) -> TaskView:
     """Build a finished task's view, without its result. past: its unsuccessful attempts."""
     counters = record.counters or NO_COUNTERS
     extras = extras_from_record(record.extras) or _NO_EXTRAS
@@ -292,8 +294,8 @@ def ended_view(task_id: bytes, record: EndedRecord, kind: ReadyQueue, past: tupl
     is_fatal = bool(past) and past[-1].cause == Cause.FATAL
     return TaskView(
         task_id=task_id,
-        task_type=kind.task_type,
-        queue=kind.queue,
+        task_type=queue_type.task_type,
+        queue=queue_type.queue,
         state=record.state,
         state_reason=complete_reason(record.reason, error) or "completed",
         priority=record.priority,

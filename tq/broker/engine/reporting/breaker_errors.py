@@ -21,7 +21,7 @@ class BreakerErrors:
             breaker = task.extras.flow.breaker if task.extras and task.extras.flow else None
             if breaker is None or attempt.cause not in (Cause.ERROR, Cause.TIMEOUT):
                 continue
-            name_and_key = breaker.name or task.policy.kind.task_type, breaker.key
+            name_and_key = breaker.name or task.policy.queue_type.task_type, breaker.key
             self._errors.pop(name_and_key, None)
             self._errors[name_and_key] = summary_line(attempt.error), task.task_id
             if len(self._errors) > KEYS_SHOWN_MAX:

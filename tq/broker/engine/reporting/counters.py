@@ -2,8 +2,8 @@
 
 Applying an entry only increments integers, and counts each distinct duration. Those reach the histograms and
 the history once a second, or when they are read. Values that follow from the machine's own counts, such as
-submitted and pending tasks, are derived by a survey of all kinds: on demand, or in the background if there
-are many.
+submitted and pending tasks, are derived by a survey of all queue types: on demand, or in the background if
+there are many.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from tq.task import COMPLETED, DEAD_LETTER, ENDED_STATES, PENDING, RETRYING, STA
 SUBMITTED = "submitted"
 SLOW_MS = 10_000
 """Tasks that run longer are logged as slow."""
-KINDS_ON_DEMAND_MAX = 5_000
-"""With more kinds, a survey would block the loop too long. Scrapes then use the last background one."""
+QUEUE_TYPES_ON_DEMAND_MAX = 5_000
+"""With more queue types, a survey would block the loop too long. Scrapes then use the last background one."""
 SURVEY_INTERVAL_MS = 5_000
-RECENT_KINDS_MAX = 500
-"""Kinds per flush, which bounds its time."""
+RECENT_QUEUE_TYPES_MAX = 500
+"""Queue types per flush, which bounds its time."""
 INTERRUPTED = frozenset({Cause.RELEASED, Cause.CANCELLED, Cause.CRASH, Cause.LEASE_LOST})
 """The length of such a run says when something else happened, not how long the task takes."""
 _LIVE = slice(1, COMPLETED)
@@ -39,7 +39,8 @@ _LIVE = slice(1, COMPLETED)
 class _TypeCounters:
     """The counters of one task type label.
 
-    ended: tasks per final state. failed: attempts that were retried. freed: tasks submitted to freed kinds.
+    ended: tasks per final state. failed: attempts that were retried.
+    freed: tasks submitted to freed queue types.
     """
 
     __slots__ = ("ended", "failed", "freed", "label", "runs")
@@ -51,19 +52,19 @@ class _TypeCounters:
         self.runs = Histogram(TASK_BOUNDS_MS)
 
 
-class _KindCounters:
+class _QueueTypeCounters:
     """ended: tasks finished since start. live_before: live tasks at start."""
 
-    __slots__ = ("ended", "kind", "live_before", "of_type")
+    __slots__ = ("ended", "live_before", "of_type", "queue_type")
 
-    def __init__(self, kind: ReadyQueue, of_type: _TypeCounters) -> None:
-        self.kind = kind
+    def __init__(self, queue_type: ReadyQueue, of_type: _TypeCounters) -> None:
+        self.queue_type = queue_type
         self.of_type = of_type
         self.ended = self.live_before = 0
 
     @property
     def submitted(self) -> int:
-        return sum(self.kind.counts[_LIVE]) + self.ended - self.live_before
+        return sum(self.queue_type.counts[_LIVE]) + self.ended - self.live_before
 
 
 class _Survey(NamedTuple):
@@ -76,7 +77,7 @@ class _Survey(NamedTuple):
 
 
 class _Recent:
-    """What one kind has added since the last flush.
+    """What one queue type has added since the last flush.
 
     ended: tasks per final state. waits, runs: milliseconds -> how often.
     tally: its failures, and the runs that only the history counts or that it counts apart.
@@ -84,7 +85,7 @@ class _Recent:
 
     __slots__ = ("counters", "ended", "runs", "tally", "waits")
 
-    def __init__(self, counters: _KindCounters) -> None:
+    def __init__(self, counters: _QueueTypeCounters) -> None:
         self.counters = counters
         self.ended = [0] * (max(ENDED_STATES) + 1)
         self.waits: dict[int, int] = {}
@@ -104,7 +105,7 @@ class TaskCounters:
         self._type_labels, self._queue_labels = Labels(), Labels()
         self._by_type: dict[str, _TypeCounters] = {}
         self._waits: dict[str, Histogram] = {}
-        self._by_kind: dict[int, _KindCounters] = {}
+        self._by_queue_type: dict[int, _QueueTypeCounters] = {}
         self._recent: dict[ReadyQueue, _Recent] = {}
         self._activity = Activity(0)
         self._live = sum(self._state.totals[_LIVE])
@@ -114,8 +115,8 @@ class TaskCounters:
     def finish_replay(self) -> None:
         """Reset the counters, so that restored and replayed tasks are not counted."""
         self._begin()
-        for kind in self._state.kinds.values():
-            self._counters_for(kind).live_before = sum(kind.counts[_LIVE])
+        for queue_type in self._state.queue_types.values():
+            self._counters_for(queue_type).live_before = sum(queue_type.counts[_LIVE])
         self._last_survey = run_now(self._survey(self._state.clock_ms))
 
     def count_into(self, activity: Activity) -> None:
@@ -138,7 +139,7 @@ class TaskCounters:
             self._count_waits(outcome.leased)
         notable = self._count_ends(outcome) if outcome.ended else []
         for task, attempt in outcome.attempts:
-            recent, ms = self._recent_for(task.policy.kind), attempt.ended_ms - attempt.started_ms
+            recent, ms = self._recent_for(task.policy.queue_type), attempt.ended_ms - attempt.started_ms
             if attempt.cause in INTERRUPTED:
                 recent.counters.of_type.runs.observe(ms)
                 recent.tally.interrupted_ms += ms
@@ -146,22 +147,22 @@ class TaskCounters:
                 recent.runs[ms] = recent.runs.get(ms, 0) + 1
             recent.counters.of_type.failed += task.state == RETRYING
             recent.tally.failed += attempt.cause not in INTENTIONAL
-        for kind, ms in outcome.suspended:
-            self._recent_for(kind).tally.runs.observe(ms)  # the metric times only attempts
+        for queue_type, ms in outcome.suspended:
+            self._recent_for(queue_type).tally.runs.observe(ms)  # the metric times only attempts
         if notable:
             attempted = {task.seq for task, _ in outcome.attempts}
             for task in notable:
                 if task.state == DEAD_LETTER and task.seq not in attempted:
-                    self._recent_for(task.policy.kind).tally.passed_on += 1
+                    self._recent_for(task.policy.queue_type).tally.passed_on += 1
         return notable
 
-    # An entry's tasks mostly share a kind, so these loops cache the last look-up.
+    # An entry's tasks mostly share a queue type, so these loops cache the last look-up.
 
     def _count_waits(self, leased: list[tuple[ReadyQueue, int]]) -> None:
         last: ReadyQueue | None = None
-        for kind, ms in leased:
-            if kind is not last:
-                last, waits = kind, self._recent_for(kind).waits
+        for queue_type, ms in leased:
+            if queue_type is not last:
+                last, waits = queue_type, self._recent_for(queue_type).waits
             waits[ms] = waits.get(ms, 0) + 1
 
     def _count_ends(self, outcome: ApplyResult) -> list[LiveTask]:
@@ -169,9 +170,9 @@ class TaskCounters:
         archived = outcome.archived
         last: ReadyQueue | None = None
         for task in outcome.ended:
-            kind, end = task.policy.kind, task.state
-            if kind is not last:
-                last, recent = kind, self._recent_for(kind)
+            queue_type, end = task.policy.queue_type, task.state
+            if queue_type is not last:
+                last, recent = queue_type, self._recent_for(queue_type)
                 counters, ended, runs = recent.counters, recent.ended, recent.runs
             counters.ended += 1
             ended[end] += 1
@@ -188,24 +189,24 @@ class TaskCounters:
                 notable.append(task)
         return notable
 
-    def _recent_for(self, kind: ReadyQueue) -> _Recent:
-        found = self._recent.get(kind)
+    def _recent_for(self, queue_type: ReadyQueue) -> _Recent:
+        found = self._recent.get(queue_type)
         if found is None:
-            if len(self._recent) >= RECENT_KINDS_MAX:
-                self._flush_kinds()
-            found = self._recent[kind] = _Recent(self._counters_for(kind))
+            if len(self._recent) >= RECENT_QUEUE_TYPES_MAX:
+                self._flush_queue_types()
+            found = self._recent[queue_type] = _Recent(self._counters_for(queue_type))
         return found
 
     def _flush(self) -> None:
         self._activity.set_depths(tuple(self._tiers))
-        self._flush_kinds()
+        self._flush_queue_types()
 
-    def _flush_kinds(self) -> None:
+    def _flush_queue_types(self) -> None:
         activity = self._activity
-        for kind, recent in self._recent.items():
+        for queue_type, recent in self._recent.items():
             of_type, tally = recent.counters.of_type, recent.tally
             if recent.waits:
-                label = self._queue_labels.of(kind.queue)
+                label = self._queue_labels.of(queue_type.queue)
                 waits = self._waits.get(label) or self._waits.setdefault(label, Histogram(TASK_BOUNDS_MS))
                 for ms, count in recent.waits.items():
                     waits.observe(ms, count)
@@ -216,14 +217,14 @@ class TaskCounters:
             if tally.runs or tally.interrupted_ms or tally.failed or any(recent.ended):
                 of_type.ended = list(map(add, of_type.ended, recent.ended))
                 tally.completed, tally.dead_lettered = recent.ended[COMPLETED], recent.ended[DEAD_LETTER]
-                activity.of_type(kind.task_type).merge(tally)
+                activity.of_type(queue_type.task_type).merge(tally)
                 activity.total.merge(tally)
         self._recent.clear()
 
     def measures(self, *, now_ms: int, workers: int, commits: Histogram) -> BackendSamples:
         """Collect all metrics. now_ms: the entry clock."""
         self._flush()
-        if not self._has_many_kinds and not self._is_surveying:
+        if not self._has_many_queue_types and not self._is_surveying:
             self._last_survey = run_now(self._survey(now_ms))
         survey, totals = self._last_survey, self._state.totals
         low, normal, high = self._state.tiers
@@ -253,38 +254,38 @@ class TaskCounters:
 
         self._flush()
         is_due = now_ms - self._surveyed_ms >= SURVEY_INTERVAL_MS
-        if is_due and self._has_many_kinds and not self._is_surveying:
+        if is_due and self._has_many_queue_types and not self._is_surveying:
             self._is_surveying, self._surveyed_ms = True, now_ms
             self._slices.run(self._survey(now_ms), surveyed)
 
     @property
-    def _has_many_kinds(self) -> bool:
-        return max(len(self._state.kinds), len(self._by_kind)) > KINDS_ON_DEMAND_MAX
+    def _has_many_queue_types(self) -> bool:
+        return max(len(self._state.queue_types), len(self._by_queue_type)) > QUEUE_TYPES_ON_DEMAND_MAX
 
     def _survey(self, now_ms: int) -> Job[_Survey]:
-        """Sum the counts of all kinds by label, and drop the counters of freed kinds."""
+        """Sum the counts of all queue types by label, and drop the counters of freed queue types."""
         survey = _Survey(
             Counter({label: one.freed for label, one in self._by_type.items()}), Counter(), {}, {}
         )
 
-        def register(kinds: list[ReadyQueue]) -> None:
-            for kind in kinds:
-                self._counters_for(kind)
+        def register(queue_types: list[ReadyQueue]) -> None:
+            for queue_type in queue_types:
+                self._counters_for(queue_type)
 
-        def add(some: list[_KindCounters]) -> None:
+        def add(some: list[_QueueTypeCounters]) -> None:
             for counters in some:
-                kind = counters.kind
+                queue_type = counters.queue_type
                 survey.submitted[counters.of_type.label] += counters.submitted
-                if kind.number not in self._state.kinds_by_number:
+                if queue_type.number not in self._state.queue_types_by_number:
                     counters.of_type.freed += counters.submitted
-                    del self._by_kind[kind.number]
+                    del self._by_queue_type[queue_type.number]
                     continue
-                queue, waiting = self._queue_labels.of(kind.queue), kind.counts[PENDING]
+                queue, waiting = self._queue_labels.of(queue_type.queue), queue_type.counts[PENDING]
                 survey.pending[queue] += waiting
-                age_ms = oldest_age_ms(kind, now_ms) if waiting else 0
+                age_ms = oldest_age_ms(queue_type, now_ms) if waiting else 0
                 survey.oldest_ms[queue] = max(survey.oldest_ms.get(queue, 0), age_ms)
-                if age_ms and (kind.keyed or self._state.flow.closed):
-                    age_ms = startable_age_ms(kind, self._state.flow, now_ms)
+                if age_ms and (queue_type.keyed or self._state.flow.closed):
+                    age_ms = startable_age_ms(queue_type, self._state.flow, now_ms)
                 survey.startable_ms[queue] = max(survey.startable_ms.get(queue, 0), age_ms)
 
         def add_served(queues: list[str]) -> None:
@@ -294,18 +295,18 @@ class TaskCounters:
                     for gauge in (survey.pending, survey.oldest_ms, survey.startable_ms):
                         gauge.setdefault(queue, 0)
 
-        yield from visit(self._state.kinds.values(), register)
-        yield from visit(self._by_kind.values(), add)
+        yield from visit(self._state.queue_types.values(), register)
+        yield from visit(self._by_queue_type.values(), add)
         yield from visit_groups([(group.key[0], add_served) for group in self._state.groups.values()])
         return survey
 
     def by_queue(self) -> dict[str, tuple[int, int]]:
         """Return queue -> (submitted, finished) since start."""
         found: dict[str, tuple[int, int]] = {}
-        for kind in self._state.kinds.values():
-            counters = self._counters_for(kind)
-            submitted, ended = found.get(kind.queue, (0, 0))
-            found[kind.queue] = (submitted + counters.submitted, ended + counters.ended)
+        for queue_type in self._state.queue_types.values():
+            counters = self._counters_for(queue_type)
+            submitted, ended = found.get(queue_type.queue, (0, 0))
+            found[queue_type.queue] = (submitted + counters.submitted, ended + counters.ended)
         return found
 
     def _status_counts(self, submitted: Counter[str]) -> dict[tuple[str, str], int]:
@@ -318,11 +319,13 @@ class TaskCounters:
                 counts[STATUS_OF_STATE[end], label] = counters.ended[end]
         return counts
 
-    def _counters_for(self, kind: ReadyQueue) -> _KindCounters:
-        found = self._by_kind.get(kind.number)
+    def _counters_for(self, queue_type: ReadyQueue) -> _QueueTypeCounters:
+        found = self._by_queue_type.get(queue_type.number)
         if found is None:
-            label = self._type_labels.of(kind.task_type)
+            label = self._type_labels.of(queue_type.task_type)
             if label not in self._by_type:
                 self._by_type[label] = _TypeCounters(label)
-            found = self._by_kind[kind.number] = _KindCounters(kind, self._by_type[label])
+            found = self._by_queue_type[queue_type.number] = _QueueTypeCounters(
+                queue_type, self._by_type[label]
+            )
         return found

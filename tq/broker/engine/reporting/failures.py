@@ -44,7 +44,7 @@ class RecentFailures:
             if attempt.cause not in INTENTIONAL:
                 self._add(
                     task.task_id,
-                    task.policy.kind,
+                    task.policy.queue_type,
                     task.state,
                     (attempt.number, attempt.worker_id, attempt.cause, attempt.error, attempt.ended_ms),
                     attempt.release,
@@ -57,7 +57,7 @@ class RecentFailures:
                 reason = record.reason if record is not None else ""
                 self._add(
                     task.task_id,
-                    task.policy.kind,
+                    task.policy.queue_type,
                     task.state,
                     (task.attempts, "", NO_ATTEMPT, reason, now_ms),
                 )
@@ -70,9 +70,9 @@ class RecentFailures:
         """Seed the list with up to FAILURES_MAX stored dead letters."""
         state_class = INDEX_CLASS[DEAD_LETTER]
         scans = [
-            store.scan(Table.INDEX, *keys.index_range(state_class, kind.number), reverse=True)
-            for kind in state.kinds.values()
-            if kind.counts[DEAD_LETTER]
+            store.scan(Table.INDEX, *keys.index_range(state_class, queue_type.number), reverse=True)
+            for queue_type in state.queue_types.values()
+            if queue_type.counts[DEAD_LETTER]
         ]
         newest = merge(*scans, key=lambda row: keys.index_of(row[0])[2], reverse=True)
         found = []
@@ -89,14 +89,16 @@ class RecentFailures:
                 attempt = unpack_attempt(row)
                 cause, error, release = attempt.cause, attempt.error, attempt.release
             details = (record.attempts, record.worker_id, cause, error, record.ended_ms)
-            found.append((record.ended_ms, task_id, state.kinds_by_number[record.kind], details, release))
-        for _, task_id, kind, details, release in sorted(found, key=lambda one: one[0]):
-            self._add(task_id, kind, DEAD_LETTER, details, release)
+            found.append(
+                (record.ended_ms, task_id, state.queue_types_by_number[record.queue_type], details, release)
+            )
+        for _, task_id, queue_type, details, release in sorted(found, key=lambda one: one[0]):
+            self._add(task_id, queue_type, DEAD_LETTER, details, release)
 
     def _add(
         self,
         task_id: bytes,
-        kind: ReadyQueue,
+        queue_type: ReadyQueue,
         task_state: int,
         details: tuple[int, str, int, str, int],
         release: str = "",
@@ -105,7 +107,16 @@ class RecentFailures:
         number, worker_id, cause, error, at_ms = details
         line = summary_line(error)
         failure = Failure(
-            at_ms, task_id, kind.task_type, kind.queue, task_state, number, worker_id, cause, line, release
+            at_ms,
+            task_id,
+            queue_type.task_type,
+            queue_type.queue,
+            task_state,
+            number,
+            worker_id,
+            cause,
+            line,
+            release,
         )
         self._failures.append(failure)
         if release:

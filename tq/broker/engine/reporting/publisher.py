@@ -103,11 +103,11 @@ class EventPublisher(Component):
                 record = archived.get(task.task_id)
                 if record is not None:
                     worker_id, error = record.worker_id, error or record.reason
-            kind = task.policy.kind
+            queue_type = task.policy.queue_type
             yield {
                 "task_id": to_text(task.task_id),
-                "task_type": kind.task_type,
-                "queue": kind.queue,
+                "task_type": queue_type.task_type,
+                "queue": queue_type.queue,
                 "status": STATUS_OF_STATE[task.state],
                 "worker_id": worker_id or None,
                 "attempt": task.attempts,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
-from tq.broker.engine.reporting.counters import KINDS_ON_DEMAND_MAX, TaskCounters
+from tq.broker.engine.reporting.counters import QUEUE_TYPES_ON_DEMAND_MAX, TaskCounters
 from tq.broker.machine.finalize import MINUTE_MS
 from tq.broker.machine.state import MachineState
 
@@ -30,7 +30,9 @@ class QueueRates:
     def sample(self, now_ms: int) -> None:
         """Take a sample if one is due. Call after `TaskCounters.finish_replay`, then every second."""
         if not self._samples or now_ms - self._samples[-1].at_ms >= SAMPLE_MS:
-            queues = self._counters.by_queue() if len(self._state.kinds) <= KINDS_ON_DEMAND_MAX else {}
+            queues = (
+                self._counters.by_queue() if len(self._state.queue_types) <= QUEUE_TYPES_ON_DEMAND_MAX else {}
+            )
             self._samples.append(_Sample(now_ms, queues))
 
     def rates(self) -> dict[str, tuple[int, int]]:

@@ -1,4 +1,4 @@
-"""Builds broker, queue and worker statistics. Work that grows with the number of kinds runs in slices."""
+"""Builds broker, queue and worker statistics. Work that grows with the queue types runs in slices."""
 
 from __future__ import annotations
 
@@ -55,13 +55,16 @@ def build_stats(
     ages = [0, *[queue.oldest_pending_age_ms for queue in queues]]
     if omitted:
         yield from visit(
-            state.kinds.values(),
-            lambda some: ages.append(max([oldest_age_ms(kind, now_ms) for kind in some], default=0)),
+            state.queue_types.values(),
+            lambda some: ages.append(
+                max([oldest_age_ms(queue_type, now_ms) for queue_type in some], default=0)
+            ),
         )
     totals, propagated = state.totals, [0]
     if totals[DEAD_LETTER]:
         yield from visit(
-            state.kinds.values(), lambda some: propagated.append(sum([kind.propagated for kind in some]))
+            state.queue_types.values(),
+            lambda some: propagated.append(sum([queue_type.propagated for queue_type in some])),
         )
     needing_slots: list[bool] = []
     if totals[PENDING]:
@@ -115,7 +118,9 @@ def _find_longest_running(state: MachineState, now_ms: int) -> Job[RunningTask |
         task = min(firsts, key=attrgetter("updated_ms", "seq"), default=None)
         if task is not None and (lease := task.lease) is not None:
             running_ms = max(now_ms - lease.started_ms, 0)
-            found.append(RunningTask(task.task_id, task.policy.kind.task_type, lease.worker_id, running_ms))
+            found.append(
+                RunningTask(task.task_id, task.policy.queue_type.task_type, lease.worker_id, running_ms)
+            )
 
     yield from visit(state.sessions.values(), compare)
     return max(found, key=attrgetter("running_ms"), default=None)
@@ -133,7 +138,7 @@ def _needs_slots(state: MachineState, registry: WorkerRegistry, session: Session
 
 
 class _QueueSummary:
-    """The sums over one queue's kinds. busiest: those with the most pending tasks."""
+    """The sums over the task types of one queue. busiest: those with the most pending tasks."""
 
     def __init__(self, queue: str, now_ms: int) -> None:
         self._queue = queue
@@ -143,16 +148,18 @@ class _QueueSummary:
         self._unserved: list[str] = []
         self.busiest: list[ReadyQueue] = []
 
-    def add(self, kinds: list[ReadyQueue]) -> None:
-        self._counts = list(map(sum, zip(self._counts, *[kind.counts for kind in kinds], strict=True)))
-        for kind in kinds:
-            if kind.counts[PENDING]:
-                self._age_ms = max(self._age_ms, oldest_age_ms(kind, self._now_ms))
-                if not kind.groups:
-                    self._unserved.append(kind.task_type)
-        self.busiest += kinds
+    def add(self, queue_types: list[ReadyQueue]) -> None:
+        self._counts = list(
+            map(sum, zip(self._counts, *[queue_type.counts for queue_type in queue_types], strict=True))
+        )
+        for queue_type in queue_types:
+            if queue_type.counts[PENDING]:
+                self._age_ms = max(self._age_ms, oldest_age_ms(queue_type, self._now_ms))
+                if not queue_type.groups:
+                    self._unserved.append(queue_type.task_type)
+        self.busiest += queue_types
         if len(self.busiest) > 1:
-            self.busiest.sort(key=lambda kind: (-kind.counts[PENDING], kind.task_type))
+            self.busiest.sort(key=lambda queue_type: (-queue_type.counts[PENDING], queue_type.task_type))
             del self.busiest[TYPES_SHOWN_MAX:]
 
     def stats(self, state: MachineState, rates: Mapping[str, tuple[int, int]]) -> QueueStats:
@@ -186,7 +193,7 @@ def _summarize(
     def groups() -> Iterator[tuple[Collection[ReadyQueue], Callable[[list[ReadyQueue]], None]]]:
         for name in names:
             summary = _QueueSummary(name, now_ms)
-            yield state.find_kinds(name, ""), summary.add
+            yield state.find_queue_types(name, ""), summary.add
             on_queue(summary)
 
     yield from visit_groups(groups())
@@ -201,8 +208,12 @@ def build_queue_list(
 
     def add(summary: _QueueSummary) -> None:
         types = [
-            TypeStats(kind.task_type, kind.counts[PENDING], sum(len(group.members) for group in kind.groups))
-            for kind in summary.busiest
+            TypeStats(
+                queue_type.task_type,
+                queue_type.counts[PENDING],
+                sum(len(group.members) for group in queue_type.groups),
+            )
+            for queue_type in summary.busiest
         ]
         queues.append(QueueView(summary.stats(state, rates), tuple(types)))
 
@@ -210,30 +221,30 @@ def build_queue_list(
     return Queues(tuple(queues), omitted)
 
 
-def oldest_age_ms(kind: ReadyQueue, now_ms: int) -> int:
+def oldest_age_ms(queue_type: ReadyQueue, now_ms: int) -> int:
     """Return the age of the oldest task at the front of any priority."""
-    oldest_keyed = [next(iter(kind.keyed.values())).task] if kind.keyed else []
-    return _front_age_ms(kind, oldest_keyed, now_ms)
+    oldest_keyed = [next(iter(queue_type.keyed.values())).task] if queue_type.keyed else []
+    return _front_age_ms(queue_type, oldest_keyed, now_ms)
 
 
-def startable_age_ms(kind: ReadyQueue, flow: FlowControl, now_ms: int) -> int:
+def startable_age_ms(queue_type: ReadyQueue, flow: FlowControl, now_ms: int) -> int:
     """Like `oldest_age_ms`, but without the tasks that a pause or flow control holds back."""
-    if (QUEUE, kind.queue) in flow.closed or (TYPE, kind.task_type) in flow.closed:
+    if (QUEUE, queue_type.queue) in flow.closed or (TYPE, queue_type.task_type) in flow.closed:
         return 0
     keyed = []
-    if kind.keyed:
-        roots = (flow.roots.get((kind.number, is_fair)) for is_fair in (False, True))
+    if queue_type.keyed:
+        roots = (flow.roots.get((queue_type.number, is_fair)) for is_fair in (False, True))
         keyed = [root.peek() for root in roots if root is not None and root.rank is not None]
-        oldest = next(iter(kind.keyed.values())).task
+        oldest = next(iter(queue_type.keyed.values())).task
         if all(key.is_open for key in flow.keys_of(oldest)):
             keyed.append(oldest)
-    return _front_age_ms(kind, keyed, now_ms)
+    return _front_age_ms(queue_type, keyed, now_ms)
 
 
-def _front_age_ms(kind: ReadyQueue, keyed: list[LiveTask], now_ms: int) -> int:
-    # Avoid a call per priority: 100 kinds can have 25,600 of them, and this runs every second.
-    since = [bucket[0].updated_ms for bucket in kind.buckets.values() if bucket]
-    since += [heap[0][1].updated_ms for heap in kind.requeued.values()]
+def _front_age_ms(queue_type: ReadyQueue, keyed: list[LiveTask], now_ms: int) -> int:
+    # Avoid a call per priority: 100 queue types can have 25,600 of them, and this runs every second.
+    since = [bucket[0].updated_ms for bucket in queue_type.buckets.values() if bucket]
+    since += [heap[0][1].updated_ms for heap in queue_type.requeued.values()]
     since += [task.updated_ms for task in keyed]
     return max(now_ms - min(since), 0) if since else 0
 

@@ -25,7 +25,7 @@ def pause(state: MachineState, task: LiveTask, name: str, delay_ms: int) -> None
     if not delay_ms:
         return
     keys = _named(task, name) if name != PAUSE_ALL else [key for key in _limits(task) if key.id[0] == RATE]
-    for key in keys or [state.flow.get_or_create_cap(TYPE, task.policy.kind.task_type)]:
+    for key in keys or [state.flow.get_or_create_cap(TYPE, task.policy.queue_type.task_type)]:
         _close(state, key, key.closure or NO_CLOSURE, delay_ms, leases=key.running - 1)
 
 

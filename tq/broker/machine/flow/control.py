@@ -55,8 +55,8 @@ class FlowControl:
     caps: by (scope, name). closed: the queues and task types that a pause or a closed cap holds.
     closed_ids: (name, key, role) of the paused and the broken keys. closed_counts: by their label.
     resizes: by the name of the limit.
-    roots: by (kind number, whether its tasks have fairness keys). ready: those with an eligible task.
-    debounced: (kind number, debounce key) -> the id of the task that collects the sends.
+    roots: by (queue type number, whether its tasks have fairness keys). ready: those with an eligible task.
+    debounced: (queue type number, debounce key) -> the id of the task that collects the sends.
     reservations: how many keys have one.
     changed: keys whose rows this entry must write.
     redeclared: by (role, name), the (task type, old size, new size) of a task's latest change of a limit.
@@ -88,21 +88,21 @@ class FlowControl:
     def add(self, task: LiveTask, *, is_new: bool) -> None:
         """Count a task that became live. A new task sets the sizes of its keys; a retried one does not."""
         extras, flow = flow_of(task)
-        kind = task.policy.kind
+        queue_type = task.policy.queue_type
         keys = []
-        for key_id, declared in declared_keys(flow, kind.queue, kind.task_type):
+        for key_id, declared in declared_keys(flow, queue_type.queue, queue_type.task_type):
             key = self.keys.get(key_id)
             is_first = key is None
             if key is None:
                 key = self.register(Key(key_id))
                 if "{" in key_id[2] and _TEMPLATE.search(key_id[2]):
-                    self.unfilled = kind.task_type, key_id
+                    self.unfilled = queue_type.task_type, key_id
             key.tasks += 1
             if (is_new or is_first) and key.declared != declared:
                 if self.resizes:
                     self._catch_up(key)
                 if not is_first and len(self.redeclared) < REDECLARED_MAX:
-                    self.redeclared[key_id[:2]] = kind.task_type, key.declared, declared
+                    self.redeclared[key_id[:2]] = queue_type.task_type, key.declared, declared
                 key.declared = declared
                 self._resize(key)
             elif key.due_ms:
@@ -112,16 +112,16 @@ class FlowControl:
         if flow.more_rates or flow.rate_cost_permille != UNIT_COST:
             extras.costs = declared_costs(flow, len(keys))
         if flow.debounce_ms:
-            self.debounced[kind.number, flow.debounce_key] = task.task_id
+            self.debounced[queue_type.number, flow.debounce_key] = task.task_id
 
     def enqueue(self, task: LiveTask) -> None:
         """Queue a pending task. Keys with more tasks go nearer the root, so that each has few nodes."""
         extras, flow = flow_of(task)
-        kind, keys = task.policy.kind, extras.keys
-        name = kind.number, bool(flow.fair_key)
+        queue_type, keys = task.policy.queue_type, extras.keys
+        name = queue_type.number, bool(flow.fair_key)
         root = self.roots.get(name)
         if root is None:
-            root = self.roots[name] = tree.Root(kind, name[1], self.ready)
+            root = self.roots[name] = tree.Root(queue_type, name[1], self.ready)
         self.pending += 1
         for key in keys:
             key.waiting += 1
@@ -130,19 +130,19 @@ class FlowControl:
         path: Sequence[Key] = keys[1:] if is_owner else keys
         if len(path) > 1:
             path = sorted(path, key=_task_count, reverse=True)
-        leaf = kind.keyed[task.seq] = tree.attach(root, path, task)
+        leaf = queue_type.keyed[task.seq] = tree.attach(root, path, task)
         tree.set_visible(leaf, not is_owner or keys[0].admits(task.task_id))
 
     def dequeue(self, task: LiveTask) -> None:
         assert task.extras is not None, "a keyed task has extras"
-        kind = task.policy.kind
+        queue_type = task.policy.queue_type
         self.pending -= 1
         for key in task.extras.keys:
             key.waiting -= 1
             if key.reservation is not None and key.reservation.task_id == task.task_id:
                 self.reserve(key, None)
-        if (emptied := tree.detach(kind.keyed.pop(task.seq))) is not None:
-            del self.roots[kind.number, emptied.category == FAIR]
+        if (emptied := tree.detach(queue_type.keyed.pop(task.seq))) is not None:
+            del self.roots[queue_type.number, emptied.category == FAIR]
 
     def start(self, task: LiveTask) -> None:
         """Charge the keys and caps of a task that is about to be leased, and dequeue it if it is keyed."""
@@ -225,23 +225,23 @@ class FlowControl:
     def _end_debounce(self, task: LiveTask) -> None:
         """Later sends create a new task, even if this one is requeued or retried."""
         extras, flow = flow_of(task)
-        del self.debounced[task.policy.kind.number, flow.debounce_key]
+        del self.debounced[task.policy.queue_type.number, flow.debounce_key]
         extras.flow = flow._replace(debounce_ms=0, debounce_key="", debounce_max_wait_ms=0)
 
     def keys_of(self, task: LiveTask) -> tuple[Key, ...]:
         """Return the task's own keys, then the caps that apply to it."""
         keys = () if task.extras is None else task.extras.keys
-        return (*keys, *self.caps_of(task.policy.kind)) if self.caps else keys
+        return (*keys, *self.caps_of(task.policy.queue_type)) if self.caps else keys
 
     def must_start_at_once(self, task: LiveTask) -> bool:
         """Whether a rate or a breaker takes the task's lease for its start, so it cannot be prefetched."""
         flow = None if task.extras is None else task.extras.flow
         if flow is not None and (flow.rate_count or flow.breaker):
             return True
-        return bool(self.caps) and any(cap.size.rate_count for cap in self.caps_of(task.policy.kind))
+        return bool(self.caps) and any(cap.size.rate_count for cap in self.caps_of(task.policy.queue_type))
 
-    def caps_of(self, kind: ReadyQueue) -> list[Key]:
-        found = self.caps.get((QUEUE, kind.queue)), self.caps.get((TYPE, kind.task_type))
+    def caps_of(self, queue_type: ReadyQueue) -> list[Key]:
+        found = self.caps.get((QUEUE, queue_type.queue)), self.caps.get((TYPE, queue_type.task_type))
         return [cap for cap in found if cap is not None]
 
     # ------------------------------------------------------------ revoked leases
@@ -287,14 +287,18 @@ class FlowControl:
         cap = self.caps.get((scope, name))
         if cap is None:
             cap = self.caps[scope, name] = self.register(Key((scope, name, "")))
-            cap.running = sum(kind.counts[IN_PROGRESS] for kind in self.kinds_of(cap)) + sum(
-                cap.id in held for one in self._state.sessions.values() for held in one.revoked.values()
-            )
+            cap.running = sum(
+                queue_type.counts[IN_PROGRESS] for queue_type in self.queue_types_of(cap)
+            ) + sum(cap.id in held for one in self._state.sessions.values() for held in one.revoked.values())
         return cap
 
-    def kinds_of(self, cap: Key) -> Collection[ReadyQueue]:
+    def queue_types_of(self, cap: Key) -> Collection[ReadyQueue]:
         scope, name, _ = cap.id
-        return self._state.find_kinds(name, "") if scope == QUEUE else self._state.find_kinds("", name)
+        return (
+            self._state.find_queue_types(name, "")
+            if scope == QUEUE
+            else self._state.find_queue_types("", name)
+        )
 
     def update_target(self, target: Target) -> None:
         """Call when a pause or a cap changes."""
@@ -447,7 +451,7 @@ class FlowControl:
             if key.is_cap:
                 self.update_target(key.id[:2])
         owner = self._state.live_tasks.get(key.owner) if key.owner else None
-        if owner is not None and (leaf := owner.policy.kind.keyed.get(owner.seq)) is not None:
+        if owner is not None and (leaf := owner.policy.queue_type.keyed.get(owner.seq)) is not None:
             tree.set_visible(leaf, key.admits(key.owner))
 
     # ------------------------------------------------------------ timers and rows

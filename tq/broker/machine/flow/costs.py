@@ -36,7 +36,9 @@ def find_reserver(state: MachineState, task: LiveTask, extras: TaskExtras) -> tu
         if key.reservation is not None and key.reservation.task_id != task.task_id:
             reserver = state.live_tasks[key.reservation.task_id]
             groups = [
-                group for group in cast("list[ConsumerGroup]", reserver.policy.kind.groups) if group.free
+                group
+                for group in cast("list[ConsumerGroup]", reserver.policy.queue_type.groups)
+                if group.free
             ]
             if groups and _is_eligible(state, reserver):
                 group = min(groups, key=attrgetter("key"))
@@ -45,8 +47,8 @@ def find_reserver(state: MachineState, task: LiveTask, extras: TaskExtras) -> tu
 
 
 def _is_eligible(state: MachineState, task: LiveTask) -> bool:
-    kind, flow = task.policy.kind, state.flow
-    is_closed = (QUEUE, kind.queue) in flow.closed or (TYPE, kind.task_type) in flow.closed
+    queue_type, flow = task.policy.queue_type, state.flow
+    is_closed = (QUEUE, queue_type.queue) in flow.closed or (TYPE, queue_type.task_type) in flow.closed
     return not is_closed and all(key.admits(task.task_id) for key in flow.keys_of(task))
 
 

@@ -19,8 +19,8 @@ def debounced_due_ms(flow: FlowSpec, first_ms: int, now_ms: int) -> int:
 
 def collapse(state: MachineState, spec: TaskSpec, flow: FlowSpec) -> LiveTask | None:
     """Give the key's waiting task this payload and postpone it. Returns None if there is no such task."""
-    kind = state.kinds.get((spec.queue, spec.task_type))
-    task_id = None if kind is None else state.flow.debounced.get((kind.number, flow.debounce_key))
+    queue_type = state.queue_types.get((spec.queue, spec.task_type))
+    task_id = None if queue_type is None else state.flow.debounced.get((queue_type.number, flow.debounce_key))
     if task_id is None:
         return None
     task = state.live_tasks[task_id]

@@ -19,7 +19,7 @@ def check_flow(state: MachineState) -> None:
     _check_closures(state)
     pending = [task for task in keyed if task.state == PENDING]
     _check_roots(state, pending)
-    leaves = [leaf.task for kind in state.kinds.values() for leaf in kind.keyed.values()]
+    leaves = [leaf.task for queue_type in state.queue_types.values() for leaf in queue_type.keyed.values()]
     assert sorted(map(id, leaves)) == sorted(map(id, pending)), "exactly the pending keyed tasks are queued"
     assert state.flow.pending == len(pending), "the pending keyed tasks are counted"
     debounced = [task.task_id for task in keyed if flow_of(task)[1].debounce_ms]
@@ -86,7 +86,7 @@ def _check_roots(state: MachineState, pending: list[LiveTask]) -> None:
     ranks: dict[tuple[int, bool], list[int]] = {}
     for task in pending:
         extras, spec = flow_of(task)
-        eligible = ranks.setdefault((task.policy.kind.number, bool(spec.fair_key)), [])
+        eligible = ranks.setdefault((task.policy.queue_type.number, bool(spec.fair_key)), [])
         if all(_admits(key, task.task_id) for key in extras.keys):
             eligible.append(not_before(rank_of(task), extras.keys[-1].turn if spec.fair_key else 0))
     assert ranks.keys() == flow.roots.keys(), "a root has pending tasks"

@@ -45,7 +45,7 @@ class Selector:
             session.shared_turn = state.next_sequence()
             state.changed_sessions[session.session_id] = session
         if session.weights:
-            has_more = bool(self._group.candidates.best_of_queue(chosen.kind.queue))
+            has_more = bool(self._group.candidates.best_of_queue(chosen.queue_type.queue))
             if self._rotations[session].advance(has_more=has_more):
                 state.changed_sessions[session.session_id] = session
 

@@ -62,14 +62,14 @@ class Node:
 
 
 class Root(Node):
-    """The tasks of one kind that have a fairness key, or those that have none."""
+    """The tasks of one queue type that have a fairness key, or those that have none."""
 
-    __slots__ = ("category", "kind", "ready")
+    __slots__ = ("category", "queue_type", "ready")
 
-    def __init__(self, kind: ReadyQueue, is_fair: bool, ready: dict[Root, None]) -> None:
+    def __init__(self, queue_type: ReadyQueue, is_fair: bool, ready: dict[Root, None]) -> None:
         """ready: the roots that have an eligible task. Each root maintains its own membership."""
         super().__init__()
-        self.kind = kind
+        self.queue_type = queue_type
         self.category = FAIR if is_fair else KEYED
         self.ready = ready
 
@@ -136,7 +136,7 @@ def detach(leaf: Leaf) -> Root | None:
 
 
 def refresh(node: Node) -> None:
-    """Recompute ranks from a node upwards, and tell the kind's groups of a better task or of none."""
+    """Recompute ranks from a node upwards, and tell the queue type's groups of a better task or of none."""
     while isinstance(node, Branch):
         key, best = node.key, node.best
         rank = best.rank if best is not None and key.is_open else None
@@ -155,10 +155,10 @@ def refresh(node: Node) -> None:
     node.rank = rank = None if node.best is None else node.best.rank
     if rank is not None and (old is None or rank < old):
         node.ready[node] = None
-        for group in node.kind.groups:
+        for group in node.queue_type.groups:
             group.candidates.offer(node, rank)
             group.wake()
     elif rank is None and old is not None:
         del node.ready[node]
-        for group in node.kind.groups:
+        for group in node.queue_type.groups:
             group.candidates.remove(node)

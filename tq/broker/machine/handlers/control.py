@@ -1,4 +1,4 @@
-"""Commands that cancel, change, retry or delete tasks, pause queues, free kinds and raise the version."""
+"""Handlers to cancel, change, retry or delete tasks, pause queues, free queue types and raise the version."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tq.broker.machine.commands import (
     CancelTask,
     ChangeTask,
     DeleteTasks,
-    FreeKinds,
+    FreeQueueTypes,
     LimitLeases,
     RaiseVersion,
     RetryTask,
@@ -139,12 +139,12 @@ def set_pause(state: MachineState, command: SetPause) -> Done:
     return Done()
 
 
-def free_kinds(state: MachineState, command: FreeKinds) -> Done:
+def free_queue_types(state: MachineState, command: FreeQueueTypes) -> Done:
     for number in command.numbers:
-        kind = state.kinds_by_number.get(number)
-        if kind is None or any(kind.counts):
+        queue_type = state.queue_types_by_number.get(number)
+        if queue_type is None or any(queue_type.counts):
             continue
-        state.remove_kind(kind)
+        state.remove_queue_type(queue_type)
         state.changed_counts.pop(number, None)
         state.write(Table.KIND, number, None)
         state.write(Table.COUNT, number, None)
@@ -170,7 +170,7 @@ HANDLERS: CommandHandlers = {
     RetryTask: retry_task,
     DeleteTasks: delete_tasks,
     SetPause: set_pause,
-    FreeKinds: free_kinds,
+    FreeQueueTypes: free_queue_types,
     LimitLeases: limit_leases,
     RaiseVersion: raise_version,
 }

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from tq.broker.machine.commands import AddStagedTasks, StageTasks
 from tq.broker.machine.decoding import row_decoder
-from tq.broker.machine.handlers.submit import add_batch, check_batch, check_kind_limit
+from tq.broker.machine.handlers.submit import add_batch, check_batch, check_queue_type_limit
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.workflows.rows import pack, unpack
 from tq.broker.tables import Table
@@ -46,7 +46,7 @@ def add_staged_tasks(state: MachineState, command: AddStagedTasks) -> Submitted 
     state.write(Table.META, STAGED_PREFIX + command.name, None)
     part = _decode_part(unpack(row))
     aliases = dict(part.aliases)
-    reply = check_kind_limit(state, part.tasks) or add_batch(state, part.tasks, aliases)
+    reply = check_queue_type_limit(state, part.tasks) or add_batch(state, part.tasks, aliases)
     if aliases and (next_row := state.staged.get(part.next_name)):
         _store(state, part.next_name, _decode_part(unpack(next_row))._replace(aliases=tuple(aliases.items())))
     return reply

@@ -12,7 +12,13 @@ from tq.broker.machine.finalize import expired_reason, failed_dependency_reason,
 from tq.broker.machine.flow.debounce import collapse, debounced_due_ms
 from tq.broker.machine.handlers.settle import error_summary
 from tq.broker.machine.records import EndedRecord, LiveTask, Member, TaskExtras
-from tq.broker.machine.state import KIND_NUMBER_MAX, KINDS_MAX, CommandHandlers, MachineState, UniqueKeyOwner
+from tq.broker.machine.state import (
+    QUEUE_TYPE_NUMBER_MAX,
+    QUEUE_TYPES_MAX,
+    CommandHandlers,
+    MachineState,
+    UniqueKeyOwner,
+)
 from tq.broker.machine.timers import DUE, EXPIRY
 from tq.broker.tables import Table
 from tq.errors import BadRequest
@@ -44,7 +50,7 @@ def submit_tasks(state: MachineState, command: SubmitTasks) -> Submitted | BadRe
 
 
 def check_batch(state: MachineState, tasks: tuple[TaskSpec, ...]) -> BadRequest | None:
-    return _check_dependencies(state, tasks) or check_kind_limit(state, tasks)
+    return _check_dependencies(state, tasks) or check_queue_type_limit(state, tasks)
 
 
 def add_batch(state: MachineState, tasks: tuple[TaskSpec, ...], aliases: dict[bytes, bytes]) -> Submitted:
@@ -94,29 +100,33 @@ def _check_dependencies(state: MachineState, tasks: tuple[TaskSpec, ...]) -> Bad
     return None
 
 
-def check_kind_limit(
+def check_queue_type_limit(
     state: MachineState, tasks: tuple[TaskSpec, ...] | tuple[EndedTask, ...]
 ) -> BadRequest | None:
-    """Return an error if these tasks would exceed KINDS_MAX or KIND_NUMBER_MAX."""
-    capacity = min(KINDS_MAX - len(state.kinds) - state.kinds_elsewhere, KIND_NUMBER_MAX - state.last_kind)
+    """Return an error if these tasks would exceed QUEUE_TYPES_MAX or QUEUE_TYPE_NUMBER_MAX."""
+    capacity = min(
+        QUEUE_TYPES_MAX - len(state.queue_types) - state.queue_types_elsewhere,
+        QUEUE_TYPE_NUMBER_MAX - state.last_queue_type,
+    )
     if len(tasks) <= capacity:
         return None
     fresh = {
         (spec.queue, spec.task_type): None
         for spec in tasks
-        if (spec.queue, spec.task_type) not in state.kinds
+        if (spec.queue, spec.task_type) not in state.queue_types
     }
     if len(fresh) <= capacity:
         return None
-    if state.last_kind + len(fresh) > KIND_NUMBER_MAX:
+    if state.last_queue_type + len(fresh) > QUEUE_TYPE_NUMBER_MAX:
         return BadRequest(
-            f"tasks[].queue, tasks[].task_type: this cluster has created {state.last_kind} pairs of queue and"
-            " task type and can create no more; use existing names"
+            f"tasks[].queue, tasks[].task_type: this cluster has created {state.last_queue_type} pairs of"
+            " queue and task type and can create no more; use existing names"
         )
-    elsewhere = " here and more in other namespaces" if state.kinds_elsewhere else ""
+    elsewhere = " here and more in other namespaces" if state.queue_types_elsewhere else ""
     return BadRequest(
-        f"tasks[].queue, tasks[].task_type: {len(state.kinds)} pairs of queue and task type are in use"
-        f"{elsewhere}, and {KINDS_MAX} is the limit; put variable data in the payload, not in these names"
+        f"tasks[].queue, tasks[].task_type: {len(state.queue_types)} pairs of queue and task type are in use"
+        f"{elsewhere}, and {QUEUE_TYPES_MAX} is the limit; put variable data in the payload, not in these"
+        " names"
     )
 
 
@@ -168,8 +178,8 @@ def add_task(state: MachineState, spec: TaskSpec, member: Member | None = None) 
         result_ttl_ms,
         flow,
     ) = spec
-    kind = state.kinds.get((queue, task_type)) or state.new_kind(queue, task_type)
-    policy = state.intern_policy(kind, priority, timeout_ms, max_retries, retry)
+    queue_type = state.queue_types.get((queue, task_type)) or state.new_queue_type(queue, task_type)
+    policy = state.intern_policy(queue_type, priority, timeout_ms, max_retries, retry)
     seq = state.next_sequence()
     now_ms = state.clock_ms
     due_ms = schedule_at_ms or (now_ms + delay_ms if delay_ms else 0)
@@ -254,7 +264,7 @@ def import_tasks(state: MachineState, command: ImportTasks) -> Changed | BadRequ
 
     They were never live here, so they have no watchers or dependents and the meter does not count them.
     """
-    refusal = check_kind_limit(state, command.tasks)
+    refusal = check_queue_type_limit(state, command.tasks)
     if refusal is not None:
         return refusal
     done = 0
@@ -266,7 +276,9 @@ def import_tasks(state: MachineState, command: ImportTasks) -> Changed | BadRequ
 
 
 def _archive_imported(state: MachineState, task: EndedTask) -> None:
-    kind = state.kinds.get((task.queue, task.task_type)) or state.new_kind(task.queue, task.task_type)
+    queue_type = state.queue_types.get((task.queue, task.task_type)) or state.new_queue_type(
+        task.queue, task.task_type
+    )
     seq = state.imported_seq = state.next_sequence()
     ended_ms = min(task.ended_ms or state.clock_ms, state.clock_ms)
     created_ms = min(task.created_ms or ended_ms, ended_ms)
@@ -274,7 +286,7 @@ def _archive_imported(state: MachineState, task: EndedTask) -> None:
     attempts = task.failures + (task.state == COMPLETED)
     state.ended_records[task.task_id] = EndedRecord(
         seq,
-        kind.number,
+        queue_type.number,
         task.priority,
         task.timeout_ms,
         task.max_retries,
@@ -290,9 +302,9 @@ def _archive_imported(state: MachineState, task: EndedTask) -> None:
         0,
         min(task.started_ms, ended_ms) if attempts else 0,
     )
-    kind.counts[task.state] += 1
+    queue_type.counts[task.state] += 1
     state.totals[task.state] += 1
-    state.changed_counts[kind.number] = kind
+    state.changed_counts[queue_type.number] = queue_type
     _write_body(state, seq, task, ended_ms)
 
 

@@ -81,7 +81,7 @@ def note_failure(state: MachineState, parent: Composite, task_id: bytes, record:
         nested = state.workflows.composite(record.seq)
         parent.failed_id, parent.failure = nested.failed_id, nested.failure
         return
-    task_type = state.kinds_by_number[record.kind].task_type
+    task_type = state.queue_types_by_number[record.queue_type].task_type
     status = STATUS_OF_STATE[record.state]
     parent.failed_id = task_id
     ending = f"its member {task_type} ({to_text(task_id)}) ended as {status}"

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from tq.broker.machine.commands import AddWorkflowPart
 from tq.broker.machine.finalize import finish_task
 from tq.broker.machine.gated_fields import as_of_version
-from tq.broker.machine.handlers.submit import add_task, check_kind_limit
+from tq.broker.machine.handlers.submit import add_task, check_queue_type_limit
 from tq.broker.machine.records import LiveTask, Member
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.timers import EXPIRY
@@ -142,7 +142,7 @@ def _add_root(
 ) -> BadRequest | None:
     task_id, seq = node.task.task_id, state.sequence + 1
     origin_seq = seq if caller is None else caller.owner.origin_seq
-    if refusal := check_kind_limit(state, (node.task,)) or _check_dependencies(state, node, origin_seq):
+    if refusal := check_queue_type_limit(state, (node.task,)) or _check_dependencies(state, node, origin_seq):
         return refusal
     member = _member(node, b"", 0, 0)
     if node.role != TASK:
@@ -163,7 +163,7 @@ def _add_root(
 
 def _add_members(state: MachineState, root: Composite, nodes: tuple[WorkflowNode, ...]) -> BadRequest | None:
     table, specs = state.workflows, tuple([node.task for node in nodes])
-    if refusal := check_kind_limit(state, specs):
+    if refusal := check_queue_type_limit(state, specs):
         return refusal
     archived = set(state.archive.known([spec.task_id for spec in specs]))
     parent = root

@@ -41,7 +41,7 @@ def suspend(state: MachineState, task: LiveTask, lease: Lease) -> bool:
     owner = state.workflows.durable(task.seq)
     note_suspension(state, task, lease)
     on_run_ended(owner, lease.token)
-    state.suspended.append((task.policy.kind, state.clock_ms - lease.started_ms))
+    state.suspended.append((task.policy.queue_type, state.clock_ms - lease.started_ms))
     task.attempts -= 1
     extras.expires_at_ms = 0  # it has started, though its attempts no longer show it
     if extras.flow is not None:

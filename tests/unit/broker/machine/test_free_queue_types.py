@@ -3,7 +3,14 @@
 import pytest
 
 from tests.unit.broker.machine.scenario import Scenario, leased, spec, task_id
-from tq.broker.machine.commands import CancelTask, DeleteTasks, FreeKinds, RaiseVersion, SetPause, SubmitTasks
+from tq.broker.machine.commands import (
+    CancelTask,
+    DeleteTasks,
+    FreeQueueTypes,
+    RaiseVersion,
+    SetPause,
+    SubmitTasks,
+)
 from tq.broker.machine.handlers import submit
 from tq.errors import BadRequest
 from tq.messages import Submitted
@@ -16,7 +23,7 @@ def scenario():
     return scenario
 
 
-def test_kinds_are_found_by_queue_and_type():
+def test_queue_types_are_found_by_queue_and_type():
     it = Scenario()
     it.submit(
         spec(1, queue="a", task_type="s"),
@@ -26,49 +33,49 @@ def test_kinds_are_found_by_queue_and_type():
     found = {("", ""): [1, 2, 3], ("a", ""): [1, 2], ("", "s"): [1, 3], ("b", "s"): [3], ("b", "t"): []}
 
     for names, numbers in found.items():
-        assert [kind.number for kind in it.machine.state.find_kinds(*names)] == numbers
+        assert [queue_type.number for queue_type in it.machine.state.find_queue_types(*names)] == numbers
 
 
-def test_only_kinds_without_tasks_are_freed(scenario):
+def test_only_queue_types_without_tasks_are_freed(scenario):
     scenario.submit(spec(1, task_type="live"), spec(2, task_type="ended"), spec(3), spec(4, queue="other"))
     for number in (2, 3, 4):
         scenario.cancel(number)
     scenario.forget(3, 4)
 
-    scenario.apply(FreeKinds((1, 2, 3, 4, 4, 99)))
+    scenario.apply(FreeQueueTypes((1, 2, 3, 4, 4, 99)))
 
     state = scenario.node.restart().machine.state
-    assert list(state.kinds) == [("default", "live"), ("default", "ended")]
-    assert list(scenario.machine.state.kinds_by_queue) == ["default"]
+    assert list(state.queue_types) == [("default", "live"), ("default", "ended")]
+    assert list(scenario.machine.state.queue_types_by_queue) == ["default"]
 
 
 def test_number_is_not_reused_after_a_restart(scenario):
     scenario.submit(spec(1))
-    scenario.apply(CancelTask(task_id(1), False), DeleteTasks((task_id(1),)), FreeKinds((1,)))
+    scenario.apply(CancelTask(task_id(1), False), DeleteTasks((task_id(1),)), FreeQueueTypes((1,)))
     scenario.node = scenario.node.restart()
 
     scenario.submit(spec(2))
 
-    assert scenario.task(2).policy.kind.number == 2
+    assert scenario.task(2).policy.queue_type.number == 2
 
 
-def test_worker_receives_tasks_of_a_kind_that_was_freed_in_the_same_entry(scenario):
+def test_worker_receives_tasks_of_a_queue_type_that_was_freed_in_the_same_entry(scenario):
     scenario.open()
     scenario.submit(spec(1))
     scenario.settle(1)
 
-    outcome = scenario.apply(DeleteTasks((task_id(1),)), FreeKinds((1,)), SubmitTasks((spec(2),)))
+    outcome = scenario.apply(DeleteTasks((task_id(1),)), FreeQueueTypes((1,)), SubmitTasks((spec(2),)))
 
     assert leased(outcome) == [2]
 
 
 def test_freeing_makes_space_until_the_numbers_run_out(scenario, monkeypatch):
-    monkeypatch.setattr(submit, "KINDS_MAX", 1)
-    monkeypatch.setattr(submit, "KIND_NUMBER_MAX", 2)
+    monkeypatch.setattr(submit, "QUEUE_TYPES_MAX", 1)
+    monkeypatch.setattr(submit, "QUEUE_TYPE_NUMBER_MAX", 2)
     for number in (1, 2):
         assert isinstance(scenario.submit(spec(number, queue=f"job-{number}")), Submitted)
         scenario.apply(
-            CancelTask(task_id(number), False), DeleteTasks((task_id(number),)), FreeKinds((number,))
+            CancelTask(task_id(number), False), DeleteTasks((task_id(number),)), FreeQueueTypes((number,))
         )
 
     refusal = scenario.submit(spec(3))
@@ -76,7 +83,7 @@ def test_freeing_makes_space_until_the_numbers_run_out(scenario, monkeypatch):
     assert isinstance(refusal, BadRequest) and "can create no more" in str(refusal)
 
 
-def test_queue_without_kinds_is_listed_only_while_it_is_paused():
+def test_queue_without_queue_types_is_listed_only_while_it_is_paused():
     it = Scenario()
 
     it.apply(SetPause("empty", True, ""))
