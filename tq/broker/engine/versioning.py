@@ -149,13 +149,8 @@ def sampled_digest(state: MachineState, named: Sequence[MachineState] = ()) -> b
 
 def _digest_parts(state: MachineState) -> Iterator[object]:
     yield state.record(), state.totals, state.tiers, sorted(state.meter.items())
-    yield (
-        len(state.queue_types),
-        len(state.sessions),
-        len(state.unique),
-        len(state.pauses),
-        len(state.dependents),
-    )
+    tables = state.queue_types, state.sessions, state.unique, state.pauses, state.dependents
+    yield tuple([len(table) for table in tables])
     for number in _sample(range(1, state.last_queue_type + 1), SAMPLED_QUEUE_TYPES, state.index):
         queue_type = state.queue_types_by_number.get(number)
         if queue_type is None:

@@ -92,8 +92,6 @@ def _queue_types_of(state: MachineState, group: ConsumerGroup) -> Iterator[Ready
         if not task_types:
             yield from list(queue_types)
         elif len(queue_types) < len(task_types):
-            yield from [queue_type for queue_type in queue_types if queue_type.task_type in group.task_types]
+            yield from [each for each in queue_types if each.task_type in group.task_types]
         else:
-            yield from [
-                queue_type for name in task_types if (queue_type := state.queue_types.get((queue, name)))
-            ]
+            yield from [found for name in task_types if (found := state.queue_types.get((queue, name)))]

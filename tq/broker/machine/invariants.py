@@ -51,9 +51,7 @@ def _check_counts(state: MachineState) -> None:
     totals = [0] * 10
     for queue_type in state.queue_types.values():
         name = f"{queue_type.queue}/{queue_type.task_type}"
-        assert state.queue_types_by_number[queue_type.number] is queue_type, (
-            f"{name} is registered under its number"
-        )
+        assert state.queue_types_by_number[queue_type.number] is queue_type, f"{name} has its number"
         assert queue_type.counts[:COMPLETED] == live[queue_type.number], f"counts of {name}"
         assert min(queue_type.counts) >= 0, f"a count of {name} is negative"
         totals = [left + right for left, right in zip(totals, queue_type.counts, strict=True)]
@@ -155,9 +153,7 @@ def _check_group(state: MachineState, group: ConsumerGroup) -> None:
         assert not group.free | group.prefetching, "a group with a free slot is linked"
         return
     for queue_type in state.queue_types.values():
-        assert (group in queue_type.groups) == group.serves(queue_type), (
-            "queue types know the groups that serve them"
-        )
+        assert (group in queue_type.groups) == group.serves(queue_type), "queue types know their groups"
     _check_candidates(state, group)
     if has_work(group):
         assert not group.free | group.prefetching or group.is_awake, (

@@ -88,11 +88,10 @@ def restore_row(state: MachineState, table: Table, key: Any, record: Any) -> Non
 
 
 def _restore_task(state: MachineState, seq: int, record: Any) -> None:
-    task_id, queue_type, priority, timeout_ms, max_retries, retry = record[:6]
+    task_id, number, priority, timeout_ms, max_retries, retry = record[:6]
     retry = decode_retry_policy(retry)
-    policy = state.intern_policy(
-        state.queue_types_by_number[queue_type], priority, timeout_ms, max_retries, retry
-    )
+    queue_type = state.queue_types_by_number[number]
+    policy = state.intern_policy(queue_type, priority, timeout_ms, max_retries, retry)
     task_state, order, created_ms, updated_ms, due_ms, attempts, counters, extras, lease = record[6:15]
     task = LiveTask(task_id, seq, policy, task_state, created_ms, extras_from_record(extras))
     task.order = order

@@ -73,9 +73,8 @@ class ConsumerGroup:
         self.is_awake = False
 
     def serves(self, queue_type: ReadyQueue) -> bool:
-        return queue_type.queue in self.queues and (
-            queue_type.task_type in self.task_types or not self.task_types
-        )
+        task_types = self.task_types
+        return queue_type.queue in self.queues and (queue_type.task_type in task_types or not task_types)
 
     def link(self, limit: int | None = None) -> None:
         """Link up to `limit` more queue types, or all."""

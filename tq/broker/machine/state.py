@@ -252,19 +252,14 @@ class MachineState:
         return queue_type
 
     def remove_queue_type(self, queue_type: ReadyQueue) -> None:
-        del (
-            self.queue_types_by_number[queue_type.number],
-            self.queue_types[queue_type.queue, queue_type.task_type],
-        )
-        for index, name in (
-            (self.queue_types_by_queue, queue_type.queue),
-            (self.queue_types_by_type, queue_type.task_type),
-        ):
+        queue, task_type = queue_type.queue, queue_type.task_type
+        del self.queue_types_by_number[queue_type.number], self.queue_types[queue, task_type]
+        for index, name in ((self.queue_types_by_queue, queue), (self.queue_types_by_type, task_type)):
             del index[name][queue_type]
             if not index[name]:
                 del index[name]
-        if queue_type.queue not in self.queue_types_by_queue and queue_type.queue not in self.pauses:
-            self.queue_names.discard(queue_type.queue)
+        if queue not in self.queue_types_by_queue and queue not in self.pauses:
+            self.queue_names.discard(queue)
         self._removed_queue_types += 1
         if self._removed_queue_types > len(self.queue_types):
             # A dict does not shrink, and iterating over it visits the places of deleted items too.

@@ -115,11 +115,7 @@ class AgeSearch:
         if not self.buckets:
             state, queue_types = self.state, self.queue_types[-STEP_QUEUE_TYPES:]
             del self.queue_types[-STEP_QUEUE_TYPES:]
-            self.buckets = [
-                (INDEX_CLASS[state], queue_type.number)
-                for queue_type in queue_types
-                if queue_type.counts[state]
-            ]
+            self.buckets = [(INDEX_CLASS[state], each.number) for each in queue_types if each.counts[state]]
 
 
 class _Span(NamedTuple):
@@ -386,9 +382,7 @@ class Purger(Component):
         if not queue_types or self._state.version < COMMANDS[FreeQueueTypes].version:
             self._is_enforcing = False
             return
-        unused = tuple(
-            [queue_type.number for queue_type in queue_types[-RETENTION_CHUNK:] if not any(queue_type.counts)]
-        )
+        unused = tuple([each.number for each in queue_types[-RETENTION_CHUNK:] if not any(each.counts)])
         del queue_types[-RETENTION_CHUNK:]
         if unused:
             self._propose_free(
@@ -403,13 +397,9 @@ class Purger(Component):
     def _free_emptied_queue_types(self) -> None:
         """Free the queue types that the last entry emptied, if there are so many that they slow reports."""
         state = self._state
-        if (
-            len(state.queue_types) > QUEUE_TYPES_KEPT_MAX
-            and state.version >= COMMANDS[FreeQueueTypes].version
-        ):
-            unused = tuple(
-                [number for number, queue_type in state.changed_counts.items() if not any(queue_type.counts)]
-            )
+        has_many = len(state.queue_types) > QUEUE_TYPES_KEPT_MAX
+        if has_many and state.version >= COMMANDS[FreeQueueTypes].version:
+            unused = tuple([number for number, each in state.changed_counts.items() if not any(each.counts)])
             if unused:
                 self._propose_free(unused, ignore_reply)
 

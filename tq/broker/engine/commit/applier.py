@@ -165,9 +165,7 @@ class Applier:
 
     def apply(self, index: int, now_ms: int, commands: Sequence[Command], named: NamedCommands) -> Outcomes:
         """Apply `commands` in `default`, then `named`. A deleted namespace gets no outcome."""
-        self._state.queue_types_elsewhere = self._named_queue_types and self._counted_queue_types(
-            self._named_queue_types
-        )
+        self._state.queue_types_elsewhere = self._named_queue_types and self._counted(self._named_queue_types)
         outcomes = {DEFAULT_NUMBER: self.default.apply(index, now_ms, commands)}
         if self._namespaces.by_name is not self._directory or self._state.version != self._version:
             self._match_directory()
@@ -192,19 +190,15 @@ class Applier:
         partition = self._unflushed[number] = self.named[number]
         state = partition.machine.state
         self._named_queue_types -= len(state.queue_types)
-        state.queue_types_elsewhere = self._counted_queue_types(
-            self._named_queue_types + len(self._state.queue_types)
-        )
+        state.queue_types_elsewhere = self._counted(self._named_queue_types + len(self._state.queue_types))
         outcome = partition.apply(index, now_ms, commands)
         self._named_queue_types += len(state.queue_types)
         return outcome
 
-    def _counted_queue_types(self, elsewhere: int) -> int:
-        return (
-            min(elsewhere, QUEUE_TYPES_ELSEWHERE_MAX)
-            if self._state.version >= OWN_QUEUE_TYPES_VERSION
-            else elsewhere
-        )
+    def _counted(self, queue_types_elsewhere: int) -> int:
+        if self._state.version < OWN_QUEUE_TYPES_VERSION:
+            return queue_types_elsewhere
+        return min(queue_types_elsewhere, QUEUE_TYPES_ELSEWHERE_MAX)
 
     def _match_directory(self) -> None:
         """Drop the partitions of deleted namespaces, and add empty ones for the new."""

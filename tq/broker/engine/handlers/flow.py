@@ -87,9 +87,8 @@ def _build_limits(state: MachineState, errors: BreakerErrors, limit: int) -> Job
         start = (*key_ids[-1][:2], key_ids[-1][2] + "\0")
         if len(keys) == slices.SLICE_ITEMS:
             yield
-    yield from visit_groups(
-        (flow.queue_types_of(cap), partial(count, cap)) for cap in list(flow.caps.values())
-    )
+    caps = list(flow.caps.values())
+    yield from visit_groups((flow.queue_types_of(cap), partial(count, cap)) for cap in caps)
     views = [
         _view_of(key, capped.get(key, key.waiting), errors) for key in dict.fromkeys((*busiest, *capped))
     ]

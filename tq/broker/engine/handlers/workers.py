@@ -223,11 +223,9 @@ class WorkerHandlers(Component):
         Allowed only in the configured queue and for claim-only sessions (capacity 0).
         """
         task = self._state.live_tasks.get(item.task_id)
-        lease = (
-            task.lease
-            if task is not None and task.policy.queue_type.queue == self._settle_by_id_queue
-            else None
-        )
+        lease = None
+        if task is not None and task.policy.queue_type.queue == self._settle_by_id_queue:
+            lease = task.lease
         if lease is None or self._state.sessions[lease.session_id].capacity:
             on_reply(Settled(bytes([SETTLED_LEASE_LOST])))
             return

@@ -28,9 +28,7 @@ class QueueDepths:
         self.update()
         if queue not in self._totals:
             if len(queue_types) <= SUMMED_QUEUE_TYPES_MAX:
-                return sum(
-                    [queue_type.counts[state] for queue_type in queue_types for state in self._counted_states]
-                )
+                return sum([each.counts[state] for each in queue_types for state in self._counted_states])
             self._totals[queue] = 0
             self._recount(queue_types)
         return self._totals[queue]

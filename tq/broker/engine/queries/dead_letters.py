@@ -150,9 +150,7 @@ class DeadLetterScanner:
             if take(rows) and isinstance(rows, list):
                 self.walk(scope, rows[-1].seq, take, peer, oldest_first=oldest_first)
 
-        queue_types = [
-            queue_type.number for queue_type in self.queue_types(scope) if _root_causes(queue_type)
-        ]
+        queue_types = [each.number for each in self.queue_types(scope) if _root_causes(each)]
         self.step(queue_types, cursor, stepped, peer, oldest_first=oldest_first)
 
     def _walk_pages(
@@ -194,9 +192,7 @@ class DeadLetterScanner:
         """Runs on the disk thread."""
         state_class = INDEX_CLASS[DEAD_LETTER]
         existing = filter(None, map(self._state.queue_types_by_number.get, queue_types))
-        buckets = [
-            ((state_class, queue_type.number), queue_type.counts[DEAD_LETTER]) for queue_type in existing
-        ]
+        buckets = [((state_class, each.number), each.counts[DEAD_LETTER]) for each in existing]
         if oldest_first:
             scans = [
                 bucket_rows(self._store, *bucket, SEQ_MAX, above=cursor, oldest_first=True)
@@ -230,10 +226,9 @@ class DeadLetterScanner:
     def _type_of(self, task_id: bytes) -> str:
         if (task := self._state.live_tasks.get(task_id)) is not None:
             return task.policy.queue_type.task_type
-        value = self._store.get(Table.ENDED, task_id)
-        queue_type = (
-            None if value is None else self._state.queue_types_by_number.get(unpack_ended(value).queue_type)
-        )
+        if (value := self._store.get(Table.ENDED, task_id)) is None:
+            return ""
+        queue_type = self._state.queue_types_by_number.get(unpack_ended(value).queue_type)
         return "" if queue_type is None else queue_type.task_type
 
     def _last_error(self, record: EndedRecord) -> str:

@@ -81,9 +81,8 @@ class PageSearch:
             if request.state in (0, IN_PROGRESS):
                 self._find_running()
         else:
-            self._queue_types = list(
-                state.find_queue_types(request.queue, "" if self._type_part else request.task_type)
-            )
+            task_type = "" if self._type_part else request.task_type
+            self._queue_types = list(state.find_queue_types(request.queue, task_type))
         self._step(done, requester)
 
     def _step(self, done: Callable[[IndexPage | Exception], None], requester: object) -> None:
@@ -201,20 +200,16 @@ def scan_newest_first(
 def _reversed_rows(
     store: Store, state_class: int, queue_type: int, below: int, *, above: int
 ) -> Iterator[tuple[int, bytes]]:
-    yield from reversed(
-        list(bucket_rows(store, state_class, queue_type, below, above=above, oldest_first=True))
-    )
+    rows = bucket_rows(store, state_class, queue_type, below, above=above, oldest_first=True)
+    yield from reversed(list(rows))
 
 
 def _rows_in(state: MachineState, bucket: Bucket) -> int:
     """Count all rows in the bucket; the pending class includes running tasks."""
     state_class, number = bucket
-    queue_type = state.queue_types_by_number.get(number)
-    return (
-        sum([queue_type.counts[one] for one in STATES if INDEX_CLASS[one] == state_class])
-        if queue_type
-        else 0
-    )
+    if (queue_type := state.queue_types_by_number.get(number)) is None:
+        return 0
+    return sum([queue_type.counts[one] for one in STATES if INDEX_CLASS[one] == state_class])
 
 
 def _count(bucket: tuple[Bucket, int]) -> int:
@@ -225,10 +220,8 @@ def bucket_rows(
     store: Store, state_class: int, queue_type: int, below: int, *, above: int = 0, oldest_first: bool = False
 ) -> Iterator[tuple[int, bytes]]:
     """Yield a bucket's (seq, task id) with above < seq < below, newest first by default."""
-    start, stop = (
-        keys.index_key(state_class, queue_type, above + 1),
-        keys.index_key(state_class, queue_type, below),
-    )
+    start = keys.index_key(state_class, queue_type, above + 1)
+    stop = keys.index_key(state_class, queue_type, below)
     for key, task_id in store.scan(Table.INDEX, start, stop, reverse=not oldest_first):
         yield keys.index_of(key)[2], task_id
 

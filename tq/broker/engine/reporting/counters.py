@@ -325,7 +325,6 @@ class TaskCounters:
             label = self._type_labels.of(queue_type.task_type)
             if label not in self._by_type:
                 self._by_type[label] = _TypeCounters(label)
-            found = self._by_queue_type[queue_type.number] = _QueueTypeCounters(
-                queue_type, self._by_type[label]
-            )
+            found = _QueueTypeCounters(queue_type, self._by_type[label])
+            self._by_queue_type[queue_type.number] = found
         return found

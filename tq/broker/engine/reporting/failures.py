@@ -89,9 +89,8 @@ class RecentFailures:
                 attempt = unpack_attempt(row)
                 cause, error, release = attempt.cause, attempt.error, attempt.release
             details = (record.attempts, record.worker_id, cause, error, record.ended_ms)
-            found.append(
-                (record.ended_ms, task_id, state.queue_types_by_number[record.queue_type], details, release)
-            )
+            queue_type = state.queue_types_by_number[record.queue_type]
+            found.append((record.ended_ms, task_id, queue_type, details, release))
         for _, task_id, queue_type, details, release in sorted(found, key=lambda one: one[0]):
             self._add(task_id, queue_type, DEAD_LETTER, details, release)
 
@@ -106,17 +105,9 @@ class RecentFailures:
         """details: (attempt number, worker id, cause, error, timestamp)"""
         number, worker_id, cause, error, at_ms = details
         line = summary_line(error)
+        queue, task_type = queue_type.queue, queue_type.task_type
         failure = Failure(
-            at_ms,
-            task_id,
-            queue_type.task_type,
-            queue_type.queue,
-            task_state,
-            number,
-            worker_id,
-            cause,
-            line,
-            release,
+            at_ms, task_id, task_type, queue, task_state, number, worker_id, cause, line, release
         )
         self._failures.append(failure)
         if release:

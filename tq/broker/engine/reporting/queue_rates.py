@@ -30,10 +30,8 @@ class QueueRates:
     def sample(self, now_ms: int) -> None:
         """Take a sample if one is due. Call after `TaskCounters.finish_replay`, then every second."""
         if not self._samples or now_ms - self._samples[-1].at_ms >= SAMPLE_MS:
-            queues = (
-                self._counters.by_queue() if len(self._state.queue_types) <= QUEUE_TYPES_ON_DEMAND_MAX else {}
-            )
-            self._samples.append(_Sample(now_ms, queues))
+            has_many = len(self._state.queue_types) > QUEUE_TYPES_ON_DEMAND_MAX
+            self._samples.append(_Sample(now_ms, {} if has_many else self._counters.by_queue()))
 
     def rates(self) -> dict[str, tuple[int, int]]:
         """Return queue -> (submitted, finished) per minute, extrapolated during the first minute."""

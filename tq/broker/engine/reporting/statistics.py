@@ -56,15 +56,13 @@ def build_stats(
     if omitted:
         yield from visit(
             state.queue_types.values(),
-            lambda some: ages.append(
-                max([oldest_age_ms(queue_type, now_ms) for queue_type in some], default=0)
-            ),
+            lambda some: ages.append(max([oldest_age_ms(each, now_ms) for each in some], default=0)),
         )
     totals, propagated = state.totals, [0]
     if totals[DEAD_LETTER]:
         yield from visit(
             state.queue_types.values(),
-            lambda some: propagated.append(sum([queue_type.propagated for queue_type in some])),
+            lambda some: propagated.append(sum([each.propagated for each in some])),
         )
     needing_slots: list[bool] = []
     if totals[PENDING]:
@@ -118,9 +116,8 @@ def _find_longest_running(state: MachineState, now_ms: int) -> Job[RunningTask |
         task = min(firsts, key=attrgetter("updated_ms", "seq"), default=None)
         if task is not None and (lease := task.lease) is not None:
             running_ms = max(now_ms - lease.started_ms, 0)
-            found.append(
-                RunningTask(task.task_id, task.policy.queue_type.task_type, lease.worker_id, running_ms)
-            )
+            task_type = task.policy.queue_type.task_type
+            found.append(RunningTask(task.task_id, task_type, lease.worker_id, running_ms))
 
     yield from visit(state.sessions.values(), compare)
     return max(found, key=attrgetter("running_ms"), default=None)
@@ -149,9 +146,7 @@ class _QueueSummary:
         self.busiest: list[ReadyQueue] = []
 
     def add(self, queue_types: list[ReadyQueue]) -> None:
-        self._counts = list(
-            map(sum, zip(self._counts, *[queue_type.counts for queue_type in queue_types], strict=True))
-        )
+        self._counts = list(map(sum, zip(self._counts, *[each.counts for each in queue_types], strict=True)))
         for queue_type in queue_types:
             if queue_type.counts[PENDING]:
                 self._age_ms = max(self._age_ms, oldest_age_ms(queue_type, self._now_ms))
@@ -208,12 +203,8 @@ def build_queue_list(
 
     def add(summary: _QueueSummary) -> None:
         types = [
-            TypeStats(
-                queue_type.task_type,
-                queue_type.counts[PENDING],
-                sum(len(group.members) for group in queue_type.groups),
-            )
-            for queue_type in summary.busiest
+            TypeStats(each.task_type, each.counts[PENDING], sum(len(group.members) for group in each.groups))
+            for each in summary.busiest
         ]
         queues.append(QueueView(summary.stats(state, rates), tuple(types)))
 

@@ -70,34 +70,31 @@ class TaskLogger:
         self._limiter.tick(self._clock.monotonic_ms())
 
     def _retried(self, task: LiveTask, attempt: Attempt) -> None:
-        queue_type = task.policy.queue_type
-        if self._limiter.allows("warning", "task_retried", queue_type.task_type):
-            text = (
-                f"{queue_type.task_type}: attempt {attempt.number} failed"
-                f" ({cause_name(attempt.cause)}); retrying"
-            )
+        task_type = task.policy.queue_type.task_type
+        if self._limiter.allows("warning", "task_retried", task_type):
+            text = f"{task_type}: attempt {attempt.number} failed ({cause_name(attempt.cause)}); retrying"
             delay_ms = max(task.due_ms - attempt.ended_ms, 0)
             self._log.warning("task_retried", text, **_fields(task, attempt), delay_ms=delay_ms)
 
     def _failed(self, task: LiveTask, attempt: Attempt | None) -> None:
-        queue_type = task.policy.queue_type
-        if not self._limiter.allows("error", "task_failed", queue_type.task_type):
+        task_type = task.policy.queue_type.task_type
+        if not self._limiter.allows("error", "task_failed", task_type):
             return
         if attempt is None:
             member = None if task.extras is None else task.extras.member
             cause = "a dependency" if member is None or member.role == TASK else "a member"
-            text = f"{queue_type.task_type}: dead-lettered because {cause} did not complete"
+            text = f"{task_type}: dead-lettered because {cause} did not complete"
         else:
-            text = f"{queue_type.task_type}: dead-lettered ({cause_name(attempt.cause)})"
+            text = f"{task_type}: dead-lettered ({cause_name(attempt.cause)})"
         self._log.error("task_failed", text, **_fields(task, attempt))
 
     def _slow(self, task: LiveTask, outcome: ApplyResult) -> None:
         record = outcome.archived.get(task.task_id)
-        queue_type = task.policy.queue_type
-        if record is not None and self._limiter.allows("warning", "task_slow", queue_type.task_type):
+        task_type = task.policy.queue_type.task_type
+        if record is not None and self._limiter.allows("warning", "task_slow", task_type):
             ms = record.ended_ms - record.started_ms
             fields = {**_fields(task, None), "worker_id": record.worker_id, "duration_ms": ms}
-            self._log.warning("task_slow", f"{queue_type.task_type}: took {ms / 1000:.1f} s", **fields)
+            self._log.warning("task_slow", f"{task_type}: took {ms / 1000:.1f} s", **fields)
 
 
 def _fields(task: LiveTask, attempt: Attempt | None) -> dict[str, object]:

@@ -83,13 +83,12 @@ class WorkflowReader(Component):
         self, task_id: bytes, task: LiveTask | EndedRecord, owner: Owner | None, depth: int, step_name: str
     ) -> NodeView:
         if isinstance(task, EndedRecord):
-            queue_type, reason = (
-                self._state.queue_types_by_number[task.queue_type],
-                task.reason or "completed",
-            )
+            queue_type = self._state.queue_types_by_number[task.queue_type]
+            reason = task.reason or "completed"
             started_ms, ended_ms = task.started_ms, task.ended_ms
         else:
-            queue_type, reason = task.policy.queue_type, self._machine.wait_reason(task)
+            queue_type = task.policy.queue_type
+            reason = self._machine.wait_reason(task)
             started_ms, ended_ms = task.lease.started_ms if task.lease else 0, 0
         view = NodeView(
             task_id,

@@ -294,11 +294,8 @@ class FlowControl:
 
     def queue_types_of(self, cap: Key) -> Collection[ReadyQueue]:
         scope, name, _ = cap.id
-        return (
-            self._state.find_queue_types(name, "")
-            if scope == QUEUE
-            else self._state.find_queue_types("", name)
-        )
+        queue, task_type = (name, "") if scope == QUEUE else ("", name)
+        return self._state.find_queue_types(queue, task_type)
 
     def update_target(self, target: Target) -> None:
         """Call when a pause or a cap changes."""

@@ -35,11 +35,8 @@ def find_reserver(state: MachineState, task: LiveTask, extras: TaskExtras) -> tu
     for key in extras.keys:
         if key.reservation is not None and key.reservation.task_id != task.task_id:
             reserver = state.live_tasks[key.reservation.task_id]
-            groups = [
-                group
-                for group in cast("list[ConsumerGroup]", reserver.policy.queue_type.groups)
-                if group.free
-            ]
+            serving = cast("list[ConsumerGroup]", reserver.policy.queue_type.groups)
+            groups = [group for group in serving if group.free]
             if groups and _is_eligible(state, reserver):
                 group = min(groups, key=attrgetter("key"))
                 return reserver, group.next_of(group.free, -1)

@@ -104,10 +104,8 @@ def check_queue_type_limit(
     state: MachineState, tasks: tuple[TaskSpec, ...] | tuple[EndedTask, ...]
 ) -> BadRequest | None:
     """Return an error if these tasks would exceed QUEUE_TYPES_MAX or QUEUE_TYPE_NUMBER_MAX."""
-    capacity = min(
-        QUEUE_TYPES_MAX - len(state.queue_types) - state.queue_types_elsewhere,
-        QUEUE_TYPE_NUMBER_MAX - state.last_queue_type,
-    )
+    in_use = len(state.queue_types) + state.queue_types_elsewhere
+    capacity = min(QUEUE_TYPES_MAX - in_use, QUEUE_TYPE_NUMBER_MAX - state.last_queue_type)
     if len(tasks) <= capacity:
         return None
     fresh = {
@@ -276,9 +274,8 @@ def import_tasks(state: MachineState, command: ImportTasks) -> Changed | BadRequ
 
 
 def _archive_imported(state: MachineState, task: EndedTask) -> None:
-    queue_type = state.queue_types.get((task.queue, task.task_type)) or state.new_queue_type(
-        task.queue, task.task_type
-    )
+    names = task.queue, task.task_type
+    queue_type = state.queue_types.get(names) or state.new_queue_type(*names)
     seq = state.imported_seq = state.next_sequence()
     ended_ms = min(task.ended_ms or state.clock_ms, state.clock_ms)
     created_ms = min(task.created_ms or ended_ms, ended_ms)
