@@ -90,5 +90,13 @@ SUITES = {
         "tests/integration",
         "scenarios agreement app testing client/test_methods.py client/test_update_task.py",
         tests_min=736,
+        differences=tuple(
+            Difference(
+                f"app/test_step_model.py::test_the_model_notices_a_missing_mechanism[Emitter-{case}-streams]",
+                "Emitter'> has no attribute",
+                "It disables a private method that has moved. The tree's own test disables the new one.",
+            )
+            for case in ("take_back-statement1", "_restore-statement2")
+        ),
     ),
 }
