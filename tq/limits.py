@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-PROTOCOL_VERSION = 4
+PROTOCOL_VERSION = 5
 """Highest version this side speaks. Raise it in each release that adds a request or a request field."""
 
 HELLO_ROLES = ("client", "worker")
@@ -101,6 +101,8 @@ SELECT_SIGNALS_MAX = 100
 """Signal names that one wait accepts."""
 WAITS_MAX = 100
 """Steps that can wake a task at one time. It asks for any others again when it resumes."""
+FAILED_STEPS_MAX = 16
+"""The steps that a failed attempt names, so that saving one of them later counts as progress."""
 STEP_BYTES_MAX = 1024 * 1024
 """Size of a step's result or a signal's value."""
 STEP_ERROR_CHARS_MAX = 1_000

@@ -41,6 +41,7 @@ _Progress: TypeAlias = Annotated[
     tuple[Uuid, _Permille, _ProgressText], Columns("task_id", "permille", "text")
 ]
 _Report: TypeAlias = Annotated[tuple[_Permille, _ProgressText], Columns("permille", "text")]
+_StepNames: TypeAlias = Annotated[tuple[Name, ...], Bounds(0, limits.FAILED_STEPS_MAX)]
 _Extension: TypeAlias = Annotated[tuple[Uuid, int, TimeoutMs], Columns("task_id", "token", "ms")]
 
 
@@ -313,6 +314,8 @@ class SettleItem(NamedTuple):
     key starts until the delay has passed.
     logs: the last lines that a failed attempt logged.
     progress: for any cause but DONE, the attempt's last report, which is stored with the task.
+    failed_steps: for ERROR and TIMEOUT, the names of the steps that the attempt started and did not save.
+    Saving one of them resets the task's count of failures, whatever its `StepRef.depth`.
     """
 
     task_id: Uuid
@@ -324,6 +327,7 @@ class SettleItem(NamedTuple):
     pause: Annotated[NameOrEmpty, Since(3, cluster_version=3)] = ""
     logs: Annotated[LogText, Since(3, cluster_version=3, is_hint=True)] = ""
     progress: Annotated[_Report | None, Since(4, cluster_version=4, is_hint=True)] = None
+    failed_steps: Annotated[_StepNames, Since(5, cluster_version=5, is_hint=True)] = ()
 
 
 class Settle(NamedTuple):

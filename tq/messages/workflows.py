@@ -89,7 +89,8 @@ class StepRef(NamedTuple):
 
     The other fields matter only if the step is new.
     depth: how many steps this run has replayed or saved, with this one. The step resets the task's count of
-    failures only if no run has got as far before. 0 stands for all saved steps, and -1 never resets it.
+    failures if no run has got as far before, or if it is one of `SettleItem.failed_steps`. 0 stands for all
+    saved steps, and -1 never resets it.
     emitted_before: which items the task has emitted outside steps since its previous step; see `SaveStep`.
     """
 
@@ -255,11 +256,13 @@ class StepPage(NamedTuple):
     """More steps follow if the offset plus the length of `steps` is less than `total`.
 
     depth: in reply to `LoadSteps`, the highest so far; see `StepRef`.
+    failed_steps: in reply to `LoadSteps`, those of the last failed attempt; see `SettleItem`.
     """
 
     steps: tuple[Step, ...]
     total: int
     depth: Annotated[int, Since(4)] = 0
+    failed_steps: Annotated[tuple[str, ...], Since(5)] = ()
 
 
 class Signal(NamedTuple):

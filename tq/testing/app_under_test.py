@@ -49,7 +49,7 @@ from tq.testing.inline import AsyncDrainingClient, DrainingClient, PollingContex
 from tq.testing.memory_broker import MemoryBroker
 from tq.testing.namespaces import REFUSAL, SingleNamespace
 from tq.testing.reports import describe_call, describe_tasks, describe_value
-from tq.worker.attempt import FAILURES, AttemptResult, as_stored
+from tq.worker.attempt import FAILURES, AttemptResult, as_stored, failed_steps_of
 from tq.worker.batches.envelope import pack_batch, unpack_results
 from tq.worker.batches.splitting import BatchSplitter
 from tq.worker.diagnostics.missing_limits import MissingLimits
@@ -378,12 +378,12 @@ class AppUnderTest:
         splitter, ran = BatchSplitter(deliveries), []
         while splitter:
             part = splitter.take()
-            result = await self._invoke(app, definition, part, call_sync)
+            result, failed_steps = await self._invoke(app, definition, part, call_sync)
             outcomes = splitter.record(
                 *(unpack_results(result, len(part)) if definition.batch else ([result], result))
             )
             stored = [(delivery, as_stored(own, definition)) for delivery, own in outcomes]
-            await claimer.settle(stored, self._progress.take(part))
+            await claimer.settle(stored, self._progress.take(part), failed_steps)
             if splitter:
                 await claimer.give_back(splitter.remove(await claimer.recalled()))
             if not splitter:
@@ -424,7 +424,8 @@ class AppUnderTest:
 
     async def _invoke(
         self, app: App, definition: Definition, deliveries: list[Delivery], call_sync: CallPlain
-    ) -> AttemptResult:
+    ) -> tuple[AttemptResult, tuple[str, ...]]:
+        """Return the call's result and its `SettleItem.failed_steps`."""
         if definition not in self._missing_limits:
             self._missing_limits[definition] = MissingLimits(app.registry())
         self._missing_limits[definition].check(deliveries)
@@ -442,9 +443,9 @@ class AppUnderTest:
         else:
             result = await call_sync(partial(invoke_sync, app, definition, context, payload))
         is_wanted = result.cause in FAILURES or definition.batch is not None
-        return (
-            result._replace(logs=logs_of(context)) if is_wanted and definition.encryption is None else result
-        )
+        if is_wanted and definition.encryption is None:
+            result = result._replace(logs=logs_of(context))
+        return result, failed_steps_of(context)
 
     def _find(self, task_type: str) -> Definition | None:
         registry = self._registry()

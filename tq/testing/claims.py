@@ -74,12 +74,19 @@ class Claimer:
         return []
 
     async def settle(
-        self, outcomes: list[tuple[Delivery, AttemptResult]], progress: tuple[int, str] | None
+        self,
+        outcomes: list[tuple[Delivery, AttemptResult]],
+        progress: tuple[int, str] | None,
+        failed_steps: tuple[str, ...],
     ) -> None:
         """Sends one request each, because together they may exceed a frame."""
         for delivery, result in outcomes:
             item = SettleItem(
-                delivery.task_id, delivery.token, *result, None if result.cause == DONE else progress
+                delivery.task_id,
+                delivery.token,
+                *result,
+                None if result.cause == DONE else progress,
+                failed_steps,
             )
             if await self._connection.request(Settle((item,))) == Settled(bytes([SETTLED_UNKNOWN_LIMIT])):
                 warnings.warn(f"{delivery.task_type}: {describe_unknown_limit(item.pause)}", stacklevel=1)

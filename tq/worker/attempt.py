@@ -61,6 +61,11 @@ class OffloadError(Exception):
     """Carries an OffloadFailed about the task's own arguments or result. `retry_on` does not apply."""
 
 
+def failed_steps_of(context: TaskContext) -> tuple[str, ...]:
+    """Return the `SettleItem.failed_steps` of an attempt that runs in this process."""
+    return () if context.steps is None else context.steps.replay.failed_steps()
+
+
 def as_stored(result: AttemptResult, definition: Definition) -> AttemptResult:
     """Encrypt the error, once the worker has no more use for it."""
     if definition.encryption is None:
@@ -207,6 +212,7 @@ class RunningAttempt:
     stack: where its handler was when it was asked to stop.
     is_stop_deferred: it was cancelled during a step, and is not interrupted until that is saved.
     ended: the slot is free, even if the handler is still running.
+    failed_steps: what its child process has last reported; see `SettleItem`.
     runner: the event loop, thread or child process that runs it, or None while it waits for one.
     stop_seen: its event loop has processed the stop request, so the loop is not blocked.
     """
@@ -216,6 +222,7 @@ class RunningAttempt:
         "definition",
         "delivery",
         "ended",
+        "failed_steps",
         "is_confirmed",
         "is_stop_deferred",
         "is_waiting",
@@ -250,6 +257,7 @@ class RunningAttempt:
         self.stop_reason = self.stack = ""
         self.stop_seen = self.is_stop_deferred = False
         self.ended = False
+        self.failed_steps: tuple[str, ...] = ()
         self.runner: object = None
         self.is_waiting = False
         self.is_confirmed = not delivery.is_prefetched
@@ -268,13 +276,16 @@ class RunningAttempt:
 
     def settle(self, result: AttemptResult, took_ms: int, reporter: AttemptReporter) -> None:
         """Report the attempt's end, and send its result."""
+        failed_steps: tuple[str, ...] = ()
         if result.cause != DONE:
             logs = reporter.logs_to_keep(self, result) if result.cause in FAILURES else ""
             result = result._replace(logs=logs)
+            if result.cause in (ERROR, TIMEOUT):
+                failed_steps = self.failed_steps or failed_steps_of(self.context)
         reporter.report_task(self, result, took_ms)
         self.session.prefetch.record_task(took_ms)
         stored = as_stored(result, self.definition) if result.error else result
-        self.session.settle(self.key, stored, self.is_confirmed)
+        self.session.settle(self.key, stored, self.is_confirmed, failed_steps)
 
     def mark_stopped(self, cause: int, reason: str, now_ms: int) -> None:
         """Record a stop request. The first cause wins, except that a lost lease overrides any other."""

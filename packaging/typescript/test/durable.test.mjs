@@ -320,3 +320,18 @@ test("a step that fails after the handler has returned is warned of", async (t) 
   await resultOf(run);
   assert.ok(warnings.includes("step_not_awaited"));
 });
+
+test("a step that failed in the last run is progress once saved, although no run replays it", async (t) => {
+  const [pending, calls] = [new Set("abcdef"), []];
+  const work = (item) => {
+    if (calls.push(item) % 2) throw new Error(item);
+    pending.delete(item);
+  };
+  const { run } = serve(t, {
+    async run(_, ctx) {
+      for (const item of [...pending]) await ctx.step(`work ${item}`, () => work(item));
+    },
+  });
+  await resultOf(run, {}, { maxRetries: 1 });
+  assert.equal(calls.join(""), "aabbccddeeff");
+});

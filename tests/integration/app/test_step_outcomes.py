@@ -1,10 +1,12 @@
 """What counts as a step's failure, and what counts as progress."""
 
+import asyncio
 from contextlib import suppress
 
 import pytest
 
 from tq import Fatal, RetryLater, Snooze, TaskFailed, current, limits
+from tq.messages.workflows import DONE
 
 
 @pytest.mark.parametrize("result", [object(), bytes(limits.STEP_BYTES_MAX)], ids=["object", "large"])
@@ -139,6 +141,72 @@ def test_steps_that_each_fail_once_are_progress_beside_such_a_step(tq_app, app, 
         return [ctx.step(name, effects.failing, name) for name in "abcde"]
 
     assert tq_app.finish(five.send()) == list("abcde")
+
+
+@pytest.mark.parametrize("max_retries", [1, 2])
+@pytest.mark.parametrize("error", [ConnectionError(), RetryLater()])
+@pytest.mark.parametrize("shape", ["plain", "nested", "gathered", "caught"])
+def test_a_step_that_failed_in_the_last_run_is_progress_once_saved(
+    tq_app, app, effects, warnings, shape, error, max_retries
+):
+    pending = list("abcdef")
+
+    def work(item):
+        effects.failing(item, error)
+        pending.remove(item)
+
+    @app.task(max_retries=max_retries)
+    async def work_off():
+        ctx = current()
+        for item in list(pending):
+            if shape == "nested":
+                ctx.step(f"outer {item}", lambda item=item: ctx.step("work", work, item))
+            elif shape == "gathered":
+                await asyncio.gather(ctx.astep(f"work {item}", work, item), ctx.astep("other", int))
+            else:
+                try:
+                    ctx.step(f"work {item}", work, item)
+                except ConnectionError:
+                    raise RuntimeError if shape == "caught" else error from None
+
+    handle = work_off.send()
+    tq_app.finish(handle)
+    assert effects == sorted(2 * "abcdef")
+    assert not warnings("step_named_after_attempt")
+    assert all(step.state == DONE for step in app.client.list_steps(handle.id))
+
+
+@pytest.mark.parametrize("failing", ["send", "send {attempt}"])
+def test_a_step_that_keeps_failing_is_no_progress_beside_one_named_after_the_attempt(
+    tq_app, app, effects, failing
+):
+    def send():
+        effects("send")
+        raise ConnectionError
+
+    @app.task(max_retries=2)
+    def notify():
+        ctx = current()
+        ctx.step(f"notify {ctx.attempt}", int)
+        ctx.step(failing.format(attempt=ctx.attempt), send)
+
+    with pytest.raises(TaskFailed, match="ConnectionError"):
+        tq_app.finish(notify.send())
+    assert effects == ["send"] * 3
+
+
+def test_a_task_that_has_recovered_a_step_is_not_told_that_it_is_out_of_retries(tq_app, app, effects):
+    pending, told = list("abc"), []
+
+    @app.task(max_retries=1)
+    def work_off():
+        for item in list(pending):
+            current().step(f"work {item}", effects.failing, item)
+            pending.remove(item)
+            told.append(current().is_out_of_retries)
+
+    tq_app.finish(work_off.send())
+    assert told == [False] * 3
 
 
 def test_stop_iteration_leaves_a_step_as_it_is(tq_app, app):

@@ -26,6 +26,7 @@ class Auction:
     def __init__(self, address: str, clock: ManualClock, directory: Path = Path()) -> None:
         offload = tq.Offload((directory / OBJECTS).absolute().as_uri(), above="1KiB")
         self.app = tq.App(address, encryption=tq.Encryption(keys=KEYS), offload=offload)
+        self.app.on_shutdown(self.app.aclose)
         self.calls: list[str] = []
         self._worker = AppUnderTest(SimpleNamespace(address=address, clock=clock, next_timer_ms=lambda: None))
         self._define_sale()

@@ -3,6 +3,7 @@
 import msgpack
 
 from tests.support.waiting import wait_until
+from tq import Retry
 
 JOBS = """
     from datetime import date
@@ -135,3 +136,39 @@ def test_a_cancel_and_a_drain_let_the_current_step_finish_and_start_no_other(pro
     for task_id in drained:
         assert project.result(task_id) is None
         assert effects(task_id) == "reserve ship "
+
+
+SHRINKING_LIST = """
+    def work(item, failure):
+        marker = f"{current().task_id}.{item}"
+        if os.path.exists(marker):
+            return os.rename(marker, f"{marker}.done")
+        open(marker, "w").close()
+        if failure == "error":
+            raise ConnectionError(item)
+        current().extend(0.001)
+        time.sleep(60)
+
+    def work_off(failure):
+        for item in "abcd":
+            if not os.path.exists(f"{current().task_id}.{item}.done"):
+                current().step(f"work {item}", work, item, failure)
+
+    for kind in ("thread", "process"):
+        app.task(name=f"jobs.{kind}", kind=kind)(work_off)
+"""
+
+
+def test_steps_that_each_fail_or_time_out_once_are_progress_although_no_run_replays_them(project):
+    project.write(SHRINKING_LIST)
+    project.start("--concurrency", "4")
+    options = {"queue": project.queue, "max_retries": 1, "retry": Retry("fixed", base=0.01)}
+
+    task_ids = [
+        project.client.submit_task(f"jobs.{kind}", msgpack.packb([[failure], {}]), **options)
+        for kind in ("thread", "process")
+        for failure in ("error", "timeout")
+    ]
+
+    for task in map(project.finished, task_ids):
+        assert (task.status, len(task.attempts)) == ("completed", 5), task.state_reason

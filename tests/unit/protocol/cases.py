@@ -537,8 +537,8 @@ CASES = [
          "00000038 05 dc00170102a1730102c4017601040506c410101112131415161718191a1b1c1d1e1fa165c2c3"
          "a16603c4016e07c3a16108c4016291a161",
          asked=SaveStep(StepRef(A, 7, "s"))),
-    Case(StepPage((Step(0, "s", 1, 1),), 3, 2),
-         "00000022 05 940191dc001600a1730101c0ff000000c0a0c3c2a000c40000c2a000c400900302",
+    Case(StepPage((Step(0, "s", 1, 1),), 3, 2, ("f",)),
+         "00000025 05 950191dc001600a1730101c0ff000000c0a0c3c2a000c40000c2a000c40090030291a166",
          asked=ListSteps(A)),
     Case(Emit(A, 7, 2, (b"v",), b"c", True, True, ((B, 3),)),
          "00000035 6e 9901c410000102030405060708090a0b0c0d0e0f070291c40176c40163c3c39192c410101112"
@@ -700,6 +700,9 @@ VERSION_3_CASES = [
          "0000002d 05 dc00110102a1730102c4017601040506c410101112131415161718191a1b1c1d1e1fa165c2c3"
          "a16603c4016e",
          asked=SaveStep(StepRef(A, 7, "s"))),
+    Case(StepPage((Step(0, "s", 1, 1),), 3, 2),
+         "00000022 05 940191dc001600a1730101c0ff000000c0a0c3c2a000c40000c2a000c400900302",
+         asked=ListSteps(A)),
     Case(StepPage((Step(0, "s", 1, 1),), 3),
          "0000001a 05 930191dc001000a1730101c0ff000000c0a0c3c2a000c40003",
          asked=ListSteps(A)),

@@ -460,10 +460,11 @@ rows = st.lists(likely_values, min_size=1, max_size=8).map(tuple)
 
 delays_ms = st.integers(-1, DELAY_MS_MAX)
 reports = st.none() | st.tuples(st.integers(0, 1000), lines)
+settle_reports = {"progress": reports, "failed_steps": st.lists(names, max_size=2).map(tuple)}
 settled = st.builds(
-    SettleItem, ids, tokens, st.integers(0, 8), blobs, texts, delays_ms, st.just(""), progress=reports
+    SettleItem, ids, tokens, st.integers(0, 8), blobs, texts, delays_ms, st.just(""), **settle_reports
 ) | st.builds(
-    SettleItem, ids, tokens, st.sampled_from([1, 7]), blobs, texts, delays_ms, names, progress=reports
+    SettleItem, ids, tokens, st.sampled_from([1, 7]), blobs, texts, delays_ms, names, **settle_reports
 )
 different_ids = st.lists(ids, max_size=4, unique=True).map(tuple)
 held = listed(st.tuples(ids, tokens), distinct=lambda pair: pair[0])

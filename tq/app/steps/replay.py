@@ -19,7 +19,7 @@ from tq.app.values.encryption import decrypt
 from tq.app.values.serialization import pack_step_value, unpack_result
 from tq.app.values.stored import ValueOwner, from_stored, is_large, size_limit, to_stored
 from tq.errors import BadRequest
-from tq.limits import STEP_BYTES_MAX, STEPS_MAX
+from tq.limits import FAILED_STEPS_MAX, STEP_BYTES_MAX, STEPS_MAX
 from tq.messages.workflows import CALL, SIGNAL, STEP, TIMED_OUT, WAITING, LoadSteps, SaveStep, Step, StepRef
 from tq.protocol.validate import check_request
 from tq.task import NAME_CHARS_MAX
@@ -58,6 +58,10 @@ class Replay:
         """The number of saved steps by scope."""
         self._positions: list[int] = []
         self._highest_position = self._highest_depth = self._replayed = self._added = 0
+        self._failed_before: tuple[str, ...] = ()
+        """The names of the steps that the last failed attempt started and did not save."""
+        self._unsaved: dict[str, None] = {}
+        """The same for this attempt."""
         self._warned: dict[str, set[str]] = {}
 
     # Naming
@@ -104,8 +108,13 @@ class Replay:
         return StepRef(self._task_id, self._token, name, key.occurrence, depth, emitted_before)
 
     def on_saved(self, ref: StepRef) -> None:
-        if not ref.depth or ref.depth > self._highest_depth:
+        self._unsaved.pop(ref.name, None)
+        if not ref.depth or ref.depth > self._highest_depth or ref.name in self._failed_before:
             self._context.mark_progress()
+
+    def failed_steps(self) -> tuple[str, ...]:
+        """Return the `SettleItem.failed_steps` of this attempt, should it fail now. Thread-safe."""
+        return tuple(self._unsaved)[:FAILED_STEPS_MAX]
 
     def _spellings(self, key: Key) -> list[Key]:
         return self._earlier_keys.get(key) or [key]
@@ -133,6 +142,7 @@ class Replay:
             steps += page.steps
             if len(steps) >= page.total or not page.steps:
                 self._highest_depth = page.depth
+                self._failed_before = page.failed_steps
                 return steps
 
     def reach(self, key: Key) -> Step | None:
@@ -144,7 +154,9 @@ class Replay:
 
     def start(self, key: Key) -> None:
         """Note that the run calls a step's function."""
-        self.reached[self.stored(key) if self._earlier_keys else key] = None
+        stored = self.stored(key) if self._earlier_keys else key
+        self.reached[stored] = None
+        self._unsaved[stored.name] = None
 
     def skip_inside(self, key: Key) -> None:
         """Note that this run has no reason to reach the steps inside a step."""
@@ -288,7 +300,7 @@ class Replay:
     def check_depth(self) -> None:
         """Call when a run fails. Explain why the steps that it saved are not progress."""
         new = [key for key in list(self.reached) if key not in self.saved]
-        if new and self._added and self._replayed + self._added <= self._highest_depth and self.unreached():
+        if new and self._added and not self._context.has_progressed and self.unreached():
             self.warn(
                 "step_named_after_attempt",
                 f"{listed(new)} only took the place of steps that this run did not replay, as when a name has"

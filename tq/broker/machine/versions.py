@@ -10,7 +10,7 @@ from tq.errors import Unsupported
 
 BASE_VERSION = 1
 """The version of tq 0.1.0, and of any log that has not raised it."""
-SUPPORTED_VERSION = 4
+SUPPORTED_VERSION = 5
 """The highest version that this release can apply."""
 
 # ---------------------------------------------------------------- version 2 (tq 0.2.0)
@@ -107,6 +107,11 @@ PROBE_STEPS_VERSION = 4
 """Only a probe that completed reopened a broken key, whatever steps it had saved."""
 OWN_QUEUE_TYPES_VERSION = 4
 """Other namespaces could use up all pairs of queue and task type."""
+
+# ---------------------------------------------------------------- version 5 (unreleased)
+
+FAILED_STEPS_VERSION = 5
+"""`SettleItem.failed_steps` was ignored, so only a step that went deeper than before was progress."""
 
 
 def require_supported(version: int) -> None:

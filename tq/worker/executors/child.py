@@ -23,7 +23,7 @@ from tq.app.loading import load_app
 from tq.app.resources.waits import with_awaited_resource
 from tq.clock import Clock, SystemClock
 from tq.messages import Delivery
-from tq.worker.attempt import FAILURES, AttemptResult, result_from_exception
+from tq.worker.attempt import FAILURES, AttemptResult, failed_steps_of, result_from_exception
 from tq.worker.diagnostics.crash_file import CrashFile, CrashRecorder, install_fault_handler
 from tq.worker.diagnostics.stacks import thread_stack
 from tq.worker.diagnostics.task_logs import capture_task_logs, logs_of
@@ -60,7 +60,7 @@ class _ChildContext(TaskContext):
     """Reports its steps to the worker's copy of the context.
 
     A message for every step would slow them down. So after the first, the worker assumes that a step is in
-    progress, and the true state is reported only once the attempt has been cancelled.
+    progress, and the true state is reported only once the attempt has been cancelled or has failed.
     """
 
     __slots__ = ("_child", "_has_steps", "_is_step_open", "_reporting")
@@ -74,21 +74,21 @@ class _ChildContext(TaskContext):
     def mark_in_step(self, is_in_step: bool) -> None:
         is_first, self._has_steps, self._is_step_open = not self._has_steps, True, is_in_step
         if is_first or self.cancelled:
-            self._report()
+            self.report_steps()
 
     def mark_progress(self) -> None:
         if not self.has_progressed:
             super().mark_progress()
-            self._report()
+            self.report_steps()
 
     def mark_stopped(self, reason: str) -> None:
         super().mark_stopped(reason)
-        self._report()
+        self.report_steps()
 
-    def _report(self) -> None:
+    def report_steps(self) -> None:
         with self._reporting:
             is_in_step = self._is_step_open if self.cancelled else self._has_steps
-            self._child.report_steps(self.delivery, is_in_step, self.has_progressed)
+            self._child.report_steps(self.delivery, is_in_step, self.has_progressed, failed_steps_of(self))
 
 
 class Child:
@@ -106,7 +106,7 @@ class Child:
         """Holds the context variables set by hooks. Each async handler gets a copy."""
         self._delivery: Delivery | None = None
         """The running task."""
-        self._task_context: TaskContext | None = None
+        self._task_context: _ChildContext | None = None
         self._is_draining = False
         self._has_ended = threading.Event()
         self._resumed = threading.Semaphore(0)
@@ -127,7 +127,10 @@ class Child:
                     continue
                 delivery = self._delivery = Delivery(*fields)
                 result = self._attempt(delivery, runner.get_loop())
-                context, self._delivery, self._task_context = self._task_context, None, None
+                context = self._task_context
+                if context is not None and context.steps is not None and result.cause in FAILURES:
+                    context.report_steps()
+                self._delivery = self._task_context = None
                 if (
                     context is not None
                     and context.log_lines
@@ -153,8 +156,10 @@ class Child:
     def request_extension(self, delivery: Delivery, ms: int) -> None:
         self._notify(delivery, EXTEND, ms)
 
-    def report_steps(self, delivery: Delivery, is_in_step: bool, has_progressed: bool) -> None:
-        self._notify(delivery, STEP, is_in_step, has_progressed)
+    def report_steps(
+        self, delivery: Delivery, is_in_step: bool, has_progressed: bool, failed_steps: tuple[str, ...]
+    ) -> None:
+        self._notify(delivery, STEP, is_in_step, has_progressed, failed_steps)
 
     def _attempt(self, delivery: Delivery, loop: asyncio.AbstractEventLoop) -> AttemptResult:
         definition = self._registry.find(delivery.task_type)
@@ -201,6 +206,8 @@ class Child:
         delivery, stack = self._delivery, thread_stack(threading.main_thread().ident)
         if (context := self._task_context) is not None:
             stack = with_awaited_resource(stack, context)
+            if context.steps is not None:
+                context.report_steps()  # a timeout kills this process once it has the stack
         is_running = delivery is not None and delivery.task_id == task_id and delivery is self._delivery
         self._send(STACK, task_id, stack if is_running else "")
 

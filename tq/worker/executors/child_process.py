@@ -312,6 +312,7 @@ class ChildProcess:
         elif message_type == STEP:
             run.context.mark_in_step(bool(fields[0]))
             run.context.has_progressed = bool(fields[1])
+            run.failed_steps = tuple(cast("list[str]", fields[2]))
 
     def on_pipe_closed(self) -> None:
         self._pipe = None

@@ -17,7 +17,8 @@ from tq.limits import FRAME_BYTES_MAX
 
 READY, ENDED, PROGRESS, EXTEND, STEP, PART = 0, 1, 2, 3, 4, 5
 """The child's messages: [READY], [ENDED, *AttemptResult], [PROGRESS, permille, text], [EXTEND, ms],
-[STEP, is_in_step, has_progressed] and [PART, bytes], which holds leading bytes of the next result."""
+[STEP, is_in_step, has_progressed, failed_steps] and [PART, bytes], which holds leading bytes of the next
+result."""
 PART_BYTES = FRAME_BYTES_MAX - 1024**2
 """Only the results of a batch can be larger."""
 NOTICE, APP_MESSAGE, RESUME = 0, -1, -2

@@ -136,10 +136,16 @@ class WorkerSession:
             requester.close()
         self.identity, self.connection = identity, self._new_connection(identity, capacity)
 
-    def settle(self, key: LeaseKey, result: AttemptResult, is_confirmed: bool = True) -> None:
+    def settle(
+        self,
+        key: LeaseKey,
+        result: AttemptResult,
+        is_confirmed: bool = True,
+        failed_steps: tuple[str, ...] = (),
+    ) -> None:
         """is_confirmed: the broker counts the task as started, so losing its result would use an attempt."""
         progress = None if result.cause == DONE else self.heartbeats.last_progress(key[0])
-        item = tuple.__new__(SettleItem, (*key, *result, progress))  # skips a Python call
+        item = tuple.__new__(SettleItem, (*key, *result, progress, failed_steps))  # skips a Python call
         if self.prefetch.gather_count and result.cause == DONE and not is_confirmed:
             self.results.gather(item, self.prefetch.gather_count)
         else:

@@ -232,6 +232,7 @@ export interface SettleItem {
   pause?: string;
   logs?: string;
   progress?: [number, string] | null;
+  failedSteps?: Array<string>;
 }
 
 export interface Deregister {
@@ -465,6 +466,7 @@ export interface StepPage {
   steps: Array<Step>;
   total: number;
   depth: number;
+  failedSteps: Array<string>;
 }
 
 export interface Step {
@@ -762,6 +764,7 @@ export const FIELDS: Record<keyof Rows, readonly Field[]> = {
     { name: "pause", fallback: "", since: 3 },
     { name: "logs", fallback: "" },
     { name: "progress", fallback: null },
+    { name: "failedSteps", fallback: [] },
   ],
   Deregister: [
   ],
@@ -969,6 +972,7 @@ export const FIELDS: Record<keyof Rows, readonly Field[]> = {
     { name: "steps", rows: "Step" },
     { name: "total" },
     { name: "depth", fallback: 0, since: 4 },
+    { name: "failedSteps", fallback: [], since: 5 },
   ],
   Step: [
     { name: "kind" },

@@ -4,6 +4,7 @@ import { startTimer } from "../durations.js";
 import { DecryptionFailed, messageOf, OffloadFailed } from "../errors.js";
 import {
   Cause,
+  FAILED_STEPS_MAX,
   INPUT_NAME,
   PAYLOAD_BYTES_MAX,
   PROGRESS_CHARS_MAX,
@@ -120,10 +121,9 @@ export class Attempt {
     this.#isSettled = true;
     this.#stopTimer();
     if (settlement.error) log("warning", "task_failed", settlement.error, this.#fields());
-    this.owner.settle(
-      this,
-      settlement.cause === Cause.DONE ? settlement : { ...settlement, progress: this.report },
-    );
+    if (settlement.cause === Cause.DONE) return this.owner.settle(this, settlement);
+    const failedSteps = [...(this.#durable?.replay.unsaved ?? [])].slice(0, FAILED_STEPS_MAX);
+    this.owner.settle(this, { ...settlement, progress: this.report, failedSteps });
   }
 
   async #invoke(end: (settlement: Settlement) => void): Promise<void> {

@@ -124,7 +124,10 @@ class WorkflowReader(Component):
             return
         page, owner = self._page(task, request.offset, PAYLOAD_BYTES_MAX), self._owner(task)
         steps = tuple([_for_replay(step, request) for step in page.steps])
-        on_reply(StepPage(steps, page.total, owner.highest_depth if isinstance(owner, Durable) else 0))
+        if isinstance(owner, Durable):
+            on_reply(StepPage(steps, page.total, owner.highest_depth, owner.failed_steps))
+        else:
+            on_reply(StepPage(steps, page.total))
 
     def _page(self, task: LiveTask | EndedRecord, offset: int, value_bytes_max: int) -> StepPage:
         owner = self._owner(task)

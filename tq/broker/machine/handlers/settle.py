@@ -11,6 +11,7 @@ from tq.broker.machine.records import BESIDE, Lease, LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
 from tq.broker.machine.versions import UNREAD_SIGNALS_VERSION
 from tq.broker.machine.workflows.endings import describe_unread_signals, note_failed_call
+from tq.broker.machine.workflows.steps import note_failed_steps
 from tq.broker.machine.workflows.streams import follow_children
 from tq.broker.machine.workflows.waits import suspend
 from tq.broker.tables import Table
@@ -71,7 +72,7 @@ def _settle_with_pause(state: MachineState, task: LiveTask, item: SettleItem) ->
         item = item._replace(delay_ms=delay_ms(task.policy.retry_policy, count + 1, task.task_id))
     closures.pause(state, task, item.pause, item.delay_ms)
     lease = state.release(task)
-    store_progress(state, task, item.progress)
+    _store_reports(state, task, item)
     resolve_attempt(
         state, task, lease, cause=item.cause, error=item.error, delay=item.delay_ms, logs=item.logs
     )
@@ -81,7 +82,7 @@ def _settle_with_pause(state: MachineState, task: LiveTask, item: SettleItem) ->
 def _settle(state: MachineState, task: LiveTask, item: SettleItem) -> None:
     lease = state.release(task)
     if item.cause != DONE:
-        store_progress(state, task, item.progress)
+        _store_reports(state, task, item)
         if item.cause == SNOOZED and item.delay_ms == 0 and suspend(state, task, lease):
             follow_children(state, task)
         else:
@@ -109,6 +110,13 @@ def _settle(state: MachineState, task: LiveTask, item: SettleItem) -> None:
     finish_task(
         state, task, COMPLETED, reason=describe_unread_signals(state, task) if has_steps else "", lease=lease
     )
+
+
+def _store_reports(state: MachineState, task: LiveTask, item: SettleItem) -> None:
+    """Keep what an attempt that did not complete says about how far it got."""
+    store_progress(state, task, item.progress)
+    if item.cause in (ERROR, TIMEOUT):
+        note_failed_steps(state, task, item.failed_steps)
 
 
 def resolve_attempt(

@@ -127,6 +127,7 @@ class Durable(_Owner):
     has_inboxes: it was created with inboxes, so it has no waits or signals of version 3.
     depth: see `highest_depth`; 0 while each run has replayed all the steps before its own.
     unreceived_calls, uncompensated_calls, completed_index: see `left_work`.
+    failed_steps: those of its last error or timeout, until it makes progress; see `SettleItem`.
     """
 
     steps: int = 0
@@ -154,6 +155,7 @@ class Durable(_Owner):
     unreceived_calls: tuple[int, ...] = ()
     uncompensated_calls: tuple[int, ...] = ()
     completed_index: int = 0
+    failed_steps: tuple[str, ...] = ()
 
     @property
     def highest_depth(self) -> int:
@@ -290,7 +292,7 @@ def _shortest(values: tuple[object, ...], cuts: _Cuts) -> tuple[object, ...]:
 
 _LAYOUTS = {
     Composite: _layout(Composite, "is_deleted"),
-    Durable: _layout(Durable, "is_deleted", "has_inboxes"),
+    Durable: _layout(Durable, "is_deleted", "has_inboxes", "failed_steps"),
 }
 _STEP_DEFAULTS = dict.fromkeys(StepRecord._fields) | StepRecord._field_defaults
 _STEP_CUTS = _cuts(_STEP_DEFAULTS, "function", "emitted", "position", "is_cancelled")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from tq.broker.machine.commands import RecordStep
 from tq.broker.machine.flow.closures import count_step
-from tq.broker.machine.records import EndedRecord
+from tq.broker.machine.records import EndedRecord, LiveTask
 from tq.broker.machine.state import CommandHandlers, MachineState
-from tq.broker.machine.versions import STEP_NOTES_VERSION, STEP_RESETS_ERRORS_VERSION
+from tq.broker.machine.versions import FAILED_STEPS_VERSION, STEP_NOTES_VERSION, STEP_RESETS_ERRORS_VERSION
 from tq.broker.machine.workflows import rows
 from tq.broker.machine.workflows.owners import find_saver
 from tq.broker.machine.workflows.rows import Durable, StepRecord
@@ -43,7 +43,8 @@ def reach_step(state: MachineState, owner: Durable, number: int, step: StepRecor
     """Store a step under its name. It is new, or a signal that was unread."""
     name_step(state, owner, number, step)
     state.workflows.write_step(owner, number, _with_note(owner, step, ref) if ref.emitted_before else step)
-    is_further = not ref.depth or ref.depth > owner.highest_depth
+    has_recovered = ref.depth > 0 and step.name in owner.failed_steps
+    is_further = not ref.depth or ref.depth > owner.highest_depth or has_recovered
     if ref.depth > 0 or owner.depth:
         owner.depth = max(owner.highest_depth, ref.depth or owner.reached + 1)
     owner.reached += 1
@@ -97,12 +98,20 @@ def with_child_outcome(step: StepRecord, child: EndedRecord) -> StepRecord:
     return step._replace(state=FAILED, ended_ms=child.ended_ms, error=child.reason)
 
 
+def note_failed_steps(state: MachineState, task: LiveTask, names: tuple[str, ...]) -> None:
+    """Call at an error or a timeout. A task without steps needs no note: its first step is progress."""
+    if state.version >= FAILED_STEPS_VERSION and task.extras is not None and task.extras.is_owner:
+        state.workflows.durable(task.seq).failed_steps = tuple(names)
+
+
 def _on_progress(state: MachineState, owner: Durable, number: int, *, is_further: bool) -> None:
     """The limits on retries and crashes are for a task that gets nowhere, however long it runs.
 
     is_further: false if the step only takes the place of one that an earlier run saved under another name.
     """
     owner.last_reached, owner.failed_calls = number, ()
+    if is_further:
+        owner.failed_steps = ()
     if owner.stopping_token:
         return
     task = state.live_tasks[owner.task_id]

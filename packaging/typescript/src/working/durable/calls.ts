@@ -31,9 +31,11 @@ export function step(run: Run, name: string, work: () => unknown): Promise<unkno
     await run.sequencer.start();
     if (run.attempt.stopped) throw run.attempt.stopped;
     const beganMs = performance.now();
+    run.replay.unsaved.add(op.name);
     const value = await run.work(op, work).catch((error: unknown) => failStep(run, op, error));
     const position = run.replay.newPosition();
     const saved = await run.sequencer.turnAfter(position, saveStep(run, op, value, position, beganMs));
+    run.replay.unsaved.delete(op.name);
     run.mustYield = saved.mustYield;
     run.onOutcome();
     return stepValue(op, saved);

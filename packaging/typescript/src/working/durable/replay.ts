@@ -10,6 +10,8 @@ export class Replay {
   hasAdvanced = false;
   /** The last step, call or signal whose saved outcome this run has got. */
   lastReplayed: Operation | undefined;
+  /** The names of the steps that this run has started and not saved. Saving one in a retry is progress. */
+  readonly unsaved = new Set<string>();
   readonly #saved = new Map<string, Step>();
   readonly #unreached = new Set<Step>();
   /** The saved operations by each scope that they are in. */
@@ -66,7 +68,7 @@ export class Replay {
     return { taskId: this.delivery.taskId, token: this.delivery.token, name, occurrence };
   }
 
-  /** For an operation that is about to be saved. It is progress only if it takes the task deeper than before. */
+  /** For an operation that is about to be saved. It is progress if it takes the task deeper than before. */
   newRef(op: Operation): StepRef {
     const depth = this.#saved.size - this.#unreached.size + ++this.#added;
     return { ...this.ref(op), depth: this.#unreached.size ? depth : 0 };
