@@ -14,7 +14,7 @@ from tq.worker.runtime import WorkerOptions
 
 
 @pytest.mark.parametrize(("concurrency", "expected"), [("auto", Cause.RELEASED), (16, Cause.ERROR)])
-async def test_only_automatic_growth_forgives_an_error_and_never_a_fatal_one(
+async def test_only_automatic_growth_forgives_an_error_and_only_if_a_retry_is_allowed(
     monkeypatch, concurrency, expected
 ):
     monkeypatch.setattr(Resources, "has_room_to_grow", lambda self: True)  # the machine may be saturated
@@ -29,11 +29,13 @@ async def test_only_automatic_growth_forgives_an_error_and_never_a_fatal_one(
 
     async with running_worker(app, WorkerOptions(concurrency=concurrency)) as it:
         fatal = it.broker.submit("fail", b"fatal")
-        keys = [it.broker.submit("fail", max_retries=0) for _ in range(2 * SLOTS_MIN)]
-        await until(lambda: len(started) == len(keys) + 1)
+        keys = [it.broker.submit("fail", max_retries=1) for _ in range(2 * SLOTS_MIN)]
+        without_retries = it.broker.submit("fail", max_retries=0)
+        await until(lambda: len(started) == len(keys) + 2)
         may_end.set()
 
         items = [await it.broker.settlement(key) for key in keys]
         assert {item.cause for item in items} == {expected}
         assert all("ValueError: no connection" in item.error for item in items)
         assert (await it.broker.settlement(fatal)).cause == Cause.FATAL
+        assert (await it.broker.settlement(without_retries)).cause == Cause.ERROR

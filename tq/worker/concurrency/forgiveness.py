@@ -5,7 +5,8 @@ it is. So the rule looks only at the circumstances:
 
 1. The controller suspects growth: see `SlotController.is_growth_suspect`.
 2. The attempt raised or timed out. It asked for no pause, and was not told that it was the last.
-3. Fewer than FORGIVEN_MAX of the task's attempts have used no retry. The broker counts them, so the bound
+3. The task allows a retry. With `max_retries=0`, a second call may be a second charge.
+4. Fewer than FORGIVEN_MAX of the task's attempts have used no retry. The broker counts them, so the bound
    holds across workers and restarts.
 """
 
@@ -26,8 +27,9 @@ def forgive(run: RunningAttempt, result: AttemptResult) -> AttemptResult | None:
     if result.cause not in (ERROR, TIMEOUT) or result.pause or run.context.expects_dead_letter:
         return None
     items = unpack_batch(run.delivery.payload) if run.definition.batch is not None else None
-    count = max(map(_count_free_attempts, items or [run.delivery]))
-    if count >= FORGIVEN_MAX:
+    deliveries = items or [run.delivery]
+    count = max(map(_count_free_attempts, deliveries))
+    if count >= FORGIVEN_MAX or not all(each.max_retries for each in deliveries):
         return None
     error = truncate_error(f"{_REASON}\n\n{result.error}")
     return AttemptResult(RELEASED, error=error, delay_ms=max(result.delay_ms, DELAY_MS << count))
