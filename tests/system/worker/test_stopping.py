@@ -10,7 +10,7 @@ import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 from math import inf
-from time import monotonic
+from time import monotonic, sleep
 from types import SimpleNamespace
 
 import msgpack
@@ -19,6 +19,7 @@ import pytest
 from tests.integration.worker import victim
 from tests.integration.worker.harness import POLL_S, running_worker, seconds_of, until
 from tests.support.logged import logged
+from tests.support.waiting import DEADLINE_S
 from tq.app.app import App
 from tq.app.context import current
 from tq.app.control import Stopped
@@ -26,6 +27,7 @@ from tq.app.values.serialization import pack_arguments
 from tq.clock import SystemClock
 from tq.messages import Heartbeat
 from tq.task import Cause
+from tq.worker.executors import interrupt
 from tq.worker.executors.interrupt import BLOCKED_RETRY_S
 from tq.worker.runtime import WorkerOptions
 
@@ -203,6 +205,7 @@ is_whole = True
 
 @pytest.mark.parametrize("kind", ["thread", "async"])
 async def test_a_stop_lets_an_import_finish(kind, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(interrupt, "MODULE_S_MAX", DEADLINE_S)
     app, name = App(), f"slow_import_{kind}"
     gate = SimpleNamespace(has_begun=threading.Event(), may_end=threading.Event())
     monkeypatch.setitem(sys.modules, "import_gate", gate)
@@ -227,6 +230,53 @@ async def test_a_stop_lets_an_import_finish(kind, tmp_path, monkeypatch) -> None
         await until(lambda: it.worker.counts.abandoned == 0)
 
     assert sys.modules.pop(name).is_whole
+
+
+ENDLESS_CODE = {
+    "busy": "while gate.is_open: pass",
+    "sleeping": "while gate.is_open: gate.sleep(0.3)",
+    "importing": "while gate.is_open:\n    try: import missing\n    except ImportError: gate.sleep(0.01)",
+    "attribute": "while gate.is_open: gate.release",
+    "function": "while gate.is_open: platform.release()",
+    "lock": "while gate.is_open: gate.lock.acquire(); gate.lock.release()",
+    "with": "while gate.is_open:\n    with gate.lock: pass",
+}
+
+
+@pytest.mark.parametrize(
+    ("code", "is_imported"),
+    [(code, code in ("busy", "sleeping", "importing")) for code in ENDLESS_CODE] + [("lock", True)],
+)
+async def test_endless_code_is_stopped_in_a_script_and_beside_a_lock(
+    code, is_imported, tmp_path, monkeypatch
+):
+    gate = SimpleNamespace(is_open=True, lock=threading.Lock(), release="", sleep=sleep)
+    gate.has_begun, has_stopped = threading.Event(), threading.Event()
+    source = f"import platform, import_gate as gate\ngate.has_begun.set()\n{ENDLESS_CODE[code]}\n"
+    monkeypatch.setitem(sys.modules, "import_gate", gate)
+    (tmp_path / "endless_script.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    app = App()
+
+    @app.task(name="endless")
+    def endless() -> None:
+        try:
+            importlib.import_module("endless_script") if is_imported else exec(source, {})
+        except Stopped:
+            has_stopped.set()
+            raise
+
+    async with running_worker(app, WorkerOptions(concurrency=1)) as it:
+        key = it.broker.submit("endless", NO_ARGUMENTS)
+        await until(gate.has_begun.is_set)
+        it.broker.abort(key)
+        try:
+            await until(has_stopped.is_set)
+        finally:
+            gate.is_open = False
+        await until(lambda: it.worker.counts.abandoned == 0)
+
+    assert not gate.lock.locked()
 
 
 async def test_a_stop_leaves_no_lock_held() -> None:

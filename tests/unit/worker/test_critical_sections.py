@@ -9,6 +9,7 @@ import traceback
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from itertools import count
+from types import SimpleNamespace
 
 import pytest
 
@@ -16,11 +17,15 @@ from tq.app.control import Stopped
 from tq.app.resources.waits import Latch
 from tq.client.transport.sync_connection import ThreadWaiter
 from tq.client.transport.sync_waits import Signal
-from tq.worker.executors.critical_sections import Section, section_of
+from tq.worker.executors.critical_sections import Section, module_being_imported, section_of
+
+
+def frames_to(frame):
+    return [each for each, _ in traceback.walk_stack(frame)][::-1]
 
 
 def section_at(frame):
-    return section_of([each for each, _ in traceback.walk_stack(frame)][::-1])
+    return section_of(frames_to(frame))
 
 
 def takes(lock):
@@ -165,13 +170,15 @@ def test_no_lock_stays_held_after_a_stop_in_ordinary_code(make):
     assert harmful or (make is log_line and sys.version_info >= (3, 13))
 
 
-def test_all_of_an_import_is_critical(tmp_path, monkeypatch):
+def test_the_import_machinery_is_critical_and_a_modules_code_is_named(tmp_path, monkeypatch):
     (tmp_path / "imported_by_a_task.py").write_text("def set_up():\n    len('')\n\nset_up()\n")
     monkeypatch.syspath_prepend(tmp_path)
     sections = {}
 
     def on_event(frame, kind, _):
-        sections.setdefault(frame.f_code.co_name, set()).add(section_at(frame))
+        sections.setdefault(frame.f_code.co_name, set()).add(
+            (section_at(frame), module_being_imported(frames_to(frame)))
+        )
 
     sys.setprofile(on_event)
     try:
@@ -180,7 +187,8 @@ def test_all_of_an_import_is_critical(tmp_path, monkeypatch):
         sys.setprofile(None)
         del sys.modules["imported_by_a_task"]
 
-    assert sections["set_up"] == sections["_get_module_lock"] == {Section.CRITICAL}
+    assert sections["_get_module_lock"] == {(Section.CRITICAL, "")}
+    assert sections["set_up"] == {(Section.ORDINARY, str(tmp_path / "imported_by_a_task.py"))}
 
 
 def sleep_for_a_reply(_):
@@ -218,3 +226,33 @@ def test_a_name_alone_does_not_protect_a_function():
     task = release
 
     assert task(1)[0] is Section.ORDINARY
+
+
+@pytest.mark.parametrize(
+    ("expression", "is_call"),
+    [
+        ("p.release", False),
+        ("p.release.strip()", False),
+        ("p.release[0].upper()", False),
+        ("len(p.release) + len(p.acquire)", False),
+        ("p.release == str()", False),
+        ("release", False),
+        ("lock.release()", True),
+        ("lock.acquire(False)", True),
+        ("lock.acquire(timeout=1 if p else 2)", True),
+        ("lock.acquire(*[False], **{})", True),
+        ("[lock][0].release().bit_length()", True),
+        ("release()", True),
+    ],
+)
+def test_only_a_call_protects_its_line(expression, is_call):
+    names = {
+        "p": SimpleNamespace(release="6.1", acquire=""),
+        "lock": SimpleNamespace(release=int, acquire=lambda *_, **__: True),
+        "release": int,
+        "here": lambda: section_at(sys._getframe(1)),
+    }
+
+    exec(f"def task():\n    return ({expression}, here())[1]", names)
+
+    assert names["task"]() is (Section.CRITICAL if is_call else Section.ORDINARY)

@@ -36,18 +36,41 @@ _SLEEPS = frozenset(
 class Section(Enum):
     ORDINARY = auto()
     CLEANUP = auto()
-    """Below a lock's method, a context manager's or a finalizer. That is usually brief, but need not end."""
+    """Below a lock's method, a context manager's or a finalizer, or repeating a line that uses a lock. That
+    is usually brief, but need not end."""
     CRITICAL = auto()
-    """In an import, or on the very line that takes or releases a lock."""
+    """In the import machinery, or on the very line that takes or releases a lock."""
 
 
 def section_of(frames: Sequence[FrameType]) -> Section:
-    """Classify the place where a thread would receive an exception now. The innermost frame comes last."""
-    if _is_at_lock(frames[-1]) or any(frame.f_code.co_filename == _IMPORT_MACHINERY for frame in frames):
+    """Classify the place where a thread would receive an exception now. The innermost frame comes last.
+
+    The code of a module that is being imported is classified like any other; see `module_being_imported`.
+    """
+    frames = frames[_start_of_module(frames) :]
+    last = frames[-1]
+    if any(frame.f_code.co_filename == _IMPORT_MACHINERY for frame in frames):
+        return Section.CRITICAL
+    if _is_at_lock(last) and "BACKWARD" not in dis.opname[last.f_code.co_code[last.f_lasti]]:
         return Section.CRITICAL
     if any(frame.f_code.co_name in _CLEANUP_METHODS or _is_at_lock(frame) for frame in frames):
         return Section.CLEANUP
     return Section.ORDINARY
+
+
+def module_being_imported(frames: Sequence[FrameType]) -> str:
+    """Return the file of the innermost module whose code an import is running, or an empty string."""
+    start = _start_of_module(frames)
+    return frames[start].f_code.co_filename if start else ""
+
+
+def _start_of_module(frames: Sequence[FrameType]) -> int:
+    """Return the position of that module's frame, or 0."""
+    for position in range(len(frames) - 1, 0, -1):
+        caller, code = frames[position - 1].f_code, frames[position].f_code
+        if caller.co_filename == _IMPORT_MACHINERY and code.co_name == "<module>":
+            return position
+    return 0
 
 
 def _is_at_lock(frame: FrameType) -> bool:
@@ -59,9 +82,30 @@ def _lock_lines(code: CodeType) -> frozenset[int | None]:
     names = _LOCK_CALLS - {"acquire"} if code.co_qualname in _SLEEPS else _LOCK_CALLS
     if names.isdisjoint(code.co_names) and _WITH_OPCODE not in [*code.co_code[::2]]:
         return frozenset()  # disassembling a whole stack would stall the main loop
+    instructions = list(dis.get_instructions(code))
     return frozenset(
         each.positions.lineno
-        for each in dis.get_instructions(code)
+        for at, each in enumerate(instructions)
         if each.positions
-        and (each.opcode == _WITH_OPCODE or (each.opcode in dis.hasname and each.argval in names))
+        and (
+            each.opcode == _WITH_OPCODE
+            or (each.opcode in dis.hasname and each.argval in names and _is_called(each, instructions[at:]))
+        )
     )
+
+
+def _is_called(name: dis.Instruction, following: Sequence[dis.Instruction]) -> bool:
+    """Whether the smallest expression that begins with a name or an attribute is a call."""
+    span = name.positions
+    if span is None or span.col_offset is None:  # -X no_debug_ranges
+        return True
+    larger = [
+        each
+        for each in following
+        if each.positions and each.positions != span and _start_of(each.positions) == _start_of(span)
+    ]
+    return any(each.opname.startswith("CALL") and each.positions == larger[0].positions for each in larger)
+
+
+def _start_of(span: dis.Positions) -> tuple[int | None, int | None]:
+    return span.lineno, span.col_offset

@@ -26,13 +26,16 @@ from typing import Any
 from tq.app.control import Stopped
 from tq.app.resources.waits import is_in_generator
 from tq.app.thread_frames import frames_of_thread
-from tq.worker.executors.critical_sections import Section, section_of
+from tq.worker.executors.critical_sections import Section, module_being_imported, section_of
 
 BLOCKED_RETRY_S = 0.1
 """Interval between tries to interrupt a blocked thread. Bounds how long it runs after the call returns."""
 RUNNING_RETRY_S = 0.01
 CLEANUP_S_MAX = 0.15
 """How long Stopped waits for cleanup code. The handler can still stop before it would be abandoned."""
+MODULE_S_MAX = 1.0
+"""How long Stopped waits for the code of one module. A library spreads its import over many modules, while a
+script that is run by importing it may never end."""
 DELIVERY_STEPS = 10_000
 """Enough empty iterations for CPython to deliver a pending exception. Takes 0.3 ms, only after an interrupt.
 """
@@ -55,6 +58,10 @@ class ThreadInterrupter:
         """The attempt in which Stopped was last raised, unless Python discarded it."""
         self._cleanup_ends: float | None = None
         """When Stopped no longer waits for cleanup code. None until it has had to."""
+        self._module_seconds: dict[str, float] = {}
+        """How long Stopped has waited for each module."""
+        self._last_module = "", 0.0
+        """The module in which the thread was last found, and when."""
         self.reset()
         _THIS_THREAD.interrupter = self
 
@@ -62,6 +69,8 @@ class ThreadInterrupter:
         """Begin a stop request. Only CPU time from now on shows that the thread is running."""
         self._has_run()
         self._cleanup_ends = None
+        self._module_seconds.clear()
+        self._last_module = "", 0.0
 
     def interrupt(self, attempt: object, is_in_handler: Callable[[], bool]) -> float:
         """Raise Stopped in the thread if that is due and safe. Return the seconds until the next call.
@@ -76,7 +85,7 @@ class ThreadInterrupter:
         if not is_due or not (frames := frames_of_thread(self._thread_id)):
             return BLOCKED_RETRY_S
         position, section = frames[-1].f_lasti, section_of(frames)
-        if section is Section.CRITICAL:
+        if self._waits_for_module(module_being_imported(frames)) or section is Section.CRITICAL:
             return RUNNING_RETRY_S if has_run else BLOCKED_RETRY_S
         if section is Section.CLEANUP:
             self._cleanup_ends = self._cleanup_ends or time.monotonic() + CLEANUP_S_MAX
@@ -94,6 +103,15 @@ class ThreadInterrupter:
             self.interrupted = attempt
             throw()
         return RUNNING_RETRY_S
+
+    def _waits_for_module(self, module: str) -> bool:
+        """Count the time that the thread has spent in the module that it is importing, if there is one."""
+        now = time.monotonic()
+        last, since = self._last_module
+        self._last_module = module, now
+        waited_s = self._module_seconds.get(module, 0.0) + (now - since if module == last else 0.0)
+        self._module_seconds[module] = waited_s
+        return bool(module) and waited_s < MODULE_S_MAX
 
     def _has_run(self) -> bool:
         """Whether the thread has used CPU time since the last call. False once it has exited."""
