@@ -238,6 +238,7 @@ class App(AppConnection):
         *misplaced: Never,
         size: int = 100,
         wait: Duration = "1s",
+        split: bool | None = None,
         name: str | None = None,
         kind: ExecutorKind = "auto",
         aliases: Sequence[str] = (),
@@ -249,13 +250,15 @@ class App(AppConnection):
 
         size: the most items in one call, up to 10,000.
         wait: how long a worker holds the first item while it collects more, up to an hour.
+        split: whether a batch that keeps failing is called again in smaller parts, to find its bad items. By
+        default it is, unless `max_retries` is 0.
 
         Other arguments are as for `task`, and apply to each item. Raises BadRequest at decoration time if an
         option or the function's signature is invalid.
         """
         if misplaced:
             raise BadRequest(f"app.batch takes only keywords, and needs its parentheses:{BATCH_EXAMPLE}")
-        policy = batch_policy(size, wait)
+        policy = batch_policy(size, wait, split)
         return cast("BatchDecorator", self._decorator(name, kind, aliases, options, batch=policy))
 
     def cron(

@@ -17,13 +17,17 @@ EXAMPLE = """
 
 
 class BatchPolicy(NamedTuple):
-    """A batch starts when it has `size` items, or `wait_ms` after its first."""
+    """A batch starts when it has `size` items, or `wait_ms` after its first.
+
+    split: which items of a failed call run again in smaller calls: all, none, or those that allow a retry.
+    """
 
     size: int
     wait_ms: int
+    split: bool | None = None
 
 
-def batch_policy(size: int, wait: Duration) -> BatchPolicy:
+def batch_policy(size: int, wait: Duration, split: bool | None = None) -> BatchPolicy:
     """Raises BadRequest."""
     if type(size) is not int or not 1 <= size <= BATCH_SIZE_MAX:
         raise BadRequest(f"size is {size!r:.80}; it must be from 1 to {BATCH_SIZE_MAX:,}, as in:{EXAMPLE}")
@@ -33,7 +37,9 @@ def batch_policy(size: int, wait: Duration) -> BatchPolicy:
         raise BadRequest(f"{error.text}; write it as in:{EXAMPLE}") from None
     if wait_ms > BATCH_WAIT_MS_MAX:
         raise BadRequest(f"wait is {wait!r}; it must be at most an hour, as in:{EXAMPLE}")
-    return BatchPolicy(size, wait_ms)
+    if not isinstance(split, bool | None):
+        raise BadRequest(f"split is {split!r:.80}; it must be True, False or None")
+    return BatchPolicy(size, wait_ms, split)
 
 
 def check_handler(name: str, function: Callable[..., object]) -> None:

@@ -51,6 +51,7 @@ from tq.testing.namespaces import REFUSAL, SingleNamespace
 from tq.testing.reports import describe_call, describe_tasks, describe_value
 from tq.worker.attempt import FAILURES, AttemptResult, as_stored, failed_steps_of
 from tq.worker.batches.envelope import pack_batch, unpack_results
+from tq.worker.diagnostics.command_output import note_own_streams
 from tq.worker.batches.splitting import BatchSplitter
 from tq.worker.diagnostics.missing_limits import MissingLimits
 from tq.worker.diagnostics.task_logs import capture_task_logs, logs_of
@@ -375,7 +376,8 @@ class AppUnderTest:
         call_sync: CallPlain,
     ) -> list[Sent]:
         """Run a task, or a batch and any parts of it, and return the tasks that were settled."""
-        splitter, ran = BatchSplitter(deliveries), []
+        splitter = BatchSplitter(deliveries, None if definition.batch is None else definition.batch.split)
+        ran = []
         while splitter:
             part = splitter.take()
             result, failed_steps = await self._invoke(app, definition, part, call_sync)

@@ -45,7 +45,7 @@ def strict(rows):
 @pytest.mark.parametrize(
     ("handler", "options"),
     [
-        (total, {"max_retries": 0, **FULL}),
+        (total, {"max_retries": 0, "split": True, **FULL}),
         (total, {"max_retries": 2, "retry": SOON, "wait": 0.05}),
         (total, {"no_retry_on": TypeError, **FULL}),
         (strict, FULL),
@@ -64,10 +64,25 @@ def test_an_outage_on_the_last_attempt_calls_each_item_alone_once(run, world):
     def write(rows):
         raise OSError("the database is down")
 
-    handles, calls = run(write, range(8), max_retries=0, **FULL)
+    handles, calls = run(write, range(8), max_retries=0, split=True, **FULL)
 
     assert [len(call) for call in calls] == [8, 4, 2, *[1] * 8]
     assert dead(handles) == list(range(8))
+
+
+@pytest.mark.parametrize("handler", [total, strict], ids=["error", "Fatal"])
+@pytest.mark.parametrize("options", [{"max_retries": 0}, {"max_retries": 0, "split": False}])
+def test_a_batch_that_allows_no_retry_is_called_once(run, handler, options):
+    handles, calls = run(handler, [1, 2, None, 4], **options, **FULL)
+
+    assert (len(calls), dead(handles)) == (1, [0, 1, 2, 3])
+    assert {"split=True" in each.info().error for each in handles} == {"split" not in options}
+
+
+def test_a_handler_can_refuse_every_split(run):
+    handles, calls = run(strict, [1, 2, None, 4], split=False, **FULL)
+
+    assert (len(calls), dead(handles)) == (1, [0, 1, 2, 3])
 
 
 def test_a_batch_that_fails_once_is_retried_whole(run):

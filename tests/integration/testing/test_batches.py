@@ -254,8 +254,8 @@ def test_a_failed_item_keeps_the_log_lines_of_its_batch(tq_app, app):
     assert good.info().attempts[0].logs == ""
 
 
-def test_an_open_breaker_takes_back_the_rest_of_a_split_batch(tq_app, app, calls):
-    @app.batch(max_retries=0, breaker=Breaker(2, "1m"))
+def test_a_tripped_breaker_takes_back_the_rest_of_a_split_batch(tq_app, app, calls):
+    @app.batch(max_retries=0, split=True, breaker=Breaker(2, "1m"))
     def write(numbers):
         calls.append(len(numbers))
         raise OSError("the database is down")

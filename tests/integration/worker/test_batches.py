@@ -353,7 +353,7 @@ async def test_only_the_item_that_hangs_runs_out_of_time(app, broker, kind):
             await until(lambda: context.cancelled)
 
     handler = hang if kind == "async" else lambda names: asyncio.run(hang(names))
-    write = app.batch(name="write", size=3, wait=NEVER, max_retries=0, timeout=5)(handler)
+    write = app.batch(name="write", size=3, wait=NEVER, max_retries=0, split=True, timeout=5)(handler)
     first, slow, last = write.send_many([("first",), ("slow",), ("last",)])
     async with worker_of_broker(app, broker.address, clock=clock):
         assert await results([first, last]) == [None, None]
@@ -366,7 +366,7 @@ async def test_the_waiting_items_of_a_split_batch_can_be_cancelled_and_are_retur
 ):
     calls = []
 
-    @app.batch(size=4, wait=NEVER, max_retries=0)
+    @app.batch(size=4, wait=NEVER, max_retries=0, split=True)
     def write(numbers):
         calls.append(numbers)
         if len(calls) == 1:

@@ -15,7 +15,7 @@ def send_items(project, name, items):
 
 def test_only_the_item_that_kills_its_process_is_blamed(project):
     project.write("""
-        @app.batch(size=4, wait=0.05, kind="process")
+        @app.batch(size=4, wait=0.05, split=True, kind="process")
         def parse(items):
             if "poison" in items:
                 os._exit(9)

@@ -16,9 +16,9 @@ def item(number, failures=0, max_retries=0):
     return Delivery(number.to_bytes(16), number, "t", b"", failures + 1, 1, "q", 1, 0, max_retries)
 
 
-def attempt(items, cause_of):
+def attempt(items, cause_of, split=True):
     """Return each item's cause, and the calls. `cause_of` is the handler, given the items' numbers."""
-    splitter, causes, calls = BatchSplitter(list(items)), {}, []
+    splitter, causes, calls = BatchSplitter(list(items), split), {}, []
     while splitter:
         calls.append([each.token for each in splitter.take()])
         for each, result in splitter.record([None] * len(calls[-1]), AttemptResult(cause_of(calls[-1]))):
@@ -92,6 +92,24 @@ def test_an_outage_takes_a_bounded_number_of_calls(cause):
         assert len(first) == 1
         assert len(later) <= 3 + log(count)
         assert len(last) == count + log(count)
+
+
+@pytest.mark.parametrize("split", [None, False])
+def test_a_failed_call_is_not_repeated_unless_that_is_allowed(split):
+    rng = random.Random(0)
+    for _ in range(500):
+        items = [item(number, 0, rng.choice([0, 0, 2])) for number in range(rng.randint(1, 30))]
+        outcomes = []
+
+        def handler(_, outcomes=outcomes):
+            outcomes.append(rng.choice([*CAUSES, DONE]))
+            return outcomes[-1]
+
+        _, calls = attempt(items, handler, split)
+        assert split is None or len(calls) == 1
+        for each in items:
+            *earlier, _ = (cause for call, cause in zip(calls, outcomes, strict=True) if each.token in call)
+            assert each.max_retries or set(earlier) <= {CRASH}
 
 
 def test_an_items_own_result_stands():

@@ -51,15 +51,15 @@ class Backlog:
     @property
     def due_ms(self) -> int | None:
         """When the next batch is or was due. None if there are no items."""
-        entries, (size, wait_ms) = self._entries, self._policy
+        entries = self._entries
         if not entries:
             return None
         first_ms = entries[0][0]
-        due_ms = first_ms + wait_ms
+        due_ms = first_ms + self._policy.wait_ms
         if first_ms <= self._flushed_ms:
             due_ms = min(due_ms, self._flushed_ms)
-        if len(entries) >= size or self._bytes >= BATCH_PAYLOAD_BYTES_MAX:
-            due_ms = min(due_ms, entries[min(size, len(entries)) - 1][0])
+        if len(entries) >= self._policy.size or self._bytes >= BATCH_PAYLOAD_BYTES_MAX:
+            due_ms = min(due_ms, entries[min(self._policy.size, len(entries)) - 1][0])
         return due_ms
 
     def take(self) -> list[Delivery]:

@@ -149,7 +149,7 @@ class BatchCollector:
         if not (self.waited_ms(now_ms) and has_room(self._definition.lane)):
             return None
         if (splitter := self._find_ready()) is None:
-            self._splitters.append(splitter := BatchSplitter(self._backlog.take()))
+            self._splitters.append(splitter := BatchSplitter(self._backlog.take(), self._policy.split))
         run = BatchAttempt(splitter, self._definition, self.session, self._clock, self._on_end)
         self._running.update(dict.fromkeys(_keys(run.items), run))
         self._consumer.track(run)

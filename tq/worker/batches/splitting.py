@@ -5,6 +5,8 @@
 2. They run in parts, one after another. A part is half as large after a failure, and twice after a success.
 3. If FAILED_ALONE_MAX items in a row fail alone, it is taken for an outage. The items that will be retried
    then get their failure, and only the others go on.
+4. An item that allows no retry gets the first failure that it takes part in, unless the handler has asked
+   for splits. A crash is the exception, because that repeats any task.
 
 One attempt of n items takes at most 2n + log n calls (base 2, rounded up). If every call fails, it takes one
 the first time, at most 3 + log n while retries are left, and n + log n the last time. No rule could take
@@ -16,17 +18,23 @@ from __future__ import annotations
 from collections.abc import Container, Iterator, Sequence
 
 from tq.messages import Delivery
-from tq.worker.attempt import CRASH, ERROR, FATAL, TIMEOUT, AttemptResult
+from tq.worker.attempt import CRASH, ERROR, FATAL, TIMEOUT, AttemptResult, truncate_error
 from tq.worker.link.result_sender import LeaseKey
 
 FAILED_ALONE_MAX = 3
+_NOT_SPLIT = (
+    "Another item of this batch may be the cause. With max_retries=0, the handler is not called again;"
+    " if that is safe, pass split=True to @app.batch, and only the bad items fail."
+)
 
 
 class BatchSplitter:
     """The items of one batch that have no result yet. Calls of `take` and `record` alternate."""
 
-    def __init__(self, items: list[Delivery]) -> None:
+    def __init__(self, items: list[Delivery], split: bool | None = None) -> None:
+        """split: the option of `App.batch`."""
         self._waiting = items
+        self._split = split
         self._size = len(items)
         self._failures: dict[bytes, AttemptResult] = {}
         """By task id, the last failure in which a waiting item took part."""
@@ -58,11 +66,16 @@ class BatchSplitter:
         has_failed = shared.cause in (ERROR, FATAL, TIMEOUT, CRASH) and None in results
         settled, suspects = [], []
         for item, own in zip(part, results, strict=True):
-            if own is None and has_failed and len(part) > 1 and _is_suspect(item, shared):
+            may_split = own is None and has_failed and len(part) > 1 and self._split is not False
+            if not (may_split and _is_suspect(item, shared)):
+                settled.append((item, own or shared))
+            elif self._split or item.max_retries or shared.cause == CRASH:
                 suspects.append(item)
                 self._failures[item.task_id] = shared
             else:
-                settled.append((item, own or shared))
+                settled.append(
+                    (item, shared._replace(error=truncate_error(f"{shared.error}\n\n{_NOT_SPLIT}")))
+                )
         self._waiting = self._waiting + suspects if self._takes_last else suspects + self._waiting
         if not has_failed:
             self._size, self._failed_alone = 2 * len(part), 0
