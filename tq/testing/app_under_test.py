@@ -14,7 +14,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 from tq import ids
 from tq.app.app import App
 from tq.app.connection import AppConnection
-from tq.app.context import TaskContext
+from tq.app.context import CURRENT, TaskContext
 from tq.app.definition import FALLBACK_NAME, Definition, Registry
 from tq.app.handle import Handle
 from tq.app.schedules import AppSchedules, declared_spec
@@ -51,8 +51,8 @@ from tq.testing.namespaces import REFUSAL, SingleNamespace
 from tq.testing.reports import describe_call, describe_tasks, describe_value
 from tq.worker.attempt import FAILURES, AttemptResult, as_stored, failed_steps_of
 from tq.worker.batches.envelope import pack_batch, unpack_results
-from tq.worker.diagnostics.command_output import note_own_streams
 from tq.worker.batches.splitting import BatchSplitter
+from tq.worker.diagnostics.command_output import note_own_streams
 from tq.worker.diagnostics.missing_limits import MissingLimits
 from tq.worker.diagnostics.task_logs import capture_task_logs, logs_of
 from tq.worker.invoke import invoke_async, invoke_sync
@@ -437,6 +437,8 @@ class AppUnderTest:
             context = TaskContext(
                 pack_batch(deliveries), self._progress, self.clock, self.clock.monotonic_ms()
             )
+        if CURRENT.get(None) is None:
+            note_own_streams()  # pytest replaces them from test to test
         capture_task_logs()
         payload = context.delivery.payload
         if definition.is_coroutine:

@@ -28,6 +28,7 @@ from tq.worker.concurrency.advice import ConcurrencyAdvisor
 from tq.worker.concurrency.resources import Resources
 from tq.worker.concurrency.tuner import SlotTuner
 from tq.worker.counts import WorkerCounts
+from tq.worker.diagnostics.command_output import note_own_streams
 from tq.worker.diagnostics.crash_file import CrashFile, CrashRecorder
 from tq.worker.diagnostics.missing_limits import REPORTED_SINCE_VERSION, MissingLimits
 from tq.worker.diagnostics.task_logs import capture_task_logs
@@ -291,6 +292,8 @@ def _start_diagnostics(registry: Registry, options: WorkerOptions) -> CrashRecor
             recorder = CrashRecorder(CrashFile.create(), dumps_all_threads=True)
         except OSError as error:
             log.warning("no_crash_file", f"a crash of this worker will leave no stack: {error}")
+    else:
+        note_own_streams()
     if options.keep_task_logs:
         capture_task_logs(registry, recorder)
     return recorder

@@ -11,6 +11,7 @@ from typing import Any, TextIO
 
 from tq.app.context import CURRENT, TaskContext
 from tq.telemetry import logs
+from tq.worker.diagnostics.command_output import note_own_streams
 from tq.worker.diagnostics.task_logs import COPIED_TO, finish_logs, keep_text, record_unfinished
 
 PARTIAL_LINES_MAX = 10_000
@@ -26,6 +27,7 @@ def application_logging(level: str, log_format: str) -> Iterator[None]:
 
     The root logger has no handler during the import, because `logging.basicConfig` would then do nothing.
     """
+    note_own_streams()
     logs.configure(level, log_format)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)

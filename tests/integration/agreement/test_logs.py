@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import threading
+from contextlib import ExitStack, redirect_stdout
 
 import pytest
 
@@ -119,8 +120,71 @@ def test_command_that_outlives_its_attempt_can_still_write(kept, capfd):
     wait_until(lambda: "later\n" in capfd.readouterr().out)
 
 
-def test_command_that_cannot_start_leaves_no_thread(kept):
-    before = set(threading.enumerate())
+def test_commands_cost_the_worker_no_descriptors_or_threads_of_their_own(kept):
+    def usage():
+        return len(os.listdir("/dev/fd")) + threading.active_count()
 
-    assert kept(lambda: subprocess.run([os.devnull], check=True)) == []
-    wait_until(lambda: all(each.name != "tq-command-output" for each in set(threading.enumerate()) - before))
+    def task():
+        subprocess.run(["true"], check=True)  # starts the relay
+        reading, writing = os.pipe()
+        before = usage()
+        commands = [subprocess.Popen(["sh", "-c", "cat; echo $0", str(n)], stdin=reading) for n in range(40)]
+        with pytest.raises(PermissionError):
+            subprocess.run([os.devnull], check=True)
+        grown.append(usage() - before)
+        os.close(writing)
+        os.close(reading)
+        raise Fatal(str([each.wait() for each in commands]))
+
+    grown = []
+    assert sorted(kept(task)) == sorted(f"INFO subprocess stdout: {n}" for n in range(40))
+    assert grown[0] < 10  # the broker shares this process
+
+
+@pytest.mark.parametrize("redirection", ["sys.stdout", "descriptor"])
+def test_a_file_that_the_task_has_put_in_place_of_a_stream_is_the_commands_own(kept, tmp_path, redirection):
+    def task():
+        with (tmp_path / "output").open("w") as file, ExitStack() as stack:
+            if redirection == "sys.stdout":
+                stack.enter_context(redirect_stdout(file))
+            else:
+                original = os.dup(1)
+                stack.callback(os.close, original)
+                stack.callback(os.dup2, original, 1)
+                os.dup2(file.fileno(), 1)
+            stdout = sys.stdout if redirection == "sys.stdout" else None
+            subprocess.run(["sh", "-c", "test -f /dev/stdout && echo whole"], stdout=stdout, check=True)
+            read.append((tmp_path / "output").read_text())
+        raise ValueError
+
+    read = []
+    assert kept(task) == []
+    assert read == ["whole\n"]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"start_new_session": True}, {"process_group": 0}, {"preexec_fn": os.setsid}],
+    ids=lambda each: next(iter(each)),
+)
+def test_a_detached_command_keeps_the_workers_streams(kept, capfd, options):
+    assert kept(lambda: subprocess.run(NOISY, check=True, **options)) == []
+    assert "out" in capfd.readouterr().out.splitlines()
+
+
+def test_a_terminal_stays_a_terminal(kept):
+    controller, terminal = os.openpty()
+    codes, original = [], os.dup(1)
+
+    def task():
+        codes.append(subprocess.run(["test", "-t", "1"], check=False).returncode)
+        raise ValueError
+
+    os.dup2(terminal, 1)
+    try:
+        kept(task)
+    finally:
+        os.dup2(original, 1)
+        for each in (controller, terminal, original):
+            os.close(each)
+    assert codes == [0]

@@ -1,46 +1,61 @@
 """Reads what a task's commands write to the worker's stdout and stderr, and passes it on unchanged.
 
-Tasks share those descriptors, so a command that would inherit one gets a pipe instead. A command that
-outlives its attempt is handed to `cat`, which lasts as long as it does: with no reader, it would die of
-SIGPIPE when the worker exits.
+Tasks share those descriptors, so a command that would inherit one gets a pipe to the relay instead. That must
+not change what a program does, so a stream is left alone if:
+
+- it is not the worker's own, because the task may read that file as soon as the command has ended;
+- it is a terminal, because a command can tell that from a pipe;
+- the command is detached from the worker;
+- descriptors are scarce, or the relay is full or cannot start.
 """
 
 from __future__ import annotations
 
 import asyncio
-import codecs
 import os
-import selectors
+import socket
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, TypeAlias
 
 from tq.app.context import CURRENT, TaskContext
+from tq.worker.diagnostics.relay_link import RelayLink
 
-READ_BYTES = 64 * 1024
-LAST_READS_MAX = 16
-"""At the end of an attempt. They empty the largest pipe, and bound a command that never stops printing."""
-FINISH_WAIT_S = 5.0
-"""How long the end of an attempt waits for those reads, should the worker's own output be blocked."""
+STARTING_MAX = 32
+"""The pipes that this process holds at once, for commands that are starting."""
 
 Keep: TypeAlias = Callable[[TaskContext, str, str, int], None]
 """Takes the attempt, the name of the stream, some text, and a number that tells concurrent streams apart."""
 
-_readers: dict[TaskContext, set[_Reader]] = {}
-
 
 class _Capture:
+    """Process-wide, like the streams."""
+
     pid = 0
-    """A process that a task has forked could exit before its readers have passed everything on."""
+    """A process that a task has forked must not use its parent's relay."""
+    own_files: frozenset[tuple[int, int]] = frozenset()
+    relay: RelayLink | None = None
+    can_start_relay = True
+    lock = threading.Lock()
+
+
+_starting: set[int] = set()
+_streams: dict[TaskContext, list[tuple[RelayLink, int]]] = {}
+
+
+def note_own_streams() -> None:
+    """Take the files that descriptors 1 and 2 have now for the worker's own."""
+    with suppress(OSError):
+        _Capture.own_files = frozenset(map(_file_of, (1, 2)))
 
 
 def capture_commands(keep: Keep) -> None:
     """Call once. uvloop does not use Popen, so asyncio's functions are wrapped too."""
-    if hasattr(selectors, "PollSelector"):  # Windows cannot wait for pipes
+    if hasattr(socket, "send_fds"):  # Windows cannot pass descriptors
         _Capture.pid = os.getpid()
         subprocess.Popen.__init__ = _wrap(subprocess.Popen.__init__, keep)  # type: ignore[method-assign]
         for name in ("create_subprocess_exec", "create_subprocess_shell"):
@@ -51,9 +66,9 @@ def capture_commands(keep: Keep) -> None:
 
 def finish_commands(context: TaskContext) -> None:
     """Keep what the attempt's commands have written so far, and stop reading."""
-    if _readers:
-        for reader in list(_readers.pop(context, ())):
-            reader.finish()
+    if _streams and (streams := _streams.pop(context, None)):
+        relay = streams[-1][0]  # any earlier one has exited
+        relay.finish([number for each, number in streams if each is relay])
 
 
 def _wrap(start: Callable[..., None], keep: Keep) -> Callable[..., None]:
@@ -78,116 +93,66 @@ def _wrap_async(start: Callable[..., Any], keep: Keep, *, is_variadic: bool) -> 
 def _redirected(options: dict[str, Any], keep: Keep, *, are_keywords: bool) -> Iterator[None]:
     """Replace the inherited streams in `options` with pipes, and close this process's ends afterwards."""
     context = CURRENT.get(None)
+    is_wanted = are_keywords and os.getpid() == _Capture.pid and not _is_detached(options)
     with ExitStack() as stack:
-        if context is not None and not context.has_ended and are_keywords and os.getpid() == _Capture.pid:
+        if is_wanted and context is not None and not context.has_ended:
             for name, inherited in (("stdout", 1), ("stderr", 2)):
                 given = options.get(name)
                 if given is None or given is sys.stdout or given is sys.stderr:
-                    # Without a descriptor or a thread to spare, the command runs as it was asked to.
-                    with suppress(OSError, ValueError, RuntimeError):
+                    with suppress(OSError, ValueError, AttributeError):  # the command runs as it was asked to
                         target = inherited if given is None else given.fileno()
-                        options[name] = _Reader(context, name, target, keep).start()
-                        stack.callback(os.close, options[name])
+                        on_text = partial(keep, context, f"subprocess {name}")
+                        if (pipe := _open_pipe(context, target, on_text, stack)) is not None:
+                            options[name] = pipe
         yield
 
 
-class _Reader:
-    """A thread that copies one pipe to a descriptor of the worker."""
+def _is_detached(options: dict[str, Any]) -> bool:
+    """A `preexec_fn` is usually `os.setsid`, and may do anything to the streams."""
+    return bool(options.get("start_new_session") or options.get("preexec_fn")) or (
+        options.get("process_group") is not None
+    )
 
-    def __init__(self, context: TaskContext, name: str, target: int, keep: Keep) -> None:
-        self._context, self._source, self._target, self._keep = context, f"subprocess {name}", target, keep
-        self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
-        self._wakers: list[int] = []
-        """The descriptor that wakes the thread. The code that pops it closes it."""
-        self._is_finished = threading.Event()
 
-    def start(self) -> int:
-        """Return the pipe's writing end, which the caller must close."""
-        with ExitStack() as undo:
-            pipe, writing = _open_pipe(undo)
-            wakeup, waker = _open_pipe(undo)
-            self._wakers.append(waker)
-            if self._context.unfinished_lines is None:
-                self._context.unfinished_lines = {}
-            siblings = _readers.setdefault(self._context, set())
-            siblings.add(self)
-            undo.callback(siblings.discard, self)
-            arguments = pipe, wakeup, siblings
-            thread = threading.Thread(target=self._run, args=arguments, name="tq-command-output", daemon=True)
-            # From here they are the thread's, even if this one is interrupted while it waits for the start.
-            owned = undo.pop_all()
-        try:
-            thread.start()
-        except RuntimeError:
-            owned.close()
-            raise
-        except BaseException:
-            os.close(writing)
-            raise
-        return writing
-
-    def finish(self) -> None:
-        self._wake()
-        self._is_finished.wait(FINISH_WAIT_S)
-
-    def _wake(self) -> None:
-        with suppress(IndexError):
-            waker = self._wakers.pop()
-            with suppress(OSError):
-                os.write(waker, b"\0")  # a forked process may hold a copy, so closing is not enough
-            os.close(waker)
-
-    def _run(self, pipe: int, wakeup: int, siblings: set[_Reader]) -> None:
-        copier = None
-        try:
-            if self._read_until_woken(pipe, wakeup):
-                copier = self._hand_over(pipe)
-        finally:
-            self._wake()
-            os.close(pipe)
-            os.close(wakeup)
-            siblings.discard(self)
-            self._is_finished.set()
-        if copier is not None:
-            copier.wait()
-
-    def _read_until_woken(self, pipe: int, wakeup: int) -> bool:
-        """Return whether a process can still write to the pipe."""
-        with selectors.PollSelector() as selector:
-            selector.register(pipe, selectors.EVENT_READ)
-            selector.register(wakeup, selectors.EVENT_READ)
-            reads_left = LAST_READS_MAX + 1  # the last one finds the end
-            while reads_left:
-                ready = {key.fd for key, _ in selector.select()}
-                if pipe not in ready:
-                    break
-                reads_left -= wakeup in ready
-                data = os.read(pipe, READ_BYTES)
-                self._keep(self._context, self._source, self._decoder.decode(data) if data else "\n", pipe)
-                if not data:
-                    return False
-                self._pass_on(data)
-        return True
-
-    def _hand_over(self, pipe: int) -> subprocess.Popen[bytes] | None:
-        try:
-            return subprocess.Popen(
-                ["cat"], stdin=pipe, stdout=self._target, stderr=subprocess.DEVNULL, start_new_session=True
-            )
-        except OSError:
-            self._is_finished.set()
-            while data := os.read(pipe, READ_BYTES):
-                self._pass_on(data)
+def _open_pipe(
+    context: TaskContext, target: int, on_text: Callable[[str, int], None], stack: ExitStack
+) -> int | None:
+    """Return the writing end of a pipe to `target`, which `stack` closes, or None to leave it alone."""
+    if _file_of(target) not in _Capture.own_files or os.isatty(target) or len(_starting) >= STARTING_MAX:
+        return None
+    descriptors_max = os.sysconf("SC_OPEN_MAX")
+    with ExitStack() as reading, ExitStack() as writing:
+        pipe, end = os.pipe()
+        reading.callback(os.close, pipe)
+        writing.callback(os.close, end)
+        # A new descriptor has the lowest free number, so that many are in use.
+        if end > descriptors_max // 2 or (relay := _find_relay(descriptors_max)) is None:
             return None
+        if (number := relay.open(pipe, target, on_text)) is None:
+            return None
+        if context.unfinished_lines is None:
+            context.unfinished_lines = {}
+        with _Capture.lock:
+            still_open = [(link, each) for link, each in _streams.get(context, ()) if link.is_open(each)]
+            _streams[context] = [*still_open, (relay, number)]
+        writing.callback(_starting.discard, end)
+        _starting.add(end)
+        stack.enter_context(writing.pop_all())
+    return end
 
-    def _pass_on(self, data: bytes) -> None:
-        with suppress(OSError):  # as for a log line
-            while data:
-                data = data[os.write(self._target, data) :]
+
+def _find_relay(descriptors_max: int) -> RelayLink | None:
+    """Start it at the first command, and again if it has been killed."""
+    with _Capture.lock:
+        if _Capture.can_start_relay and not (_Capture.relay and _Capture.relay.is_connected):
+            _Capture.relay = None
+            try:
+                _Capture.relay = RelayLink(descriptors_max)
+            except (RuntimeError, subprocess.SubprocessError):  # an OSError, such as EAGAIN, may pass
+                _Capture.can_start_relay = False
+        return _Capture.relay
 
 
-def _open_pipe(undo: ExitStack) -> tuple[int, int]:
-    ends = os.pipe()
-    for end in ends:
-        undo.callback(os.close, end)
-    return ends
+def _file_of(descriptor: int) -> tuple[int, int]:
+    status = os.fstat(descriptor)
+    return status.st_dev, status.st_ino

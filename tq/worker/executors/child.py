@@ -24,6 +24,7 @@ from tq.app.resources.waits import with_awaited_resource
 from tq.clock import Clock, SystemClock
 from tq.messages import Delivery
 from tq.worker.attempt import FAILURES, AttemptResult, failed_steps_of, result_from_exception
+from tq.worker.diagnostics.command_output import note_own_streams
 from tq.worker.diagnostics.crash_file import CrashFile, CrashRecorder, install_fault_handler
 from tq.worker.diagnostics.stacks import thread_stack
 from tq.worker.diagnostics.task_logs import capture_task_logs, logs_of
@@ -270,6 +271,7 @@ def main() -> None:
     else:
         sys.path.insert(0, os.getcwd())
         install_fault_handler()
+        note_own_streams()
         app = load_app(app_path)
     # Only now, so that a crash while loading is printed as usual.
     recorder = CrashRecorder(CrashFile(int(crash_fd)), dumps_all_threads=False)
