@@ -21,13 +21,13 @@ class Broker(Workflows):
     def ask(self, name, kind=SIGNAL, occurrence=1, **fields):
         return self.reply(WaitForStep(self.ref(1, name, occurrence), kind, **fields))
 
-    def err(self):
-        self.settle(1, cause=Cause.ERROR, delay_ms=0)
+    def err(self, cause=Cause.ERROR, failed_steps=()):
+        self.settle(1, cause=cause, delay_ms=0, failed_steps=failed_steps)
         self.wait(1)
 
-    def errors_after(self, name, depth, outcome=DONE):
+    def errors_after(self, name, depth, outcome=DONE, **failure):
         """Fail an attempt, and save a step in the next."""
-        self.err()
+        self.err(**failure)
         self.reply(RecordStep(self.ref(1, name)._replace(depth=depth), b"", "", outcome))
         return self.task(1).counters.errors
 
@@ -154,6 +154,27 @@ def test_only_a_step_that_gets_further_resets_the_count_of_failures(broker):
     depths = {"first": 1, "renamed": 1, "renamed again": 1, "second": 2, "unknown": 0}
 
     assert [broker.errors_after(*each) for each in depths.items()] == [0, 1, 2, 0, 0]
+
+
+@pytest.mark.parametrize("cause", [Cause.ERROR, Cause.TIMEOUT])
+@pytest.mark.parametrize(("version", "is_progress"), [(4, False), (5, True)])
+def test_a_step_that_the_last_failure_named_resets_the_count_of_failures(version, is_progress, cause):
+    broker = Broker(version)
+    broker.errors_after("first", 1)
+
+    broker.errors_after("second", 1, cause=cause, failed_steps=("other", "second"))
+
+    counters = broker.task(1).counters
+    assert counters.errors + counters.timeouts == (0 if is_progress else 1)
+
+
+def test_only_the_steps_of_the_last_failure_count():
+    broker = Broker(version=5)
+    broker.errors_after("first", 1)
+    broker.err(failed_steps=("second",))
+
+    assert broker.errors_after("second", 1, failed_steps=("third",)) == 2
+    assert broker.errors_after("fourth", -1, failed_steps=("fourth",)) == 3
 
 
 def test_a_worker_of_protocol_2_never_resets_the_count_of_failures(broker):

@@ -28,8 +28,9 @@ from tq.task import COMPLETED, Attempt, Counters, EndedTask, TaskSpec
 WRITTEN_BY_RELEASE = {
     1: "d5913a82a789f36fec9311786597e773acf2c2fdf89c22924002d20d1800385d",
     3: "3a7e35816867b48da11897b5eb577f6901af57cac3815173670f34d35bc8482d",
+    4: "d7b3bcfa788bf2391d3331c051e6819d4d566035314f9ed38999699965a01a55",
 }
-"""The hashes of the workload's log and rows in tq 0.1.0 and 0.3.0. Never regenerate them from newer code."""
+"""The hashes of the workload's log and rows in those releases. Never regenerate them from newer code."""
 
 
 @pytest.mark.parametrize("version", WRITTEN_BY_RELEASE)
