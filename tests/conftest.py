@@ -19,6 +19,7 @@ pytest_plugins = [
     "tests.support.watchdog",
 ]
 collect_ignore = list(UNASSIGNED)
+pytest.register_assert_rewrite("tests.integration.conformance.contract", "tests.sim.seed_checks")
 
 # No deadlines, because test machines are shared. `--hypothesis-profile random` draws new examples.
 settings.register_profile(

@@ -30,9 +30,9 @@ from celery import Celery
 from websockets.sync.client import connect
 
 from lab.processes import program
-from tests.integration.broker.api.test_node import node
 from tests.support.admin import Admin
 from tests.support.logged import logged
+from tests.support.nodes import node
 from tests.support.waiting import DEADLINE_S
 from tq import App, AsyncClient, AuthenticationFailed, Client, Encryption
 from tq.admin.main import make_app

@@ -6,6 +6,7 @@ import re
 import sys
 import tomllib
 
+from tests.static.distributions import DISTRIBUTIONS, EXTRAS
 from tests.static.sources import ROOT, imports_of, name_of, sources
 
 IMPORTERS: dict[str, tuple[str, ...]] = {
@@ -92,41 +93,12 @@ IMPORTERS: dict[str, tuple[str, ...]] = {
     "yaml": ("tq/config/", "tq/admin/output/printer.py"),
 }
 """library -> files, or directories, that may import it"""
-DISTRIBUTIONS = {
-    "aio_pika": "aio-pika",
-    "aiormq": "aio-pika",
-    "amqp": "celery",
-    "asgiref": "django",
-    "billiard": "celery",
-    "click": "celery",
-    "dotenv": "python-dotenv",
-    "fastapi_offline": "fastapi-offline",
-    "google": "protobuf",
-    "grpc": "grpcio",
-    "grpc_health": "grpcio-health-checking",
-    "grpc_reflection": "grpcio-reflection",
-    "hiredis": "redis",
-    "kombu": "celery",
-    "opentelemetry": "opentelemetry-api",
-    "pamqp": "aio-pika",
-    "prometheus_client": "prometheus-client",
-    "pydantic_ai": "pydantic-ai-slim",
-    "pydantic_core": "pydantic",
-    "starlette": "fastapi",
-    "yaml": "pyyaml",
-}
-"""library -> the distribution it comes in, where the two differ"""
 LOADED = {
     "tzdata": "tq/schedules/timing.py",
     "fastapi_offline": "tq/broker/api/rest/routes/docs.py",
     "pysyncobj": "tq/broker/replication/raft/pysyncobj_adapter.py",
 }
 """library -> where its files are loaded, without an import statement"""
-EXTRAS = (
-    *("celery", "django", "encryption", "otel", "rustq", "sqlalchemy", "stackduck", "testing"),
-    *("offload", "pydantic-ai"),
-)
-"""Optional dependencies that tq itself imports, when they are there."""
 
 
 def foreign_imports() -> list[tuple[str, str]]:

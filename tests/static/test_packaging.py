@@ -5,8 +5,8 @@ import tomllib
 
 from packaging.requirements import Requirement
 
+from tests.static.distributions import DISTRIBUTIONS, EXTRAS
 from tests.static.sources import ROOT, name_of, sources
-from tests.static.test_libraries import DISTRIBUTIONS, EXTRAS
 from tq.installation import BROKER_LIBRARIES
 
 FULL_TEXT = (ROOT / "pyproject.toml").read_text()

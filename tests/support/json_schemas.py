@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import re
+
 import jsonschema_rs
 
 
@@ -10,3 +13,8 @@ def conforming(view, document):
     schemas = {name: {**schema, "additionalProperties": False} for name, schema in view.definitions.items()}
     jsonschema_rs.validate({**view.schema, "components": {"schemas": schemas}}, document)
     return document
+
+
+def described_default(field):
+    found = re.search(r"Default: `(.*)`\.$", field.get("description", ""))
+    return json.loads(found[1]) if found else None

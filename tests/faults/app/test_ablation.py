@@ -5,7 +5,7 @@ import pytest
 from examples.document_pipeline import database
 from tests.faults.app.ablation import forget_failures
 from tests.faults.app.judge import History, Order, find_violations
-from tests.integration.testing.test_document_pipeline import APPROVAL, fake, sqlite, start  # noqa: F401
+from tests.support.document_pipeline import APPROVAL, fake, sqlite, start  # noqa: F401
 
 PAGES = ["alpha", "omega"]
 

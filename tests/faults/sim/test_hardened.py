@@ -19,7 +19,7 @@ from tests.sim.schedule import (
     from_seed,
     short_schedule,
 )
-from tests.unit.sim.test_seeds import check
+from tests.sim.seed_checks import check
 
 SECONDS = 7.0
 """Of faults, in each run."""

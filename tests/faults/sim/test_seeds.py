@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.unit.sim.test_seeds import SHARE, check_seeds
+from tests.sim.seed_checks import SHARE, check_seeds
 
 SEEDS = 300
 

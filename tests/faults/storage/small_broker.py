@@ -9,6 +9,7 @@ As a program, it writes entries and then closes cleanly or waits to be killed:
 from __future__ import annotations
 
 import asyncio
+import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
@@ -119,6 +120,21 @@ def recovered(path: Path) -> tuple[int, dict[Table, list[tuple[bytes, bytes]]]]:
     held: dict[Table, list[tuple[bytes, bytes]]] = {}
     with ExitStack() as stack:
         return asyncio.run(run()), held
+
+
+def live(path: Path, entries: int, ending: str) -> int:
+    """Run the minimal broker and return the last acknowledged index. With "hang", kill it at the end."""
+    command = [sys.executable, "-m", "tests.faults.storage.small_broker", str(path), str(entries), ending]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        last = 0
+        for line in process.stdout:
+            if line == "written\n":
+                process.kill()
+                break
+            last = int(line)
+    assert process.returncode in (0, -9)
+    return last
 
 
 async def _main(path: Path, entries: int, ending: str) -> None:

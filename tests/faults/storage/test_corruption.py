@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
@@ -18,6 +16,7 @@ import pytest
 
 from lab.corruption import data_bytes
 from tests.faults.storage import small_broker
+from tests.faults.storage.small_broker import live
 from tq.errors import StoreDamaged
 
 SEED = int(os.environ.get("TQ_TEST_SEED", "1"))
@@ -36,21 +35,6 @@ def lived_in(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
     live(path, 250, "clean")
     live(path, 200, "clean")
     return path, live(path, 130, request.param)
-
-
-def live(path: Path, entries: int, ending: str) -> int:
-    """Run the minimal broker and return the last acknowledged index. With "hang", kill it at the end."""
-    command = [sys.executable, "-m", "tests.faults.storage.small_broker", str(path), str(entries), ending]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-        assert process.stdout is not None
-        last = 0
-        for line in process.stdout:
-            if line == "written\n":
-                process.kill()
-                break
-            last = int(line)
-    assert process.returncode in (0, -9)
-    return last
 
 
 def test_intact_directory_has_everything(lived_in: tuple[Path, int], tmp_path: Path) -> None:

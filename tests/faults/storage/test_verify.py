@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.faults.storage import small_broker
-from tests.faults.storage.test_corruption import live
+from tests.faults.storage.small_broker import live
 from tq.broker.offline.verify import verify_directory
 from tq.broker.storage.data_dir import DataDir
 from tq.broker.storage.rocks import RocksStore

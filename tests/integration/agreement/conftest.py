@@ -8,8 +8,8 @@ from threading import Event
 
 import pytest
 
-from tests.integration.broker.api.test_node import config, node
 from tests.support.logged import logged
+from tests.support.nodes import config, node
 from tests.support.waiting import DEADLINE_S, wait_until
 from tq import App
 from tq.client.routing import parse_addresses

@@ -4,7 +4,7 @@ import msgpack
 import pytest
 
 from tests.integration.broker.engine.harness import FakePeer, spec
-from tests.integration.broker.test_declared_resources import Broker, every_operation
+from tests.integration.broker.operations import Broker, every_operation
 from tests.support.samples import SAMPLES
 from tq import messages as m
 from tq.broker.engine.backend import EngineSettings

@@ -16,9 +16,9 @@ from pkgutil import resolve_name
 
 import pytest
 
-from tests.integration.broker.api.rest.test_rest_openapi import described_default
 from tests.integration.compatibility import surface
 from tests.integration.compatibility.broker import read_openapi
+from tests.support.json_schemas import described_default
 from tests.support.paths import ROOT
 from tests.support.release import RELEASES, releases_since
 

@@ -1,4 +1,4 @@
-"""Fetches metrics over HTTP and parses them with the official parsers."""
+"""The metrics that a broker must export, and a scraper that uses the official parsers."""
 
 from __future__ import annotations
 
@@ -9,14 +9,35 @@ from prometheus_client.core import Metric
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_open_metrics
 from prometheus_client.parser import text_string_to_metric_families as parse_plain
 
-from tests.integration.broker.engine.harness import Engine
+from tests.integration.broker.engine.harness import Engine, spec
 from tests.support.waiting import DEADLINE_S
 from tq.broker.engine.reporting.slices import run_now
 from tq.broker.metrics.exporter import Exporter
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.metrics.samples import DISK_BOUNDS_NS, BackupSamples, Histogram, LogSamples
+from tq.messages import Cancel, Settle, SettleItem
+from tq.task import Cause
 
 Values = dict[tuple[str, frozenset[tuple[str, str]]], float]
+CONTRACT = {
+    "tq_tasks": ("counter", {"status", "task_type"}),
+    "tq_tasks_pending": ("gauge", set()),
+    "tq_tasks_in_progress": ("gauge", set()),
+    "tq_workers_connected": ("gauge", set()),
+    "tq_task_processing_duration_seconds": ("histogram", {"task_type"}),
+    "tq_task_queue_wait_seconds": ("histogram", {"queue"}),
+    "tq_broker_queue_depth": ("gauge", {"priority"}),
+    "tq_oldest_pending_age_seconds": ("gauge", {"queue"}),
+    "tq_oldest_startable_age_seconds": ("gauge", {"queue"}),
+    "tq_raft_term": ("gauge", set()),
+    "tq_raft_leader": ("gauge", set()),
+    "tq_raft_commit_index": ("gauge", set()),
+    "tq_raft_follower_lag_entries": ("gauge", {"node"}),
+    "tq_commit_seconds": ("histogram", set()),
+    "tq_fsync_seconds": ("histogram", set()),
+    "tq_connections": ("gauge", set()),
+    "tq_rejections": ("counter", {"code"}),
+}
 
 
 def exporter_of(engine: Engine, observer: RequestCounters | None = None) -> Exporter:
@@ -75,3 +96,25 @@ async def read_response(reader: asyncio.StreamReader) -> tuple[str, dict[str, st
         status, *lines = head.strip().split("\r\n")
         headers = {name.lower(): text for name, _, text in (line.partition(": ") for line in lines)}
         return status, headers, await reader.readexactly(int(headers["content-length"]))
+
+
+async def run_some(engine: Engine) -> list[bytes]:
+    """Set up two completed (one retried), one dead-lettered, one cancelled, one running, two pending."""
+    ids = await engine.submit(spec(max_retries=1), spec(), spec(max_retries=0), spec())
+    worker = await engine.worker(capacity=4)
+    first, second, third, _ = await worker.delivered(4)
+    engine.clock.advance(300)
+    ends = [
+        SettleItem(first.task_id, first.token, int(Cause.ERROR), b"", "no", 0),
+        SettleItem(second.task_id, second.token, int(Cause.DONE), b"r"),
+        SettleItem(third.task_id, third.token, int(Cause.ERROR), b"", "no"),
+    ]
+    await engine.call(Settle(tuple(ends)), worker)
+    engine.clock.advance(10)
+    [again] = await worker.delivered(1)
+    await engine.call(Settle((SettleItem(again.task_id, again.token, int(Cause.DONE)),)), worker)
+    [cancelled] = await engine.submit(spec("unserved", queue="mail"))
+    await engine.call(Cancel(cancelled))
+    ids += await engine.submit(spec("unserved", queue="mail", priority=250), spec("unserved", delay_ms=5_000))
+    engine.clock.advance(2_000)
+    return [*ids, cancelled]

@@ -8,7 +8,15 @@ from collections.abc import Iterator
 import pytest
 
 from tests.integration.broker.engine.harness import Engine, FakePeer, running_engine, spec
-from tests.integration.telemetry.scrapes import Values, exporter_of, families, value, values
+from tests.integration.telemetry.scrapes import (
+    CONTRACT,
+    Values,
+    exporter_of,
+    families,
+    run_some,
+    value,
+    values,
+)
 from tq.broker.metrics.request_counters import RequestCounters
 from tq.broker.metrics.samples import LABELS_MAX, TASK_BOUNDS_MS, Histogram
 from tq.broker.replication.memory import MemoryLog
@@ -29,48 +37,6 @@ from tq.messages import (
     Submit,
 )
 from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, PENDING, Cause, FlowSpec
-
-CONTRACT = {
-    "tq_tasks": ("counter", {"status", "task_type"}),
-    "tq_tasks_pending": ("gauge", set()),
-    "tq_tasks_in_progress": ("gauge", set()),
-    "tq_workers_connected": ("gauge", set()),
-    "tq_task_processing_duration_seconds": ("histogram", {"task_type"}),
-    "tq_task_queue_wait_seconds": ("histogram", {"queue"}),
-    "tq_broker_queue_depth": ("gauge", {"priority"}),
-    "tq_oldest_pending_age_seconds": ("gauge", {"queue"}),
-    "tq_oldest_startable_age_seconds": ("gauge", {"queue"}),
-    "tq_raft_term": ("gauge", set()),
-    "tq_raft_leader": ("gauge", set()),
-    "tq_raft_commit_index": ("gauge", set()),
-    "tq_raft_follower_lag_entries": ("gauge", {"node"}),
-    "tq_commit_seconds": ("histogram", set()),
-    "tq_fsync_seconds": ("histogram", set()),
-    "tq_connections": ("gauge", set()),
-    "tq_rejections": ("counter", {"code"}),
-}
-
-
-async def run_some(engine: Engine) -> list[bytes]:
-    """Set up two completed (one retried), one dead-lettered, one cancelled, one running, two pending."""
-    ids = await engine.submit(spec(max_retries=1), spec(), spec(max_retries=0), spec())
-    worker = await engine.worker(capacity=4)
-    first, second, third, _ = await worker.delivered(4)
-    engine.clock.advance(300)
-    ends = [
-        SettleItem(first.task_id, first.token, int(Cause.ERROR), b"", "no", 0),
-        SettleItem(second.task_id, second.token, int(Cause.DONE), b"r"),
-        SettleItem(third.task_id, third.token, int(Cause.ERROR), b"", "no"),
-    ]
-    await engine.call(Settle(tuple(ends)), worker)
-    engine.clock.advance(10)
-    [again] = await worker.delivered(1)
-    await engine.call(Settle((SettleItem(again.task_id, again.token, int(Cause.DONE)),)), worker)
-    [cancelled] = await engine.submit(spec("unserved", queue="mail"))
-    await engine.call(Cancel(cancelled))
-    ids += await engine.submit(spec("unserved", queue="mail", priority=250), spec("unserved", delay_ms=5_000))
-    engine.clock.advance(2_000)
-    return [*ids, cancelled]
 
 
 async def test_required_metrics_have_their_types_and_labels(engine: Engine) -> None:

@@ -13,8 +13,7 @@ from prometheus_client.core import Metric
 from prometheus_client.parser import text_string_to_metric_families as parse
 
 from tests.integration.broker.engine.harness import Engine
-from tests.integration.telemetry.scrapes import exporter_of, rendered
-from tests.integration.telemetry.test_exporter import run_some
+from tests.integration.telemetry.scrapes import exporter_of, rendered, run_some
 from tests.integration.worker.harness import running_worker
 from tests.static.sources import ROOT, text_of
 from tq.app.app import App

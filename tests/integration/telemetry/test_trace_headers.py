@@ -9,7 +9,7 @@ import pytest
 from tests.integration.broker.api.grpc.serving import Client
 from tests.integration.broker.api.grpc.serving import serving as serving_grpc
 from tests.integration.broker.api.rest.serving import running
-from tests.integration.telemetry.test_tracing import PARENT
+from tests.support.traces import PARENT
 from tq.proto import stackduck_pb2 as duck
 from tq.proto import taskqueue_pb2 as pb
 

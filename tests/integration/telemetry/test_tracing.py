@@ -23,6 +23,7 @@ from lab.processes import broker_address
 from tests.integration.worker.harness import running_worker
 from tests.support.brokers import start_broker
 from tests.support.logged import logged
+from tests.support.traces import PARENT
 from tq import AsyncClient, QueueFull, current
 from tq.app.app import App
 from tq.app.values.serialization import pack_arguments
@@ -36,7 +37,6 @@ from tq.telemetry.tracing import is_tracing, run_span, submit_span
 from tq.worker.link.connection import ConnectOptions
 from tq.worker.runtime import Worker, WorkerOptions
 
-PARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 TRACE_ID, SPAN_ID = 0x4BF92F3577B34DA6A3CE929D0E0E4736, 0x00F067AA0BA902B7
 SECRET = "s3cret"
 NO_ARGUMENTS = pack_arguments((), {}, of="test")

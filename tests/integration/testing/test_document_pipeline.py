@@ -1,22 +1,22 @@
 """examples/document_pipeline on the virtual clock, with SQLite and the fake vendor."""
 
-import random
 from datetime import UTC, datetime, timedelta
 from uuid import uuid4
 
 import httpx
 import pytest
-from sqlalchemy import create_engine, select
+from sqlalchemy import select
 
 from examples.document_pipeline import database, vendor
-from examples.document_pipeline.database import Analysis, Base, Document, Session, Status, outbox
-from examples.document_pipeline.fake_vendor import BURST, FakeVendor
+from examples.document_pipeline.database import Analysis, Session, Status, outbox
+from examples.document_pipeline.fake_vendor import BURST
 from examples.document_pipeline.tasks import Page, Review, analyze, app, process, save_pages, summarize
 from examples.document_pipeline.web import api
+from tests.support.document_pipeline import APPROVAL, PAGES, fake, sqlite, start, store
 from tq import Restarted, TaskFailed
 
-APPROVAL = Review(is_approved=True, reviewer="ops")
-PAGES = ["broker queue", "worker queue"]
+__all__ = ["fake", "sqlite"]  # fixtures
+
 CHARGE, REFUND = ("charged", "primary", 50), ("refunded", "primary", 50)
 
 
@@ -25,44 +25,10 @@ def loop_kind():
     return "asyncio"
 
 
-@pytest.fixture(autouse=True)
-def sqlite(tmp_path):
-    engine = create_engine(f"sqlite:///{tmp_path}/documents.db")
-    Base.metadata.create_all(engine)
-    Session.configure(bind=engine)
-    yield
-    Session.configure(bind=database.engine)
-    engine.dispose()
-
-
-@pytest.fixture(autouse=True)
-def fake(tq_app):
-    fake = FakeVendor(
-        random.Random(1), flakiness=0, latency_seconds=0, clock=lambda: tq_app.clock.now_ms() / 1000
-    )
-    with fake.serve() as url, httpx.Client(base_url=url, timeout=60) as http, vendor.http.override(http):
-        yield fake
-
-
 @pytest.fixture
 async def web(tq_app):
     async with httpx.AsyncClient(transport=httpx.ASGITransport(api), base_url="http://test/tenants") as web:
         yield web
-
-
-def store(pages=PAGES, tenant="acme", **values):
-    document = Document(id=uuid4(), tenant=tenant, pages=pages, **values)
-    with Session.begin() as session:
-        session.add(document)
-    return document.id
-
-
-def start(pages=PAGES, review=None):
-    document_id = store(pages)
-    handle = process.send("acme", document_id)
-    if review is not None:
-        handle.signal("review", review)
-    return document_id, handle
 
 
 def requests(fake, path):

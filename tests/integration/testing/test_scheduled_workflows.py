@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from tests.integration.testing.test_schedules import working
+from tests.integration.worker.harness import working
 from tests.support.admin import Admin
 from tests.support.logged import logged
 from tests.support.waiting import async_wait_until

@@ -1,20 +1,17 @@
 """Schedules through the App, workers and tq-admin, on the in-memory broker's virtual clock."""
 
 import asyncio
-from contextlib import asynccontextmanager
 from datetime import timedelta, timezone
 
 import pytest
 
+from tests.integration.worker.harness import working
 from tests.support.admin import Admin
 from tests.support.logged import logged
 from tests.support.waiting import async_wait_until
 from tq import App, AsyncClient, BadRequest, PayloadTooLarge, ScheduleNotFound, Task
-from tq.client.routing import parse_addresses
 from tq.schedules.rules import check_schedule
-from tq.worker.link.connection import ConnectOptions
 from tq.worker.link.periodic import PeriodicSubmitter
-from tq.worker.runtime import Worker, WorkerOptions
 
 app = App()
 
@@ -156,17 +153,6 @@ async def test_runs_that_a_worker_submits_itself_are_not_duplicated(tq_app):
         await old_worker.submit_due()
         tq_app.advance("1m")
     assert statuses(tq_app).count("pending") == len(app.schedules.get("sweep").runs) == 5
-
-
-@asynccontextmanager
-async def working(broker, served):
-    options = ConnectOptions(parse_addresses(broker.address), "", None)
-    worker = Worker(served, WorkerOptions(), options, clock=broker.clock)
-    ended = asyncio.create_task(worker.run())
-    await async_wait_until(lambda: worker.counts.connected)
-    yield
-    worker.drain()
-    await ended
 
 
 async def test_deploys_change_and_remove_a_declared_schedule_and_lose_no_run(tq_broker):

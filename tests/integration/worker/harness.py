@@ -12,10 +12,12 @@ from typing import TypeVar
 
 from tests.integration.worker.broker_double import BrokerDouble
 from tests.support.waiting import DEADLINE_S, async_wait_until
+from tq import ids
 from tq.app.app import App
+from tq.app.values.serialization import pack_arguments
 from tq.client.routing import parse_addresses
 from tq.clock import Clock
-from tq.messages import Register
+from tq.messages import Delivery, Register
 from tq.worker.link.connection import ConnectOptions
 from tq.worker.runtime import Worker, WorkerOptions
 
@@ -112,3 +114,29 @@ class _Stopwatch:
             now = monotonic()
             self.seconds += min(now - seen, POLL_S_MAX)
             seen = now
+
+
+@asynccontextmanager
+async def working(broker, served):
+    """Run a worker for the App `served` on a `MemoryBroker` and its clock."""
+    options = ConnectOptions(parse_addresses(broker.address), "", None)
+    worker = Worker(served, WorkerOptions(), options, clock=broker.clock)
+    ended = asyncio.create_task(worker.run())
+    await async_wait_until(lambda: worker.counts.connected)
+    yield
+    worker.drain()
+    await ended
+
+
+def prefetch(it, *calls, timeout_ms=60_000):
+    """Deliver (task type, *arguments) calls as one prefetched batch, and return their leases."""
+    deliveries = tuple(
+        Delivery(
+            ids.new_id(), 1, name, pack_arguments(args, {}, of=name), 1, timeout_ms, "default", 150, 1, 3
+        )._replace(is_prefetched=True)
+        for name, *args in calls
+    )
+    leases = {(each.task_id, each.token): each for each in deliveries}
+    it.broker.leased.update(leases)
+    it.session.on_deliver(deliveries)
+    return list(leases)

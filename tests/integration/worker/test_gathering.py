@@ -1,102 +1,15 @@
 """Results that nothing waits for share a Settle, and everything else sends them at once."""
 
-import asyncio
-import os
-from contextlib import asynccontextmanager
-from pathlib import Path
-
 import pytest
 
-from lab.processes import wait_until
-from tests.integration.worker.harness import running_worker, until
-from tests.support.waiting import DEADLINE_S
-from tq import App, ids
-from tq.app.values.serialization import pack_arguments
-from tq.clock import ManualClock
+from tests.integration.worker.harness import until
+from tests.integration.worker.held_results import COUNT, QUICK, gathering
 from tq.limits import PREFETCH_WAIT_MS_MAX
-from tq.messages import Deliver, Delivery, Prefetch
+from tq.messages import Prefetch
 from tq.task import Cause
 from tq.worker.link import result_sender
-from tq.worker.runtime import WorkerOptions
 from tq.worker.slots import consumer
 from tq.worker.slots.consumer import CONFIRM_AFTER_MS
-
-COUNT = 5
-
-
-def step(gate, fails):
-    if gate:
-        Path(gate, "start").touch()
-        wait_until(Path(gate, "end").exists, DEADLINE_S, what=lambda: "the gate stayed closed")
-    if fails == "crash":
-        os._exit(3)
-    if fails:
-        raise ValueError("as asked")
-
-
-async def async_step(gate, fails):
-    await asyncio.to_thread(step, gate, fails)
-
-
-app, process_app = App(), App()
-app.task(name="thread")(step)
-app.task(name="async")(async_step)
-app.task(name="new")(step)
-process_app.task(name="process", kind="process")(step)
-
-
-class Scene:
-    """A worker with one slot, and two gates at which its tasks can wait."""
-
-    def __init__(self, it, clock, kind, directory):
-        self.it, self.clock, self.kind = it, clock, kind
-        self.gates = [directory / "first", directory / "second"]
-        for gate in self.gates:
-            gate.mkdir()
-
-    def deliver(self, *calls, may_gather=True, task_type=None, **fields):
-        """Push a task for each (gate, fails), and return their leases."""
-        name, leases = task_type or self.kind, {}
-        for gate, fails in calls:
-            payload = pack_arguments((str(gate), fails), {}, of=name)
-            task = Delivery(ids.new_id(), 1, name, payload, 1, 60_000, "default", 150, 1, 3)
-            leases[task.task_id, 1] = task._replace(**{"is_prefetched": True} | fields)
-        self.it.broker.leased.update(leases)
-        self.it.broker.peers[0].push(Deliver(tuple(leases.values()), may_gather))
-        return list(leases)
-
-    def open(self, gate):
-        (self.gates[gate] / "end").touch()
-
-    async def is_held(self, count):
-        """Wait until this many results are unacknowledged, and return whether a round trip leaves them so."""
-        await until(lambda: self.it.session.results.count == count)
-        await self.it.session.connection.caught_up()
-        return len(self.it.broker.settle_frames) == 1
-
-    async def causes(self, keys):
-        return [(await self.it.broker.settlement(key)).cause for key in keys]
-
-
-QUICK = ("", False)
-
-
-@asynccontextmanager
-async def gathering(kind, directory, monkeypatch, gather_s=3600):
-    """With no prefetch of its own the worker takes no samples, so the count stays as it is set here."""
-    monkeypatch.setattr(result_sender, "GATHER_S_MAX", gather_s)
-    options = WorkerOptions(concurrency=1, prefetch=0, app_path=f"{__name__}:process_app")
-    clock = ManualClock()
-    async with running_worker(process_app if kind == "process" else app, options, clock=clock) as it:
-        scene = Scene(it, clock, kind, directory)
-        await scene.causes(scene.deliver(QUICK))  # now the type is known to be short
-        await until(lambda: not it.session.results.count)
-        it.session.prefetch.gather_count = COUNT
-        try:
-            yield scene
-        finally:
-            scene.open(0)
-            scene.open(1)
 
 
 @pytest.fixture(params=["thread", "async"])

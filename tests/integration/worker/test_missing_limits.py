@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.integration.testing.test_schedules import working
+from tests.integration.worker.harness import working
 from tests.support.logged import logged
 from tq import App, AsyncClient, Debounce
 

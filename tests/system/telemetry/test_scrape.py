@@ -9,8 +9,7 @@ from pathlib import Path
 from prometheus_client.parser import text_string_to_metric_families as parse
 
 from lab.processes import broker_address, start_worker
-from tests.integration.telemetry.scrapes import Values, value, values
-from tests.integration.telemetry.test_exporter import CONTRACT
+from tests.integration.telemetry.scrapes import CONTRACT, Values, value, values
 from tests.support.brokers import start_broker
 from tq import Client
 

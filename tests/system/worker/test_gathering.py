@@ -1,7 +1,7 @@
 """Results of child processes gather in the worker, while the children keep their queues."""
 
 from tests.integration.worker.harness import until
-from tests.integration.worker.test_gathering import QUICK, gathering
+from tests.integration.worker.held_results import QUICK, gathering
 from tq.task import Cause
 from tq.worker.executors import processes
 

@@ -14,7 +14,7 @@ import yaml
 from lab.processes import Process, program
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
-from tests.system.worker.test_supervisor import fetch
+from tests.support.worker_processes import AS_SUBREAPER, fetch
 from tq.task import Cause
 
 JOBS = """
@@ -37,10 +37,6 @@ JOBS = """
         orphan = int(shell.stdout.readline())
         return shell.wait(), orphan
 """
-AS_SUBREAPER = (
-    "import ctypes, os, sys; ctypes.CDLL(None).prctl(36, 1, 0, 0, 0); os.execv(sys.argv[1], sys.argv[1:])"
-)
-"""Like a container's first process, a subreaper inherits orphans. Becoming one needs no privilege."""
 
 
 def systemd_unit():

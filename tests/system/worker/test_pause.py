@@ -4,9 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.integration.worker.harness import running_worker, until
+from tests.integration.worker.harness import prefetch, running_worker, until
 from tests.support.logged import logged
-from tests.system.worker.test_process_pipeline import prefetch
 from tq import App, Snooze, Unsupported
 from tq.app.values.serialization import pack_arguments
 from tq.clock import ManualClock

@@ -13,14 +13,13 @@ import pytest
 
 from lab.processes import wait_until
 from tests.integration.worker import victim
-from tests.integration.worker.harness import running_worker, until
+from tests.integration.worker.harness import prefetch, running_worker, until
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S
-from tq import App, ids
-from tq.app.values.serialization import pack_arguments
+from tq import App
 from tq.clock import ManualClock
 from tq.limits import PREFETCH_WAIT_MS_MAX
-from tq.messages import Abort, Delivery, Prefetch
+from tq.messages import Abort, Prefetch
 from tq.task import Cause
 from tq.worker.executors import child_process, processes, recycling
 from tq.worker.executors.recycling import ChildLimits
@@ -51,20 +50,6 @@ def leak(kind):
 app = App()
 for function in (append, hold_gil, leak, victim.pid, victim.exit_with, victim.exit_on_request):
     app.task(name=function.__name__, kind="process")(function)
-
-
-def prefetch(it, *calls, timeout_ms=60_000):
-    """Deliver (task type, *arguments) calls as one prefetched batch, and return their leases."""
-    deliveries = tuple(
-        Delivery(
-            ids.new_id(), 1, name, pack_arguments(args, {}, of=name), 1, timeout_ms, "default", 150, 1, 3
-        )._replace(is_prefetched=True)
-        for name, *args in calls
-    )
-    leases = {(each.task_id, each.token): each for each in deliveries}
-    it.broker.leased.update(leases)
-    it.session.on_deliver(deliveries)
-    return list(leases)
 
 
 async def causes(it, keys):

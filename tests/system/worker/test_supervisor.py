@@ -4,14 +4,13 @@ import os
 import re
 import signal
 from collections import Counter
-from urllib.error import HTTPError
-from urllib.request import urlopen
 
 import psutil
 import pytest
 
 from lab.processes import has_ended
 from tests.support.waiting import wait_until
+from tests.support.worker_processes import fetch, readiness
 
 JOBS = """
 leaked = []
@@ -47,19 +46,6 @@ def wait_for_text(worker, pattern):
     return wait_until(
         lambda: re.search(pattern, worker.log_path.read_text()), what=worker.log_tail, every=0.05
     )
-
-
-def fetch(url):
-    with urlopen(url, timeout=30) as response:  # noqa: S310
-        return response.read().decode()
-
-
-def readiness(worker):
-    try:
-        return fetch(f"http://127.0.0.1:{worker.wait_for_event('metrics')['port']}/readyz").strip()
-    except HTTPError as error:
-        with error:
-            return error.code
 
 
 def indexes(project):

@@ -1,6 +1,6 @@
 """The tables of releases, history and matches show labels and errors as text."""
 
-from tests.unit.admin.test_admin_tables import ID_TEXT, NOW_MS, TASK_ID, task, text_of
+from tests.unit.admin.rendering import ID_TEXT, NOW_MS, TASK_ID, task, text_of
 from tq import messages as m
 from tq.admin.output import history_tables, tables
 

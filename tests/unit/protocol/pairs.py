@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+import msgpack
+
 from tq.limits import PROTOCOL_VERSION
 from tq.protocol.connection import Connection, Role
 from tq.protocol.encoder import Encoder
-from tq.protocol.events import Event
+from tq.protocol.events import Event, RequestRefused
+from tq.protocol.frames import frame
+from tq.protocol.operations import FrameType
 
 
 class Pair(NamedTuple):
@@ -41,3 +45,13 @@ def open_pair(encoder: Encoder | None = None, *, version: int = PROTOCOL_VERSION
 def body(message: bytes) -> bytes:
     """The body of one frame."""
     return message[5:]
+
+
+def refusal_of(pair: Pair, kind: int, content: bytes) -> str:
+    """Assert that the bytes get a NACK and the connection stays open, and return the error text."""
+    (event,) = pair.broker.receive(frame(kind, content))
+    assert isinstance(event, RequestRefused) and event.request_id == 1
+    nack = pair.broker.data_to_send()
+    assert nack[4] == FrameType.NACK and msgpack.unpackb(body(nack))[0] == 1
+    assert pair.broker.is_open
+    return event.error.text

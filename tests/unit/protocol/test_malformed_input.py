@@ -7,7 +7,7 @@ import tracemalloc
 import msgpack
 import pytest
 
-from tests.unit.protocol.pairs import Pair, body, new_pair, open_pair
+from tests.unit.protocol.pairs import new_pair, open_pair, refusal_of
 from tq import limits
 from tq.errors import BadRequest, ProtocolError, Unsupported
 from tq.messages import GetStats, Stats, Watch, Watching
@@ -26,16 +26,6 @@ def failure_of(connection: Connection, data: bytes) -> str:
     (event,) = connection.receive(data)
     assert isinstance(event, Failed) and isinstance(event.error, ProtocolError)
     assert connection.is_closed
-    return event.error.text
-
-
-def refusal_of(pair: Pair, kind: int, content: bytes) -> str:
-    """Assert that the bytes get a NACK and the connection stays open, and return the error text."""
-    (event,) = pair.broker.receive(frame(kind, content))
-    assert isinstance(event, RequestRefused) and event.request_id == 1
-    nack = pair.broker.data_to_send()
-    assert nack[4] == FrameType.NACK and msgpack.unpackb(body(nack))[0] == 1
-    assert pair.broker.is_open
     return event.error.text
 
 

@@ -6,8 +6,7 @@ import tracemalloc
 
 import pytest
 
-from tests.unit.protocol.pairs import open_pair
-from tests.unit.protocol.test_malformed_input import refusal_of
+from tests.unit.protocol.pairs import open_pair, refusal_of
 from tq import limits
 from tq.protocol.operations import FrameType
 

@@ -5,7 +5,7 @@ import pytest
 from tests.sim.hardened import HARDENED
 from tests.sim.run import run
 from tests.sim.schedule import from_seed
-from tests.unit.sim.test_seeds import check
+from tests.sim.seed_checks import check
 from tq.broker.machine.flow.keys import Key
 from tq.broker.machine.machine import Machine
 

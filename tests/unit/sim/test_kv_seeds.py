@@ -5,10 +5,8 @@ from collections import Counter
 from tests.sim.hardened import HARDENED
 from tests.sim.run import run
 from tests.sim.schedule import from_seed
-from tests.unit.sim.test_seeds import check
+from tests.sim.seed_checks import KINDS, check
 from tq.broker.engine.kv.watches import KeyWatches
-
-KINDS = ("kill", "power", "isolate", "transfer", "compact", "pause")
 
 
 def schedule(seed):

@@ -5,7 +5,7 @@ from collections import Counter
 from tests.sim.hardened import HARDENED
 from tests.sim.run import run
 from tests.sim.schedule import from_seed
-from tests.unit.sim.test_seeds import check
+from tests.sim.seed_checks import check
 from tq.broker.storage.memory import MemoryStore
 
 KINDS = ("kill", "power", "power_all", "isolate", "compact", "lose_disk")

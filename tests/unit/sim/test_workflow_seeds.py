@@ -5,8 +5,7 @@ from collections import Counter
 from tests.sim.hardened import HARDENED
 from tests.sim.run import run
 from tests.sim.schedule import Options, Schedule, from_seed
-from tests.unit.sim.test_kv_seeds import KINDS
-from tests.unit.sim.test_seeds import check
+from tests.sim.seed_checks import KINDS, check
 from tq.broker.engine import dispatcher
 from tq.broker.engine.workflows.reader import WorkflowReader
 from tq.messages import StepPage

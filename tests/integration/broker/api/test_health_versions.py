@@ -5,7 +5,7 @@ import subprocess
 
 import httpx
 
-from tests.integration.broker.api.test_node import node
+from tests.support.nodes import node
 from tests.support.release import extract_release
 from tq import AsyncClient
 from tq.config import load_broker

@@ -11,10 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.integration.broker.api.serving import ProtocolClient
-from tq.broker.lifecycle import EXIT_DAMAGED, EXIT_UNAVAILABLE, CannotStart, Fatal
-from tq.broker.node import Node
-from tq.clock import SystemClock
-from tq.config import BrokerConfig, load_broker
+from tests.support.nodes import config, node
+from tq.broker.lifecycle import EXIT_DAMAGED, EXIT_UNAVAILABLE, CannotStart
 from tq.errors import BrokerUnavailable
 from tq.ids import new_id
 from tq.messages import Deliver, Draining, GetTask, Register, Registered, Submit, Submitted
@@ -24,20 +22,6 @@ from tq.task import PENDING, TaskSpec, TaskView
 OBJECTS = 500_000
 SCANNED_MAX = 250_000
 """Most new objects that one garbage collection may scan (about 40 ms)."""
-
-
-def config(path: Path, port: int = 0, durability: str = "strict") -> BrokerConfig:
-    file = path / "tq.yaml"
-    file.write_text(f"persistence: {{durability: {durability}}}\n")
-    ports = {"port": str(port), "rest-port": "0", "grpc-port": "0"}
-    return load_broker(str(file), {}, {"host": "127.0.0.1", "data-dir": str(path / "data"), **ports})
-
-
-def node(settings: BrokerConfig) -> Node:
-    def die(code: int) -> None:
-        raise AssertionError(f"the broker would have exited with {code}")
-
-    return Node(settings, SystemClock(), Fatal(die), tls=None)
 
 
 async def dial(addresses: dict[str, str], role: str = "client") -> ProtocolClient:

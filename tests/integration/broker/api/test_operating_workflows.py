@@ -5,7 +5,7 @@ import uuid
 import grpc
 import pytest
 
-from tests.integration.broker.api.test_workflows import addresses, admin, finished, http, submit, task
+from tests.integration.broker.api.rest_workflows import finished, submit, task
 from tests.support.json_schemas import conforming
 from tests.support.waiting import wait_until
 from tq import Client
@@ -15,8 +15,6 @@ from tq.json_views.tasks import CHANGED, TASK_PAGE
 from tq.messages import ForgetMany
 from tq.proto import taskqueue_pb2 as pb
 from tq.proto.taskqueue_pb2_grpc import TaskQueueStub
-
-__all__ = ["addresses", "admin", "http"]
 
 
 @pytest.fixture(scope="module")

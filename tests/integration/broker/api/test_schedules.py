@@ -6,7 +6,7 @@ import grpc
 import httpx
 import pytest
 
-from tests.integration.broker.api.test_node import config, node
+from tests.support.nodes import config, node
 from tq.proto import schedules_pb2 as pb
 from tq.proto.schedules_pb2_grpc import SchedulesStub
 

@@ -1,24 +1,16 @@
 """Workflows, steps and signals over REST, gRPC and tq-admin, with a real broker and worker."""
 
-import asyncio
 import json
 import uuid
 from base64 import b64decode
-from concurrent.futures import Future, ThreadPoolExecutor
-from threading import Event
 
 import grpc
-import httpx
 import msgpack
 import pytest
 
-from lab.processes import start_worker
-from tests.integration.broker.api.test_node import config, node
-from tests.support.admin import Admin
+from tests.integration.broker.api.rest_workflows import finished, submit, task
 from tests.support.json_schemas import conforming
-from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
-from tests.support.workflow_jobs import APP
 from tq import ids
 from tq.broker.api.rest.models.workflows import read_workflow
 from tq.broker.api.workflows import send_parts
@@ -35,60 +27,13 @@ TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 
 @pytest.fixture(scope="module")
-def addresses(tmp_path_factory):
-    directory, started, is_done = tmp_path_factory.mktemp("workflows"), Future(), Event()
-
-    async def serve():
-        broker = node(config(directory))
-        started.set_result(await broker.start())
-        await asyncio.to_thread(is_done.wait)
-        await broker.stop(asyncio.Event())
-
-    with ThreadPoolExecutor(1) as pool:
-        serving = pool.submit(asyncio.run, serve())
-        try:
-            found = started.result(60)
-            with start_worker(directory, found["tcp"], APP, python_path=ROOT):
-                yield found
-        finally:
-            is_done.set()
-            serving.result()
-
-
-@pytest.fixture(scope="module")
-def http(addresses):
-    with httpx.Client(base_url=f"http://{addresses['rest']}/api/v1", trust_env=False, timeout=90) as client:
-        yield client
-
-
-@pytest.fixture(scope="module")
 def stub(addresses):
     with grpc.insecure_channel(addresses["grpc"]) as channel:
         yield WorkflowsStub(channel)
 
 
-@pytest.fixture
-def admin(addresses):
-    return Admin(addresses["tcp"])
-
-
-def task(task_type, arguments=None, *, queue="flows", **options):
-    payload = {} if arguments is None else {"payload_json": arguments}
-    return {"task": {"task_type": task_type, "queue": queue, **payload}, **options}
-
-
 def spec(task_type, payload=b"", *, queue="flows", **options):
     return {"task": {"task_type": task_type, "queue": queue, "payload": payload}, **options}
-
-
-def submit(http, body, **options):
-    response = http.post("/workflows", json=body, **options)
-    assert response.status_code == 201, response.text
-    return response.json()["task_id"]
-
-
-def finished(http, task_id):
-    return http.get(f"/tasks/{task_id}?wait=60").json()
 
 
 def result(http, task_id):

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import bcrypt
 
-from tq.broker.auth.api_keys import Key, KeyAccess, KeyCheckQueue
+from tq.broker.auth.api_keys import Key, KeyAccess, KeyCheck, KeyCheckQueue, Later
 from tq.broker.auth.permissions import Permission, Principal, principal
 from tq.clock import Clock, ManualClock
 from tq.errors import TqError
@@ -45,3 +45,37 @@ async def verdict_of(access: KeyAccess, token: str, address: str = "") -> Princi
     access.authenticate(token, result.set_result, address)
     async with asyncio.timeout(60):
         return await result
+
+
+class ManualChecks(KeyCheckQueue):
+    """Hash checks that complete when the test calls `decide`. `seen` lists the tokens in order."""
+
+    def __init__(self) -> None:
+        self.seen: list[bytes] = []
+        self.pending: list[KeyCheck] = []
+        self.has_capacity = True
+
+    def add(self, check: KeyCheck, host: str) -> bool:
+        if self.has_capacity:
+            self.seen.append(check.token)
+            self.pending.append(check)
+        return self.has_capacity
+
+    def decide(self) -> None:
+        """Complete every pending check with its real result."""
+        pending, self.pending = self.pending, []
+        for check in pending:
+            fits = [bcrypt.checkpw(check.token, each) for each in check.hashes]
+            check.on_done(fits.index(True) if True in fits else -1)
+
+
+def at_once(_seconds: float, what: Callable[[], None]) -> None:
+    what()
+
+
+def manual_access(
+    *keys: Key, clock: ManualClock | None = None, later: Later = at_once
+) -> tuple[KeyAccess, ManualChecks]:
+    checks = ManualChecks()
+    now_ms = (clock or ManualClock()).monotonic_ms
+    return KeyAccess(keys, checks, now_ms, secret=SECRET, later=later), checks

@@ -10,7 +10,15 @@ from pathlib import Path
 import bcrypt
 import pytest
 
-from tests.integration.broker.auth.keyring import SECRET, Verdicts, hash_of, key, keyring, verdict_of
+from tests.integration.broker.auth.keyring import (
+    ManualChecks,
+    Verdicts,
+    hash_of,
+    key,
+    keyring,
+    manual_access,
+    verdict_of,
+)
 from tests.support.waiting import async_wait_until
 from tq.broker.auth.api_keys import (
     REFUSED_MAX,
@@ -22,45 +30,10 @@ from tq.broker.auth.api_keys import (
     KeyAccess,
     KeyCheck,
     KeyCheckQueue,
-    Later,
 )
 from tq.broker.auth.permissions import Permission, Principal
 from tq.clock import ManualClock
 from tq.errors import AuthenticationFailed, BrokerUnavailable
-
-
-class ManualChecks(KeyCheckQueue):
-    """Hash checks that complete when the test calls `decide`. `seen` lists the tokens in order."""
-
-    def __init__(self) -> None:
-        self.seen: list[bytes] = []
-        self.pending: list[KeyCheck] = []
-        self.has_capacity = True
-
-    def add(self, check: KeyCheck, host: str) -> bool:
-        if self.has_capacity:
-            self.seen.append(check.token)
-            self.pending.append(check)
-        return self.has_capacity
-
-    def decide(self) -> None:
-        """Complete every pending check with its real result."""
-        pending, self.pending = self.pending, []
-        for check in pending:
-            fits = [bcrypt.checkpw(check.token, each) for each in check.hashes]
-            check.on_done(fits.index(True) if True in fits else -1)
-
-
-def at_once(_seconds: float, what: Callable[[], None]) -> None:
-    what()
-
-
-def manual_access(
-    *keys: Key, clock: ManualClock | None = None, later: Later = at_once
-) -> tuple[KeyAccess, ManualChecks]:
-    checks = ManualChecks()
-    now_ms = (clock or ManualClock()).monotonic_ms
-    return KeyAccess(keys, checks, now_ms, secret=SECRET, later=later), checks
 
 
 def authenticate(access: KeyAccess, token: str, checks: ManualChecks | None = None) -> Verdicts:

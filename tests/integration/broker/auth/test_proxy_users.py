@@ -8,8 +8,9 @@ import websockets
 
 from tests.integration.broker.api.rest.serving import running, scripted
 from tests.integration.broker.auth.api_clients import APIS, Recorder, server_parts
-from tests.integration.broker.auth.keyring import hash_of, verdict_of
+from tests.integration.broker.auth.keyring import verdict_of
 from tests.support.logged import logged
+from tests.support.proxy_users import auth
 from tq import messages as m
 from tq.broker.api.auth import ScrapeGate
 from tq.broker.api.rest.routes.events import KEY_REVOKED
@@ -22,28 +23,6 @@ from tq.config.models import USER_RULES_MAX
 from tq.errors import PermissionDenied
 
 ME, PAUSE, EVENTS = "/api/v1/me", "/api/v1/queues/q/pause", "/api/v1/events"
-RULES = """
-        - {group: platform, permissions: [admin]}
-        - {group: shop, permissions: [read_tasks, cancel_tasks], namespace: shop}
-        - {group: équipe, permissions: [read_kv]}
-        - {user: "[a]?", permissions: [write_kv]}
-        - {user: "*@example.com", permissions: [read_tasks]}"""
-PROXY_HASH, OTHER_HASH = hash_of("proxy-key"), hash_of("other-key")
-
-
-def auth(rules=RULES, permissions="admin", more='namespace: "*"'):
-    return f"""auth:
-  enabled: true
-  api_keys:
-    - name: other
-      key_hash: "{OTHER_HASH}"
-      permissions: [read_tasks]
-    - name: sso
-      key_hash: "{PROXY_HASH}"
-      permissions: [{permissions}]
-      {more}
-      users: {rules}
-"""
 
 
 @pytest.fixture

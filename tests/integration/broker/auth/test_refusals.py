@@ -6,8 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.integration.broker.auth.keyring import Verdicts, key
-from tests.integration.broker.auth.test_keys import manual_access
+from tests.integration.broker.auth.keyring import Verdicts, key, manual_access
 from tq.broker.auth.api_keys import DELAYED_MAX, REFUSAL_DELAY_MS, REFUSALS_AT_ONCE
 from tq.clock import ManualClock
 from tq.errors import AuthenticationFailed

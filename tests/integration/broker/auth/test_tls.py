@@ -19,12 +19,12 @@ from cryptography.hazmat.primitives.serialization import (
 
 from tests.integration.broker.api.serving import Serving, serving
 from tests.integration.broker.auth.certificates import Authority
-from tq.broker.auth.tls import FAILURE_LOG_INTERVAL_MS, FAILURE_LOGS_MAX, TlsContext, TlsFiles, TlsUnusable
+from tests.integration.broker.auth.tls_contexts import logged, make_tls
+from tq.broker.auth.tls import FAILURE_LOG_INTERVAL_MS, FAILURE_LOGS_MAX, TlsFiles, TlsUnusable
 from tq.clock import ManualClock
 from tq.messages import Done, Ping
 from tq.protocol.connection import Connection, Role
 from tq.protocol.events import Failed
-from tq.telemetry import logs
 
 
 @pytest.fixture(scope="module")
@@ -35,16 +35,6 @@ def ours(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 @pytest.fixture(scope="module")
 def theirs(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     return Authority(tmp_path_factory.mktemp("tls"), "theirs")
-
-
-def make_tls(files: TlsFiles, clock: ManualClock | None = None) -> TlsContext:
-    return TlsContext(files, (clock or ManualClock()).monotonic_ms)
-
-
-def logged(level: str = "warning") -> StringIO:
-    out = StringIO()
-    logs.configure(level, "json", out)
-    return out
 
 
 def events(out: StringIO) -> list[str]:

@@ -13,7 +13,7 @@ from lab.processes import broker_address
 from tests.integration.broker.auth.api_clients import APIS, Recorder, server_parts
 from tests.integration.broker.auth.certificates import Authority
 from tests.integration.broker.auth.keyring import hash_of, key, keyring
-from tests.integration.broker.auth.test_tls import logged, make_tls
+from tests.integration.broker.auth.tls_contexts import logged, make_tls
 from tests.support.brokers import start_broker
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.integration.broker.engine.harness import running_engine, spec
-from tests.integration.broker.engine.test_workflows import call, ref, send, settle
+from tests.integration.broker.engine.workflows import call, ref, send, settle
 from tq.admin.commands.timeline import _detail
 from tq.admin.commands.workflows import _step_row
 from tq.broker.api.grpc.workflow_service import _step as grpc_step

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import weakref
 
-from tests.integration.broker.engine.test_events import CallCounter, name
+from tests.integration.broker.engine.events import CallCounter, name
 from tq.broker.events import EventBus
 
 

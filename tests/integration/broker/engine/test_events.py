@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from tests.integration.broker.engine.events import CallCounter, name
 from tests.integration.broker.engine.harness import (
     FEED_EVENTS,
     Engine,
@@ -26,24 +27,12 @@ def publish(event_bus: EventBus, *numbers: int) -> None:
         event_bus.publish(0, "task_update", [{"task_id": name(number)} for number in watched])
 
 
-def name(number: int) -> str:
-    return to_text(number.to_bytes(16))
-
-
 def number_of(event: BrokerEvent) -> int:
     return int(str(event.fields["task_id"]).replace("-", ""), 16)
 
 
 def received(subscription: Subscription, most: int = 1_000) -> list[int]:
     return [number_of(event) for event in subscription.take(most)]
-
-
-class CallCounter:
-    def __init__(self) -> None:
-        self.rings = 0
-
-    def __call__(self) -> None:
-        self.rings += 1
 
 
 def test_events_are_numbered_one_after_the_other_and_come_in_order() -> None:

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from tests.integration.broker.engine.harness import spec
-from tests.integration.broker.engine.test_result_ttl import MINUTE_MS, pass_time
+from tests.integration.broker.engine.retention import MINUTE_MS, pass_time
 from tq.broker.engine.admin import retention
 from tq.broker.engine.queries import dead_letters, pagination
 from tq.broker.engine.reporting import counters, slices, statistics

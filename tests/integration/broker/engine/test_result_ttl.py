@@ -3,7 +3,14 @@
 import pytest
 
 from tests.integration.broker.engine.harness import running_engine, spec
-from tests.integration.broker.engine.test_retention import DAY_MS, WEEK, kept, until_kept
+from tests.integration.broker.engine.retention import (
+    DAY_MS,
+    MINUTE_MS,
+    WEEK,
+    kept,
+    pass_time,
+    until_kept,
+)
 from tq.broker.engine.admin import retention
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.replication.memory import MemoryLog
@@ -13,9 +20,6 @@ from tq.messages import Cancel, GetStats, GetTask, Purge, Settle, SettleItem, Su
 from tq.protocol.versions import check_supported
 from tq.task import CANCELLED, COMPLETED
 
-MINUTE_MS = 60_000
-TURNS_MAX = 100
-
 
 async def complete(engine, *specs):
     worker = await engine.worker(capacity=len(specs))
@@ -23,14 +27,6 @@ async def complete(engine, *specs):
     items = tuple(SettleItem(one.task_id, one.token) for one in await worker.delivered(len(specs)))
     await engine.call(Settle(items), worker)
     return task_ids
-
-
-async def pass_time(engine, ms):
-    """Advance the clock and give a retention pass the turns to finish."""
-    engine.clock.advance(ms)
-    await engine.backend.catch_up()
-    for _ in range(TURNS_MAX):
-        await kept(engine)
 
 
 async def test_result_ttl_replaces_retention_in_both_directions():

@@ -9,6 +9,7 @@ from random import Random
 import pytest
 
 from tests.integration.broker.engine.harness import Engine, running_engine, spec
+from tests.integration.broker.engine.retention import DAY_MS, WEEK, kept, until_kept
 from tq.broker.engine.admin import retention
 from tq.broker.engine.admin.retention import RETENTION_CHUNK
 from tq.broker.engine.backend import EngineSettings
@@ -16,12 +17,8 @@ from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore
 from tq.broker.tables import Table
 from tq.ids import new_id
-from tq.messages import Cancel, Import, ListTasks, Purge, Purged, Retry, TaskPage
+from tq.messages import Cancel, Import, Purge, Purged, Retry
 from tq.task import CANCELLED, COMPLETED, DEAD_LETTER, EXPIRED, EndedTask
-
-DAY_MS = 86_400_000
-WEEK = EngineSettings(retention_ms=7 * DAY_MS)
-TURNS_MAX = 100
 
 
 class CountingStore(MemoryStore):
@@ -58,20 +55,6 @@ async def purge(engine: Engine, state: int, older_than_ms: int) -> int:
         purged += step.purged
         if not step.more:
             return purged
-
-
-async def kept(engine: Engine, state: int = COMPLETED) -> set[bytes]:
-    page = await engine.call(ListTasks(state, limit=1_000))
-    assert isinstance(page, TaskPage)
-    return {view.task_id for view in page.tasks}
-
-
-async def until_kept(engine: Engine, task_ids: set[bytes]) -> None:
-    """Poll until retention has left exactly these tasks."""
-    for _ in range(TURNS_MAX):
-        if await kept(engine) == task_ids:
-            return
-    assert await kept(engine) == task_ids
 
 
 async def test_scan_yields_the_disk_thread_between_steps() -> None:

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.integration.broker.engine.harness import running_engine, spec
-from tests.integration.broker.engine.test_workflows import call, ref, send, settle
+from tests.integration.broker.engine.workflows import call, ref, send, settle
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.replication.memory import MemoryLog
 from tq.broker.storage.memory import MemoryStore

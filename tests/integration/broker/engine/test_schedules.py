@@ -3,8 +3,9 @@
 import pytest
 
 from tests.integration.broker.engine.harness import running_engine, spec, start_request
+from tests.integration.broker.engine.schedules import SPEC, advance, open_session
 from tests.support.waiting import async_wait_until
-from tests.unit.broker.machine.test_schedules import workflow_spec
+from tests.unit.broker.machine.schedules import workflow_spec
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.schedules.firing import RETIRED_MS
 from tq.errors import BadRequest, LeaseLost, QueueFull, Unsupported
@@ -14,25 +15,9 @@ from tq.messages import (
     DeclareSchedules,
     Deregister,
     ListSchedules,
-    Register,
-    ScheduleSpec,
     SetSchedule,
     TriggerSchedule,
 )
-
-SPEC = ScheduleSpec("s", spec("report"), every_ms=1_000, missed="all")
-
-
-async def advance(engine, ms):
-    engine.clock.advance(ms)
-    await engine.backend.catch_up()
-    return engine.backend.measures().schedules
-
-
-async def open_session(engine):
-    session_id = new_id()
-    await engine.call(Register(session_id, "w", ("other",), ("other",), 0))
-    return session_id
 
 
 async def listed(engine):

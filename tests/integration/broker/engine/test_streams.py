@@ -3,7 +3,7 @@
 import pytest
 
 from tests.integration.broker.engine.harness import FakePeer, running_engine, spec
-from tests.integration.broker.engine.test_workflows import call, ref, send
+from tests.integration.broker.engine.workflows import call, ref, send
 from tq.broker.machine.workflows import rows
 from tq.errors import BrokerUnavailable, NotLeader
 from tq.limits import GET_WAIT_MS_MAX

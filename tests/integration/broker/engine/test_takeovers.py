@@ -1,7 +1,7 @@
 """The leader warns when one application may have changed another's schedule or limit."""
 
 from tests.integration.broker.engine.harness import spec
-from tests.integration.broker.engine.test_schedules import SPEC, advance, open_session
+from tests.integration.broker.engine.schedules import SPEC, advance, open_session
 from tests.support.logged import logged
 from tests.support.waiting import async_wait_until
 from tq.messages import DeclareSchedules, Deregister, SetSchedule

@@ -4,8 +4,8 @@ import msgpack
 import pytest
 
 from tests.integration.broker.engine.harness import running_engine, spec
-from tests.integration.broker.engine.test_result_ttl import pass_time
-from tests.integration.broker.engine.test_retention import DAY_MS, WEEK, kept
+from tests.integration.broker.engine.retention import DAY_MS, WEEK, kept, pass_time
+from tests.integration.broker.engine.workflows import call, ref, send, settle
 from tq.broker.engine.admin import retention
 from tq.broker.engine.backend import EngineSettings
 from tq.broker.engine.workflows import reader, stopping
@@ -22,13 +22,10 @@ from tq.messages import (
     LoadSteps,
     Purge,
     SaveStep,
-    Settle,
-    SettleItem,
     Signal,
     StepRef,
 )
 from tq.messages.workflows import (
-    AS_ARGUMENT,
     CALL,
     CHAIN,
     COMPENSATION,
@@ -42,28 +39,9 @@ from tq.messages.workflows import (
     Compensation,
 )
 from tq.task import COMPLETED, DEAD_LETTER, Cause
-from tq.workflow import Call, Composite, plan
+from tq.workflow import Composite, plan
 
 TRACEBACK = "ValueError: broken\n  File app.py, line 1"
-
-
-def call(**fields):
-    return Call(spec(**fields)._replace(task_id=b"", payload=b""), AS_ARGUMENT)
-
-
-async def send(engine, root, caller=None):
-    for part in plan(root, new_id, caller):
-        reply = await engine.call(part)
-    return reply.task_id
-
-
-async def settle(engine, worker, delivery, value=None, **fields):
-    item = SettleItem(delivery.task_id, delivery.token, result=msgpack.packb(value), **fields)
-    await engine.call(Settle((item,)), worker)
-
-
-def ref(delivery, name):
-    return StepRef(delivery.task_id, delivery.token, name)
 
 
 async def test_a_result_is_delivered_as_the_next_input_after_its_retention_and_a_restart():

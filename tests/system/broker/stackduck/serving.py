@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
+import subprocess
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -11,6 +14,7 @@ import asyncpg
 import grpc
 import redis.asyncio as aioredis
 
+from lab.processes import program
 from lab.servers import PostgresServer, RedisServer
 from tests.integration.broker.api.grpc.serving import Client
 from tests.support.waiting import DEADLINE_S, async_wait_until
@@ -194,3 +198,18 @@ async def deployed(servers: Servers, *, with_redis: bool = True) -> AsyncIterato
 
 async def until(condition: Callable[[], Coroutine[Any, Any, object]], seconds: float = DEADLINE_S) -> None:
     await async_wait_until(condition, seconds, every=0.01)
+
+
+async def admin(deployment: Deployment, address: str, *arguments: str, code: int = 0) -> Any:
+    stores = ("--redis-url", deployment.servers.redis.url, "--database-url", deployment.database_url)
+    stores = stores if arguments[0] == "stackduck" else ()
+    command = [program("tq-admin"), "--broker-addr", address, "--format", "json", *arguments, *stores]
+    done = await asyncio.to_thread(
+        subprocess.run, command, capture_output=True, text=True, timeout=PROGRAMS_S, check=False
+    )
+    assert done.returncode == code, done
+    return json.loads(done.stdout)
+
+
+PROGRAMS_S = 280.0
+"""Several programs start one after the other."""

@@ -8,7 +8,6 @@ import os
 import subprocess
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -16,21 +15,10 @@ from lab.processes import TCP_ONLY, broker_address, program
 from tests.support.admin import Admin
 from tests.support.brokers import start_broker
 from tests.system.broker.stackduck import rust
-from tests.system.broker.stackduck.serving import Deployment, Servers, deployed, until
+from tests.system.broker.stackduck.serving import Deployment, Servers, admin, deployed, until
 from tq.client.aio import AsyncClient
 from tq.ids import from_text
 from tq.messages import ForgetMany
-
-
-async def admin(deployment: Deployment, address: str, *arguments: str, code: int = 0) -> Any:
-    stores = ("--redis-url", deployment.servers.redis.url, "--database-url", deployment.database_url)
-    stores = stores if arguments[0] == "stackduck" else ()
-    command = [program("tq-admin"), "--broker-addr", address, "--format", "json", *arguments, *stores]
-    done = await asyncio.to_thread(
-        subprocess.run, command, capture_output=True, text=True, timeout=PROGRAMS_S, check=False
-    )
-    assert done.returncode == code, done
-    return json.loads(done.stdout)
 
 
 async def deployment_of_every_kind(deployment: Deployment) -> dict[str, str]:
@@ -53,8 +41,6 @@ async def deployment_of_every_kind(deployment: Deployment) -> dict[str, str]:
     return ids
 
 
-PROGRAMS_S = 280.0
-"""Several programs start one after the other."""
 COUNTS = {
     "queue": 2,
     "running": 1,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.integration.conformance.test_backend import CONTRACT, Connection
+from tests.integration.conformance.contract import CONTRACT, Connection
 from tests.system.broker.stackduck.serving import deployed
 
 

@@ -8,10 +8,10 @@ import asyncpg
 import pytest
 
 from tests.support.waiting import DEADLINE_S
+from tests.system.broker.stackduck.conditions import degraded, healthy
 from tests.system.broker.stackduck.cutting import cutter
 from tests.system.broker.stackduck.pace import PACE
 from tests.system.broker.stackduck.serving import Servers, deployed, until
-from tests.system.broker.stackduck.test_outages import degraded, healthy
 from tests.system.broker.stackduck.workers import Worker, at_work
 from tq.errors import BrokerUnavailable, TqError
 from tq.ids import to_text

@@ -7,17 +7,16 @@ import asyncio
 import pytest
 
 from tests.support.waiting import DEADLINE_S
+from tests.system.broker.stackduck.conditions import brokers_alive, degraded, has_none, healthy
 from tests.system.broker.stackduck.cutting import Cutter, cutter
-from tests.system.broker.stackduck.pace import PACE
+from tests.system.broker.stackduck.pace import NO_ORPHANS, PACE
 from tests.system.broker.stackduck.serving import Broker, Servers, deployed, until
-from tests.system.broker.stackduck.test_orphans import NO_ORPHANS, brokers_alive
-from tests.system.broker.stackduck.test_outages import degraded, healthy
 from tests.system.broker.stackduck.workers import Worker, at_work, submit
 from tq.broker.stackduck.stores.availability import StoreStatus
 from tq.broker.stackduck.stores.redis_queue import Lease, RedisQueue, member_of
 from tq.clock import SystemClock
 from tq.ids import new_id, to_text
-from tq.messages import SETTLED_OK, Claim, Claimed, ListWorkers, SetCapacity, Settled, Workers
+from tq.messages import SETTLED_OK, Claim, Claimed, SetCapacity, Settled
 
 SESSION_ID = new_id()
 PATIENT = PACE._replace(sweep_ms=60_000)
@@ -27,13 +26,6 @@ PATIENT = PACE._replace(sweep_ms=60_000)
 async def has(worker: Worker, count: int) -> bool:
     """So many jobs, those that are done included."""
     return len(worker.tasks) == count
-
-
-async def has_none(broker: Broker) -> bool:
-    """Its grace there is over."""
-    found = await broker.ask(ListWorkers())
-    assert isinstance(found, Workers)
-    return not found.workers
 
 
 def moves_amid_a_sweep(way: Cutter, worker: Worker, broker: Broker) -> asyncio.Event:

@@ -7,8 +7,8 @@ import asyncio
 import asyncpg
 
 from tests.support.waiting import DEADLINE_S
+from tests.system.broker.stackduck.conditions import redis_outage
 from tests.system.broker.stackduck.serving import Servers, deployed, until
-from tests.system.broker.stackduck.test_without_redis import redis_outage
 from tests.system.broker.stackduck.workers import Worker
 from tq.broker.stackduck.stores.postgres_connection import LOCK_S
 from tq.errors import BrokerUnavailable

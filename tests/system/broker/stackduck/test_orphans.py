@@ -8,23 +8,13 @@ from pathlib import Path
 from lab.processes import TCP_ONLY, broker_address
 from tests.support.brokers import start_broker
 from tests.system.broker.stackduck import rust
-from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import Deployment, Servers, deployed, until
-from tests.system.broker.stackduck.test_adopt import admin
-from tests.system.broker.stackduck.test_outages import degraded, healthy
+from tests.system.broker.stackduck.conditions import brokers_alive, degraded, healthy
+from tests.system.broker.stackduck.pace import NO_ORPHANS
+from tests.system.broker.stackduck.serving import Servers, admin, deployed, until
 from tests.system.broker.stackduck.workers import at_work
 from tq.client.aio import AsyncClient
 from tq.ids import from_text, to_text
 from tq.messages import Retry, TaskRef
-
-NO_ORPHANS = PACE._replace(orphan_ms=3_600_000)
-
-
-async def brokers_alive(deployment: Deployment) -> list[str]:
-    """Their ids in Redis."""
-    return [
-        key.decode().rpartition(":")[2] async for key in deployment.redis.scan_iter("tq:stackduck:broker:*")
-    ]
 
 
 async def test_lease_with_a_lost_reply_is_requeued_by_its_own_broker(servers: Servers) -> None:

@@ -7,26 +7,12 @@ import json
 
 import pytest
 
+from tests.system.broker.stackduck.conditions import degraded, health, healthy
 from tests.system.broker.stackduck.cutting import cutter
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import Broker, Servers, deployed, until
+from tests.system.broker.stackduck.serving import Servers, deployed, until
 from tq.broker.stackduck.stores.redis_queue import HOLD
-from tq.messages import GetHealth, Health
 from tq.proto import stackduck_pb2 as duck
-
-
-async def health(broker: Broker) -> Health:
-    found = await broker.ask(GetHealth())
-    assert isinstance(found, Health)
-    return found
-
-
-async def degraded(broker: Broker) -> bool:
-    return (await health(broker)).status == "degraded"
-
-
-async def healthy(broker: Broker) -> bool:
-    return (await health(broker)).status == "healthy"
 
 
 async def test_jobs_that_come_while_redis_is_down_are_kept_worked_on_and_requeued_once(

@@ -6,9 +6,9 @@ import pytest
 
 from tests.support.logged import logged
 from tests.support.waiting import DEADLINE_S, async_wait_until
+from tests.system.broker.stackduck.conditions import degraded, healthy
 from tests.system.broker.stackduck.pace import PACE
 from tests.system.broker.stackduck.serving import deployed, until
-from tests.system.broker.stackduck.test_outages import degraded, healthy
 from tests.system.broker.stackduck.workers import Worker, at_work, submit
 from tq.errors import TqError
 from tq.ids import to_text

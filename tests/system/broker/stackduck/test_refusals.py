@@ -13,8 +13,8 @@ import pytest
 from redis.exceptions import ResponseError
 
 from tests.system.broker.stackduck import rust
+from tests.system.broker.stackduck.conditions import until_redis_has
 from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, until
-from tests.system.broker.stackduck.test_table_fallback import until_redis_has
 from tq.messages import GetHealth, Health
 
 

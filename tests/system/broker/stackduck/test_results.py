@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
+from tests.system.broker.stackduck.conditions import degraded
 from tests.system.broker.stackduck.serving import Broker, Servers, deployed, until
-from tests.system.broker.stackduck.test_outages import degraded
 from tests.system.broker.stackduck.workers import at_work
 from tq.errors import BrokerUnavailable
 from tq.messages import GetTask

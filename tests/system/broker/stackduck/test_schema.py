@@ -5,9 +5,9 @@ import asyncio
 import asyncpg
 import pytest
 
+from tests.system.broker.stackduck.conditions import healthy
 from tests.system.broker.stackduck.pace import PACE
 from tests.system.broker.stackduck.serving import DATABASE, deployed, until
-from tests.system.broker.stackduck.test_outages import healthy
 from tq.broker.lifecycle import CannotStart
 from tq.broker.stackduck.stores.schema import MIGRATIONS
 from tq.messages import GetHealth

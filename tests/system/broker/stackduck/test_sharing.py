@@ -8,8 +8,8 @@ from uuid import UUID
 
 import pytest
 
-from tests.integration.telemetry.test_tracing import PARENT
 from tests.support.samples import SAMPLES
+from tests.support.traces import PARENT
 from tests.system.broker.stackduck import rust
 from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, until
 from tq.broker.stackduck.backend import dispatcher

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
+from tests.system.broker.stackduck.conditions import degraded, healthy
 from tests.system.broker.stackduck.cutting import cutter
+from tests.system.broker.stackduck.pace import NO_ORPHANS
 from tests.system.broker.stackduck.serving import Servers, deployed, until
-from tests.system.broker.stackduck.test_orphans import NO_ORPHANS
-from tests.system.broker.stackduck.test_outages import degraded, healthy
 from tq.broker.stackduck.stores.redis_queue import PUSH
 from tq.ids import from_text
 

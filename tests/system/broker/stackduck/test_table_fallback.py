@@ -17,11 +17,10 @@ from lab.processes import Process, broker_address
 from tests.integration.broker.api.grpc.serving import Client
 from tests.support.paths import ROOT
 from tests.support.waiting import DEADLINE_S
+from tests.system.broker.stackduck.conditions import degraded, has_none, healthy, until_redis_has
 from tests.system.broker.stackduck.cutting import cutter
 from tests.system.broker.stackduck.pace import PACE
 from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, until
-from tests.system.broker.stackduck.test_lease_handover import has_none
-from tests.system.broker.stackduck.test_outages import degraded, healthy
 from tests.system.broker.stackduck.workers import at_work, submit
 from tq.broker.stackduck.stores.postgres_connection import INDEXES_ONLY
 from tq.broker.stackduck.stores.row_leases import CANDIDATES_MAX, SCAN
@@ -42,16 +41,6 @@ async def redis_down(deployment: Deployment) -> AsyncIterator[None]:
         await asyncio.to_thread(deployment.servers.redis.start)
     for broker in deployment.brokers:
         await until(lambda broker=broker: healthy(broker))
-
-
-async def until_redis_has(deployment: Deployment, *, queued=(), running=()) -> None:
-    async def has() -> bool:
-        return (
-            sorted(member[7:43] for member, _ in await deployment.queue()),
-            sorted(member[:36] for member, _ in await deployment.running()),
-        ) == (sorted(queued), sorted(running))
-
-    await until(has)
 
 
 async def stop(deployment: Deployment, broker: Broker) -> None:

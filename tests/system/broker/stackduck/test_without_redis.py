@@ -2,29 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-
 import pytest
 
-from tests.system.broker.stackduck.serving import Broker, Servers, deployed, until
-from tests.system.broker.stackduck.test_outages import degraded, healthy
+from tests.system.broker.stackduck.conditions import redis_outage
+from tests.system.broker.stackduck.serving import Servers, deployed
 from tq.errors import BrokerUnavailable
 from tq.ids import from_text
 from tq.messages import Cancel, Purge, Purged
 from tq.task import CANCELLED, PENDING
-
-
-@asynccontextmanager
-async def redis_outage(servers: Servers, broker: Broker) -> AsyncIterator[None]:
-    servers.redis.kill()
-    try:
-        await until(lambda: degraded(broker))
-        yield
-    finally:
-        await asyncio.to_thread(servers.redis.start)
-    await until(lambda: healthy(broker))
 
 
 async def test_purge_is_refused_until_redis_is_back_and_leaves_nothing_to_run(servers: Servers) -> None:

@@ -12,28 +12,13 @@ from pathlib import Path
 
 import pytest
 
+from tests.system.broker.storage.data_dirs import first_start, open_dir
 from tq.admin import backups
 from tq.broker.machine.versions import SUPPORTED_VERSION
-from tq.broker.replication.journal.rocks import Journal
-from tq.broker.storage.data_dir import FORMAT_MAX, DataDir, read_marker
+from tq.broker.storage.data_dir import FORMAT_MAX, read_marker
 from tq.broker.storage.rocks import RocksStore
 from tq.broker.tables import Table
-from tq.clock import ManualClock
 from tq.errors import BrokerUnavailable, StoreDamaged, Unsupported
-
-
-def open_dir(path: Path) -> DataDir:
-    return DataDir.open(path, ManualClock())
-
-
-def first_start(path: Path) -> str:
-    """Open everything as a broker does, close it, and return the node's uuid."""
-    directory = open_dir(path)
-    RocksStore.open(directory.store_path, create=directory.is_new).close()
-    Journal.open(directory.journal_path, create=directory.is_new).close()
-    directory.mark_used()
-    directory.close()
-    return directory.node_uuid
 
 
 def test_directory_is_made_with_its_parents_and_keeps_its_identity(tmp_path: Path) -> None:

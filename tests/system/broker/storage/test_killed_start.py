@@ -4,7 +4,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.system.broker.storage.test_data_dir import first_start
+from tests.system.broker.storage.data_dirs import first_start
 
 
 def test_start_that_was_killed_at_any_step_of_the_first_is_finished(tmp_path: Path) -> None:

@@ -11,9 +11,8 @@ import pytest
 from lab.ports import ReservedPort
 from lab.processes import program
 from tests.support.waiting import wait_until
+from tests.support.worker_processes import AS_SUBREAPER, readiness
 from tests.system.integrations.django.conftest import PROJECT
-from tests.system.worker.test_init_process import AS_SUBREAPER
-from tests.system.worker.test_supervisor import readiness
 from tq import Client
 from tq.messages import ListTasks
 

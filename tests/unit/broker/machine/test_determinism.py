@@ -3,112 +3,19 @@
 from __future__ import annotations
 
 import os
-import random
 import subprocess
 import sys
 
 import pytest
 
 from tests.unit.broker.machine.harness import Node, describe_result
-from tests.unit.broker.machine.scenario import Scenario, imported, open_command, spec, task_id
+from tests.unit.broker.machine.scenario import Scenario, spec
+from tests.unit.broker.machine.workload import random_workload
 from tq.broker.engine.commit.codec import unpack_entry
-from tq.broker.machine.commands import (
-    CancelTask,
-    ChangeCapacity,
-    ChangeTask,
-    ClaimTasks,
-    CloseSession,
-    Command,
-    DeleteTasks,
-    ExtendLeases,
-    FreeQueueTypes,
-    ImportTasks,
-    LimitLeases,
-    RaiseVersion,
-    RetryTask,
-    SetPause,
-    SettleTasks,
-    SubmitTasks,
-    Tick,
-    UpdatePrefetch,
-)
 from tq.broker.machine.machine import Machine
 from tq.broker.machine.restore import RESTORE_ORDER
 from tq.broker.machine.state import POLICIES_MAX, MachineState
-from tq.broker.machine.versions import SUPPORTED_VERSION
 from tq.broker.tables import Table
-from tq.messages import SettleItem
-from tq.task import ENDED_STATES, Cause
-
-
-def random_workload(seed: int, entries: int = 150, version: int = SUPPORTED_VERSION) -> Scenario:
-    """Run a seeded mix of commands. `test_versions` pins its output in versions 1 and 3; keep that."""
-    rng = random.Random(seed)
-    scenario = Scenario()
-    scenario.node.check_each = False
-    for entry in range(entries):
-        if version > 1 and entry == entries // 3:
-            scenario.apply(RaiseVersion(version))
-        scenario.now_ms += rng.choice((0, 1, 30, 900, 8_000, -500))
-        scenario.apply(*[_command(rng, scenario) for _ in range(rng.choice((1, 1, 2, 4)))])
-    return scenario
-
-
-def _command(rng: random.Random, scenario: Scenario) -> Command:
-    state = scenario.machine.state
-    number, name = rng.randrange(60), rng.choice("abcdef")
-    running = [live for live in state.live_tasks.values() if live.lease]
-    if state.version > 1 and state.live_tasks and rng.random() < 0.2:
-        return ChangeTask(
-            rng.choice(list(state.live_tasks)), rng.choice((None, 0, 150, 255)), rng.random() < 0.5
-        )
-    if state.version > 1 and rng.random() < 0.1:
-        return FreeQueueTypes(tuple(state.queue_types_by_number))
-    if state.version > 1 and state.sessions and rng.random() < 0.2:
-        session = rng.choice(list(state.sessions.values()))
-        started, returned = (tuple(one for one in session.held.items() if rng.random() < 0.2) for _ in "ab")
-        waiting = tuple(session.held.items())[:1] if state.version > 2 else ()
-        return UpdatePrefetch(session.session_id, rng.choice((None, 0, 3, 5)), started, returned, waiting)
-    if state.version > 2 and rng.random() < 0.05:
-        return LimitLeases(rng.choice((0, 2, 1_000, 1_000)))
-    roll = rng.randrange(20)
-    if roll < 7:
-        depend = [rng.randrange(60)] if rng.random() < 0.3 else []
-        fields = {
-            "queue": rng.choice("xyz"),
-            "priority": rng.choice((0, 150, 255)),
-            "delay_ms": rng.choice((0, 0, 50)),
-        }
-        fields |= {"timeout_ms": rng.choice((1_000, 60_000)), "unique_key": rng.choice(("", "", "k"))}
-        if state.version > 1:
-            fields["result_ttl_ms"] = rng.choice((0, 2_000))
-        return SubmitTasks((spec(number, dependencies=depend, **fields), spec(number + 100, **fields)))
-    if roll < 13 and running:
-        live = rng.choice(running)
-        assert live.lease is not None
-        if roll == 7:
-            return ExtendLeases(live.lease.session_id, ((live.task_id, live.lease.token, 500),))
-        cause = rng.choice((0, 0, *map(int, Cause)))
-        progress = rng.choice((None, (roll, name))) if state.version > 3 else None
-        item = SettleItem(live.task_id, live.lease.token, cause, progress=progress)
-        return SettleTasks(live.lease.session_id, (item,))
-    others: list[Command] = [
-        open_command(name, rng.randrange(4), queues=tuple(rng.sample("xyz", 2))),
-        open_command(name, rng.randrange(4), queues=("x", "y", "z")),
-        CloseSession(name.encode(), rng.choice((Cause.RELEASED, Cause.LEASE_LOST))),
-        ChangeCapacity(name.encode(), rng.randrange(3)),
-        ClaimTasks(name.encode(), rng.randrange(3)),
-        CancelTask(task_id(number), True),
-        RetryTask(task_id(number), -1, state.version > 3 and rng.random() < 0.5),
-        DeleteTasks((task_id(number), task_id(number + 100))),
-        ImportTasks(
-            (imported(number, state=rng.choice(ENDED_STATES), queue=rng.choice("xyz"), failures=number % 3),)
-        ),
-        SetPause(rng.choice("xyz"), rng.random() < 0.3, "why"),
-        Tick(),
-        Tick(),
-    ]
-    return rng.choice(others)
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -140,7 +47,7 @@ def test_restart_at_any_point_gives_the_same_results(seed: int) -> None:
 
 def test_digest_does_not_depend_on_the_hash_seed() -> None:
     program = (
-        "from tests.unit.broker.machine.test_determinism import random_workload;"
+        "from tests.unit.broker.machine.workload import random_workload;"
         "print(random_workload(7, 120).machine.digest())"
     )
     digests = [

@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 import pytest
 
 from tests.unit.broker.machine.harness import START_MS, Broker
+from tests.unit.broker.machine.schedules import SPEC, workflow_spec
 from tq.broker.engine.schedules.planning import next_due_ms, plan_runs
 from tq.broker.machine.commands import (
     PutSchedule,
@@ -17,15 +18,10 @@ from tq.broker.machine.commands import (
     Tick,
 )
 from tq.errors import BadRequest, ScheduleNotFound
-from tq.messages import Changed, ScheduleSpec
-from tq.messages.workflows import CHAIN, GROUP
-from tq.schedules.rules import check_schedule, declared_run_id
-from tq.schedules.templates import template_of
-from tq.task import BLOCKED, EXPIRED, PENDING, TaskSpec
+from tq.messages import Changed
+from tq.schedules.rules import declared_run_id
+from tq.task import BLOCKED, EXPIRED, PENDING
 from tq.task_metadata import SCHEDULED_AT
-from tq.workflow import Call, Composite
-
-SPEC = ScheduleSpec("s", TaskSpec(bytes(16), "t", b"x", metadata={"a": "b"}), every_ms=1_000, missed="all")
 
 
 def scheduled(spec=SPEC, *, is_declared=False, now_ms=START_MS):
@@ -154,12 +150,6 @@ def test_run_has_its_due_time_from_version_3(version):
     broker.apply(plan(broker))
     (metadata,) = broker.machine.state.metadata.values()
     assert metadata.keys() == ({"a", SCHEDULED_AT} if version == 3 else {"a"})
-
-
-def workflow_spec(width=2, **options):
-    call = Call(TaskSpec(b"", "t"))
-    task, nodes = template_of(Composite(CHAIN, (Composite(GROUP, (call,) * width), call), on_error=call))
-    return check_schedule(SPEC._replace(task=task, workflow=nodes, **options))
 
 
 def scheduled_workflow(width=2, **options):

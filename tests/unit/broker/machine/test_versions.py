@@ -6,7 +6,7 @@ import msgpack
 import pytest
 
 from tests.unit.broker.machine.scenario import Scenario, spec, task_id
-from tests.unit.broker.machine.test_determinism import random_workload
+from tests.unit.broker.machine.workload import random_workload
 from tq.broker.engine.commit.codec import pack_entry, unpack_attempt, unpack_ended, unpack_entry
 from tq.broker.machine.commands import (
     COMMAND_CODES,

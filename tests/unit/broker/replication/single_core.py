@@ -7,6 +7,7 @@ from tq.broker.replication.raft.membership import Configuration
 from tq.broker.replication.raft.messages import Append, PreVote, PreVoteRequest, Vote
 
 THREE = Configuration.of({name: name for name in "abc"}, {"watcher": "watcher"})
+ONES = [(1, b"%d" % number) for number in range(1, 6)]
 
 
 class SingleCore(ManualCore):

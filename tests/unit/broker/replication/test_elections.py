@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.broker.replication import virtual_cluster
-from tests.unit.broker.replication.single_core import SingleCore
-from tests.unit.broker.replication.test_inbound import ONES
+from tests.unit.broker.replication.single_core import ONES, SingleCore
 from tests.unit.broker.replication.virtual_cluster import TIMES
 from tq.broker.replication.raft.messages import Message, PreVote, PreVoteRequest, Vote, VoteRequest
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.replication.single_core import THREE, SingleCore
+from tests.unit.broker.replication.single_core import ONES, THREE, SingleCore
 from tests.unit.broker.replication.virtual_cluster import TIMES
 from tq.broker.replication.raft.inbound import BrokenCluster
 from tq.broker.replication.raft.membership import Configuration, MemberSpec, pack_configuration
@@ -25,9 +25,6 @@ from tq.broker.replication.raft.voter_identity import PeerIdentity
 B_ANEW = Configuration.from_specs(
     THREE.specs() | {"b": MemberSpec("", votes=False, is_joining=True, disk="b's second/1")}
 )
-
-
-ONES = [(1, b"%d" % number) for number in range(1, 6)]
 
 
 def acks(sent: list[tuple[str, Message]]) -> list[Ack]:

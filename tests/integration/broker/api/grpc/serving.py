@@ -18,7 +18,7 @@ from tests.integration.broker.engine.harness import Engine
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.admission.limits import Admission, Limits
 from tq.broker.api.grpc.server import GrpcServer
-from tq.broker.auth.permissions import Access, OpenAccess
+from tq.broker.auth.permissions import Access, AuthCallback, OpenAccess
 from tq.broker.auth.rate_limit import RateLimiter
 from tq.broker.auth.tls import TlsContext
 from tq.broker.backend import Backend
@@ -311,3 +311,12 @@ async def refused(call: Any) -> grpc.aio.AioRpcError:
 
 def trailing(error: grpc.aio.AioRpcError) -> dict[str, str]:
     return {str(name): str(value) for name, value in error.trailing_metadata() or ()}
+
+
+class NoVerdict(OpenAccess):
+    """Authentication that never completes."""
+
+    is_open = False
+
+    def authenticate(self, token: str, verdict: AuthCallback, address: str = "") -> None:
+        return

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import grpc
 import pytest
 
-from tests.integration.broker.api.grpc.serving import TASK_QUEUE, refused, serving, trailing
+from tests.integration.broker.api.grpc.serving import TASK_QUEUE, NoVerdict, refused, serving, trailing
 from tests.support.waiting import DEADLINE_S
 from tq.broker.api.grpc import server
 from tq.broker.api.grpc.runtime.cygrpc import ACCEPT_SLOTS
@@ -20,15 +20,6 @@ from tq.proto import taskqueue_pb2 as pb
 pytestmark = pytest.mark.usefixtures("runtime")
 
 TASK = pb.SubmitTaskRequest(task=pb.TaskSpec(task_type="t"))
-
-
-class NoVerdict(OpenAccess):
-    """Authentication that never completes."""
-
-    is_open = False
-
-    def authenticate(self, token: str, verdict: AuthCallback, address: str = "") -> None:
-        return
 
 
 class RejectAll(OpenAccess):

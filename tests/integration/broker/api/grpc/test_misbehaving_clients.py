@@ -16,11 +16,11 @@ from tests.integration.broker.api.grpc.serving import (
     STACKDUCK,
     TASK_QUEUE,
     Client,
+    NoVerdict,
     refused,
     serving,
     trailing,
 )
-from tests.integration.broker.api.grpc.test_calls import NoVerdict
 from tests.support.logged import logged
 from tests.support.waiting import DEADLINE_S
 from tq.broker.admission.limits import Limits

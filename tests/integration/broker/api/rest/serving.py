@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 import httpx
 
@@ -18,7 +19,7 @@ from tq.broker.admission.limits import Admission, Limits
 from tq.broker.api.rest.app import RestContext
 from tq.broker.api.rest.bodies import BodyReader
 from tq.broker.api.rest.server import RestServer
-from tq.broker.auth.permissions import Access, OpenAccess
+from tq.broker.auth.permissions import Access, AuthCallback, OpenAccess, Permission, Principal, principal
 from tq.broker.auth.rate_limit import RateLimiter
 from tq.broker.backend import Capabilities, Peer, ReplyCallback
 from tq.broker.events import EventBus
@@ -28,7 +29,7 @@ from tq.broker.node import Node
 from tq.broker.service import Service
 from tq.clock import SystemClock
 from tq.config import load_broker
-from tq.errors import TqError
+from tq.errors import AuthenticationFailed, TqError
 from tq.ids import new_id
 from tq.messages import (
     Deliver,
@@ -41,9 +42,11 @@ from tq.messages import (
     SettleItem,
 )
 from tq.protocol.events import Welcomed
+from tq.task import PENDING, Cause, TaskView
 
 JSON = {"content-type": "application/json"}
 TASKS = "/api/v1/tasks"
+VIEW = TaskView(bytes(16), "t", "default", PENDING, "", 150, 1, 1, 0, 1_000, 3, 0, "")
 
 
 @dataclass
@@ -259,3 +262,41 @@ def request_bytes(
             f"Content-Length: {len(body) if length is None else length}",
         ]
     return "\r\n".join([*lines, "", ""]).encode() + body
+
+
+class Keys:
+    """Each key is named after its permission."""
+
+    is_open = False
+
+    def __init__(self) -> None:
+        self.known = {str(each): principal(str(each), (each,), namespace="*") for each in Permission}
+
+    def authenticate(self, token: str, verdict: AuthCallback, address: str = "") -> None:
+        verdict(self.known.get(token) or AuthenticationFailed())
+
+    def is_key_valid(self, who: Principal) -> bool:
+        return who.name in self.known
+
+
+async def failed(broker: RunningBroker, error: str, count: int = 1) -> list[str]:
+    """Create dead letters with this error."""
+    ids = [await broker.submit(queue="failing") for _ in range(count)]
+    worker = await broker.dial()
+    assert isinstance(await worker.ask(Register(new_id(), "w1", ("failing",), ("t",), count)), Registered)
+    left = count
+    while left:
+        push = await worker.next_push()
+        assert isinstance(push, Deliver)
+        items = tuple(
+            SettleItem(task.task_id, task.token, int(Cause.FATAL), error=error) for task in push.tasks
+        )
+        await worker.ask(Settle(items))
+        left -= len(items)
+    return ids
+
+
+async def get(broker: RunningBroker, path: str) -> Any:
+    answer = await broker.http.get(f"/api/v1{path}")
+    assert answer.status_code == 200, answer.text
+    return answer.json()

@@ -6,12 +6,11 @@ from typing import Any
 
 import pytest
 
-from tests.integration.broker.api.rest.serving import JSON, ScriptedServer, scripted
-from tests.integration.broker.api.rest.test_rest_reads import VIEW
+from tests.integration.broker.api.rest.serving import JSON, VIEW, Keys, ScriptedServer, scripted
 from tq.broker.api.rest.openapi import ANY_KEY, NO_PERMISSION, PERMISSION, VERB
-from tq.broker.auth.permissions import PERMISSION_OF, AuthCallback, Permission, Principal, principal
+from tq.broker.auth.permissions import PERMISSION_OF, Permission
 from tq.broker.auth.rate_limit import RateLimiter
-from tq.errors import AuthenticationFailed, BadRequest
+from tq.errors import BadRequest
 from tq.ids import new_id, to_text
 from tq.messages import GetTask, Submit, Watch, Watching
 from tq.task import COMPLETED
@@ -30,21 +29,6 @@ WHO_AM_I = "/api/v1/me"
 """Needs a valid key but no permission."""
 OPEN = {"/docs/{name}", "/docs", "/openapi.json"}
 """Documentation routes, which expose no broker data."""
-
-
-class Keys:
-    """Each key is named after its permission."""
-
-    is_open = False
-
-    def __init__(self) -> None:
-        self.known = {str(each): principal(str(each), (each,), namespace="*") for each in Permission}
-
-    def authenticate(self, token: str, verdict: AuthCallback, address: str = "") -> None:
-        verdict(self.known.get(token) or AuthenticationFailed())
-
-    def is_key_valid(self, who: Principal) -> bool:
-        return who.name in self.known
 
 
 async def status_of(server: ScriptedServer, method: str, path: str, authorization: str | None) -> int:

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 from websockets.asyncio.client import connect
 
+from tests.integration.broker.api.rest.event_stream import address, next_of, tell
 from tests.integration.broker.api.rest.serving import (
     TASKS,
     ScriptedServer,
@@ -15,7 +16,6 @@ from tests.integration.broker.api.rest.serving import (
     request_bytes,
     scripted,
 )
-from tests.integration.broker.api.rest.test_rest_events import address, next_of, tell
 from tq.broker.admission.limits import Limits
 from tq.broker.api.rest import server as rest_server
 from tq.broker.api.rest.connection import Phase

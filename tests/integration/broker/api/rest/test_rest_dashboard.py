@@ -8,8 +8,7 @@ import tomllib
 import pytest
 from starlette.datastructures import Headers
 
-from tests.integration.broker.api.rest.serving import scripted
-from tests.integration.broker.api.rest.test_rest_access import Keys
+from tests.integration.broker.api.rest.serving import Keys, scripted
 from tests.support.paths import ROOT
 from tq.broker.api.rest.routes.dashboard import (
     MEDIA_TYPES,

@@ -12,14 +12,14 @@ import pytest
 
 from tests.integration.broker.api.rest.serving import (
     TASKS,
+    VIEW,
+    Keys,
     RawResponse,
     ScriptedServer,
     read_response,
     request_bytes,
     scripted,
 )
-from tests.integration.broker.api.rest.test_rest_access import Keys
-from tests.integration.broker.api.rest.test_rest_reads import VIEW
 from tests.support.logged import logged
 from tests.support.waiting import DEADLINE_S
 from tq.broker.api.rest.connection import HEAD_BYTES_MAX

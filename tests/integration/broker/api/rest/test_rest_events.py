@@ -7,42 +7,17 @@ import json
 from base64 import urlsafe_b64encode
 from pathlib import Path
 from typing import Any
-from uuid import NAMESPACE_OID, uuid5
 
 import pytest
-from websockets.asyncio.client import ClientConnection, connect
+from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
-from tests.integration.broker.api.rest.serving import ScriptedServer, running, scripted
-from tests.integration.broker.api.rest.test_rest_access import Keys
-from tests.support.waiting import DEADLINE_S
+from tests.integration.broker.api.rest.event_stream import EVENTS, address, id_of, next_of, tell
+from tests.integration.broker.api.rest.serving import Keys, ScriptedServer, running, scripted
 from tq.broker.admission.limits import Limits
 from tq.broker.api.rest.routes.events import BEARER, SUBPROTOCOL
 from tq.broker.auth.permissions import Permission
 from tq.broker.events import EventBus
-
-EVENTS = "/api/v1/events"
-
-
-def address(server: ScriptedServer, query: str = "") -> str:
-    return f"ws://{server.host}:{server.port}{EVENTS}{query}"
-
-
-async def next_of(socket: ClientConnection) -> Any:
-    async with asyncio.timeout(DEADLINE_S):
-        return json.loads(await socket.recv())
-
-
-def id_of(queue: str) -> str:
-    return str(uuid5(NAMESPACE_OID, queue))
-
-
-def tell(event_bus: EventBus, *queues: str, size: int = 0) -> None:
-    """One task update for each queue."""
-    fields = (
-        {"task_id": id_of(queue), "task_type": "t", "queue": queue, "status": "pending"} for queue in queues
-    )
-    event_bus.publish(1_700_000_000_000, "task_update", [each | {"error": "x" * size} for each in fields])
 
 
 async def test_what_happens_to_a_task_is_pushed_in_order(tmp_path: Path) -> None:

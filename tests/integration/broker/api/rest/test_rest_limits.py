@@ -9,13 +9,13 @@ import pytest
 
 from tests.integration.broker.api.rest.serving import (
     TASKS,
+    VIEW,
     ScriptedServer,
     read_response,
     read_to_end,
     request_bytes,
     scripted,
 )
-from tests.integration.broker.api.rest.test_rest_reads import VIEW
 from tests.support.waiting import DEADLINE_S
 from tq.broker.admission.limits import Limits
 from tq.broker.api.rest.bodies import BODY_BYTES_MAX, SUBMIT_BODY_BYTES_MAX, BodyReader

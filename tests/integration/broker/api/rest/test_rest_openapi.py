@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 
 import jsonschema_rs
@@ -10,6 +9,7 @@ import pytest
 import uvloop
 
 from tests.integration.broker.api.rest.serving import scripted
+from tests.support.json_schemas import described_default
 from tests.support.samples import SAMPLES
 
 
@@ -20,11 +20,6 @@ def document():
             return (await server.http.get("/openapi.json")).json()
 
     return uvloop.run(read())
-
-
-def described_default(field):
-    found = re.search(r"Default: `(.*)`\.$", field.get("description", ""))
-    return json.loads(found[1]) if found else None
 
 
 def objects_in(node, path=""):

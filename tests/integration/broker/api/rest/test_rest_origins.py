@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.integration.broker.api.rest.serving import scripted
-from tests.integration.broker.api.rest.test_rest_access import Keys
+from tests.integration.broker.api.rest.serving import Keys, scripted
 from tq.broker.auth.permissions import Permission
 
 PAUSE = "/api/v1/queues/q/pause"

@@ -8,33 +8,9 @@ from urllib.parse import quote
 
 import pytest
 
-from tests.integration.broker.api.rest.serving import TASKS, RunningBroker, running
+from tests.integration.broker.api.rest.serving import TASKS, RunningBroker, failed, get, running
 from tq.ids import new_id, to_text
-from tq.messages import Deliver, Drain, Register, Registered, Settle, SettleItem
-from tq.task import Cause
-
-
-async def failed(broker: RunningBroker, error: str, count: int = 1) -> list[str]:
-    """Create dead letters with this error."""
-    ids = [await broker.submit(queue="failing") for _ in range(count)]
-    worker = await broker.dial()
-    assert isinstance(await worker.ask(Register(new_id(), "w1", ("failing",), ("t",), count)), Registered)
-    left = count
-    while left:
-        push = await worker.next_push()
-        assert isinstance(push, Deliver)
-        items = tuple(
-            SettleItem(task.task_id, task.token, int(Cause.FATAL), error=error) for task in push.tasks
-        )
-        await worker.ask(Settle(items))
-        left -= len(items)
-    return ids
-
-
-async def get(broker: RunningBroker, path: str) -> Any:
-    answer = await broker.http.get(f"/api/v1{path}")
-    assert answer.status_code == 200, answer.text
-    return answer.json()
+from tq.messages import Drain, Register
 
 
 def known(minutes: list[int | None]) -> int:

@@ -7,15 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.broker.api.rest.serving import TASKS, request_bytes, running, scripted
+from tests.integration.broker.api.rest.serving import TASKS, VIEW, request_bytes, running, scripted
 from tests.support.waiting import async_wait_until
 from tq.ids import new_id, to_text
 from tq.messages import GetHealth, GetTask, Health, TaskEnded, Watch, Watching
-from tq.task import PENDING, TaskView
 
 HALF_THE_WAIT_S = 30
 """REST waits 60 s at most, which the usual deadline would outlast."""
-VIEW = TaskView(bytes(16), "t", "default", PENDING, "", 150, 1, 1, 0, 1_000, 3, 0, "")
 
 
 async def test_pages_of_a_cursor_show_every_task_once_while_tasks_move(tmp_path: Path) -> None:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from urllib.parse import quote
 
-from tests.integration.broker.api.rest.serving import running
-from tests.integration.broker.api.rest.test_rest_overview import failed, get
+from tests.integration.broker.api.rest.serving import failed, get, running
 from tests.support.json_schemas import conforming
 from tq.json_views.stats import SERIES, TIMINGS
 from tq.json_views.tasks import SEARCH_PAGE

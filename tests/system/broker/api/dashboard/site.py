@@ -195,3 +195,15 @@ def close_keys(site, name):
         (task,) = worker.call(Claim(1)).tasks
         worker.call(Settle((SettleItem(*task[:2], Cause.ERROR, delay_ms=3_600_000, pause="*"),)))
         worker.call(Deregister())
+
+
+def finished(tab: Tab, run: int = 1) -> int:
+    """Wait for the tab's n-th bulk action and return how many tasks it changed."""
+    panel = tab.find("progress").nth(run - 1)
+    eventually(lambda: panel.get_attribute("data-state") == "done", "the run does not end")
+    return int(panel.get_attribute("data-done") or -1)
+
+
+def enter_key(tab: Tab, token: str) -> None:
+    tab.page.locator('dialog[data-test="key"][open] [name="key"]').fill(token)
+    tab.page.locator('dialog[data-test="key"][open] [data-test="confirm"]').click()

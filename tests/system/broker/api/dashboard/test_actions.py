@@ -4,19 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tests.system.broker.api.dashboard.site import Site, Tab, eventually, working
+from tests.system.broker.api.dashboard.site import Site, Tab, eventually, finished, working
 from tq import Task
 from tq.errors import TaskNotFound
 
 RATE_LIMITED_TASKS = 40
 """Enough dead letters that a retry at one per second is still running when a slow browser stops it."""
-
-
-def finished(tab: Tab, run: int = 1) -> int:
-    """Wait for the tab's n-th bulk action and return how many tasks it changed."""
-    panel = tab.find("progress").nth(run - 1)
-    eventually(lambda: panel.get_attribute("data-state") == "done", "the run does not end")
-    return int(panel.get_attribute("data-done") or -1)
 
 
 def test_a_task_is_submitted_by_hand(tab: Tab, site: Site) -> None:

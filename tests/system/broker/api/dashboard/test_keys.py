@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import Browser
 
 from tests.integration.broker.auth.broker_files import write_config
-from tests.system.broker.api.dashboard.site import Site, Tab, serving
+from tests.system.broker.api.dashboard.site import Site, Tab, enter_key, serving
 
 TOKENS = {
     "ops": ("ops-token-1", "admin"),
@@ -36,11 +36,6 @@ def tab(browser: Browser, site: Site) -> Iterator[Tab]:
     yield found
     found.check()
     found.close()
-
-
-def enter_key(tab: Tab, token: str) -> None:
-    tab.page.locator('dialog[data-test="key"][open] [name="key"]').fill(token)
-    tab.page.locator('dialog[data-test="key"][open] [data-test="confirm"]').click()
 
 
 def buttons(tab: Tab, path: str, name: str) -> set[str]:

@@ -5,8 +5,7 @@ import pytest
 
 from lab.proxies import Nginx
 from tests.integration.broker.auth.broker_files import write_config
-from tests.system.broker.api.dashboard.site import Tab, eventually, serving
-from tests.system.broker.api.dashboard.test_keys import enter_key
+from tests.system.broker.api.dashboard.site import Tab, enter_key, eventually, serving
 from tq.broker.api.rest.routes.dashboard import PAGES
 
 KEY = "ops-token-1"

@@ -7,7 +7,7 @@ import pytest
 
 from lab.proxies import Nginx
 from tests.integration.broker.auth.broker_files import reload
-from tests.integration.broker.auth.test_proxy_users import auth
+from tests.support.proxy_users import auth
 from tests.system.broker.api.dashboard.site import Tab, serving
 
 SIGN_IN = """

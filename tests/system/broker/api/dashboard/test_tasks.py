@@ -7,8 +7,7 @@ from time import monotonic
 
 import pytest
 
-from tests.system.broker.api.dashboard.site import Site, Tab
-from tests.system.broker.api.dashboard.test_actions import finished
+from tests.system.broker.api.dashboard.site import Site, Tab, finished
 from tq import Task
 from tq.errors import TaskNotFound
 

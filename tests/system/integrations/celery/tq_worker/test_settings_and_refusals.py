@@ -9,8 +9,8 @@ from celery import Celery
 from celery.exceptions import TaskRevokedError
 
 from tests.support.waiting import DEADLINE_S, wait_until
+from tests.support.worker_processes import readiness
 from tests.system.integrations.celery.tq_worker.conftest import PROBE, probe_environment
-from tests.system.worker.test_supervisor import readiness
 from tq.messages import ListTasks
 
 BATCHES = """
