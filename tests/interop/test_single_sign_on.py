@@ -11,12 +11,12 @@ import pytest
 
 from lab.builds import cache_directory, run
 from lab.ports import LOOPBACK, ReservedPort
-from lab.processes import Process, wait_until
+from lab.processes import Process
 from lab.proxies import edited
 from tests.integration.broker.auth.keyring import hash_of
 from tests.support.paths import ROOT
-from tests.support.waiting import DEADLINE_S
-from tests.system.broker.api.dashboard.site import Tab, browsing, eventually, serving
+from tests.support.waiting import DEADLINE_S, wait_until
+from tests.system.broker.api.dashboard.site import Tab, browsing, serving
 from tq import Client
 
 PROXY_VERSION = "7.15.1"
@@ -171,7 +171,7 @@ def test_updates_are_live_and_the_audit_log_names_the_person(site, sign_in):
     tab.find("cancel").click()
     tab.confirm()
 
-    (line,) = eventually(lambda: audited(site, request="Cancel"), "no audit line")
+    (line,) = wait_until(lambda: audited(site, request="Cancel"), what="no audit line")
     assert (line["key"], line["user"], line["outcome"]) == ("sso", ADMIN, "ok")
     assert site.status(task_id) == "cancelled"
 

@@ -209,7 +209,7 @@ async def write_diagnostics(client: AsyncClient, name: str) -> None:
     await client.call(
         messages.ReportStack(task.task_id, task.token, 'File "shop.py", line 7', "INFO stalled")
     )
-    await eventually(partial(client.list_tasks, task_type="undo", queue=queue, status="pending"))
+    await until_listed(partial(client.list_tasks, task_type="undo", queue=queue, status="pending"))
     await claim("handed1", "handed2")
     await client.call(messages.Deregister())
     await client.call(worker._replace(session_id=task_id("crashing")))
@@ -229,7 +229,8 @@ async def cancel_with_compensation(client: AsyncClient, task: messages.Delivery,
     await client.call(messages.Cancel(task.task_id, force=True))
 
 
-async def eventually(list_tasks: Callable[[], Awaitable[Any]]) -> None:
+async def until_listed(list_tasks: Callable[[], Awaitable[Any]]) -> None:
+    """`tests.support.waiting` needs `lab`, which is not extracted with the release that runs this."""
     async with asyncio.timeout(60):
         while not (await list_tasks()).total:  # noqa: ASYNC110
             await asyncio.sleep(0.05)

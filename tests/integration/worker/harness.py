@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
 from time import monotonic
 from typing import TypeVar
@@ -78,10 +78,6 @@ async def worker_of_broker(
     finally:
         worker.stop_now()
         await ended
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    await async_wait_until(condition, every=POLL_S)
 
 
 async def seconds_of(waiting: Awaitable[T]) -> tuple[T, float]:

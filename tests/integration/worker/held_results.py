@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from lab.processes import wait_until
-from tests.integration.worker.harness import running_worker, until
-from tests.support.waiting import DEADLINE_S
+from tests.integration.worker.harness import running_worker
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq import App, ids
 from tq.app.values.serialization import pack_arguments
 from tq.clock import ManualClock
@@ -64,7 +64,7 @@ class Scene:
 
     async def is_held(self, count):
         """Wait until this many results are unacknowledged, and return whether a round trip leaves them so."""
-        await until(lambda: self.it.session.results.count == count)
+        await async_wait_until(lambda: self.it.session.results.count == count)
         await self.it.session.connection.caught_up()
         return len(self.it.broker.settle_frames) == 1
 
@@ -84,7 +84,7 @@ async def gathering(kind, directory, monkeypatch, gather_s=3600):
     async with running_worker(process_app if kind == "process" else app, options, clock=clock) as it:
         scene = Scene(it, clock, kind, directory)
         await scene.causes(scene.deliver(QUICK))  # now the type is known to be short
-        await until(lambda: not it.session.results.count)
+        await async_wait_until(lambda: not it.session.results.count)
         it.session.prefetch.gather_count = COUNT
         try:
             yield scene

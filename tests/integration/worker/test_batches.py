@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from tests.integration.worker.harness import until, worker_of_broker
+from tests.integration.worker.harness import worker_of_broker
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq import App, Breaker, Concurrency, Rate, Snooze, TaskFailed, current
 from tq.clock import ManualClock
@@ -107,7 +107,7 @@ async def test_waiting_items_keep_their_leases_beyond_their_timeout(app, broker)
     async with worker_of_broker(app, broker.address, heartbeat_ms=3_600_000):
         first = attempts.send(1)
         await until_status([first], "in_progress")
-        await until(lambda: (broker.next_timer_ms() or 0) > broker.clock.now_ms() + 120_000)
+        await async_wait_until(lambda: (broker.next_timer_ms() or 0) > broker.clock.now_ms() + 120_000)
         broker.advance("2m")
         assert await results([first, attempts.send(2), ping.send()]) == [1, 1, None]
 
@@ -134,7 +134,7 @@ async def test_batches_and_ordinary_tasks_take_turns_in_one_slot(app, broker, op
     app.client.pause_queue("default")
     handles = single.send_many(items(20)) + many.send_many(items(100))
     async with worker_of_broker(app, broker.address, **options) as worker:
-        await until(lambda: bool(worker.counts.connected))
+        await async_wait_until(lambda: bool(worker.counts.connected))
         app.client.resume_queue("default")
         await results(handles)
     assert (overlaps, order.count("many")) == ([], 20)
@@ -150,9 +150,9 @@ async def test_items_without_a_slot_are_returned_and_run_when_it_is_their_turn(a
     )
     async with worker_of_broker(app, broker.address, concurrency=1, prefetch=0) as worker:
         blockers = [block.send(), block.send()]
-        await until(lambda: order == ["block"])
+        await async_wait_until(lambda: order == ["block"])
         handles = write.send_many(items(2))
-        await until(lambda: worker.counts.returned == 2)
+        await async_wait_until(lambda: worker.counts.returned == 2)
         await until_status(handles, "pending")
         gate.set()
         assert await results(handles + blockers) == [1, 1, True, True]
@@ -165,9 +165,9 @@ async def test_a_task_without_a_slot_is_returned_and_runs_when_it_is_its_turn(ap
     block = app.batch(name="block", size=1)(lambda _: order.append("block") or [gate.wait()])
     async with worker_of_broker(app, broker.address, concurrency=1) as worker:
         blockers = block.send_many(items(2))
-        await until(lambda: order == ["block"])
+        await async_wait_until(lambda: order == ["block"])
         handle = single.send()
-        await until(lambda: worker.counts.returned == 1)
+        await async_wait_until(lambda: worker.counts.returned == 1)
         await until_status([handle], "pending")
         gate.set()
         assert await results([handle, *blockers]) == [1, True, True]
@@ -188,7 +188,7 @@ async def test_cancelling_an_item_leaves_the_others_alone(app, broker, gate):
         await until_status([waiting], "in_progress")
         waiting.cancel(force=True)
         running, *others = write.send_many(items(3))
-        await until(lambda: bool(calls))
+        await async_wait_until(lambda: bool(calls))
         running.cancel(force=True)
         gate.set()
         assert await results(others) == [False, False]
@@ -202,10 +202,10 @@ async def test_cancelling_every_item_stops_the_handler(app, broker):
 
     async with worker_of_broker(app, broker.address) as worker:
         handles = hang.send_many(items(2))
-        await until(lambda: worker.counts.running == 1)
+        await async_wait_until(lambda: worker.counts.running == 1)
         for handle in handles:
             handle.cancel(force=True)
-        await until(lambda: worker.counts.running == 0)
+        await async_wait_until(lambda: worker.counts.running == 0)
 
 
 async def test_the_shortest_timeout_ends_the_batch_and_fails_only_its_own_items(app, broker):
@@ -225,7 +225,7 @@ async def test_a_drain_finishes_the_running_batch_and_returns_the_waiting_items(
     write = app.batch(name="write", size=2, wait=NEVER)(lambda _: [gate.wait()] * 2)
     *running, waiting = write.send_many(items(3))
     async with worker_of_broker(app, broker.address) as worker:
-        await until(lambda: worker.counts.running == 1)
+        await async_wait_until(lambda: worker.counts.running == 1)
         worker.drain()
         await until_status([waiting], "pending")
         gate.set()
@@ -240,7 +240,7 @@ async def test_a_stop_requeues_the_running_batch_without_using_a_retry(app, brok
 
     handles = hang.send_many(items(2))
     async with worker_of_broker(app, broker.address) as worker:
-        await until(lambda: worker.counts.running == 1)
+        await async_wait_until(lambda: worker.counts.running == 1)
     assert [handle.status() for handle in handles] == ["pending"] * 2
 
 
@@ -250,7 +250,7 @@ async def test_a_worker_that_is_about_to_exit_does_not_wait_for_a_full_batch(app
     handles = count.send_many(items(3))
     async with worker_of_broker(app, broker.address, **options) as worker:
         assert await results(handles) == [3] * 3
-        await until(lambda: not worker.counts.connected)
+        await async_wait_until(lambda: not worker.counts.connected)
 
 
 async def test_items_that_reach_the_session_of_a_fallback_still_run(app, broker):
@@ -277,10 +277,10 @@ async def test_a_pause_stops_the_items_that_workers_have_collected(app, broker, 
     second = app.batch(name="second", size=2, wait=NEVER, rate=llm)(lambda _: calls.append("second"))
     async with worker_of_broker(app, broker.address, concurrency=1, heartbeat_ms=3_600_000) as worker:
         pausing = first.send_many(items(2))
-        await until(lambda: bool(calls))
+        await async_wait_until(lambda: bool(calls))
         collected = second.send_many(items(2))
         # On a stalled machine they have already waited too long for the slot.
-        await until(lambda: collected[-1].status() == "in_progress" or worker.counts.returned > 0)
+        await async_wait_until(lambda: collected[-1].status() == "in_progress" or worker.counts.returned > 0)
         gate.set()
         await until_status(pausing, "scheduled")
         await until_status(collected, "pending")
@@ -304,7 +304,7 @@ async def test_a_collected_item_expires(app, broker):
     write = app.batch(name="write", size=2, wait=NEVER)(lambda numbers: [numbers] * 2)
     async with worker_of_broker(app, broker.address, heartbeat_ms=3_600_000) as worker:
         late = write.options(expires=0.05).send(0)
-        await until(lambda: worker.counts.returned > 0)
+        await async_wait_until(lambda: worker.counts.returned > 0)
         # Until its clock moves, the broker leases the item again and again. Moving it further than the
         # expiry could end such a lease, which counts as an attempt, and only a first attempt expires.
         broker.advance(late.info().expires_at.timestamp() - broker.clock.now_ms() / 1000 + 0.01)
@@ -350,7 +350,7 @@ async def test_only_the_item_that_hangs_runs_out_of_time(app, broker, kind):
         if "slow" in names:
             clock.advance(10_000)
             context = current()
-            await until(lambda: context.cancelled)
+            await async_wait_until(lambda: context.cancelled)
 
     handler = hang if kind == "async" else lambda names: asyncio.run(hang(names))
     write = app.batch(name="write", size=3, wait=NEVER, max_retries=0, split=True, timeout=5)(handler)
@@ -375,9 +375,9 @@ async def test_the_waiting_items_of_a_split_batch_can_be_cancelled_and_are_retur
 
     handles = write.send_many(items(4))
     async with worker_of_broker(app, broker.address) as worker:
-        await until(lambda: len(calls) == 2)
+        await async_wait_until(lambda: len(calls) == 2)
         handles[2].cancel(force=True)
-        await until(lambda: worker._sessions.members[0].held == 3)
+        await async_wait_until(lambda: worker._sessions.members[0].held == 3)
         worker.drain()
         await until_status(handles[3:], "pending")
         gate.set()

@@ -2,8 +2,9 @@
 
 import pytest
 
-from tests.integration.worker.harness import until, worker_of_broker
+from tests.integration.worker.harness import worker_of_broker
 from tests.support.logged import logged
+from tests.support.waiting import async_wait_until
 from tq import App
 from tq.messages import Delivery
 from tq.telemetry.logs import KINDS_MAX, get_logger
@@ -24,7 +25,7 @@ def served():
 async def run_all(app, address, count, **options):
     with logged("info") as log:
         async with worker_of_broker(app, address, **options) as worker:
-            await until(lambda: worker.counts.settled >= count)
+            await async_wait_until(lambda: worker.counts.settled >= count)
     return log
 
 

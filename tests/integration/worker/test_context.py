@@ -10,7 +10,8 @@ from contextlib import asynccontextmanager
 import msgpack
 import pytest
 
-from tests.integration.worker.harness import running_worker, until
+from tests.integration.worker.harness import running_worker
+from tests.support.waiting import async_wait_until
 from tq import ids
 from tq.app.app import App
 from tq.app.context import CURRENT, TaskContext, current
@@ -94,7 +95,7 @@ async def test_a_thread_handler_can_leave_by_the_cancel_flag() -> None:
 
     async with running_worker(app) as it:
         key = it.broker.submit("polite", NO_ARGUMENTS)
-        await until(started.is_set)
+        await async_wait_until(started.is_set)
         it.broker.abort(key)
         assert (await it.broker.settlement(key)).cause == Cause.CANCELLED
         assert it.worker.counts.abandoned == 0

@@ -4,7 +4,8 @@ from concurrent.futures import Future
 
 import pytest
 
-from tests.integration.worker.harness import until, worker_of_broker
+from tests.integration.worker.harness import worker_of_broker
+from tests.support.waiting import async_wait_until
 from tq import App, AsyncClient
 from tq.testing.memory_broker import MemoryBroker
 from tq.worker.attempt import DONE, FATAL, AttemptResult
@@ -32,7 +33,7 @@ async def test_a_task_is_settled_only_with_its_final_result(task_type, cause, st
             worker_of_broker(app, broker.address, concurrency=2),
         ):
             task_id = await client.submit_task(task_type)
-            await until(lambda: started)
+            await async_wait_until(lambda: started)
             await client.wait_for_result(await client.submit_task("quick"), 30)
             assert (await client.get_task(task_id)).status == "in_progress"
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.integration.worker.harness import until
 from tests.integration.worker.held_results import COUNT, QUICK, gathering
+from tests.support.waiting import async_wait_until
 from tq.limits import PREFETCH_WAIT_MS_MAX
 from tq.messages import Prefetch
 from tq.task import Cause
@@ -91,7 +91,7 @@ async def leave_two_in_the_mailbox(scene, **fields):
     keys = scene.deliver(QUICK, first, QUICK, second, QUICK, **fields)
     assert await scene.is_held(1)
     scene.open(0)
-    await until((scene.gates[1] / "start").exists)
+    await async_wait_until((scene.gates[1] / "start").exists)
     return keys[:3]
 
 
@@ -118,12 +118,12 @@ async def test_a_result_in_the_mailbox_survives_a_late_cancel(kind, tmp_path, mo
 
 async def test_a_result_in_the_mailbox_does_not_time_out(scene):
     keys = await leave_two_in_the_mailbox(scene, timeout_ms=10)
-    await until(lambda: scene.clock.advance(10) or keys[2] in scene.it.broker.settled)
+    await async_wait_until(lambda: scene.clock.advance(10) or keys[2] in scene.it.broker.settled)
     assert await scene.causes(keys) == [Cause.DONE] * 3
 
 
 async def test_a_gathered_task_does_not_time_out(scene):
     keys = scene.deliver(QUICK, QUICK, (scene.gates[0], False), QUICK, timeout_ms=10)
     assert await scene.is_held(2)
-    await until(lambda: scene.clock.advance(10) or keys[2] in scene.it.broker.settled)
+    await async_wait_until(lambda: scene.clock.advance(10) or keys[2] in scene.it.broker.settled)
     assert await scene.causes(keys[:2]) == [Cause.DONE] * 2

@@ -4,8 +4,8 @@ import threading
 
 import pytest
 
-from tests.integration.worker.harness import running_worker, until
-from tests.support.waiting import DEADLINE_S
+from tests.integration.worker.harness import running_worker
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq import App, Fatal
 from tq.task import Cause
 from tq.worker.concurrency.controller import SLOTS_MIN
@@ -31,7 +31,7 @@ async def test_only_automatic_growth_forgives_an_error_and_only_if_a_retry_is_al
         fatal = it.broker.submit("fail", b"fatal")
         keys = [it.broker.submit("fail", max_retries=1) for _ in range(2 * SLOTS_MIN)]
         without_retries = it.broker.submit("fail", max_retries=0)
-        await until(lambda: len(started) == len(keys) + 2)
+        await async_wait_until(lambda: len(started) == len(keys) + 2)
         may_end.set()
 
         items = [await it.broker.settlement(key) for key in keys]

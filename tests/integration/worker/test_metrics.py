@@ -10,7 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families as parse
 
 from tests.integration.telemetry.scrapes import http_request, value, values
 from tests.integration.worker.broker_double import BrokerDouble
-from tests.integration.worker.harness import running_worker, until
+from tests.integration.worker.harness import running_worker
 from tests.support.paths import ROOT
 from tests.support.waiting import async_wait_until
 from tq.app.app import App
@@ -89,7 +89,7 @@ async def test_a_worker_is_ready_only_while_it_is_registered_and_not_draining() 
         await async_wait_until(lambda: answers(200), every=0.02)
 
         broker.submit("endless", NO_ARGUMENTS)
-        await until(lambda: bool(started))
+        await async_wait_until(lambda: bool(started))
         it.worker.drain()
         assert await answers(503) and await answers(200, "/metrics")
 

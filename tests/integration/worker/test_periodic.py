@@ -9,7 +9,7 @@ from functools import partial
 from itertools import pairwise
 from socket import socket
 
-from tests.integration.worker.harness import until
+from tests.support.waiting import async_wait_until
 from tq.app.app import App
 from tq.broker.engine.backend import EngineSettings
 from tq.client.aio import AsyncClient
@@ -80,7 +80,7 @@ async def test_worker_submits_the_next_run_itself_at_cluster_version_1(monkeypat
             assert due(task).second == 0
             assert shop.runs == 0
             await asyncio.to_thread(broker.advance, "1m")
-            await until(lambda: shop.runs == 1)
+            await async_wait_until(lambda: shop.runs == 1)
         worker.drain()
         assert await ended == EXIT_OK
 

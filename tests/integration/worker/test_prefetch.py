@@ -7,7 +7,7 @@ from contextvars import ContextVar
 
 import pytest
 
-from tests.integration.worker.harness import until, worker_of_broker
+from tests.integration.worker.harness import worker_of_broker
 from tests.support.waiting import async_wait_until
 from tq import App, AsyncClient, Task, current
 from tq.testing.memory_broker import MemoryBroker
@@ -72,7 +72,7 @@ async def test_a_backlog_of_quick_tasks_is_prefetched_within_the_concurrency(typ
         assert set(await client.wait_for_results(task_ids, 60)) == {b"1"}
         assert handlers.peak <= SLOTS
         assert max(limits) > 0
-        await until(lambda: worker.counts.prefetch_limit == 0)
+        await async_wait_until(lambda: worker.counts.prefetch_limit == 0)
 
 
 async def test_tasks_go_back_when_quick_work_turns_slow():

@@ -8,9 +8,9 @@ from contextlib import suppress
 import msgpack
 import pytest
 
-from tests.integration.worker.harness import running_worker, until
+from tests.integration.worker.harness import running_worker
 from tests.support.logged import logged
-from tests.support.waiting import wait_until
+from tests.support.waiting import async_wait_until, wait_until
 from tq import App, current
 from tq.app.resources import values, waits
 from tq.app.values.serialization import pack_arguments
@@ -43,7 +43,7 @@ class Model:
 
         async def engine():
             number = self._begin_opening()
-            await until(self.may_open.is_set)
+            await async_wait_until(self.may_open.is_set)
             yield number
             self.events.append(f"close {number}")
 
@@ -59,7 +59,7 @@ class Model:
         async def on_loop(name="", resets=False):
             self.contexts[name] = current()
             number = await resource.aget() if current().task_type == "aget" else resource.get()
-            await until(lambda: not self._holds(name))
+            await async_wait_until(lambda: not self._holds(name))
             return self._end(number, resets)
 
         app.task(name="aget")(on_loop)
@@ -87,8 +87,10 @@ class Model:
         return running_worker(self.app, WorkerOptions(concurrency=slots), clock=self.clock)
 
     async def until_waiting(self, *names):
-        await until(lambda: all(name in self.contexts for name in names))
-        await until(lambda: all(self.contexts[name].remaining > TIMEOUT_MS / 1000 for name in names))
+        await async_wait_until(lambda: all(name in self.contexts for name in names))
+        await async_wait_until(
+            lambda: all(self.contexts[name].remaining > TIMEOUT_MS / 1000 for name in names)
+        )
 
 
 def send(it, task_type, *args):
@@ -123,7 +125,7 @@ def model():
 async def test_an_opening_counts_toward_no_time_limit_or_lease(model, use):
     async with model.worker() as it:
         keys = [send(it, use, "first"), send(it, use, "second")]
-        await until(lambda: all(extensions(it, key) for key in keys))
+        await async_wait_until(lambda: all(extensions(it, key) for key in keys))
         assert [extensions(it, key)[0] for key in keys] == 2 * [lease_ms(TIMEOUT_MS + PAUSE_MS)]
         await pass_time(model, 10 * TIMEOUT_MS)
         model.may_open.set()
@@ -138,8 +140,8 @@ async def test_the_time_limit_runs_again_once_the_resource_is_open(model, use):
         await model.until_waiting("holder")
         model.clock.advance(10 * TIMEOUT_MS)
         model.may_open.set()
-        await until(lambda: model.contexts["holder"].remaining == TIMEOUT_MS / 1000)
-        await until(lambda: extensions(it, key)[-1:] == [lease_ms(TIMEOUT_MS)])
+        await async_wait_until(lambda: model.contexts["holder"].remaining == TIMEOUT_MS / 1000)
+        await async_wait_until(lambda: extensions(it, key)[-1:] == [lease_ms(TIMEOUT_MS)])
         model.clock.advance(TIMEOUT_MS)
         assert (await it.broker.settlement(key)).cause == Cause.TIMEOUT
 
@@ -149,14 +151,14 @@ async def test_the_time_limit_runs_again_once_the_resource_is_open(model, use):
 async def test_stopping_the_task_that_opens_leaves_the_opening_to_the_next(model, use, stop):
     async with model.worker() as it:
         first = send(it, use, "first")
-        await until(lambda: model.events and extensions(it, first))
+        await async_wait_until(lambda: model.events and extensions(it, first))
         if stop == "cancel":
             it.broker.abort(first)
         else:
             model.clock.advance(TIMEOUT_MS + PAUSE_MS)
-        await until(lambda: model.contexts["first"].cancelled)
+        await async_wait_until(lambda: model.contexts["first"].cancelled)
         await pass_time(model, 0)
-        await until(lambda: model.clock.advance(100) or first in it.broker.settled)
+        await async_wait_until(lambda: model.clock.advance(100) or first in it.broker.settled)
         stopped = it.broker.settled[first]
         assert stopped.cause == (Cause.CANCELLED if stop == "cancel" else Cause.TIMEOUT)
         assert f"waiting for resource {model.resource._spec.name}" in stopped.error
@@ -168,7 +170,7 @@ async def test_stopping_the_task_that_opens_leaves_the_opening_to_the_next(model
 async def test_a_task_that_waits_for_anothers_opening_can_be_cancelled(model, use):
     async with model.worker() as it:
         first = send(it, use, "first")
-        await until(lambda: model.events)
+        await async_wait_until(lambda: model.events)
         second = send(it, use, "second")
         await model.until_waiting("second")
         it.broker.abort(second)
@@ -193,7 +195,7 @@ async def test_a_shutdown_requeues_the_waiting_tasks_and_ends_an_async_opening()
         model.resource.reset()
         key = send(it, "aget", "waiter")
         await model.until_waiting("waiter")
-        await until(lambda: "open 2" in model.events)
+        await async_wait_until(lambda: "open 2" in model.events)
         it.worker.stop_now()
         assert (await it.broker.settlement(key)).cause == Cause.RELEASED
         assert await it.exit_code() == 0
@@ -205,7 +207,7 @@ async def test_a_replacement_opens_after_the_last_user_and_late_resets_leave_it_
     model = Model(is_async=is_async)
     async with model.worker() as it:
         holders = [send(it, use, f"holder {number}", True) for number in range(2)]
-        await until(lambda: len(model.holding) == 2)
+        await async_wait_until(lambda: len(model.holding) == 2)
         assert await result(it, send(it, use, "breaks", True)) == 1
         waiter = send(it, use, "waiter")
         await model.until_waiting("waiter")
@@ -221,10 +223,10 @@ async def test_get_in_an_async_task_snoozes_during_a_reset(is_async):
     model = Model(is_async=is_async)
     async with model.worker() as it:
         send(it, "aget", "holder")
-        await until(lambda: model.holding)
+        await async_wait_until(lambda: model.holding)
         assert await result(it, send(it, "aget", "breaks", True)) == 1
         key = send(it, "blocking", "late")
-        await until(lambda: "late" in model.contexts)
+        await async_wait_until(lambda: "late" in model.contexts)
         model.let_go.add("holder")
         assert (await it.broker.settlement(key)).cause == Cause.SNOOZED
         assert await result(it, send(it, "blocking")) == 2
@@ -244,13 +246,13 @@ async def test_an_abandoned_user_keeps_its_value_and_does_not_prevent_the_replac
     with logged("warning") as log:
         async with model.worker() as it:
             key = send(it, "hangs")
-            await until(lambda: model.holding)
+            await async_wait_until(lambda: model.holding)
             it.broker.abort(key)
             assert await result(it, send(it, "thread", "breaks", True)) == 1
             assert await result(it, send(it, "thread", "late")) == 2
             assert model.events == ["open 1", "open 2"]
             model.let_go.add("hangs")
-            await until(lambda: "close 1" in model.events)
+            await async_wait_until(lambda: "close 1" in model.events)
     assert "beside its old value" in log.lines("resource_reset")[-1]["message"]
 
 
@@ -267,7 +269,7 @@ async def test_a_pool_thread_of_a_user_does_not_wait_for_that_user(monkeypatch):
 
     async with model.worker() as it:
         key = send(it, "pooled")
-        await until(lambda: model.holding)
+        await async_wait_until(lambda: model.holding)
         assert await result(it, send(it, "thread", "breaks", True)) == 1
         model.let_go.add("pooled")
         assert await result(it, key) == 2
@@ -294,10 +296,10 @@ async def test_get_snoozes_instead_of_blocking_behind_an_opening_that_waits_for_
 
     async with model.worker() as it:
         send(it, "aget", "holder")
-        await until(lambda: model.holding)
+        await async_wait_until(lambda: model.holding)
         assert await result(it, send(it, "thread", "breaks", True)) == 1
         opener = send(it, "opens")
-        await until(lambda: "pipeline" in model.holding)
+        await async_wait_until(lambda: "pipeline" in model.holding)
         assert (await it.broker.settlement(send(it, "blocks"))).cause == Cause.SNOOZED
         assert await result(it, opener) == 2
         assert model.events == ["open 1", "close 1", "open 2"]

@@ -7,7 +7,8 @@ import asyncio
 import msgpack
 import pytest
 
-from tests.integration.worker.harness import running_worker, until
+from tests.integration.worker.harness import running_worker
+from tests.support.waiting import async_wait_until
 from tq.app.app import App
 from tq.app.control import Fatal, RetryLater, Snooze
 from tq.app.values.serialization import pack_arguments
@@ -144,7 +145,7 @@ async def test_results_are_batched_while_a_settle_is_in_flight() -> None:
         first = it.broker.submit("async", NO_ARGUMENTS)
         await it.broker.until(lambda: len(it.broker.settle_frames) == 1)
         keys = [it.broker.submit("async", NO_ARGUMENTS) for _ in range(50)]
-        await until(lambda: it.worker.counts.unsettled == 51)
+        await async_wait_until(lambda: it.worker.counts.unsettled == 51)
         assert len(it.broker.settle_frames) == 1
         it.broker.settle_gate.set()
         await it.broker.until(lambda: {first, *keys} <= it.broker.settled.keys())
@@ -157,7 +158,7 @@ async def test_a_settle_answered_lease_lost_is_not_sent_again() -> None:
         lost = it.broker.submit("async", NO_ARGUMENTS)
         it.broker.lost.add(lost)
         it.broker.settle_gate.set()
-        await until(lambda: it.worker.counts.lost == 1)
+        await async_wait_until(lambda: it.worker.counts.lost == 1)
         assert it.worker.counts.unsettled == 0
         await it.broker.settlement(it.broker.submit("async", NO_ARGUMENTS))
         assert sum(item.task_id == lost[0] for frame in it.broker.settle_frames for item in frame.items) == 1
@@ -174,7 +175,7 @@ async def test_resent_result_is_not_reported_as_a_lost_lease() -> None:
         it.broker.settle_gate.set()
         it.broker.drop_connections()
         await it.broker.settlement(it.broker.submit("async", NO_ARGUMENTS))
-        await until(lambda: it.worker.counts.unsettled == 0)
+        await async_wait_until(lambda: it.worker.counts.unsettled == 0)
         assert it.worker.counts.lost == 0
 
 
@@ -218,7 +219,7 @@ async def test_rejected_result_becomes_an_error_without_affecting_its_batch() ->
         await it.broker.until(lambda: len(it.broker.settle_frames) == 1)
         bad = it.broker.submit("async", NO_ARGUMENTS)
         good = it.broker.submit("async", NO_ARGUMENTS)
-        await until(lambda: it.worker.counts.unsettled == 3)
+        await async_wait_until(lambda: it.worker.counts.unsettled == 3)
         it.broker.refuse = refuse
         it.broker.settle_gate.set()
         assert (await it.broker.settlement(good)).cause == Cause.DONE
@@ -232,7 +233,7 @@ async def test_worker_continues_after_its_session_is_closed() -> None:
         refusals = iter([LeaseLost("no such session")])
         it.broker.refuse = lambda request: next(refusals, None) if isinstance(request, Settle) else None
         it.broker.lost.add(it.broker.submit("async", NO_ARGUMENTS))
-        await until(lambda: it.worker.counts.lost == 1)
+        await async_wait_until(lambda: it.worker.counts.lost == 1)
         assert it.worker.counts.unsettled == 0
         assert it.broker.registrations == 2
 

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from tests.integration.worker.harness import until, worker_of_broker
+from tests.integration.worker.harness import worker_of_broker
+from tests.support.waiting import async_wait_until
 from tq import App, RetryLater, TaskFailed, current
 from tq.testing.memory_broker import MemoryBroker
 
@@ -28,7 +29,7 @@ async def test_a_failure_after_a_new_step_is_not_counted_as_the_last():
             handle = await asyncio.to_thread(crawl.send)
             with pytest.raises(TaskFailed):
                 await asyncio.to_thread(handle.result, 60)
-            await until(lambda: worker.counts.retried + worker.counts.dead_lettered == 6)
+            await async_wait_until(lambda: worker.counts.retried + worker.counts.dead_lettered == 6)
 
             assert (worker.counts.retried, worker.counts.dead_lettered) == (5, 1)
         app.close()

@@ -9,8 +9,9 @@ import pytest
 
 from tests.integration.worker import victim
 from tests.integration.worker.broker_double import BrokerDouble
-from tests.integration.worker.harness import running_worker, until
+from tests.integration.worker.harness import running_worker
 from tests.support.logged import logged
+from tests.support.waiting import async_wait_until
 from tq.app.app import App
 from tq.app.context import current
 from tq.app.values.serialization import pack_arguments
@@ -57,7 +58,7 @@ async def test_running_work_survives_a_lost_connection_and_settles_after_it() ->
     gates = Gates()
     async with running_worker(gates.app) as it:
         key = it.broker.submit("gated", NO_ARGUMENTS)
-        await until(lambda: gates.runs == 1)
+        await async_wait_until(lambda: gates.runs == 1)
         it.broker.drop_connections()
         await it.broker.until(lambda: it.broker.registrations == 2)
         first, second = it.broker.of_type(Register)
@@ -79,7 +80,7 @@ async def test_interrupted_settle_is_resent_after_reconnecting() -> None:
         await it.broker.until(lambda: it.broker.registrations == 2)
         assert it.broker.of_type(Register)[1].holds == (key,)
         it.broker.settle_gate.set()
-        await until(lambda: it.worker.counts.unsettled == 0)
+        await async_wait_until(lambda: it.worker.counts.unsettled == 0)
         assert it.broker.settled[key].cause == Cause.DONE
         assert gates.runs == 1
 
@@ -88,7 +89,7 @@ async def test_a_task_reported_lost_is_cancelled() -> None:
     gates = Gates()
     async with running_worker(gates.app) as it:
         key = it.broker.submit("gated", NO_ARGUMENTS)
-        await until(lambda: gates.runs == 1)
+        await async_wait_until(lambda: gates.runs == 1)
         it.broker.lost.add(key)
         it.broker.drop_connections()
         await it.broker.until(lambda: bool(it.broker.settle_frames))
@@ -100,7 +101,7 @@ async def test_a_task_that_was_delivered_again_runs_once() -> None:
     gates = Gates()
     async with running_worker(gates.app) as it:
         key = it.broker.submit("gated", NO_ARGUMENTS)
-        await until(lambda: gates.runs == 1)
+        await async_wait_until(lambda: gates.runs == 1)
         it.broker.peers[0].push(Deliver((it.broker.leased[key],)))
         gates.let_go()
         await it.broker.settlement(key)
@@ -133,7 +134,7 @@ async def test_a_drain_takes_no_new_work_and_finishes_what_runs() -> None:
     gates = Gates()
     async with running_worker(gates.app) as it:
         key = it.broker.submit("gated", NO_ARGUMENTS)
-        await until(lambda: gates.runs == 1)
+        await async_wait_until(lambda: gates.runs == 1)
         it.worker.drain()
         await it.broker.until(lambda: bool(it.broker.of_type(SetCapacity)))
         late = it.broker.submit("gated", NO_ARGUMENTS)
@@ -166,9 +167,9 @@ async def test_a_task_that_comes_while_a_drain_waits_for_the_broker_is_finished(
         it.broker.submit("quick", NO_ARGUMENTS)
         await it.broker.until(lambda: bool(it.broker.settle_frames))
         it.worker.drain()
-        await until(lambda: gates.runs == 1)
+        await async_wait_until(lambda: gates.runs == 1)
         it.broker.settle_gate.set()
-        await until(lambda: it.worker.counts.unsettled == 0)
+        await async_wait_until(lambda: it.worker.counts.unsettled == 0)
         gates.let_go()
         assert await it.exit_code() == EXIT_OK
         assert it.broker.settled[late[0]].cause == Cause.DONE
@@ -188,7 +189,7 @@ async def test_running_tasks_are_requeued_after_the_grace_period_or_a_second_sig
     gates = Gates()
     async with running_worker(gates.app, WorkerOptions(grace_s=600.0 if is_hurried else 0.1)) as it:
         key = it.broker.submit("gated", NO_ARGUMENTS)
-        await until(lambda: gates.runs == 1)
+        await async_wait_until(lambda: gates.runs == 1)
         it.worker.drain()
         if is_hurried:
             it.worker.stop_now()
@@ -201,7 +202,7 @@ async def test_a_drain_survives_a_broker_that_comes_back() -> None:
     gates = Gates()
     async with running_worker(gates.app) as it:
         key = it.broker.submit("gated", NO_ARGUMENTS)
-        await until(lambda: gates.runs == 1)
+        await async_wait_until(lambda: gates.runs == 1)
         it.worker.drain()
         it.broker.drop_connections()
         await it.broker.until(lambda: it.broker.registrations == 2)
@@ -256,7 +257,7 @@ async def test_extension_moves_the_local_deadline() -> None:
 
     async with running_worker(gates.app) as it:
         longer = it.broker.submit("extended", NO_ARGUMENTS, timeout_ms=1_000)
-        await until(is_extended.is_set)
+        await async_wait_until(is_extended.is_set)
         control = it.broker.submit("gated", NO_ARGUMENTS, timeout_ms=1_000)
         assert (await it.broker.settlement(control)).cause == Cause.TIMEOUT
         assert it.worker.counts.running == 1
@@ -276,7 +277,7 @@ async def test_an_extension_of_a_lost_lease_stops_the_task_and_frees_its_slot() 
 
     async with running_worker(gates.app, WorkerOptions(concurrency=1)) as it:
         key = it.broker.submit("extended", NO_ARGUMENTS)
-        await until(lambda: gates.loop is not None)
+        await async_wait_until(lambda: gates.loop is not None)
         it.broker.revoke(key)
         gates.let_go()
         after = it.broker.submit("gated", NO_ARGUMENTS)

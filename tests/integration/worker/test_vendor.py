@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import httpx
 import pytest
 
-from tests.integration.worker.harness import until, worker_of_broker
+from tests.integration.worker.harness import worker_of_broker
 from tests.support.logged import logged
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq import App, Breaker, Concurrency, Rate, Snooze
@@ -66,7 +66,7 @@ async def calling(app, broker, vendor, count, *, pause="llm", **options):
                 worker_of_broker(app, broker.address, concurrency=SLOTS),
                 worker_of_broker(app, broker.address, concurrency=SLOTS),
             ):
-                await until(lambda: len(vendor.log) == RUNNING)
+                await async_wait_until(lambda: len(vendor.log) == RUNNING)
                 vendor.is_answering.set()
                 yield
 
@@ -123,7 +123,7 @@ async def test_items_that_wait_for_their_batch_go_back_when_another_pauses_their
 
     handles = index.send_many([(number,) for number in range(3)])
     async with worker_of_broker(app, broker.address):
-        await until(lambda: bool(batches))
+        await async_wait_until(lambda: bool(batches))
         await settled(app)
 
     assert batches == [[0, 1]]
@@ -135,7 +135,7 @@ async def test_worker_logs_a_pause_that_names_no_limit(app, broker):
         async with calling(
             app, broker, vendor := Vendor(429), 30, pause="lmm", concurrency=Concurrency(50, name="llm")
         ):
-            await until(lambda: bool(log.lines("unknown_limit")))
+            await async_wait_until(lambda: bool(log.lines("unknown_limit")))
             await settled(app)
 
     assert vendor.log == [429] * RUNNING

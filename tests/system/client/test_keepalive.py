@@ -5,15 +5,14 @@ from __future__ import annotations
 import asyncio
 import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 import pytest
 
-from lab.processes import wait_until
 from tests.integration.client.driver import FLAVOURS, ClientDriver
 from tests.integration.client.fake_broker import FakeBroker, Fault
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, wait_until
 from tq import ids, messages
 from tq.client.transport.aio_connection import ClientConnection
 from tq.client.transport.send_buffer import SendBufferProbe
@@ -155,14 +154,10 @@ def test_probe_reports_progress_only_while_the_peer_reads() -> None:
         with suppress(BlockingIOError):
             while True:
                 sent += sender.send(PAYLOAD)
-        until(lambda: not backlog.is_draining(sender))
+        wait_until(lambda: not backlog.is_draining(sender))
         peer.recv(sent // 2, socket.MSG_WAITALL)
-        until(lambda: backlog.is_draining(sender))
-        until(lambda: not backlog.is_draining(sender))
-
-
-def until(condition: Callable[[], bool]) -> None:
-    wait_until(condition, DEADLINE_S, what=lambda: "bytes that move, or that stop")
+        wait_until(lambda: backlog.is_draining(sender))
+        wait_until(lambda: not backlog.is_draining(sender))
 
 
 def test_a_connection_that_has_just_closed_is_not_draining():

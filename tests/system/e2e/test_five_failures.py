@@ -5,6 +5,7 @@ import random
 import re
 import sys
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from pathlib import Path
 from uuid import uuid4
 
@@ -26,6 +27,7 @@ NEIGHBOURS = 3
 GOOD, BAD = "2030.1", "2030.2"
 PAGES = ["quarterly report", "revenue doubled"]
 SETUP_WAIT_S = 240
+wait_for_setup = partial(wait_until, timeout=SETUP_WAIT_S, every=0.1)
 
 
 class Service:
@@ -69,10 +71,6 @@ class Service:
         return self.site.client.get_task(url.rpartition("/")[2])
 
 
-def wait_for(condition, what):
-    wait_until(condition, SETUP_WAIT_S, what=lambda: what, every=0.1)
-
-
 @contextmanager
 def five_failures(directory):
     """Yield the service, the poisoned document and the crash's neighbours, once all five are in place."""
@@ -82,25 +80,31 @@ def five_failures(directory):
         # --max-memory adds the supervisor, which replaces a process that crashes.
         service.start_worker("documents-1", GOOD, "--concurrency", "8", "--max-memory", "2GB")
         service.start_worker("summaries-1", GOOD, "--queues", "summaries", "--concurrency", "1")
-        wait_for(lambda: "Uvicorn running" in service.web.log_tail(), "the web service did not start")
+        wait_for_setup(
+            lambda: "Uvicorn running" in service.web.log_tail(), what="the web service did not start"
+        )
 
         neighbours = [service.upload("neighbour") for _ in range(NEIGHBOURS)]
         scan = service.upload("scanner")
         service.summarize(neighbours[0])
-        wait_for((directory / "deadlocked").exists, "no summary deadlocked")
+        wait_for_setup((directory / "deadlocked").exists, what="no summary deadlocked")
         service.start_worker("summaries-2", BAD, "--queues", "summaries", PLANTED_BUG="1")
         for url in (*neighbours[1:], scan):
             service.summarize(url)
-        wait_for(lambda: service.task_of(scan).status == "dead_letter", "the scan is not a dead letter")
+        wait_for_setup(
+            lambda: service.task_of(scan).status == "dead_letter", what="the scan is not a dead letter"
+        )
 
         poisoned = service.upload("globex", [*PAGES, " "])
-        wait_for(lambda: all(map(service.is_in_review, (*neighbours, poisoned))), "a draft is missing")
+        wait_for_setup(
+            lambda: all(map(service.is_in_review, (*neighbours, poisoned))), what="a draft is missing"
+        )
 
         service.vendor.down_until = math.inf
         for _ in range(3):
             service.upload("acme")
-        wait_for(lambda: client.stats().broken_keys, "the breaker did not open")
-        wait_for(lambda: client.releases().releases[0].failed >= 3, "the bad release did not fail")
+        wait_for_setup(lambda: client.stats().broken_keys, what="the breaker did not trip")
+        wait_for_setup(lambda: client.releases().releases[0].failed >= 3, what="the bad release did not fail")
         yield service, poisoned, neighbours
 
 

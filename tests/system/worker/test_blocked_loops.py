@@ -7,7 +7,8 @@ import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from tests.integration.worker.harness import RunningWorker, running_worker, until
+from tests.integration.worker.harness import RunningWorker, running_worker
+from tests.support.waiting import async_wait_until
 from tq.app.app import App
 from tq.app.values.serialization import pack_arguments
 from tq.task import Cause
@@ -50,7 +51,7 @@ async def with_a_new_loop(shop: Shop) -> AsyncIterator[RunningWorker]:
     async with running_worker(shop.app, WorkerOptions(concurrency=2)) as it:
         blocker = it.broker.submit("block", NO_ARGUMENTS, timeout_ms=100)
         assert (await it.broker.settlement(blocker)).cause == Cause.TIMEOUT
-        await until(lambda: shop.starts == 2)
+        await async_wait_until(lambda: shop.starts == 2)
         try:
             yield it
         finally:
@@ -62,10 +63,10 @@ async def test_task_cancelled_during_hooks_does_not_start() -> None:
     shop = Shop(fails=False)
     async with with_a_new_loop(shop) as it:
         key = it.broker.submit("count", NO_ARGUMENTS)
-        await until(lambda: it.worker.counts.running == 1)
+        await async_wait_until(lambda: it.worker.counts.running == 1)
         it.broker.abort(key)
         after = it.broker.submit("count", NO_ARGUMENTS)  # arrives after the abort
-        await until(lambda: it.worker.counts.running == 2)
+        await async_wait_until(lambda: it.worker.counts.running == 2)
         shop.may_open.set()
         assert (await it.broker.settlement(key)).cause == Cause.CANCELLED
         assert (await it.broker.settlement(after)).cause == Cause.DONE
@@ -86,7 +87,7 @@ async def test_failed_hooks_requeue_waiting_tasks_and_are_retried() -> None:
     shop = Shop(fails=True)
     async with with_a_new_loop(shop) as it:
         key = it.broker.submit("count", NO_ARGUMENTS)
-        await until(lambda: it.worker.counts.running == 1)
+        await async_wait_until(lambda: it.worker.counts.running == 1)
         shop.may_open.set()
         outcome = await it.broker.settlement(key)
         assert (outcome.cause, outcome.delay_ms > 0) == (Cause.RELEASED, True)
@@ -102,7 +103,7 @@ async def test_tasks_behind_a_blocker_do_not_each_replace_the_loop() -> None:
     async with running_worker(shop.app, WorkerOptions(concurrency=4)) as it:
         try:
             blocker = it.broker.submit("block", NO_ARGUMENTS, timeout_ms=100)
-            await until(shop.is_blocked.is_set)
+            await async_wait_until(shop.is_blocked.is_set)
             waiting = [it.broker.submit("count", NO_ARGUMENTS, timeout_ms=100) for _ in range(3)]
             assert [(await it.broker.settlement(key)).cause for key in waiting] == 3 * [Cause.RELEASED]
             assert (await it.broker.settlement(blocker)).cause == Cause.TIMEOUT

@@ -1,7 +1,7 @@
 """Results of child processes gather in the worker, while the children keep their queues."""
 
-from tests.integration.worker.harness import until
 from tests.integration.worker.held_results import QUICK, gathering
+from tests.support.waiting import async_wait_until
 from tq.task import Cause
 from tq.worker.executors import processes
 
@@ -23,7 +23,7 @@ async def test_a_child_keeps_its_queue_while_it_finishes_tasks(tmp_path, monkeyp
         (child,) = pool.ready_children()
         before = {child: child.tasks_run}
         scene.open(0)
-        await until(lambda: child.tasks_run > before[child])
+        await async_wait_until(lambda: child.tasks_run > before[child])
 
         pool._check_stalls(before)
         assert len(child.runs) == 3

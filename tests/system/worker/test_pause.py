@@ -4,8 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from tests.integration.worker.harness import prefetch, running_worker, until
+from tests.integration.worker.harness import prefetch, running_worker
 from tests.support.logged import logged
+from tests.support.waiting import async_wait_until
 from tq import App, Snooze, Unsupported
 from tq.app.values.serialization import pack_arguments
 from tq.clock import ManualClock
@@ -66,7 +67,7 @@ async def test_task_that_arrives_before_the_pause_is_acknowledged_waits_for_it(t
         it.broker.submit("thread", arguments)
         await it.broker.until(lambda: bool(it.broker.settle_frames))
         covered, other = it.broker.submit("thread", arguments), it.broker.submit("thread", arguments)
-        await until(lambda: len(it.session.held_leases()) == 3)
+        await async_wait_until(lambda: len(it.session.held_leases()) == 3)
         it.session.on_recall(Recall((covered,)))
         it.broker.settle_gate.set()
 

@@ -16,9 +16,9 @@ import pytest
 
 from lab.processes import wait_until
 from tests.integration.worker import victim
-from tests.integration.worker.harness import RunningWorker, running_worker, until
+from tests.integration.worker.harness import RunningWorker, running_worker
 from tests.support.paths import ROOT
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.app.app import App
 from tq.app.context import current
 from tq.app.values.serialization import pack_arguments
@@ -163,7 +163,7 @@ async def waiting_for_a_child(
         await asyncio.to_thread(module.write_text, text)
         await it.broker.settlement(it.broker.submit("process.exit_with", arguments(1)))
         key = it.broker.submit("process.double", arguments(21), timeout_ms=60_000)
-        await until(lambda: it.worker.counts.running == 1)
+        await async_wait_until(lambda: it.worker.counts.running == 1)
         yield it, key
 
 
@@ -196,7 +196,7 @@ async def test_a_child_that_is_killed_as_its_task_ends_gets_no_other(tmp_path: P
     async with running_worker(victim.make_app(), replace(OPTIONS, concurrency=2)) as it:
         first = it.broker.submit("process.exit_on_request", arguments(str(tmp_path)))
         second = it.broker.submit("process.double", arguments(21))  # waits: the other child only starts
-        await until(lambda: it.worker.counts.running == 2)
+        await async_wait_until(lambda: it.worker.counts.running == 2)
         # Block the worker while the result arrives, so that it sees the cancel first.
         (tmp_path / "end").touch()
         wait_until((tmp_path / "ended").exists, DEADLINE_S, what=lambda: "the outcome was not sent")
@@ -226,7 +226,7 @@ async def test_children_end_when_their_worker_ends() -> None:
     async with running_worker(victim.make_app(), OPTIONS) as it:
         outcome = await it.broker.settlement(it.broker.submit("process.pid", arguments()))
         pid = msgpack.unpackb(outcome.result)
-    await until(lambda: not os.path.exists(f"/proc/{pid}"))
+    await async_wait_until(lambda: not os.path.exists(f"/proc/{pid}"))
 
 
 async def test_a_worker_whose_children_cannot_load_the_app_does_not_start() -> None:

@@ -13,9 +13,9 @@ import pytest
 
 from lab.processes import wait_until
 from tests.integration.worker import victim
-from tests.integration.worker.harness import prefetch, running_worker, until
+from tests.integration.worker.harness import prefetch, running_worker
 from tests.support.paths import ROOT
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq import App
 from tq.clock import ManualClock
 from tq.limits import PREFETCH_WAIT_MS_MAX
@@ -148,7 +148,7 @@ async def test_a_worn_child_works_until_its_replacement_is_ready(tmp_path, monke
         module.write_text(f"open({str(gate)!r}).read()\n{source}")
         (old,) = {await pid_of(it) for _ in range(10)}
         await asyncio.to_thread(gate.write_text, "")
-        await until(lambda: not Path(f"/proc/{old}").exists())
+        await async_wait_until(lambda: not Path(f"/proc/{old}").exists())
         assert await pid_of(it) != old
 
 
@@ -164,7 +164,7 @@ async def test_a_child_that_loads_slowly_is_reported_and_awaited(tmp_path, monke
     )
 
     async def open_gate():
-        await until(lambda: len(warnings) >= 2)
+        await async_wait_until(lambda: len(warnings) >= 2)
         await asyncio.to_thread((tmp_path / "gate").write_text, "")
 
     opening = asyncio.create_task(open_gate())

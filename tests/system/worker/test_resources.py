@@ -7,10 +7,10 @@ import msgpack
 import psutil
 import pytest
 
-from tests.integration.worker.harness import running_worker, until
+from tests.integration.worker.harness import running_worker
 from tests.support.logged import logged
 from tests.support.paths import ROOT
-from tests.support.waiting import wait_until
+from tests.support.waiting import async_wait_until, wait_until
 from tq import App
 from tq.app.loading import load_app
 from tq.app.values.serialization import pack_arguments
@@ -78,7 +78,7 @@ async def test_a_child_opens_a_resource_outside_the_time_limit_but_not_forever(d
 
     async def wait_in_opening(ms):
         key = send(it, "predict")
-        await until(lambda: any(each.items[0][:2] == key for each in it.broker.of_type(Extend)))
+        await async_wait_until(lambda: any(each.items[0][:2] == key for each in it.broker.of_type(Extend)))
         clock.advance(ms)
         return key
 
@@ -99,7 +99,7 @@ async def test_a_child_takes_the_lowest_free_index(directory):
         index, second, _ = await result(it, send(it, "identify"))
         assert index == "1"
         busy = send(it, "identify", "end")
-        await until(lambda: it.worker.counts.running == 2)
+        await async_wait_until(lambda: it.worker.counts.running == 2)
         (directory / "crash").touch()
         assert (await it.broker.settlement(crash)).cause == Cause.CRASH
         assert (await result(it, send(it, "identify")))[0] == "0"
@@ -123,7 +123,7 @@ async def test_a_replacement_has_the_same_index_runs_alone_and_changed_code_is_l
             while pid == old:
                 index, pid, siblings = await result(it, send(it, "identify"))
             assert index == "0" and old not in siblings
-            await until(lambda: "code_changed" in log.text)
+            await async_wait_until(lambda: "code_changed" in log.text)
     (line,) = log.lines("code_changed")
     assert f"{module} has changed" in line["message"] and "restart the worker" in line["message"]
 

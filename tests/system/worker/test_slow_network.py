@@ -9,9 +9,9 @@ import pytest
 from lab.processes import TCP_ONLY, broker_address, start_worker
 from lab.slow_proxy import SlowProxies
 from tests.integration.worker.broker_double import BrokerDouble
-from tests.integration.worker.harness import running_worker, until
+from tests.integration.worker.harness import running_worker
 from tests.support.brokers import start_broker
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq import Client
 from tq.app.app import App
 from tq.task import PAYLOAD_BYTES_MAX
@@ -66,7 +66,7 @@ async def test_drain_waits_for_a_result_in_flight(app: App, monkeypatch: pytest.
     with SlowProxies(BYTES_PER_S) as lines:
         async with running_worker(app, broker=FarBroker(lines)) as it:
             key = it.broker.submit("large")
-            await until(lambda: it.worker.counts.unsettled == 1)
+            await async_wait_until(lambda: it.worker.counts.unsettled == 1)
             it.worker.drain()
             assert await it.exit_code() == runtime.EXIT_OK
             assert len(it.broker.settled[key].result) == RESULT_BYTES

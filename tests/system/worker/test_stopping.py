@@ -17,9 +17,9 @@ import msgpack
 import pytest
 
 from tests.integration.worker import victim
-from tests.integration.worker.harness import POLL_S, running_worker, seconds_of, until
+from tests.integration.worker.harness import POLL_S, running_worker, seconds_of
 from tests.support.logged import logged
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.app.app import App
 from tq.app.context import current
 from tq.app.control import Stopped
@@ -78,7 +78,7 @@ async def test_a_slot_is_free_within_a_second_of_a_cancel(handler: str) -> None:
     async with running_worker(victim.make_app(), options()) as it:
         await it.broker.settlement(it.broker.submit(double_in_executor_of(handler), TWENTY_ONE))
         stuck = it.broker.submit(handler, NO_ARGUMENTS)
-        await until(lambda: it.worker.counts.running == 1)
+        await async_wait_until(lambda: it.worker.counts.running == 1)
         it.broker.abort(stuck, "not needed any more")
         outcome, seconds = await seconds_of(it.broker.settlement(stuck))
         assert outcome.cause == Cause.CANCELLED
@@ -138,12 +138,12 @@ async def test_worker_stall_does_not_count_toward_abandonment() -> None:
 
         async with running_worker(app, WorkerOptions(), clock=clock) as it:
             key = it.broker.submit("polite", NO_ARGUMENTS)
-            await until(lambda: it.worker.counts.running == 1)
+            await async_wait_until(lambda: it.worker.counts.running == 1)
             it.broker.abort(key)
-            await until(is_signalled.is_set)
+            await async_wait_until(is_signalled.is_set)
             looks = clock.looks
             clock.ahead_ms = 10_000
-            await until(lambda: clock.looks >= looks + SWEEPS)
+            await async_wait_until(lambda: clock.looks >= looks + SWEEPS)
             may_leave.set()
             assert (await it.broker.settlement(key)).cause == Cause.CANCELLED
             assert log.lines("handler_abandoned") == []
@@ -152,7 +152,7 @@ async def test_worker_stall_does_not_count_toward_abandonment() -> None:
 async def test_tasks_on_a_blocked_loop_are_requeued() -> None:
     async with running_worker(victim.make_app(), options(3)) as it:
         patient = it.broker.submit("async.sleep_async", NO_ARGUMENTS)
-        await until(lambda: it.worker.counts.running == 1)
+        await async_wait_until(lambda: it.worker.counts.running == 1)
         blocker = it.broker.submit("async.block_async", NO_ARGUMENTS, timeout_ms=LIMIT_MS)
         assert (await it.broker.settlement(blocker)).cause == Cause.TIMEOUT
         outcome = await it.broker.settlement(patient)
@@ -187,7 +187,7 @@ async def test_an_abandoned_handler_goes_no_further_when_its_call_returns() -> N
         assert (await it.broker.settlement(key)).cause == Cause.TIMEOUT
         assert it.worker.counts.abandoned == 1
         returning.send(b"x")
-        await until(lambda: it.worker.counts.abandoned == 0)
+        await async_wait_until(lambda: it.worker.counts.abandoned == 0)
         assert not went_on.is_set()
     returning.close()
     waiting.close()
@@ -223,11 +223,11 @@ async def test_a_stop_lets_an_import_finish(kind, tmp_path, monkeypatch) -> None
     app.task(name="importing")(importing if kind == "thread" else importing_async)
     async with running_worker(app, WorkerOptions(concurrency=1)) as it:
         key = it.broker.submit("importing", NO_ARGUMENTS)
-        await until(gate.has_begun.is_set)
+        await async_wait_until(gate.has_begun.is_set)
         it.broker.abort(key)
         assert (await it.broker.settlement(key)).cause == Cause.CANCELLED
         gate.may_end.set()
-        await until(lambda: it.worker.counts.abandoned == 0)
+        await async_wait_until(lambda: it.worker.counts.abandoned == 0)
 
     assert sys.modules.pop(name).is_whole
 
@@ -268,13 +268,13 @@ async def test_endless_code_is_stopped_in_a_script_and_beside_a_lock(
 
     async with running_worker(app, WorkerOptions(concurrency=1)) as it:
         key = it.broker.submit("endless", NO_ARGUMENTS)
-        await until(gate.has_begun.is_set)
+        await async_wait_until(gate.has_begun.is_set)
         it.broker.abort(key)
         try:
-            await until(has_stopped.is_set)
+            await async_wait_until(has_stopped.is_set)
         finally:
             gate.is_open = False
-        await until(lambda: it.worker.counts.abandoned == 0)
+        await async_wait_until(lambda: it.worker.counts.abandoned == 0)
 
     assert not gate.lock.locked()
 
@@ -296,10 +296,10 @@ async def test_a_stop_leaves_no_lock_held() -> None:
     async with running_worker(app, WorkerOptions(concurrency=1)) as it:
         with lock:
             key = it.broker.submit("locking", NO_ARGUMENTS)
-            await until(is_waiting.is_set)
+            await async_wait_until(is_waiting.is_set)
             it.broker.abort(key)
             assert (await it.broker.settlement(key)).cause == Cause.CANCELLED
-        await until(lambda: it.worker.counts.abandoned == 0)
+        await async_wait_until(lambda: it.worker.counts.abandoned == 0)
 
     assert not lock.locked()
 
@@ -324,9 +324,9 @@ async def test_cleanup_that_never_ends_is_interrupted() -> None:
 
     async with running_worker(app, WorkerOptions(concurrency=1)) as it:
         key = it.broker.submit("entering", NO_ARGUMENTS)
-        await until(has_begun.is_set)
+        await async_wait_until(has_begun.is_set)
         it.broker.abort(key)
-        await until(has_ended.is_set)
+        await async_wait_until(has_ended.is_set)
         assert (await it.broker.settlement(key)).cause == Cause.CANCELLED
 
 
@@ -361,8 +361,8 @@ async def test_a_stop_is_repeated_only_if_a_finalizer_discards_it(kind) -> None:
     app.task(name="finalizing")(finalizing if kind == "thread" else finalizing_async)
     async with running_worker(app, WorkerOptions(concurrency=1)) as it:
         key = it.broker.submit("finalizing", NO_ARGUMENTS)
-        await until(has_begun.is_set)
+        await async_wait_until(has_begun.is_set)
         it.broker.abort(key)
-        await until(lambda: len(places) == 3)
+        await async_wait_until(lambda: len(places) == 3)
 
     assert places == ["finalizer", "handler", "end of the cleanup"]

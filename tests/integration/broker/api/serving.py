@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import TypeVar, cast
@@ -37,12 +37,9 @@ class Serving:
     port: int
     writers: list[asyncio.StreamWriter]
 
-    async def until(self, condition: Callable[[], object]) -> None:
-        await async_wait_until(condition)
-
     async def until_held(self, count: int) -> None:
         """Wait until the backend is holding `count` replies."""
-        await self.until(lambda: self.backend.held_count >= count)
+        await async_wait_until(lambda: self.backend.held_count >= count)
 
     async def connect_raw(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Open a connection without sending a hello."""

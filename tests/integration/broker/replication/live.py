@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from asyncio import Future
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
@@ -11,6 +10,7 @@ from random import Random
 from time import monotonic
 
 from lab.ports import ReservedPort
+from tests.support.waiting import async_wait_until
 from tq.broker.replication.cluster.peer_disks import PeerDisks
 from tq.broker.replication.cluster.raft_log import NodeIdentity, RaftLog
 from tq.broker.replication.journal.records import EntryId
@@ -237,7 +237,7 @@ class LiveCluster:
             ]
             return max(found, key=lambda node: node.log.status.term, default=None)
 
-        await until(lambda: leading() is not None)
+        await async_wait_until(lambda: leading() is not None)
         found = leading()
         assert found is not None
         return found
@@ -255,18 +255,8 @@ class LiveCluster:
     async def agree(self) -> None:
         """Every running node has told the same."""
         live = [node for node in self.nodes.values() if node.is_up]
-        await until(lambda: len({len(node.committed) for node in live}) == 1)
+        await async_wait_until(lambda: len({len(node.committed) for node in live}) == 1)
         assert all(node.committed == live[0].committed for node in live)
-
-
-async def until(condition: Callable[[], bool], seconds: float = 60.0) -> None:
-    """Wait for a condition that some callback of this loop will make true."""
-    end = monotonic() + seconds
-    while not condition():
-        assert monotonic() < end, "the condition was not met in time"
-        tick: Future[None] = asyncio.get_running_loop().create_future()
-        asyncio.get_running_loop().call_later(0.002, tick.set_result, None)
-        await tick
 
 
 def _unexpected(link: EntryId) -> None:

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.integration.broker.replication.live import LiveCluster, single_node_raft, until
+from tests.integration.broker.replication.live import LiveCluster, single_node_raft
+from tests.support.waiting import async_wait_until
 from tq.broker.replication.journal.rocks import Journal
 from tq.broker.replication.raft.membership import Configuration, MemberSpec
 from tq.broker.replication.syncer import SMALL_ENTRY_BYTES_MAX
@@ -74,7 +75,7 @@ async def test_transfer_moves_the_leadership_and_read_index_follows_it(tmp_path:
         assert await leader.log.read_index() >= index
         target = next(node for node in cluster.nodes.values() if node is not leader)
         await leader.log.transfer(target.name)
-        await until(lambda: target.log.is_leader)
+        await async_wait_until(lambda: target.log.is_leader)
         assert await target.log.read_index() > index
         with pytest.raises(BrokerUnavailable):
             await leader.log.read_index()

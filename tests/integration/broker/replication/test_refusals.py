@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack, suppress
 
-from tests.integration.broker.replication.live import until
 from tests.integration.broker.replication.transports import RecordingCallbacks, frame, transport
 from tests.support.logged import logged
+from tests.support.waiting import async_wait_until
 from tests.unit.broker.replication.single_core import SingleCore
 from tq.broker.replication.cluster.peer_disks import disk_mismatch_error
 from tq.broker.replication.raft.messages import PreVote, PreVoteRequest, Refusal, VoteRequest, WallTime
@@ -26,7 +26,9 @@ async def test_refused_node_gets_the_reason_and_logs_it_once() -> None:
         b._check_disk = refuse
         host, port = await b.open("127.0.0.1", 0)
         a.set_peers([("b", f"{host}:{port}")])
-        await until(lambda: len([None for _, _, message in callbacks.heard if type(message) is Refusal]) >= 3)
+        await async_wait_until(
+            lambda: len([None for _, _, message in callbacks.heard if type(message) is Refusal]) >= 3
+        )
         assert "b refuses this node: a connected with another data directory" in a.refusals["b"]
         assert len(log.lines("refused_by_peer")) == 1
         assert log.lines("refused_by_peer")[0]["message"] == a.refusals["b"]
@@ -43,13 +45,13 @@ async def test_refusal_is_remembered_until_the_peer_speaks_as_one_of_the_cluster
             stack.push_async_callback(each.close)
         host, port = await b.open("127.0.0.1", 0)
         a.set_peers([("b", f"{host}:{port}")])
-        await until(lambda: bool(a.connected and b.connected))
+        await async_wait_until(lambda: bool(a.connected and b.connected))
         b.send("a", Refusal(0, "it is none of ours"))
         b.send("a", WallTime(0, 1))
-        await until(lambda: len(callbacks.heard) == 2)
+        await async_wait_until(lambda: len(callbacks.heard) == 2)
         assert a.refusals == {"b": "b refuses this node: it is none of ours"}
         b.send("a", PreVoteRequest(1, 5, 9, 1))
-        await until(lambda: a.refusals == {})
+        await async_wait_until(lambda: a.refusals == {})
 
 
 async def test_unauthenticated_peer_gets_no_reason() -> None:

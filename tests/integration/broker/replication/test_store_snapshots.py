@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.broker.replication.live import until
 from tests.support.logged import logged
+from tests.support.waiting import async_wait_until
 from tq.broker.replication.cluster.snapshots import StoreSnapshots, finish_install, has_pending_install
 from tq.broker.replication.journal.records import EntryId
 from tq.broker.replication.raft.interfaces import SnapshotInfo
@@ -59,7 +59,7 @@ async def made(side: SnapshotNode) -> tuple[StoreSnapshots, SnapshotInfo]:
     store.write(ROWS)
     snapshots = side.open(store)
     snapshots.make()
-    await until(lambda: snapshots.newest() is not None)
+    await async_wait_until(lambda: snapshots.newest() is not None)
     store.close()
     info = snapshots.newest()
     assert info is not None
@@ -93,7 +93,7 @@ async def test_snapshot_takes_the_place_of_the_store_at_the_next_start(tmp_path:
     target = b.open()
     copy(source, target, info)
     target.install(info, lambda _: None)
-    await until(lambda: b.restarts == 1)
+    await async_wait_until(lambda: b.restarts == 1)
     source.close()
     target.close()
     assert rows(b.directory) == [(b"old", b"state")]
@@ -114,7 +114,7 @@ async def test_transfer_continues_after_a_restart_of_the_receiver(tmp_path: Path
     assert second.begin(info) >= 12_000
     copy(source, second, info)
     second.install(info, lambda _: None)
-    await until(lambda: b.restarts == 1)
+    await async_wait_until(lambda: b.restarts == 1)
     source.close()
     second.close()
     another = info._replace(digest=b"x" * 32)
@@ -132,7 +132,7 @@ async def test_stream_with_one_changed_byte_is_never_installed(tmp_path: Path) -
     stream.write_bytes(content)
     outcome: list[bool] = []
     target.install(info, outcome.append)
-    await until(lambda: bool(outcome) or b.restarts > 0)
+    await async_wait_until(lambda: bool(outcome) or b.restarts > 0)
     assert (outcome, b.restarts) == ([False], 0)
     assert finish_install(b.directory) is None
     assert target.begin(info) == 0
@@ -150,7 +150,7 @@ async def test_crash_within_the_swap_is_finished_by_the_next_start(tmp_path: Pat
     target = b.open()
     copy(source, target, info)
     target.install(info, lambda _: None)
-    await until(lambda: b.restarts == 1)
+    await async_wait_until(lambda: b.restarts == 1)
     source.close()
     target.close()
     root = b.directory / "snapshots"
@@ -196,7 +196,7 @@ async def test_unpacked_snapshot_is_on_the_disk_once(tmp_path: Path) -> None:
     target = b.open()
     copy(source, target, info)
     target.install(info, lambda _: None)
-    await until(lambda: b.restarts == 1)
+    await async_wait_until(lambda: b.restarts == 1)
     source.close()
     target.close()
     held = sum(path.stat().st_size for path in (b.directory / "snapshots").rglob("*") if path.is_file())
@@ -219,6 +219,6 @@ async def test_snapshot_is_refused_while_there_is_no_space_for_it(tmp_path: Path
     assert not target.is_backing_off
     copy(source, target, info)
     target.install(info, outcome.append)
-    await until(lambda: b.restarts == 1)
+    await async_wait_until(lambda: b.restarts == 1)
     source.close()
     target.close()

@@ -13,9 +13,10 @@ import trustme
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.integration.broker.replication.live import SECRET, until
+from tests.integration.broker.replication.live import SECRET
 from tests.integration.broker.replication.transports import RecordingCallbacks, frame, transport
 from tests.support.logged import logged
+from tests.support.waiting import async_wait_until
 from tq.broker.replication.cluster.member import configured_node_id, initial_configuration
 from tq.broker.replication.cluster.peer_disks import PeerDisks
 from tq.broker.replication.raft import messages as m
@@ -179,15 +180,15 @@ async def test_frames_arrive_in_order_and_a_new_stream_closes_the_older_one_firs
     )
     host, port = await b.open("127.0.0.1", 0)
     a.set_peers([("b", f"{host}:{port}")])
-    await until(lambda: bool(callbacks_a.peers) and bool(callbacks_b.peers))
+    await async_wait_until(lambda: bool(callbacks_a.peers) and bool(callbacks_b.peers))
     for message in EXAMPLES:
         a.send("b", message)
-    await until(lambda: len(callbacks_b.heard) == len(EXAMPLES))
+    await async_wait_until(lambda: len(callbacks_b.heard) == len(EXAMPLES))
     assert [message for _, _, message in callbacks_b.heard] == EXAMPLES
     assert b.client_address("a") == "a:6379"
     again.set_peers([("b", f"{host}:{port}")])
-    await until(lambda: len(callbacks_b.peers) >= 2)
-    await until(lambda: ("a", 1) in callbacks_b.gone)
+    await async_wait_until(lambda: len(callbacks_b.peers) >= 2)
+    await async_wait_until(lambda: ("a", 1) in callbacks_b.gone)
     assert [epoch for _, epoch in callbacks_b.peers] == sorted({epoch for _, epoch in callbacks_b.peers})
     for each in (a, b, again):
         await each.close()
@@ -250,9 +251,9 @@ async def test_mutual_tls_accepts_only_certificates_of_the_cluster_ca(tmp_path: 
     host, port = await b.open("127.0.0.1", 0)
     c.set_peers([("b", f"{host}:{port}")])
     a.set_peers([("b", f"{host}:{port}")])
-    await until(lambda: bool(callbacks_a.peers) and bool(callbacks_b.peers))
+    await async_wait_until(lambda: bool(callbacks_a.peers) and bool(callbacks_b.peers))
     a.send("b", EXAMPLES[0])
-    await until(lambda: bool(callbacks_b.heard))
+    await async_wait_until(lambda: bool(callbacks_b.heard))
     assert callbacks_b.heard == [("a", 1, EXAMPLES[0])]
     assert (callbacks_c.peers, {peer for peer, _ in callbacks_b.peers}) == ([], {"a"})
     for each in (a, b, c):
@@ -270,7 +271,7 @@ async def test_peers_connect_despite_idle_connections_on_their_ports() -> None:
         for _ in range(UNAUTHENTICATED_MAX + 10)
     ]
     a.set_peers([("b", f"127.0.0.1:{ports[1][1]}")])
-    await until(lambda: bool(callbacks_a.peers) and bool(callbacks_b.peers))
+    await async_wait_until(lambda: bool(callbacks_a.peers) and bool(callbacks_b.peers))
     # It is the crowd that gives way, and nobody else.
     assert await crowd[-1 - UNAUTHENTICATED_MAX][0].read(1) == b""
     with pytest.raises(TimeoutError):
@@ -290,7 +291,7 @@ async def test_log_says_why_a_peer_cannot_be_reached(tmp_path: Path, monkeypatch
         a.security, b.security = security_by(ours, ours, tmp_path), security_by(theirs, ours, tmp_path)
         host, port = await b.open("127.0.0.1", 0)
         a.set_peers([("c", f"{host}:{port}"), ("d", "no..host:1"), ("e", "127.0.0.1:1")])
-        await until(lambda: len(log.lines("peer_unreachable")) == 3)
+        await async_wait_until(lambda: len(log.lines("peer_unreachable")) == 3)
         messages_by_peer = {str(line["peer"]): str(line["message"]) for line in log.lines("peer_unreachable")}
         assert "certificate" in messages_by_peer["c"]
         assert "no..host" in messages_by_peer["d"]
@@ -371,7 +372,7 @@ async def test_close_finishes_if_it_races_with_a_successful_dial() -> None:
     )
     host, port = await b.open("127.0.0.1", 0)
     a.set_peers([("b", f"{host}:{port}")])
-    await until(lambda: bool(closing))
+    await async_wait_until(lambda: bool(closing))
     async with asyncio.timeout(60):
         await closing[0]
     await b.close()

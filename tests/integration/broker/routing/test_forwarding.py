@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from tests.integration.broker.engine.harness import FakePeer, start_request
-from tests.integration.broker.replication.live import until
+from tests.support.waiting import async_wait_until
 from tq.broker.backend import Capabilities, Peer, ReplyCallback
 from tq.broker.routing.forwarding import ForwardingBackend
 from tq.broker.routing.peer_client import PeerClients
@@ -242,7 +242,7 @@ async def test_requests_that_wait_for_a_leader_find_out_together_that_there_is_n
     follower.view.leader = ""
     answers = [follower.begin(SUBMIT) for _ in range(100)]
     begun_with = follower.view.times_asked
-    await until(lambda: follower.view.times_asked >= begun_with + 3)
+    await async_wait_until(lambda: follower.view.times_asked >= begun_with + 3)
     assert follower.view.times_asked < begun_with + 100
     follower.view.leader = "a"
     assert await asyncio.gather(*answers) == [SUBMITTED] * 100
@@ -326,7 +326,7 @@ async def test_wait_for_a_task_follows_the_leader(follower: Follower) -> None:
     follower.view.leader = "b"
     for visit in list(follower.a.visits):
         visit.abort()
-    await until(lambda: bool(follower.b.asked))
+    await async_wait_until(lambda: bool(follower.b.asked))
     view = TaskView(task_id, "t", "default", COMPLETED, "", *[0] * 7, "")
     follower.b.push(TaskEnded((view,)))
     pushed = await follower.peer.next()
@@ -348,9 +348,9 @@ async def test_write_that_may_have_happened_stays_unknown_when_later_tries_are_r
 async def test_write_that_may_have_happened_stays_unknown_when_the_node_stops(follower: Follower) -> None:
     follower.a.script = {Submit: [OutcomeUnknown("deposed")]}
     submitted = follower.begin(SUBMIT)
-    await until(lambda: bool(follower.a.asked))
+    await async_wait_until(lambda: bool(follower.a.asked))
     follower.view.leader = ""
-    await until(lambda: follower.view.times_asked > 0)
+    await async_wait_until(lambda: follower.view.times_asked > 0)
     await follower.backend.stop()
     with pytest.raises(OutcomeUnknown):
         await submitted

@@ -6,10 +6,10 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from lab.network import Direct
-from tests.integration.broker.replication.live import until
 from tests.integration.broker.replication.transports import RecordingCallbacks, transport
 from tests.support.brokers import NAMES, start_cluster
 from tests.support.logged import Logged, logged
+from tests.support.waiting import async_wait_until
 from tq import Client
 from tq.broker.replication.cluster.member import ConfiguredAddresses, initial_configuration
 from tq.broker.replication.raft.membership import Configuration
@@ -28,7 +28,7 @@ async def test_peer_is_found_where_the_file_says_when_it_is_not_where_the_log_sa
     host, port = await b.open("127.0.0.1", 0)
     a = transport("a", callbacks, by_file={"b": f"{host}:{port}"})
     a.set_peers([("b", NOWHERE)])
-    await until(lambda: bool(callbacks.peers))
+    await async_wait_until(lambda: bool(callbacks.peers))
     for each in (a, b):
         await each.close()
 

@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, until
+from tests.support.waiting import async_wait_until
+from tests.system.broker.stackduck.serving import Broker, Deployment, Servers
 from tq.messages import GetHealth, Health, ListWorkers, Workers
 
 
@@ -45,15 +46,15 @@ async def until_redis_has(deployment: Deployment, *, queued=(), running=()) -> N
             sorted(member[:36] for member, _ in await deployment.running()),
         ) == (sorted(queued), sorted(running))
 
-    await until(has)
+    await async_wait_until(has)
 
 
 @asynccontextmanager
 async def redis_outage(servers: Servers, broker: Broker) -> AsyncIterator[None]:
     servers.redis.kill()
     try:
-        await until(lambda: degraded(broker))
+        await async_wait_until(lambda: degraded(broker))
         yield
     finally:
         await asyncio.to_thread(servers.redis.start)
-    await until(lambda: healthy(broker))
+    await async_wait_until(lambda: healthy(broker))

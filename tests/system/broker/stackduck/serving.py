@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import subprocess
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -17,7 +17,7 @@ import redis.asyncio as aioredis
 from lab.processes import program
 from lab.servers import PostgresServer, RedisServer
 from tests.integration.broker.api.grpc.serving import Client
-from tests.support.waiting import DEADLINE_S, async_wait_until
+from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck.pace import PACE
 from tq.broker.admission.limits import Admission, Limits
 from tq.broker.api.grpc.server import GrpcServer
@@ -84,7 +84,7 @@ class Broker:
                 found.append(job)
             return bool(found)
 
-        await until(probe)
+        await async_wait_until(probe)
         return found[0]
 
     async def complete(self, job_id: str) -> bool:
@@ -194,10 +194,6 @@ async def deployed(servers: Servers, *, with_redis: bool = True) -> AsyncIterato
         await client.aclose()
     for each in deployment.brokers:
         assert each.defects == [], each.defects
-
-
-async def until(condition: Callable[[], Coroutine[Any, Any, object]], seconds: float = DEADLINE_S) -> None:
-    await async_wait_until(condition, seconds, every=0.01)
 
 
 async def admin(deployment: Deployment, address: str, *arguments: str, code: int = 0) -> Any:

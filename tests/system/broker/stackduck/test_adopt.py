@@ -14,8 +14,9 @@ import pytest
 from lab.processes import TCP_ONLY, broker_address, program
 from tests.support.admin import Admin
 from tests.support.brokers import start_broker
+from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck import rust
-from tests.system.broker.stackduck.serving import Deployment, Servers, admin, deployed, until
+from tests.system.broker.stackduck.serving import Deployment, Servers, admin, deployed
 from tq.client.aio import AsyncClient
 from tq.ids import from_text
 from tq.messages import ForgetMany
@@ -126,7 +127,7 @@ async def test_adoption_that_is_killed_half_way_goes_on_and_keeps_every_job_as_i
                 half = await asyncio.create_subprocess_exec(
                     *command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
                 )
-                await until(ended)
+                await async_wait_until(ended)
                 with suppress(ProcessLookupError):
                     half.kill()
                 await half.wait()
@@ -263,7 +264,7 @@ async def test_check_names_what_one_store_has_and_the_other_has_not(servers: Ser
         async def put_right() -> bool:
             return len(await deployment.queue("lost")) == 1
 
-        await until(put_right)
+        await async_wait_until(put_right)
         assert (await broker.dequeued()).id == ids["queued"]
         assert (await broker.dequeued("norow")).id == ids["redis_only"]
         found = await admin(deployment, "127.0.0.1:1", "stackduck", "check")

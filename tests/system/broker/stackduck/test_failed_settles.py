@@ -7,11 +7,11 @@ import asyncio
 import asyncpg
 import pytest
 
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tests.system.broker.stackduck.conditions import degraded, healthy
 from tests.system.broker.stackduck.cutting import cutter
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import Servers, deployed, until
+from tests.system.broker.stackduck.serving import Servers, deployed
 from tests.system.broker.stackduck.workers import Worker, at_work
 from tq.errors import BrokerUnavailable, TqError
 from tq.ids import to_text
@@ -37,7 +37,7 @@ async def test_job_released_while_both_stores_are_down_runs_afterwards(servers: 
         finally:
             await asyncio.to_thread(servers.redis.start)
             await asyncio.to_thread(servers.postgres.start)
-        await until(lambda: healthy(broker))
+        await async_wait_until(lambda: healthy(broker))
         other = Worker(broker, "mail")
         await other.register(1)
         assert (await other.task(DEADLINE_S)).task_id == task.task_id
@@ -60,13 +60,13 @@ async def test_job_that_failed_after_losing_its_lease_is_completed_by_the_new_ho
         worker, task = await at_work(first, "mail")
         way.mark, way.reaches = b"\r\n", False
         sql_way.mark, sql_way.reaches = b"\0", False
-        await until(lambda: degraded(first))
+        await async_wait_until(lambda: degraded(first))
         other = Worker(second, "mail")
         await other.register(1)
         again = await other.task(DEADLINE_S)
         assert (again.task_id, again.token != task.token) == (task.task_id, True)
         way.mark = sql_way.mark = b""
-        await until(lambda: healthy(first))
+        await async_wait_until(lambda: healthy(first))
 
         await worker.ask(Settle((SettleItem(task.task_id, task.token, Cause.ERROR, b"", "boom"),)))
 
@@ -89,7 +89,7 @@ async def test_duplicate_settle_waits_for_the_first(servers: Servers, is_written
                 "SELECT pid FROM pg_stat_activity"
                 " WHERE wait_event_type = 'Lock' AND query LIKE '%UPDATE jobs%'"
             )
-            await until(lambda: deployment.sql(waiting))
+            await async_wait_until(lambda: deployment.sql(waiting))
             again = asyncio.ensure_future(worker.settle(task, b"3"))
             if not is_written:
                 await deployment.sql(waiting.replace("SELECT pid", "SELECT pg_cancel_backend(pid)"))

@@ -7,7 +7,8 @@ import json
 
 import pytest
 
-from tests.system.broker.stackduck.serving import Servers, deployed, until
+from tests.support.waiting import async_wait_until
+from tests.system.broker.stackduck.serving import Servers, deployed
 from tq.ids import from_text, new_id, to_text
 from tq.messages import GetStats, GetTask, ListTasks, Stats, TaskPage, TaskView
 from tq.protocol.schemas import REPLIES
@@ -35,7 +36,7 @@ async def test_unreadable_payload_is_shown_as_stored_and_blocks_nothing(
         async def put_back() -> bool:
             return bool(await deployment.queue("odd") and await deployment.queue("mail"))
 
-        await until(put_back, 20)
+        await async_wait_until(put_back, 20)
         assert (await broker.dequeued("mail")).id == healthy
 
 
@@ -73,4 +74,4 @@ async def test_row_with_fields_that_no_stackduck_writes_is_shown_counted_and_req
         async def put_back() -> bool:
             return bool(await deployment.queue("odd"))
 
-        await until(put_back, 20)
+        await async_wait_until(put_back, 20)

@@ -6,7 +6,8 @@ import json
 
 import pytest
 
-from tests.system.broker.stackduck.serving import Servers, deployed, until
+from tests.support.waiting import async_wait_until
+from tests.system.broker.stackduck.serving import Servers, deployed
 from tq.messages import GetHealth
 
 PAYLOAD = json.dumps("x" * 10_000)
@@ -28,7 +29,7 @@ async def test_all_jobs_run_once_while_redis_is_full(servers: Servers, fraction:
                 health = await broker.ask(GetHealth())
                 return health.pending_tasks == len(sent) and "maxmemory" in str(health.problems)
 
-            await until(reports_backlog)
+            await async_wait_until(reports_backlog)
             ran = []
             for _ in sent:
                 ran.append((await broker.dequeued()).id)

@@ -12,9 +12,10 @@ from typing import Any
 import asyncpg
 import pytest
 
+from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck import rust
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, until
+from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed
 
 KEYS = [
     "id",
@@ -82,7 +83,7 @@ async def test_rows_and_status_words_are_stackducks(servers: Servers) -> None:
         async def shown_running() -> bool:
             return (await cache_of(deployment, job_id))["status"] == "Running"
 
-        await until(shown_running)
+        await async_wait_until(shown_running)
         assert await broker.fail(job_id)
         assert (await cache_of(deployment, job_id))["status"] == "Queued"
         assert 3500 < await deployment.redis.ttl(f"Stackduck:job:{job_id}") <= 3600
@@ -156,7 +157,7 @@ async def test_tq_dispatches_at_once_what_a_rust_server_enqueued_in_order_of_pri
         async def rescored() -> bool:
             return all(score < 1.2e9 for _, score in await deployment.queue())
 
-        await until(rescored)
+        await async_wait_until(rescored)
         assert [(await broker.dequeued()).id for _ in range(3)] == ids[::-1]
         for job_id in ids:
             assert await broker.complete(job_id)
@@ -223,5 +224,5 @@ async def test_schema_waits_for_the_lock_that_sqlx_takes(servers: Servers) -> No
                 await deployment.sql("SELECT to_regclass('jobs') AS t WHERE to_regclass('jobs') IS NOT NULL")
             )
 
-        await until(made)
+        await async_wait_until(made)
         assert broker.defects == []

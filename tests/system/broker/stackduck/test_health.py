@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
+from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import Broker, Servers, deployed, until
+from tests.system.broker.stackduck.serving import Broker, Servers, deployed
 from tq.messages import GetHealth, Health
 
 
@@ -28,7 +29,7 @@ async def test_broker_without_work_notices_that_postgres_is_down(servers: Server
         broker = await deployment.broker(PACE._replace(orphan_ms=3_600_000))
         servers.postgres.kill()
         try:
-            await until(lambda: problems(broker))
+            await async_wait_until(lambda: problems(broker))
             assert not await takes_tasks(broker)
         finally:
             await asyncio.to_thread(servers.postgres.start)
@@ -36,7 +37,7 @@ async def test_broker_without_work_notices_that_postgres_is_down(servers: Server
         async def well() -> bool:
             return not await problems(broker)
 
-        await until(well)
+        await async_wait_until(well)
 
 
 async def test_health_promises_no_fallback_when_both_stores_are_down(servers: Servers) -> None:
@@ -44,14 +45,14 @@ async def test_health_promises_no_fallback_when_both_stores_are_down(servers: Se
         broker = await deployment.broker()
         servers.redis.kill()
         try:
-            await until(lambda: problems(broker))
+            await async_wait_until(lambda: problems(broker))
             assert await takes_tasks(broker)
             servers.postgres.kill()
 
             async def both() -> bool:
                 return len(await problems(broker)) == 2
 
-            await until(both)
+            await async_wait_until(both)
             rows, queue = await problems(broker)
             assert rows.endswith("new tasks are refused, results as well")
             assert "Redis is unavailable, for " in queue and "memory" not in queue

@@ -3,9 +3,9 @@
 import pytest
 
 from lab.processes import has_ended
-from tests.support.waiting import wait_until
+from tests.support.waiting import async_wait_until, wait_until
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import deployed, until
+from tests.system.broker.stackduck.serving import deployed
 from tq.broker.stackduck.stores.availability import StoreStatus
 from tq.broker.stackduck.stores.postgres_connection import PostgresConnection
 from tq.clock import SystemClock
@@ -31,7 +31,7 @@ async def test_redis_closes_idle_connections(servers):
 
         await deployment.redis.config_set("timeout", 1)
         try:
-            await until(some_closed)
+            await async_wait_until(some_closed)
         finally:
             await deployment.redis.config_set("timeout", 0)
         await run_a_job(broker)
@@ -41,8 +41,8 @@ async def test_redis_closes_idle_connections(servers):
 async def test_proxy_closes_the_subscription(servers):
     async with deployed(servers) as deployment:
         broker = await deployment.broker(SLOW)
-        await until(lambda: deployment.redis.client_kill_filter(_type="pubsub"))
-        await until(lambda: deployment.redis.client_list("pubsub"))
+        await async_wait_until(lambda: deployment.redis.client_kill_filter(_type="pubsub"))
+        await async_wait_until(lambda: deployment.redis.client_list("pubsub"))
         assert broker.backend.store_measures().outages["redis"] == 0
 
 
@@ -59,7 +59,7 @@ async def test_postgres_closes_idle_sessions(servers, with_redis):
         async def some_closed():
             return len(before - set(map(tuple, await deployment.sql(SESSIONS)))) >= 3
 
-        await until(some_closed)
+        await async_wait_until(some_closed)
         await run_a_job(broker)
         assert not any(broker.backend.store_measures().outages.values())
 

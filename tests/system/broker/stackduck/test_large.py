@@ -6,8 +6,9 @@ import json
 
 import pytest
 
+from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import Servers, deployed, until
+from tests.system.broker.stackduck.serving import Servers, deployed
 from tq.broker.stackduck.backend.recovery import orphans
 from tq.broker.stackduck.stores.availability import StoreStatus
 from tq.broker.stackduck.stores.batching import PAGE, batches, first_batch
@@ -90,6 +91,6 @@ async def test_job_that_no_queue_knows_is_found_behind_many_that_wait(
         async def is_queued() -> bool:
             return bool(await deployment.queue("post"))
 
-        await until(is_queued)
+        await async_wait_until(is_queued)
         assert [json.loads(member)["id"] for member, _ in await deployment.queue("post")] == [lost]
         assert sorted(json.loads(member)["id"] for member, _ in await deployment.queue()) == sorted(waiting)

@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tests.system.broker.stackduck.conditions import brokers_alive, degraded, has_none, healthy
 from tests.system.broker.stackduck.cutting import Cutter, cutter
 from tests.system.broker.stackduck.pace import NO_ORPHANS, PACE
-from tests.system.broker.stackduck.serving import Broker, Servers, deployed, until
+from tests.system.broker.stackduck.serving import Broker, Servers, deployed
 from tests.system.broker.stackduck.workers import Worker, at_work, submit
 from tq.broker.stackduck.stores.availability import StoreStatus
 from tq.broker.stackduck.stores.redis_queue import Lease, RedisQueue, member_of
@@ -56,7 +56,7 @@ async def test_job_of_a_worker_that_goes_to_another_broker_stays_with_it(
         if comes_back:
             await worker.move(first, 1)
         left = second if comes_back else first
-        await until(lambda: has_none(left))
+        await async_wait_until(lambda: has_none(left))
         await left.stop()
 
         assert (await deployment.queue(), len(await deployment.running())) == ([], 1)
@@ -77,7 +77,7 @@ async def test_worker_that_returns_is_not_handed_what_it_has_ended_at_another_br
         await worker.move(first, 1)
 
         await submit(first, "mail", 1)
-        await until(lambda: has(worker, 1))
+        await async_wait_until(lambda: has(worker, 1))
         assert worker.tasks[0].task_id != task.task_id
 
 
@@ -241,11 +241,11 @@ async def test_worker_that_moves_while_redis_is_down_keeps_its_job_and_has_it_wh
         await first.stop()
         servers.redis.kill()
         try:
-            await until(lambda: degraded(second))
+            await async_wait_until(lambda: degraded(second))
             await worker.move(second, 1)
         finally:
             await asyncio.to_thread(servers.redis.start)
-        await until(lambda: healthy(second))
+        await async_wait_until(lambda: healthy(second))
 
         await worker.register(1)
 
@@ -262,12 +262,12 @@ async def test_worker_whose_outcome_was_not_answered_registers_again_while_redis
         assert await worker.settle(task) == Settled(bytes([SETTLED_OK]))
         servers.redis.kill()
         try:
-            await until(lambda: degraded(broker))
+            await async_wait_until(lambda: degraded(broker))
 
             await worker.move(broker, 1)
 
             await submit(broker, "mail", 1)
-            await until(lambda: has(worker, 2))
+            await async_wait_until(lambda: has(worker, 2))
         finally:
             await asyncio.to_thread(servers.redis.start)
-        await until(lambda: healthy(broker))
+        await async_wait_until(lambda: healthy(broker))

@@ -6,9 +6,9 @@ import asyncio
 
 import asyncpg
 
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tests.system.broker.stackduck.conditions import redis_outage
-from tests.system.broker.stackduck.serving import Servers, deployed, until
+from tests.system.broker.stackduck.serving import Servers, deployed
 from tests.system.broker.stackduck.workers import Worker
 from tq.broker.stackduck.stores.postgres_connection import LOCK_S
 from tq.errors import BrokerUnavailable
@@ -29,12 +29,12 @@ async def test_outcome_of_a_locked_row_is_kept_and_is_no_outage_and_blocks_no_ot
             await holder.execute("SELECT 1 FROM jobs WHERE id = ANY($1::uuid[]) FOR UPDATE", ids[:2])
             assert all(await asyncio.gather(*map(broker.complete, ids)))
             assert broker.backend.store_measures().outages["postgres"] == 0
-            await until(lambda: deployment.sql(completed, 2))
+            await async_wait_until(lambda: deployment.sql(completed, 2))
             waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
             assert len(await deployment.sql(waiting)) <= 1
         finally:
             await holder.close()
-        await until(lambda: deployment.sql(completed, 4))
+        await async_wait_until(lambda: deployment.sql(completed, 4))
 
 
 async def test_calls_do_not_wait_for_a_locked_table_one_after_the_other(servers: Servers) -> None:

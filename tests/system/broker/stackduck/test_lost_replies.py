@@ -8,9 +8,10 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
+from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck.cutting import Cutter, cutter
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, until
+from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed
 from tq.broker.stackduck.backend.intervals import Intervals
 from tq.broker.stackduck.stores.batching import PAGE
 from tq.errors import BadRequest, BrokerUnavailable, OutcomeUnknown
@@ -51,7 +52,7 @@ async def test_interrupted_insert_is_unknown_and_a_resubmit_gives_one_job(
             return bool(await deployment.sql("SELECT 1 FROM jobs WHERE id = $1", to_text(spec.task_id)))
 
         way.mark, way.reaches = MARK, reaches
-        way.done = (lambda: until(is_there)) if reaches else None
+        way.done = (lambda: async_wait_until(is_there)) if reaches else None
         with pytest.raises(OutcomeUnknown, match="may have happened"):
             await broker.ask(Submit((spec,)))
         assert (way.cuts, await is_there()) == (1, reaches)
@@ -64,7 +65,7 @@ async def test_interrupted_insert_is_unknown_and_a_resubmit_gives_one_job(
                 replies.append(await broker.ask(Submit((spec,))))
             return bool(replies)
 
-        await until(accepted)
+        await async_wait_until(accepted)
         assert isinstance(replies[0], Submitted)
         assert (len(replies[0].existing), replies[0].states) == (int(reaches), bytes([PENDING]))
         assert len(await deployment.sql("SELECT 1 FROM jobs")) == 1
@@ -85,7 +86,7 @@ async def test_job_with_an_interrupted_insert_runs_without_a_resubmit(servers: S
         async def is_there() -> bool:
             return bool(await deployment.sql("SELECT 1 FROM jobs"))
 
-        way.mark, way.done = MARK, lambda: until(is_there)
+        way.mark, way.done = MARK, lambda: async_wait_until(is_there)
         with pytest.raises(OutcomeUnknown):
             await broker.ask(Submit((spec,)))
         way.mark = b""
@@ -110,7 +111,7 @@ async def test_a_retry_and_a_purge_that_are_interrupted_are_unknown(servers: Ser
             (Retry(task_id), b"Queued"),
             (Purge(state=DEAD_LETTER), b"DELETE FROM jobs"),
         ):
-            await until(is_back)
+            await async_wait_until(is_back)
             way.mark = mark
             with pytest.raises(OutcomeUnknown):
                 await broker.ask(request)
@@ -157,7 +158,7 @@ async def test_job_in_doubt_survives_a_concurrent_resubmit_of_another(servers: S
             await deployment.sql("DELETE FROM jobs WHERE id = $1", to_text(specs[0].task_id))
             assert isinstance(await broker.ask(Submit(specs[:1])), Submitted)
 
-        way.mark, way.done = MARK, lambda: until(are_there)
+        way.mark, way.done = MARK, lambda: async_wait_until(are_there)
         with pytest.raises(OutcomeUnknown):
             await broker.ask(Submit(specs))
         way.mark, way.before = b"pg_column_size", come_again
@@ -165,4 +166,4 @@ async def test_job_in_doubt_survives_a_concurrent_resubmit_of_another(servers: S
         async def all_are_queued() -> bool:
             return len(await deployment.queue()) == len(specs)
 
-        await until(all_are_queued, LOOK_S)
+        await async_wait_until(all_are_queued, LOOK_S)

@@ -7,7 +7,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, until
+from tests.support.waiting import async_wait_until
+from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed
 
 NEWS = "tq:stackduck:news"
 
@@ -26,7 +27,7 @@ async def until_listeners(deployment: Deployment, number: int) -> None:
     async def are_so_many() -> bool:
         return bool((await deployment.redis.pubsub_numsub(NEWS))[0][1] == number)
 
-    await until(are_so_many)
+    await async_wait_until(are_so_many)
 
 
 async def said(deployment: Deployment) -> int:
@@ -64,7 +65,7 @@ async def test_subscribers_are_notified_of_ready_and_finished_jobs(servers: Serv
                 heard.append(message["data"].decode())
             return f"ended {job_id}" in heard
 
-        await until(has_ended)
+        await async_wait_until(has_ended)
         assert heard[0] == "ready"
 
 

@@ -7,10 +7,11 @@ from pathlib import Path
 
 from lab.processes import TCP_ONLY, broker_address
 from tests.support.brokers import start_broker
+from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck import rust
 from tests.system.broker.stackduck.conditions import brokers_alive, degraded, healthy
 from tests.system.broker.stackduck.pace import NO_ORPHANS
-from tests.system.broker.stackduck.serving import Servers, admin, deployed, until
+from tests.system.broker.stackduck.serving import Servers, admin, deployed
 from tests.system.broker.stackduck.workers import at_work
 from tq.client.aio import AsyncClient
 from tq.ids import from_text, to_text
@@ -20,7 +21,7 @@ from tq.messages import Retry, TaskRef
 async def test_lease_with_a_lost_reply_is_requeued_by_its_own_broker(servers: Servers) -> None:
     async with deployed(servers) as deployment:
         first = await deployment.broker(NO_ORPHANS)
-        await until(lambda: brokers_alive(deployment))
+        await async_wait_until(lambda: brokers_alive(deployment))
         [sweeper] = await brokers_alive(deployment)
         await deployment.redis.set("tq:stackduck:sweeper", sweeper)  # and for good
         await deployment.broker(NO_ORPHANS)
@@ -28,7 +29,7 @@ async def test_lease_with_a_lost_reply_is_requeued_by_its_own_broker(servers: Se
         async def second() -> list[str]:
             return [each for each in await brokers_alive(deployment) if each != sweeper]
 
-        await until(second)
+        await async_wait_until(second)
         [taker] = await second()
         job_id = await rust.enqueue(deployment)
         [(member, _)] = await deployment.queue()
@@ -47,11 +48,11 @@ async def test_dead_letter_that_is_retried_while_redis_is_down_runs_once_it_is_b
         assert (await broker.dequeued()).id == job_id and await broker.fail(job_id)
         servers.redis.kill()
         try:
-            await until(lambda: degraded(broker))
+            await async_wait_until(lambda: degraded(broker))
             assert isinstance(await broker.ask(Retry(from_text(job_id))), TaskRef)
         finally:
             await asyncio.to_thread(servers.redis.start)
-        await until(lambda: healthy(broker))
+        await async_wait_until(lambda: healthy(broker))
 
         assert (await broker.dequeued()).id == job_id
         assert await broker.complete(job_id)
@@ -65,7 +66,7 @@ async def test_job_that_ended_while_postgres_was_down_is_adopted_as_ended_with_i
         worker, task = await at_work(broker, "sum")
         servers.postgres.kill()
         try:
-            await until(lambda: degraded(broker))
+            await async_wait_until(lambda: degraded(broker))
             await worker.settle(task, b"3")
             await broker.stop()
         finally:

@@ -7,10 +7,11 @@ import json
 
 import pytest
 
+from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck.conditions import degraded, health, healthy
 from tests.system.broker.stackduck.cutting import cutter
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import Servers, deployed, until
+from tests.system.broker.stackduck.serving import Servers, deployed
 from tq.broker.stackduck.stores.redis_queue import HOLD
 from tq.proto import stackduck_pb2 as duck
 
@@ -24,7 +25,7 @@ async def test_jobs_that_come_while_redis_is_down_are_kept_worked_on_and_requeue
         assert len(await deployment.queue()) == 1, "the job is in Redis once the reply has arrived"
         servers.redis.kill()
         try:
-            await until(lambda: degraded(broker))
+            await async_wait_until(lambda: degraded(broker))
             assert "Redis is unavailable" in (await health(broker)).problems[0]
             ids = [await broker.enqueue() for _ in range(5)]
             assert [await deployment.status(job_id) for job_id in ids] == ["Queued"] * 5
@@ -39,8 +40,8 @@ async def test_jobs_that_come_while_redis_is_down_are_kept_worked_on_and_requeue
         async def put_back() -> bool:
             return len(await deployment.queue()) == 4 and before not in str(await deployment.queue())
 
-        await until(lambda: healthy(broker))
-        await until(put_back)
+        await async_wait_until(lambda: healthy(broker))
+        await async_wait_until(put_back)
         assert [member[:37] for member, _ in await deployment.running()] == [f"{failed}:"], (
             "its lease is known now"
         )
@@ -67,10 +68,10 @@ async def test_stale_connections_do_not_cause_a_second_outage(servers: Servers) 
         await work()
         servers.redis.kill()
         try:
-            await until(lambda: degraded(broker))
+            await async_wait_until(lambda: degraded(broker))
         finally:
             await asyncio.to_thread(servers.redis.start)
-        await until(lambda: healthy(broker))
+        await async_wait_until(lambda: healthy(broker))
         for _ in range(3):
             await work()
         assert broker.backend.store_measures().outages["redis"] == 1
@@ -116,7 +117,7 @@ async def test_retry_of_a_job_that_redis_never_knew_runs_from_postgres_and_gets_
         broker = await deployment.broker()
         servers.redis.kill()
         try:
-            await until(lambda: degraded(broker))
+            await async_wait_until(lambda: degraded(broker))
             soon = await broker.enqueue(max_retries=2, delay=1)
             assert (await broker.dequeued()).id == soon
             assert await broker.fail(soon)
@@ -129,12 +130,12 @@ async def test_retry_of_a_job_that_redis_never_knew_runs_from_postgres_and_gets_
             assert await broker.fail(later) and await broker.fail(dead)
         finally:
             await asyncio.to_thread(servers.redis.start)
-        await until(lambda: healthy(broker))
+        await async_wait_until(lambda: healthy(broker))
 
         async def put_back() -> list[tuple[str, float]]:
             return await deployment.queue()
 
-        await until(put_back)
+        await async_wait_until(put_back)
         [(member, _)] = await deployment.queue()
         assert (member[7:43], json.loads(member)["retry_count"]) == (later, 1)
         assert await deployment.running() == []
@@ -154,7 +155,7 @@ async def test_without_postgres_enqueue_is_refused_and_work_goes_on_and_is_writt
             async def refused() -> bool:
                 return not (await broker.client.duck(another)).success
 
-            await until(refused)
+            await async_wait_until(refused)
             answer = await broker.client.duck(another)
             assert not answer.success
             assert answer.error_message.startswith(
@@ -170,12 +171,12 @@ async def test_without_postgres_enqueue_is_refused_and_work_goes_on_and_is_writt
         async def written() -> bool:
             return [await deployment.status(job_id) for job_id in ids] == ["completed"] * 2
 
-        await until(written)
+        await async_wait_until(written)
 
         async def repaid() -> bool:
             return await deployment.redis.hlen("tq:stackduck:owed") == 0
 
-        await until(repaid)
+        await async_wait_until(repaid)
         assert await deployment.running() == []
 
 
@@ -198,14 +199,14 @@ async def test_broker_starts_with_a_store_down_and_works_when_it_comes(servers: 
                 assert await broker.complete(waiting)
         finally:
             await asyncio.to_thread(server.start)
-        await until(lambda: healthy(broker))
+        await async_wait_until(lambda: healthy(broker))
 
         async def all_there() -> bool:
             if store == "redis":
                 return len(await deployment.queue()) == 2
             return await deployment.status(waiting) == "completed"
 
-        await until(all_there)
+        await async_wait_until(all_there)
 
 
 async def test_job_that_ends_while_redis_is_reported_that_it_runs_runs_nowhere(servers: Servers) -> None:
@@ -230,8 +231,8 @@ async def test_job_that_ends_while_redis_is_reported_that_it_runs_runs_nowhere(s
         async def is_written() -> bool:
             return bool(ending) and await ending[0]
 
-        await until(is_written)
-        await until(lambda: healthy(broker))
+        await async_wait_until(is_written)
+        await async_wait_until(lambda: healthy(broker))
         way.mark = b""
         assert (await deployment.running(), await deployment.redis.hlen("tq:stackduck:leases")) == ([], 0)
 
@@ -248,7 +249,7 @@ async def test_jobs_that_run_while_redis_loses_everything_run_once(servers: Serv
         async def is_known() -> bool:
             return bool(await deployment.running() or await deployment.queue())
 
-        await until(is_known)
+        await async_wait_until(is_known)
         assert [member[:36] for member, _ in await deployment.running()] == [job_id], (
             "its worker has it still"
         )
@@ -271,9 +272,9 @@ async def test_job_whose_lease_is_wiped_out_of_redis_unnoticed_runs_once(
         finally:
             if not is_marked:
                 await asyncio.to_thread(servers.postgres.start)
-        await until(lambda: healthy(first))
+        await async_wait_until(lambda: healthy(first))
         await deployment.redis.flushall()
-        await until(deployment.running)
+        await async_wait_until(deployment.running)
         assert await second.dequeue() is None
         assert await first.complete(job_id)
         assert (await deployment.queue(), await deployment.running()) == ([], [])
@@ -291,7 +292,7 @@ async def test_jobs_that_run_while_redis_loses_everything_and_postgres_is_down_r
             await deployment.redis.flushall()
             servers.redis.kill()
             await asyncio.to_thread(servers.redis.start)
-            await until(deployment.running)
+            await async_wait_until(deployment.running)
             assert await first.complete(job_id), "it is its worker's still"
         finally:
             await asyncio.to_thread(servers.postgres.start)
@@ -299,7 +300,7 @@ async def test_jobs_that_run_while_redis_loses_everything_and_postgres_is_down_r
         async def is_written_down() -> bool:
             return await deployment.status(job_id) == "completed"
 
-        await until(is_written_down)
+        await async_wait_until(is_written_down)
         assert (await deployment.queue(), await deployment.running()) == ([], [])
 
 
@@ -308,18 +309,18 @@ async def test_job_that_is_taken_from_postgres_while_redis_returns_is_known_to_i
         deployment.database_url = deployment.database_url.replace(str(servers.postgres.port), str(way.port))
         broker = await deployment.broker()
         servers.redis.kill()
-        await until(lambda: degraded(broker))
+        await async_wait_until(lambda: degraded(broker))
 
         async def redis_returns() -> None:
             way.mark = b""
             await asyncio.to_thread(servers.redis.start)
-            await until(lambda: healthy(broker))
+            await async_wait_until(lambda: healthy(broker))
 
         way.mark, way.before = b"SET status = 'running'", redis_returns
         job_id = await broker.enqueue()
         assert (await broker.dequeued()).id == job_id
         assert not way.mark, "it was marked while Redis came back"
-        await until(deployment.running)
+        await async_wait_until(deployment.running)
         assert await broker.complete(job_id)
         assert (await deployment.queue(), await deployment.running()) == ([], [])
 
@@ -334,7 +335,7 @@ async def test_queue_that_redis_lost_is_made_again_from_postgres(servers: Server
         async def made_again() -> bool:
             return len(await deployment.queue()) == 2
 
-        await until(made_again)
+        await async_wait_until(made_again)
         assert await broker.complete(held)
         found = {(await broker.dequeued()).id for _ in range(2)}
         assert found == set(ids) - {held}
@@ -355,4 +356,4 @@ async def test_row_that_no_queue_knows_is_requeued_before_all_rows_are_looked_at
         async def put_back() -> bool:
             return len(await deployment.queue()) == 1
 
-        await until(put_back)
+        await async_wait_until(put_back)

@@ -9,8 +9,9 @@ from contextlib import asynccontextmanager
 import asyncpg
 import pytest
 
+from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck.cutting import Cutter, cutter
-from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, until
+from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed
 from tests.system.broker.stackduck.workers import at_work
 from tq.broker.stackduck.backend.recovery.monitor import Monitor
 from tq.errors import InvalidStatus
@@ -50,7 +51,7 @@ async def late(servers: Servers, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
         yield deployment, broker
         may_write_down.set()
 
-        await until(lambda: has_no_pending_writes(deployment))
+        await async_wait_until(lambda: has_no_pending_writes(deployment))
 
 
 async def end_during_outage(deployment: Deployment, broker: Broker, *, fails: bool = False) -> str:
@@ -62,7 +63,7 @@ async def end_during_outage(deployment: Deployment, broker: Broker, *, fails: bo
         assert await (broker.fail(job_id) if fails else broker.complete(job_id))
     finally:
         await asyncio.to_thread(deployment.servers.postgres.start)
-    await until(lambda: healthy(broker))
+    await async_wait_until(lambda: healthy(broker))
     assert await deployment.redis.hlen(PENDING_WRITES) == 1
     assert await deployment.status(job_id) in ("running", "Queued"), "a mark may go with the server"
     return job_id
@@ -102,11 +103,11 @@ async def test_result_of_a_job_that_completes_while_postgres_is_down_is_kept(ser
             assert await deployment.redis.hlen(PENDING_WRITES) == 1
         finally:
             await asyncio.to_thread(servers.postgres.start)
-        await until(lambda: healthy(broker))
+        await async_wait_until(lambda: healthy(broker))
 
         view = await broker.ask(GetTask(task.task_id, with_result=True))
         assert isinstance(view, TaskView) and (view.state, view.result) == (COMPLETED, b"3")
-        await until(lambda: has_no_pending_writes(deployment))
+        await async_wait_until(lambda: has_no_pending_writes(deployment))
 
 
 async def test_pending_write_does_not_undo_a_manual_retry(
@@ -143,7 +144,7 @@ async def test_dead_letter_that_is_retried_while_its_end_is_being_written_runs(s
         finally:
             await asyncio.to_thread(servers.postgres.start)
         await brought_back.wait()
-        await until(lambda: healthy(first))
+        await async_wait_until(lambda: healthy(first))
         # What ends now is written down after what was on its way.
         another = await first.enqueue(job_type="another")
         await first.dequeued("another")
@@ -164,7 +165,7 @@ async def test_job_whose_outcome_is_not_written_yet_is_not_requeued_to_run_again
         async def put_back() -> bool:
             return bool(await deployment.queue())
 
-        await until(put_back)
+        await async_wait_until(put_back)
         assert [member[7:43] for member, _ in await deployment.queue()] == [lost], "the younger of the two"
 
 
@@ -183,7 +184,7 @@ async def test_cancel_waits_for_a_settle_in_flight(servers: Servers) -> None:
                 "SELECT pid FROM pg_stat_activity"
                 " WHERE wait_event_type = 'Lock' AND query LIKE '%UPDATE jobs%'"
             )
-            await until(lambda: deployment.sql(waiting))
+            await async_wait_until(lambda: deployment.sql(waiting))
             cancelling = asyncio.ensure_future(broker.ask(Cancel(from_text(job_id), force=True)))
             # The connection was lost, so the outcome is unknown and Redis keeps it.
             await deployment.sql(waiting.replace("SELECT pid", "SELECT pg_terminate_backend(pid)"))
@@ -197,7 +198,7 @@ async def test_cancel_waits_for_a_settle_in_flight(servers: Servers) -> None:
         async def written_down() -> bool:
             return await deployment.status(job_id) == "completed"
 
-        await until(written_down)
+        await async_wait_until(written_down)
 
 
 @asynccontextmanager
@@ -223,7 +224,7 @@ async def test_outcome_of_a_job_that_was_cancelled_elsewhere_does_not_count_with
         await first.complete(job_id)
         way.mark = b""
         assert (way.cuts, await deployment.redis.hlen(PENDING_WRITES)) == (1, 0)
-        await until(lambda: healthy(first))
+        await async_wait_until(lambda: healthy(first))
         assert await deployment.status(job_id) == "Cancelled"
 
 
@@ -272,7 +273,7 @@ async def test_failure_that_is_written_late_is_counted_and_leaves_the_next_run_r
             assert await broker.fail(job_id)
         finally:
             await asyncio.to_thread(servers.postgres.start)
-        await until(lambda: healthy(broker))
+        await async_wait_until(lambda: healthy(broker))
         await broker.dequeued()
         began = (await deployment.row(job_id))["started_at"]
         await broker.ask(GetTask(from_text(job_id)))  # which writes it down

@@ -8,7 +8,7 @@ from tests.support.logged import logged
 from tests.support.waiting import DEADLINE_S, async_wait_until
 from tests.system.broker.stackduck.conditions import degraded, healthy
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import deployed, until
+from tests.system.broker.stackduck.serving import deployed
 from tests.system.broker.stackduck.workers import Worker, at_work, submit
 from tq.errors import TqError
 from tq.ids import to_text
@@ -51,7 +51,7 @@ async def test_waiting_jobs_survive_a_restart_in_priority_order(deployment):
     low, normal, high = [await first.enqueue(priority=priority) for priority in (3, 2, 1)]
     await first.stop()
     second = await deployment.broker(PATIENT)
-    await until(lambda: second.backend.depth == 4)
+    await async_wait_until(lambda: second.backend.depth == 4)
     assert [(await second.dequeued()).id for _ in range(3)] == [high, normal, low]
     assert await second.dequeue() is None
 
@@ -95,7 +95,7 @@ async def test_cancel_at_another_broker_aborts_the_task(deployment):
     first, second = await deployment.broker(PATIENT), await deployment.broker(PATIENT)
     worker, task = await at_work(first, "mail")
     await second.ask(Cancel(task.task_id, force=True))
-    await until(lambda: worker.aborted == [task.task_id])
+    await async_wait_until(lambda: worker.aborted == [task.task_id])
 
 
 async def test_worker_keeps_its_lease_across_a_restart(deployment):
@@ -140,12 +140,12 @@ async def test_outage_refuses_the_settle_and_keeps_the_lease(deployment, servers
     try:
         with pytest.raises(TqError, match="PostgreSQL is unavailable"):
             await worker.settle(task)
-        await until(lambda: degraded(broker))
+        await async_wait_until(lambda: degraded(broker))
         (problem,) = (await broker.ask(GetHealth())).problems
         assert "Redis" not in problem
     finally:
         await asyncio.to_thread(servers.postgres.start)
-    await until(lambda: healthy(broker))
+    await async_wait_until(lambda: healthy(broker))
     await worker.settle(task)
     assert await deployment.status(to_text(task.task_id)) == "completed"
     assert worker.tasks == [task]

@@ -12,9 +12,10 @@ import asyncpg
 import pytest
 from redis.exceptions import ResponseError
 
+from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck import rust
 from tests.system.broker.stackduck.conditions import until_redis_has
-from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, until
+from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed
 from tq.messages import GetHealth, Health
 
 
@@ -49,14 +50,14 @@ async def without_snapshots(deployment: Deployment) -> AsyncIterator[None]:
 
     await deployment.redis.config_set("save", "3600 1000000")
     await deployment.redis.bgsave()
-    await until(lambda: saves("err"))
+    await async_wait_until(lambda: saves("err"))
     try:
         yield
     finally:
         shutil.rmtree(place)
         await deployment.redis.config_set("save", "")
         await deployment.redis.bgsave()
-        await until(lambda: saves("ok"))
+        await async_wait_until(lambda: saves("ok"))
         place.unlink()
 
 
@@ -82,7 +83,7 @@ async def test_redis_that_takes_no_writes_is_down_until_it_does(
             assert await deployment.status(held) == "completed"
             assert (await broker.dequeued()).id == waiting, "it is served from PostgreSQL"
             assert word in await problems(broker)
-        await until(lambda: is_healthy(broker))
+        await async_wait_until(lambda: is_healthy(broker))
         assert await broker.complete(waiting)
         assert (await broker.dequeued()).id == new
         await until_redis_has(deployment, running=[new])
@@ -97,7 +98,7 @@ async def test_broker_starts_while_redis_takes_no_writes(
             broker = await deployment.broker()
             assert word in await problems(broker)
             job_id = await broker.enqueue()
-        await until(lambda: is_healthy(broker))
+        await async_wait_until(lambda: is_healthy(broker))
         assert (await broker.dequeued()).id == job_id
 
 
@@ -113,7 +114,7 @@ async def test_missing_redis_permission_is_an_outage_that_says_what_to_grant(ser
 
         # Without the channel brokers hear nothing of each other, and look for themselves.
         await deployment.redis.acl_setuser("duck", enabled=True, keys=["tq:stackduck:*"])
-        await until(lambda: is_healthy(broker))
+        await async_wait_until(lambda: is_healthy(broker))
         job_id = await broker.enqueue()
         assert (await broker.dequeued()).id == job_id
         assert await broker.complete(job_id)
@@ -141,9 +142,9 @@ async def test_missing_postgres_privilege_is_an_outage_that_says_what_to_grant(s
             async def says_which() -> bool:
                 return "INSERT on jobs" in await problems(broker)
 
-            await until(says_which)
+            await async_wait_until(says_which)
             await deployment.sql("GRANT SELECT, INSERT, UPDATE, DELETE ON jobs, tq_results TO low")
-            await until(lambda: is_healthy(broker))
+            await async_wait_until(lambda: is_healthy(broker))
             job_id = await broker.enqueue()
             assert (await broker.dequeued()).id == job_id
             assert await broker.complete(job_id)
@@ -163,7 +164,7 @@ async def test_postgres_that_is_read_only_is_down_until_it_is_not(servers: Serve
         connection = await asyncpg.connect(deployment.servers.postgres.url)
         await connection.execute(f"ALTER DATABASE {name} RESET default_transaction_read_only")
         await connection.close()
-        await until(lambda: is_healthy(broker))
+        await async_wait_until(lambda: is_healthy(broker))
         assert await broker.enqueue()
 
 

@@ -6,8 +6,9 @@ import asyncio
 
 import pytest
 
+from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck.conditions import degraded
-from tests.system.broker.stackduck.serving import Broker, Servers, deployed, until
+from tests.system.broker.stackduck.serving import Broker, Servers, deployed
 from tests.system.broker.stackduck.workers import at_work
 from tq.errors import BrokerUnavailable
 from tq.messages import GetTask
@@ -40,7 +41,7 @@ async def test_result_of_a_completed_job_is_never_reported_to_be_none_because_po
             await worker.settle(task, b"3")
         servers.postgres.kill()
         try:
-            await until(lambda: degraded(broker))
+            await async_wait_until(lambda: degraded(broker))
             if ends_before:
                 with pytest.raises(BrokerUnavailable):
                     await result_of(broker, task.task_id)

@@ -5,9 +5,10 @@ import asyncio
 import asyncpg
 import pytest
 
+from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck.conditions import healthy
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import DATABASE, deployed, until
+from tests.system.broker.stackduck.serving import DATABASE, deployed
 from tq.broker.lifecycle import CannotStart
 from tq.broker.stackduck.stores.schema import MIGRATIONS
 from tq.messages import GetHealth
@@ -102,6 +103,6 @@ async def test_a_problem_found_after_an_outage_is_in_the_health_report_until_it_
         async def is_reported():
             return "not StackDuck's" in "".join((await broker.ask(GetHealth())).problems)
 
-        await until(is_reported)
+        await async_wait_until(is_reported)
         await deployment.sql("DROP TABLE jobs")
-        await until(lambda: healthy(broker))
+        await async_wait_until(lambda: healthy(broker))

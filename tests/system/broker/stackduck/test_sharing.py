@@ -10,8 +10,9 @@ import pytest
 
 from tests.support.samples import SAMPLES
 from tests.support.traces import PARENT
+from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck import rust
-from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, until
+from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed
 from tq.broker.stackduck.backend import dispatcher
 from tq.errors import Unsupported
 from tq.ids import from_text, new_id
@@ -62,7 +63,7 @@ async def test_consumer_at_one_broker_gets_what_comes_to_another_and_each_job_on
             rows = await deployment.sql("SELECT id FROM jobs WHERE status = 'running' AND job_type = 'mail'")
             return len(rows) == len(ids)
 
-        await until(ended)
+        await async_wait_until(ended)
         assert len({member[:36] for member, _ in await deployment.running()}) == len(ids) + 1
         for stream in (*streams, remote):
             stream.cancel()
@@ -96,7 +97,7 @@ async def test_job_of_a_dead_broker_returns_however_often_that_happens(servers: 
             async def back() -> bool:
                 return not await deployment.running()
 
-            await until(back)
+            await async_wait_until(back)
         assert (await broker.dequeued()).id == job_id and await broker.complete(job_id)
 
 
@@ -159,7 +160,7 @@ async def test_job_that_ends_at_a_rust_server_is_not_its_workers_any_more(
         job_id = await broker.enqueue(max_retries=1, delay=3600)
         assert await broker.dequeued()
         await end(deployment, job_id)
-        await until(lambda: has_no_leases(deployment, broker))
+        await async_wait_until(lambda: has_no_leases(deployment, broker))
         assert await deployment.running() == []
 
 
@@ -215,7 +216,7 @@ async def test_malformed_member_is_set_aside_and_the_next_job_runs(servers: Serv
         async def all_aside() -> bool:
             return await deployment.redis.llen("tq:stackduck:aside") == len(BAD) + 3
 
-        await until(all_aside)
+        await async_wait_until(all_aside)
         found = [json.loads(entry) for entry in await deployment.redis.lrange("tq:stackduck:aside", 0, -1)]
         assert all(entry["reason"] and entry["at"] and entry["from"] for entry in found)
         assert "hello" in {entry["member"] for entry in found}

@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, until
+from tests.support.waiting import async_wait_until
+from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed
 from tests.system.broker.stackduck.workers import at_work, submit
 from tq.broker.stackduck.backend.backend import SWEEP_SECONDS
 from tq.broker.stackduck.model.enqueue import LEASE_MS
@@ -40,7 +41,7 @@ async def stand_still(deployment: Deployment, broker: Broker, clock: ShiftedCloc
         async def is_counted() -> bool:
             return broker.backend.depth > 0
 
-        await until(is_counted)
+        await async_wait_until(is_counted)
 
 
 async def test_broker_stall_does_not_expire_leases(servers: Servers) -> None:

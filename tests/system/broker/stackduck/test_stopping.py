@@ -6,8 +6,9 @@ import asyncio
 
 import pytest
 
+from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck.cutting import cutter
-from tests.system.broker.stackduck.serving import Broker, Servers, deployed, until
+from tests.system.broker.stackduck.serving import Broker, Servers, deployed
 from tq.broker.service import NullPeer
 from tq.errors import BrokerUnavailable, TqError
 from tq.ids import new_id
@@ -39,7 +40,7 @@ async def test_task_on_its_way_into_the_table_is_answered_and_queued(servers: Se
             way.mark = b""
             stopped.append(asyncio.create_task(broker.backend.stop()))
             stopping.set()
-            await until(is_refused)  # it takes nothing more, and waits for what it has taken
+            await async_wait_until(is_refused)  # it takes nothing more, and waits for what it has taken
 
         way.mark, way.before = b"INSERT INTO jobs", stop
         assert not await is_refused()

@@ -6,10 +6,11 @@ import asyncio
 
 import pytest
 
+from tests.support.waiting import async_wait_until
 from tests.system.broker.stackduck.conditions import degraded, healthy
 from tests.system.broker.stackduck.cutting import cutter
 from tests.system.broker.stackduck.pace import NO_ORPHANS
-from tests.system.broker.stackduck.serving import Servers, deployed, until
+from tests.system.broker.stackduck.serving import Servers, deployed
 from tq.broker.stackduck.stores.redis_queue import PUSH
 from tq.ids import from_text
 
@@ -25,14 +26,14 @@ async def test_job_that_redis_missed_while_it_was_being_looked_at_gets_into_its_
         async def miss_a_job() -> None:
             way.mark, way.before, way.reaches = PUSH.name, None, False
             await broker.enqueue()
-            await until(lambda: degraded(broker))
+            await async_wait_until(lambda: degraded(broker))
             way.mark = b""
             missed.set()
 
         way.mark, way.before = b"tq:stackduck:broker:", miss_a_job
         await missed.wait()
 
-        await until(deployment.queue)
+        await async_wait_until(deployment.queue)
 
 
 @pytest.mark.parametrize("is_marked", [False, True], ids=["not-marked", "marked"])
@@ -43,12 +44,12 @@ async def test_job_that_goes_back_into_memory_when_redis_is_there_again_gets_int
         deployment.database_url = deployment.database_url.replace(str(servers.postgres.port), str(way.port))
         broker = await deployment.broker(NO_ORPHANS)
         servers.redis.kill()
-        await until(lambda: degraded(broker))
+        await async_wait_until(lambda: degraded(broker))
 
         async def redis_returns() -> None:
             way.mark = b""
             await asyncio.to_thread(servers.redis.start)
-            await until(lambda: healthy(broker))
+            await async_wait_until(lambda: healthy(broker))
 
         way.mark, way.done, way.reaches = b"SET status = 'running'", redis_returns, is_marked
         job_id = await broker.enqueue()
@@ -67,7 +68,7 @@ async def test_job_from_memory_runs_though_the_answer_that_it_was_marked_is_lost
         assert (await broker.dequeued()).id == before and await broker.complete(before)
         servers.redis.kill()
         try:
-            await until(lambda: degraded(broker))
+            await async_wait_until(lambda: degraded(broker))
             job_id = await broker.enqueue()
 
             async def is_marked() -> bool:
@@ -75,7 +76,7 @@ async def test_job_from_memory_runs_though_the_answer_that_it_was_marked_is_lost
 
             async def marked() -> None:
                 way.mark = b""
-                await until(is_marked)
+                await async_wait_until(is_marked)
 
             way.mark, way.done = from_text(job_id), marked
             assert (await broker.dequeued()).id == job_id

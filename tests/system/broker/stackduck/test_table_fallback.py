@@ -16,11 +16,11 @@ from lab.ports import ReservedPort
 from lab.processes import Process, broker_address
 from tests.integration.broker.api.grpc.serving import Client
 from tests.support.paths import ROOT
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tests.system.broker.stackduck.conditions import degraded, has_none, healthy, until_redis_has
 from tests.system.broker.stackduck.cutting import cutter
 from tests.system.broker.stackduck.pace import PACE
-from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed, until
+from tests.system.broker.stackduck.serving import Broker, Deployment, Servers, deployed
 from tests.system.broker.stackduck.workers import at_work, submit
 from tq.broker.stackduck.stores.postgres_connection import INDEXES_ONLY
 from tq.broker.stackduck.stores.row_leases import CANDIDATES_MAX, SCAN
@@ -40,7 +40,7 @@ async def redis_down(deployment: Deployment) -> AsyncIterator[None]:
     finally:
         await asyncio.to_thread(deployment.servers.redis.start)
     for broker in deployment.brokers:
-        await until(lambda broker=broker: healthy(broker))
+        await async_wait_until(lambda broker=broker: healthy(broker))
 
 
 async def stop(deployment: Deployment, broker: Broker) -> None:
@@ -116,10 +116,10 @@ async def test_jobs_of_a_killed_broker_move_but_those_of_a_live_one_stay(servers
                         return (await Client(channel).duck(request)).HasField("job")
 
                     ids = [await enqueue()]
-                    await until(dequeue)
+                    await async_wait_until(dequeue)
                     async with redis_down(deployment):
                         ids += [await enqueue(), await enqueue()]
-                        await until(dequeue)
+                        await async_wait_until(dequeue)
                         doomed.kill()
 
                         jobs = [await survivor.dequeued() for _ in ids]
@@ -171,7 +171,7 @@ async def test_a_worker_keeps_its_job_when_it_changes_brokers(servers: Servers) 
         worker, task = await at_work(first, "mail")
         async with redis_down(deployment):
             await worker.move(second, 1)
-            await until(lambda: has_none(first))
+            await async_wait_until(lambda: has_none(first))
             assert await first.dequeue() is None
 
         await until_redis_has(deployment, running=[to_text(task.task_id)])
@@ -196,14 +196,14 @@ async def test_a_job_whose_outcome_is_only_in_redis_is_not_served_from_its_row(s
             async def has_postgres() -> bool:
                 return broker.backend.store_measures().up["postgres"]
 
-            await until(has_postgres)
+            await async_wait_until(has_postgres)
             new = await broker.enqueue()
             assert (await broker.dequeued()).id == new
 
         async def is_written() -> bool:
             return await deployment.status(done) == "completed"
 
-        await until(is_written)
+        await async_wait_until(is_written)
 
 
 async def test_a_scan_reads_no_finished_rows_and_returns_a_bounded_number(servers: Servers) -> None:

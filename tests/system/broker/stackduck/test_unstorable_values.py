@@ -6,7 +6,8 @@ import asyncio
 import json
 from uuid import uuid4
 
-from tests.system.broker.stackduck.serving import Servers, deployed, until
+from tests.support.waiting import async_wait_until
+from tests.system.broker.stackduck.serving import Servers, deployed
 
 
 async def test_failure_whose_text_holds_a_nul_is_a_failure_like_any_other(servers: Servers) -> None:
@@ -59,7 +60,7 @@ async def test_job_in_a_queue_that_postgresql_cannot_keep_is_set_aside_and_the_n
         async def is_set_aside() -> bool:
             return bool(await deployment.redis.llen("tq:stackduck:aside"))
 
-        await until(is_set_aside)
+        await async_wait_until(is_set_aside)
         entry = json.loads((await deployment.redis.lrange("tq:stackduck:aside", 0, -1))[0])
         assert "PostgreSQL" in entry["reason"] and "bad" in entry["member"]
         assert [member[:36] for member, _ in await deployment.running()] == [found.id]

@@ -15,7 +15,8 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from tests.system.integrations.rustq.places import Place, until
+from tests.support.waiting import async_wait_until
+from tests.system.integrations.rustq.places import Place
 from tq.client.aio import AsyncClient
 from tq.errors import TqError
 from tq.integrations.rustq import (
@@ -140,7 +141,7 @@ class Load:
         async def flowed() -> bool:
             return len(self._history.runs) >= enough
 
-        await until(flowed)
+        await async_wait_until(flowed)
 
     async def replace_worker(self) -> None:
         self._history.counts["workers replaced"] += 1

@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import TypeVar
 
 import aio_pika
 from redis.asyncio import Redis
 
 from lab.servers import RabbitServer, RedisServer
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.integrations.rustq import AsyncQueue, AsyncWorker, JobStatus, WorkerOptions
-
-POLL_SECONDS = 0.01
-T = TypeVar("T")
 
 
 class Place:
@@ -70,21 +66,13 @@ async def serving(
         await asyncio.wait_for(running, DEADLINE_S)
 
 
-async def until(condition: Callable[[], Awaitable[T]], *, what: str = "a condition") -> T:
-    """Its first true value."""
-    async with asyncio.timeout(DEADLINE_S):
-        while not (value := await condition()):  # noqa: ASYNC110  what is in a server has no event here
-            await asyncio.sleep(POLL_SECONDS)
-        return value
-
-
 async def ended(queue: AsyncQueue, job_id: str, status: JobStatus = JobStatus.COMPLETED) -> None:
     """Return when the job's status is this one."""
 
     async def is_so() -> bool:
         return await queue.get_job_status(job_id) is status
 
-    await until(is_so, what=f"{job_id} {status}")
+    await async_wait_until(is_so, what=f"{job_id} {status}")
 
 
 class Seen:

@@ -11,8 +11,9 @@ from typing import Any
 import aio_pika
 import pytest
 
+from tests.support.waiting import async_wait_until
 from tests.system.integrations.rustq import rust
-from tests.system.integrations.rustq.places import Deployment, Seen, ended, serving, until
+from tests.system.integrations.rustq.places import Deployment, Seen, ended, serving
 from tq.errors import BadRequest
 from tq.integrations.rustq import JobOptions, JobStatus, WorkerOptions
 
@@ -83,7 +84,7 @@ async def dead_letter(
     async def read() -> aio_pika.abc.AbstractIncomingMessage | None:
         return await dead.get(fail=False, no_ack=True)
 
-    letter = await until(read)
+    letter = await async_wait_until(read)
     assert letter is not None
     return letter
 
@@ -157,7 +158,7 @@ async def test_a_copy_of_a_job_that_has_ended_is_answered_and_does_not_run(
             async def answered() -> bool:
                 return worker.get_metrics().duplicates == 1
 
-            await until(answered)
+            await async_wait_until(answered)
         assert not seen.data
         assert await queue.get_job_status(job_id) is JobStatus(status)
 
@@ -177,7 +178,7 @@ async def test_two_copies_of_one_job_complete_it_once(deployment: Deployment) ->
             async def both_answered() -> bool:
                 return worker.get_metrics().duplicates == 1
 
-            await until(both_answered)
+            await async_wait_until(both_answered)
         assert len(seen.data) == 1
         assert worker.get_metrics().completed == 1
 

@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from tests.support.waiting import DEADLINE_S
-from tests.system.integrations.rustq.places import Place, Seen, ended, serving, until
+from tests.support.waiting import DEADLINE_S, async_wait_until
+from tests.system.integrations.rustq.places import Place, Seen, ended, serving
 from tq.errors import BadRequest
 from tq.integrations.rustq import Job, JobOptions, JobStatus, Queue
 
@@ -36,7 +36,7 @@ async def test_a_plain_handler_that_returns_a_coroutine_fails_its_job(place: Pla
             return await queue.get_job(job_id) if status in {JobStatus.COMPLETED, JobStatus.FAILED} else None
 
         async with serving(queue, work=lambda data: asyncio.sleep(0, data)):
-            job = await until(at_its_end)
+            job = await async_wait_until(at_its_end)
         assert job is not None and job.status is JobStatus.FAILED
         assert "process_async" in str(job.last_error)
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.support.waiting import DEADLINE_S
-from tests.system.integrations.rustq.places import Place, Seen, ended, serving, until
+from tests.support.waiting import DEADLINE_S, async_wait_until
+from tests.system.integrations.rustq.places import Place, Seen, ended, serving
 from tq.errors import BadRequest
 from tq.integrations.rustq import BackoffStrategy, Job, JobOptions, JobStatus, WorkerOptions
 
@@ -256,7 +256,7 @@ async def test_adding_an_id_again_adds_nothing(place: Place) -> None:
             async def all_answered() -> bool:
                 return worker.get_metrics().active_tasks == 0
 
-            await until(all_answered)
+            await async_wait_until(all_answered)
         assert sorted(seen.data) == [1, 2]  # type: ignore[type-var]
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import threading
 
-from tests.system.integrations.rustq.places import Deployment, ended, serving, until
+from tests.support.waiting import async_wait_until
+from tests.system.integrations.rustq.places import Deployment, ended, serving
 from tq.integrations.rustq import JobOptions, JobStatus, WorkerOptions
 
 
@@ -28,7 +29,7 @@ async def test_a_job_does_not_spend_its_time_waiting_for_a_thread(deployment: De
             try:
                 await ended(queue, await queue.add("work", "first", options("50ms")), JobStatus.FAILED)
                 second = await queue.add("work", "second", options("1s"))
-                await until(second_runs)
+                await async_wait_until(second_runs)
                 quick = await queue.add("work", "quick", options("50ms"))
                 await ended(queue, second, JobStatus.FAILED)
                 assert await queue.get_job_status(quick) is JobStatus.PENDING

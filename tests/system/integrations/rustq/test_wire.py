@@ -7,8 +7,9 @@ import uuid
 import aio_pika
 import pytest
 
+from tests.support.waiting import async_wait_until
 from tests.system.integrations.rustq import rust
-from tests.system.integrations.rustq.places import Deployment, Seen, ended, serving, until
+from tests.system.integrations.rustq.places import Deployment, Seen, ended, serving
 from tq.integrations.rustq import BackoffStrategy, JobOptions, JobStatus
 from tq.integrations.rustq.job import from_json, to_json
 
@@ -67,7 +68,7 @@ async def test_a_job_that_rust_retried_runs_here_with_the_retries_it_has_left(de
                 raise RuntimeError("once more")
 
         async with serving(queue, send_email=send_email):
-            await until(lambda: redis.exists(f"tq:rustq:next:{job_id}"))
+            await async_wait_until(lambda: redis.exists(f"tq:rustq:next:{job_id}"))
             waiting = rust.read(await redis.get(f"job:data:{job_id}"))
             assert waiting.retry_count == 2
             assert waiting.last_error == "Handler error: RuntimeError: once more"

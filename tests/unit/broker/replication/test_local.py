@@ -69,9 +69,9 @@ async def test_failed_sync_is_fatal_leaves_the_outcome_unknown_and_is_not_tried_
     journal.close()
 
 
-FULL_DISK = """
+FULL_DISK = f"""
 import asyncio, resource, signal, sys
-from tests.unit.broker.replication.test_local import Journal, on_disk
+from {__name__} import Journal, on_disk
 async def main():
     signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     journal = Journal.open(sys.argv[1], create=True)

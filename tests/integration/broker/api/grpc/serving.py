@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 from tests.integration.broker.api.grpc.raw import RawClient
 from tests.integration.broker.engine.harness import Engine
-from tests.support.waiting import DEADLINE_S, async_wait_until
+from tests.support.waiting import DEADLINE_S
 from tq.broker.admission.limits import Admission, Limits
 from tq.broker.api.grpc.server import GrpcServer
 from tq.broker.auth.permissions import Access, AuthCallback, OpenAccess
@@ -217,9 +217,6 @@ class Serving:
     def raw(self, *, window: int = 65_535) -> RawClient:
         self.raws.append(RawClient(self.address, window=window))
         return self.raws[-1]
-
-    async def until(self, condition: Callable[[], object]) -> None:
-        await async_wait_until(condition)
 
     async def until_due(self, task_id: str) -> None:
         """Wait until a scheduled task becomes pending."""

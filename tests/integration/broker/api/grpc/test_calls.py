@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from tests.integration.broker.api.grpc.serving import TASK_QUEUE, NoVerdict, refused, serving, trailing
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.api.grpc import server
 from tq.broker.api.grpc.runtime.cygrpc import ACCEPT_SLOTS
 from tq.broker.auth.permissions import AuthCallback, OpenAccess
@@ -37,7 +37,7 @@ async def test_concurrent_submits_share_log_entries() -> None:
         before = api.engine.log.last_index
         api.engine.log.holds = True
         calls = [asyncio.ensure_future(api.client.ask(TASK)) for _ in range(100)]
-        await api.until(lambda: api.counters.requests[Submit] == 101)
+        await async_wait_until(lambda: api.counters.requests[Submit] == 101)
         api.engine.log.holds = False
         api.engine.log.commit_held()
         await asyncio.gather(*calls)
@@ -54,7 +54,7 @@ async def test_submit_abandoned_in_flight_leaks_no_call() -> None:
             left = await refused(api.client.ask(TASK, timeout=0.2))
             assert left.code() == grpc.StatusCode.DEADLINE_EXCEEDED
 
-        await api.until(lambda: api.server.calls_count == 0)
+        await async_wait_until(lambda: api.server.calls_count == 0)
         api.engine.log.holds = False
         api.engine.log.commit_held()
         assert await api.client.submit()
@@ -65,7 +65,7 @@ async def test_slow_calls_do_not_block_new_ones() -> None:
         api.engine.log.holds = True
         count = 3 * ACCEPT_SLOTS
         calls = [asyncio.ensure_future(api.client.ask(TASK)) for _ in range(count)]
-        await api.until(lambda: api.counters.requests[Submit] == count)
+        await async_wait_until(lambda: api.counters.requests[Submit] == count)
         api.engine.log.holds = False
         api.engine.log.commit_held()
 
@@ -75,7 +75,7 @@ async def test_slow_calls_do_not_block_new_ones() -> None:
 async def test_server_closes_while_a_key_is_being_checked() -> None:
     async with serving(access=NoVerdict()) as api:
         waiting = asyncio.ensure_future(refused(api.client.ask(TASK)))
-        await api.until(lambda: api.server.calls_count == 1)
+        await async_wait_until(lambda: api.server.calls_count == 1)
         async with asyncio.timeout(DEADLINE_S):
             await api.server.close(0)
 
@@ -88,7 +88,7 @@ async def test_call_over_the_limit_is_rate_limited(monkeypatch: pytest.MonkeyPat
     async with serving() as api:
         api.engine.log.holds = True
         held = [asyncio.ensure_future(api.client.ask(TASK)) for _ in range(2)]
-        await api.until(lambda: api.server.calls_count == 2)
+        await async_wait_until(lambda: api.server.calls_count == 2)
         error = await refused(api.client.ask(TASK))
         api.engine.log.holds = False
         api.engine.log.commit_held()

@@ -22,7 +22,7 @@ from tests.integration.broker.api.grpc.serving import (
     trailing,
 )
 from tests.support.logged import logged
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.admission.limits import Limits
 from tq.broker.api.grpc import acceptor, server
 from tq.broker.api.grpc.runtime import completion_queue, response_limit
@@ -72,14 +72,14 @@ async def test_call_cancelled_with_its_request_is_not_leaked(
     async with serving() as api:
         raw = api.raw()
         stream = raw.begin(path)
-        await api.until(lambda: api.server.calls_count == 1)
+        await async_wait_until(lambda: api.server.calls_count == 1)
         # The loop sees the request and the cancellation in the same iteration.
         raw.send_message(stream, message.SerializeToString())
         raw.settled()
         raw.cancel(stream)
         raw.settled()
 
-        await api.until(lambda: api.server.calls_count == 0)
+        await async_wait_until(lambda: api.server.calls_count == 0)
         assert api.server.open_stream_count == 0
 
 
@@ -91,7 +91,7 @@ async def test_work_stream_cancelled_at_once_is_not_leaked() -> None:
         raw.settled()
         assert await api.client.submit()
 
-        await api.until(lambda: api.server.calls_count == 0)
+        await async_wait_until(lambda: api.server.calls_count == 0)
 
 
 # Incomplete requests
@@ -104,7 +104,7 @@ async def test_call_without_a_request_times_out() -> None:
 
         assert BadRequest.code.encode() in end
         assert b"did not arrive" in end
-        await api.until(lambda: api.server.calls_count == 0)
+        await async_wait_until(lambda: api.server.calls_count == 0)
 
 
 async def test_idle_work_stream_does_not_time_out() -> None:
@@ -120,8 +120,8 @@ async def test_request_that_arrived_during_a_broker_stall_does_not_time_out() ->
     async with serving(limits=Limits(idle_ms=IDLE_MS)) as api:
         raw = api.raw()
         stream = raw.begin(SUBMIT)
-        await api.until(lambda: api.server.calls_count == 1)
-        await api.until(lambda: api.server._acceptors[0]._stalled)
+        await async_wait_until(lambda: api.server.calls_count == 1)
+        await async_wait_until(lambda: api.server._acceptors[0]._stalled)
         # Send the request while the loop is blocked for longer than the idle timeout.
         raw.send_message(stream, TASK)
         raw.settled()
@@ -136,7 +136,7 @@ async def test_full_server_evicts_calls_without_a_request(monkeypatch: pytest.Mo
     async with serving() as api:
         raw = api.raw()
         first, _ = raw.begin(SUBMIT), raw.begin(SUBMIT)
-        await api.until(lambda: api.server.calls_count == 2)
+        await async_wait_until(lambda: api.server.calls_count == 2)
 
         assert await api.client.submit()
         assert RateLimited.code.encode() in await asyncio.to_thread(raw.end_of, first)
@@ -171,7 +171,7 @@ async def test_stalled_health_watcher_does_not_block_others() -> None:
     async with serving() as api:
         raw = api.raw(window=0)
         raw.call(WATCH, b"")
-        await api.until(lambda: api.server.open_stream_count == 1)
+        await async_wait_until(lambda: api.server.open_stream_count == 1)
         reading = watch(api.client)
         first = await reading.read()
         api.server.stop_accepting()
@@ -191,13 +191,13 @@ async def test_unread_large_responses_are_bounded_per_connection() -> None:
         raw = api.raw(window=0)
         for _ in range(3):
             raw.call(STATUS, request)
-        await api.until(lambda: api.server.calls_count == 3)
+        await async_wait_until(lambda: api.server.calls_count == 3)
         end = await asyncio.to_thread(raw.end_of, raw.call(STATUS, request))
 
         assert RateLimited.code.encode() in end
         assert len((await api.client.status(task_id, with_payload=True)).payload) == 1_000_000
         raw.close()
-        await api.until(lambda: api.server.calls_count == 0)
+        await async_wait_until(lambda: api.server.calls_count == 0)
         assert api.server.unread_bytes == 0
 
 
@@ -207,9 +207,9 @@ async def test_unread_response_times_out(log: StringIO) -> None:
         request = pb.GetTaskStatusRequest(task_id=task_id, with_payload=True).SerializeToString()
         raw = api.raw(window=0)
         raw.call(STATUS, request)
-        await api.until(lambda: api.counters.rejections[BrokerUnavailable.code])
+        await async_wait_until(lambda: api.counters.rejections[BrokerUnavailable.code])
 
-        await api.until(lambda: api.server.calls_count == 0)
+        await async_wait_until(lambda: api.server.calls_count == 0)
         assert api.server.unread_bytes == 0
     assert [json.loads(line)["event"] for line in log.getvalue().splitlines()] == ["stream_cut"]
 
@@ -282,7 +282,7 @@ async def test_anonymous_streams_are_limited(monkeypatch: pytest.MonkeyPatch) ->
             await each.read()
         error = await refused(watch(api.client).read())
         held[0].cancel()
-        await api.until(lambda: api.server.open_stream_count == 1)
+        await async_wait_until(lambda: api.server.open_stream_count == 1)
 
         assert (error.code(), trailing(error)["tq-code"]) == (
             grpc.StatusCode.RESOURCE_EXHAUSTED,

@@ -14,7 +14,7 @@ from grpc_reflection.v1alpha import reflection_pb2
 
 from tests.integration.broker.api.grpc.serving import STACKDUCK, TASK_QUEUE, Client, refused, serving
 from tests.integration.broker.auth.certificates import Authority
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.admission.limits import Limits
 from tq.broker.auth.tls import TlsContext, TlsFiles
 from tq.clock import SystemClock
@@ -83,7 +83,7 @@ async def test_calls_in_flight_complete_during_shutdown() -> None:
         await api.client.ask(pb.GetStatsRequest())
         api.engine.log.holds = True
         submitting = asyncio.ensure_future(api.client.submit())
-        await api.until(lambda: api.counters.requests[Submit])
+        await async_wait_until(lambda: api.counters.requests[Submit])
         closing = asyncio.ensure_future(api.server.close(5_000))
         api.engine.log.commit_held()
         await closing

@@ -18,7 +18,7 @@ from tests.integration.broker.api.grpc.stackduck_calls import (
     fail,
     status_of,
 )
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.stackduck.grpc import servicer, window
 from tq.broker.storage.memory import MemoryStore
 from tq.broker.tables import Table
@@ -96,7 +96,7 @@ async def test_disconnected_consumer_can_complete_within_the_grace_period() -> N
         consumer = api.client.consume("mail")
         await consumer.read()
         consumer.cancel()
-        await api.until(lambda: api.server.open_stream_count == 0)
+        await async_wait_until(lambda: api.server.open_stream_count == 0)
 
         assert await complete(api, job_id)
         assert await status_of(api, job_id) == "completed"
@@ -107,9 +107,9 @@ async def test_new_jobs_go_only_to_connected_consumers() -> None:
         await enqueue(api)
         gone = api.client.consume("mail")
         await gone.read()
-        await api.until(lambda: api.engine.backend.measures().pending == {"stackduck": 0})
+        await async_wait_until(lambda: api.engine.backend.measures().pending == {"stackduck": 0})
         gone.cancel()
-        await api.until(lambda: api.server.open_stream_count == 0)
+        await async_wait_until(lambda: api.server.open_stream_count == 0)
         live = api.client.consume("mail")
         await live.read()  # the first job again, so this consumer has registered
         ids = [await enqueue(api) for _ in range(10)]
@@ -164,7 +164,7 @@ async def test_unread_jobs_are_redelivered() -> None:
         stuck = api.connect().consume("mail")
         await stuck.read()
         stuck.cancel()
-        await api.until(lambda: api.server.open_stream_count == 0)
+        await async_wait_until(lambda: api.server.open_stream_count == 0)
         other = api.client.consume("mail")
         # One was read, and some may be on the wire; both come back when the grace is over.
         seen = {(await other.read()).job.id for _ in ids}
@@ -176,11 +176,11 @@ async def test_unread_jobs_are_redelivered() -> None:
 async def test_two_consumers_share_the_jobs() -> None:
     async with serving() as api:
         one, two = api.client.consume("mail"), api.connect().consume("mail")
-        await api.until(lambda: api.server.open_stream_count == 2)
+        await async_wait_until(lambda: api.server.open_stream_count == 2)
         ids = {await enqueue(api) for _ in range(20)}
         seen: list[str] = []
         tasks = [asyncio.ensure_future(reader(call, seen)) for call in (one, two)]
-        await api.until(lambda: len(seen) == len(ids))
+        await async_wait_until(lambda: len(seen) == len(ids))
         for task in tasks:
             task.cancel()
         one.cancel()
@@ -257,7 +257,7 @@ async def test_buffered_jobs_keep_their_leases(monkeypatch: pytest.MonkeyPatch) 
         for _ in range(3):
             # Only the second renewal is certain to start after the clock advanced.
             kept = api.counters.requests[Extend]
-            await api.until(lambda kept=kept: api.counters.requests[Extend] >= kept + 2)
+            await async_wait_until(lambda kept=kept: api.counters.requests[Extend] >= kept + 2)
             await api.pass_time(1_000_000)
 
         assert {await status_of(api, job_id) for job_id in ids} == {"in_progress"}
@@ -267,9 +267,9 @@ async def test_disconnect_during_registration_leaks_no_session() -> None:
     async with serving() as api:
         api.engine.log.holds = True
         consumer = api.client.consume("mail")
-        await api.until(lambda: api.counters.requests[Register] == 1)
+        await async_wait_until(lambda: api.counters.requests[Register] == 1)
         consumer.cancel()
-        await api.until(lambda: api.server.calls_count == 0)
+        await async_wait_until(lambda: api.server.calls_count == 0)
         api.engine.log.commit_held()
 
         assert (await api.client.ask(pb.GetStatsRequest())).worker_count == 0
@@ -294,7 +294,7 @@ async def test_large_payloads_after_small_ones_are_loaded_on_demand(monkeypatch:
             await enqueue(api, payload=f'"{"x" * size}"')
         request = duck.ConsumeJobsRequest(worker_id="w", job_types=["mail"])
         api.raw(window=LARGE).call(f"/{STACKDUCK}/ConsumeJobs", request.SerializeToString())
-        await api.until(lambda: api.engine.backend.measures().pending["stackduck"] == 0)
+        await async_wait_until(lambda: api.engine.backend.measures().pending["stackduck"] == 0)
         for _ in range(100):
             await api.engine.call(PauseQueue("unused"))
 
@@ -307,7 +307,7 @@ async def test_large_jobs_are_claimed_a_few_at_a_time() -> None:
         ids = [await enqueue(api, payload=payload) for _ in range(30)]
         stuck = duck.ConsumeJobsRequest(worker_id="w", job_types=["mail"])
         api.raw(window=0).call(f"/{STACKDUCK}/ConsumeJobs", stuck.SerializeToString())
-        await api.until(lambda: api.engine.backend.measures().pending["stackduck"] < len(ids))
+        await async_wait_until(lambda: api.engine.backend.measures().pending["stackduck"] < len(ids))
         reading = api.connect().consume("mail")
         seen = {(await reading.read()).job.id for _ in range(15)}
         reading.cancel()

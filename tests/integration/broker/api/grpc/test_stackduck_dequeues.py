@@ -8,7 +8,7 @@ import pytest
 
 from tests.integration.broker.api.grpc.serving import Serving, serving
 from tests.integration.broker.api.grpc.stackduck_calls import complete, dequeue, enqueue, status_of
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.stackduck.grpc import dequeues
 from tq.messages import Claim, Register
 from tq.proto import taskqueue_pb2 as pb
@@ -93,9 +93,9 @@ async def test_job_is_released_when_its_dequeue_is_cancelled() -> None:
         job_id = await enqueue(api)
         api.engine.log.holds = True
         leaving = asyncio.ensure_future(dequeue(api))
-        await api.until(lambda: api.counters.requests[Claim] == 2)
+        await async_wait_until(lambda: api.counters.requests[Claim] == 2)
         leaving.cancel()
-        await api.until(lambda: api.server.calls_count == 0)
+        await async_wait_until(lambda: api.server.calls_count == 0)
         api.engine.log.commit_held()
         await api.until_settled(job_id)
 
@@ -113,15 +113,15 @@ async def test_waiting_dequeues_share_one_claim(is_last_cancelled: bool) -> None
         calls = []
         for _ in range(8):
             calls.append(asyncio.ensure_future(dequeue(api)))
-            await api.until(lambda: api.server.calls_count == len(calls))
+            await async_wait_until(lambda: api.server.calls_count == len(calls))
         await workers(api)  # a round trip, so that the last call has reached the session
         api.engine.log.commit_held()
         api.engine.log.holds = True
-        await api.until(lambda: api.counters.requests[Claim] == 3)
+        await async_wait_until(lambda: api.counters.requests[Claim] == 3)
         if is_last_cancelled:
             await calls[0]
             calls.pop().cancel()
-            await api.until(lambda: api.server.calls_count == 6)
+            await async_wait_until(lambda: api.server.calls_count == 6)
         api.engine.log.commit_held()
 
         assert [job.id for job in await asyncio.gather(*calls)] == job_ids[: len(calls)]
@@ -134,9 +134,9 @@ async def test_cancellation_during_registration_leaks_no_session() -> None:
     async with serving(idle_s=0.02) as api:
         api.engine.log.holds = True
         leaving = asyncio.ensure_future(dequeue(api))
-        await api.until(lambda: api.counters.requests[Register] == 1)
+        await async_wait_until(lambda: api.counters.requests[Register] == 1)
         leaving.cancel()
-        await api.until(lambda: api.server.calls_count == 0)
+        await async_wait_until(lambda: api.server.calls_count == 0)
         api.engine.log.commit_held()
 
         await until_workers(api, 0)

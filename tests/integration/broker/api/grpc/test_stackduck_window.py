@@ -10,7 +10,7 @@ import pytest
 from tests.integration.broker.api.grpc.serving import Serving, refused, serving
 from tests.integration.broker.api.grpc.stackduck_calls import complete, enqueue, status_of
 from tests.support.logged import logged
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.stackduck.grpc import servicer, window
 from tq.broker.stackduck.grpc.window import WINDOW_JOBS_MAX, WINDOW_JOBS_MIN, JobWindow
 from tq.task import CRASH_LIMIT
@@ -77,7 +77,7 @@ async def test_restarts_do_not_dead_letter_unread_jobs() -> None:
             consumer = api.client.consume("mail")
             assert await complete(api, (await consumer.read()).job.id)
             consumer.cancel()
-            await api.until(lambda done=done: pending(api) == len(ids) - done)
+            await async_wait_until(lambda done=done: pending(api) == len(ids) - done)
 
         assert {await status_of(api, job_id) for job_id in ids} == {"completed", "pending"}
 
@@ -89,7 +89,7 @@ async def test_only_the_job_that_crashes_its_consumers_is_dead_lettered() -> Non
             consumer = api.client.consume("mail")
             assert [(await consumer.read()).job.id for _ in range(10)] == [poison, *others]
             consumer.cancel()
-            await api.until(lambda: pending(api) >= len(others))
+            await async_wait_until(lambda: pending(api) >= len(others))
 
         assert await status_of(api, poison) == "dead_letter"
         assert {await status_of(api, job_id) for job_id in others} == {"pending"}
@@ -104,5 +104,5 @@ async def test_consumer_that_finishes_nothing_is_logged(monkeypatch: pytest.Monk
             for _ in range(WINDOW_JOBS_MIN):
                 assert not log.lines("consumer_stalled")
                 await enqueue(api)
-            await api.until(lambda: log.lines("consumer_stalled"))
+            await async_wait_until(lambda: log.lines("consumer_stalled"))
             consumer.cancel()

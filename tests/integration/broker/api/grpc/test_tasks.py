@@ -9,7 +9,7 @@ import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from tests.integration.broker.api.grpc.serving import refused, serving, trailing
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.admission.limits import Limits
 from tq.proto import taskqueue_pb2 as pb
 
@@ -200,7 +200,7 @@ async def test_waiting_for_a_task_is_answered_when_it_ends() -> None:
     async with serving() as api:
         task_id = await api.client.submit()
         waiting = asyncio.ensure_future(api.client.status(task_id, wait_seconds=300))
-        await api.until(lambda: api.server.open_stream_count)
+        await async_wait_until(lambda: api.server.open_stream_count)
         worker = await api.client.worker("echo")
         await worker.settle(await worker.delivery(), result=b"done")
         found = await waiting
@@ -233,10 +233,10 @@ async def test_cancelled_wait_is_not_leaked() -> None:
     async with serving() as api:
         task_id = await api.client.submit()
         waiting = asyncio.ensure_future(api.client.status(task_id, wait_seconds=300))
-        await api.until(lambda: api.server.open_stream_count == 1)
+        await async_wait_until(lambda: api.server.open_stream_count == 1)
         waiting.cancel()
 
-        await api.until(lambda: api.server.open_stream_count == 0)
+        await async_wait_until(lambda: api.server.open_stream_count == 0)
 
 
 async def test_cancelling_follows_the_state_of_the_task() -> None:

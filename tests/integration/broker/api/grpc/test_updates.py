@@ -9,6 +9,7 @@ import pytest
 
 from tests.integration.broker.api.grpc.serving import refused, serving
 from tests.integration.broker.engine.harness import FEED_EVENTS
+from tests.support.waiting import async_wait_until
 from tq.proto import taskqueue_pb2 as pb
 
 pytestmark = pytest.mark.usefixtures("runtime")
@@ -66,7 +67,7 @@ async def test_cancelled_stream_unsubscribes() -> None:
         assert api.engine.event_bus.has_listeners
         call.cancel()
 
-        await api.until(lambda: not api.engine.event_bus.has_listeners)
+        await async_wait_until(lambda: not api.engine.event_bus.has_listeners)
         assert api.server.open_stream_count == 0
 
 

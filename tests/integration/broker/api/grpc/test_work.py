@@ -8,6 +8,7 @@ import grpc
 import pytest
 
 from tests.integration.broker.api.grpc.serving import GRACE_MS, TASK_QUEUE, refused, serving, trailing
+from tests.support.waiting import async_wait_until
 from tq.broker.admission.limits import Limits
 from tq.messages import Draining
 from tq.proto import taskqueue_pb2 as pb
@@ -157,7 +158,7 @@ async def test_disconnected_worker_loses_its_leases_after_the_grace_period() -> 
         worker = await api.client.worker("echo")
         await worker.delivery()
         worker.call.cancel()
-        await api.until(lambda: api.server.open_stream_count == 0)
+        await async_wait_until(lambda: api.server.open_stream_count == 0)
         await api.pass_time(GRACE_MS + 1)
         other = await api.client.worker("echo")
         delivery = await other.delivery()
@@ -298,8 +299,8 @@ async def test_worker_that_does_not_read_is_disconnected_and_its_tasks_are_reque
         )
         await worker.call.write(pb.WorkRequest(register=register))
 
-        await api.until(lambda: api.server.open_stream_count == 1)
-        await api.until(lambda: api.server.open_stream_count == 0)
+        await async_wait_until(lambda: api.server.open_stream_count == 1)
+        await async_wait_until(lambda: api.server.open_stream_count == 0)
         await api.pass_time(GRACE_MS + 1)
         other = await api.client.worker("echo", capacity=100)
         await other.until(lambda: len(other.deliveries) == 100)
@@ -317,12 +318,12 @@ async def test_results_are_accepted_while_unread_responses_fill_the_memory_budge
         raw = api.raw(window=0)
         for _ in range(2):
             raw.call(f"/{TASK_QUEUE}/GetTaskStatus", request)
-        await api.until(lambda: api.server.unread_bytes > 1_500_000)
+        await async_wait_until(lambda: api.server.unread_bytes > 1_500_000)
         refusal = await refused(api.client.status(task_id))
         heartbeat_reply = await worker.send(heartbeat=pb.Heartbeat(running=1))
         answer = await worker.settle(delivery, result=b"out")
         raw.close()
-        await api.until(lambda: api.server.unread_bytes == 0)
+        await async_wait_until(lambda: api.server.unread_bytes == 0)
 
         assert refusal.code() == grpc.StatusCode.UNAVAILABLE
         assert not heartbeat_reply.HasField("error") and not answer.HasField("error")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -14,7 +14,7 @@ import httpx
 
 from tests.integration.broker.api.serving import ProtocolClient
 from tests.support.samples import SAMPLES
-from tests.support.waiting import DEADLINE_S, async_wait_until
+from tests.support.waiting import DEADLINE_S
 from tq.broker.admission.limits import Admission, Limits
 from tq.broker.api.rest.app import RestContext
 from tq.broker.api.rest.bodies import BodyReader
@@ -168,9 +168,6 @@ class ScriptedServer:
         reader, writer = await asyncio.open_connection(self.host, self.port)
         self.dialled.append(writer)
         return reader, writer
-
-    async def until(self, condition: Callable[[], object]) -> None:
-        await async_wait_until(condition, every=0.002)
 
 
 @asynccontextmanager

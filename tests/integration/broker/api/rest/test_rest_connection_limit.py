@@ -16,6 +16,7 @@ from tests.integration.broker.api.rest.serving import (
     request_bytes,
     scripted,
 )
+from tests.support.waiting import async_wait_until
 from tq.broker.admission.limits import Limits
 from tq.broker.api.rest import server as rest_server
 from tq.broker.api.rest.connection import Phase
@@ -36,7 +37,7 @@ async def crowd(server: ScriptedServer, count: int, sent: bytes = b"") -> list[D
     for _ in range(count):
         made.append(await server.dial())
         made[-1][1].write(sent)
-    await server.until(lambda: server.server.connections_held >= count)
+    await async_wait_until(lambda: server.server.connections_held >= count)
     return made
 
 
@@ -58,12 +59,12 @@ async def test_longest_waiting_connection_is_evicted_first(sent: bytes, phase: P
     async with scripted(limits=Limits(connections_max=4)) as server:
         waiting = await crowd(server, 4, sent)
         held = server.server.state.connections
-        await server.until(lambda: all(each.phase is phase and not each.is_sending for each in held))
+        await async_wait_until(lambda: all(each.phase is phase and not each.is_sending for each in held))
         assert [await asked(await server.dial()) for _ in range(3)] == [200] * 3
 
         for reader, _ in waiting[:3]:
             assert await read_to_end(reader) == b""
-        await server.until(lambda: server.server.connections_held == 4)
+        await async_wait_until(lambda: server.server.connections_held == 4)
         assert server.counters.http_connections_open == 4
 
 
@@ -94,7 +95,7 @@ async def test_uploading_connection_is_not_evicted() -> None:
         reader, writer = await server.dial()
         task = b'{"task_type":"t","payload_json":"' + b"x" * 500_000
         writer.write(request_bytes("POST", TASKS, task, length=len(task) + 2))
-        await server.until(lambda: server.parts.bodies.held_bytes == len(task))
+        await async_wait_until(lambda: server.parts.bodies.held_bytes == len(task))
         for sender in list(server.server.state.connections):
             sender.sweep(server.server.now_ms())
         await crowd(server, 1)
@@ -109,7 +110,7 @@ async def test_full_server_serves_probes_and_rejects_other_requests() -> None:
     async with scripted(limits=Limits(connections_max=2, refusals_max=2)) as server:
         server.backend.hold = True
         busy = await crowd(server, 2, STATS)
-        await server.until(lambda: len(server.backend.held) == 2)
+        await async_wait_until(lambda: len(server.backend.held) == 2)
         server.backend.hold = False
         rejected = await server.dial()
         rejected[1].write(STATS)
@@ -131,7 +132,7 @@ async def test_connection_flood_holds_a_bounded_number_of_sockets() -> None:
     async with scripted(limits=Limits(connections_max=2, refusals_max=3)) as server:
         server.backend.hold = True
         await crowd(server, 2, STATS)
-        await server.until(lambda: len(server.backend.held) == 2)
+        await async_wait_until(lambda: len(server.backend.held) == 2)
         most = 0
         for _ in range(30):
             await server.dial()
@@ -146,7 +147,7 @@ async def test_connection_flood_holds_a_bounded_number_of_sockets() -> None:
 
 async def test_event_stream_is_not_evicted() -> None:
     async with scripted(limits=Limits(connections_max=2)) as server, connect(address(server)) as socket:
-        await server.until(lambda: server.event_bus.has_listeners)
+        await async_wait_until(lambda: server.event_bus.has_listeners)
         silent = await crowd(server, 1)
         for _ in range(3):
             assert await asked(await server.dial()) == 200

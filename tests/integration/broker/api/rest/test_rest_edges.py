@@ -21,7 +21,7 @@ from tests.integration.broker.api.rest.serving import (
     scripted,
 )
 from tests.support.logged import logged
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.api.rest.connection import HEAD_BYTES_MAX
 from tq.messages import GetTask
 
@@ -179,7 +179,7 @@ async def test_rejected_websocket_gets_the_error_body_and_logs_no_error(
         assert answer.status == status
         assert answer.headers["content-type"] == "application/json"
         assert json.loads(answer.body).keys() == {"error", "code", "outcome", "timestamp"}
-        await server.until(lambda: not server.server.connections_held)
+        await async_wait_until(lambda: not server.server.connections_held)
     assert [line["event"] for line in lines(log) if line["level"] != "debug"] == []
 
 

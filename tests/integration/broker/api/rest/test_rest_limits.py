@@ -16,7 +16,7 @@ from tests.integration.broker.api.rest.serving import (
     request_bytes,
     scripted,
 )
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.admission.limits import Limits
 from tq.broker.api.rest.bodies import BODY_BYTES_MAX, SUBMIT_BODY_BYTES_MAX, BodyReader
 from tq.broker.api.rest.connection import HttpConnection, Phase
@@ -63,7 +63,7 @@ async def test_endless_body_is_rejected_at_the_limit() -> None:
         assert (answering.result().status, answering.result().code) == (413, "PAYLOAD_TOO_LARGE")
         assert server.parts.bodies.held_bytes == 0
 
-        await server.until(lambda: server.server.connections_held == 0)
+        await async_wait_until(lambda: server.server.connections_held == 0)
 
 
 async def test_the_largest_payload_passes_and_one_byte_more_does_not() -> None:
@@ -83,11 +83,11 @@ async def test_all_bodies_together_are_bounded() -> None:
     async with scripted(bodies=BodyReader(total_bytes_max=100_000)) as server:
         reader, writer = await server.dial()
         writer.write(request_bytes("POST", TASKS, b" " * 90_000, length=1_000_000))
-        await server.until(lambda: server.parts.bodies.held_bytes == 90_000)
+        await async_wait_until(lambda: server.parts.bodies.held_bytes == 90_000)
 
         refused = await server.http.post(TASKS, content=b" " * 20_000)
         writer.transport.abort()
-        await server.until(lambda: not server.parts.bodies.held_bytes)
+        await async_wait_until(lambda: not server.parts.bodies.held_bytes)
         passed = await server.http.post(TASKS, json={"task_type": "t"})
 
     assert (refused.status_code, refused.json()["code"]) == (503, "BROKER_UNAVAILABLE")
@@ -125,7 +125,7 @@ async def test_incomplete_request_times_out_with_408(sent: bytes) -> None:
 
         assert (answer.status, answer.code) == (408, "REQUEST_TIMEOUT")
         assert await read_to_end(reader) == b""
-        await server.until(lambda: server.server.connections_held == 0)
+        await async_wait_until(lambda: server.server.connections_held == 0)
 
 
 @pytest.mark.parametrize(
@@ -139,12 +139,12 @@ async def test_sweep_tolerates_a_closed_connection(sent: bytes) -> None:
     async with scripted() as server:
         _, writer = await server.dial()
         writer.write(sent)
-        await server.until(lambda: server.server.connections_held)
+        await async_wait_until(lambda: server.server.connections_held)
         (connection,) = server.server.state.connections
         assert isinstance(connection, HttpConnection)
-        await server.until(lambda: connection.phase is Phase.BODY)
+        await async_wait_until(lambda: connection.phase is Phase.BODY)
         writer.transport.abort()
-        await server.until(lambda: not server.server.connections_held)
+        await async_wait_until(lambda: not server.server.connections_held)
 
         for now_ms in (FAR_MS, 2 * FAR_MS, 3 * FAR_MS):
             connection.sweep(now_ms)
@@ -179,8 +179,8 @@ async def test_client_that_does_not_read_is_disconnected() -> None:
         writer.transport.pause_reading()  # type: ignore[attr-defined]
         writer.write(request_bytes("GET", TASKS))
 
-        await server.until(lambda: server.backend.seen)
-        await server.until(lambda: server.server.connections_held == 0)
+        await async_wait_until(lambda: server.backend.seen)
+        await async_wait_until(lambda: server.server.connections_held == 0)
 
 
 # ---------------------------------------------------------------- one request after the other
@@ -206,7 +206,7 @@ async def test_request_received_during_another_waits_its_turn() -> None:
         server.backend.hold = True
         reader, writer = await server.dial()
         writer.write(request_bytes("POST", "/api/v1/queues/q/resume"))
-        await server.until(lambda: server.backend.held)
+        await async_wait_until(lambda: server.backend.held)
         writer.write(request_bytes("GET", "/nothing") + request_bytes("GET", "/metrics"))
         await writer.drain()
         server.backend.release()
@@ -238,14 +238,14 @@ async def test_a_request_in_one_piece_is_answered_like_the_same_in_two(name: str
         for piece in pieces:
             writer.write(piece)
             if piece is not pieces[-1]:
-                await server.until(
+                await async_wait_until(
                     lambda: any(
                         each.phase in (Phase.HEAD, Phase.BODY) for each in server.server.state.connections
                     )
                 )
         head = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), DEADLINE_S)
         writer.close()
-        await server.until(lambda: not server.server.connections_held)
+        await async_wait_until(lambda: not server.server.connections_held)
         seen, server.backend.seen = server.backend.seen, []
         return sorted(line for line in head.lower().split(b"\r\n") if not line.startswith(b"date")), seen
 

@@ -156,7 +156,7 @@ async def test_a_wait_is_woken_by_the_push_and_asks_only_then() -> None:
         waiting = asyncio.ensure_future(
             server.http.get(f"{TASKS}/{to_text(new_id())}?wait=60", timeout=HALF_THE_WAIT_S)
         )
-        await server.until(lambda: server.backend.peers)
+        await async_wait_until(lambda: server.backend.peers)
         assert [type(verb) for verb in server.backend.seen] == [Watch]
 
         server.backend.peers[0].push(TaskEnded((VIEW,)))
@@ -178,12 +178,12 @@ async def test_a_client_that_hangs_up_while_it_waits_leaves_nothing_behind() -> 
     async with scripted() as server:
         _, writer = await server.dial()
         writer.write(request_bytes("GET", f"{TASKS}/{to_text(new_id())}?wait=60"))
-        await server.until(lambda: server.backend.peers)
+        await async_wait_until(lambda: server.backend.peers)
 
         writer.close()
 
         await async_wait_until(lambda: server.backend.gone == server.backend.peers, HALF_THE_WAIT_S)
-        await server.until(lambda: not server.server.state.tasks)
+        await async_wait_until(lambda: not server.server.state.tasks)
         assert not server.counters.rejections, "nobody was refused"
 
 
@@ -192,7 +192,7 @@ async def test_shutdown_ends_long_polls() -> None:
         waiting = asyncio.ensure_future(
             server.http.get(f"{TASKS}/{to_text(new_id())}?wait=60", timeout=HALF_THE_WAIT_S)
         )
-        await server.until(lambda: server.backend.peers)
+        await async_wait_until(lambda: server.backend.peers)
 
         server.server.stop_accepting()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tests.integration.broker.api.serving import serving
+from tests.support.waiting import async_wait_until
 from tq.broker.admission.limits import MIB, Limits
 from tq.broker.backend import PacedPeer
 from tq.broker.output import budget
@@ -21,7 +22,7 @@ async def test_a_peer_that_does_not_read_is_behind_until_it_has() -> None:
         worker.stop_reading()
         tasks = tuple(TaskSpec(new_id(), "t", bytes(1024 * 1024)) for _ in range(15))
         await client.ask(Submit(tasks))
-        await api.until(lambda: connection.is_behind)
+        await async_wait_until(lambda: connection.is_behind)
 
         worker.resume_reading()
         delivered = 0
@@ -29,7 +30,7 @@ async def test_a_peer_that_does_not_read_is_behind_until_it_has() -> None:
             push = await worker.next_push()
             assert isinstance(push, Deliver)
             delivered += len(push.tasks)
-        await api.until(lambda: not connection.is_behind)
+        await async_wait_until(lambda: not connection.is_behind)
 
 
 async def test_a_peer_that_does_not_read_is_closed_early_when_the_budget_is_full(monkeypatch) -> None:
@@ -41,5 +42,5 @@ async def test_a_peer_that_does_not_read_is_closed_early_when_the_budget_is_full
         for _ in range(16):
             connection.push(TopicMessage("topic", bytes(MIB)))
 
-        await api.until(lambda: api.counters.connections_closed["unread"])
-        await api.until(lambda: not api.service.output.is_full)
+        await async_wait_until(lambda: api.counters.connections_closed["unread"])
+        await async_wait_until(lambda: not api.service.output.is_full)

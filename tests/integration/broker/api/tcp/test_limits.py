@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 from tests.integration.broker.api.serving import ProtocolClient, Serving, serving
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.admission.limits import Limits
 from tq.broker.api.tcp import server
 from tq.errors import BrokerUnavailable, TooManyConnections
@@ -34,7 +34,7 @@ async def test_excess_connection_gets_the_limit_and_the_others_stay_open() -> No
         writer.close()
         assert await first.ask(Ping()) == await second.ask(Ping()) == Done()
         await first.hang_up()
-        await api.until(lambda: api.counters.connections_open == 1)
+        await async_wait_until(lambda: api.counters.connections_open == 1)
         assert await (await api.dial()).ask(Ping()) == Done()
 
 
@@ -45,7 +45,7 @@ async def test_only_connections_without_a_hello_are_evicted(monkeypatch: pytest.
         first = await api.dial()
         silent = [await api.connect_raw() for _ in range(2)]
         silent[1][1].write(b"\0\0")
-        await api.until(lambda: api.counters.connections_open == 3)
+        await async_wait_until(lambda: api.counters.connections_open == 3)
         others = [await api.dial() for _ in range(2)]
 
         for reader, _ in silent:
@@ -96,7 +96,7 @@ async def test_a_connection_with_too_many_bytes_unanswered_is_not_read_until_hal
         await api.until_held(held + 1)
         api.backend.release()
         assert await honest.reply_to(ping) == Done()
-        await api.until(lambda: len(api.backend.tasks) == sent)
+        await async_wait_until(lambda: len(api.backend.tasks) == sent)
 
 
 async def test_total_bytes_in_flight_are_limited() -> None:
@@ -141,7 +141,7 @@ async def test_bytes_of_a_peer_that_has_left_no_longer_count() -> None:
         gone, stays = await api.dial(), await api.dial()
         api.backend.hold = True
         gone.send(Submit((TaskSpec(new_id(), "t", b"x" * 400_000),)))
-        await api.until(lambda: api.server.is_full)
+        await async_wait_until(lambda: api.server.is_full)
         gone.writer.transport.abort()
         # A connection that is not read is only seen to be gone once it is written to.
         while api.server.is_full:
@@ -157,7 +157,7 @@ async def test_largest_partial_frame_is_dropped_at_the_limit() -> None:
         greedy, modest, honest = await api.dial(), await api.dial(), await api.dial()
         begun = _submit_bytes(greedy, 900_000)
         greedy.writer.write(begun[:-1])
-        await api.until(lambda: api.server.unfinished_bytes == len(begun) - 1)
+        await async_wait_until(lambda: api.server.unfinished_bytes == len(begun) - 1)
         large = _submit_bytes(modest, 500_000)
         modest.writer.write(large[:-1])
 
@@ -174,11 +174,11 @@ async def test_frame_closest_to_completion_survives_a_stream_of_competitors() ->
         first = await api.dial()
         frame = _submit_bytes(first, 400_000)
         first.writer.write(frame[:-1])
-        await api.until(lambda: api.server.unfinished_bytes == len(frame) - 1)
+        await async_wait_until(lambda: api.server.unfinished_bytes == len(frame) - 1)
         for _ in range(5):
             competitor = await api.dial()
             competitor.writer.write(_submit_bytes(competitor, 400_000)[:350_000])
-        await api.until(lambda: api.counters.connections_closed["unfinished"] >= 4)
+        await async_wait_until(lambda: api.counters.connections_closed["unfinished"] >= 4)
 
         first.writer.write(frame[-1:])
         assert isinstance(await first.reply_to(1), Submitted)
@@ -224,7 +224,7 @@ async def test_a_peer_that_does_not_read_its_replies_is_closed_and_others_are_un
 
         while api.counters.connections_closed["unread"] == 0:
             assert isinstance(await honest.ask(GetTask(task.task_id)), TaskView)
-        await api.until(lambda: api.server.connections_held == 1)
+        await async_wait_until(lambda: api.server.connections_held == 1)
         assert await honest.ask(Ping()) == Done()
 
 

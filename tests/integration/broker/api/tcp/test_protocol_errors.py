@@ -11,6 +11,7 @@ from io import StringIO
 import pytest
 
 from tests.integration.broker.api.serving import serving
+from tests.support.waiting import async_wait_until
 from tq.broker.admission.limits import Limits
 from tq.broker.api.tcp.server import PEER_WARNINGS_MAX
 from tq.errors import BrokerUnavailable, ProtocolError
@@ -117,7 +118,7 @@ async def test_disconnect_inside_a_frame_affects_no_other_connection() -> None:
         await client.writer.drain()
         client.writer.close()
 
-        await api.until(lambda: api.counters.connections_open == 1)
+        await async_wait_until(lambda: api.counters.connections_open == 1)
         assert api.backend.tasks == {}
         assert await honest.ask(Ping()) == Done()
 
@@ -205,7 +206,7 @@ async def test_a_crowd_of_bad_peers_does_not_flood_the_log() -> None:
         writers = [(await api.connect_raw())[1] for _ in range(bad)]
         for writer in writers:
             writer.write(b"\0\0\0\0")
-        await api.until(lambda: api.counters.connections_closed["protocol_error"] == bad)
-        await api.until(lambda: "complaints_dropped" in out.getvalue())
+        await async_wait_until(lambda: api.counters.connections_closed["protocol_error"] == bad)
+        await async_wait_until(lambda: "complaints_dropped" in out.getvalue())
     events = [json.loads(line)["event"] for line in out.getvalue().splitlines()]
     assert events.count("connection_failed") < bad

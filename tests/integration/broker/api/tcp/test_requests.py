@@ -9,7 +9,7 @@ import socket
 import pytest
 
 from tests.integration.broker.api.serving import serving
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, async_wait_until
 from tq.broker.admission.limits import Limits
 from tq.broker.auth.permissions import Access, AuthCallback, Permission, Principal, principal
 from tq.errors import (
@@ -177,7 +177,7 @@ async def test_a_key_decides_what_a_connection_may_do() -> None:
     access = OneKey()
     async with serving(access=access) as api:
         dialling = asyncio.ensure_future(api.dial(token="right"))
-        await api.until(lambda: access.waiting)
+        await async_wait_until(lambda: access.waiting)
         access.decide()
         client = await dialling
 
@@ -192,7 +192,7 @@ async def test_unknown_key_gets_an_error_and_is_disconnected() -> None:
         core = Connection(Role.PEER)
         core.start_hello("client", "wrong")
         writer.write(core.data_to_send())
-        await api.until(lambda: access.waiting)
+        await async_wait_until(lambda: access.waiting)
         access.decide()
 
         (closed,) = core.receive(await reader.read(-1))
@@ -209,11 +209,11 @@ async def test_a_verdict_for_a_peer_that_has_left_changes_nothing() -> None:
         core = Connection(Role.PEER)
         core.start_hello("client", "right")
         writer.write(core.data_to_send())
-        await api.until(lambda: access.waiting)
+        await async_wait_until(lambda: access.waiting)
         writer.transport.abort()
         # Reading is paused during authentication, so the server sees the disconnect only afterwards.
         access.decide()
-        await api.until(lambda: api.counters.connections_open == 0)
+        await async_wait_until(lambda: api.counters.connections_open == 0)
 
 
 @pytest.mark.parametrize("leave", ["close", "abort"])
@@ -225,8 +225,8 @@ async def test_backend_is_notified_of_a_disconnect_once(leave: str) -> None:
             client.writer.close()
         else:
             client.writer.transport.abort()
-        await api.until(lambda: api.counters.connections_open == 0)
-        await api.until(lambda: not api.server.connections_held)
+        await async_wait_until(lambda: api.counters.connections_open == 0)
+        await async_wait_until(lambda: not api.server.connections_held)
 
         assert len(api.backend.gone) == 1
         api.backend.gone[0].push(Deliver(()))  # swallowed
@@ -235,9 +235,9 @@ async def test_backend_is_notified_of_a_disconnect_once(leave: str) -> None:
 async def test_backend_is_not_notified_without_a_handshake() -> None:
     async with serving() as api:
         _, writer = await api.connect_raw()
-        await api.until(lambda: api.counters.connections_open == 1)
+        await async_wait_until(lambda: api.counters.connections_open == 1)
         writer.close()
-        await api.until(lambda: not api.server.connections_held)
+        await async_wait_until(lambda: not api.server.connections_held)
 
         assert api.backend.gone == []
 
@@ -261,7 +261,7 @@ async def test_a_reply_for_a_peer_that_has_left_is_dropped() -> None:
         client.send(submit())
         await api.until_held(1)
         client.writer.transport.abort()
-        await api.until(lambda: not api.server.connections_held)
+        await async_wait_until(lambda: not api.server.connections_held)
 
         api.backend.release()
 

@@ -15,8 +15,9 @@ from playwright.sync_api import Browser, FloatRect
 from benchmarks.workflows.connection import connected
 from lab.processes import start_worker
 from tests.support.paths import ROOT
+from tests.support.waiting import wait_until
 from tests.system.broker.api.dashboard import shop
-from tests.system.broker.api.dashboard.site import Site, Tab, browsing, eventually, serving
+from tests.system.broker.api.dashboard.site import Site, Tab, browsing, serving
 
 PAGES = {
     "overview": "/",
@@ -98,7 +99,7 @@ def submit_latest(site: Site) -> str:
         shop.send_email.send(f"customer{order % 977}@example.org", order)
         shop.resize_photo.send(f"reviews/{order}.jpg", 640)
     site.wait_for_status("dead_letter", failed.id)
-    eventually(lambda: all(worker.memory_bytes for worker in site.client.workers()), "no heartbeats")
+    wait_until(lambda: all(worker.memory_bytes for worker in site.client.workers()), what="no heartbeats")
     return failed.id
 
 

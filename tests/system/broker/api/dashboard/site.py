@@ -6,26 +6,24 @@ import json
 import os
 import shutil
 import urllib.request
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlsplit
 
 from playwright.sync_api import Browser, ConsoleMessage, Locator, Page, sync_playwright
 
-from lab.processes import Process, start_worker, wait_until
+from lab.processes import Process, start_worker
 from tests.support.brokers import start_broker
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, wait_until
 from tq import Breaker, Cause, Client, Rate, ids
 from tq.messages import Claim, Deregister, Register, Settle, SettleItem
 
 WORKER = "worker-1"
 NETWORK_ERRORS = ("Failed to load resource", "WebSocket connection to")
 """Chromium's own console messages for failed requests. Allowed only when `Tab.may_fail` is set."""
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -56,11 +54,7 @@ class Site:
     def wait_for_status(self, status: str, *task_ids: str) -> None:
         """Return once all these tasks have this status."""
         for task_id in task_ids:
-            eventually(lambda: self.status(task_id) == status, f"task {task_id} is not {status}")  # noqa: B023
-
-
-def eventually(condition: Callable[[], T | None], what: str) -> T:
-    return wait_until(condition, DEADLINE_S, what=lambda: what, every=0.02)
+            wait_until(lambda: self.status(task_id) == status, what=f"task {task_id} is not {status}")  # noqa: B023
 
 
 @contextmanager
@@ -200,7 +194,7 @@ def close_keys(site, name):
 def finished(tab: Tab, run: int = 1) -> int:
     """Wait for the tab's n-th bulk action and return how many tasks it changed."""
     panel = tab.find("progress").nth(run - 1)
-    eventually(lambda: panel.get_attribute("data-state") == "done", "the run does not end")
+    wait_until(lambda: panel.get_attribute("data-state") == "done", what="the run does not end")
     return int(panel.get_attribute("data-done") or -1)
 
 

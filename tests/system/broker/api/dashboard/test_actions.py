@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.system.broker.api.dashboard.site import Site, Tab, eventually, finished, working
+from tests.support.waiting import wait_until
+from tests.system.broker.api.dashboard.site import Site, Tab, finished, working
 from tq import Task
 from tq.errors import TaskNotFound
 
@@ -18,7 +19,7 @@ def test_a_task_is_submitted_by_hand(tab: Tab, site: Site) -> None:
 
     tab.confirm(task_type="unserved-type", queue="by-hand", payload='{"a": 1}', priority="high")
 
-    (task_id,) = eventually(lambda: tab.rows("tasks"), "the new task is not listed")
+    (task_id,) = wait_until(lambda: tab.rows("tasks"), what="the new task is not listed")
     task = site.client.get_task(task_id, with_payload=True)
     assert (task.view.task_type, task.view.queue, task.view.priority) == ("unserved-type", "by-hand", 200)
     assert task.view.payload == b'{"a": 1}'
@@ -91,7 +92,7 @@ def test_a_clone_carries_the_same_payload_and_waits_for_the_same_tasks(tab: Tab,
     tab.find("clone").click()
     tab.confirm()
 
-    eventually(lambda: site.client.list_tasks(queue="clones").total == 2, "there is no clone")
+    wait_until(lambda: site.client.list_tasks(queue="clones").total == 2, what="there is no clone")
     clone = site.client.list_tasks(queue="clones").tasks[0]
     found = site.client.get_task(clone.task_id, with_payload=True).view
     assert clone.task_id != first
@@ -156,8 +157,9 @@ def test_a_retry_of_all_keeps_to_its_rate_and_can_be_stopped(tab: Tab, site: Sit
     assert "cancelled" not in tab.find("bulk-retry").inner_text()
     tab.confirm(rate="1", max_retries="3")
     tab.page.locator("[data-test=progress][data-state=running]").wait_for()
-    eventually(
-        lambda: int(tab.find("progress").last.get_attribute("data-done") or 0) >= 2, "nothing was retried"
+    wait_until(
+        lambda: int(tab.find("progress").last.get_attribute("data-done") or 0) >= 2,
+        what="nothing was retried",
     )
     tab.find("stop").click()
 
@@ -274,7 +276,7 @@ def test_queue_with_invisible_characters_is_purged_by_its_escaped_name(tab: Tab,
     assert f"Type {shown} to confirm" in tab.page.locator("dialog[open]").inner_text()
     tab.confirm(typed=shown)
 
-    eventually(lambda: is_gone(site, task_id), "the queue was not purged")
+    wait_until(lambda: is_gone(site, task_id), what="the queue was not purged")
 
 
 def is_gone(site: Site, task_id: str) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.system.broker.api.dashboard.site import eventually
+from tests.support.waiting import wait_until
 from tq.broker.api.rest.models.requests import NewTask
 
 CLONED = {
@@ -46,7 +46,7 @@ def clone(tab, site, task_id, queue):
     tab.open(f"/tasks/{task_id}", "task")
     tab.find("clone").click()
     tab.confirm()
-    eventually(lambda: site.client.list_tasks(queue=queue).total == 2, "there is no clone")
+    wait_until(lambda: site.client.list_tasks(queue=queue).total == 2, what="there is no clone")
     return site.call(
         "GET", f"/tasks/{site.client.list_tasks(queue=queue).tasks[0].task_id}?with_payload=true"
     )
@@ -100,6 +100,6 @@ def test_a_clone_of_a_completed_task_keeps_its_flow_control(tab, site):
     tab.find("clone").click()
     tab.confirm()
 
-    eventually(lambda: site.client.list_tasks(limit=1).tasks[0].task_id != task_id, "there is no clone")
+    wait_until(lambda: site.client.list_tasks(limit=1).tasks[0].task_id != task_id, what="there is no clone")
     cloned = site.call("GET", f"/tasks/{site.client.list_tasks(limit=1).tasks[0].task_id}")
     assert cloned["concurrency"]["limit"] == 3

@@ -1,7 +1,7 @@
 """A task's stack and logs on its page."""
 
 from lab.processes import start_worker
-from tests.system.broker.api.dashboard.site import eventually
+from tests.support.waiting import wait_until
 
 JOBS = """
 import logging, threading
@@ -23,7 +23,7 @@ def test_a_stuck_task_shows_its_stack_and_once_cancelled_its_logs(tab, site, tmp
     (tmp_path / "jobs.py").write_text(JOBS)
     task_id = site.client.submit_task("jobs.reserve", b"{}", queue="debugging")
     with start_worker(tmp_path, site.address, "jobs:app", python_path=tmp_path):
-        eventually((tmp_path / "jobs.py.started").exists, "the task did not start")
+        wait_until((tmp_path / "jobs.py.started").exists, what="the task did not start")
         tab.open(f"/tasks/{task_id}", "task")
         tab.find("show-stack").click()
         assert "in reserve" in tab.find("stack").inner_text()

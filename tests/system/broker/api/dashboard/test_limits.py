@@ -1,6 +1,7 @@
 """The Limits page shows the busiest keys and edits overrides."""
 
-from tests.system.broker.api.dashboard.site import close_keys, eventually
+from tests.support.waiting import wait_until
+from tests.system.broker.api.dashboard.site import close_keys
 
 
 def test_limits_page_lists_keys_and_edits_overrides(tab, site):
@@ -18,7 +19,7 @@ def test_limits_page_lists_keys_and_edits_overrides(tab, site):
     row.get_by_text("2/h").wait_for()
     tab.find("clear-override").click()
     tab.confirm()
-    eventually(lambda: not site.client.limits().overrides, "the override is still set")
+    wait_until(lambda: not site.client.limits().overrides, what="the override is still set")
 
 
 def test_limits_page_shows_and_reopens_closed_keys(tab, site):
@@ -30,5 +31,5 @@ def test_limits_page_shows_and_reopens_closed_keys(tab, site):
     rows.filter(has_text="broken until").locator("[data-test=reopen-key]").click()
     tab.confirm()
 
-    eventually(lambda: site.client.limits(2).keys[1].closed == "", "the key is still broken")
+    wait_until(lambda: site.client.limits(2).keys[1].closed == "", what="the key is still broken")
     assert site.client.reopen_limit("closing") == 1

@@ -12,7 +12,8 @@ from playwright.sync_api import Browser, WebSocketRoute
 
 from lab.ports import ReservedPort
 from tests.support.brokers import start_broker
-from tests.system.broker.api.dashboard.site import Site, Tab, eventually, serving
+from tests.support.waiting import wait_until
+from tests.system.broker.api.dashboard.site import Site, Tab, serving
 from tq import Client
 
 RETRY_MS_MAX = 15_000
@@ -57,9 +58,9 @@ def test_page_is_stale_during_an_outage_and_then_recovers(browser: Browser, site
             tab.shown("queues")
             tab.page.get_by_role("navigation").get_by_role("link", name="Overview").click()
             tab.shown("overview")
-            eventually(
+            wait_until(
                 lambda: tab.find("count-pending").locator("b").inner_text() == "2",
-                "the page did not go on",
+                what="the page did not go on",
             )
             assert tab.find("stale").count() == 0
     tab.check()
@@ -75,8 +76,8 @@ def test_page_polls_without_the_event_stream(browser: Browser, site: Site) -> No
 
     site.client.submit_task("unserved-type")
 
-    eventually(
-        lambda: tab.find("count-pending").locator("b").inner_text() == "1", "the page did not ask again"
+    wait_until(
+        lambda: tab.find("count-pending").locator("b").inner_text() == "1", what="the page did not ask again"
     )
     tab.check()
     tab.close()
@@ -117,7 +118,7 @@ def test_task_list_refreshes_only_when_the_statistics_change(browser: Browser, s
     tab.page.route_web_socket("**/api/v1/events*", lambda route: event_bus.append(route))
     tab.page.clock.install()
     tab.open("/tasks", "tasks")
-    eventually(lambda: event_bus, "the page does not listen")
+    wait_until(lambda: event_bus, what="the page does not listen")
     stats = site.call("GET", "/stats")
     # Polling must return the same statistics as the stream.
     tab.page.route("**/api/v1/stats*", lambda route: route.fulfill(json=stats))
@@ -137,13 +138,15 @@ def test_task_list_refreshes_only_when_the_statistics_change(browser: Browser, s
     def push_until_fetched(pending: int) -> int:
         """Push until the list is fetched, which is rate limited."""
         before = readings()
-        return eventually(lambda: now if (now := push(pending)) > before else 0, "the list is not read again")
+        return wait_until(
+            lambda: now if (now := push(pending)) > before else 0, what="the list is not read again"
+        )
 
     first = push_until_fetched(1)
     assert push(1) == first
     site.client.submit_task("unserved-type")
     assert push_until_fetched(2) == first + 1
-    eventually(lambda: len(tab.rows("tasks")) == 1, "the new task is not shown")
+    wait_until(lambda: len(tab.rows("tasks")) == 1, what="the new task is not shown")
     tab.check()
     tab.close()
 

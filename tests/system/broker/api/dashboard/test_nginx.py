@@ -5,7 +5,8 @@ import pytest
 
 from lab.proxies import Nginx
 from tests.integration.broker.auth.broker_files import write_config
-from tests.system.broker.api.dashboard.site import Tab, enter_key, eventually, serving
+from tests.support.waiting import wait_until
+from tests.system.broker.api.dashboard.site import Tab, enter_key, serving
 from tq.broker.api.rest.routes.dashboard import PAGES
 
 KEY = "ops-token-1"
@@ -96,7 +97,9 @@ def test_missing_proxy_headers_are_named(browser, site):
     edits = {"proxy_set_header X-Forwarded-Prefix /tq;": "", "Host $http_host": "Host $host"}
     with nginx_for(site, edits) as nginx, browser.new_page() as page:
         page.goto(f"{nginx.url}/")
-        eventually(page.get_by_text("X-Forwarded-Prefix").is_visible, "the page does not name the header")
+        wait_until(
+            page.get_by_text("X-Forwarded-Prefix").is_visible, what="the page does not name the header"
+        )
         origin = {"Origin": f"http://{nginx.address}"}
         refused = httpx.post(f"{nginx.url}/api/v1/tasks", json={"task_type": "a"}, headers=BEARER | origin)
 

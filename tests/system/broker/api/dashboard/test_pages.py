@@ -7,7 +7,8 @@ import re
 import pytest
 from playwright.sync_api import Browser
 
-from tests.system.broker.api.dashboard.site import WORKER, Site, Tab, eventually
+from tests.support.waiting import wait_until
+from tests.system.broker.api.dashboard.site import WORKER, Site, Tab
 from tq import Task
 
 PAGES = ("overview", "tasks", "workers", "queues", "schedules", "dlq", "cluster")
@@ -363,9 +364,9 @@ def test_numbers_move_without_a_reload(tab: Tab, site: Site) -> None:
 
     site.client.submit_task("echo", b"", delay="1h")
 
-    eventually(
+    wait_until(
         lambda: int(tab.find("count-scheduled").locator("b").inner_text()) == before + 1,
-        "the count did not move",
+        what="the count did not move",
     )
     assert tab.requests.count(tab.page.url) == loads == 1
 

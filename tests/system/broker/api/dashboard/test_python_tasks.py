@@ -8,7 +8,7 @@ from decimal import Decimal
 from pydantic import SecretStr
 
 from lab.processes import start_worker
-from tests.system.broker.api.dashboard.site import eventually
+from tests.support.waiting import wait_until
 from tq import App, Client, Encryption, Offload, ids
 from tq.app.values.encrypted_text import encrypt_error
 from tq.messages import Claim, Deregister, Register, Settle, SettleItem
@@ -36,7 +36,7 @@ def test_json_arguments_call_a_task_and_its_result_is_a_value(tab, site, tmp_pat
     tab.find("submit").click()
     tab.page.locator("dialog [name=form]").select_option("json")
     tab.confirm(task_type="jobs.day_of_year", queue="python", payload='{"day": "2030-02-11"}')
-    (task_id,) = eventually(lambda: tab.rows("tasks"), "the new task is not listed")
+    (task_id,) = wait_until(lambda: tab.rows("tasks"), what="the new task is not listed")
     with start_worker(tmp_path, site.address, "jobs:app", python_path=tmp_path):
         site.wait_for_status("completed", task_id)
 
@@ -72,7 +72,7 @@ def test_an_encrypted_payload_is_shown_as_such_and_cloned_unchanged(tab, site):
     assert "encrypted with the key k1" in tab.find("submit-form").inner_text()
     tab.confirm()
 
-    eventually(lambda: site.client.list_tasks(queue="encrypted").total == 2, "there is no clone")
+    wait_until(lambda: site.client.list_tasks(queue="encrypted").total == 2, what="there is no clone")
     clone_id = site.client.list_tasks(queue="encrypted").tasks[0].task_id
     assert site.client.get_task(clone_id, with_payload=True).payload == call.task.payload
 
@@ -91,7 +91,7 @@ def test_an_offloaded_payload_is_shown_by_its_size_and_cloned_unchanged(tab, sit
     tab.find("clone").click()
     tab.confirm()
 
-    eventually(lambda: site.client.list_tasks(queue="offloaded").total == 2, "there is no clone")
+    wait_until(lambda: site.client.list_tasks(queue="offloaded").total == 2, what="there is no clone")
     clone_id = site.client.list_tasks(queue="offloaded").tasks[0].task_id
     assert site.client.get_task(clone_id, with_payload=True).payload == call.task.payload
 

@@ -1,6 +1,6 @@
 """The Schedules page."""
 
-from tests.system.broker.api.dashboard.site import eventually
+from tests.support.waiting import wait_until
 from tq import Task
 
 NAME = "<b>report</b>/42"
@@ -23,4 +23,4 @@ def test_schedule_is_shown_run_paused_and_resumed(tab, site):
     row.locator("[data-status=paused]").wait_for()
     assert schedules.get(NAME).paused
     row.get_by_role("button", name="Resume").click()
-    eventually(lambda: not schedules.get(NAME).paused, "it stays paused")
+    wait_until(lambda: not schedules.get(NAME).paused, what="it stays paused")

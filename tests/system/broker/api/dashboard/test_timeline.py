@@ -6,8 +6,8 @@ from playwright.sync_api import expect
 from lab.processes import start_worker
 from tests.support.admin import Admin
 from tests.support.paths import ROOT
-from tests.support.waiting import DEADLINE_S
-from tests.system.broker.api.dashboard.site import Tab, eventually
+from tests.support.waiting import DEADLINE_S, wait_until
+from tests.system.broker.api.dashboard.site import Tab
 from tq import App, Fatal, RetryLater, current
 
 app = App()
@@ -53,9 +53,9 @@ def waiting(site):
     task_id = send(site, fulfil, 7, "x")
     site.wait_for_status("dead_letter", task_id)
     site.client.retry_task(task_id)
-    eventually(
+    wait_until(
         lambda: len(site.client.list_steps(task_id)) == 3 and site.status(task_id) == "scheduled",
-        "it does not wait",
+        what="it does not wait",
     )
     return task_id
 
@@ -94,7 +94,7 @@ def test_a_long_history_is_folded_and_unfolds_by_keyboard(tab, site):
     assert shown < 40 and "failure 20" in tab.find("timeline").inner_text()
 
     tab.find("fold").last.get_by_role("button").press("Enter")
-    eventually(lambda: rows.count() > shown, "nothing was unfolded")
+    wait_until(lambda: rows.count() > shown, what="nothing was unfolded")
     expect(tab.page.locator(".events > li:focus")).to_have_count(1, timeout=DEADLINE_S * 1000)
 
 

@@ -9,9 +9,9 @@ from lab.processes import start_worker
 from lab.servers import PostgresServer, RedisServer
 from tests.support.admin import Admin
 from tests.support.paths import ROOT
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, wait_until
 from tests.support.workflow_jobs import APP
-from tests.system.broker.api.dashboard.site import Tab, eventually, serving
+from tests.system.broker.api.dashboard.site import Tab, serving
 from tq.messages.workflows import DONE
 
 BACKEND = "backend:\n  redis_url: {}\n  database_url: {}\n"
@@ -68,7 +68,7 @@ def test_graph_follows_its_members_and_cancels_them(tab, site):
 
 def test_waiting_task_shows_its_steps_and_takes_a_signal(tab, site):
     task_id = submit(site, task("approve"))
-    eventually(lambda: len(site.client.list_steps(task_id)) == 3, "it does not wait")
+    wait_until(lambda: len(site.client.list_steps(task_id)) == 3, what="it does not wait")
     tab.open(f"/tasks/{task_id}", "task")
     steps = tab.find("steps").inner_text()
     assert "<i>charge</i>" in steps and "ch_1" in steps and "times out in" in steps
@@ -111,12 +111,12 @@ def test_failed_run_is_one_dead_letter_that_resumes_or_deletes_it(tab, site):
     tab.find("delete-all").click()
     tab.confirm(typed="1")
     tab.find("progress").get_by_text("1 deleted").wait_for()
-    eventually(lambda: not site.client.list_tasks(status="dead_letter").total, "the run is not deleted")
+    wait_until(lambda: not site.client.list_tasks(status="dead_letter").total, what="the run is not deleted")
 
 
 def test_refused_retry_below_a_compensated_task_offers_its_restart(tab, site):
     run = failed_run(site, "bad-3", is_reserved=True)
-    eventually(lambda: site.client.list_steps(run)[0].state == DONE, "it is not compensated")
+    wait_until(lambda: site.client.list_steps(run)[0].state == DONE, what="it is not compensated")
     tab.open(f"/tasks/{run}", "task")
     assert tab.find("restart").is_visible() and not tab.find("retry").count()
 
@@ -132,7 +132,7 @@ def test_refused_retry_below_a_compensated_task_offers_its_restart(tab, site):
 
 def test_task_list_shows_top_level_tasks_or_those_that_await_a_signal(tab, site):
     run = submit(site, task("approve"))
-    eventually(lambda: site.client.list_tasks(awaited_signal="approved").total, "it does not wait")
+    wait_until(lambda: site.client.list_tasks(awaited_signal="approved").total, what="it does not wait")
     tab.open("/tasks", "tasks")
     tab.page.locator("[name=top_level]").select_option("true")
     rows = tab.find("tasks").locator("[data-id]")

@@ -8,6 +8,7 @@ import random
 import pytest
 
 from tests.integration.broker.api.serving import ProtocolClient, Serving, serving
+from tests.support.waiting import async_wait_until
 from tq.broker.admission.limits import Limits
 from tq.errors import TqError
 from tq.ids import new_id
@@ -93,6 +94,6 @@ async def test_random_peers_harm_neither_an_honest_one_nor_the_server(seed: int)
         ends = await asyncio.gather(*crowd, return_exceptions=True)
         assert not [end for end in ends if end and not isinstance(end, OSError | TqError)]
 
-        await api.until(lambda: api.server.connections_held == 1)
+        await async_wait_until(lambda: api.server.connections_held == 1)
         assert api.counters.connections_open == 1
         assert await honest.ask(Ping()) == Done()
