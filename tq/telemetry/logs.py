@@ -143,11 +143,9 @@ class _Sink:
     def __init__(self, stream: TextIO) -> None:
         self._stream: TextIO | None = stream
         self._encoding = getattr(stream, "encoding", None) or "utf-8"
-        self.lines_lost = 0
 
     def msg(self, line: str) -> None:
         if self._stream is None:
-            self.lines_lost += 1
             return
         try:
             # Escape characters that the stream cannot encode.
@@ -159,11 +157,9 @@ class _Sink:
             self._stream.flush()
         except (BrokenPipeError, ValueError):
             # Permanent failure: the reader exited, or the file is closed (ValueError).
-            self.lines_lost += 1
             self._detach()
         except OSError:
-            # Possibly temporary, such as a full disk or pipe.
-            self.lines_lost += 1
+            pass  # possibly temporary, such as a full disk or pipe
 
     def _detach(self) -> None:
         stream, self._stream = self._stream, None

@@ -32,10 +32,6 @@ class TraceParent(NamedTuple):
     span_id: str
     flags: int
 
-    @property
-    def is_sampled(self) -> bool:
-        return bool(self.flags & 1)
-
 
 def parse_traceparent(text: str) -> TraceParent | None:
     """Parse the header, or return None if it is invalid."""

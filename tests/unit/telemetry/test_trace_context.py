@@ -23,11 +23,11 @@ def test_a_traceparent_is_read_and_written_back() -> None:
     parent = parse_traceparent(GOOD)
 
     assert parent == TraceParent(TRACE, SPAN, 1)
-    assert parent.is_sampled
+    assert parent.flags == 1
     assert format_traceparent(parent) == GOOD
     unsampled = parse_traceparent(f"00-{TRACE}-{SPAN}-00")
     assert unsampled is not None
-    assert not unsampled.is_sampled
+    assert unsampled.flags == 0
 
 
 @pytest.mark.parametrize("text", [f"01-{TRACE}-{SPAN}-01", f"cc-{TRACE}-{SPAN}-01-what-comes-later"])

@@ -26,7 +26,6 @@ from tq.messages import ListTasks
 from tq.task import IN_PROGRESS, PENDING, TaskView
 
 SEQ_MAX = 2**63
-OFFSET_MAX = 100_000
 STATES = tuple(INDEX_CLASS)
 REVERSED_ROWS_MAX = 5_000
 """Rows per page that may be read forwards and reversed: a few milliseconds."""

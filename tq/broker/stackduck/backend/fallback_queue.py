@@ -24,7 +24,6 @@ class FallbackQueue:
         self._heaps: dict[str, list[_Entry]] = {}
         self._jobs: dict[bytes, tuple[_Entry, StoredJob]] = {}
         self._sequence = 0
-        self.overflowed = 0
 
     def __len__(self) -> int:
         return len(self._jobs)
@@ -33,7 +32,6 @@ class FallbackQueue:
         """A job that is already here is replaced."""
         for job in jobs:
             if len(self._jobs) >= JOBS_MAX:
-                self.overflowed += 1
                 continue
             self._sequence += 1
             entry = score_of(job, now_us), self._sequence, job.job_id

@@ -49,7 +49,6 @@ from tq.task import (
 
 NO_ID = b""
 """The client gave no task id, so the broker generates one."""
-DAY_S = 24 * 3600
 
 _PRINTABLE = r"^[^\x00-\x1f\x7f-\x9f]*$"
 _TIMESTAMP_SCHEMA = r"^(19[7-9][0-9]|[2-9][0-9]{3})-[0-9]{2}-[0-9]{2}T"
