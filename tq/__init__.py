@@ -84,28 +84,8 @@ _EXPORTS = {
     "State": "tq.task:State",
     "RetryPolicy": "tq.retry:RetryPolicy",
     "__version__": "tq.version:VERSION",
-    "AuthenticationFailed": "tq.errors:AuthenticationFailed",
-    "BadRequest": "tq.errors:BadRequest",
-    "BrokerUnavailable": "tq.errors:BrokerUnavailable",
-    "InvalidStatus": "tq.errors:InvalidStatus",
-    "LeaseLost": "tq.errors:LeaseLost",
-    "NotLeader": "tq.errors:NotLeader",
-    "Outcome": "tq.errors:Outcome",
-    "OutcomeUnknown": "tq.errors:OutcomeUnknown",
-    "PayloadTooLarge": "tq.errors:PayloadTooLarge",
-    "PermissionDenied": "tq.errors:PermissionDenied",
-    "ProtocolError": "tq.errors:ProtocolError",
-    "QueueFull": "tq.errors:QueueFull",
-    "RateLimited": "tq.errors:RateLimited",
-    "ScheduleNotFound": "tq.errors:ScheduleNotFound",
-    "NamespaceNotFound": "tq.errors:NamespaceNotFound",
-    "TaskFailed": "tq.errors:TaskFailed",
-    "TaskNotFound": "tq.errors:TaskNotFound",
-    "TooManyConnections": "tq.errors:TooManyConnections",
-    "TqError": "tq.errors:TqError",
-    "Unsupported": "tq.errors:Unsupported",
 }
-"""Location of each name in `__all__`, as module:attribute."""
+"""Locations as module:attribute. The other names in `__all__` are in `tq.errors`."""
 
 __all__ = [
     "App",
@@ -167,10 +147,9 @@ __all__ = [
 
 def __getattr__(name: str) -> object:
     """Import a public name on first use and cache it (PEP 562)."""
-    location = _EXPORTS.get(name)
-    if location is None:
+    if name not in __all__:
         raise AttributeError(f"module 'tq' has no attribute {name!r}")
-    module, _, attribute = location.partition(":")
+    module, _, attribute = _EXPORTS.get(name, f"tq.errors:{name}").partition(":")
     value = getattr(import_module(module), attribute)
     globals()[name] = value
     return value
