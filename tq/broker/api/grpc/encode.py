@@ -12,7 +12,7 @@ from tq.bounds import OptionKind
 from tq.ids import to_text
 from tq.json_views import cause_name
 from tq.json_views.tasks import readable_task_result
-from tq.messages import QueueStats, Stats, Submit, Submitted, TaskPage, TaskRef
+from tq.messages import QueueStats, Stats, Submit, Submitted, TaskPage
 from tq.payloads import readable_payload
 from tq.proto import taskqueue_pb2 as pb
 from tq.retry import RetryPolicy
@@ -35,10 +35,6 @@ def submitted(request: Submit, reply: Submitted) -> list[pb.SubmitTaskResponse]:
     return responses
 
 
-def cancelled(ref: TaskRef) -> pb.CancelTaskResponse:
-    return pb.CancelTaskResponse(task_id=to_text(ref.task_id), status=ref.state)  # type: ignore[arg-type]
-
-
 def task(view: TaskView) -> pb.Task:
     message = pb.Task(
         task_id=to_text(view.task_id),
@@ -47,6 +43,8 @@ def task(view: TaskView) -> pb.Task:
         state_reason=view.state_reason,
         created_at=stamp(view.created_ms),
         updated_at=stamp(view.updated_ms),
+        started_at=optional_stamp(view.started_ms),
+        ended_at=optional_stamp(view.ended_ms),
         retry_count=view.retry_count,
         worker_id=view.worker_id,
         result=view.result,
@@ -58,7 +56,6 @@ def task(view: TaskView) -> pb.Task:
         cause_id=to_text(view.cause_id) if view.cause_id else None,
         **_options(view),
     )
-    _add_timestamps(message, view)
     if view.payload is not None:
         _add_json(message, view)
     if view.progress is not None:
@@ -75,14 +72,6 @@ def _add_json(message: pb.Task, view: TaskView) -> None:
         message.result_json = json.dumps(value.value)
 
 
-def _add_timestamps(message: pb.Task, view: TaskView) -> None:
-    """Set the optional timestamps that the task has."""
-    if view.started_ms:
-        message.started_at.CopyFrom(stamp(view.started_ms))
-    if view.ended_ms:
-        message.ended_at.CopyFrom(stamp(view.ended_ms))
-
-
 def _options(view: TaskView) -> dict[str, Any]:
     """Return the task's options as fields of `pb.Task`, leaving out the empty ones."""
     fields = {}
@@ -97,7 +86,7 @@ def _attempt(attempt: Attempt) -> pb.Attempt:
         number=attempt.number,
         worker_id=attempt.worker_id,
         started_at=stamp(attempt.started_ms),
-        ended_at=stamp(attempt.ended_ms) if attempt.ended_ms else None,
+        ended_at=optional_stamp(attempt.ended_ms),
         outcome=cause_name(attempt.cause) if attempt.ended_ms else "",
         error=attempt.error,
         fencing_token=attempt.token,
@@ -145,6 +134,11 @@ def stamp(ms: int) -> Timestamp:
     """Convert epoch milliseconds."""
     seconds, rest = divmod(ms, 1000)
     return Timestamp(seconds=seconds, nanos=rest * 1_000_000)
+
+
+def optional_stamp(ms: int) -> Timestamp | None:
+    """A time of 0 leaves its field unset."""
+    return stamp(ms) if ms else None
 
 
 _CONVERTERS: dict[OptionKind, Callable[[Any], object] | None] = {

@@ -121,7 +121,7 @@ def _schedule(_request: Request, view: ScheduleView) -> pb.Schedule:
         missed=view.missed,
         paused=view.paused,
         declared=view.declared,
-        next_run_at=encode.stamp(view.next_run_ms) if view.next_run_ms else None,
+        next_run_at=encode.optional_stamp(view.next_run_ms),
         runs=runs,
         workflow=view.workflow,
     )

@@ -178,7 +178,7 @@ def _cancel_of(message: pb.CancelTaskRequest, _headers: Mapping[str, str]) -> Ca
 
 
 def _cancelled(_request: Cancel, reply: TaskRef) -> pb.CancelTaskResponse:
-    return encode.cancelled(reply)
+    return pb.CancelTaskResponse(task_id=ids.to_text(reply.task_id), status=pb.TaskStatus.Name(reply.state))
 
 
 def _stack_request_of(message: pb.GetStackRequest, _headers: Mapping[str, str]) -> GetStack:

@@ -6,8 +6,6 @@ import json
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from google.protobuf.timestamp_pb2 import Timestamp
-
 from tq import ids
 from tq.broker.api.errors import renamed
 from tq.broker.api.grpc import decode, encode
@@ -190,8 +188,8 @@ def _tree(_request: GetWorkflow, tree: WorkflowTree) -> pb.GetWorkflowResponse:
                 failed_task_id=_id(node.failed_id),
                 steps=node.steps,
                 step_name=node.step_name,
-                started_at=_stamp(node.started_ms),
-                ended_at=_stamp(node.ended_ms),
+                started_at=encode.optional_stamp(node.started_ms),
+                ended_at=encode.optional_stamp(node.ended_ms),
             )
             for node, parent_id in with_parents(tree)
         )
@@ -214,9 +212,9 @@ def _step(step: Step) -> pb.Step:
         cancelled=step.is_cancelled,
         signal=step.signal,
         signals=step.signals,
-        created_at=_stamp(step.created_ms),
-        ended_at=_stamp(step.ended_ms),
-        due_at=_stamp(step.due_ms),
+        created_at=encode.optional_stamp(step.created_ms),
+        ended_at=encode.optional_stamp(step.ended_ms),
+        due_at=encode.optional_stamp(step.due_ms),
         child_id=_id(step.child_id),
         error=step.error,
         value_bytes=step.value_bytes if step.value_bytes >= 0 else None,
@@ -231,7 +229,3 @@ def _sent(_request: Signal, task: TaskRef) -> pb.SendSignalResponse:
 
 def _id(task_id: bytes | None) -> str:
     return ids.to_text(task_id) if task_id else ""
-
-
-def _stamp(ms: int) -> Timestamp | None:
-    return encode.stamp(ms) if ms else None
