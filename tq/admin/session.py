@@ -155,10 +155,16 @@ def failure(text: str) -> typer.Exit:
     return typer.Exit(EXIT_REFUSED)
 
 
-def require_libraries(command: str, *modules: str) -> None:
-    """Exit with installation instructions unless these libraries of the broker are installed."""
-    if missing := missing_libraries(*modules):
+def local_options(context: typer.Context, command: str, *libraries: str) -> Options:
+    """`options_of` for a command that rejects --watch and needs these libraries of the broker.
+
+    Exits with installation instructions if one is missing.
+    """
+    options = options_of(context)
+    reject_watch(options)
+    if missing := missing_libraries(*libraries):
         raise failure(broker_required(f"`{command}`", missing))
+    return options
 
 
 def _tls(options: Options) -> ssl.SSLContext | None:

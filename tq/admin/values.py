@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 import typer
 
@@ -19,19 +19,20 @@ from tq.task import PAYLOAD_BYTES_MAX
 INTERVAL_SECONDS_MIN = 0.1
 """Lower bound on --watch and --timeout. A faster watch would put load on the broker."""
 
-_Value = TypeVar("_Value")
-
 
 def task_id(text: str) -> bytes:
-    return _checked(ids.from_text, text)
+    with usage_errors():
+        return ids.from_text(text)
 
 
 def status(text: str) -> int:
-    return _checked(parsing.parse_status, text)
+    with usage_errors():
+        return parsing.parse_status(text)
 
 
 def priority(text: str) -> int:
-    return _checked(parsing.parse_priority, text)
+    with usage_errors():
+        return parsing.parse_priority(text)
 
 
 def namespace(text: str) -> str:
@@ -108,8 +109,3 @@ def usage_errors() -> Iterator[None]:
         yield
     except (BadRequest, PayloadTooLarge) as error:
         raise typer.BadParameter(error.text) from error
-
-
-def _checked(read: Callable[..., _Value], given: object) -> _Value:
-    with usage_errors():
-        return read(given)

@@ -25,10 +25,9 @@ from tq.admin.session import (
     call,
     connected_for_write,
     failure,
+    local_options,
     options_of,
     print_message,
-    reject_watch,
-    require_libraries,
 )
 from tq.errors import TqError
 from tq.json_views import Document
@@ -70,9 +69,7 @@ def verify(
 
     Reads every byte, and exits with 1 if anything is corrupt.
     """
-    options = options_of(context)
-    reject_watch(options)
-    require_libraries("verify", *offline.LIBRARIES)
+    options = local_options(context, "verify", *offline.LIBRARIES)
     if not directory.is_dir():
         raise failure(f"{directory} is not a directory")
     # Hashes detect changes since the backup; reading the rows detects corruption from before it.
@@ -101,9 +98,7 @@ def restore(
 
     The backup is verified first and is not modified.
     """
-    options = options_of(context)
-    reject_watch(options)
-    require_libraries("restore", *offline.LIBRARIES)
+    options = local_options(context, "restore", *offline.LIBRARIES)
     found = _read(directory)
     if data_dir.exists() and (not data_dir.is_dir() or _has_content(data_dir)):
         raise failure(f"{data_dir} is not empty; nothing was changed. Use an empty or new directory")
@@ -158,9 +153,7 @@ def recover(
     is created again. It is safe to interrupt and repeat. Exits with 1 if a task is left out, or has failed
     since the backup.
     """
-    options = options_of(context)
-    reject_watch(options)
-    require_libraries("recover", *offline.LIBRARIES)
+    options = local_options(context, "recover", *offline.LIBRARIES)
     if problems := _verify_files(_read(directory)):
         _show_verdict(directory, problems, options)
         raise failure(f"{directory} is corrupt; nothing was recovered")

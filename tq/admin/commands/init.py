@@ -14,7 +14,7 @@ from tq.admin.deployment.errors import InitFailed
 from tq.admin.deployment.nodes import node_id_of, parse_hosts, parse_proxies
 from tq.admin.output.model import Grid, KeyValues, Part, TextBlock
 from tq.admin.output.printer import Result, show
-from tq.admin.session import failure, options_of, print_message, reject_watch, require_libraries
+from tq.admin.session import failure, local_options, print_message
 from tq.json_views import Document
 
 if TYPE_CHECKING:
@@ -47,9 +47,7 @@ def init(
     deploy.sh, which installs them. Run it again to add a node, to renew certificates or after editing
     DIR/cluster.yaml. Existing secrets are never overwritten.
     """
-    options = options_of(context)
-    reject_watch(options)
-    require_libraries("init", "bcrypt", "cryptography")
+    options = local_options(context, "init", "bcrypt", "cryptography")
     hosts = _parse_option("--nodes", nodes, parse_hosts)
     proxy_hosts = _parse_option("--proxies", proxies, parse_proxies)
     from tq.admin.deployment.directory import initialize

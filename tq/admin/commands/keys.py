@@ -13,7 +13,7 @@ from tq.admin import roles, values
 from tq.admin.commands import Command
 from tq.admin.output.model import TextBlock
 from tq.admin.output.printer import Result, show
-from tq.admin.session import options_of, reject_watch, require_libraries
+from tq.admin.session import local_options
 from tq.credentials import BYTE_ORDER_MARK, damage_of, decode_key_file
 from tq.namespaces import ANY_NAMESPACE, DEFAULT_NAMESPACE
 from tq.parsing import namespace_in
@@ -43,9 +43,7 @@ def create_key(
 
     Add the entry to every broker's configuration and send SIGHUP. The key is not stored anywhere.
     """
-    options = options_of(context)
-    reject_watch(options)
-    require_libraries("keys create", "bcrypt")
+    options = local_options(context, "keys create", "bcrypt")
     role = role.lower()
     if role not in roles.ROLES:
         raise typer.BadParameter(f"{role!r} is not one of {', '.join(roles.ROLES)}", param_hint="--role")
@@ -84,9 +82,7 @@ def hash_key(
 
     Put the hash under auth.api_keys in the broker's configuration. The key itself is never printed.
     """
-    options = options_of(context)
-    reject_watch(options)
-    require_libraries("hash-key", "bcrypt")
+    options = local_options(context, "hash-key", "bcrypt")
     content = _key(key)
     from tq.admin.key_hashes import hash_of
 

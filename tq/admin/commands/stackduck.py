@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
@@ -84,7 +85,8 @@ def adopt(
     counts: Counter[str] = Counter()
     with connected_for_write(options) as client, progress("adopting", None) as advance:
         adopter = Adopter(client, counts, is_dry=dry_run)
-        for batch in _batches(_inspect("read", redis_url, database_url, counts)):
+        jobs = _inspect("read", redis_url, database_url, counts)
+        while batch := list(islice(jobs, BATCH_MAX)):
             adopter.adopt_batch(batch)
             advance(len(batch))
     shown = {name: counts[name] for name in COUNT_DESCRIPTIONS}
@@ -273,17 +275,6 @@ def _inspect(
         if not last or "ModuleNotFoundError" in reason:
             reason += f"; {install_extra('stackduck')}"
         raise failure(reason)
-
-
-def _batches(lines: Iterator[dict[str, Any]]) -> Iterator[list[dict[str, Any]]]:
-    batch: list[dict[str, Any]] = []
-    for line in lines:
-        batch.append(line)
-        if len(batch) == BATCH_MAX:
-            yield batch
-            batch = []
-    if batch:
-        yield batch
 
 
 COMMANDS = (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from datetime import datetime
 from typing import TYPE_CHECKING, Annotated
 
@@ -159,10 +160,7 @@ def cancel(
 
     A running task is cancelled only with --force.
     """
-    options = options_of(context)
-    with connected_for_write(options) as client:
-        new_status = client.cancel_task(ids.to_text(task_id), force=force)
-    show(_changed(task_id, new_status), options)
+    _change(context, task_id, lambda client, name: client.cancel_task(name, force=force))
 
 
 def retry(
@@ -178,10 +176,11 @@ def retry(
 
     Its retry counters are reset, and the run that it is part of resumes.
     """
-    options = options_of(context)
-    with connected_for_write(options) as client:
-        new_status = client.retry_task(ids.to_text(task_id), max_retries=max_retries, restart=restart)
-    show(_changed(task_id, new_status), options)
+    _change(
+        context,
+        task_id,
+        lambda client, name: client.retry_task(name, max_retries=max_retries, restart=restart),
+    )
 
 
 def set_priority(
@@ -190,10 +189,7 @@ def set_priority(
     priority: Annotated[int, typer.Argument(metavar="PRIORITY", parser=values.priority, help=PRIORITY_HELP)],
 ) -> None:
     """Change the priority of a waiting task."""
-    options = options_of(context)
-    with connected_for_write(options) as client:
-        new_status = client.set_priority(ids.to_text(task_id), priority)
-    show(_changed(task_id, new_status), options)
+    _change(context, task_id, lambda client, name: client.set_priority(name, priority))
 
 
 def run_now(context: typer.Context, task_id: TaskId) -> None:
@@ -201,10 +197,7 @@ def run_now(context: typer.Context, task_id: TaskId) -> None:
 
     A task that is blocked by its dependencies is rejected.
     """
-    options = options_of(context)
-    with connected_for_write(options) as client:
-        new_status = client.run_now(ids.to_text(task_id))
-    show(_changed(task_id, new_status), options)
+    _change(context, task_id, lambda client, name: client.run_now(name))
 
 
 def _task(task: TaskView) -> Result:
@@ -215,12 +208,13 @@ def _page(page: messages.TaskPage) -> Result:
     return Result(TASK_PAGE.encode(page), tables.of_page(page, SystemClock().now_ms()))
 
 
-def _changed(task_id: bytes, new_status: str) -> Result:
-    name = ids.to_text(task_id)
-    return Result(
-        {"task_id": name, "status": new_status},
-        [KeyValues([("task", name), ("status", tables.status(new_status))])],
-    )
+def _change(context: typer.Context, task_id: bytes, change: Callable[[Client, str], str]) -> None:
+    """Call `change` with the id as text, and print the status that it returns."""
+    options, name = options_of(context), ids.to_text(task_id)
+    with connected_for_write(options) as client:
+        new_status = change(client, name)
+    facts = KeyValues([("task", name), ("status", tables.status(new_status))])
+    show(Result({"task_id": name, "status": new_status}, [facts]), options)
 
 
 def submit(
@@ -353,7 +347,7 @@ def _wait(client: Client, task_id: str, options: Options) -> None:
     except KeyboardInterrupt as error:
         print_message(f"tq-admin: interrupted; task {task_id} was not cancelled")
         raise typer.Exit(EXIT_INTERRUPTED) from error
-    show(Result(TASK.encode(task.view), tables.of_task(task.view, SystemClock().now_ms())), options)
+    show(_task(task.view), options)
     if task.view.state != COMPLETED:
         raise failure(f"task {task_id} is {tables.status(task.status).text}")
 
