@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import (
@@ -86,24 +87,15 @@ class _Items(Protocol[T_co]):
 _Record: TypeAlias = Mapping[Any, object]
 
 
+@dataclass(slots=True, eq=False)
 class Target:
     """What the signatures of one sender share. `fields` returns the TaskSpec fields after the payload."""
 
-    __slots__ = ("app", "definition", "fields", "keys", "options")
-
-    def __init__(
-        self,
-        app: Submitter,
-        definition: Definition,
-        options: SubmitOptions,
-        keys: KeyTemplates | None,
-        fields: Callable[[], tuple[Any, ...]],
-    ) -> None:
-        self.app = app
-        self.definition = definition
-        self.options = options
-        self.keys = keys
-        self.fields = fields
+    app: Submitter
+    definition: Definition
+    options: SubmitOptions
+    keys: KeyTemplates | None
+    fields: Callable[[], tuple[Any, ...]]
 
 
 class _Keys(NamedTuple):

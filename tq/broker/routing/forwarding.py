@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from asyncio import AbstractEventLoop, TimerHandle
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
 
 from tq.broker.backend import Backend, Capabilities, Peer, ReplyCallback
@@ -44,6 +45,7 @@ WAITING_MAX = 10_000
 """Requests that wait for a leader; more are refused at once."""
 
 
+@dataclass(slots=True, eq=False)
 class ForwardedRequest:
     """A request being forwarded.
 
@@ -51,14 +53,11 @@ class ForwardedRequest:
     doubt: the error from an earlier attempt of a write that may have been applied.
     """
 
-    __slots__ = ("on_reply", "deadline", "doubt", "peer", "request")
-
-    def __init__(self, peer: Peer, request: Request, on_reply: ReplyCallback, deadline: float) -> None:
-        self.peer = peer
-        self.request = request
-        self.on_reply = on_reply
-        self.deadline = deadline
-        self.doubt: OutcomeUnknown | None = None
+    peer: Peer
+    request: Request
+    on_reply: ReplyCallback
+    deadline: float
+    doubt: OutcomeUnknown | None = None
 
     def fail(self, error: TqError) -> None:
         """Reply with the latest error, as an unknown outcome if an earlier attempt may have been applied."""

@@ -21,6 +21,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
+from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
 from itertools import islice
 from typing import NamedTuple
@@ -64,6 +65,7 @@ SPAN_MS = 60_000
 """Adjacent spans with update times this close are merged, since the same pass would reread both."""
 
 
+@dataclass(slots=True, eq=False)
 class AgeSearch:
     """A search for up to `limit` tasks in one state that were last updated by before_ms.
 
@@ -74,28 +76,17 @@ class AgeSearch:
     happens at now_ms or later.
     """
 
-    __slots__ = (
-        "above",
-        "before_ms",
-        "buckets",
-        "found",
-        "imported_seq",
-        "limit",
-        "now_ms",
-        "queue_types",
-        "read_rows",
-        "state",
-    )
-
-    def __init__(self, state: int, queue_types: list[ReadyQueue], *, before_ms: int, limit: int) -> None:
-        self.state = state
-        self.queue_types = queue_types
-        self.buckets: list[Bucket] = []
-        self.before_ms = before_ms
-        self.limit = limit
-        self.above = self.read_rows = 0
-        self.now_ms = self.imported_seq = 0
-        self.found: list[bytes] = []
+    state: int
+    queue_types: list[ReadyQueue]
+    _: KW_ONLY
+    before_ms: int
+    limit: int
+    buckets: list[Bucket] = field(default_factory=list)
+    above: int = 0
+    read_rows: int = 0
+    now_ms: int = 0
+    imported_seq: int = 0
+    found: list[bytes] = field(default_factory=list)
 
     @property
     def has_more(self) -> bool:
