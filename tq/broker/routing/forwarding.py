@@ -91,7 +91,7 @@ class ForwardingBackend:
         self._is_stopped = False
         self._sessions = ForwardedSessions(own, cluster, clients)
         self._watches = ForwardedWatches(send=self._watch)
-        clients.on_push = self._watches.pushed
+        clients.on_push = lambda _, push: self._watches.push(push)
         clients.on_ended = lambda _: self._watches.resubscribe()
 
     # ------------------------------------------------------------ Backend

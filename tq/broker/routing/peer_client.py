@@ -7,10 +7,12 @@ ends first.
 from __future__ import annotations
 
 import asyncio
-from asyncio import Future, Task
+from asyncio import Task
 from collections.abc import Callable
+from functools import partial
 from typing import cast
 
+from tq.broker.awaiting import awaited
 from tq.broker.backend import ReplyCallback
 from tq.broker.routing.cluster_view import ClusterView
 from tq.errors import BrokerUnavailable, OutcomeUnknown, TqError
@@ -170,9 +172,9 @@ class PeerClients:
         self._shared: dict[str, PeerClient] = {}
         self._opening: set[Task[None]] = set()
         self._is_closed = False
-        self.on_push: Callable[[str, Push], None] = _ignore_push
+        self.on_push: Callable[[str, Push], None] = lambda peer, push: None
         """Receives (peer, push) from the shared connections."""
-        self.on_ended: Callable[[str], None] = _ignore_end
+        self.on_ended: Callable[[str], None] = lambda peer: None
         """Called when the shared connection to a peer ends."""
 
     def request(self, peer: str, request: Request, on_reply: ReplyCallback) -> None:
@@ -188,21 +190,11 @@ class PeerClients:
 
     async def call(self, peer: str, request: Request, seconds: float) -> Reply:
         """Send a request and await its reply. Raises its error, or BrokerUnavailable on timeout."""
-        waiter: Future[Reply | TqError] = asyncio.get_running_loop().create_future()
-
-        def on_reply(reply: Reply | TqError) -> None:
-            if not waiter.done():
-                waiter.set_result(reply)
-
-        self.request(peer, request, on_reply)
         try:
             async with asyncio.timeout(seconds):
-                reply = await waiter
+                return await awaited(partial(self.request, peer, request))
         except TimeoutError:
             raise BrokerUnavailable(f"{peer} did not reply in time") from None
-        if isinstance(reply, TqError):
-            raise reply
-        return reply
 
     def open(
         self, peer: str, *, on_push: Callable[[Push], None], on_ended: Callable[[PeerClient], None]
@@ -243,11 +235,3 @@ class PeerClients:
         if self._shared.get(peer) is client:
             del self._shared[peer]
         self.on_ended(peer)
-
-
-def _ignore_push(peer: str, push: Push) -> None:
-    """The default `on_push`."""
-
-
-def _ignore_end(peer: str) -> None:
-    """The default `on_ended`."""

@@ -74,10 +74,6 @@ class ForwardedWatches:
         if isinstance(push, TaskEnded):
             self._notify(push.tasks)
 
-    def pushed(self, node: str, push: Push) -> None:
-        """Handle a push from a remote leader."""
-        self.push(push)
-
     def dismiss(self, error: TqError) -> None:
         self.resubscribe()
 
