@@ -138,10 +138,10 @@ _BACKOFFS: Mapping[BackoffStrategy, str] = {
 def to_json(job: Job) -> bytes:
     """Serialize a job, byte for byte as rustq does apart from the `tq` key."""
     backoff = _BACKOFFS.get(job.backoff) or json.dumps(job.backoff.to_wire(), separators=(",", ":"))
-    error = "null" if job.last_error is None else _text(job.last_error)
+    error = "null" if job.last_error is None else _encode(job.last_error)
     payload = str(list(job.payload)).replace(" ", "")
     return (
-        f'{{"id":{_text(job.id)},"job_type":{_text(job.job_type)},"payload":{payload},'
+        f'{{"id":{_encode(job.id)},"job_type":{_encode(job.job_type)},"payload":{payload},'
         f'"status":"{job.status.value}",'
         f'"created_at":{job.created_at},"updated_at":{job.updated_at},"retry_count":{job.retry_count},'
         f'"max_retries":{job.max_retries},"last_error":{error},"backoff":{backoff}{_added(job.additions)}}}'
@@ -152,13 +152,9 @@ def _added(additions: Additions) -> str:
     if additions == NO_ADDITIONS:
         return ""
     return (
-        f',"tq":{{"queue":{_text(additions.queue)},"priority":{additions.priority},'
+        f',"tq":{{"queue":{_encode(additions.queue)},"priority":{additions.priority},'
         f'"timeout_ms":{additions.timeout_ms},"due_ms":{additions.due_ms}}}'
     )
-
-
-def _text(value: str) -> str:
-    return _encode(value)
 
 
 # ---------------------------------------------------------------- from the wire

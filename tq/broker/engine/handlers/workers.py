@@ -29,7 +29,6 @@ from tq.broker.machine.commands import (
     ChangeCapacity,
     ClaimTasks,
     CloseSession,
-    Command,
     DrainSessions,
     ExtendLeases,
     OpenSession,
@@ -267,7 +266,7 @@ class WorkerHandlers(Component):
                 self._publisher.publish_worker_update(session_id, CAPACITY if request.capacity else DRAINING)
             on_reply(reply)
 
-        self._propose(ChangeCapacity(session_id, request.capacity), changed)
+        self._proposer.add(ChangeCapacity(session_id, request.capacity), changed)
 
     def prefetch(self, peer: Peer, request: Prefetch, on_reply: ReplyCallback) -> None:
         session_id = self._session_of(peer, on_reply)
@@ -283,7 +282,7 @@ class WorkerHandlers(Component):
                     self._publisher.publish_worker_update(session_id, DRAINING)
             on_reply(reply)
 
-        self._propose(DrainSessions(request.worker), drained)
+        self._proposer.add(DrainSessions(request.worker), drained)
 
     def claim(self, peer: Peer, request: Claim, on_reply: ReplyCallback) -> None:
         session_id = self._session_of(peer, on_reply)
@@ -301,7 +300,7 @@ class WorkerHandlers(Component):
             if isinstance(reply, TqError) or not request.wait_ms:
                 self._loop.call_soon(self._dispatcher.end_own_claim, session_id, on_reply)
 
-        self._propose(ClaimTasks(session_id, request.limit), credited)
+        self._proposer.add(ClaimTasks(session_id, request.limit), credited)
 
     def deregister(self, peer: Peer, request: Deregister, on_reply: ReplyCallback) -> None:
         session_id = self._session_of(peer, on_reply)
@@ -358,7 +357,7 @@ class WorkerHandlers(Component):
         and leave the worker without slots, so it is skipped.
         """
         if session_id not in self._registering:
-            self._propose(ChangeCapacity(session_id, 0), ignore_reply)
+            self._proposer.add(ChangeCapacity(session_id, 0), ignore_reply)
 
     def _close(self, session_id: bytes, cause: Cause, on_reply: ReplyCallback) -> None:
         def closed(reply: Reply | TqError) -> None:
@@ -386,9 +385,6 @@ class WorkerHandlers(Component):
         else:
             # Requeueing a task costs about as much as submitting two.
             self._proposer.add(CloseSession(session_id, int(cause)), closed, tasks=2 * leases or 1)
-
-    def _propose(self, command: Command, on_reply: ReplyCallback) -> None:
-        self._proposer.add(command, on_reply)
 
     def _session_of(self, peer: Peer, on_reply: ReplyCallback) -> bytes | None:
         session_id = self._registry.session_of(peer)

@@ -39,7 +39,7 @@ def normalise(text: str) -> str:
         # Counting brackets avoids the depth check for most payloads.
         if text.count("[") + text.count("{") > DEPTH_MAX and _depth(value) > DEPTH_MAX:
             raise InvalidJson("recursion limit exceeded")
-        written = _write(value) if reader.has_floats else _dump(value)
+        written = _write(value) if reader.has_floats else _encode(value)
         written.encode()
     except InvalidJson:
         raise
@@ -58,7 +58,7 @@ def read_value(text: str) -> tuple[Any, bool]:
     try:
         value = reader.read(text)
         if "\\u" in text:  # Only an escape can produce an unpaired surrogate.
-            _dump(value).encode()
+            _encode(value).encode()
         return value, reader.has_floats
     except InvalidJson:
         raise
@@ -72,7 +72,7 @@ def read_value(text: str) -> tuple[Any, bool]:
 
 def write_value(value: object, has_floats: bool) -> str:
     """Serialize a value in normalised form."""
-    return _write(value) if has_floats else _dump(value)
+    return _write(value) if has_floats else _encode(value)
 
 
 class _Reader:
@@ -127,18 +127,14 @@ _plain_decode = json.JSONDecoder(parse_float=_stop, parse_int=_plain_integer, pa
 """The fast path. Shared, because creating a decoder costs more than using it."""
 
 
-def _dump(value: object) -> str:
-    return _encode(value)
-
-
 def _write(value: object) -> str:
     if isinstance(value, float):
         return write_double(value)
     if isinstance(value, dict):
-        return "{" + ",".join(f"{_dump(key)}:{_write(value[key])}" for key in sorted(value)) + "}"
+        return "{" + ",".join(f"{_encode(key)}:{_write(value[key])}" for key in sorted(value)) + "}"
     if isinstance(value, list):
         return "[" + ",".join(map(_write, value)) + "]"
-    return _dump(value)
+    return _encode(value)
 
 
 def write_double(number: float) -> str:
