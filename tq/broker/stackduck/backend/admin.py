@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
 from tq.broker.sessions.worker_list import SessionRow, list_workers
 from tq.broker.stackduck.backend.context import BackendContext
 from tq.broker.stackduck.backend.queries import where_of
 from tq.broker.stackduck.backend.sessions import Session
 from tq.broker.stackduck.backend.task_control import TaskControl
 from tq.broker.stackduck.model.names import QUEUE, task_type_of
-from tq.broker.stackduck.model.tasks import QUEUES, ms_of
+from tq.broker.stackduck.model.tasks import QUEUES, STATE_OF, ms_of
 from tq.broker.stackduck.stores.cursor import RowCursor
 from tq.broker.stackduck.stores.postgres import ENDED
 from tq.errors import InvalidStatus, TaskNotFound, Unsupported
@@ -235,13 +238,7 @@ class AdminHandlers:
         """Raises StoreAway, Unsupported."""
         states = (request.state,) if request.state else LIVE_STATES
         ids, cursor = await self._select(request, states)
-        done = 0
-        for job_id in ids:
-            try:
-                await self._control.cancel(job_id, request.force)
-                done += 1
-            except (TaskNotFound, InvalidStatus):
-                continue
+        done = await _change_each(ids, lambda job_id: self._control.cancel(job_id, request.force))
         return Changed(done, len(ids) - done, cursor)
 
     async def retry_many(self, request: RetryMany) -> Changed:
@@ -249,13 +246,7 @@ class AdminHandlers:
             raise Unsupported(NO_RESTART)
         states = (request.state,) if request.state else (DEAD_LETTER, CANCELLED)
         ids, cursor = await self._select(request, states)
-        done = 0
-        for job_id in ids:
-            try:
-                await self._control.retry(job_id, request.max_retries)
-                done += 1
-            except (TaskNotFound, InvalidStatus):
-                continue
+        done = await _change_each(ids, lambda job_id: self._control.retry(job_id, request.max_retries))
         return Changed(done, len(ids) - done, cursor)
 
     async def forget_many(self, request: ForgetMany) -> Changed:
@@ -276,11 +267,7 @@ class AdminHandlers:
         )
         ids = [row["id"] for row in rows]
         if request.state in LIVE_STATES:
-            for job_id in ids:
-                try:
-                    await self._control.cancel(job_id, False)
-                except (TaskNotFound, InvalidStatus):
-                    continue
+            await _change_each(ids, lambda job_id: self._control.cancel(job_id, False))
         return Purged(await self._delete(ids), len(ids) == request.limit)
 
     async def _select(
@@ -328,10 +315,18 @@ class AdminHandlers:
         return len(rows)
 
 
+async def _change_each(ids: list[bytes], change: Callable[[bytes], Awaitable[object]]) -> int:
+    """Return how many jobs were changed. Those that are gone or in the wrong state are skipped."""
+    done = 0
+    for job_id in ids:
+        with suppress(TaskNotFound, InvalidStatus):
+            await change(job_id)
+            done += 1
+    return done
+
+
 def _state(row: dict[str, object]) -> int:
-    status = row["status"]
-    known = {"completed": COMPLETED, "failed": DEAD_LETTER, "cancelled": CANCELLED, "running": IN_PROGRESS}
-    found = known.get(str(status))
+    found = STATE_OF.get(str(row["status"]))
     if found is not None:
         return found
     if row["is_later"]:
