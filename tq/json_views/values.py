@@ -6,6 +6,7 @@ from base64 import b64encode
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 from functools import lru_cache
+from typing import Literal, TypeAlias, get_args
 
 from tq import ids
 from tq.json_views.view import Converter, JsonType, nullable, or_null
@@ -14,7 +15,7 @@ from tq.task import STATUS_OF_STATE, Cause
 MINUTE_CACHE_SIZE = 2_048
 """Formatting the date is the slow part, and the timestamps in one reply are usually close together."""
 _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001  UTC; a naive datetime formats faster
-_STATUSES = (
+StatusName: TypeAlias = Literal[
     "pending",
     "in_progress",
     "completed",
@@ -24,7 +25,7 @@ _STATUSES = (
     "blocked",
     "cancelled",
     "expired",
-)
+]
 """In the order of the released schema, which generated clients may number."""
 
 
@@ -86,5 +87,5 @@ INTEGER_IF_KNOWN = nullable(JsonType(INTEGER.schema, known))
 """Null for -1."""
 CURSOR = or_null(JsonType(TEXT.schema, str))
 """An opaque string, or null at the end."""
-STATUS = one_of(_STATUSES, STATUS_OF_STATE.get)
+STATUS = one_of(get_args(StatusName), STATUS_OF_STATE.get)
 """From a task's state."""

@@ -40,6 +40,7 @@ from tq.broker.api.rest.models.types import (
     UniqueKey,
     canonical_status,
 )
+from tq.json_views.values import StatusName
 from tq.limits import CHANGE_TASKS_MAX
 from tq.retry import CUSTOM_DELAYS_MAX, DEFAULT_RETRY
 from tq.task import (
@@ -54,17 +55,6 @@ BATCH_TASKS_MAX = 1_000
 """The TCP protocol allows ten times as many."""
 METADATA_MAX = 1_000
 
-StatusName: TypeAlias = Literal[
-    "pending",
-    "in_progress",
-    "completed",
-    "failed",
-    "dead_letter",
-    "scheduled",
-    "blocked",
-    "cancelled",
-    "expired",
-]
 Status: TypeAlias = Annotated[StatusName, BeforeValidator(canonical_status)]
 Strategy: TypeAlias = Literal["exponential", "fixed", "linear", "custom"]
 
