@@ -55,6 +55,7 @@ _TIMESTAMP_SCHEMA = r"^(19[7-9][0-9]|[2-9][0-9]{3})-[0-9]{2}-[0-9]{2}T"
 _BASE64_SCHEMA = r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$"
 _WRAPPED_SCHEMA = r"^([A-Za-z0-9+/]{4}|[\r\n])*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?[\r\n]*$"
 _WORD_CHARS_MAX = 64
+_SECONDS = "a number of seconds"
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _UUID_CHARS_MAX = 36
 _PRIORITIES = {member.name.lower(): int(member) for member in Priority}
@@ -134,29 +135,20 @@ def _is_number(value: object) -> TypeGuard[int | float]:
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
-def _milliseconds(low_ms: int, high_ms: int) -> PlainValidator:
-    """Convert seconds to milliseconds within these bounds."""
+def _thousandths(low: int, high: int, expected: str) -> PlainValidator:
+    """Convert a number to thousandths within these bounds."""
 
     def read(value: object) -> int:
         # Compare first: it rejects NaN and infinity, and cannot overflow on a huge integer.
-        if _is_number(value) and low_ms <= value * 1000 <= high_ms:
+        if _is_number(value) and low <= value * 1000 <= high:
             return round(value * 1000)
-        raise ValueError(f"should be a number of seconds from {low_ms / 1000:g} to {high_ms // 1000}")
+        raise ValueError(f"should be {expected} from {low / 1000:g} to {high // 1000}")
 
     return PlainValidator(read)
 
 
 def _seconds_schema(low_ms: int, high_ms: int) -> WithJsonSchema:
     return WithJsonSchema({"type": "number", "minimum": low_ms / 1000, "maximum": high_ms / 1000})
-
-
-def _permille(low: int, high: int) -> PlainValidator:
-    def read(value: object) -> int:
-        if _is_number(value) and low <= value * 1000 <= high:
-            return round(value * 1000)
-        raise ValueError(f"should be a number from {low / 1000:g} to {high / 1000:g}")
-
-    return PlainValidator(read)
 
 
 class _OrNull:
@@ -236,13 +228,17 @@ Timestamp: TypeAlias = Annotated[
         }
     ),
 ]
-Delay: TypeAlias = Annotated[int, _milliseconds(0, DELAY_MS_MAX), _seconds_schema(0, DELAY_MS_MAX)]
-Timeout: TypeAlias = Annotated[int, _milliseconds(1, TIMEOUT_MS_MAX), _seconds_schema(1, TIMEOUT_MS_MAX)]
+Delay: TypeAlias = Annotated[int, _thousandths(0, DELAY_MS_MAX, _SECONDS), _seconds_schema(0, DELAY_MS_MAX)]
+Timeout: TypeAlias = Annotated[
+    int, _thousandths(1, TIMEOUT_MS_MAX, _SECONDS), _seconds_schema(1, TIMEOUT_MS_MAX)
+]
 Factor: TypeAlias = Annotated[
-    int, _permille(1_000, 1_000_000), WithJsonSchema({"type": "number", "minimum": 1, "maximum": 1_000})
+    int,
+    _thousandths(1_000, 1_000_000, "a number"),
+    WithJsonSchema({"type": "number", "minimum": 1, "maximum": 1_000}),
 ]
 Jitter: TypeAlias = Annotated[
-    int, _permille(0, 1_000), WithJsonSchema({"type": "number", "minimum": 0, "maximum": 1})
+    int, _thousandths(0, 1_000, "a number"), WithJsonSchema({"type": "number", "minimum": 0, "maximum": 1})
 ]
 Retries: TypeAlias = Annotated[int, Field(ge=0, le=RETRIES_MAX), BeforeValidator(_integral)]
 BulkLimit: TypeAlias = Annotated[int, Field(ge=1, le=CHANGE_TASKS_MAX), BeforeValidator(_integral)]
@@ -256,4 +252,4 @@ NamespaceName: TypeAlias = Annotated[
     str, AfterValidator(_namespace), WithJsonSchema({"type": "string", "pattern": f"^{NAME_PATTERN}$"})
 ]
 Quota: TypeAlias = Annotated[int, Field(ge=0, le=NAMESPACE_QUOTA_MAX), BeforeValidator(_integral)]
-Retention: TypeAlias = Annotated[int, _milliseconds(0, TIME_MS_MAX), _seconds_schema(0, TIME_MS_MAX)]
+Retention: TypeAlias = Annotated[int, _thousandths(0, TIME_MS_MAX, _SECONDS), _seconds_schema(0, TIME_MS_MAX)]
