@@ -13,14 +13,14 @@ from tq.broker.engine.handlers.topics import Topics
 from tq.broker.engine.kv.collector import Collector
 from tq.broker.engine.kv.reader import list_keys, read_page
 from tq.broker.engine.kv.watches import KeyWatches
-from tq.broker.engine.queries.batcher import ReadBatcher, as_error
+from tq.broker.engine.queries.batcher import ReadBatcher, as_reply
 from tq.broker.machine.commands import COMMANDS, DeleteField, PutField
 from tq.broker.machine.effects import ApplyResult
 from tq.broker.machine.machine import Machine
 from tq.broker.metrics.samples import PrimitiveSamples
 from tq.broker.sessions.registry import stepped_down_error
 from tq.broker.storage.store import Store
-from tq.messages import Done, KvDelete, KvGet, KvKeys, KvList, KvPage, KvPut, KvUnwatch, KvWatch
+from tq.messages import Done, KvDelete, KvGet, KvList, KvPage, KvPut, KvUnwatch, KvWatch
 
 
 class KvHandlers(Component):
@@ -91,16 +91,12 @@ class KvHandlers(Component):
         self._proposer.add(DeleteField(*request), on_reply)
 
     def _get(self, peer: Peer, request: KvGet, on_reply: ReplyCallback) -> None:
-        def done(page: KvPage | Exception) -> None:
-            on_reply(as_error(page) if isinstance(page, Exception) else page)
-
-        self._reads.call(partial(self._read, request), done, peer)
+        self._reads.call(partial(self._read, request), lambda page: on_reply(as_reply(page)), peer)
 
     def _list(self, peer: Peer, request: KvList, on_reply: ReplyCallback) -> None:
-        def done(page: KvKeys | Exception) -> None:
-            on_reply(as_error(page) if isinstance(page, Exception) else page)
-
-        self._reads.call(partial(list_keys, self._store, request), done, peer)
+        self._reads.call(
+            partial(list_keys, self._store, request), lambda page: on_reply(as_reply(page)), peer
+        )
 
     def _read(self, request: KvGet) -> KvPage:
         page = read_page(self._store, request)

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from tq.broker.backend import holds_up_reads
 from tq.broker.storage.disk import DiskThread
 from tq.errors import BrokerUnavailable, TqError
+from tq.messages import Reply
 
 READS_MAX = 200
 """Reads in one batch."""
@@ -201,6 +202,10 @@ class ReadBatcher:
 def as_error(error: Exception) -> TqError:
     """Convert a read's exception to an error reply."""
     return error if isinstance(error, TqError) else TqError(str(error))
+
+
+def as_reply(result: Reply | Exception) -> Reply | TqError:
+    return as_error(result) if isinstance(result, Exception) else result
 
 
 def _attempt(job: Callable[[], Any]) -> Any:

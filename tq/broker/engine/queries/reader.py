@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.component import Component
 from tq.broker.engine.queries.arguments import DeclaredParameters, PageArguments
-from tq.broker.engine.queries.batcher import ReadBatcher, as_error
+from tq.broker.engine.queries.batcher import ReadBatcher, as_error, as_reply
 from tq.broker.engine.queries.dead_letters import DeadLetterReader, GroupPage
 from tq.broker.engine.queries.filters import FilteredSearch
 from tq.broker.engine.queries.pagination import IndexPage, PageBudget, PageSearch
@@ -34,7 +34,7 @@ from tq.broker.sessions.waiters import WaitCallback, Waiters
 from tq.broker.storage.store import Store
 from tq.errors import TaskNotFound, TqError
 from tq.ids import to_text
-from tq.messages import GetTask, GroupDeadLetters, ListTasks, Reply, TaskPage, Watch, Watching
+from tq.messages import GetTask, GroupDeadLetters, ListTasks, TaskPage, Watch, Watching
 from tq.task import COMPLETED, TaskView
 
 JOB_ATTEMPTS_MAX = 500
@@ -114,7 +114,7 @@ class TaskReader(Component):
                     TaskNotFound(f"no task {to_text(task_id)}; it was never submitted, or it has been purged")
                 )
             else:
-                on_reply(_as_reply(result))
+                on_reply(as_reply(result))
 
         self._reads.call(lambda: self._with_parameters(job()), read, peer)
 
@@ -260,7 +260,3 @@ class TaskReader(Component):
                 on_reply(empty._replace(tasks=tuple(views)))
 
         self._reads.call(complete, read, peer)
-
-
-def _as_reply(result: TaskView | Exception) -> Reply | TqError:
-    return as_error(result) if isinstance(result, Exception) else result

@@ -7,7 +7,7 @@ from functools import partial
 from tq.broker.backend import HandlerTable, Peer, ReplyCallback
 from tq.broker.engine.commit.codec import unpack_ended
 from tq.broker.engine.component import Component
-from tq.broker.engine.queries.batcher import ReadBatcher, as_error
+from tq.broker.engine.queries.batcher import ReadBatcher, as_reply
 from tq.broker.engine.queries.runs import workflow_rows
 from tq.broker.engine.queries.timeline import TaskHistory, build_timeline
 from tq.broker.engine.queries.views import ViewReader, live_view
@@ -44,7 +44,7 @@ class TimelineReader(Component):
                 text = f"no task {to_text(request.task_id)}; it was never submitted, or it has been purged"
                 on_reply(TaskNotFound(text))
             else:
-                on_reply(as_error(result) if isinstance(result, Exception) else result)
+                on_reply(as_reply(result))
 
         task = self._machine.state.live_tasks.get(request.task_id)
         if task is None:
