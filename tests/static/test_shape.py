@@ -34,6 +34,7 @@ BANNED: dict[str, tuple[tuple[str, ...], str]] = {
             "tests/system/broker/replication/test_stream_failover.py",
             "tests/integration/worker/victim.py",
             "tests/model/real.py",  # its faults have a schedule
+            "tests/differential/stalls.py",  # its tasks sleep until they time out
             "tq/app/values/object_store.py",  # the pause before the next try
             "tq/app/steps/operations.py",
             "tq/app/streams/buffer.py",

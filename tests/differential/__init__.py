@@ -1,0 +1,8 @@
+"""Runs generated programs on two versions of tq, and compares what they do.
+
+    python -m tests.differential 0.4.0 tree --seed 1 --programs 400
+
+`programs` generates them. `runner` starts a version's broker, workers and clients. Those import
+`application`, which turns each program into a task and may use only the public API of every version compared.
+`comparison` lists the differences, and `accepted` names those that are intended.
+"""
