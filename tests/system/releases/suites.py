@@ -24,6 +24,8 @@ class Suite(NamedTuple):
 
 
 _CLIENT_IS_INHERITED = "It reads `vars(App)`. `App.client` is now inherited, and behaves as before."
+_BATCHES = "agreement/test_batches.py::"
+_NOT_SPLIT = "As in 0.3.0, a call with `max_retries=0` is not repeated. It passes with `split=True`."
 _SIGNAL_IN_STEP = Difference(
     "app/test_steps.py::test_an_error_that_a_retry_would_repeat_dead_letters_at_once"
     "[<lambda>-outside the step 'outer']",
@@ -66,7 +68,7 @@ SUITES = {
     "0.3.0": Suite(
         "tests/integration",
         "agreement app testing client/test_methods.py client/test_update_task.py",
-        tests_min=736,
+        tests_min=666,
         differences=(
             Difference(
                 "app/test_step_branches.py::test_a_step_named_after_the_attempt_is_reported[True]",
@@ -89,14 +91,33 @@ SUITES = {
     "0.4.0": Suite(
         "tests/integration",
         "scenarios agreement app testing client/test_methods.py client/test_update_task.py",
-        tests_min=736,
-        differences=tuple(
+        tests_min=1_226,
+        differences=(
+            *(
+                Difference(
+                    "app/test_step_model.py::test_the_model_notices_a_missing_mechanism"
+                    f"[Emitter-{case}-streams]",
+                    "Emitter'> has no attribute",
+                    "It disables a private method that has moved. The tree's own test disables the new one.",
+                )
+                for case in ("take_back-statement1", "_restore-statement2")
+            ),
+            *(
+                Difference(test, symptom, _NOT_SPLIT)
+                for world in ("tq_app", "real")
+                for test, symptom in (
+                    (f"{_BATCHES}test_only_the_bad_items_become_dead_letters[{world}-no retries]", "1 != 7"),
+                    (
+                        f"{_BATCHES}test_an_outage_on_the_last_attempt_calls_each_item_alone_once[{world}]",
+                        "[8] == [",
+                    ),
+                )
+            ),
             Difference(
-                f"app/test_step_model.py::test_the_model_notices_a_missing_mechanism[Emitter-{case}-streams]",
-                "Emitter'> has no attribute",
-                "It disables a private method that has moved. The tree's own test disables the new one.",
-            )
-            for case in ("take_back-statement1", "_restore-statement2")
+                "testing/test_batches.py::test_an_open_breaker_takes_back_the_rest_of_a_split_batch",
+                "[8] == [8, 4, 2, 1, 1]",
+                _NOT_SPLIT,
+            ),
         ),
     ),
 }

@@ -25,10 +25,12 @@ def run_suite(directory, suite):
     environment = {
         name: value for name, value in os.environ.items() if not name.startswith(("PYTEST_", "COV"))
     }
+    # Some of them extract an earlier release.
+    history = subprocess.check_output(["git", "rev-parse", "--absolute-git-dir"], cwd=ROOT, text=True).strip()
     done = subprocess.run(
         [sys.executable, "-m", "pytest", *options, *paths],
         cwd=directory,
-        env=environment | {"PYTHONPATH": str(directory)},
+        env=environment | {"PYTHONPATH": str(directory), "GIT_DIR": history},
         capture_output=True,
         text=True,
         timeout=RUN_SECONDS_MAX,
