@@ -2,7 +2,7 @@
 
 Types share BUCKETS rows of KV_TABLE by their hash, which bounds the space without a count or a clean-up.
 
-    p | bucket 2 -> task type -> its ParameterPeriods, oldest first
+    p | bucket 2 -> task type -> each ParameterPeriod, oldest first
 """
 
 from __future__ import annotations

@@ -94,7 +94,7 @@ class AdminHandlers:
         return self._counted[1] if self._counted is not None else None
 
     async def _count(self) -> tuple[Stats, tuple[TypeStats, ...]]:
-        """Raises StoreAway."""
+        """Raises StoreUnavailable."""
         now_ms = self._context.clock.now_ms()
         if self._counted is None or now_ms - self._counted[0] > STATS_AGE_MS:
             rows = await self._context.rows.fetch(_COUNTS)
@@ -235,7 +235,7 @@ class AdminHandlers:
     # ------------------------------------------------------------ bulk operations
 
     async def cancel_many(self, request: CancelMany) -> Changed:
-        """Raises StoreAway, Unsupported."""
+        """Raises StoreUnavailable, Unsupported."""
         states = (request.state,) if request.state else LIVE_STATES
         ids, cursor = await self._select(request, states)
         done = await _change_each(ids, lambda job_id: self._control.cancel(job_id, request.force))

@@ -62,7 +62,7 @@ class Deployment:
         self.bad: list[str] = []
 
     async def open(self) -> None:
-        """Raises StoreAway."""
+        """Raises StoreUnavailable."""
         await self.rows.probe(may_migrate=False)
         await self.redis.reach()
 

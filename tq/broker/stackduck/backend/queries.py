@@ -96,7 +96,7 @@ class Queries:
         return await self._view(request.task_id, request)
 
     async def _view(self, job_id: bytes, request: GetTask) -> TaskView:
-        """Raises TaskNotFound, StoreAway."""
+        """Raises TaskNotFound, StoreUnavailable."""
         job = await self._control.known(job_id)
         view = self.view(job)
         if not request.with_payload:

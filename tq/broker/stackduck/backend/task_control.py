@@ -132,7 +132,7 @@ class TaskControl:
     # ------------------------------------------------------------ by operators
 
     async def cancel(self, job_id: bytes, force: bool) -> TaskRef:
-        """Raises TaskNotFound, InvalidStatus, StoreAway."""
+        """Raises TaskNotFound, InvalidStatus, StoreUnavailable."""
         while True:
             job = await self.known(job_id)
             if job.has_ended:

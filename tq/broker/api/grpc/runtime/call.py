@@ -1,6 +1,6 @@
 """The server side of one gRPC call, as its handler sees it.
 
-- A call ends once: with a response, a status or a reset. Later writes raise CallOver.
+- A call ends once: with a response, a status or a reset. Later writes raise CallEnded.
 - The handler is cancelled if the peer disconnects or its deadline passes.
 - One read and one write may be in flight.
 - A unary request is read only after authentication. grpcio buffers up to 16 MB of a requested message, but
@@ -197,14 +197,14 @@ class Call:
         return EOF if data is None else data
 
     async def send_headers(self) -> None:
-        """Send the response headers before the first message. Raises CallOver."""
+        """Send the response headers before the first message. Raises CallEnded."""
         waiter: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._open_stream().send_headers(_resolver(waiter))
         if not await waiter:
             raise CallEnded
 
     async def write(self, data: bytes, *, more_follows: bool = False) -> None:
-        """Write a message, waiting for flow control. Raises CallOver.
+        """Write a message, waiting for flow control. Raises CallEnded.
 
         With `more_follows`, it may be buffered until the next write, which must come.
         """

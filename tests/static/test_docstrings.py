@@ -1,0 +1,43 @@
+"""Docstrings and comments name only classes that exist."""
+
+import builtins
+import re
+
+from tests.static.sources import name_of, sources, text_of
+
+CLASS_NAME = re.compile(r"\b_?(?:[A-Z][a-z0-9]+){2,}\b")
+STRING_OR_COMMENT = re.compile(r'(^ *r?)?""".*?"""|(?<!\S)# [^\n]*', re.DOTALL | re.MULTILINE)
+FOREIGN_NAMES = {
+    *("AppendEntries", "ReadIndex"),  # the Raft paper
+    *("AsyncResult", "DoesNotExist", "EventSource", "NewType", "QueueListener", "UsageLimits"),  # libraries
+    *("OpenMetrics", "PgBouncer", "PowerShell", "ServerReflection"),  # standards and programs
+    "InProgress",  # a spelling of a status
+    "MemoryJournal",  # tests/sim
+}
+
+
+def prose_and_code(path):
+    """A module's docstrings and comments, and the class names in the rest of its text."""
+    prose = []
+
+    def remove_prose(match):
+        if match[1] is None and not match[0].startswith("#"):
+            return match[0]  # a string that does not begin its line is a value
+        prose.append(match[0])
+        return ""
+
+    code = STRING_OR_COMMENT.sub(remove_prose, text_of(path))
+    return "\n".join(prose), CLASS_NAME.findall(code)
+
+
+def test_every_class_that_a_docstring_or_comment_names_occurs_in_the_code():
+    modules = {path: prose_and_code(path) for path in sources("tq/*.py")}
+    known = FOREIGN_NAMES.union(dir(builtins), *(names for _, names in modules.values()))
+    found = [
+        f"{name_of(path)}: {name}"
+        for path, (prose, _) in modules.items()
+        for name in CLASS_NAME.findall(prose)
+        if name not in known and name.removesuffix("s") not in known
+    ]
+
+    assert not found, "use the class's present name, or add another project's name to FOREIGN_NAMES"
