@@ -86,7 +86,7 @@ class Rate:
 class Breaker:
     """Holds a key's tasks after `failures` errors or timeouts in a row, counted across all workers.
 
-    After each `cooldown` one task probes, and its success reopens the key. Until then no retry is used.
+    After each `cooldown` one task probes. The breaker recovers if it succeeds. Until then no retry is used.
     key, name: see `Concurrency`.
     """
 

@@ -572,7 +572,7 @@ class Client:
         self._call(clear_request(queue, task_type, name), messages.Done, call_timeout)
 
     def reopen_limit(self, name: str, key: str | None = None, *, call_timeout: Duration | None = None) -> int:
-        """Reopen a limit's paused or broken key, or all its keys. Return how many were closed."""
+        """Let a limit's paused or tripped key run again, or all its keys. Return how many there were."""
         request = check_request(messages.ReopenLimit(name, key))
         count, forms = 0, [key and self._cipher.encrypt_key(key)]
         if key and forms != [key]:

@@ -69,7 +69,7 @@ KEY = View[LimitKey](
         "closed_until",
         TIME,
         "closed_until_ms",
-        "Absent once a broken key may be probed.",
+        "Absent once a tripped key may be probed.",
         default=None,
         only_if="closed_until_ms",
     ),

@@ -117,7 +117,7 @@ STATS = View[Stats](
     Field("queue_depth_by_priority", TIERS, itself),
     Field("longest_running", or_null(RUNNING_TASK), default=None),
     Field("paused_keys", INTEGER, description="Keys of limits that a task has paused.", default=0),
-    Field("broken_keys", INTEGER, description="Keys whose breaker is open.", default=0),
+    Field("broken_keys", INTEGER, description="Keys whose breaker has tripped.", default=0),
     Field("closed_limits", array(TEXT), description="The first few limits with such a key.", default=[]),
 )
 QUEUE_DEPTH = View[QueueStats](

@@ -68,7 +68,7 @@ class LimitKey(NamedTuple):
     name: the limit's name, which defaults to the task type. For a fairness key, the queue.
     waiting: pending tasks. is_holding: it admits none of them now.
     closed: PAUSED, BROKEN or empty.
-    closed_until_ms: when the pause or cooldown ends. For a broken key, 0 means that a task may probe.
+    closed_until_ms: when the pause or cooldown ends. For a tripped key, 0 means that a task may probe.
     failures: a breaker's errors and timeouts since its last success.
     last_error, last_task_id: the latest of those failures, in one line, if this node has seen it.
     """

@@ -104,7 +104,7 @@ class Stats(NamedTuple):
     omitted_queues: how many queues come after those listed; `ListQueues` returns them in pages.
     propagated_count: the dead letters that only passed on a failure from below. The others are root causes.
     workers_needing_slots: how many workers have `WorkerView.needs_slots`.
-    paused_keys, broken_keys: the keys of limits that a task has paused, and whose breaker is open.
+    paused_keys, broken_keys: the keys of limits that a task has paused, and whose breaker has tripped.
     closed_limits: the names of the first few such limits.
     """
 

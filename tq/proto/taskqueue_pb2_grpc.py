@@ -181,7 +181,7 @@ class TaskQueueServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ReopenLimit(self, request, context):
-        """Ends a pause and resets a breaker. A key that is not closed is not an error.
+        """Ends a pause and resets a breaker. It is no error if the key is neither paused nor tripped.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -35,7 +35,7 @@ def list_limits(
         int, typer.Option(min=0, max=KEYS_SHOWN_MAX, metavar="N", help="Most keys to list.")
     ] = 20,
 ) -> None:
-    """List the paused and broken keys, those with the most waiting tasks, and every override."""
+    """List the paused and tripped keys, those with the most waiting tasks, and every override."""
     run_query(options_of(context), lambda client: _listing(client.limits(limit)))
 
 

@@ -104,7 +104,7 @@ STEP_NOTES_VERSION = 4
 EMPTY_RESTART_VERSION = 4
 """`Emit.drops_checkpoint` had no effect without values or a checkpoint."""
 PROBE_STEPS_VERSION = 4
-"""Only a probe that completed reopened a broken key, whatever steps it had saved."""
+"""A breaker recovered only when its probe completed, whatever steps that had saved."""
 OWN_QUEUE_TYPES_VERSION = 4
 """Other namespaces could use up all pairs of queue and task type."""
 

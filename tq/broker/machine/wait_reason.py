@@ -140,7 +140,7 @@ def describe_lease_limit(state: MachineState) -> str:
 
 
 def _closure_rank(key: Key) -> tuple[bool, int]:
-    """A broken key explains most, and then the longest pause."""
+    """A tripped breaker explains most, and then the longest pause."""
     closure = key.closure or NO_CLOSURE
     return closure.is_broken, closure.until_ms
 

@@ -1,4 +1,4 @@
-"""The latest error that counted against each breaker, so that a broken key can say why.
+"""The latest error that counted against each breaker, so that a tripped key can say why.
 
 It is kept in memory. After a restart, the next failed probe supplies it again.
 """

@@ -1,4 +1,4 @@
-"""Pauses and breakers. Both close a key until a time; a broken key then admits one probe at a time."""
+"""Pauses and breakers. Both close a key until a time; a tripped key then admits one probe at a time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tq.task import PAUSE_ALL, BreakerSpec
 BREAKER_IDLE_MS = 3_600_000
 """How long after its last failure and cooldown a breaker without tasks is forgotten."""
 OUTAGE_MS_MAX = 86_400_000
-"""How long a broken key spares its tasks' retries. Tasks with a bug look like an outage, and must end too."""
+"""How long a tripped key spares its tasks' retries. A task's bug looks like an outage, and must end too."""
 PROBES_IN_TURN, COOLDOWNS_SKIPPED_MAX = 3, 10
 """After this many failed probes a task skips more and more cooldowns, up to the second number."""
 
@@ -62,7 +62,7 @@ def _close(state: MachineState, key: Key, closure: Closure, delay_ms: int, *, le
 
 
 def count_success(state: MachineState, task: LiveTask, lease: Lease) -> None:
-    """Only the probe reopens a broken key. Any other attempt began before the breaker tripped."""
+    """A breaker recovers only by its probe. Any other attempt began before it tripped."""
     key, _ = _breaker_of(task)
     closure = key.closure
     if closure is not None and (not closure.is_broken or closure.probe_token == lease.token):
@@ -70,7 +70,7 @@ def count_success(state: MachineState, task: LiveTask, lease: Lease) -> None:
 
 
 def count_step(state: MachineState, task: LiveTask, token: int, *, is_failure: bool) -> None:
-    """Count a step's new outcome. A probe's results reopen its key on trial.
+    """Count a step's new outcome. A probe's results let its breaker recover on trial.
 
     A step may not use the service at all. So each failed trial raises the number of results that it takes.
     """
@@ -98,7 +98,7 @@ def count_step(state: MachineState, task: LiveTask, token: int, *, is_failure: b
 
 
 def count_failure(state: MachineState, task: LiveTask, lease: Lease) -> bool:
-    """Count an error or timeout. Return whether it uses no retry, because the key was broken or on trial."""
+    """Count an error or timeout. Return whether it uses no retry, because the key was tripped or on trial."""
     key, breaker = _breaker_of(task)
     before = key.closure or NO_CLOSURE
     forget_ms = state.clock_ms + breaker.cooldown_ms + BREAKER_IDLE_MS
@@ -123,7 +123,7 @@ def _spares_retries(state: MachineState, closure: Closure) -> bool:
 
 
 def probe_backoff_ms(task: LiveTask) -> int:
-    """How long a task that failed under a broken key stands aside.
+    """How long a task that failed under a tripped breaker stands aside.
 
     Otherwise a task that always fails, and outranks the others, would be every probe.
     """

@@ -53,7 +53,7 @@ class FlowControl:
     """keys: those in use, caps included.
     key_ids: their ids in order.
     caps: by (scope, name). closed: the queues and task types that a pause or a closed cap holds.
-    closed_ids: (name, key, role) of the paused and the broken keys. closed_counts: by their label.
+    closed_ids: (name, key, role) of the paused and the tripped keys. closed_counts: by their label.
     resizes: by the name of the limit.
     roots: by (queue type number, whether its tasks have fairness keys). ready: those with an eligible task.
     debounced: (queue type number, debounce key) -> the id of the task that collects the sends.

@@ -79,7 +79,7 @@ class Closure(NamedTuple):
     broken_ms: since when it `is_broken`, including any trials.
     results: the step results that probes have saved since one last failed.
     has_saved_failure: the latest probe has handled a failure, so its further results do not count.
-    trial_until_ms: results have reopened the key, and an attempt that starts before this time can undo that.
+    trial_until_ms: it has recovered by results, and an attempt that starts before this time can undo that.
     failed_trials: how often that has happened since `broken_ms`.
     """
 

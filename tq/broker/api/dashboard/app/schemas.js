@@ -186,7 +186,7 @@
  * @property {number} waiting
  * @property {boolean} holding
  * @property {'paused'|'broken'} [closed] Absent unless it is.
- * @property {string} [closed_until] Absent once a broken key may be probed.
+ * @property {string} [closed_until] Absent once a tripped key may be probed.
  * @property {number} [failures] A breaker's, since its last success. Default: `0`.
  * @property {string} [last_error] Of the latest such failure.
  * @property {string} [last_task_id] The task that had it.
@@ -520,7 +520,7 @@
  * @property {Tiers} queue_depth_by_priority
  * @property {RunningTaskShown|null} [longest_running]
  * @property {number} [paused_keys] Keys of limits that a task has paused. Default: `0`.
- * @property {number} [broken_keys] Keys whose breaker is open. Default: `0`.
+ * @property {number} [broken_keys] Keys whose breaker has tripped. Default: `0`.
  * @property {Array<string>} [closed_limits] The first few limits with such a key. Default: `[]`.
  */
 

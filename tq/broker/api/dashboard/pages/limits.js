@@ -50,7 +50,7 @@ function draw(view, data) {
   ];
 }
 
-/** Why each broken key is broken. @param {Key[]} rows */
+/** Why each key's breaker has tripped. @param {Key[]} rows */
 function breakerSection(rows) {
   if (rows.length === 0) return h('span', { key: 'no-breakers', hidden: true });
   return h(

@@ -35,7 +35,7 @@ def add_limit_routes(api: Router) -> None:
 
     @api.translate("POST /limits/reopen", REOPENED, "How many keys were closed")
     def reopen_limit(body: ReopenBody) -> ReopenLimit:
-        """End a pause and reset a breaker. A key that is not closed is not an error."""
+        """End a pause and reset a breaker. It is no error if the key is neither paused nor tripped."""
         return check_request(ReopenLimit(body.name, body.key))
 
     @api.translate("PUT /limits/{scope}/{name:path}", OVERRIDE, "The override", source=request_only)
