@@ -48,7 +48,7 @@ class Scene:
         for gate in self.gates:
             gate.mkdir()
 
-    def deliver(self, *calls, may_gather=True, task_type=None, **fields):
+    def deliver(self, *calls, may_hold_back=True, task_type=None, **fields):
         """Push a task for each (gate, fails), and return their leases."""
         name, leases = task_type or self.kind, {}
         for gate, fails in calls:
@@ -56,7 +56,7 @@ class Scene:
             task = Delivery(ids.new_id(), 1, name, payload, 1, 60_000, "default", 150, 1, 3)
             leases[task.task_id, 1] = task._replace(**{"is_prefetched": True} | fields)
         self.it.broker.leased.update(leases)
-        self.it.broker.peers[0].push(Deliver(tuple(leases.values()), may_gather))
+        self.it.broker.peers[0].push(Deliver(tuple(leases.values()), may_hold_back))
         return list(leases)
 
     def open(self, gate):
@@ -76,16 +76,16 @@ QUICK = ("", False)
 
 
 @asynccontextmanager
-async def gathering(kind, directory, monkeypatch, gather_s=3600):
+async def holding_back(kind, directory, monkeypatch, hold_back_s=3600):
     """With no prefetch of its own the worker takes no samples, so the count stays as it is set here."""
-    monkeypatch.setattr(result_sender, "GATHER_S_MAX", gather_s)
+    monkeypatch.setattr(result_sender, "HOLD_BACK_S_MAX", hold_back_s)
     options = WorkerOptions(concurrency=1, prefetch=0, app_path=f"{__name__}:process_app")
     clock = ManualClock()
     async with running_worker(process_app if kind == "process" else app, options, clock=clock) as it:
         scene = Scene(it, clock, kind, directory)
         await scene.causes(scene.deliver(QUICK))  # now the type is known to be short
         await async_wait_until(lambda: not it.session.results.count)
-        it.session.prefetch.gather_count = COUNT
+        it.session.prefetch.hold_back_count = COUNT
         try:
             yield scene
         finally:

@@ -55,10 +55,10 @@ class TaskDispatcher(Component):
         clock: Clock,
         *,
         propose: Callable[[Command], None],
-        may_gather: Callable[[Sequence[LiveTask]], bool] = lambda tasks: False,
+        may_hold_back: Callable[[Sequence[LiveTask]], bool] = lambda tasks: False,
     ) -> None:
-        """propose: adds a command to the next entry and ignores its reply. may_gather: see `Deliver`."""
-        self._may_gather = may_gather
+        """propose: adds a command to the next entry and ignores its reply. may_hold_back: see `Deliver`."""
+        self._may_hold_back = may_hold_back
         self._loop = loop
         self._buffer = buffer
         self._workflows = WorkflowRows(buffer.kv_row)
@@ -166,7 +166,7 @@ class TaskDispatcher(Component):
             return
         if peer not in self._unsent and not is_behind(peer) and _has_room(peer):
             deliveries = self._take_chunk(peer, tasks)
-            peer.push(Deliver(tuple(deliveries), self._may_gather(tasks)))
+            peer.push(Deliver(tuple(deliveries), self._may_hold_back(tasks)))
             if len(deliveries) == len(tasks):
                 return
             tasks = tasks[len(deliveries) :]
@@ -231,7 +231,7 @@ class TaskDispatcher(Component):
             self._loop.call_later(poll_s, self._send_next, peer, renewed_ms, next_poll_s)
             return
         deliveries = self._take_chunk(peer, tasks)
-        peer.push(Deliver(tuple(deliveries), self._may_gather(tasks[: len(deliveries)])))
+        peer.push(Deliver(tuple(deliveries), self._may_hold_back(tasks[: len(deliveries)])))
         for delivery in deliveries:
             del unsent[delivery.task_id, delivery.token]
         self._loop.call_soon(self._send_next, peer, renewed_ms)

@@ -16,7 +16,6 @@ from tq.broker.engine.commit.group_commit import GroupCommit
 from tq.broker.engine.commit.proposer import Proposer, ignore_reply
 from tq.broker.engine.component import Components
 from tq.broker.engine.dispatcher import TaskDispatcher
-from tq.broker.engine.gathering import may_gather
 from tq.broker.engine.handlers.flow import FlowHandlers, measure_flow
 from tq.broker.engine.handlers.parameters import ParameterDeclarations
 from tq.broker.engine.handlers.stacks import StackHandlers
@@ -25,6 +24,7 @@ from tq.broker.engine.handlers.streams import Streams
 from tq.broker.engine.handlers.tasks import TaskHandlers
 from tq.broker.engine.handlers.topics import Topics
 from tq.broker.engine.handlers.workers import WorkerHandlers
+from tq.broker.engine.holding_back import may_hold_back
 from tq.broker.engine.kv.handlers import KvHandlers
 from tq.broker.engine.leadership import Leadership, renew_leases
 from tq.broker.engine.limits.depth_limits import DepthLimits
@@ -152,7 +152,7 @@ class NamespaceBackend:
             self._registry,
             clock,
             propose=propose,
-            may_gather=partial(may_gather, self._state, self._waiters, clock),
+            may_hold_back=partial(may_hold_back, self._state, self._waiters, clock),
         )
         self._task_log = TaskLogger(clock, self._logger)
         self._publisher = EventPublisher(

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from tq.errors import Unsupported
 from tq.messages import Prefetch, Reply
 from tq.telemetry.logs import get_logger
-from tq.worker.link.result_sender import GATHER_S_MAX, LeaseKey, Requester
+from tq.worker.link.result_sender import HOLD_BACK_S_MAX, LeaseKey, Requester
 
 log = get_logger("worker")
 
@@ -25,12 +25,12 @@ IDLE_SAMPLES = 3
 """A sample without a commit ends after this many times its usual length."""
 CHANGE_MIN = 0.1
 """Every change of the limit is a log command, so a smaller fraction is skipped."""
-GATHER_COUNT_MAX = 32
-"""The most results that gather for one Settle. A crash of the worker repeats their tasks."""
-GATHER_PAUSE_S = 1.0
-"""Gathering pauses for this long after an urgent task, so that the next one meets a short buffer."""
-GATHER_SAMPLE_S = 0.1
-"""The sample while results gather. It spans several Settles, so that the limit seldom needs a commit."""
+HOLD_BACK_COUNT_MAX = 32
+"""The most results that are held back for one Settle. A crash of the worker repeats their tasks."""
+HOLD_BACK_PAUSE_S = 1.0
+"""No result is held back for this long after an urgent task, so that the next one meets a short buffer."""
+HOLD_BACK_SAMPLE_S = 0.1
+"""The sample while results are held back. It spans several Settles, so the limit seldom needs a commit."""
 REFRESH_S = 1.0
 """The limit is resent this often, because the broker resets it when it cannot deliver in time."""
 UNSUPPORTED_RETRY_S = 60.0
@@ -44,12 +44,12 @@ def prefetch_for(tasks_per_s: float, run_ms: float, latency_s: float) -> int:
     return round(tasks_per_s * min(ROUND_TRIPS * latency_s, latency_s + BUFFERED_S_MAX))
 
 
-def gather_count_for(tasks_per_s: float, run_ms: float, latency_s: float) -> int:
-    """Return how many results may gather: as many tasks as fit in the buffer beside `prefetch_for`."""
+def hold_back_count_for(tasks_per_s: float, run_ms: float, latency_s: float) -> int:
+    """Return how many results to hold back: as many tasks as fit in the buffer beside `prefetch_for`."""
     spare_s = BUFFERED_S_MAX - (ROUND_TRIPS - 1) * latency_s
     if run_ms > RUN_MS_MAX or spare_s <= 0:
         return 0
-    return min(GATHER_COUNT_MAX, int(tasks_per_s * min(GATHER_S_MAX, spare_s)))
+    return min(HOLD_BACK_COUNT_MAX, int(tasks_per_s * min(HOLD_BACK_S_MAX, spare_s)))
 
 
 class PrefetchController:
@@ -66,10 +66,10 @@ class PrefetchController:
         self._limit_max = limit_max
         self.limit = 0
         """The limit last sent to the broker."""
-        self.gather_count = 0
-        """How many results may gather. The limit includes as many tasks, since each result keeps a lease."""
-        self._may_gather = False
-        self._gather_after_s = 0.0
+        self.hold_back_count = 0
+        """How many results to hold back. The limit includes as many tasks, since each keeps its lease."""
+        self._may_hold_back = False
+        self._hold_back_after_s = 0.0
         self.returned = 0
         self._loop = loop
         self._connection: Requester | None = None
@@ -99,18 +99,18 @@ class PrefetchController:
 
     def disconnect(self) -> None:
         self._connection = None
-        self.limit = self.gather_count = 0
+        self.limit = self.hold_back_count = 0
         self._stop_sample()
 
     def record_task(self, run_ms: int) -> None:
         self._tasks += 1
         self._run_ms += run_ms
 
-    def record_delivery(self, may_gather: bool) -> None:
+    def record_delivery(self, may_hold_back: bool) -> None:
         now_s = self._loop.time()
-        if not may_gather:
-            self.gather_count, self._gather_after_s = 0, now_s + GATHER_PAUSE_S
-        self._may_gather = now_s >= self._gather_after_s
+        if not may_hold_back:
+            self.hold_back_count, self._hold_back_after_s = 0, now_s + HOLD_BACK_PAUSE_S
+        self._may_hold_back = now_s >= self._hold_back_after_s
 
     def record_backlog(self) -> None:
         """Record that a task had to wait for a slot."""
@@ -139,7 +139,7 @@ class PrefetchController:
 
     @property
     def _sample_s(self) -> float:
-        sample_s_min = GATHER_SAMPLE_S if self.gather_count and self.limit else SAMPLE_S_MIN
+        sample_s_min = HOLD_BACK_SAMPLE_S if self.hold_back_count and self.limit else SAMPLE_S_MIN
         return max(sample_s_min, SAMPLE_ROUND_TRIPS * self._latency_s)
 
     def _start_sample(self) -> None:
@@ -156,13 +156,13 @@ class PrefetchController:
     def _resize(self) -> None:
         self._stop_sample()
         now_s, tasks = self._loop.time(), self._tasks
-        wanted = self.gather_count = 0
+        wanted = self.hold_back_count = 0
         if tasks and self._has_backlog:
             sample = tasks / (now_s - self._sampled_s), self._run_ms / tasks, self._latency_s
             wanted = prefetch_for(*sample)
-            if self._may_gather and wanted < self._limit_max:
-                self.gather_count = min(gather_count_for(*sample), self._limit_max - wanted)
-                wanted += self.gather_count
+            if self._may_hold_back and wanted < self._limit_max:
+                self.hold_back_count = min(hold_back_count_for(*sample), self._limit_max - wanted)
+                wanted += self.hold_back_count
             self._start_sample()
         self._has_backlog = False
         wanted = min(wanted, self._limit_max)

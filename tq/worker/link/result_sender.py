@@ -1,6 +1,6 @@
 """Sends results to the broker, with one Settle in flight. Results that arrive meanwhile form the next batch.
 
-Results that nothing waits for may also gather while no Settle is in flight, so that they share a commit.
+Results that nothing waits for may be held back even while no Settle is in flight, to share a commit.
 
 A result is kept until the broker acknowledges it, and resent after a lost connection or an unknown outcome.
 The fencing token makes settling idempotent.
@@ -31,7 +31,7 @@ SETTLE_WAIT_S = 30.0
 """A batch that gets no reply within this time is resent."""
 BYTES_PER_S_MIN = 4 * 1024
 """The slowest upload that a broker accepts. The timeout grows by the batch's transfer time at this rate."""
-GATHER_S_MAX = 0.025
+HOLD_BACK_S_MAX = 0.025
 """The longest time that a result is held back for others to join it."""
 
 LeaseKey = tuple[bytes, int]
@@ -72,11 +72,11 @@ class ResultSender:
         self._waiting: deque[SettleItem] = deque()
         self._in_flight: list[SettleItem] = []
         self._flush_due = False
-        self._gathered = 0
+        self._held_back = 0
         """How many of the waiting results are held back. A Settle is due once there are others."""
         self.room = 0
-        """How many more results would complete those that are gathering, or 0. Any thread may read it."""
-        self._gather_timer: asyncio.TimerHandle | None = None
+        """How many more results would complete those held back, or 0. Any thread may read it."""
+        self._hold_back_timer: asyncio.TimerHandle | None = None
         self._failures = 0
         self._send_singly = 0
         self._unconfirmed: set[LeaseKey] = set()
@@ -105,21 +105,21 @@ class ResultSender:
         if not (self._flush_due or self._in_flight):  # saves a call for most results
             self._flush_soon()
 
-    def gather(self, item: SettleItem, count_max: int) -> None:
-        """Queue a result that may wait for GATHER_S_MAX, until `count_max` are queued, or for any other."""
-        if len(self._waiting) > self._gathered or self._gathered + 1 >= count_max:
+    def hold_back(self, item: SettleItem, count_max: int) -> None:
+        """Queue a result for up to HOLD_BACK_S_MAX, until `count_max` are queued or another is added."""
+        if len(self._waiting) > self._held_back or self._held_back + 1 >= count_max:
             self.add(item)
             return
         self._waiting.append(item)
-        self._gathered += 1
-        self.room = count_max - self._gathered
-        if self._gather_timer is None:
-            self._gather_timer = self._loop.call_later(GATHER_S_MAX, self.send_gathered)
+        self._held_back += 1
+        self.room = count_max - self._held_back
+        if self._hold_back_timer is None:
+            self._hold_back_timer = self._loop.call_later(HOLD_BACK_S_MAX, self.send_held_back)
 
-    def send_gathered(self) -> None:
-        """Stop holding back the results that have gathered so far."""
-        if self._gathered:
-            self._end_gathering()
+    def send_held_back(self) -> None:
+        """Send the results that are held back, without waiting for more."""
+        if self._held_back:
+            self._stop_holding_back()
             self._flush_soon()
 
     def requeue(self, keys: Iterable[LeaseKey]) -> None:
@@ -136,22 +136,22 @@ class ResultSender:
     def disconnect(self) -> None:
         """Pause sending. The batch in flight is queued again when its future fails."""
         self._connection = None
-        self._end_gathering()
+        self._stop_holding_back()
 
     def discard(self, lost: set[LeaseKey]) -> None:
         """Drop the results of lost leases, except those that say where a stopped attempt was."""
-        self.send_gathered()
+        self.send_held_back()
         for item in self._waiting.copy():
             if (item.task_id, item.token) in lost and item.cause not in (TIMEOUT, CANCELLED):
                 self._waiting.remove(item)
                 self._log_lost(item)
         self._notify_if_empty()
 
-    def _end_gathering(self) -> None:
-        self._gathered = self.room = 0
-        if self._gather_timer is not None:
-            self._gather_timer.cancel()
-            self._gather_timer = None
+    def _stop_holding_back(self) -> None:
+        self._held_back = self.room = 0
+        if self._hold_back_timer is not None:
+            self._hold_back_timer.cancel()
+            self._hold_back_timer = None
 
     def _flush_soon(self) -> None:
         if not self._flush_due and self._connection is not None and not self._in_flight:
@@ -160,10 +160,10 @@ class ResultSender:
 
     def _flush(self) -> None:
         connection = self._connection
-        if connection is None or self._in_flight or len(self._waiting) == self._gathered:
+        if connection is None or self._in_flight or len(self._waiting) == self._held_back:
             self._flush_due = False
             return
-        self._end_gathering()  # first, so that a result that `collect` misses does not wait
+        self._stop_holding_back()  # first, so that a result that `collect` misses does not wait
         self._collect()
         self._flush_due = False
         self._in_flight, batch_bytes = self._take_batch()

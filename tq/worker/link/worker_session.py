@@ -97,7 +97,7 @@ class WorkerSession:
         are_short: Callable[[Sequence[Delivery]], bool] = lambda deliveries: False,
         collect: Callable[[], None] = lambda: None,
     ) -> None:
-        """are_short: whether these tasks are known to end soon. Results gather only among such tasks.
+        """are_short: whether these tasks are known to end soon. Only their results are held back.
         collect: see `ResultSender`.
         """
         self._are_short = are_short
@@ -146,8 +146,8 @@ class WorkerSession:
         """is_confirmed: the broker counts the task as started, so losing its result would use an attempt."""
         progress = None if result.cause == DONE else self.heartbeats.last_progress(key[0])
         item = tuple.__new__(SettleItem, (*key, *result, progress, failed_steps))  # skips a Python call
-        if self.prefetch.gather_count and result.cause == DONE and not is_confirmed:
-            self.results.gather(item, self.prefetch.gather_count)
+        if self.prefetch.hold_back_count and result.cause == DONE and not is_confirmed:
+            self.results.hold_back(item, self.prefetch.hold_back_count)
         else:
             self.results.add(item)
         self._held.discard(key)
@@ -155,7 +155,7 @@ class WorkerSession:
 
     def give_back(self, keys: Sequence[LeaseKey]) -> None:
         """Return tasks that have not started. It uses none of their attempts."""
-        self.results.send_gathered()
+        self.results.send_held_back()
         if keys:
             self.prefetch.give_back(keys)
             self.forget(keys)
@@ -178,7 +178,7 @@ class WorkerSession:
 
     def close(self) -> None:
         self.prefetch.disconnect()
-        self.results.send_gathered()
+        self.results.send_held_back()
         if self._resuming is not None:
             self._resuming.cancel()
 
@@ -202,10 +202,10 @@ class WorkerSession:
         for sender in self._senders:
             sender.disconnect()
 
-    def on_deliver(self, deliveries: tuple[Delivery, ...], may_gather: bool = False) -> None:
-        self.prefetch.record_delivery(may_gather and self._are_short(deliveries))
-        if not self.prefetch.gather_count:
-            self.results.send_gathered()
+    def on_deliver(self, deliveries: tuple[Delivery, ...], may_hold_back: bool = False) -> None:
+        self.prefetch.record_delivery(may_hold_back and self._are_short(deliveries))
+        if not self.prefetch.hold_back_count:
+            self.results.send_held_back()
         held, unsettled = self._held, set(self.results.keys()) if self.results.count else ()
         new = []
         for delivery in deliveries:

@@ -32,7 +32,7 @@ from tq.worker.worker_options import WorkerOptions
 SWEEP_S = 0.1
 """Interval between timeout checks. One pass over all attempts is cheaper than a timer for each."""
 CONFIRM_AFTER_MS = 25
-"""While results gather, a task that has run for less is not reported as started. That would cost a commit."""
+"""While results are held back, a task that has run for less is not reported as started, to save a commit."""
 LATE_MS = 200
 """A sweep this late means that the process was stalled, so stopping handlers get that time back."""
 ABANDONED_MAX = 100
@@ -259,7 +259,7 @@ class Consumer:
         self._executors[run.definition.lane].start(run)
 
     def _are_short(self, deliveries: Sequence[Delivery]) -> bool:
-        """A new or slow type of task may hold the GIL, and gathered results could not be sent meanwhile."""
+        """A new or slow type of task may hold the GIL, and held-back results could not be sent meanwhile."""
         for task_type in {delivery.task_type for delivery in deliveries}:
             definition = self._registry.find(task_type)
             if definition is None or self.reporter.last_run_ms.get(definition.name, inf) > RUN_MS_MAX:
@@ -267,7 +267,7 @@ class Consumer:
         return True
 
     def _may_wait(self, run: RunningAttempt, result: AttemptResult, posted: int) -> bool:
-        """Whether `_end` would only add the result to those that are gathering. Thread-safe."""
+        """Whether `_end` would only add the result to those that are held back. Thread-safe."""
         return (
             posted < self.session.results.room
             and run.successor is not None
@@ -297,7 +297,7 @@ class Consumer:
         else:
             run.successor = None  # or an attempt that is still referenced would keep all later ones alive
         if not self.scheduler.buffer:
-            self.session.results.send_gathered()  # the slots are about to need the leases that they keep
+            self.session.results.send_held_back()  # the slots are about to need the leases that they keep
         if not self._runs:
             self._listener.on_idle()
 
@@ -372,7 +372,7 @@ class Consumer:
             slots = self.scheduler.pools[executor := run.definition.lane].limit
             self._end_unstarted(run, RELEASED, f"all {slots} of the worker's {executor} slots were in use")
         runs = [run for run in self._runs.values() if not run.is_waiting]
-        started_ms_max = now_ms - CONFIRM_AFTER_MS if self.session.prefetch.gather_count else inf
+        started_ms_max = now_ms - CONFIRM_AFTER_MS if self.session.prefetch.hold_back_count else inf
         self._confirm([run for run in runs if not run.is_confirmed and run.started_ms <= started_ms_max])
         for run in runs:
             if run.is_stop_deferred:

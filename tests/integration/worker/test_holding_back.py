@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.integration.worker.held_results import COUNT, QUICK, gathering
+from tests.integration.worker.held_results import COUNT, QUICK, holding_back
 from tests.support.waiting import async_wait_until
 from tq.limits import PREFETCH_WAIT_MS_MAX
 from tq.messages import Prefetch
@@ -19,25 +19,25 @@ def kind(request):
 
 @pytest.fixture
 async def scene(kind, tmp_path, monkeypatch):
-    async with gathering(kind, tmp_path, monkeypatch) as scene:
+    async with holding_back(kind, tmp_path, monkeypatch) as scene:
         yield scene
 
 
-async def gather_two(scene, *later):
+async def hold_back_two(scene, *later):
     keys = scene.deliver(QUICK, QUICK, (scene.gates[0], False), *later)
     assert await scene.is_held(2)
     return keys
 
 
-async def test_results_share_a_settle_once_enough_have_gathered(scene):
-    keys = await gather_two(scene, QUICK, QUICK, (scene.gates[1], False), QUICK)
+async def test_results_share_a_settle_once_enough_are_held_back(scene):
+    keys = await hold_back_two(scene, QUICK, QUICK, (scene.gates[1], False), QUICK)
     scene.open(0)
     assert await scene.causes(keys[:COUNT]) == [Cause.DONE] * COUNT
     assert [len(frame.items) for frame in scene.it.broker.settle_frames] == [1, COUNT]
 
 
 async def test_results_are_sent_in_time_while_the_next_task_runs(kind, tmp_path, monkeypatch):
-    async with gathering(kind, tmp_path, monkeypatch, result_sender.GATHER_S_MAX) as scene:
+    async with holding_back(kind, tmp_path, monkeypatch, result_sender.HOLD_BACK_S_MAX) as scene:
         keys = scene.deliver(QUICK, (scene.gates[0], False), QUICK)
         assert await scene.causes(keys[:1]) == [Cause.DONE]
 
@@ -50,13 +50,13 @@ async def test_a_failure_is_sent_at_once(scene):
 
 
 async def test_results_are_sent_when_the_buffer_is_empty(scene):
-    keys = await gather_two(scene, (scene.gates[1], False))
+    keys = await hold_back_two(scene, (scene.gates[1], False))
     scene.open(0)
     assert await scene.causes(keys[:3]) == [Cause.DONE] * 3
 
 
 async def test_a_task_that_counts_as_started_is_settled_at_once(scene):
-    keys = await gather_two(scene, (scene.gates[1], False), QUICK)
+    keys = await hold_back_two(scene, (scene.gates[1], False), QUICK)
     broker = scene.it.broker
     assert not broker.of_type(Prefetch)
     scene.clock.advance(CONFIRM_AFTER_MS)
@@ -68,7 +68,7 @@ async def test_a_task_that_counts_as_started_is_settled_at_once(scene):
 each_urgent_event = pytest.mark.parametrize(
     "event",
     [
-        pytest.param(lambda scene: scene.deliver(QUICK, may_gather=False), id="an urgent task"),
+        pytest.param(lambda scene: scene.deliver(QUICK, may_hold_back=False), id="an urgent task"),
         pytest.param(lambda scene: scene.deliver(QUICK, task_type="new"), id="a task of unknown length"),
         pytest.param(lambda scene: scene.clock.advance(PREFETCH_WAIT_MS_MAX + 1), id="an overdue buffer"),
         pytest.param(lambda scene: scene.it.worker.drain(), id="a drain"),
@@ -79,14 +79,14 @@ each_urgent_event = pytest.mark.parametrize(
 
 
 @each_urgent_event
-async def test_gathered_results_are_sent_after(scene, event):
-    keys = await gather_two(scene, QUICK)
+async def test_held_back_results_are_sent_after(scene, event):
+    keys = await hold_back_two(scene, QUICK)
     event(scene)
     assert await scene.causes(keys[:2]) == [Cause.DONE] * 2
 
 
 async def leave_two_in_the_mailbox(scene, **fields):
-    """One result is gathering, and two more have been posted since."""
+    """One result is held back, and two more have been posted since."""
     first, second = ((gate, False) for gate in scene.gates)
     keys = scene.deliver(QUICK, first, QUICK, second, QUICK, **fields)
     assert await scene.is_held(1)
@@ -98,7 +98,7 @@ async def leave_two_in_the_mailbox(scene, **fields):
 @each_urgent_event
 async def test_later_results_do_not_wake_the_loop_until(event, kind, tmp_path, monkeypatch):
     monkeypatch.setattr(consumer, "SWEEP_S", 3600)
-    async with gathering(kind, tmp_path, monkeypatch) as scene:
+    async with holding_back(kind, tmp_path, monkeypatch) as scene:
         keys = await leave_two_in_the_mailbox(scene)
         await scene.it.session.connection.caught_up()
         assert scene.it.session.results.count == 1
@@ -108,7 +108,7 @@ async def test_later_results_do_not_wake_the_loop_until(event, kind, tmp_path, m
 
 async def test_a_result_in_the_mailbox_survives_a_late_cancel(kind, tmp_path, monkeypatch):
     monkeypatch.setattr(consumer, "SWEEP_S", 3600)
-    async with gathering(kind, tmp_path, monkeypatch) as scene:
+    async with holding_back(kind, tmp_path, monkeypatch) as scene:
         keys = await leave_two_in_the_mailbox(scene)
         scene.it.broker.abort(keys[1])
         await scene.it.session.connection.caught_up()
@@ -122,7 +122,7 @@ async def test_a_result_in_the_mailbox_does_not_time_out(scene):
     assert await scene.causes(keys) == [Cause.DONE] * 3
 
 
-async def test_a_gathered_task_does_not_time_out(scene):
+async def test_a_held_back_task_does_not_time_out(scene):
     keys = scene.deliver(QUICK, QUICK, (scene.gates[0], False), QUICK, timeout_ms=10)
     assert await scene.is_held(2)
     await async_wait_until(lambda: scene.clock.advance(10) or keys[2] in scene.it.broker.settled)

@@ -10,10 +10,10 @@ from tq.broker.sessions.waiters import Waiters
 from tq.clock import Clock
 
 AGE_MS_MIN = 500
-"""The sender of a younger task may be about to wait for it. To an older one, gathering adds at most 5 %."""
+"""The sender of a younger task may be about to wait for it. An older one is delayed by at most 5 %."""
 
 
-def may_gather(state: MachineState, waiters: Waiters, clock: Clock, tasks: Sequence[LiveTask]) -> bool:
+def may_hold_back(state: MachineState, waiters: Waiters, clock: Clock, tasks: Sequence[LiveTask]) -> bool:
     """Whether these tasks come from a backlog, and nothing is known to wait for the end of any of them."""
     created_ms_max = clock.now_ms() - AGE_MS_MIN
     flow, dependents, has_waiters = state.flow, state.dependents, waiters.any()
@@ -27,7 +27,7 @@ def may_gather(state: MachineState, waiters: Waiters, clock: Clock, tasks: Seque
             or extras.unique_key
             or extras.member is not None
             or extras.is_owner
-            or extras.is_suspect  # it may kill the worker, and with it the gathered results
+            or extras.is_suspect  # it may kill the worker, and with it the results held back
         ):
             return False
     return True
